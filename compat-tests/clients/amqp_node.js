@@ -1,35 +1,36 @@
-// rhea as a broker: `amqp_node.js PORT` keeps what it is sent until somebody reads it. See tests/amqp/nodes.rs.
+// A minimal queueing broker built on rhea, for tests/amqp/nodes.rs.
+// Usage: amqp_node.js PORT
 "use strict";
 
 const container = require("rhea").create_container({ id: "node" });
 
 const queues = new Map();
 const queue = (address) => {
-  if (!queues.has(address)) queues.set(address, { messages: [], readers: new Set() });
+  if (!queues.has(address)) queues.set(address, { messages: [], consumers: new Set() });
   return queues.get(address);
 };
 
-const pump = (address) => {
-  const { messages, readers } = queue(address);
-  for (const reader of readers) {
-    while (messages.length > 0 && reader.sendable()) {
+const dispatch = (address) => {
+  const { messages, consumers } = queue(address);
+  for (const consumer of consumers) {
+    while (messages.length > 0 && consumer.sendable()) {
       const message = messages.shift();
-      reader.send(message).message = message;
+      consumer.send(message).message = message;
     }
   }
 };
 
-// Somebody reads here: an address of its own making, or one of ours.
+// A client attaches a receiver, to a named or a dynamic address.
 container.on("sender_open", ({ sender }) => {
-  const asked = sender.remote.attach.source;
-  const address = asked.dynamic ? container.generate_uuid() : asked.address;
+  const requested = sender.remote.attach.source;
+  const address = requested.dynamic ? container.generate_uuid() : requested.address;
   if (address === "missing") {
     sender.close({ condition: "amqp:not-found", description: "no such node" });
     return;
   }
-  sender.set_source({ address, dynamic: asked.dynamic });
+  sender.set_source({ address, dynamic: requested.dynamic });
   sender.node = address;
-  queue(address).readers.add(sender);
+  queue(address).consumers.add(sender);
 });
 container.on("receiver_open", ({ receiver }) => {
   receiver.node = receiver.remote.attach.target.address;
@@ -37,24 +38,26 @@ container.on("receiver_open", ({ receiver }) => {
 });
 container.on("message", ({ message, receiver }) => {
   queue(receiver.node).messages.push(message);
-  pump(receiver.node);
+  dispatch(receiver.node);
 });
-// Not before the answer to its link is written.
-container.on("sendable", ({ sender }) => sender.node && setImmediate(() => pump(sender.node)));
+// Deferred, so that the `attach` response is written first.
+container.on("sendable", ({ sender }) => sender.node && setImmediate(() => dispatch(sender.node)));
 
-const back = ({ delivery, sender }) => {
+const requeue = ({ delivery, sender }) => {
   queue(sender.node).messages.unshift(delivery.message);
-  pump(sender.node);
+  dispatch(sender.node);
 };
-container.on("released", back);
-container.on("modified", back);
+container.on("released", requeue);
+container.on("modified", requeue);
 
-const gone = ({ connection }) => {
-  for (const { readers } of queues.values()) {
-    for (const reader of readers) if (reader.connection === connection) readers.delete(reader);
+const removeConsumers = ({ connection }) => {
+  for (const { consumers } of queues.values()) {
+    for (const consumer of consumers) {
+      if (consumer.connection === connection) consumers.delete(consumer);
+    }
   }
 };
-container.on("connection_close", gone);
-container.on("disconnected", gone);
+container.on("connection_close", removeConsumers);
+container.on("disconnected", removeConsumers);
 
 container.listen({ host: "127.0.0.1", port: Number(process.argv[2]) });

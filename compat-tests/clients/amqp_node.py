@@ -1,4 +1,7 @@
-"""python-qpid-proton as a broker: `amqp_node.py PORT` keeps what it is sent until somebody reads it. See tests/amqp/nodes.rs."""
+"""A minimal queueing broker built on Qpid Proton, for tests/amqp/nodes.rs.
+
+Usage: amqp_node.py PORT
+"""
 
 import collections
 import sys
@@ -14,7 +17,7 @@ class Node(MessagingHandler):
         super().__init__()
         self.url = url
         self.messages = collections.defaultdict(collections.deque)
-        self.readers = collections.defaultdict(list)
+        self.consumers = collections.defaultdict(list)
         self.sent = {}
 
     def on_start(self, event):
@@ -25,11 +28,11 @@ class Node(MessagingHandler):
         if link.is_receiver:
             link.target.address = link.remote_target.address
             return
-        asked = link.remote_source
-        if asked.address == "missing":
+        requested = link.remote_source
+        if requested.address == "missing":
             return
-        link.source.address = str(uuid.uuid4()) if asked.dynamic else asked.address
-        self.readers[link.source.address].append(link)
+        link.source.address = str(uuid.uuid4()) if requested.dynamic else requested.address
+        self.consumers[link.source.address].append(link)
 
     def on_link_opened(self, event):
         if event.link.is_sender and event.link.remote_source.address == "missing":
@@ -37,37 +40,37 @@ class Node(MessagingHandler):
             event.link.close()
 
     def on_link_closing(self, event):
-        self.forget(event.link)
+        self.remove_consumer(event.link)
 
     def on_disconnected(self, event):
-        for readers in self.readers.values():
-            readers[:] = [link for link in readers if link.connection != event.connection]
+        for consumers in self.consumers.values():
+            consumers[:] = [link for link in consumers if link.connection != event.connection]
 
-    def forget(self, link):
-        if link.is_sender and link in self.readers[link.source.address]:
-            self.readers[link.source.address].remove(link)
+    def remove_consumer(self, link):
+        if link.is_sender and link in self.consumers[link.source.address]:
+            self.consumers[link.source.address].remove(link)
 
-    def pump(self, address):
+    def dispatch(self, address):
         messages = self.messages[address]
-        for reader in self.readers[address]:
-            while messages and reader.credit and reader.state & Endpoint.LOCAL_ACTIVE:
+        for consumer in self.consumers[address]:
+            while messages and consumer.credit and consumer.state & Endpoint.LOCAL_ACTIVE:
                 message = messages.popleft()
-                self.sent[reader.send(message).tag, reader.name] = message
+                self.sent[consumer.send(message).tag, consumer.name] = message
 
     def on_sendable(self, event):
-        self.pump(event.link.source.address)
+        self.dispatch(event.link.source.address)
 
     def on_message(self, event):
         address = event.link.target.address
         self.messages[address].append(event.message)
-        self.pump(address)
+        self.dispatch(address)
 
     def on_settled(self, event):
         message = self.sent.pop((event.delivery.tag, event.link.name), None)
         if message and event.delivery.remote_state in (Delivery.RELEASED, Delivery.MODIFIED):
             address = event.link.source.address
             self.messages[address].appendleft(message)
-            self.pump(address)
+            self.dispatch(address)
 
 
 Container(Node(f"127.0.0.1:{sys.argv[1]}")).run()

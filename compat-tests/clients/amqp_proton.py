@@ -1,4 +1,7 @@
-"""python-qpid-proton against a listener: `amqp_proton.py JOB URL ADDRESS [COUNT]` prints one line per result. See tests/amqp/clients.rs."""
+"""A Qpid Proton client for tests/amqp/clients.rs. Prints one line per result.
+
+Usage: amqp_proton.py JOB URL ADDRESS [COUNT]
+"""
 
 import sys
 import time
@@ -10,7 +13,7 @@ from proton.utils import BlockingConnection, LinkDetached, SyncRequestResponse
 
 
 class Send(MessagingHandler):
-    """Sends numbers as fast as there is credit, and prints how many were accepted when the last one is settled."""
+    """Sends `count` numbers, and prints how many were accepted."""
 
     def __init__(self, url, address, count):
         super().__init__()
@@ -24,7 +27,9 @@ class Send(MessagingHandler):
     def on_sendable(self, event):
         while event.sender.credit and self.sent < self.count:
             body = str(self.sent).encode()
-            event.sender.send(Message(id=str(self.sent), subject="eu.new", inferred=True, body=body, properties={"n": self.sent}))
+            message = Message(id=str(self.sent), subject="eu.new", inferred=True, body=body)
+            message.properties = {"n": self.sent}
+            event.sender.send(message)
             self.sent += 1
 
     def on_accepted(self, event):
@@ -38,18 +43,18 @@ class Send(MessagingHandler):
 
 
 class Receive(MessagingHandler):
-    """Grants credit in steps of 1, 10 and 100, prints every message, and ends after as many as it wants."""
+    """Receives and prints `count` messages, granting credit in steps of 1, 10 and 100."""
 
     def __init__(self, url, address, count):
         super().__init__(prefetch=0)
         self.url, self.address, self.count = url, address, count
-        self.steps, self.left, self.got = [100, 10, 1], 0, 0
+        self.steps, self.remaining, self.received = [100, 10, 1], 0, 0
 
     def grant(self, receiver):
-        if self.left == 0 and self.got < self.count:
+        if self.remaining == 0 and self.received < self.count:
             step = self.steps.pop() if self.steps else 100
-            self.left = min(step, self.count - self.got)
-            receiver.flow(self.left)
+            self.remaining = min(step, self.count - self.received)
+            receiver.flow(self.remaining)
 
     def on_start(self, event):
         connection = event.container.connect(self.url, allowed_mechs="ANONYMOUS", reconnect=False)
@@ -57,27 +62,32 @@ class Receive(MessagingHandler):
 
     def on_message(self, event):
         print(event.message.subject, bytes(event.message.body).decode(), flush=True)
-        self.got += 1
-        self.left -= 1
-        if self.left < 0:
+        self.received += 1
+        self.remaining -= 1
+        if self.remaining < 0:
             raise OverflowError("more messages than credit")
-        if self.got == self.count:
+        if self.received == self.count:
             event.connection.close()
         else:
             self.grant(event.receiver)
 
 
 class Resume(MessagingHandler):
-    """A reader whose link outlives its connection; it prints what it gets. With a count it settles the even numbers of so many messages, and leaves the
-    others; without one it settles everything, and goes when there is nothing more."""
+    """Receives and prints messages on a durable link.
+
+    With a count, it receives that many and accepts only the even numbers. Without one, it drains
+    the link and accepts everything.
+    """
 
     def __init__(self, url, address, count):
         super().__init__(prefetch=0, auto_accept=False)
-        self.url, self.address, self.count, self.got = url, address, count, 0
+        self.url, self.address, self.count, self.received = url, address, count, 0
 
     def on_start(self, event):
         connection = event.container.connect(self.url, allowed_mechs="ANONYMOUS", reconnect=False)
-        receiver = event.container.create_receiver(connection, self.address, name="jobs", options=DurableSubscription())
+        receiver = event.container.create_receiver(
+            connection, self.address, name="jobs", options=DurableSubscription()
+        )
         if self.count:
             receiver.flow(self.count)
         else:
@@ -86,28 +96,28 @@ class Resume(MessagingHandler):
     def on_message(self, event):
         number = int(bytes(event.message.body))
         print(number, flush=True)
-        self.got += 1
+        self.received += 1
         if not self.count or number % 2 == 0:
             self.accept(event.delivery)
-        if self.got == self.count:
-            self.leave(event)
+        if self.received == self.count:
+            self.disconnect(event)
 
     def on_link_flow(self, event):
         if not self.count and event.link.credit == 0:
-            self.leave(event)
+            self.disconnect(event)
 
-    def leave(self, event):
+    def disconnect(self, event):
         event.link.detach()
         event.connection.close()
 
 
-class Insist(MessagingHandler):
-    """Sends the numbers that are left as durable messages, 32 at once, and takes those out that are accepted, until its connection ends."""
+class SendUntilAccepted(MessagingHandler):
+    """Sends the remaining numbers as durable messages, 32 at a time, until the connection ends."""
 
-    def __init__(self, url, address, left):
+    def __init__(self, url, address, remaining):
         super().__init__()
-        self.url, self.address, self.left = url, address, left
-        self.waiting, self.unsettled = sorted(left, reverse=True), {}
+        self.url, self.address, self.remaining = url, address, remaining
+        self.waiting, self.unsettled = sorted(remaining, reverse=True), {}
 
     def on_start(self, event):
         connection = event.container.connect(self.url, allowed_mechs="ANONYMOUS", reconnect=False)
@@ -116,17 +126,18 @@ class Insist(MessagingHandler):
     def on_sendable(self, event):
         while event.link.credit and self.waiting and len(self.unsettled) < 32:
             number = self.waiting.pop()
-            delivery = event.link.send(Message(subject="a", durable=True, inferred=True, body=str(number).encode()))
+            message = Message(subject="a", durable=True, inferred=True, body=str(number).encode())
+            delivery = event.link.send(message)
             self.unsettled[delivery.tag] = number
 
     def on_settled(self, event):
         number = self.unsettled.pop(event.delivery.tag)
         if event.delivery.remote_state == event.delivery.ACCEPTED:
-            self.left.remove(number)
+            self.remaining.remove(number)
         else:
             self.waiting.append(number)
         self.on_sendable(event)
-        if not self.left:
+        if not self.remaining:
             event.connection.close()
 
     def on_disconnected(self, event):
@@ -137,8 +148,8 @@ def call(url, address, count):
     connection = BlockingConnection(url, timeout=15, allowed_mechs="ANONYMOUS")
     requester = SyncRequestResponse(connection, address)
     for number in range(count):
-        answer = requester.call(Message(subject="price", inferred=True, body=str(number).encode()))
-        print(bytes(answer.body).decode())
+        reply = requester.call(Message(subject="price", inferred=True, body=str(number).encode()))
+        print(bytes(reply.body).decode())
     connection.close()
 
 
@@ -154,12 +165,14 @@ def refused(url, address, _count):
 
 
 def twice(url, address):
-    """Prints whom a message is from, then takes its own link over on another connection, and prints what the first one hears."""
+    """Prints a message's peer, steals the link from a second connection, and prints the error."""
 
     def attach():
         container = Container()
         container.container_id = "reader"
-        connection = BlockingConnection(url, timeout=15, container=container, allowed_mechs="ANONYMOUS")
+        connection = BlockingConnection(
+            url, timeout=15, container=container, allowed_mechs="ANONYMOUS"
+        )
         return connection.create_receiver(address, name="jobs", options=DurableSubscription())
 
     older = attach()
@@ -173,7 +186,7 @@ def twice(url, address):
 
 
 def deliver(url, address, count):
-    """Sends numbers one after the other, each again until somebody accepted it, whatever becomes of the connection meanwhile."""
+    """Sends numbers one at a time, reconnecting and resending until each is accepted."""
     number = 0
     while number < count:
         try:
@@ -198,7 +211,7 @@ match job:
         Container(Receive(url, address, count)).run()
     case "resume":
         container = Container(Resume(url, address, count))
-        # With the name of its link this is how it is known again.
+        # The container ID and the link name identify the durable link.
         container.container_id = "reader"
         container.run()
     case "deliver":
@@ -207,7 +220,7 @@ match job:
         numbers = set(range(int(sys.argv[5]), count))
         print("begun", flush=True)
         while numbers:
-            Container(Insist(url, address, numbers)).run()
+            Container(SendUntilAccepted(url, address, numbers)).run()
             time.sleep(0.05)
         print("done", flush=True)
     case "twice":

@@ -1,79 +1,89 @@
-// rhea against a listener: `amqp_rhea.js JOB HOST:PORT ADDRESS [COUNT]` prints one line per result, like amqp_proton.py. See tests/amqp/clients.rs.
+// A rhea client for tests/amqp/clients.rs. Prints one line per result, like amqp_proton.py.
+// Usage: amqp_rhea.js JOB HOST:PORT ADDRESS [COUNT]
 "use strict";
 
 const rhea = require("rhea");
 
-const [job, at, address, count] = process.argv.slice(2);
-const wanted = Number(count ?? 1);
-const [host, port] = at.split(":");
-// What else it takes to connect: TLS and its files.
-const more = JSON.parse(process.env.CONNECT ?? "{}");
-const connection = rhea.connect({ host, port: Number(port), reconnect: false, ...more });
+const [job, hostPort, address, count] = process.argv.slice(2);
+const total = Number(count ?? 1);
+const [host, port] = hostPort.split(":");
+// Additional connection options, such as TLS.
+const options = JSON.parse(process.env.CONNECT ?? "{}");
+const connection = rhea.connect({ host, port: Number(port), reconnect: false, ...options });
 
 const data = (text) => rhea.message.data_section(Buffer.from(text));
 const text = (message) => message.body.content.toString();
 
 const jobs = {
-  // Numbers as fast as there is credit; says how many were accepted when the last one is settled.
+  // Sends numbers, and prints how many were accepted.
   send() {
     let [sent, settled, accepted] = [0, 0, 0];
     connection.open_sender(address);
     rhea.on("sendable", ({ sender }) => {
-      while (sender.sendable() && sent < wanted) {
-        sender.send({ message_id: String(sent), subject: "eu.new", body: data(String(sent)), application_properties: { n: sent } });
+      while (sender.sendable() && sent < total) {
+        sender.send({
+          message_id: String(sent),
+          subject: "eu.new",
+          body: data(String(sent)),
+          application_properties: { n: sent },
+        });
         sent += 1;
       }
     });
     rhea.on("accepted", () => (accepted += 1));
     rhea.on("settled", () => {
       settled += 1;
-      if (settled === wanted) {
+      if (settled === total) {
         console.log(accepted);
         connection.close();
       }
     });
   },
 
-  // Credit of 1, 10 and 100, and no message more than that.
+  // Receives and prints messages, granting credit in steps of 1, 10 and 100.
   receive() {
     const steps = [1, 10, 100];
-    let [left, got] = [0, 0];
+    let [credit, received] = [0, 0];
     const receiver = connection.open_receiver({ source: address, credit_window: 0 });
     const grant = () => {
-      left = Math.min(steps.shift() ?? 100, wanted - got);
-      receiver.add_credit(left);
+      credit = Math.min(steps.shift() ?? 100, total - received);
+      receiver.add_credit(credit);
     };
     rhea.once("receiver_open", grant);
     rhea.on("message", ({ message }) => {
       console.log(message.subject, text(message));
-      got += 1;
-      left -= 1;
-      if (left < 0) throw new Error("more messages than credit");
-      // The outcome of this one goes out before the goodbye.
-      if (got === wanted) setImmediate(() => connection.close());
-      else if (left === 0) grant();
+      received += 1;
+      credit -= 1;
+      if (credit < 0) throw new Error("more messages than credit");
+      // Deferred, so that the last disposition is sent before `close`.
+      if (received === total) setImmediate(() => connection.close());
+      else if (credit === 0) grant();
     });
   },
 
-  // One request after the other, answered on a link that only we know.
+  // Sends requests one at a time, and prints the replies from a dynamic address.
   call() {
-    let asked = 0;
+    let requests = 0;
     const receiver = connection.open_receiver({ source: { dynamic: true } });
     const sender = connection.open_sender(address);
-    const ask = () => {
-      asked += 1;
-      sender.send({ subject: "price", reply_to: receiver.source.address, correlation_id: asked, body: data("?") });
+    const sendRequest = () => {
+      requests += 1;
+      const reply_to = receiver.source.address;
+      sender.send({ subject: "price", reply_to, correlation_id: requests, body: data("?") });
     };
-    rhea.once("receiver_open", () => (sender.sendable() ? ask() : rhea.once("sendable", ask)));
+    rhea.once("receiver_open", () => {
+      if (sender.sendable()) sendRequest();
+      else rhea.once("sendable", sendRequest);
+    });
     rhea.on("message", ({ message }) => {
-      if (message.correlation_id !== asked) throw new Error("somebody else's answer");
+      if (message.correlation_id !== requests) throw new Error("unexpected correlation ID");
       console.log(text(message));
-      if (asked === wanted) setImmediate(() => connection.close());
-      else ask();
+      if (requests === total) setImmediate(() => connection.close());
+      else sendRequest();
     });
   },
 
-  // The condition that a sender and then a receiver hear.
+  // Prints the error conditions with which a sender and a receiver are refused.
   refused() {
     rhea.on("sender_error", ({ sender }) => {
       console.log(sender.error.condition);

@@ -1,6 +1,6 @@
-"""Answers requests of MQTT 5: the payload in capitals, at the Response Topic with the same Correlation Data.
+"""An MQTT 5 responder that replies to each request with its payload in upper case.
 
-answer.py PORT FILTER
+Usage: answer.py PORT FILTER
 
 Prints "ready" once subscribed, then the topic of each request.
 """
@@ -27,11 +27,14 @@ def main() -> int:
 
     def on_message(client, _data, message):
         print(message.topic, flush=True)
-        answer = Properties(PacketTypes.PUBLISH)
-        answer.CorrelationData = message.properties.CorrelationData
-        client.publish(message.properties.ResponseTopic, message.payload.upper(), qos=1, properties=answer)
+        properties = Properties(PacketTypes.PUBLISH)
+        properties.CorrelationData = message.properties.CorrelationData
+        topic = message.properties.ResponseTopic
+        client.publish(topic, message.payload.upper(), qos=1, properties=properties)
 
-    client.on_connect, client.on_subscribe, client.on_message = on_connect, on_subscribe, on_message
+    client.on_connect = on_connect
+    client.on_subscribe = on_subscribe
+    client.on_message = on_message
     client.connect("127.0.0.1", port, keepalive=30)
     client.loop_forever()
     return 0

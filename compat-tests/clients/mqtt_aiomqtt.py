@@ -1,4 +1,7 @@
-"""aiomqtt clients that do what they are told: one JSON object a line in, one out. See tests/clients/script.rs."""
+"""Scriptable aiomqtt clients for tests/clients/script.rs.
+
+Reads one JSON command per line and writes one JSON result per line.
+"""
 
 import asyncio
 import json
@@ -8,43 +11,43 @@ import aiomqtt
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-LIMIT = 15  # seconds that a step waits for anything
+TIMEOUT = 15  # seconds per command
 
 
 class Client:
-    async def connect(self, job):
-        v5 = job["version"] == 5
-        more = {"clean_session": job["clean"]}
+    async def connect(self, command):
+        v5 = command["version"] == 5
+        options = {"clean_session": command["clean"]}
         if v5:
             properties = Properties(PacketTypes.CONNECT)
-            properties.SessionExpiryInterval = job["expiry"]
-            more = {"clean_start": job["clean"], "properties": properties}
-        if job["websocket"]:
-            more |= {"transport": "websockets", "websocket_path": "/mqtt"}
-        if job["socket"]:
-            more["transport"] = "unix"
-        if job["ca"]:
-            more["tls_params"] = aiomqtt.TLSParameters(ca_certs=job["ca"])
+            properties.SessionExpiryInterval = command["expiry"]
+            options = {"clean_start": command["clean"], "properties": properties}
+        if command["websocket"]:
+            options |= {"transport": "websockets", "websocket_path": "/mqtt"}
+        if command["socket"]:
+            options["transport"] = "unix"
+        if command["ca"]:
+            options["tls_params"] = aiomqtt.TLSParameters(ca_certs=command["ca"])
         self.client = aiomqtt.Client(
-            job["socket"] or "localhost",
-            port=job["port"] or 1,  # wanted for a Unix socket too
-            identifier=job["as"],
+            command["socket"] or "localhost",
+            port=command["port"] or 1,  # required even for a Unix socket
+            identifier=command["as"],
             protocol=aiomqtt.ProtocolVersion.V5 if v5 else aiomqtt.ProtocolVersion.V311,
-            timeout=LIMIT,
-            **more,
+            timeout=TIMEOUT,
+            **options,
         )
         await self.client.__aenter__()
         return {}
 
-    async def subscribe(self, job):
-        codes = await self.client.subscribe(job["filter"], qos=job["qos"])
+    async def subscribe(self, command):
+        codes = await self.client.subscribe(command["filter"], qos=command["qos"])
         return {"granted": getattr(codes[0], "value", codes[0])}
 
-    async def publish(self, job):
-        await self.client.publish(job["topic"], job["payload"].encode(), qos=job["qos"], retain=job["retain"])
+    async def publish(self, command):
+        await self.client.publish(command["topic"], command["payload"].encode(), qos=command["qos"], retain=command["retain"])
         return {}
 
-    async def receive(self, _job):
+    async def receive(self, _command):
         message = await anext(aiter(self.client.messages))
         return {
             "topic": message.topic.value,
@@ -53,7 +56,7 @@ class Client:
             "retain": bool(message.retain),
         }
 
-    async def disconnect(self, _job):
+    async def disconnect(self, _command):
         await self.client.__aexit__(None, None, None)
         return {}
 
@@ -62,14 +65,14 @@ async def main():
     clients = {}
     loop = asyncio.get_running_loop()
     while line := await loop.run_in_executor(None, sys.stdin.readline):
-        job = json.loads(line)
+        command = json.loads(line)
         try:
-            if job["do"] == "connect":
-                clients[job["as"]] = Client()
-            answer = await asyncio.wait_for(getattr(clients[job["as"]], job["do"])(job), LIMIT)
-        except Exception as error:  # whatever it is, the test must hear of it
-            answer = {"error": f"{type(error).__name__}: {error}"}
-        print(json.dumps(answer), flush=True)
+            if command["do"] == "connect":
+                clients[command["as"]] = Client()
+            result = await asyncio.wait_for(getattr(clients[command["as"]], command["do"])(command), TIMEOUT)
+        except Exception as error:  # report every failure to the test
+            result = {"error": f"{type(error).__name__}: {error}"}
+        print(json.dumps(result), flush=True)
 
 
 if __name__ == "__main__":

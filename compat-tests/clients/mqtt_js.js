@@ -1,4 +1,5 @@
-// MQTT.js clients that do what they are told: one JSON object a line in, one out. See tests/clients/script.rs.
+// Scriptable MQTT.js clients for tests/clients/script.rs.
+// Reads one JSON command per line and writes one JSON result per line.
 "use strict";
 
 const crypto = require("node:crypto");
@@ -6,17 +7,17 @@ const fs = require("node:fs");
 const readline = require("node:readline");
 const mqtt = require("mqtt");
 
-const LIMIT = 15_000; // ms that a step waits for anything
+const TIMEOUT = 15_000; // milliseconds per command
 
-function within(promise) {
+function withTimeout(promise) {
   let timer;
-  const late = new Promise((_, reject) => {
-    timer = setTimeout(() => reject(new Error("nothing came")), LIMIT);
+  const timeout = new Promise((_, reject) => {
+    timer = setTimeout(() => reject(new Error("timed out")), TIMEOUT);
   });
-  return Promise.race([promise, late]).finally(() => clearTimeout(timer));
+  return Promise.race([promise, timeout]).finally(() => clearTimeout(timer));
 }
 
-// The client's half of SCRAM-SHA-256. [RFC 5802]
+// The client side of SCRAM-SHA-256. [RFC 5802]
 class Scram {
   constructor({ user, password }) {
     this.password = password;
@@ -27,29 +28,29 @@ class Scram {
     return Buffer.from(`n,,${this.bare}`);
   }
 
-  prove(question) {
-    const fields = Object.fromEntries(question.split(",").map((field) => [field[0], field.slice(2)]));
+  prove(challenge) {
+    const fields = Object.fromEntries(challenge.split(",").map((field) => [field[0], field.slice(2)]));
     const salt = Buffer.from(fields.s, "base64");
     const salted = crypto.pbkdf2Sync(this.password, salt, Number(fields.i), 32, "sha256");
     const sign = (key, text) => crypto.createHmac("sha256", key).update(text).digest();
     const clientKey = sign(salted, "Client Key");
     const storedKey = crypto.createHash("sha256").update(clientKey).digest();
-    const unproved = `c=biws,r=${fields.r}`;
-    const said = `${this.bare},${question},${unproved}`;
-    const signature = sign(storedKey, said);
+    const withoutProof = `c=biws,r=${fields.r}`;
+    const authMessage = `${this.bare},${challenge},${withoutProof}`;
+    const signature = sign(storedKey, authMessage);
     const proof = Buffer.from(clientKey.map((byte, at) => byte ^ signature[at]));
-    this.expected = `v=${sign(sign(salted, "Server Key"), said).toString("base64")}`;
-    return Buffer.from(`${unproved},p=${proof.toString("base64")}`);
+    this.expected = `v=${sign(sign(salted, "Server Key"), authMessage).toString("base64")}`;
+    return Buffer.from(`${withoutProof},p=${proof.toString("base64")}`);
   }
 }
 
 class Client {
-  constructor(job) {
-    const scheme = job.websocket ? (job.ca ? "wss" : "ws") : job.ca ? "mqtts" : "mqtt";
-    const path = job.websocket ? "/mqtt" : "";
-    const url = job.socket ? `mqtt+unix://${job.socket}` : `${scheme}://localhost:${job.port}${path}`;
-    const properties = job.version === 5 ? { sessionExpiryInterval: job.expiry } : undefined;
-    this.scram = job.scram && new Scram(job.scram);
+  constructor(command) {
+    const scheme = command.websocket ? (command.ca ? "wss" : "ws") : command.ca ? "mqtts" : "mqtt";
+    const path = command.websocket ? "/mqtt" : "";
+    const url = command.socket ? `mqtt+unix://${command.socket}` : `${scheme}://localhost:${command.port}${path}`;
+    const properties = command.version === 5 ? { sessionExpiryInterval: command.expiry } : undefined;
+    this.scram = command.scram && new Scram(command.scram);
     if (this.scram) {
       properties.authenticationMethod = "SCRAM-SHA-256";
       properties.authenticationData = this.scram.first();
@@ -57,23 +58,23 @@ class Client {
     this.messages = [];
     this.waiting = [];
     this.client = mqtt.connect(url, {
-      clientId: job.as,
-      protocolVersion: job.version,
-      clean: job.clean,
+      clientId: command.as,
+      protocolVersion: command.version,
+      clean: command.clean,
       properties,
-      ca: job.ca ? fs.readFileSync(job.ca) : undefined,
+      ca: command.ca ? fs.readFileSync(command.ca) : undefined,
       reconnectPeriod: 0,
       resubscribe: false,
     });
-    this.client.handleAuth = (packet, answer) => {
+    this.client.handleAuth = (packet, callback) => {
       const authenticationData = this.scram.prove(packet.properties.authenticationData.toString());
       const properties = { authenticationMethod: "SCRAM-SHA-256", authenticationData };
-      answer(null, { cmd: "auth", reasonCode: 24, properties });
+      callback(null, { cmd: "auth", reasonCode: 24, properties });
     };
     this.client.on("message", (topic, payload, packet) => {
       const message = { topic, payload: payload.toString(), qos: packet.qos, retain: packet.retain };
-      const taker = this.waiting.shift();
-      if (taker) taker(message);
+      const waiter = this.waiting.shift();
+      if (waiter) waiter(message);
       else this.messages.push(message);
     });
   }
@@ -82,7 +83,7 @@ class Client {
     return new Promise((resolve, reject) => {
       this.client.once("connect", (connack) => {
         const proof = connack.properties?.authenticationData?.toString();
-        if (proof !== this.scram?.expected) reject(new Error("the server did not prove itself"));
+        if (proof !== this.scram?.expected) reject(new Error("invalid server signature"));
         resolve({ present: connack.sessionPresent });
       });
       this.client.once("error", reject);
@@ -90,13 +91,13 @@ class Client {
     });
   }
 
-  async subscribe(job) {
-    const granted = await this.client.subscribeAsync(job.filter, { qos: job.qos });
+  async subscribe(command) {
+    const granted = await this.client.subscribeAsync(command.filter, { qos: command.qos });
     return { granted: granted[0].qos };
   }
 
-  async publish(job) {
-    await this.client.publishAsync(job.topic, job.payload, { qos: job.qos, retain: job.retain });
+  async publish(command) {
+    await this.client.publishAsync(command.topic, command.payload, { qos: command.qos, retain: command.retain });
     return {};
   }
 
@@ -113,15 +114,15 @@ class Client {
 async function main() {
   const clients = new Map();
   for await (const line of readline.createInterface({ input: process.stdin })) {
-    const job = JSON.parse(line);
-    let answer;
+    const command = JSON.parse(line);
+    let result;
     try {
-      if (job.do === "connect") clients.set(job.as, new Client(job));
-      answer = await within(Promise.resolve(clients.get(job.as)[job.do](job)));
+      if (command.do === "connect") clients.set(command.as, new Client(command));
+      result = await withTimeout(Promise.resolve(clients.get(command.as)[command.do](command)));
     } catch (error) {
-      answer = { error: String(error) };
+      result = { error: String(error) };
     }
-    process.stdout.write(`${JSON.stringify(answer)}\n`);
+    process.stdout.write(`${JSON.stringify(result)}\n`);
   }
   process.exit(0);
 }

@@ -1,6 +1,7 @@
-"""A nats-py client as the other side of routes: what it gives to its server has to come out again there, through two gateways.
+"""Checks routes between two gateways from the outside, with the nats-py client.
 
-`prepare URL` makes the streams and the bucket, `run URL` does the rest. See tests/scenario/nats/python.rs.
+`prepare URL` creates the streams and the bucket, and `run URL` runs the checks. See
+tests/scenario/nats/python.rs.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ import nats
 from nats.js.errors import NotFoundError
 
 MESSAGES = 300
-LIMIT = 30  # seconds that a step waits for anything
+TIMEOUT = 30  # seconds
 
 
 async def prepare(client):
@@ -22,7 +23,7 @@ async def prepare(client):
 
 
 async def streams(client):
-    """Every message of a stream is in the other one, with its header, and its consumer waits for none."""
+    """Every message of one stream reaches the other with its header, and is acknowledged."""
     stream = client.jetstream()
     numbers = [str(number) for number in range(MESSAGES)]
     for number in numbers:
@@ -30,7 +31,7 @@ async def streams(client):
     reader = await stream.pull_subscribe("out.>", durable="reader", stream="OUT")
     arrived = []
     while len(arrived) < MESSAGES:
-        for message in await reader.fetch(50, timeout=LIMIT):
+        for message in await reader.fetch(50, timeout=TIMEOUT):
             assert (message.subject, message.headers["site"]) == ("out.in.x", "7"), message
             arrived.append(message.data.decode())
             await message.ack_sync()
@@ -40,7 +41,7 @@ async def streams(client):
 
 
 async def subjects(client):
-    """Messages of a subject come in their order, with both values of a header."""
+    """Core messages arrive in order, with their header."""
     reader = await client.subscribe("there.>")
     while True:
         await client.publish("tele.a", b"warm-up")
@@ -53,22 +54,23 @@ async def subjects(client):
         await client.publish("tele.a", str(number).encode(), headers={"site": "7"})
     expected = 0
     while expected < MESSAGES:
-        message = await reader.next_msg(timeout=LIMIT)
+        message = await reader.next_msg(timeout=TIMEOUT)
         if message.data == b"warm-up":
             continue
-        got = (message.subject, message.data, message.headers["site"])
-        assert got == ("there.tele.a", str(expected).encode(), "7"), (expected, got)
+        actual = (message.subject, message.data, message.headers["site"])
+        assert actual == ("there.tele.a", str(expected).encode(), "7"), (expected, actual)
         expected += 1
 
 
 async def requests(client):
-    """A weida peer gives back what it is asked, and whoever is not there is said to be missing."""
-    answers = await asyncio.gather(*(client.request("ask", str(number).encode(), timeout=LIMIT) for number in range(100)))
-    assert [answer.data for answer in answers] == [str(number).encode() for number in range(100)]
+    """A weida peer echoes each request."""
+    payloads = [str(number).encode() for number in range(100)]
+    pending = (client.request("ask", payload, timeout=TIMEOUT) for payload in payloads)
+    assert [reply.data for reply in await asyncio.gather(*pending)] == payloads
 
 
 async def bucket(client):
-    """A message is the value of a key."""
+    """A message is stored as the value of a key."""
     values = await client.jetstream().key_value("cfg")
     while True:
         await client.publish("set.lamp.7", b"on")
@@ -81,17 +83,17 @@ async def bucket(client):
 
 
 async def answers(client):
-    """Says that it listens, and answers one question of a weida peer."""
-    asked = asyncio.Event()
+    """Reports that it has subscribed, and replies to one request of a weida peer."""
+    replied = asyncio.Event()
 
-    async def answer(message):
+    async def reply(message):
         await message.respond(b"re " + message.data)
-        asked.set()
+        replied.set()
 
-    await client.subscribe("price.get", cb=answer)
+    await client.subscribe("price.get", cb=reply)
     await client.flush()
     print("answering", flush=True)
-    await asked.wait()
+    await replied.wait()
     await client.flush()
 
 
@@ -101,7 +103,7 @@ async def main(job, url):
         await prepare(client)
     else:
         for step in (streams, subjects, requests, bucket, answers):
-            await asyncio.wait_for(step(client), LIMIT)
+            await asyncio.wait_for(step(client), TIMEOUT)
             print(step.__name__, flush=True)
     await client.close()
 

@@ -1,4 +1,6 @@
-"""A collector of spans on OpenTelemetry's own definitions and gRPC's own server: prints its ports, then each span as a line of JSON.
+"""A minimal OTLP trace collector, built on the official protobuf definitions and gRPC server.
+
+Prints its ports, and then each received span as a line of JSON.
 
 usage: otlp_collector.py CERT KEY
 """
@@ -14,11 +16,11 @@ from opentelemetry.proto.collector.trace.v1 import trace_service_pb2 as messages
 from opentelemetry.proto.collector.trace.v1 import trace_service_pb2_grpc as service
 
 
-def show(request):
+def print_spans(request):
     for resource in request.resource_spans:
         for span in (span for scope in resource.scope_spans for span in scope.spans):
             pairs = [*resource.resource.attributes, *span.attributes]
-            line = {it.key: getattr(it.value, it.value.WhichOneof("value")) for it in pairs}
+            line = {kv.key: getattr(kv.value, kv.value.WhichOneof("value")) for kv in pairs}
             line.update(
                 name=span.name,
                 trace=span.trace_id.hex(),
@@ -32,18 +34,18 @@ def show(request):
 
 class Grpc(service.TraceServiceServicer):
     def Export(self, request, context):
-        show(request)
+        print_spans(request)
         return messages.ExportTraceServiceResponse()
 
 
 class Http(BaseHTTPRequestHandler):
-    """Closes the connection behind each answer."""
+    """Closes the connection after each response."""
 
     def do_POST(self):
         body = self.rfile.read(int(self.headers["Content-Length"]))
         if (self.path, self.headers["Content-Type"]) != ("/v1/traces", "application/x-protobuf"):
             return self.send_error(404)
-        show(messages.ExportTraceServiceRequest.FromString(body))
+        print_spans(messages.ExportTraceServiceRequest.FromString(body))
         self.send_response(200)
         self.send_header("Content-Length", "0")
         self.end_headers()

@@ -1,8 +1,8 @@
-"""Publishes the numbers 0..COUNT-1 with QoS 1 and prints each one whose PUBACK says success.
+"""Publishes the numbers 0..COUNT-1 with QoS 1 and prints each one that is acknowledged.
 
 publish_numbered.py PORT TOPIC COUNT WINDOW CLIENT_ID [USER PASSWORD]
 
-PATIENCE in the environment is how many seconds an acknowledgement may take; 60 without it.
+The environment variable ACK_TIMEOUT sets the acknowledgement timeout in seconds (default 60).
 """
 
 import collections
@@ -15,7 +15,7 @@ import paho.mqtt.client as mqtt
 
 def main() -> int:
     port, topic, count, window, client_id = int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4]), sys.argv[5]
-    patience = float(os.environ.get("PATIENCE", "60"))
+    ack_timeout = float(os.environ.get("ACK_TIMEOUT", "60"))
     client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id=client_id, protocol=mqtt.MQTTv5)
     client.max_inflight_messages_set(window)
     client.max_queued_messages_set(0)
@@ -55,7 +55,7 @@ def main() -> int:
     for number in range(count):
         with done:
             while len(numbers) >= window:
-                if not done.wait(patience):
+                if not done.wait(ack_timeout):
                     print("stalled", file=sys.stderr, flush=True)
                     return 5
         info = client.publish(topic, str(number).encode(), qos=1)
@@ -68,7 +68,7 @@ def main() -> int:
             print(acked.popleft(), flush=False)
     with done:
         while numbers:
-            if not done.wait(patience):
+            if not done.wait(ack_timeout):
                 print(f"{len(numbers)} never acknowledged", file=sys.stderr, flush=True)
                 return 5
     while acked:

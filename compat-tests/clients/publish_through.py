@@ -1,8 +1,8 @@
-"""Publishes the numbers 0..COUNT-1 with QoS 1, through ends of the broker: what was not acknowledged is published again.
+"""Publishes the numbers 0..COUNT-1 with QoS 1, reconnecting and retrying across broker restarts.
 
 publish_through.py PORT TOPIC COUNT WINDOW CLIENT_ID
 
-Prints each number when its PUBACK says success. Ends with 0 when all are acknowledged.
+Prints each number when it is acknowledged. Exits with status 0 once all are acknowledged.
 """
 
 import sys
@@ -14,23 +14,23 @@ import paho.mqtt.client as mqtt
 
 def main() -> int:
     port, topic, count, window, client_id = int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), int(sys.argv[4]), sys.argv[5]
-    left = list(range(count))
+    remaining = list(range(count))
     deadline = time.monotonic() + 100
-    while left and time.monotonic() < deadline:
-        left = session(port, topic, left, window, client_id, deadline)
-        if left:
+    while remaining and time.monotonic() < deadline:
+        remaining = session(port, topic, remaining, window, client_id, deadline)
+        if remaining:
             time.sleep(0.05)
-    if left:
-        print(f"{len(left)} never acknowledged", file=sys.stderr, flush=True)
+    if remaining:
+        print(f"{len(remaining)} never acknowledged", file=sys.stderr, flush=True)
         return 5
     return 0
 
 
-def session(port, topic, left, window, client_id, deadline):
-    """One connection: publishes what is left, returns what it did not hear an acknowledgement of."""
+def session(port, topic, remaining, window, client_id, deadline):
+    """Publishes the remaining numbers on one connection and returns the unacknowledged ones."""
     done = threading.Condition()
-    flight, early, acked = {}, {}, set()
-    state = {"up": False, "over": False}
+    in_flight, early, acked = {}, {}, set()
+    state = {"connected": False, "closed": False}
     client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, client_id=client_id, protocol=mqtt.MQTTv5, reconnect_on_failure=False)
     client.max_inflight_messages_set(window)
 
@@ -41,19 +41,19 @@ def session(port, topic, left, window, client_id, deadline):
 
     def on_connect(_client, _data, _flags, reason, _properties):
         with done:
-            state["up"] = not reason.is_failure
-            state["over"] = reason.is_failure
+            state["connected"] = not reason.is_failure
+            state["closed"] = reason.is_failure
             done.notify_all()
 
     def on_disconnect(*_):
         with done:
-            state["over"] = True
+            state["closed"] = True
             done.notify_all()
 
     def on_publish(_client, _data, mid, reason, _properties):
         with done:
-            if mid in flight:
-                settle(flight.pop(mid), reason.is_failure)
+            if mid in in_flight:
+                settle(in_flight.pop(mid), reason.is_failure)
             else:
                 early[mid] = reason.is_failure
             done.notify_all()
@@ -62,29 +62,29 @@ def session(port, topic, left, window, client_id, deadline):
     try:
         client.connect("127.0.0.1", port, keepalive=10)
     except OSError:
-        return left
+        return remaining
     client.loop_start()
     try:
         with done:
-            done.wait_for(lambda: state["up"] or state["over"], 5)
-        for number in left:
+            done.wait_for(lambda: state["connected"] or state["closed"], 5)
+        for number in remaining:
             with done:
-                done.wait_for(lambda: len(flight) < window or state["over"], 20)
-                if state["over"] or len(flight) >= window or time.monotonic() > deadline:
+                done.wait_for(lambda: len(in_flight) < window or state["closed"], 20)
+                if state["closed"] or len(in_flight) >= window or time.monotonic() > deadline:
                     break
-            # Not under the lock: the library calls back under a lock that publishing takes.
+            # Publish outside our lock: Paho runs callbacks under a lock that publish() also takes.
             mid = client.publish(topic, str(number).encode(), qos=1).mid
             with done:
                 if mid in early:
                     settle(number, early.pop(mid))
                 else:
-                    flight[mid] = number
+                    in_flight[mid] = number
         with done:
-            done.wait_for(lambda: not flight or state["over"], 20)
+            done.wait_for(lambda: not in_flight or state["closed"], 20)
     finally:
         client.disconnect()
         client.loop_stop()
-    return [number for number in left if number not in acked]
+    return [number for number in remaining if number not in acked]
 
 
 if __name__ == "__main__":

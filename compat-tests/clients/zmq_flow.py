@@ -1,14 +1,19 @@
-"""One libzmq socket that does what it is told: the first line of stdin describes it, each further one is a step.
+"""One libzmq socket controlled through stdin, for the gateway's end-to-end tests.
 
-{"type": "PUSH", "connect": ["tcp://..."], "keys": {...}}    answered with where it is bound: {"bound": "tcp://..."}
-{"send": [0, 500]}       messages with these numbers         {"done": 500}
-{"receive": 500}         as many messages                    {"done": [0, 1, ...]}, in the order they came; in front of a long
-                                                             list its beginning, as lines of {"some": [...]}
-{"ask": [0, 500]}        requests, each answered "re:N"      {"done": 500}
-{"answer": 500}          as many requests, answered so       {"done": 500}
-{"frames": [["a"]]}      messages of exactly these frames    {"done": 1}
-{"raw": 1}               as many messages as they are        {"done": [["a"]]}
-A step that nothing came of in time, or that failed, is answered with {"error": "..."}; {"patience": MS} changes what in time is.
+The first line describes the socket, such as {"type": "PUSH", "connect": ["tcp://..."]}, and the
+reply is {"bound": ENDPOINT}. Each further line is a step, and its reply is {"done": RESULT} or
+{"error": TEXT}.
+
+Step                 Action                                  Result
+{"send": [0, 500]}   send messages with these numbers        the count
+{"receive": 500}     receive this many messages              their numbers in order
+{"ask": [0, 500]}    send requests and expect "re:N"         the count
+{"answer": 500}      reply to this many requests             the count
+{"frames": [["a"]]}  send messages with these frames         the count
+{"raw": 1}           receive this many messages              their frames
+{"timeout_ms": 100}  set the send and receive timeouts       0
+
+The start of a long result is printed first, in lines of {"partial": [...]}.
 """
 
 import json
@@ -17,21 +22,21 @@ import sys
 import zmq
 
 
-# Numbers in one line of an answer: whoever reads it keeps lines of a few KiB.
-SOME = 400
+# The test truncates output lines at a few KiB.
+MAX_ITEMS_PER_LINE = 400
 
 
-def say(**answer):
-    done = answer.get("done")
-    while isinstance(done, list) and len(done) > SOME:
-        print(json.dumps({"some": done[:SOME]}), flush=True)
-        done = answer["done"] = done[SOME:]
-    print(json.dumps(answer), flush=True)
+def report(**fields):
+    done = fields.get("done")
+    while isinstance(done, list) and len(done) > MAX_ITEMS_PER_LINE:
+        print(json.dumps({"partial": done[:MAX_ITEMS_PER_LINE]}), flush=True)
+        done = fields["done"] = done[MAX_ITEMS_PER_LINE:]
+    print(json.dumps(fields), flush=True)
 
 
 def open_socket(context, job):
     socket = context.socket(getattr(zmq, job["type"]))
-    # A publisher that drops would lose what the gateway is judged by.
+    # Unlimited queues, so that only the gateway can lose messages.
     socket.sndhwm = socket.rcvhwm = 0
     socket.linger = 0
     socket.rcvtimeo = socket.sndtimeo = 30_000
@@ -39,10 +44,10 @@ def open_socket(context, job):
         socket.identity = job["identity"].encode()
     if "keys" in job:
         keys = job["keys"]
-        mine = job["side"]
-        socket.curve_publickey = keys[mine].encode()
-        socket.curve_secretkey = keys[mine + "_secret"].encode()
-        if mine == "server":
+        side = job["side"]
+        socket.curve_publickey = keys[side].encode()
+        socket.curve_secretkey = keys[side + "_secret"].encode()
+        if side == "server":
             socket.curve_server = True
         else:
             socket.curve_serverkey = keys["server"].encode()
@@ -65,8 +70,8 @@ def message(socket, number):
 
 
 def step(socket, job):
-    if "patience" in job:
-        socket.rcvtimeo = socket.sndtimeo = job["patience"]
+    if "timeout_ms" in job:
+        socket.rcvtimeo = socket.sndtimeo = job["timeout_ms"]
         return 0
     if "send" in job:
         for number in range(*job["send"]):
@@ -81,7 +86,7 @@ def step(socket, job):
         return numbers
     if "ask" in job:
         prefix = job.get("prefix", "re:").encode()
-        # A DEALER asks everything before it looks for answers, a REQ has to take turns.
+        # REQ must alternate. DEALER sends all requests before it reads the replies.
         if socket.type == zmq.REQ:
             for number in range(*job["ask"]):
                 socket.send(b"%d" % number)
@@ -90,30 +95,31 @@ def step(socket, job):
             for number in range(*job["ask"]):
                 socket.send_multipart([b"%d" % number, b"", b"%d" % number])
             for _ in range(*job["ask"]):
-                way, delimiter, answer = socket.recv_multipart()
-                assert delimiter == b"" and answer == prefix + way, (way, answer)
+                number, delimiter, reply = socket.recv_multipart()
+                assert delimiter == b"" and reply == prefix + number, (number, reply)
         return job["ask"][1] - job["ask"][0]
     if "answer" in job:
         for _ in range(job["answer"]):
-            *way, question = socket.recv_multipart()
-            socket.send_multipart([*way, b"re:" + question])
+            *envelope, request = socket.recv_multipart()
+            socket.send_multipart([*envelope, b"re:" + request])
         return job["answer"]
     if "frames" in job:
         for frames in job["frames"]:
             socket.send_multipart([frame.encode("latin-1") for frame in frames])
         return len(job["frames"])
-    return [[frame.decode("latin-1") for frame in socket.recv_multipart()] for _ in range(job["raw"])]
+    messages = [socket.recv_multipart() for _ in range(job["raw"])]
+    return [[frame.decode("latin-1") for frame in frames] for frames in messages]
 
 
 def main():
     context = zmq.Context()
     socket = open_socket(context, json.loads(sys.stdin.readline()))
-    say(bound=socket.last_endpoint.decode().strip("\0"))
+    report(bound=socket.last_endpoint.decode().strip("\0"))
     for line in sys.stdin:
         try:
-            say(done=step(socket, json.loads(line)))
-        except Exception as error:  # whatever it is, the other side must hear of it
-            say(error=f"{type(error).__name__}: {error}")
+            report(done=step(socket, json.loads(line)))
+        except Exception as error:  # report every failure to the test
+            report(error=f"{type(error).__name__}: {error}")
     context.destroy(linger=0)
 
 

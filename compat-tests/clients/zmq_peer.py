@@ -1,7 +1,7 @@
-"""A libzmq peer that does what it is told: one JSON object a line in, one or two a line out.
+"""A test peer that uses pyzmq. It reads one JSON job per line from stdin.
 
-A job names a socket type, where to bind or connect, a mechanism, and what to do. The first answer says that the socket is
-there and where (`bound`), the second that the job is done, with its result or an `error`.
+A job gives a socket type, an endpoint to bind or connect, a security mechanism and an action. The
+peer prints {"bound": ENDPOINT} when the socket is ready, then {"done": RESULT} or {"error": TEXT}.
 """
 
 import itertools
@@ -13,14 +13,14 @@ import zmq
 import zmq.auth.thread
 import zmq.utils.monitor
 
-LIMIT = 20_000  # ms that a job waits for anything
+TIMEOUT_MS = 20_000
 
 
-def say(**answer):
-    print(json.dumps(answer), flush=True)
+def report(**fields):
+    print(json.dumps(fields), flush=True)
 
 
-def secure(socket, job):
+def set_security(socket, job):
     mechanism = job.get("mechanism", "NULL")
     server = job.get("server", False)
     if mechanism == "PLAIN":
@@ -59,7 +59,7 @@ def receive(socket, job):
 
 
 def flood(socket, job):
-    """Sends until nothing more is taken; says how many were."""
+    """Sends until the socket blocks, and returns the number of messages sent."""
     socket.sndtimeo = 300
     for number in itertools.count():
         try:
@@ -89,7 +89,7 @@ def ask(socket, job):
 
 
 def watch(socket, job):
-    """Counts what a subscriber goes through in `seconds`."""
+    """Connects, and records monitor events and messages for `seconds`."""
     monitor = socket.get_monitor_socket()
     socket.connect(job["watched"])
     counts, messages = {}, []
@@ -108,8 +108,8 @@ def watch(socket, job):
     return {"events": counts, "messages": messages}
 
 
-def play(socket, job):
-    """Goes step by step: messages that are sent, that have to come, and times in which nothing comes."""
+def run_script(socket, job):
+    """Runs `steps`: send a message, expect one, or expect none for some milliseconds."""
     for verb, value in job["steps"]:
         if verb == "send":
             socket.send_multipart([part.encode() for part in value])
@@ -131,15 +131,15 @@ JOBS = {
     "echo": echo,
     "ask": ask,
     "watch": watch,
-    "play": play,
+    "script": run_script,
 }
 
 
 def run(context, job):
     socket = context.socket(getattr(zmq, job["type"]))
     socket.linger = 2000
-    socket.rcvtimeo = socket.sndtimeo = LIMIT
-    secure(socket, job)
+    socket.rcvtimeo = socket.sndtimeo = TIMEOUT_MS
+    set_security(socket, job)
     if "identity" in job:
         socket.identity = job["identity"].encode()
     for option, value in job.get("options", {}).items():
@@ -151,12 +151,12 @@ def run(context, job):
             socket.bind(job["bind"])
         elif "connect" in job:
             socket.connect(job["connect"])
-        say(bound=socket.last_endpoint.decode())
+        report(bound=socket.last_endpoint.decode())
         if job.get("hold"):
             sys.stdin.readline()
-        say(done=JOBS[job["do"]](socket, job))
-    except Exception as error:  # whatever it is, the other side must hear of it
-        say(error=f"{type(error).__name__}: {error}")
+        report(done=JOBS[job["do"]](socket, job))
+    except Exception as error:  # report every failure to the test
+        report(error=f"{type(error).__name__}: {error}")
     finally:
         socket.close()
 
@@ -167,7 +167,7 @@ def main():
     auth.start()
     auth.configure_plain(domain="*", passwords={"ann": "secret"})
     auth.configure_curve(domain="*", location=zmq.auth.CURVE_ALLOW_ANY)
-    say(version=zmq.zmq_version())
+    report(version=zmq.zmq_version())
     for line in sys.stdin:
         run(context, json.loads(line))
     auth.stop()

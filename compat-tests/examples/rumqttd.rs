@@ -31,7 +31,7 @@ fn configuration(v311: u16, v5: u16) -> String {
 [gateway]
 data_dir = "data"
 
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -59,9 +59,9 @@ name = "commands"
 from = {{ weida = "/commands", pattern = "pull" }}
 to = {{ broker = "new", topic = "valves/{{topic}}" }}
 
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/commands"]
 subscribe = ["/readings"]
 

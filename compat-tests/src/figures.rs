@@ -14,8 +14,8 @@ pub use plot::{PlotError, plots};
 /// vary by that much.
 pub const TOLERANCE: f64 = 0.03;
 
-/// The result of one benchmark case: this project compared with a peer, and optionally with a
-/// baseline or a second peer. The contenders run in alternation.
+/// The result of one benchmark case: this project compared with a reference, and optionally with a
+/// baseline or a second reference. The contenders run in alternation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Figure {
     /// The name of the case.
@@ -24,9 +24,9 @@ pub struct Figure {
     pub unit: String,
     /// Whether higher or lower values are better.
     pub better: Better,
-    /// The name of the peer.
-    pub peer: String,
-    /// The baseline or second peer, if one was measured.
+    /// The name of the reference.
+    pub reference: String,
+    /// The baseline or second reference, if one was measured.
     pub third: Option<ThirdContender>,
     /// The target.
     pub aim: BenchTarget,
@@ -53,7 +53,7 @@ pub enum Better {
 /// The target of a benchmark case. A case without any target is only displayed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct BenchTarget {
-    /// The target ratio of our result to the peer's.
+    /// The target ratio of our result to the reference's.
     pub ratio: Option<f64>,
     /// The target ratio of our result to the third contender's.
     pub of_third: Option<f64>,
@@ -61,12 +61,12 @@ pub struct BenchTarget {
     pub at_most: Option<f64>,
 }
 
-/// A third contender, measured in addition to this project and its peer.
+/// A third contender, measured in addition to this project and its reference.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ThirdContender {
     /// The name.
     pub name: Cow<'static, str>,
-    /// Whether it is a baseline or a second peer.
+    /// Whether it is a baseline or a second reference.
     pub is: Role,
 }
 
@@ -76,8 +76,8 @@ pub struct ThirdContender {
 pub enum Role {
     /// A baseline: the bare transport doing the same work, which bounds the achievable result.
     Limit,
-    /// A second peer.
-    Peer,
+    /// A second reference.
+    Reference,
 }
 
 impl ThirdContender {
@@ -90,12 +90,12 @@ impl ThirdContender {
         }
     }
 
-    /// Creates a second peer.
+    /// Creates a second reference.
     #[must_use]
-    pub const fn peer(name: &'static str) -> Self {
+    pub const fn reference(name: &'static str) -> Self {
         Self {
             name: Cow::Borrowed(name),
-            is: Role::Peer,
+            is: Role::Reference,
         }
     }
 }
@@ -105,7 +105,7 @@ impl Role {
     const fn label(self) -> &'static str {
         match self {
             Self::Limit => "baseline",
-            Self::Peer => "second peer",
+            Self::Reference => "second reference",
         }
     }
 }
@@ -115,8 +115,8 @@ impl Role {
 pub struct Samples {
     /// This project's samples.
     pub ours: Vec<f64>,
-    /// The peer's samples, one per round.
-    pub peer: Vec<f64>,
+    /// The reference's samples, one per round.
+    pub reference: Vec<f64>,
     /// The third contender's samples, one per round, or none.
     pub third: Vec<f64>,
 }
@@ -144,10 +144,10 @@ pub enum Verdict {
 }
 
 impl Figure {
-    /// Returns the per-round ratio of our result to the peer's.
+    /// Returns the per-round ratio of our result to the reference's.
     #[must_use]
     pub fn ratio(&self) -> Option<Ratio> {
-        Ratio::of(&self.samples.ours, &self.samples.peer)
+        Ratio::of(&self.samples.ours, &self.samples.reference)
     }
 
     /// Returns the per-round ratio of our result to the third contender's.
@@ -194,8 +194,8 @@ impl std::fmt::Display for Figure {
             "ours {} {}, {} {}",
             amount(&self.samples.ours),
             self.unit,
-            self.peer,
-            amount(&self.samples.peer)
+            self.reference,
+            amount(&self.samples.reference)
         )?;
         if let (Some(third), Some(of_third)) = (&self.third, self.of_third()) {
             let theirs = amount(&self.samples.third);

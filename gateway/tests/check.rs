@@ -90,7 +90,7 @@ fn invalid_files_produce_their_expected_output() {
 /// authenticate.
 #[test]
 fn per_peer_limit_requires_authenticated_peers() {
-    let name = "e024-per-peer-limit-S8-12.toml";
+    let name = "e024-per-peer-limit.toml";
     let text = std::fs::read_to_string(tests_dir().join("check").join(name)).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let found = |text: &str| {
@@ -179,7 +179,7 @@ fn json_output_has_the_location_of_each_diagnostic() {
 #[test]
 fn strict_makes_a_warning_an_error() {
     let folder = tests_dir().join("check");
-    let name = "w010-grant-matches-nothing.toml";
+    let name = "w010-acl-matches-nothing.toml";
     let lax = check(&folder, &["--config", name]);
     assert_eq!(lax.status.code(), Some(0));
     assert!(stderr(&lax).contains("warning[W010]"));
@@ -215,9 +215,9 @@ fn diagnostics_never_contain_a_secret() {
             &folder,
             &["--format", format, "--config", "e012-inline-secret.toml"],
         );
-        let shown = stdout(&output) + &stderr(&output);
-        assert!(shown.contains("E012"));
-        let excerpt: Vec<&str> = shown
+        let printed = stdout(&output) + &stderr(&output);
+        assert!(printed.contains("E012"));
+        let excerpt: Vec<&str> = printed
             .lines()
             .filter(|line| line.contains("horse"))
             .collect();

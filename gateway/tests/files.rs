@@ -11,18 +11,18 @@ use weida_gateway::registry;
 const BASE: &str = r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:1883"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 "##;
 
 const TLS: &str = r##"
-[[listen]]
+[[listener]]
 name = "tls"
 protocol = "mqtt"
 bind = "127.0.0.1:8883"
@@ -280,8 +280,8 @@ fn one_malformed_line_invalidates_a_password_file() {
 fn password_listener_needs_a_valid_private_file() {
     let folder = tempfile::tempdir().unwrap();
     let text = BASE
-        .replace("[\"anonymous\"]\n[[grant]]", "[\"password\"]\n[[grant]]")
-        .replace("who = [\"anonymous\"]", "who = [\"user:*\"]")
+        .replace("[\"anonymous\"]\n[[acl]]", "[\"password\"]\n[[acl]]")
+        .replace("principals = [\"anonymous\"]", "principals = [\"user:*\"]")
         + "[[credential]]\nfile = \"passwd\"\n";
     let file = folder.path().join("passwd");
     assert_eq!(codes(folder.path(), &text), ["E013"]);
@@ -439,13 +439,13 @@ fn zeromq_guide_example_is_valid() {
         r#"{text}
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:7443"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 subscribe = ["/ticks"]
 "#
     );

@@ -153,15 +153,13 @@ fn value(state: &GatewayState, series: &str) -> Option<f64> {
 }
 
 async fn wait_for_value(state: &Arc<GatewayState>, series: &str, expected: f64) {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while value(state, series).is_none_or(|now| now < expected) {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "{series} is {:?}, not {expected}",
-            value(state, series)
-        );
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    let is_reached = || value(state, series).is_some_and(|actual| actual >= expected);
+    let reached = weida_testkit::eventually(is_reached, TIMEOUT).await;
+    assert!(
+        reached,
+        "{series} is {:?}, not {expected}",
+        value(state, series)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -172,13 +170,13 @@ async fn every_metric_exists_from_the_start() {
     stopped.runtime.shutdown().await;
     with_gateway(&url, async |started| {
         let text = started.state.render_metrics().unwrap();
-        let shown: BTreeSet<&str> = text
+        let exported: BTreeSet<&str> = text
             .lines()
             .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next())
             .collect();
         for metric in names::ALL {
             let family = metric.name.trim_end_matches("_total");
-            assert!(shown.contains(family), "{family} is missing");
+            assert!(exported.contains(family), "{family} is missing");
         }
         for name in [
             "process_cpu_seconds",
@@ -191,7 +189,7 @@ async fn every_metric_exists_from_the_start() {
             "weida_gateway_mqtt_wills_pending",
             "weida_gateway_mqtt_disconnects",
         ] {
-            assert!(shown.contains(name), "{name}");
+            assert!(exported.contains(name), "{name}");
         }
         for (series, expected) in [
             (r#"reloads_total{result="rejected"}"#, 0.0),

@@ -50,13 +50,13 @@ fn configure(folder: &Path, more: &str) {
 [gateway]
 data_dir = "data"
 drain_timeout = "4s"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 subscribe = ["#"]
 [admin]

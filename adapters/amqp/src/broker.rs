@@ -17,7 +17,6 @@ use weida_bridge::{Adapter, Component, Level, NamedLoss, SessionRef, report};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, UrlSyntax};
 
 use crate::AMQP;
-use crate::amqp10::client::Mechanism;
 use crate::metrics::BrokerMetrics;
 
 /// The URLs of both protocol versions: `amqp://HOST[:5672][/VHOST]` and `amqps://HOST[:5671]`.
@@ -175,7 +174,7 @@ impl<O: Default> Broker<O> {
 }
 
 /// Returns the virtual host of `url`. RabbitMQ reads a lone `/` as the empty name, which is never
-/// what the user means.
+/// intended.
 pub(crate) fn vhost(url: &BrokerUrl) -> &str {
     if url.path.is_empty() { "/" } else { &url.path }
 }
@@ -201,6 +200,18 @@ fn read_password(path: &Path) -> io::Result<Secret> {
     let text = content.expose();
     let line = text.strip_suffix('\n').unwrap_or(text);
     Ok(Secret::new(line.strip_suffix('\r').unwrap_or(line)))
+}
+
+/// A SASL mechanism of AMQP 1.0.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Mechanism {
+    /// A user name and password.
+    Plain,
+    /// The client certificate in `tls`.
+    External,
+    /// No login.
+    Anonymous,
 }
 
 /// Checks the addresses, the TLS files and the login of a broker.

@@ -34,18 +34,20 @@
 
 pub mod amqp091;
 pub mod amqp10;
-mod bridge;
 mod broker;
 mod check;
 mod error;
 pub mod metrics;
+mod names;
 mod setup;
+mod stream;
+mod text;
 
 use weida_bridge::adapter::AnyAdapter;
 
-pub use bridge::{AMQP, reserved_routing_keys};
 pub use broker::{Broker, BrokerHandle, Durability, URLS};
 pub use error::RunError;
+pub use names::{AMQP, reserved_routing_keys};
 
 /// Returns the adapters of this crate. The first one serves `amqp://` and `amqps://` URLs unless a
 /// broker sets `protocol`.

@@ -3,32 +3,50 @@
 //! A metric without declared labels has either `broker` or `listener`.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_bridge::metrics::{Counter, Gauge};
 use weida_bridge::status::BrokerStatus;
 use weida_bridge::{ComponentContext, RouteId};
 
 weida_bridge::metrics! {
-    PREFETCH_USED: Gauge "amqp_prefetch_used" ["broker"] "Deliveries from the broker that are not settled yet.";
-    BLOCKED_SECONDS: Counter "amqp_blocked_seconds_total" ["broker"] "Time for which the broker has blocked publishing.";
-    SETTLE_STALE: Counter "amqp_settle_stale_total" ["broker"] "Deliveries whose connection ended before they were settled. The broker delivers them again.";
-    NACKED: Counter "amqp_nacked_total" ["broker"] "Deliveries that were rejected or returned to their queue.";
-    CONSUMER_CANCELLED: Counter "amqp_consumer_cancelled_total" ["broker"] "Consumers that the broker ended, for example because their queue was deleted.";
-    UNROUTABLE: Counter "amqp_unroutable_total" ["broker"] "Published messages that reached no queue.";
-    REPUBLISHED: Counter "amqp_republished_total" ["broker"] "Messages that were published again after an unconfirmed attempt.";
-    DEAD_LETTERED: Counter "amqp_dead_lettered_total" ["broker"] "Deliveries that their route dead-lettered.";
-    RECEIVED: Counter "amqp_received_total" ["listener"] "Messages received from clients.";
-    SENT: Counter "amqp_sent_total" ["listener"] "Messages sent to clients.";
-    RELEASED: Counter "amqp_released_total" ["listener"] "Messages released to the client that sent them.";
-    RETURNED: Counter "amqp_returned_total" ["listener"] "Messages that a client returned, and that go to another one.";
-    COPIES_DROPPED: Counter "amqp_copies_dropped_total" ["listener"] "Fan-out copies dropped because a client was too slow.";
-    REPLY_ORPHAN: Counter "amqp_reply_orphan_total" [] "Replies that matched no pending request, by `broker` or `listener`.";
-    REPLY_UNDELIVERABLE: Counter "amqp_reply_undeliverable_total" [] "Replies whose requester was gone, by `broker` or `listener`.";
-    RESERVED_META_REMOVED: Counter "amqp_reserved_meta_removed_total" [] "Headers removed because their names are reserved, by `broker` or `listener`.";
-    META_LEFT_OUT: Counter "amqp_meta_left_out_total" [] "Properties and headers that could not be converted, by `broker` or `listener`.";
+    PREFETCH_USED: Gauge "amqp_prefetch_used" ["broker"]
+        "Deliveries from the broker that are not settled yet.";
+    BLOCKED_SECONDS: Counter "amqp_blocked_seconds_total" ["broker"]
+        "Time for which the broker has blocked publishing.";
+    SETTLE_STALE: Counter "amqp_settle_stale_total" ["broker"]
+        "Deliveries whose connection ended before they were settled. The broker delivers them \
+         again.";
+    NACKED: Counter "amqp_nacked_total" ["broker"]
+        "Deliveries that were rejected or returned to their queue.";
+    CONSUMER_CANCELLED: Counter "amqp_consumer_cancelled_total" ["broker"]
+        "Consumers that the broker ended, for example because their queue was deleted.";
+    UNROUTABLE: Counter "amqp_unroutable_total" ["broker"]
+        "Published messages that reached no queue.";
+    REPUBLISHED: Counter "amqp_republished_total" ["broker"]
+        "Messages that were published again after an unconfirmed attempt.";
+    DEAD_LETTERED: Counter "amqp_dead_lettered_total" ["broker"]
+        "Deliveries that their route dead-lettered.";
+    RECEIVED: Counter "amqp_received_total" ["listener"]
+        "Messages received from clients.";
+    SENT: Counter "amqp_sent_total" ["listener"]
+        "Messages sent to clients.";
+    RELEASED: Counter "amqp_released_total" ["listener"]
+        "Messages released to the client that sent them.";
+    RETURNED: Counter "amqp_returned_total" ["listener"]
+        "Messages that a client returned, and that go to another one.";
+    COPIES_DROPPED: Counter "amqp_copies_dropped_total" ["listener"]
+        "Fan-out copies dropped because a client was too slow.";
+    REPLY_ORPHAN: Counter "amqp_reply_orphan_total" []
+        "Replies that matched no pending request, by `broker` or `listener`.";
+    REPLY_UNDELIVERABLE: Counter "amqp_reply_undeliverable_total" []
+        "Replies whose requester was gone, by `broker` or `listener`.";
+    RESERVED_HEADERS_REMOVED: Counter "amqp_reserved_meta_removed_total" []
+        "Headers removed because their names are reserved, by `broker` or `listener`.";
+    HEADERS_DROPPED: Counter "amqp_meta_left_out_total" []
+        "Properties and headers that could not be converted, by `broker` or `listener`.";
 }
 
 /// The status and metrics of one broker. All of its connections and routes share them.
@@ -54,9 +72,9 @@ pub struct BrokerMetrics {
     pub reply_undeliverable: Counter,
     /// See [`DEAD_LETTERED`].
     pub dead_lettered: Counter,
-    /// See [`RESERVED_META_REMOVED`].
+    /// See [`RESERVED_HEADERS_REMOVED`].
     pub reserved_headers_removed: Counter,
-    /// See [`META_LEFT_OUT`].
+    /// See [`HEADERS_DROPPED`].
     pub headers_dropped: Counter,
     blocked_seconds: Counter,
     blocked: Mutex<BlockedTime>,
@@ -84,8 +102,8 @@ impl BrokerMetrics {
             reply_orphan: scope.counter(&REPLY_ORPHAN),
             reply_undeliverable: scope.counter(&REPLY_UNDELIVERABLE),
             dead_lettered: scope.counter(&DEAD_LETTERED),
-            reserved_headers_removed: scope.counter(&RESERVED_META_REMOVED),
-            headers_dropped: scope.counter(&META_LEFT_OUT),
+            reserved_headers_removed: scope.counter(&RESERVED_HEADERS_REMOVED),
+            headers_dropped: scope.counter(&HEADERS_DROPPED),
             blocked_seconds: scope.counter(&BLOCKED_SECONDS),
             blocked: Mutex::default(),
             problems: Mutex::default(),
@@ -95,12 +113,12 @@ impl BrokerMetrics {
     /// Returns the error that keeps a route from running.
     #[must_use]
     pub fn problem(&self, route: &RouteId) -> Option<Box<str>> {
-        lock(&self.problems).get(route).cloned()
+        self.problems.lock().get(route).cloned()
     }
 
     /// Records why a route does not run. Returns whether that has changed, so it is logged once.
     pub(crate) fn set_problem(&self, route: &RouteId, problem: Option<&str>) -> bool {
-        let mut problems = lock(&self.problems);
+        let mut problems = self.problems.lock();
         let previous = match problem {
             Some(problem) => problems.insert(route.clone(), problem.into()),
             None => problems.remove(route),
@@ -116,12 +134,12 @@ impl BrokerMetrics {
 
     pub(crate) fn set_blocked(&self, is_blocked: bool, now: Instant) {
         self.refresh(now);
-        lock(&self.blocked).since = is_blocked.then_some(now);
+        self.blocked.lock().since = is_blocked.then_some(now);
     }
 
     /// Counts the time for which the broker has been blocked up to `now`.
     pub(crate) fn refresh(&self, now: Instant) {
-        let blocked = &mut *lock(&self.blocked);
+        let blocked = &mut *self.blocked.lock();
         if let Some(since) = &mut blocked.since {
             let total = blocked.uncounted + now.saturating_duration_since(*since);
             self.blocked_seconds.inc_by(total.as_secs());
@@ -129,6 +147,15 @@ impl BrokerMetrics {
             *since = now;
         }
     }
+}
+
+/// The number of headers that were dropped from a message.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DroppedHeaders {
+    /// Headers with reserved names.
+    pub(crate) reserved: u64,
+    /// Properties and headers that cannot be represented.
+    pub(crate) others: u64,
 }
 
 /// Adds to a counter that is shared between tasks. Zero does not touch its cache line.
@@ -142,10 +169,6 @@ pub(crate) fn add(counter: &Counter, count: impl Into<u64>) {
 /// Converts a number of messages to the value of a gauge.
 pub(crate) fn gauge_value(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::config::{Count, FilePath, GIB, Parsed, Section, Size, invalid};
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 pub struct AclRule {
     /// The clients that the rule applies to: `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`,
-    /// `uid:N`, `curve-key:Z85`, `peer:sha256:HEX` or `anonymous`. A trailing `*` matches any rest.
+    /// `uid:N`, `curve-key:Z85`, `peer:sha256:HEX` or `anonymous`. A trailing `*` is a wildcard.
     #[serde(deserialize_with = "principals")]
     pub principals: Vec<Parsed<PrincipalPattern>>,
     /// The listener that the rule applies to. The default is all of them.
@@ -35,7 +35,7 @@ pub struct AclRule {
     /// Exceptions from `subscribe`.
     #[serde(default)]
     pub deny_subscribe: Vec<String>,
-    /// MQTT: the client IDs that they may use. A trailing `*` matches any rest.
+    /// MQTT: the client IDs that they may use. A trailing `*` is a wildcard.
     pub client_id: Option<Vec<String>>,
     /// MQTT: where they may retain messages. The default is `publish`.
     pub retain: Option<Vec<String>>,
@@ -161,7 +161,8 @@ impl PrincipalPattern {
 /// The error for a text that is not a [`PrincipalPattern`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "expected `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`, `cert-subject:SAN=NAME`, `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `peer:*` or `anonymous`"
+    "expected `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`, `cert-subject:SAN=NAME`, \
+     `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `peer:*` or `anonymous`"
 )]
 pub struct InvalidPrincipal;
 

@@ -11,17 +11,17 @@
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_core::Stream;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::envelope::Envelope;
 use crate::outcome::DropCause;
 
 /// The total time that a sink waits for each [`PROGRESS_BYTES`] of a body. If the source is slower,
@@ -129,14 +129,6 @@ struct Shared {
 }
 
 impl Body {
-    /// Makes this body the payload of `envelope`. The message becomes at-most-once, because a route
-    /// can neither retry nor spool it. Redelivery is up to the source.
-    pub fn into_envelope(self, envelope: &mut Envelope) {
-        envelope.payload = Bytes::new();
-        envelope.at_most_once = true;
-        envelope.body = Some(self);
-    }
-
     /// Returns the declared size.
     #[must_use]
     pub fn length(&self) -> Length {
@@ -147,7 +139,7 @@ impl Body {
     #[must_use]
     pub fn take(&self) -> Option<Chunks> {
         Some(Chunks {
-            source: self.source().take()?,
+            source: self.0.source.lock().take()?,
             body: self.clone(),
             remaining: PROGRESS_TIMEOUT,
             timer: None,
@@ -157,7 +149,7 @@ impl Body {
     /// Returns whether the reader has been taken.
     #[must_use]
     pub fn is_taken(&self) -> bool {
-        self.source().is_none()
+        self.0.source.lock().is_none()
     }
 
     /// Returns the number of bytes read so far.
@@ -170,10 +162,6 @@ impl Body {
     pub(crate) fn count_delivered(&self) {
         let delivered = &self.0.permit.bytes.delivered;
         delivered.fetch_add(self.bytes_read() as u64, Relaxed);
-    }
-
-    fn source(&self) -> MutexGuard<'_, Option<ChunkStream>> {
-        self.0.source.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

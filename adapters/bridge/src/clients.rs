@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::envelope::SessionRef;
@@ -26,7 +27,7 @@ struct Clients {
 impl ClientRegistry {
     /// Registers a client until the returned guard is dropped.
     pub fn register(&self, client: Arc<dyn Client>) -> ClientRegistration {
-        let mut clients = self.lock();
+        let mut clients = self.0.lock();
         let number = clients.next;
         clients.next += 1;
         clients.by_number.insert(number, client);
@@ -36,11 +37,7 @@ impl ClientRegistry {
     /// Returns the connected clients by number. Numbers count from 0 and are never reused.
     #[must_use]
     pub fn clients(&self) -> BTreeMap<u64, Arc<dyn Client>> {
-        self.lock().by_number.clone()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Clients> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().by_number.clone()
     }
 }
 
@@ -50,7 +47,7 @@ pub struct ClientRegistration(ClientRegistry, u64);
 
 impl Drop for ClientRegistration {
     fn drop(&mut self) {
-        let _dropped_after_unlock = self.0.lock().by_number.remove(&self.1);
+        let _dropped_after_unlock = self.0.0.lock().by_number.remove(&self.1);
     }
 }
 

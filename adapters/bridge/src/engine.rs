@@ -11,10 +11,10 @@ mod breaker;
 mod counters;
 mod dedup;
 mod rate;
-pub(crate) mod request;
+mod request;
 mod settings;
-#[cfg(test)]
-mod simulation;
+mod sink;
+mod source;
 pub(crate) mod state;
 mod store;
 #[cfg(test)]
@@ -24,12 +24,13 @@ use std::fmt;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering as Atomic};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use smallvec::SmallVec;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -42,6 +43,8 @@ pub use self::settings::{
     BreakerSettings, DeadLetterTarget, DedupSettings, Ordering, Overflow, Rate, RequestSettings,
     RouteSettings, Unroutable,
 };
+pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};
+pub use self::source::{Ack, AckAction, AckTag, REMOVED_FILTER, SourceHandle};
 pub use self::state::Status;
 use self::state::{RouteCore, SinkState, SourceId, SourceOptions};
 pub use self::store::{
@@ -51,9 +54,7 @@ use crate::body::{StreamedBytes, Streaming};
 use crate::envelope::Envelope;
 use crate::metrics::{BreakerState, LatencyCounts};
 use crate::outcome::{Outcome, Reason};
-use crate::route::RouteId;
-use crate::sink::{Delivery, SinkHandle};
-use crate::source::SourceHandle;
+use crate::route_id::RouteId;
 
 /// How often [`Engine::finished`] checks the route.
 const FINISHED_POLL: Duration = Duration::from_millis(5);
@@ -376,12 +377,6 @@ impl Engine {
         self.lock().core.oldest()
     }
 
-    /// Returns when the route last delivered a message.
-    #[must_use]
-    pub fn last_delivery(&self) -> Option<Instant> {
-        self.lock().core.last_delivery()
-    }
-
     /// Returns the number of sources that wait for room.
     #[must_use]
     pub fn blocked_sources(&self) -> usize {
@@ -408,7 +403,7 @@ impl Engine {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.shared.lock()
     }
 
     /// Changes the state machine, and wakes the tasks that then have something to do.
@@ -424,7 +419,8 @@ impl Engine {
             result
         }));
         if result.is_err() {
-            error!(code = "RTE015", route = %self.0.id, "route engine panicked, restarting the route");
+            error!(code = "RTE015", route = %self.0.id,
+                "route engine panicked, restarting the route");
             shared.core.close(true, now);
         }
         let wakers = shared.wakers(now);
@@ -511,7 +507,7 @@ impl RouteEnds {
         let (engine, settings) = (self.engine(), &self.0.settings);
         let requests = settings.requests;
         let requests = requests.map(|limits| (request::service(engine, settings, limits), limits));
-        let states = self.states();
+        let states = self.0.states.lock();
         let sinks = engine.update(|shared, now| {
             shared.requests = requests;
             if std::mem::take(&mut shared.is_paused_for_reload) {
@@ -569,7 +565,7 @@ impl RouteEnds {
         if end == End::Sink {
             return self.edit_sink(|sink| sink.connection = state);
         }
-        let mut states = self.states();
+        let mut states = self.0.states.lock();
         let was_connected = states.0 == ConnectionState::Connected;
         states.0 = state.clone();
         let mut shared = self.engine().lock();
@@ -585,8 +581,8 @@ impl RouteEnds {
     #[must_use]
     pub fn state(&self, end: End) -> ConnectionState {
         match end {
-            End::Source => self.states().0.clone(),
-            End::Sink => self.states().1.connection.clone(),
+            End::Source => self.0.states.lock().0.clone(),
+            End::Sink => self.0.states.lock().1.connection.clone(),
         }
     }
 
@@ -607,7 +603,7 @@ impl RouteEnds {
     }
 
     pub(crate) fn edit_sink(&self, edit: impl FnOnce(&mut SinkState)) {
-        let mut states = self.states();
+        let mut states = self.0.states.lock();
         let before = states.1.clone();
         edit(&mut states.1);
         if states.1 != before {
@@ -647,9 +643,5 @@ impl RouteEnds {
             cx.waker().wake_by_ref();
             Poll::Pending
         })
-    }
-
-    fn states(&self) -> MutexGuard<'_, (ConnectionState, SinkState)> {
-        self.0.states.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

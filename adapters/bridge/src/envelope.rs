@@ -10,11 +10,11 @@ use tokio::time::Instant;
 use weida_core::PeerIdentity;
 
 use crate::body::Body;
-pub use crate::headers::{Headers, HeadersError};
+use crate::headers::Headers;
 use crate::limits;
 use crate::message_id::MessageId;
 use crate::outcome::DropCause;
-use crate::route::RouteId;
+use crate::route_id::RouteId;
 use crate::topic::Topic;
 
 /// A message and its metadata. Cloning does not copy the payload.
@@ -82,6 +82,14 @@ impl Envelope {
             id: MessageId::next(),
             received_at,
         }
+    }
+
+    /// Replaces the payload with a streamed body. The message becomes at-most-once, because a route
+    /// can neither retry nor spool it. Redelivery is up to the source.
+    pub fn set_body(&mut self, body: Body) {
+        self.payload = Bytes::new();
+        self.at_most_once = true;
+        self.body = Some(body);
     }
 
     /// Returns the user name of the sending client, if it logged in with one. Weida peers have
@@ -415,9 +423,9 @@ mod tests {
     #[test]
     fn overlong_via_list_is_cut_to_one_more_than_the_limit() {
         let ids = |n: usize| vec!["0123456789abcdef"; n].join(",");
-        for (given, kept) in [(16, 16), (17, 17), (3000, 17)] {
+        for (given, expected) in [(16, 16), (17, 17), (3000, 17)] {
             let mut via = Via::parse(&ids(given)).unwrap();
-            assert_eq!(via.len(), kept);
+            assert_eq!(via.len(), expected);
             assert!(via.push([1; 8]).is_err());
         }
         assert_eq!(Via::parse(&(ids(40) + ",x")), Err(ViaError::Malformed));

@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -62,7 +63,7 @@ impl HandshakeLimiter {
             since: Instant::now(),
             _evict: evict,
         };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let number = state.next;
         state.next += 1;
         state.holders.insert(number, holder);
@@ -80,7 +81,7 @@ impl HandshakeLimiter {
         // Each waiter evicts one holder, and gives it time to close before it evicts another.
         let mut evicted_at = None;
         loop {
-            let since = evicted_at.or_else(|| self.lock().oldest());
+            let since = evicted_at.or_else(|| self.state.lock().oldest());
             tokio::select! {
                 biased;
                 permit = &mut permit => return permit.ok(),
@@ -94,15 +95,11 @@ impl HandshakeLimiter {
 
     /// Evicts the oldest holder if its grace period has ended, and returns whether it did.
     fn evict_oldest(&self, now: Instant) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let grace_ended = state
             .oldest()
             .is_some_and(|since| since + GRACE_PERIOD <= now);
         grace_ended && state.holders.pop_first().is_some()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -137,7 +134,7 @@ impl HandshakePermit {
 
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        self.limiter.lock().holders.remove(&self.number);
+        self.limiter.state.lock().holders.remove(&self.number);
     }
 }
 

@@ -11,7 +11,7 @@
 //! | Area | Modules |
 //! | --- | --- |
 //! | Messages | [`envelope`], [`topic`], [`headers`], [`body`], [`message_id`], [`reserved`] |
-//! | Routes | [`route`], [`engine`], [`source`], [`sink`] |
+//! | Routes | [`route`], [`engine`], [`route_table`] |
 //! | Topic mapping and templates | [`names`] |
 //! | Delivery results | [`outcome`], [`request_failure`] |
 //! | Writing an adapter | [`adapter`], [`config`], [`auth`], [`status`]; `memory` for tests |
@@ -68,11 +68,10 @@ pub mod rejection;
 pub mod request_failure;
 pub mod reserved;
 pub mod route;
+mod route_id;
 pub mod route_table;
 pub mod scope;
 pub mod session;
-pub mod sink;
-pub mod source;
 pub mod status;
 pub mod store;
 pub mod topic;
@@ -80,12 +79,15 @@ pub mod untrusted;
 
 pub use adapter::{Adapter, Component, ComponentContext};
 pub use backoff::{Backoff, Reconnect};
-pub use engine::{ConnectionState, Counters, Engine};
-pub use envelope::{
-    DeadLetterInfo, Envelope, GatewayId, Headers, HeadersError, Principal, SessionRef, Trace, Via,
-    ViaError,
+pub use engine::{
+    Ack, AckAction, AckTag, Completer, ConnectionState, Counters, Delivery, DeliveryId, Engine,
+    REMOVED_FILTER, SinkHandle, SourceHandle,
 };
-pub use headers::HeaderType;
+pub use envelope::{
+    DeadLetterInfo, Envelope, GatewayId, Principal, SessionRef, Trace, Via, ViaError,
+};
+pub use futures_core::future::BoxFuture;
+pub use headers::{HeaderType, Headers, HeadersError};
 #[cfg(feature = "test-util")]
 pub use memory::MemoryRouteTable;
 pub use message_id::MessageId;
@@ -99,13 +101,12 @@ pub use rejection::Rejection;
 pub use request_failure::RequestFailure;
 pub use route::{
     AckOn, DeliveryClass, HeaderNames, NameRejected, NamedLoss, Pattern, RetainPolicy, Route,
-    RouteId, TopicMapping,
+    TopicMapping,
 };
-pub use route_table::{BoxFuture, RouteTable, RouteTableError};
+pub use route_id::RouteId;
+pub use route_table::{RouteTable, RouteTableError};
 pub use scope::{ShutdownSummary, TaskScope};
 pub use session::SessionKey;
-pub use sink::{Completer, Delivery, DeliveryId, SinkHandle};
-pub use source::{Ack, AckAction, AckTag, REMOVED_FILTER, SourceHandle};
 pub use store::{CommitToken, MemoryStore, Store, StoreError};
 pub use topic::Topic;
 pub use untrusted::Untrusted;

@@ -4,28 +4,29 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::future::{Future, ready};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_core::Filter;
 
+use crate::BoxFuture;
 use crate::adapter::{ComponentContext, Process};
 use crate::engine::{
-    ConnectionState, Counters, DeadLetter, DeadLetterTarget, End, Engine, RouteEnds, RouteSettings,
-    RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
+    Completer, ConnectionState, Counters, DeadLetter, DeadLetterTarget, DeliveryId, End, Engine,
+    RouteEnds, RouteSettings, RouteStore, Rows, SinkHandle, SourceHandle, SpoolContents, SpoolRow,
+    StoreFuture, StoreUnavailable,
 };
 use crate::envelope::Envelope;
 use crate::metrics::MetricsScope;
 use crate::outcome::{DropCause, Outcome, Refusal};
-use crate::route::RouteId;
-use crate::route_table::{BoxFuture, RouteTable, RouteTableError};
-use crate::sink::{Completer, DeliveryId, SinkHandle};
-use crate::source::SourceHandle;
+use crate::route_id::RouteId;
+use crate::route_table::{RouteTable, RouteTableError};
 
 /// A route table for tests. Clones share their routes. Adding a route needs a tokio runtime.
 #[derive(Debug, Clone, Default)]
@@ -93,7 +94,7 @@ impl MemoryRouteTable {
             ends,
         }));
         let receiver = probe.clone();
-        self.lock().tasks.spawn(async move {
+        self.routes.lock().tasks.spawn(async move {
             let mut deliveries = Vec::new();
             while sink.recv_many(&mut deliveries, 256).await.is_some() {
                 for delivery in deliveries.drain(..) {
@@ -115,7 +116,11 @@ impl MemoryRouteTable {
             pass_through: true,
             max_in_flight,
             buffer_bytes: usize::MAX / 2,
-            dead_letter: self.lock().dead_letter.unwrap_or(DeadLetterTarget::Discard),
+            dead_letter: self
+                .routes
+                .lock()
+                .dead_letter
+                .unwrap_or(DeadLetterTarget::Discard),
             ..RouteSettings::default()
         }
     }
@@ -128,7 +133,7 @@ impl MemoryRouteTable {
         let engine = Engine::new(route.into(), Some(Arc::new(store)));
         let ends = engine.prepare(settings);
         ends.activate();
-        let mut routes = self.lock();
+        let mut routes = self.routes.lock();
         routes.tasks.spawn(engine.run(CancellationToken::new()));
         routes.ends.insert(route.into(), (ends.clone(), end));
         ends
@@ -136,7 +141,7 @@ impl MemoryRouteTable {
 
     /// Removes and closes a route, as a reload does.
     pub fn remove(&self, route: &str) {
-        if let Some((ends, _)) = self.lock().ends.remove(&route.into()) {
+        if let Some((ends, _)) = self.routes.lock().ends.remove(&route.into()) {
             ends.close();
         }
     }
@@ -147,7 +152,7 @@ impl MemoryRouteTable {
     /// Panics if there is no such route.
     #[must_use]
     pub fn route(&self, route: &str) -> Engine {
-        self.lock().ends[&route.into()].0.engine().clone()
+        self.routes.lock().ends[&route.into()].0.engine().clone()
     }
 
     /// Returns a route's counters.
@@ -163,21 +168,21 @@ impl MemoryRouteTable {
     /// its first report.
     #[must_use]
     pub fn state_of(&self, route: &str) -> Option<ConnectionState> {
-        let (ends, end) = self.lock().ends.get(&route.into())?.clone();
+        let (ends, end) = self.routes.lock().ends.get(&route.into())?.clone();
         ends.has_reported().then(|| ends.state(end))
     }
 
     /// Returns the filters that the sink last passed to [`RouteTable::subscribe_on_demand`].
     #[must_use]
     pub fn demanded_filters(&self, route: &str) -> Option<Vec<String>> {
-        let routes = self.lock();
+        let routes = self.routes.lock();
         let filters = routes.demanded_filters.get(&route.into())?.iter();
         Some(filters.map(|filter| filter.as_str().to_owned()).collect())
     }
 
     /// Sets the result of [`RouteTable::has_demand`], which is true at first.
     pub fn set_demand(&self, route: &str, has_demand: bool) {
-        let mut routes = self.lock();
+        let mut routes = self.routes.lock();
         routes.without_demand.retain(|id| id.as_str() != route);
         routes
             .without_demand
@@ -186,7 +191,7 @@ impl MemoryRouteTable {
 
     /// Sets whether [`RouteTable::subscribe_on_demand`] succeeds.
     pub fn accept_subscriptions(&self, accepts: bool) {
-        self.lock().rejects_subscriptions = !accepts;
+        self.routes.lock().rejects_subscriptions = !accepts;
     }
 
     /// Makes all routes, including later ones, store dead letters.
@@ -194,24 +199,12 @@ impl MemoryRouteTable {
         self.set_dead_letter(DeadLetterTarget::Store);
     }
 
-    /// Makes all routes, including later ones, stop at a rejected message.
-    pub fn stop_on_rejection(&self) {
-        self.set_dead_letter(DeadLetterTarget::Stop);
-    }
-
     /// Sets the dead-letter target of all routes, including later ones.
     pub fn set_dead_letter(&self, target: DeadLetterTarget) {
-        let mut routes = self.lock();
+        let mut routes = self.routes.lock();
         routes.dead_letter = Some(target);
         for (ends, _) in routes.ends.values() {
             ends.engine().lock().core.set_dead_letter(target);
-        }
-    }
-
-    /// Resumes the routes that have stopped.
-    pub fn resume_all(&self) {
-        for (ends, _) in self.lock().ends.values() {
-            ends.engine().resume();
         }
     }
 
@@ -223,18 +216,15 @@ impl MemoryRouteTable {
         dead_letters.map(parts).collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, Routes> {
-        lock(&self.routes)
-    }
-
     fn ends(&self, route: &RouteId) -> Result<RouteEnds, RouteTableError> {
-        let ends = self.lock().ends.get(route).map(|(ends, _)| ends.clone());
+        let ends = self
+            .routes
+            .lock()
+            .ends
+            .get(route)
+            .map(|(ends, _)| ends.clone());
         ends.ok_or(RouteTableError::UnknownRoute)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RouteTable for MemoryRouteTable {
@@ -247,11 +237,11 @@ impl RouteTable for MemoryRouteTable {
     }
 
     fn has_demand(&self, route: &RouteId) -> bool {
-        !self.lock().without_demand.contains(route)
+        !self.routes.lock().without_demand.contains(route)
     }
 
     fn subscribe_on_demand(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
-        let mut routes = self.lock();
+        let mut routes = self.routes.lock();
         if routes.rejects_subscriptions && !filters.is_empty() {
             return Err(Refusal::LimitExceeded(None));
         }
@@ -274,7 +264,7 @@ impl MemoryRouteStore {
     /// Returns the dead letters.
     #[must_use]
     pub fn dead_letters(&self) -> Vec<DeadLetter> {
-        lock(&self.dead_letters).clone()
+        self.dead_letters.lock().clone()
     }
 
     /// Makes writes fail, or succeed again.
@@ -290,7 +280,7 @@ impl MemoryRouteStore {
 
 impl RouteStore for MemoryRouteStore {
     fn recovered(&self) -> SpoolContents {
-        let rows = lock(&self.rows);
+        let rows = self.rows.lock();
         let bounds = rows.keys().next().zip(rows.keys().next_back());
         SpoolContents {
             range: bounds.map_or(0..0, |(first, last)| *first..last + 1),
@@ -300,11 +290,11 @@ impl RouteStore for MemoryRouteStore {
     }
 
     fn append(&self, rows: Vec<(u64, Arc<Envelope>)>) -> StoreFuture<'_, ()> {
-        self.write(|| lock(&self.rows).extend(rows))
+        self.write(|| self.rows.lock().extend(rows))
     }
 
     fn read(&self, selection: Rows) -> StoreFuture<'_, Vec<SpoolRow>> {
-        let rows = lock(&self.rows);
+        let rows = self.rows.lock();
         let found: Vec<_> = match selection {
             Rows::Range(range, limit) => rows.range(range).take(limit).collect(),
             Rows::List(seqs) => seqs
@@ -320,7 +310,7 @@ impl RouteStore for MemoryRouteStore {
     }
 
     fn remove(&self, seqs: Vec<u64>) -> StoreFuture<'_, ()> {
-        let mut rows = lock(&self.rows);
+        let mut rows = self.rows.lock();
         for seq in seqs {
             rows.remove(&seq);
         }
@@ -328,7 +318,7 @@ impl RouteStore for MemoryRouteStore {
     }
 
     fn dead_letter(&self, letter: DeadLetter) -> StoreFuture<'_, ()> {
-        self.write(|| lock(&self.dead_letters).push(letter))
+        self.write(|| self.dead_letters.lock().push(letter))
     }
 
     fn append_history(&self, _: Vec<Arc<Envelope>>) -> BoxFuture<'_, ()> {
@@ -363,12 +353,12 @@ struct ProbeState {
 impl IngressProbe {
     /// Sets the outcome for messages after the scripted ones.
     pub fn set_outcome(&self, outcome: Outcome) {
-        self.lock().default_outcome = outcome;
+        self.0.state.lock().default_outcome = outcome;
     }
 
     /// Scripts the outcome of one more message.
     pub fn then(&self, outcome: Outcome) -> &Self {
-        self.lock().script.push_back(outcome);
+        self.0.state.lock().script.push_back(outcome);
         self
     }
 
@@ -389,12 +379,12 @@ impl IngressProbe {
 
     /// Holds received messages without completing them until they are released.
     pub fn hold(&self) {
-        self.lock().holds = true;
+        self.0.state.lock().holds = true;
     }
 
     /// Completes the next `messages` held messages, including ones that have not arrived yet.
     pub fn release(&self, messages: usize) {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         state.releases += messages;
         let count = state.releases.min(state.held.len());
         state.releases -= count;
@@ -403,7 +393,7 @@ impl IngressProbe {
 
     /// Completes all held messages and stops holding new ones.
     pub fn release_all(&self) {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         state.holds = false;
         self.0.completer.complete(state.held.drain(..));
     }
@@ -411,7 +401,7 @@ impl IngressProbe {
     /// Returns the number of held messages.
     #[must_use]
     pub fn held(&self) -> usize {
-        self.lock().held.len()
+        self.0.state.lock().held.len()
     }
 
     /// Waits for the next message.
@@ -431,13 +421,13 @@ impl IngressProbe {
     /// Returns the next message, if one has arrived.
     #[must_use]
     pub fn try_next(&self) -> Option<Envelope> {
-        self.lock().received.pop_front()
+        self.0.state.lock().received.pop_front()
     }
 
     /// Returns the number of messages that have arrived.
     #[must_use]
     pub fn seen(&self) -> u64 {
-        self.lock().seen
+        self.0.state.lock().seen
     }
 
     /// Closes the route.
@@ -456,12 +446,8 @@ impl IngressProbe {
         self.0.completer.set_state(state);
     }
 
-    fn lock(&self) -> MutexGuard<'_, ProbeState> {
-        lock(&self.0.state)
-    }
-
     fn receive(&self, id: DeliveryId, envelope: Envelope) {
-        let mut state = self.lock();
+        let mut state = self.0.state.lock();
         state.seen += 1;
         if state.received.len() >= MemoryRouteTable::MAX_BUFFERED {
             state.received.pop_front();

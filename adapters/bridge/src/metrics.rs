@@ -112,82 +112,131 @@ macro_rules! metrics {
 }
 
 metrics! {
-    BUILD_INFO: Gauge "build_info" ["version", "commit", "target"] "Always 1; the labels identify the build.";
-    START_TIME: Gauge "start_time_seconds" [] "Process start time, in seconds since the Unix epoch.";
+    BUILD_INFO: Gauge "build_info" ["version", "commit", "target"]
+        "Always 1; the labels identify the build.";
+    START_TIME: Gauge "start_time_seconds" []
+        "Process start time, in seconds since the Unix epoch.";
     READY: Gauge "ready" [] "1 when the gateway is ready for traffic.";
     DRAINING: Gauge "draining" [] "1 while the gateway is shutting down.";
-    CONFIG_GENERATION: Gauge "config_generation" [] "Generation number of the active configuration.";
-    CONFIG_LAST_RELOAD_SUCCESS: Gauge "config_last_reload_success" [] "1 when the last reload was applied.";
-    CONFIG_LAST_RELOAD_TIMESTAMP: Gauge "config_last_reload_timestamp_seconds" [] "Time of the last reload attempt, in seconds since the Unix epoch.";
+    CONFIG_GENERATION: Gauge "config_generation" []
+        "Generation number of the active configuration.";
+    CONFIG_LAST_RELOAD_SUCCESS: Gauge "config_last_reload_success" []
+        "1 when the last reload was applied.";
+    CONFIG_LAST_RELOAD_TIMESTAMP: Gauge "config_last_reload_timestamp_seconds" []
+        "Time of the last reload attempt, in seconds since the Unix epoch.";
     RELOADS: Counter "reloads_total" ["result"] "Reloads by result.";
 
     ROUTE_RECEIVED: Counter "route_received_total" ["route"] "Messages that entered the route.";
-    ROUTE_RECEIVED_BYTES: Counter "route_received_bytes_total" ["route"] "Payload bytes that entered the route.";
-    ROUTE_DELIVERED: Counter "route_delivered_total" ["route"] "Messages delivered at the acknowledgement level that the route requires.";
-    ROUTE_DELIVERED_BYTES: Counter "route_delivered_bytes_total" ["route"] "Payload bytes of delivered messages.";
-    ROUTE_FILTERED: Counter "route_filtered_total" ["route"] "Messages that did not match the route's conditions.";
-    ROUTE_DROPPED: Counter "route_dropped_total" ["route", "cause"] "Messages dropped by the route, by cause.";
-    ROUTE_DEAD_LETTERED: Counter "route_dead_lettered_total" ["route", "cause"] "Messages dead-lettered, by cause.";
+    ROUTE_RECEIVED_BYTES: Counter "route_received_bytes_total" ["route"]
+        "Payload bytes that entered the route.";
+    ROUTE_DELIVERED: Counter "route_delivered_total" ["route"]
+        "Messages delivered at the acknowledgement level that the route requires.";
+    ROUTE_DELIVERED_BYTES: Counter "route_delivered_bytes_total" ["route"]
+        "Payload bytes of delivered messages.";
+    ROUTE_FILTERED: Counter "route_filtered_total" ["route"]
+        "Messages that did not match the route's conditions.";
+    ROUTE_DROPPED: Counter "route_dropped_total" ["route", "cause"]
+        "Messages dropped by the route, by cause.";
+    ROUTE_DEAD_LETTERED: Counter "route_dead_lettered_total" ["route", "cause"]
+        "Messages dead-lettered, by cause.";
     ROUTE_EXPIRED: Counter "route_expired_total" ["route"] "Messages that expired before delivery.";
-    ROUTE_RETRIES: Counter "route_retries_total" ["route", "cause"] "Delivery retries, by the cause of the previous failure.";
-    ROUTE_REQUEUED: Counter "route_requeued_total" ["route"] "Messages returned to a source that will redeliver them.";
-    ROUTE_DUPLICATES_POSSIBLE: Counter "route_duplicates_possible_total" ["route"] "Resent messages that may be duplicates at the destination.";
-    ROUTE_DUPLICATES_SUPPRESSED: Counter "route_duplicates_suppressed_total" ["route"] "Messages skipped because their ID was already delivered.";
-    ROUTE_INDETERMINATE: Counter "route_indeterminate_total" ["route"] "Delivery attempts with an unknown outcome.";
-    ROUTE_COPIES_DROPPED: Counter "route_copies_dropped_total" ["route", "cause"] "Fan-out copies dropped for individual subscribers, by cause.";
+    ROUTE_RETRIES: Counter "route_retries_total" ["route", "cause"]
+        "Delivery retries, by the cause of the previous failure.";
+    ROUTE_REQUEUED: Counter "route_requeued_total" ["route"]
+        "Messages returned to a source that will redeliver them.";
+    ROUTE_DUPLICATES_POSSIBLE: Counter "route_duplicates_possible_total" ["route"]
+        "Resent messages that may be duplicates at the destination.";
+    ROUTE_DUPLICATES_SUPPRESSED: Counter "route_duplicates_suppressed_total" ["route"]
+        "Messages skipped because their ID was already delivered.";
+    ROUTE_INDETERMINATE: Counter "route_indeterminate_total" ["route"]
+        "Delivery attempts with an unknown outcome.";
+    ROUTE_COPIES_DROPPED: Counter "route_copies_dropped_total" ["route", "cause"]
+        "Fan-out copies dropped for individual subscribers, by cause.";
     ROUTE_IN_FLIGHT: Gauge "route_in_flight" ["route"] "Messages in flight to the destination.";
     ROUTE_QUEUED: Gauge "route_queued" ["route"] "Messages queued in the route.";
     ROUTE_QUEUED_BYTES: Gauge "route_queued_bytes" ["route"] "Payload bytes queued in the route.";
-    ROUTE_SPOOLED_BYTES: Gauge "route_spooled_bytes" ["route"] "Queued payload bytes that are held only in the disk spool.";
-    ROUTE_DEAD_LETTERS: Gauge "route_dead_letters" ["route"] "Dead letters currently stored for the route.";
-    ROUTE_DEAD_LETTERS_REMOVED: Counter "route_dead_letters_removed_total" ["route"] "Dead letters that were removed to make room for newer ones.";
-    ROUTE_OLDEST_AGE: Gauge "route_oldest_age_seconds" ["route"] "Age of the oldest message in the route.";
-    ROUTE_DIFFERENCE: Gauge "route_conservation_difference" ["route"] "Messages received but not accounted for; a persistent value other than 0 is a bug.";
+    ROUTE_SPOOLED_BYTES: Gauge "route_spooled_bytes" ["route"]
+        "Queued payload bytes that are held only in the disk spool.";
+    ROUTE_DEAD_LETTERS: Gauge "route_dead_letters" ["route"]
+        "Dead letters currently stored for the route.";
+    ROUTE_DEAD_LETTERS_REMOVED: Counter "route_dead_letters_removed_total" ["route"]
+        "Dead letters that were removed to make room for newer ones.";
+    ROUTE_OLDEST_AGE: Gauge "route_oldest_age_seconds" ["route"]
+        "Age of the oldest message in the route.";
+    ROUTE_DIFFERENCE: Gauge "route_conservation_difference" ["route"]
+        "Messages received but not accounted for; a persistent value other than 0 is a bug.";
     ROUTE_STATE: Gauge "route_state" ["route", "state"] "1 for the current state of the route.";
-    ROUTE_BREAKER_STATE: Gauge "route_breaker_state" ["route", "state"] "1 for the current state of the route's circuit breaker.";
-    ROUTE_TENANT: Gauge "route_tenant" ["route", "tenant"] "Always 1; the label identifies the route's tenant.";
-    ROUTE_LATENCY: Histogram "route_latency_seconds" ["route"] "Time from receiving a message to its final outcome.";
+    ROUTE_BREAKER_STATE: Gauge "route_breaker_state" ["route", "state"]
+        "1 for the current state of the route's circuit breaker.";
+    ROUTE_TENANT: Gauge "route_tenant" ["route", "tenant"]
+        "Always 1; the label identifies the route's tenant.";
+    ROUTE_LATENCY: Histogram "route_latency_seconds" ["route"]
+        "Time from receiving a message to its final outcome.";
     ROUTE_ATTEMPT: Histogram "route_attempt_seconds" ["route"] "Duration of each delivery attempt.";
-    ROUTE_REFUSED: Counter "route_refused_total" ["route", "cause"] "Transfers, requests and subscriptions of weida peers refused at the route's path.";
-    ROUTE_REDIALS: Counter "route_redials_total" ["route"] "Reconnects to the route's weida destination or publisher.";
-    ROUTE_REPORTS_LOST: Counter "route_reports_lost_total" ["route", "cause"] "Delivery reports that could not be sent to weida pushers, by cause.";
-    LOOP_SUPPRESSED: Counter "loop_suppressed_total" ["route", "how"] "Messages dropped by loop detection.";
-    NAMES_RESPELLED: Counter "names_respelled_total" ["route"] "Topic names that changed because they have no reversible mapping.";
+    ROUTE_REFUSED: Counter "route_refused_total" ["route", "cause"]
+        "Transfers, requests and subscriptions of weida peers refused at the route's path.";
+    ROUTE_REDIALS: Counter "route_redials_total" ["route"]
+        "Reconnects to the route's weida destination or publisher.";
+    ROUTE_REPORTS_LOST: Counter "route_reports_lost_total" ["route", "cause"]
+        "Delivery reports that could not be sent to weida pushers, by cause.";
+    LOOP_SUPPRESSED: Counter "loop_suppressed_total" ["route", "how"]
+        "Messages dropped by loop detection.";
+    NAMES_RESPELLED: Counter "names_respelled_total" ["route"]
+        "Topic names that changed because they have no reversible mapping.";
 
     LISTENER_SESSIONS: Gauge "listener_sessions" ["listener"] "Sessions of the listener.";
-    LISTENER_ACCEPTED: Counter "listener_accepted_total" ["listener"] "Client connections accepted.";
-    LISTENER_CLOSED: Counter "listener_closed_total" ["listener", "reason"] "Client connections closed, by reason.";
-    LISTENER_REFUSED: Counter "listener_refused_total" ["listener", "op", "cause"] "Client operations refused, by operation and cause.";
-    LISTENER_HANDSHAKE: Histogram "listener_handshake_seconds" ["listener"] "Time from accepting a connection to completing its handshake.";
-    SESSION_TAKEOVERS: Counter "session_takeovers_total" ["listener", "same_principal"] "Attempts by a new connection to take over a connected session.";
+    LISTENER_ACCEPTED: Counter "listener_accepted_total" ["listener"]
+        "Client connections accepted.";
+    LISTENER_CLOSED: Counter "listener_closed_total" ["listener", "reason"]
+        "Client connections closed, by reason.";
+    LISTENER_REFUSED: Counter "listener_refused_total" ["listener", "op", "cause"]
+        "Client operations refused, by operation and cause.";
+    LISTENER_HANDSHAKE: Histogram "listener_handshake_seconds" ["listener"]
+        "Time from accepting a connection to completing its handshake.";
+    SESSION_TAKEOVERS: Counter "session_takeovers_total" ["listener", "same_principal"]
+        "Attempts by a new connection to take over a connected session.";
 
     BROKER_UP: Gauge "broker_up" ["broker"] "1 while connected.";
-    BROKER_CONNECTS: Counter "broker_connects_total" ["broker"] "Connections established to the broker.";
-    BROKER_DISCONNECTS: Counter "broker_disconnects_total" ["broker", "reason"] "Broker connections closed, by reason.";
-    BROKER_RTT: Gauge "broker_rtt_seconds" ["broker"] "Round-trip time of the last protocol-level ping, or 0 if there was none.";
-    BROKER_IN_FLIGHT: Gauge "broker_in_flight" ["broker"] "Messages sent to the broker and not yet acknowledged.";
-    BROKER_SEND_WINDOW: Gauge "broker_send_window" ["broker"] "Maximum number of unacknowledged messages that the broker allows, or 0 if unknown.";
+    BROKER_CONNECTS: Counter "broker_connects_total" ["broker"]
+        "Connections established to the broker.";
+    BROKER_DISCONNECTS: Counter "broker_disconnects_total" ["broker", "reason"]
+        "Broker connections closed, by reason.";
+    BROKER_RTT: Gauge "broker_rtt_seconds" ["broker"]
+        "Round-trip time of the last protocol-level ping, or 0 if there was none.";
+    BROKER_IN_FLIGHT: Gauge "broker_in_flight" ["broker"]
+        "Messages sent to the broker and not yet acknowledged.";
+    BROKER_SEND_WINDOW: Gauge "broker_send_window" ["broker"]
+        "Maximum number of unacknowledged messages that the broker allows, or 0 if unknown.";
 
     PEER_CONNECTIONS: Gauge "peer_connections" ["direction"] "Connections to weida peers.";
-    PEER_ARRIVALS_LOST: Counter "peer_arrivals_lost_total" [] "Transfers from disconnected peers that were still unread at shutdown.";
-    QUIC_PACKETS_LOST: Counter "quic_packets_lost_total" ["direction"] "QUIC packets declared lost.";
+    PEER_ARRIVALS_LOST: Counter "peer_arrivals_lost_total" []
+        "Transfers from disconnected peers that were still unread at shutdown.";
+    QUIC_PACKETS_LOST: Counter "quic_packets_lost_total" ["direction"]
+        "QUIC packets declared lost.";
     QUIC_UDP_BYTES: Counter "quic_udp_bytes_total" ["direction"] "Bytes of UDP payload.";
     QUIC_UDP_DATAGRAMS: Counter "quic_udp_datagrams_total" ["direction"] "UDP datagrams.";
-    QUIC_UDP_IOS: Counter "quic_udp_ios_total" ["direction"] "UDP system calls; datagrams divided by this is the batching factor.";
+    QUIC_UDP_IOS: Counter "quic_udp_ios_total" ["direction"]
+        "UDP system calls; datagrams divided by this is the batching factor.";
 
     STORE_WRITE: Histogram "store_write_seconds" [] "Duration of store writes, excluding the sync.";
     STORE_SYNC: Histogram "store_sync_seconds" [] "Duration of store syncs.";
     STORE_BATCH_MESSAGES: Histogram "store_batch_messages" [] "Writes committed per sync.";
     STORE_BYTES: Gauge "store_bytes" [] "Bytes in the store.";
-    STORE_MESSAGES: Gauge "store_messages" [] "Rows in the store: messages, sessions, subscriptions.";
-    STORE_FREE_DISK_BYTES: Gauge "store_free_disk_bytes" [] "Free bytes on the store's file system.";
+    STORE_MESSAGES: Gauge "store_messages" []
+        "Rows in the store: messages, sessions, subscriptions.";
+    STORE_FREE_DISK_BYTES: Gauge "store_free_disk_bytes" []
+        "Free bytes on the store's file system.";
     STORE_ERRORS: Counter "store_errors_total" ["kind"] "Store operations that failed.";
 
-    TLS_CERTIFICATE_EXPIRY: Gauge "tls_certificate_expiry_timestamp_seconds" ["listener"] "Expiry time of the listener's certificate, in seconds since the Unix epoch.";
-    MEMORY_PRESSURE: Gauge "memory_pressure" [] "Memory pressure: 0 none, 1 refusing new sessions, 2 reading paused.";
+    TLS_CERTIFICATE_EXPIRY: Gauge "tls_certificate_expiry_timestamp_seconds" ["listener"]
+        "Expiry time of the listener's certificate, in seconds since the Unix epoch.";
+    MEMORY_PRESSURE: Gauge "memory_pressure" []
+        "Memory pressure: 0 none, 1 refusing new sessions, 2 reading paused.";
     ADMIN_REQUESTS: Counter "admin_requests_total" ["handler", "code"] "Requests to the admin API.";
-    LOG_SUPPRESSED: Counter "log_suppressed_total" [] "Log lines dropped by rate limiting or because the log output was too slow.";
-    SPANS: Counter "spans_total" ["result"] "Trace spans by result: exported, queue_full, or not_taken (export failed).";
+    LOG_SUPPRESSED: Counter "log_suppressed_total" []
+        "Log lines dropped by rate limiting or because the log output was too slow.";
+    SPANS: Counter "spans_total" ["result"]
+        "Trace spans by result: exported, queue_full, or not_taken (export failed).";
     AUDIT_LINES: Counter "audit_lines_total" [] "Audit lines written.";
 }
 
@@ -202,7 +251,10 @@ pub const SIZE_BUCKETS: [f64; 8] = [1.0, 4.0, 16.0, 64.0, 256.0, 1024.0, 4096.0,
 
 /// Declares an enum for a closed set of label values.
 macro_rules! values {
-    ($(#[$doc:meta])* $type:ident: $($(#[$variant_doc:meta])* $variant:ident = $value:literal,)+) => {
+    (
+        $(#[$doc:meta])* $type:ident:
+        $($(#[$variant_doc:meta])* $variant:ident = $value:literal,)+
+    ) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         pub enum $type {
@@ -379,22 +431,27 @@ mod tests {
         };
         assert_eq!(
             of("route_").join(" "),
-            "route_received_total(route) route_received_bytes_total(route) route_delivered_total(route) \
-             route_delivered_bytes_total(route) route_filtered_total(route) route_dropped_total(route,cause) \
-             route_dead_lettered_total(route,cause) route_expired_total(route) route_retries_total(route,cause) \
-             route_requeued_total(route) route_duplicates_possible_total(route) \
-             route_duplicates_suppressed_total(route) route_indeterminate_total(route) \
-             route_copies_dropped_total(route,cause) route_in_flight(route) route_queued(route) \
-             route_queued_bytes(route) route_spooled_bytes(route) route_dead_letters(route) \
+            "route_received_total(route) route_received_bytes_total(route) \
+             route_delivered_total(route) route_delivered_bytes_total(route) \
+             route_filtered_total(route) route_dropped_total(route,cause) \
+             route_dead_lettered_total(route,cause) route_expired_total(route) \
+             route_retries_total(route,cause) route_requeued_total(route) \
+             route_duplicates_possible_total(route) route_duplicates_suppressed_total(route) \
+             route_indeterminate_total(route) route_copies_dropped_total(route,cause) \
+             route_in_flight(route) route_queued(route) route_queued_bytes(route) \
+             route_spooled_bytes(route) route_dead_letters(route) \
              route_dead_letters_removed_total(route) route_oldest_age_seconds(route) \
-             route_conservation_difference(route) route_state(route,state) route_breaker_state(route,state) \
-             route_tenant(route,tenant) route_latency_seconds(route) route_attempt_seconds(route) \
-             route_refused_total(route,cause) route_redials_total(route) route_reports_lost_total(route,cause)"
+             route_conservation_difference(route) route_state(route,state) \
+             route_breaker_state(route,state) route_tenant(route,tenant) \
+             route_latency_seconds(route) route_attempt_seconds(route) \
+             route_refused_total(route,cause) route_redials_total(route) \
+             route_reports_lost_total(route,cause)"
         );
         assert_eq!(
             of("listener_").join(" "),
-            "listener_sessions(listener) listener_accepted_total(listener) listener_closed_total(listener,reason) \
-             listener_refused_total(listener,op,cause) listener_handshake_seconds(listener)"
+            "listener_sessions(listener) listener_accepted_total(listener) \
+             listener_closed_total(listener,reason) listener_refused_total(listener,op,cause) \
+             listener_handshake_seconds(listener)"
         );
     }
 
@@ -406,8 +463,8 @@ mod tests {
             .collect();
         assert_eq!(
             values.join(" "),
-            "not_authenticated not_authorized bad_name name_too_long too_large meta_too_large limit \
-             rate_limited label_in_use banned draining unsupported malformed internal"
+            "not_authenticated not_authorized bad_name name_too_long too_large meta_too_large \
+             limit rate_limited label_in_use banned draining unsupported malformed internal"
         );
     }
 

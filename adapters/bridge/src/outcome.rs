@@ -5,8 +5,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use weida_core::PeerIdentity;
 
-use crate::envelope::Headers;
-use crate::route::AckOn;
+use crate::headers::Headers;
 
 /// The result of delivering one message.
 #[derive(Debug, Clone, PartialEq)]
@@ -75,19 +74,6 @@ impl Outcome {
             | Self::Expired
             | Self::Unavailable
             | Self::Indeterminate => None,
-        }
-    }
-
-    /// Returns whether the outcome meets the `ack_on` setting `ack`.
-    ///
-    /// A level satisfies all lower levels. Only a reply satisfies `AckOn::Reply`. The source may
-    /// still be acknowledged if this returns false, for example after dead-lettering; see
-    /// `docs/delivery.md`.
-    #[must_use]
-    pub fn satisfies(&self, ack: AckOn) -> bool {
-        match ack.level() {
-            Some(required) => self.reached().is_some_and(|reached| reached >= required),
-            None => matches!(self, Self::Reply(_)),
         }
     }
 

@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,43 +14,8 @@ use crate::names::{
     Captures, NameError, ReservedNameError, ReservedNames, Template, TopicSyntax, WEIDA,
 };
 use crate::outcome::{DropCause, Level};
+use crate::route_id::RouteId;
 use crate::topic::Topic;
-
-/// The name of a configured route. Cloning is cheap.
-#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct RouteId(Arc<str>);
-
-impl RouteId {
-    /// Creates an ID from the configured name.
-    #[must_use]
-    pub fn new(name: &str) -> Self {
-        Self(Arc::from(name))
-    }
-
-    /// Returns the name. It comes from the configuration, so it is safe as a metric label.
-    #[must_use]
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl From<&str> for RouteId {
-    fn from(name: &str) -> Self {
-        Self::new(name)
-    }
-}
-
-impl fmt::Display for RouteId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for RouteId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "RouteId({})", self.0)
-    }
-}
 
 /// The settings of a route that its source and its sink need.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -237,7 +201,7 @@ fn nats_server_name(topic: &Topic, source: &TopicSyntax) -> Result<String, NameE
     let from_mqtt = source.separator() == '/';
     let name = topic.to_syntax(&WEIDA.unbounded())?;
     if from_mqtt && topic.syntax() != source {
-        // Version 0.2 stored topics after mapping them.
+        // Earlier builds stored topics after mapping them.
         return Ok(name);
     }
     let mut out = String::with_capacity(name.len() + 8);
@@ -328,7 +292,7 @@ pub enum DeliveryClass {
 /// The level at which the source of a message is acknowledged.
 ///
 /// The first five variants correspond to [`Level`]. `Reply` implies only `Receipt`, so this type is
-/// not ordered. Use [`Outcome::satisfies`](crate::Outcome::satisfies) to compare.
+/// not ordered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum AckOn {
@@ -401,87 +365,28 @@ impl fmt::Display for NamedLoss {
     }
 }
 
-/// The error for a string that names no variant of a configuration enum.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{got:?} is not one of {expected}")]
-pub struct UnknownValue {
-    /// The string.
-    pub got: String,
-    /// The valid values, separated by commas.
-    pub expected: &'static str,
+impl fmt::Display for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
-/// Implements `FromStr` and `Display` for a configuration enum.
-macro_rules! words {
-    ($type:ident: $($variant:ident = $word:literal),+; $expected:literal) => {
-        impl $type {
-            /// All values, in declaration order.
-            pub const ALL: &'static [Self] = &[$(Self::$variant),+];
-        }
-
-        impl FromStr for $type {
-            type Err = UnknownValue;
-
-            fn from_str(word: &str) -> Result<Self, UnknownValue> {
-                match word {
-                    $($word => Ok(Self::$variant),)+
-                    _ => Err(UnknownValue { got: word.to_owned(), expected: $expected }),
-                }
-            }
-        }
-
-        impl fmt::Display for $type {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(match self {
-                    $(Self::$variant => $word,)+
-                })
-            }
-        }
-    };
+impl fmt::Display for DeliveryClass {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
 }
 
-words!(Pattern: Publish = "publish", Push = "push", Request = "request", Subscribe = "subscribe", Pull = "pull", Reply = "reply";
-    "publish, push, request, subscribe, pull, reply");
-words!(DeliveryClass: AtMostOnce = "at-most-once", AtLeastOnce = "at-least-once"; "at-most-once, at-least-once");
-words!(AckOn: Sent = "sent", Receipt = "receipt", Accepted = "accepted", Stored = "stored", Processed = "processed", Reply = "reply";
-    "sent, receipt, accepted, stored, processed, reply");
-words!(RetainPolicy: AsPublished = "as-published", Strip = "strip", NeverForward = "never-forward";
-    "as-published, strip, never-forward");
+impl fmt::Display for AckOn {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn configuration_values_round_trip() {
-        for pattern in Pattern::ALL {
-            assert_eq!(pattern.to_string().parse::<Pattern>().unwrap(), *pattern);
-        }
-        for ack in AckOn::ALL {
-            assert_eq!(ack.to_string().parse::<AckOn>().unwrap(), *ack);
-        }
-        for class in DeliveryClass::ALL {
-            assert_eq!(class.to_string().parse::<DeliveryClass>().unwrap(), *class);
-        }
-        for retain in RetainPolicy::ALL {
-            assert_eq!(retain.to_string().parse::<RetainPolicy>().unwrap(), *retain);
-        }
-    }
-
-    #[test]
-    fn unknown_value_error_lists_the_valid_ones() {
-        assert!("at-least-once".parse::<DeliveryClass>().is_ok());
-        let error = "best_effort".parse::<DeliveryClass>().unwrap_err();
-        assert_eq!(
-            error.to_string(),
-            "\"best_effort\" is not one of at-most-once, at-least-once"
-        );
-    }
-
-    const MQTT: TopicSyntax = TopicSyntax::new('/')
-        .single_level("+")
-        .multi_level("#")
-        .reserve("+#\0");
+    use crate::names::syntax::MQTT;
 
     fn name(route: &Route, topic: Topic) -> String {
         let envelope = Envelope::new(topic, bytes::Bytes::new(), tokio::time::Instant::now());

@@ -2,19 +2,13 @@
 
 use std::any::Any;
 use std::fmt;
-use std::future::Future;
-use std::pin::Pin;
 
 use weida_core::Filter;
 
+use crate::engine::{SinkHandle, SourceHandle};
 use crate::outcome::Refusal;
 use crate::rejection::Rejection;
-use crate::route::RouteId;
-use crate::sink::SinkHandle;
-use crate::source::SourceHandle;
-
-/// A boxed future.
-pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+use crate::route_id::RouteId;
 
 /// The routes of one configuration. Adapters reach them through
 /// [`ComponentContext`](crate::ComponentContext).

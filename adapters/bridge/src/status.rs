@@ -1,8 +1,9 @@
 //! The connection status of a broker, shared between its component and the admin API.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use slab::Slab;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -155,7 +156,7 @@ impl BrokerStatus {
     #[must_use]
     pub fn snapshot(&self) -> BrokerSnapshot {
         let shared = &self.shared;
-        let connections = self.connections();
+        let connections = self.shared.connections.lock();
         let worst = connections.worst();
         let rtt = Some(shared.rtt.get()).filter(|seconds| *seconds > 0.0);
         BrokerSnapshot {
@@ -171,7 +172,7 @@ impl BrokerStatus {
 
     /// Asks every connection to close and to reconnect without delay.
     pub fn request_reconnect(&self) {
-        for (_, entry) in &self.connections().entries {
+        for (_, entry) in &self.shared.connections.lock().entries {
             entry.reconnect.send_replace(true);
         }
     }
@@ -204,13 +205,8 @@ impl BrokerStatus {
         scope.counter(&metrics::BROKER_DISCONNECTS)
     }
 
-    fn connections(&self) -> MutexGuard<'_, Connections> {
-        let connections = self.shared.connections.lock();
-        connections.unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn update<T>(&self, change: impl FnOnce(&mut Connections) -> T) -> T {
-        let mut connections = self.connections();
+        let mut connections = self.shared.connections.lock();
         let result = change(&mut connections);
         let is_up = connections
             .worst()

@@ -14,11 +14,9 @@ use bytes::Bytes;
 use sha2::{Digest, Sha256};
 use tokio::sync::oneshot;
 
-use crate::route_table::BoxFuture;
+use crate::BoxFuture;
 
 mod batch;
-#[cfg(feature = "test-util")]
-pub mod contract;
 mod memory;
 pub mod record;
 
@@ -27,7 +25,7 @@ pub use memory::MemoryStore;
 
 /// An ordered key-value store.
 ///
-/// The `contract` module (feature `test-util`) has the tests that every implementation must pass.
+/// `weida_testkit::store_contract` has the tests that every implementation must pass.
 ///
 /// # Cancel safety
 /// A write whose future is dropped takes effect either completely or not at all.
@@ -45,15 +43,6 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
         self.batch(Batch::new().delete(key))
     }
 
-    /// Atomically writes `new` if the current value is `expected`. `None` means an absent key in
-    /// both.
-    fn compare_and_set(
-        &self,
-        key: Bytes,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<SwapResult, StoreError>>;
-
     /// Returns up to `limit` entries of `range` in byte order, from one consistent snapshot.
     ///
     /// To continue, scan again from [`KeyRange::after`] the last key.
@@ -66,21 +55,8 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
     /// Writes a batch atomically and in order, so a later write to a key wins.
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>>;
 
-    /// Returns a token that covers all earlier writes.
-    fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>>;
-
     /// Returns the current number of entries and their size.
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>>;
-}
-
-/// The result of a compare-and-set.
-#[derive(Debug)]
-#[must_use = "the swap may have failed"]
-pub enum SwapResult {
-    /// The value matched and was replaced.
-    Done(CommitToken),
-    /// The value did not match, and nothing was written. Contains the current value.
-    Mismatch(Option<Bytes>),
 }
 
 /// The size of a store's contents.
@@ -175,7 +151,8 @@ pub enum StoreError {
     Io(#[source] io::Error),
     /// The disk has reached its free-space reserve. Removals still succeed.
     #[error(
-        "the disk is almost full: {free_bytes} bytes are free and {min_free_bytes} must stay free (store.min_free_disk)"
+        "the disk is almost full: {free_bytes} bytes are free and {min_free_bytes} must stay free \
+         (store.min_free_disk)"
     )]
     DiskFull {
         /// The free space in bytes.
@@ -191,7 +168,8 @@ pub enum StoreError {
     },
     /// A row has an unsupported format version.
     #[error(
-        "the record with key {key:02x?} has format version {got}, but this release supports version {supported}"
+        "the record with key {key:02x?} has format version {got}, but this release supports \
+         version {supported}"
     )]
     Version {
         /// The key.

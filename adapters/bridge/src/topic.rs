@@ -26,7 +26,7 @@ impl Topic {
         }
     }
 
-    /// Creates a weida topic that the route's template has already been applied to. Version 0.2
+    /// Creates a weida topic that the route's template has already been applied to. Earlier builds
     /// stored messages for weida destinations in this form.
     #[must_use]
     pub fn mapped(name: impl Into<Arc<str>>) -> Self {

@@ -52,11 +52,11 @@ async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr 
         "127.0.0.1:0".parse().unwrap(),
         AuthMethod::Anonymous,
     );
-    let everything = vec![AclFilter::parse("#").unwrap()];
-    let grant = ParsedAclRule {
+    let all_topics = vec![AclFilter::parse("#").unwrap()];
+    let rule = ParsedAclRule {
         principals: vec!["anonymous".parse().unwrap()],
-        publish: everything.clone(),
-        subscribe: everything,
+        publish: all_topics.clone(),
+        subscribe: all_topics,
         ..ParsedAclRule::default()
     };
     let topic = Template::parse("{topic}", &WEIDA).unwrap();
@@ -70,7 +70,7 @@ async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr 
     let filter = TopicFilter::parse("weida/#").unwrap();
     let config = Config {
         listeners: vec![listener],
-        acl: vec![grant],
+        acl: vec![rule],
         ingress: vec![IngressRoute {
             route,
             listener: "mqtt".into(),

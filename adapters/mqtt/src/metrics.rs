@@ -14,41 +14,74 @@ pub use self::traffic::Traffic;
 use crate::codec::ReasonCode;
 
 weida_bridge::metrics! {
-    CONNECTS: Counter "mqtt_connects_total" ["listener", "version", "result"] "Successful logins, by protocol version.";
-    DISCONNECTS: Counter "mqtt_disconnects_total" ["listener", "reason", "side"] "Connections that ended, by reason and by the side that ended them.";
-    SESSIONS: Gauge "mqtt_sessions" ["listener", "state"] "Sessions that are `connected` or `away`.";
-    AUTH_SECONDS: Histogram "mqtt_auth_seconds" ["listener"] "Time to authenticate a client.";
-    PACKETS: Counter "mqtt_packets_total" ["listener", "type", "dir"] "Packets received and sent, at a listener or broker.";
-    PUBLISH: Counter "mqtt_publish_total" ["listener", "qos", "dir", "result"] "Messages received and sent, at a listener or broker.";
-    SUBACK: Counter "mqtt_suback_total" ["listener", "code"] "Subscription results, at a listener or broker.";
-    MALFORMED: Counter "mqtt_malformed_total" ["listener", "rule"] "Protocol violations of clients.";
-    KEEPALIVE_TIMEOUTS: Counter "mqtt_keepalive_timeouts_total" ["listener"] "Connections closed by the keep-alive timeout.";
-    INFLIGHT: Gauge "mqtt_inflight" ["listener"] "Received messages that are not acknowledged yet.";
-    QUEUE_MESSAGES: Gauge "mqtt_queue_messages" ["listener"] "Messages of QoS 1 and 2 in session queues.";
-    QUEUE_BYTES: Gauge "mqtt_queue_bytes" ["listener"] "Size of the messages in session queues.";
-    QUEUE_DROPPED: Counter "mqtt_queue_dropped_total" ["listener", "policy"] "Messages that session queues dropped.";
-    EXPIRED: Counter "mqtt_expired_total" ["listener", "where"] "Queued and retained messages that expired.";
-    SHARED_GROUP_MESSAGES: Gauge "mqtt_shared_group_messages" ["listener"] "Messages of shared subscriptions that wait for a member.";
-    WILLS_PENDING: Gauge "mqtt_wills_pending" ["listener"] "Wills that wait for their delay to pass.";
-    RETAINED_MESSAGES: Gauge "mqtt_retained_messages" ["listener"] "Retained messages.";
-    RETAINED_BYTES: Gauge "mqtt_retained_bytes" ["listener"] "Size of the retained messages.";
-    DUP_IN: Counter "mqtt_dup_in_total" ["listener"] "Messages received with the DUP flag, at a listener or broker.";
-    RETRANSMIT: Counter "mqtt_retransmit_total" ["listener"] "Messages sent again after a reconnect, at a listener or broker.";
-    TOO_LARGE_FOR_PEER: Counter "mqtt_too_large_for_peer_total" ["listener"] "Messages above the Maximum Packet Size of a client or broker.";
-    LATE_REPLY: Counter "mqtt_late_reply_total" ["listener"] "Replies that arrived after their request had ended, at a listener or broker.";
-    RESERVED_META_REMOVED: Counter "mqtt_reserved_meta_removed_total" ["listener"] "User properties removed for their reserved names, at a listener or broker.";
-    SESSION_LOST: Counter "mqtt_bridge_session_lost_total" ["broker"] "Reconnects at which the broker had lost the session.";
-    BAD_PROPERTIES: Counter "mqtt_bridge_bad_properties_total" ["broker"] "Invalid properties that were left out of forwarded messages.";
-    ECHOES: Counter "mqtt_bridge_echoes_total" ["broker"] "The gateway's own messages that an MQTT 3.1.1 broker sent back.";
-    RETAINED_KNOWN: Counter "mqtt_bridge_retained_known_total" ["broker"] "Retained messages that were skipped because they had been forwarded before.";
-    UNMATCHED_ACKS: Counter "mqtt_bridge_unmatched_acks_total" ["broker"] "Acknowledgements that matched no message.";
-    STORE_COMMIT_SECONDS: Histogram "mqtt_store_commit_seconds" [] "Time to commit a batch of session changes.";
-    STORE_BATCH_SIZE: Histogram "mqtt_store_batch_size" [] "Rows in a batch of session changes.";
+    CONNECTS: Counter "mqtt_connects_total" ["listener", "version", "result"]
+        "Successful logins, by protocol version.";
+    DISCONNECTS: Counter "mqtt_disconnects_total" ["listener", "reason", "side"]
+        "Connections that ended, by reason and by the side that ended them.";
+    SESSIONS: Gauge "mqtt_sessions" ["listener", "state"]
+        "Sessions that are `connected` or `away`.";
+    AUTH_SECONDS: Histogram "mqtt_auth_seconds" ["listener"]
+        "Time to authenticate a client.";
+    PACKETS: Counter "mqtt_packets_total" ["listener", "type", "dir"]
+        "Packets received and sent, at a listener or broker.";
+    PUBLISH: Counter "mqtt_publish_total" ["listener", "qos", "dir", "result"]
+        "Messages received and sent, at a listener or broker.";
+    SUBACK: Counter "mqtt_suback_total" ["listener", "code"]
+        "Subscription results, at a listener or broker.";
+    MALFORMED: Counter "mqtt_malformed_total" ["listener", "rule"]
+        "Protocol violations of clients.";
+    KEEPALIVE_TIMEOUTS: Counter "mqtt_keepalive_timeouts_total" ["listener"]
+        "Connections closed by the keep-alive timeout.";
+    INFLIGHT: Gauge "mqtt_inflight" ["listener"]
+        "Received messages that are not acknowledged yet.";
+    QUEUE_MESSAGES: Gauge "mqtt_queue_messages" ["listener"]
+        "Messages of QoS 1 and 2 in session queues.";
+    QUEUE_BYTES: Gauge "mqtt_queue_bytes" ["listener"]
+        "Size of the messages in session queues.";
+    QUEUE_DROPPED: Counter "mqtt_queue_dropped_total" ["listener", "policy"]
+        "Messages that session queues dropped.";
+    EXPIRED: Counter "mqtt_expired_total" ["listener", "where"]
+        "Queued and retained messages that expired.";
+    SHARED_GROUP_MESSAGES: Gauge "mqtt_shared_group_messages" ["listener"]
+        "Messages of shared subscriptions that wait for a member.";
+    WILLS_PENDING: Gauge "mqtt_wills_pending" ["listener"]
+        "Wills that wait for their delay to pass.";
+    RETAINED_MESSAGES: Gauge "mqtt_retained_messages" ["listener"]
+        "Retained messages.";
+    RETAINED_BYTES: Gauge "mqtt_retained_bytes" ["listener"]
+        "Size of the retained messages.";
+    DUP_IN: Counter "mqtt_dup_in_total" ["listener"]
+        "Messages received with the DUP flag, at a listener or broker.";
+    RETRANSMIT: Counter "mqtt_retransmit_total" ["listener"]
+        "Messages sent again after a reconnect, at a listener or broker.";
+    TOO_LARGE_FOR_PEER: Counter "mqtt_too_large_for_peer_total" ["listener"]
+        "Messages above the Maximum Packet Size of a client or broker.";
+    LATE_REPLY: Counter "mqtt_late_reply_total" ["listener"]
+        "Replies that arrived after their request had ended, at a listener or broker.";
+    RESERVED_META_REMOVED: Counter "mqtt_reserved_meta_removed_total" ["listener"]
+        "User properties removed for their reserved names, at a listener or broker.";
+    SESSION_LOST: Counter "mqtt_bridge_session_lost_total" ["broker"]
+        "Reconnects at which the broker had lost the session.";
+    BAD_PROPERTIES: Counter "mqtt_bridge_bad_properties_total" ["broker"]
+        "Invalid properties that were left out of forwarded messages.";
+    ECHOES: Counter "mqtt_bridge_echoes_total" ["broker"]
+        "The gateway's own messages that an MQTT 3.1.1 broker sent back.";
+    RETAINED_KNOWN: Counter "mqtt_bridge_retained_known_total" ["broker"]
+        "Retained messages that were skipped because they had been forwarded before.";
+    UNMATCHED_ACKS: Counter "mqtt_bridge_unmatched_acks_total" ["broker"]
+        "Acknowledgements that matched no message.";
+    STORE_COMMIT_SECONDS: Histogram "mqtt_store_commit_seconds" []
+        "Time to commit a batch of session changes.";
+    STORE_BATCH_SIZE: Histogram "mqtt_store_batch_size" []
+        "Rows in a batch of session changes.";
 }
 
 /// Declares an enum of label values, with their texts and indexes.
 macro_rules! labels {
-    ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal),+ $(,)? }) => {
+    (
+        $(#[$doc:meta])*
+        $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal),+ $(,)? }
+    ) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum $name { $($(#[$each])* $variant),+ }

@@ -32,11 +32,11 @@ const MIN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct MqttServer(Arc<ServerState>);
 
-/// The task that runs an [`MqttServer`]. Its listeners are bound, but accept no connections until
+/// The task that runs a [`MqttServer`]. Its listeners are bound, but accept no connections until
 /// it runs.
 #[derive(Debug)]
 pub struct ServerTask {
-    core: Arc<ServerState>,
+    server: Arc<ServerState>,
     listeners: Vec<ListenerTask>,
     egress: Vec<Egress>,
     changes: mpsc::Receiver<ReloadTasks>,
@@ -61,43 +61,43 @@ impl MqttServer {
             Some((stored, _)) => Arc::clone(&stored.writer) as Arc<dyn Journal>,
             None => Arc::new(NoopJournal),
         };
-        let (core, changes) = ServerState::new(config, cx, journal);
-        let slots: Vec<_> = core
-            .hosts(config, cx)?
+        let (server, changes) = ServerState::new(config, cx, journal);
+        let slots: Vec<_> = server
+            .contexts(config, cx)?
             .into_iter()
             .map(ListenerState::new)
             .collect();
-        let egress = core.egress(config, cx)?;
-        let hosts: Vec<_> = slots.iter().map(|slot| slot.current()).collect();
+        let egress = server.egress(config, cx)?;
+        let contexts: Vec<_> = slots.iter().map(|slot| slot.current()).collect();
         let mut listeners = Vec::new();
-        for (slot, host) in slots.into_iter().zip(&hosts) {
-            let socket = BoundSocket::new(&host.config, cx.sockets.inherited(&host.name))?;
+        for (slot, context) in slots.into_iter().zip(&contexts) {
+            let socket = BoundSocket::new(&context.config, cx.sockets.inherited(&context.name))?;
             let (handle, listener_task) = ListenerHandle::new(slot, socket);
-            core.listeners().push(handle);
+            server.listeners().push(handle);
             listeners.push(listener_task);
         }
         let store = stored.map(|(stored, lease)| {
-            restore(&hosts, stored.loaded, &|millis| {
+            restore(&contexts, stored.loaded, &|millis| {
                 stored.writer.to_instant(millis)
             });
             (stored.writer, stored.bodies, lease)
         });
         let task = ServerTask {
-            core: Arc::clone(&core),
+            server: Arc::clone(&server),
             listeners,
             egress,
             changes,
             store,
             drain: config.drain_timeout,
         };
-        Ok((Self(core), task))
+        Ok((Self(server), task))
     }
 
     /// Returns the name and counters of each listener.
     pub fn metrics(&self) -> Vec<(Arc<str>, Arc<ListenerMetrics>)> {
-        let hosts = self.0.current_hosts().into_iter();
-        hosts
-            .map(|host| (Arc::clone(&host.name), Arc::clone(&host.metrics)))
+        let contexts = self.0.current_contexts().into_iter();
+        contexts
+            .map(|context| (Arc::clone(&context.name), Arc::clone(&context.metrics)))
             .collect()
     }
 
@@ -105,7 +105,7 @@ impl MqttServer {
     pub fn addresses(&self) -> Vec<(Arc<str>, Bind)> {
         let address = |handle: &ListenerHandle| {
             (
-                Arc::clone(&handle.site.current().name),
+                Arc::clone(&handle.state.current().name),
                 handle.address.clone(),
             )
         };
@@ -161,14 +161,14 @@ impl ServerTask {
     /// Dropping the future aborts all connections and tasks.
     pub async fn run(self, stop: CancellationToken) -> Result<DrainReport, RunError> {
         let Self {
-            core,
+            server,
             listeners,
             egress,
             mut changes,
             store,
             drain,
         } = self;
-        let (sessions, finisher) = (&core.sessions, &core.finisher);
+        let (sessions, finisher) = (&server.sessions, &server.finisher);
         let stop_writer = CancellationToken::new();
         let mut writing = JoinSet::new();
         if let Some((writer, bodies, lease)) = store {
@@ -186,8 +186,8 @@ impl ServerTask {
         for route in egress {
             delivering.spawn(route.run(stop.clone(), drain));
         }
-        let sys_core = Arc::clone(&core);
-        delivering.spawn(sys::run(move || sys_core.sys_topics(), stop.clone()));
+        let sys_server = Arc::clone(&server);
+        delivering.spawn(sys::run(move || sys_server.sys_topics(), stop.clone()));
         let mut report = DrainReport::default();
         let mut result = Ok(());
         let mut stopping = false;

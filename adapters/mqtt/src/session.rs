@@ -1,6 +1,6 @@
 //! MQTT sessions: the per-client subscriptions, outbound queue and QoS 2 state.
 //!
-//! A [`Session`] lives as long as the MQTT session, and an [`ConnectionHandle`] as long as one of
+//! A [`Session`] lives as long as the MQTT session, and a [`ConnectionHandle`] as long as one of
 //! its connections. The router only deals with sessions. While a client is connected, its driver
 //! task owns the in-flight messages; on disconnect they return to the session.
 
@@ -22,9 +22,10 @@ mod wake_list;
 mod will;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use futures_util::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use weida_bridge::SessionKey;
 
@@ -144,9 +145,7 @@ impl Session {
     /// Sets the sequence number of the next queued message.
     fn start_at(&mut self, seq: u64) {
         let outbound = self.outbound.get_mut();
-        outbound
-            .unwrap_or_else(PoisonError::into_inner)
-            .start_at(seq);
+        outbound.start_at(seq);
     }
 
     pub(crate) fn number(&self) -> u64 {
@@ -187,17 +186,17 @@ impl Session {
 
     /// Locks the outbound queue. Never hold the guard across an await.
     pub(crate) fn outbound(&self) -> MutexGuard<'_, OutboundQueue> {
-        lock(&self.outbound)
+        self.outbound.lock()
     }
 
     /// Locks the set of topic filters. Never hold the guard across an await.
     pub(crate) fn subscriptions(&self) -> MutexGuard<'_, Subscriptions> {
-        lock(&self.subscriptions)
+        self.subscriptions.lock()
     }
 
     /// Locks the inbound QoS 2 state. Never hold the guard across an await.
     pub(crate) fn inbound_qos2(&self) -> MutexGuard<'_, InboundQos2> {
-        lock(&self.inbound_qos2)
+        self.inbound_qos2.lock()
     }
 
     /// Returns the session's shared subscriptions.
@@ -207,7 +206,7 @@ impl Session {
 
     /// Locks the retained-message replays that are parked while the client is offline.
     pub(crate) fn replays(&self) -> MutexGuard<'_, RetainedReplays> {
-        lock(&self.replays)
+        self.replays.lock()
     }
 
     /// Queues a copy and wakes the driver if needed. The token commits when the copy is persisted.
@@ -353,12 +352,8 @@ impl Session {
     }
 
     fn attached(&self) -> MutexGuard<'_, LastConnection> {
-        lock(&self.attached)
+        self.attached.lock()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -16,8 +16,8 @@ use weida_bridge::engine::Unroutable;
 use weida_bridge::{Level, NamedLoss, RouteId, TaskScope, report};
 
 use crate::NATS;
-use crate::bridge::{self, IdleHandler, RouteHandler, reserved_subjects};
-use crate::client::{self, Broker, RouteConnector};
+use crate::bridge::{self, IdleHandler, reserved_subjects};
+use crate::client::{self, Broker, RouteConnector, RouteHandler};
 use crate::codec::Subject;
 use crate::config::{
     BrokerOptions, KvOperation, SinkConfig, SourceConfig, Target, assign_default_consumers,
@@ -204,30 +204,22 @@ impl Adapter for NatsAdapter {
         let broker = Arc::new(Broker::new(spec.instance())?);
         let mut connections = Vec::new();
         for endpoint in &spec.sources {
-            let (route, handler) = (
-                &endpoint.spec.route.id,
-                bridge::source(&cx, &broker, endpoint)?,
-            );
-            connections.push((
-                Some(route.clone()),
+            let (route, target) = (
+                endpoint.spec.route.id.clone(),
                 describe_source(&endpoint.config),
-                handler,
-            ));
+            );
+            connections.push((Some(route), target, bridge::source(&cx, &broker, endpoint)?));
         }
         for endpoint in &spec.sinks {
-            let (route, handler) = (
-                &endpoint.spec.route.id,
-                bridge::sink(&cx, &broker, endpoint)?,
-            );
-            connections.push((
-                Some(route.clone()),
+            let (route, target) = (
+                endpoint.spec.route.id.clone(),
                 describe_sink(&endpoint.config),
-                handler,
-            ));
+            );
+            connections.push((Some(route), target, bridge::sink(&cx, &broker, endpoint)?));
         }
         if connections.is_empty() {
             // A broker without routes still reports whether it can be reached.
-            connections.push((None, String::new(), RouteHandler::Idle(IdleHandler)));
+            connections.push((None, String::new(), Box::new(IdleHandler)));
         }
         let drain = spec.settings.drain_timeout;
         let metrics =
@@ -243,16 +235,14 @@ impl Adapter for NatsAdapter {
 
 /// Describes what a route from or to a core subject can lose.
 fn core_loss() -> NamedLoss {
-    NamedLoss {
-        name: "N1",
-        detail: "a core NATS subject reaches only its current subscribers".to_owned(),
-    }
+    let detail = "a core NATS subject reaches only its current subscribers";
+    NamedLoss::new("core-subject", detail)
 }
 
 /// Keeps each connection open until `shutdown`, and then drains it.
 async fn run(
     broker: Arc<Broker>,
-    connections: Vec<(Option<RouteId>, String, RouteHandler)>,
+    connections: Vec<(Option<RouteId>, String, Box<dyn RouteHandler>)>,
     metrics: BrokerMetrics,
     drain: Duration,
     shutdown: CancellationToken,
@@ -264,16 +254,7 @@ async fn run(
         let target = format!("broker {:?}{description}", broker.name);
         let (broker, metrics, stop) = (Arc::clone(&broker), metrics.clone(), scope.token().clone());
         let connector = RouteConnector::new(broker, target, metrics, drain, stop);
-        match handler {
-            RouteHandler::Idle(handler) => scope.spawn(connector.run(handler).instrument(span)),
-            RouteHandler::Subscribe(handler) => {
-                scope.spawn(connector.run(*handler).instrument(span))
-            }
-            RouteHandler::Consume(handler) => scope.spawn(connector.run(*handler).instrument(span)),
-            RouteHandler::Watch(handler) => scope.spawn(connector.run(*handler).instrument(span)),
-            RouteHandler::Publish(handler) => scope.spawn(connector.run(*handler).instrument(span)),
-            RouteHandler::Request(handler) => scope.spawn(connector.run(*handler).instrument(span)),
-        };
+        scope.spawn(handler.run(connector).instrument(span));
     }
     // A connection also ends when a reload closes its route, which is not a failure.
     let mut panicked = false;

@@ -6,21 +6,36 @@ use weida_bridge::metrics::{Counter, MetricsScope};
 use weida_bridge::status::BrokerStatus;
 
 weida_bridge::metrics! {
-    PUBLISH_ACKS: Counter "nats_publish_acks_total" ["broker", "duplicate"] "Publishes that a stream acknowledged, by whether it already had the message.";
-    ACKED: Counter "nats_acked_total" ["broker"] "Stream messages that the gateway acknowledged.";
-    NACKED: Counter "nats_nacked_total" ["broker"] "Stream messages that the gateway returned for redelivery.";
-    TERMINATED: Counter "nats_terminated_total" ["broker"] "Stream messages that the gateway terminated.";
-    REDELIVERED: Counter "nats_redelivered_total" ["broker"] "Stream messages that the server delivered again.";
-    MAX_DELIVERIES: Counter "nats_max_deliveries_total" ["broker"] "Stream messages that reached their consumer's delivery limit.";
-    SLOW_CONSUMER: Counter "nats_slow_consumer_total" ["broker"] "Core messages dropped because their route was full.";
-    LAME_DUCK: Counter "nats_lame_duck_total" ["broker"] "Announcements that a server is shutting down.";
-    DENIED: Counter "nats_denied_total" ["broker"] "Publishes and subscriptions that the server did not permit.";
-    SERVER_ERRORS: Counter "nats_server_errors_total" ["broker"] "Other errors that the server reported.";
-    NOTICES_LOST: Counter "nats_notices_lost_total" ["broker"] "Server errors and announcements that were lost in a burst.";
-    NO_REPLY_SUBJECT: Counter "nats_no_reply_subject_total" ["broker"] "Requests ignored because they had no usable reply subject.";
-    REPLY_UNDELIVERABLE: Counter "nats_reply_undeliverable_total" ["broker"] "Replies that could not be sent.";
-    RESERVED_META_REMOVED: Counter "nats_reserved_meta_removed_total" ["broker"] "Received headers removed because their names are reserved.";
-    NO_ACK_SUBJECT: Counter "nats_no_ack_subject_total" ["broker"] "Stream messages ignored because their acknowledgement subject was malformed.";
+    PUBLISH_ACKS: Counter "nats_publish_acks_total" ["broker", "duplicate"]
+        "Publishes that a stream acknowledged, by whether it already had the message.";
+    ACKED: Counter "nats_acked_total" ["broker"]
+        "Stream messages that the gateway acknowledged.";
+    NACKED: Counter "nats_nacked_total" ["broker"]
+        "Stream messages that the gateway returned for redelivery.";
+    TERMINATED: Counter "nats_terminated_total" ["broker"]
+        "Stream messages that the gateway terminated.";
+    REDELIVERED: Counter "nats_redelivered_total" ["broker"]
+        "Stream messages that the server delivered again.";
+    MAX_DELIVERIES: Counter "nats_max_deliveries_total" ["broker"]
+        "Stream messages that reached their consumer's delivery limit.";
+    SLOW_CONSUMER: Counter "nats_slow_consumer_total" ["broker"]
+        "Core messages dropped because their route was full.";
+    LAME_DUCK: Counter "nats_lame_duck_total" ["broker"]
+        "Announcements that a server is shutting down.";
+    DENIED: Counter "nats_denied_total" ["broker"]
+        "Publishes and subscriptions that the server did not permit.";
+    SERVER_ERRORS: Counter "nats_server_errors_total" ["broker"]
+        "Other errors that the server reported.";
+    NOTICES_LOST: Counter "nats_notices_lost_total" ["broker"]
+        "Server errors and announcements that were lost in a burst.";
+    NO_REPLY_SUBJECT: Counter "nats_no_reply_subject_total" ["broker"]
+        "Requests ignored because they had no usable reply subject.";
+    REPLY_UNDELIVERABLE: Counter "nats_reply_undeliverable_total" ["broker"]
+        "Replies that could not be sent.";
+    RESERVED_META_REMOVED: Counter "nats_reserved_meta_removed_total" ["broker"]
+        "Received headers removed because their names are reserved.";
+    NO_ACK_SUBJECT: Counter "nats_no_ack_subject_total" ["broker"]
+        "Stream messages ignored because their acknowledgement subject was malformed.";
 }
 
 /// One connection's handles to the metrics of its broker.

@@ -3,13 +3,11 @@
 use std::path::Path;
 use std::time::SystemTime;
 
+use crate::certificate::{element, validity};
 use crate::tls::read_certificates;
 
-const INTEGER: u8 = 0x02;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
-const SEQUENCE: u8 = 0x30;
-const VERSION: u8 = 0xa0;
 
 /// Returns when the first certificate of a PEM file expires, or `None` if the file is unusable.
 #[must_use]
@@ -19,31 +17,9 @@ pub fn certificate_expiry(path: &Path) -> Option<SystemTime> {
 
 /// Returns the `notAfter` field of a DER certificate (RFC 5280 §4.1).
 pub(crate) fn not_after(der: &[u8]) -> Option<SystemTime> {
-    let (certificate, _) = element(der, SEQUENCE)?;
-    let (fields, _) = element(certificate, SEQUENCE)?;
-    let mut rest = element(fields, VERSION).map_or(fields, |(_, rest)| rest);
-    // Skip the serial number, the signature algorithm and the issuer.
-    for tag in [INTEGER, SEQUENCE, SEQUENCE] {
-        (_, rest) = element(rest, tag)?;
-    }
-    let (validity, _) = element(rest, SEQUENCE)?;
+    let (validity, _) = validity(der)?;
     let (_not_before, rest) = element(validity, *validity.first()?)?;
     time(rest)
-}
-
-/// Splits `bytes` into the content of the first element, which must have `tag`, and the rest.
-fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
-    let (&first, bytes) = bytes.strip_prefix(&[tag])?.split_first()?;
-    let (length, bytes) = match first {
-        0..=0x7f => (usize::from(first), bytes),
-        0x81..=0x84 => {
-            let (digits, rest) = bytes.split_at_checked(usize::from(first & 0x7f))?;
-            let digits = digits.iter().copied().map(usize::from);
-            (digits.fold(0, |sum, digit| sum << 8 | digit), rest)
-        }
-        _ => return None,
-    };
-    bytes.split_at_checked(length)
 }
 
 /// Parses a `UTCTime` (`YYMMDDHHMMSSZ`) or a `GeneralizedTime` (`YYYYMMDDHHMMSSZ`).

@@ -6,8 +6,10 @@
 //! | Open a TCP or TLS stream | [`dial`], [`connect_tcp`], [`start_tls`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
 //! | Accept TLS connections | [`ServerTls`] |
+//! | Identify a TLS client | [`ClientCertificate`] |
 //! | Validate URLs and PEM files | [`check`] |
 
+mod certificate;
 pub mod check;
 mod dial;
 mod disconnect;
@@ -19,6 +21,7 @@ pub mod tls;
 mod url;
 mod verifier;
 
+pub use certificate::ClientCertificate;
 pub use dial::{Stream, configure_socket, connect_tcp, dial, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
 pub use expiry::certificate_expiry;

@@ -17,14 +17,14 @@ const URLS: UrlSyntax = UrlSyntax {
 
 #[test]
 fn url_has_a_host_a_port_and_a_path() {
-    for (text, shown) in [
+    for (text, normalized) in [
         ("amqp://a", "amqp://a:5672"),
         ("amqp://a/", "amqp://a:5672"),
         ("amqp://a:7/%2f", "amqp://a:7/%2F"),
         ("amqps://[::1]:99/x", "amqps://[::1]:99/x"),
         ("amqps://[::1]", "amqps://[::1]:5671"),
     ] {
-        assert_eq!(URLS.parse(text).unwrap().to_string(), shown);
+        assert_eq!(URLS.parse(text).unwrap().to_string(), normalized);
     }
     for (text, error) in [
         ("mqtt://a", UrlError::Scheme("amqp", "amqps")),

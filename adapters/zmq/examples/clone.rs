@@ -74,7 +74,8 @@ impl Server {
                 request = self.snapshots.recv() => {
                     let request = request?;
                     // The snapshot is a single message, so it arrives whole or not at all.
-                    let mut frames = vec![request.first().to_vec(), self.last.to_be_bytes().to_vec()];
+                    let sequence = self.last.to_be_bytes().to_vec();
+                    let mut frames = vec![request.first().to_vec(), sequence];
                     for (key, value) in &self.table {
                         frames.extend([key.clone().into_bytes(), value.clone().into_bytes()]);
                     }

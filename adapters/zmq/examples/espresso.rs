@@ -65,7 +65,9 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let scenario = async { tokio::try_join!(receive(&context), publish(&publisher)) };
     let (received, rounds) = tokio::select! {
         scenario = scenario => scenario?,
-        result = proxy(&front, &back, Some(&capture)) => return Err(format!("proxy: {result:?}").into()),
+        result = proxy(&front, &back, Some(&capture)) => {
+            return Err(format!("proxy: {result:?}").into());
+        }
     };
     assert!(
         received

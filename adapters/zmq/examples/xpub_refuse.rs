@@ -1,8 +1,10 @@
 //! A publisher that admits subscriptions to the allowed prefixes and refuses all others.
 //!
 //! ```text
-//! cargo run -p weida-zmq --example xpub_refuse -- --bind tcp://127.0.0.1:5556 --allow ticks. --allow news.
-//! cargo run -p weida-zmq --example xpub_refuse -- --bind tcp://*:5556 --allow ticks. --user ann=secret
+//! cargo run -p weida-zmq --example xpub_refuse -- \
+//!     --bind tcp://127.0.0.1:5556 --allow ticks. --allow news.
+//! cargo run -p weida-zmq --example xpub_refuse -- \
+//!     --bind tcp://*:5556 --allow ticks. --user ann=secret
 //! ```
 //!
 //! With `--user`, peers must log in with PLAIN as one of the listed users. The program prints a
@@ -67,7 +69,7 @@ pub(crate) async fn run(
                 let XPubEvent::Subscribe { prefix, peer, token } = event? else { continue };
                 let escaped = prefix.escape_ascii().to_string();
                 let subscriber = describe_peer(&peer);
-                if allowed.iter().any(|allowed_prefix| prefix.starts_with(allowed_prefix.as_bytes())) {
+                if allowed.iter().any(|allowed| prefix.starts_with(allowed.as_bytes())) {
                     if publisher.admit(token, &prefix) {
                         print_line(format_args!("admitted {escaped} {subscriber}"))?;
                     }

@@ -5,9 +5,11 @@ use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use smart_default::SmartDefault;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -17,21 +19,13 @@ use crate::engine::inproc::Binding;
 use crate::error::Error;
 use crate::zap::ZapHandler;
 
-/// A default timeout to pass to [`Context::shutdown`].
-pub const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Settings of a context.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, SmartDefault)]
 #[non_exhaustive]
 pub struct ContextOptions {
     /// Maximum number of open sockets (`ZMQ_MAX_SOCKETS`). Default 1023.
+    #[default(1023)]
     pub max_sockets: usize,
-}
-
-impl Default for ContextOptions {
-    fn default() -> Self {
-        Self { max_sockets: 1023 }
-    }
 }
 
 /// A group of sockets that share an `inproc` namespace.
@@ -63,7 +57,7 @@ impl Context {
     /// Sets the ZAP handler that authenticates peers. Call this before binding sockets that need
     /// it.
     pub fn set_zap_handler(&self, handler: impl ZapHandler) {
-        *lock(&self.inner.zap) = Some(Arc::new(handler));
+        *self.inner.zap.lock() = Some(Arc::new(handler));
     }
 
     /// Returns the number of open sockets.
@@ -79,12 +73,12 @@ impl Context {
     pub async fn shutdown(&self, timeout: Duration) -> usize {
         let deadline = Instant::now() + timeout;
         self.inner.closed.store(true, Ordering::Relaxed);
-        let sockets: Vec<_> = lock(&self.inner.sockets).drain(..).collect();
+        let sockets: Vec<_> = self.inner.sockets.lock().drain(..).collect();
         for socket in sockets.iter().filter_map(Weak::upgrade) {
             socket.begin_close(Some(deadline));
         }
         // Take the set, so that the lock is not held while waiting. No new tasks are spawned.
-        let mut tasks = std::mem::take(&mut *lock(&self.inner.tasks));
+        let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         let drained = async { while tasks.join_next().await.is_some() {} };
         let in_time = timeout_at(deadline, drained).await.is_ok();
         let aborted = if in_time { 0 } else { tasks.len() };
@@ -124,7 +118,7 @@ impl fmt::Debug for ContextInner {
 
 impl ContextInner {
     pub(crate) fn zap_handler(&self) -> Option<Arc<dyn ZapHandler>> {
-        lock(&self.zap).clone()
+        self.zap.lock().clone()
     }
 
     /// Spawns a socket's task. The task must exit when its socket closes.
@@ -138,7 +132,7 @@ impl ContextInner {
         if tokio::runtime::Handle::try_current().is_err() {
             return Err(Error::NoRuntime);
         }
-        let mut tasks = lock(&self.tasks);
+        let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
         tasks.spawn(task);
         Ok(())
@@ -160,7 +154,7 @@ impl ContextInner {
     }
 
     pub(crate) fn register(&self, socket: &Arc<SharedSocket>) {
-        let mut sockets = lock(&self.sockets);
+        let mut sockets = self.sockets.lock();
         sockets.retain(|socket| socket.strong_count() > 0);
         sockets.push(Arc::downgrade(socket));
     }
@@ -168,9 +162,4 @@ impl ContextInner {
     pub(crate) fn release_socket_slot(&self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
     }
-}
-
-/// Locks `mutex`, ignoring poisoning.
-pub(crate) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

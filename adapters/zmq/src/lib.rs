@@ -5,7 +5,8 @@
 //! only the methods valid for it.
 //!
 //! ```
-//! # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), weida_zmq::Error> {
 //! use weida_zmq::{Context, RepSocket, ReqSocket};
 //!
 //! let context = Context::new();
@@ -18,8 +19,8 @@
 //! let request = rep.recv().await?;
 //! rep.send(request.into_frames().swap_remove(0)).await?;
 //! assert_eq!(req.recv().await?.first(), "hello");
-//! # Ok::<(), weida_zmq::Error>(())
-//! # }).unwrap();
+//! # Ok(())
+//! # }
 //! ```
 //!
 //! - [`SocketOptions`] sets high-water marks, timeouts, heartbeats and [`Security`].
@@ -49,8 +50,8 @@ pub mod z85;
 mod zap;
 pub mod zmtp;
 
-pub use context::{Context, ContextOptions, DEFAULT_SHUTDOWN_TIMEOUT};
-pub use core::{Counters, Traffic};
+pub use context::{Context, ContextOptions};
+pub use core::{Counters, PeerSnapshot, Traffic};
 pub use engine::EndpointState;
 pub use error::{Error, RefuseError, TrySendError};
 pub use message::{Message, PeerInfo};
@@ -64,8 +65,8 @@ pub use proxy::{
     proxy_controlled, proxy_steerable,
 };
 pub use socket::{
-    BoundEndpoint, CloseReport, DealerSocket, EndpointStatus, EventToken, PairSocket, PeerSnapshot,
-    PubSocket, PullSocket, PushSocket, RecvHalf, RefuseOutcome, RepSocket, ReqSocket, RouterEvent,
+    BoundEndpoint, CloseReport, DealerSocket, EndpointStatus, EventToken, PairSocket, PubSocket,
+    PullSocket, PushSocket, RecvHalf, RefuseOutcome, RepSocket, ReqSocket, RouterEvent,
     RouterEvents, RouterSocket, SendHalf, SubSocket, XPubEvent, XPubSocket, XSubSocket,
 };
 #[cfg(feature = "draft")]

@@ -1,10 +1,11 @@
 //! Socket monitoring: connection events as a bounded stream, like `zmq_socket_monitor`.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::context::Context;
@@ -105,7 +106,7 @@ impl MonitorStream {
         loop {
             let changed = self.0.changed.notified();
             {
-                let mut queue = lock(&self.0.queue);
+                let mut queue = self.0.queue.lock();
                 if let Some(event) = queue.events.pop_front() {
                     return Some(event);
                 }
@@ -118,13 +119,13 @@ impl MonitorStream {
     }
 
     fn is_stopped(&self) -> bool {
-        lock(&self.0.queue).stopped
+        self.0.queue.lock().stopped
     }
 
     /// Returns the number of events that were dropped because the queue was full.
     #[must_use]
     pub fn dropped(&self) -> u64 {
-        lock(&self.0.queue).dropped
+        self.0.queue.lock().dropped
     }
 }
 
@@ -140,18 +141,18 @@ impl MonitorHub {
             mask,
             ..MonitorChannel::default()
         });
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         channels.retain(|weak| weak.strong_count() > 0);
         channels.push(Arc::downgrade(&channel));
         MonitorStream(channel)
     }
 
     pub(crate) fn emit(&self, event: &MonitorEvent) {
-        for channel in lock(&self.channels).iter().filter_map(Weak::upgrade) {
+        for channel in self.channels.lock().iter().filter_map(Weak::upgrade) {
             if channel.mask & event.kind as u32 == 0 {
                 continue;
             }
-            let mut queue = lock(&channel.queue);
+            let mut queue = channel.queue.lock();
             if queue.stopped {
                 continue;
             }
@@ -167,11 +168,11 @@ impl MonitorHub {
 
     /// Sends `MonitorStopped` to all monitors, regardless of their masks.
     pub(crate) fn stop(&self) {
-        for channel in std::mem::take(&mut *lock(&self.channels))
+        for channel in std::mem::take(&mut *self.channels.lock())
             .iter()
             .filter_map(Weak::upgrade)
         {
-            let mut queue = lock(&channel.queue);
+            let mut queue = channel.queue.lock();
             queue.events.push_back(MonitorEvent {
                 kind: EventKind::MonitorStopped,
                 endpoint: String::new(),
@@ -227,8 +228,4 @@ fn encode(event: &MonitorEvent) -> Message {
     head.extend(kind.to_ne_bytes());
     head.extend(event.value.to_ne_bytes());
     Message::multipart([head, event.endpoint.clone().into_bytes()])
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -108,7 +108,10 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn round_trips_and_never_panics(bytes in proptest::collection::vec(0u8..=255, 0..12), text in ".{0,12}") {
+        fn round_trips_and_never_panics(
+            bytes in proptest::collection::vec(0u8..=255, 0..12),
+            text in ".{0,12}",
+        ) {
             if bytes.len() % 4 == 0 {
                 let written = encode(&bytes).unwrap();
                 proptest::prop_assert_eq!(decode(&written).unwrap(), bytes);

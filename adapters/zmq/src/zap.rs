@@ -203,7 +203,9 @@ mod tests {
         fn only_status_200_with_the_request_id_accepts(
             frames in proptest::collection::vec(
                 proptest::prop_oneof![
-                    proptest::sample::select(vec![&b""[..], b"1.0", b"7", b"200", b"400", b"\x01a\0\0\0\0"])
+                    proptest::sample::select(vec![
+                        &b""[..], b"1.0", b"7", b"200", b"400", b"\x01a\0\0\0\0",
+                    ])
                         .prop_map(Bytes::from_static),
                     proptest::collection::vec(0u8..=255, 0..9).prop_map(Bytes::from),
                 ],

@@ -35,12 +35,12 @@ macro_rules! recipes {
 }
 
 recipes! {
-    zmq_guide_clone: clone,
-    zmq_guide_espresso: espresso,
-    zmq_guide_freelance: freelance,
-    zmq_guide_last_value_cache: last_value_cache,
-    zmq_guide_lazy_pirate: lazy_pirate,
-    zmq_guide_load_balancing_broker: load_balancing_broker,
+    clone_example_passes: clone,
+    espresso_example_passes: espresso,
+    freelance_example_passes: freelance,
+    last_value_cache_example_passes: last_value_cache,
+    lazy_pirate_example_passes: lazy_pirate,
+    load_balancing_broker_example_passes: load_balancing_broker,
 }
 
 fn arguments<const N: usize>(words: [&str; N]) -> Vec<String> {

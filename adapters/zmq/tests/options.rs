@@ -25,7 +25,8 @@ fn reference() -> String {
 fn options_page_is_up_to_date() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/zmq-options.md");
     let text = std::fs::read_to_string(&page).unwrap();
-    let marker = "<!-- generated from adapters/zmq/src/options/table.rs; run its test with BLESS=1 to update -->\n";
+    let marker = "<!-- generated from adapters/zmq/src/options/table.rs; \
+                  run its test with BLESS=1 to update -->\n";
     let (head, old) = text.split_once(marker).expect("the page has the marker");
     let expected = format!("\n{}", reference());
     if std::env::var_os("BLESS").is_some() {

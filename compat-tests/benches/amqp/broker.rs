@@ -13,6 +13,7 @@ use weida_testkit::{free_address, free_port};
 use super::client::ArrivalCounter;
 use super::peers::{Receiver, TIMEOUT};
 use super::rabbit::{Client, Rabbit};
+use crate::harness::BenchResult;
 
 /// Payload size of every message.
 pub(crate) const PAYLOAD_BYTES: usize = 64;
@@ -44,7 +45,8 @@ impl Broker {
     pub(crate) fn gateway_config(&self, route: &str) -> String {
         let url = self.rabbit.url();
         format!(
-            "[[broker]]\nname = \"r\"\nprotocol = \"amqp091\"\nurl = \"{url}\"\n\n[[route]]\nname = \"bench\"\n{route}"
+            "[[broker]]\nname = \"r\"\nprotocol = \"amqp091\"\nurl = \"{url}\"\n\n\
+         [[route]]\nname = \"bench\"\n{route}"
         )
     }
 
@@ -100,12 +102,9 @@ pub(crate) struct CountingConsumer {
 }
 
 /// Measures the counter's rate per second after a warm-up.
-pub(crate) async fn measure_rate(
-    arrived: &ArrivalCounter,
-    length: RunLength,
-) -> Result<f64, String> {
+pub(crate) async fn measure_rate(arrived: &ArrivalCounter, length: RunLength) -> BenchResult<f64> {
     let warm = timeout(TIMEOUT, arrived.wait_for(WARM_UP)).await;
-    warm.map_err(|_| "timed out during the warm-up".to_owned())?;
+    warm.map_err(|_| "timed out during the warm-up")?;
     let (started, first) = (Instant::now(), arrived.get());
     match length {
         RunLength::Time(time) => sleep(time).await,

@@ -15,6 +15,7 @@ use super::broker::{self, Broker, PAYLOAD_BYTES, WINDOW};
 use super::gateway::Gateway;
 use super::publisher::{self, publish};
 use super::{client, harness, peers};
+use crate::harness::BenchResult;
 
 /// The topic of MQTT clients. RabbitMQ's MQTT plugin maps it to `ROUTING_KEY`.
 const TOPIC: &str = "plant/7/temp";
@@ -25,7 +26,7 @@ fn payload() -> Bytes {
 }
 
 /// Measures a route from a weida pusher to an exchange.
-pub(crate) async fn from_weida(broker: &Broker, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn from_weida(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let counted = broker.count_queue("bench.topic").await;
     let route = r#"
 from = { weida = "/bench", pattern = "pull" }
@@ -46,7 +47,7 @@ ack_on = "accepted""#;
 }
 
 /// Measures a client that publishes persistent messages with up to `WINDOW` outstanding confirms.
-pub(crate) async fn direct_publish(broker: &Broker, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn direct_publish(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let counted = broker.count_queue("bench.topic").await;
     let client = broker.rabbit.client().await;
     let mut publishing = JoinSet::new();
@@ -77,7 +78,7 @@ pub(crate) async fn direct_publish(broker: &Broker, length: RunLength) -> Result
 pub(crate) async fn direct_publish_like_gateway(
     broker: &Broker,
     length: RunLength,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let counted = broker.count_queue(ROUTING_KEY).await;
     let (client, body) = (broker.rabbit.client().await, payload());
     let options = BasicPublishOptions {
@@ -103,15 +104,15 @@ pub(crate) async fn direct_publish_like_gateway(
     let confirms = publishes.buffer_unordered(publisher::WINDOW as usize);
     tokio::select! {
         rate = broker::measure_rate(&counted.receiver.arrived, length) => rate,
-        _ = confirms.all(std::future::ready) => Err("a message was refused".to_owned()),
+        _ = confirms.all(std::future::ready) => Err("a message was refused".into()),
     }
 }
 
 /// Measures a route from the gateway's MQTT listener to a queue. PUBACK follows the broker's
 /// confirm.
-pub(crate) async fn from_gateway_mqtt(broker: &Broker, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn from_gateway_mqtt(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let route = r#"
-from = { listen = "mqtt", filter = "plant/#", qos = 1 }
+from = { listener = "mqtt", filter = "plant/#", qos = 1 }
 to = { broker = "r", exchange = "amq.topic", routing_key = "plant.7.temp" }
 ack_on = "accepted""#;
     let gateway = Gateway::start(&broker.gateway_config(route)).await;
@@ -119,11 +120,11 @@ ack_on = "accepted""#;
 }
 
 /// Measures RabbitMQ's own MQTT plugin.
-pub(crate) async fn from_broker_mqtt(broker: &Broker, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn from_broker_mqtt(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     from_mqtt(broker, broker.mqtt, length).await
 }
 
-async fn from_mqtt(broker: &Broker, mqtt: SocketAddr, length: RunLength) -> Result<f64, String> {
+async fn from_mqtt(broker: &Broker, mqtt: SocketAddr, length: RunLength) -> BenchResult<f64> {
     let counted = broker.count_queue(ROUTING_KEY).await;
     let arrived = &counted.receiver.arrived;
     // Wait until the route is connected.

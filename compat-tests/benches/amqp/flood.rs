@@ -21,6 +21,7 @@ use super::broker::{self, Broker, COUNTED_QUEUE, PAYLOAD_BYTES};
 use super::client::ArrivalCounter;
 use super::gateway::Gateway;
 use super::peers::{self, Receiver, TIMEOUT};
+use crate::harness::BenchResult;
 
 /// Maximum number of unsettled messages.
 const WINDOW: usize = 512;
@@ -36,7 +37,8 @@ pub(crate) enum Library {
 /// the listener's address.
 pub(crate) async fn start_gateway(url: &str, max_message_bytes: &str) -> (Gateway, SocketAddr) {
     let destination = format!(
-        "to = {{ weida = \"{url}\", pattern = \"push\" }}\nack_on = \"receipt\"\nin_flight = {WINDOW}"
+        "to = {{ weida = \"{url}\", pattern = \"push\" }}\n\
+         ack_on = \"receipt\"\nin_flight = {WINDOW}"
     );
     start_with_route(&destination, max_message_bytes).await
 }
@@ -45,21 +47,21 @@ async fn start_with_route(destination: &str, max_message_bytes: &str) -> (Gatewa
     let address = free_address();
     let config = format!(
         r#"
-[[listen]]
+[[listener]]
 name = "amqp"
 protocol = "amqp10"
 bind = "{address}"
 auth = ["anonymous"]
 max_message_bytes = "{max_message_bytes}"
 
-[[grant]]
-who = ["anonymous"]
-listen = "amqp"
+[[acl]]
+principals = ["anonymous"]
+listener = "amqp"
 publish = ["bench"]
 
 [[route]]
 name = "bench"
-from = {{ listen = "amqp", address = "bench", credit = {WINDOW} }}
+from = {{ listener = "amqp", address = "bench", credit = {WINDOW} }}
 {destination}
 max_message_bytes = "{max_message_bytes}""#
     );
@@ -67,7 +69,7 @@ max_message_bytes = "{max_message_bytes}""#
 }
 
 /// Measures a route from the gateway's listener to a weida puller.
-pub(crate) async fn into_weida(library: Library, window: Duration) -> Result<f64, String> {
+pub(crate) async fn into_weida(library: Library, window: Duration) -> BenchResult<f64> {
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
     let _receiver = Receiver::from_puller(listener.puller("/bench").unwrap());
@@ -79,7 +81,7 @@ pub(crate) async fn into_weida(library: Library, window: Duration) -> Result<f64
 }
 
 /// Measures a route that discards all messages, which shows the client's maximum rate.
-pub(crate) async fn into_discard(library: Library, window: Duration) -> Result<f64, String> {
+pub(crate) async fn into_discard(library: Library, window: Duration) -> BenchResult<f64> {
     let destination = r#"to = { weida = "/bench", pattern = "publish" }
 on_unroutable = "drop""#;
     let (_gateway, address) = start_with_route(destination, "1MiB").await;
@@ -91,7 +93,7 @@ pub(crate) async fn into_queue(
     library: Library,
     broker: &Broker,
     window: Duration,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let _counted = broker.count_queue("flood").await;
     // This address form refers to an existing queue.
     let address = format!("/amq/queue/{COUNTED_QUEUE}");
@@ -99,12 +101,7 @@ pub(crate) async fn into_queue(
 }
 
 /// Returns the number of accepted messages per second.
-async fn flood(
-    library: Library,
-    port: u16,
-    address: &str,
-    window: Duration,
-) -> Result<f64, String> {
+async fn flood(library: Library, port: u16, address: &str, window: Duration) -> BenchResult<f64> {
     match library {
         Library::Proton => proton(&format!("127.0.0.1:{port}"), address, window).await,
         Library::Fe2o3 => {
@@ -117,13 +114,13 @@ async fn flood(
 
 /// Runs the fe2o3 client on one thread, like the Proton client. Each message passes through three
 /// of its tasks, and would otherwise wake three threads.
-fn fe2o3_single_threaded(port: u16, address: &str, window: Duration) -> Result<f64, String> {
+fn fe2o3_single_threaded(port: u16, address: &str, window: Duration) -> BenchResult<f64> {
     let accepted = ArrivalCounter::default();
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         tokio::select! {
             rate = broker::measure_rate(&accepted, RunLength::Time(window)) => rate,
-            refusal = Box::pin(fe2o3(port, address, &accepted)) => Err(refusal),
+            refusal = Box::pin(fe2o3(port, address, &accepted)) => Err(refusal.into()),
         }
     })
 }
@@ -158,7 +155,7 @@ async fn fe2o3(port: u16, address: &str, accepted: &ArrivalCounter) -> String {
     }
 }
 
-async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, String> {
+async fn proton(url: &str, address: &str, window: Duration) -> BenchResult<f64> {
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("proton");
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/amqp/proton.c");
@@ -171,7 +168,7 @@ async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, Strin
         .await
         .is_ok_and(|status| status.success())
     {
-        return Err("failed to build the Proton client: run compat-tests/install".to_owned());
+        return Err("failed to build the Proton client: run compat-tests/install".into());
     }
     let flood = Command::new(program)
         .args([
@@ -184,11 +181,11 @@ async fn proton(url: &str, address: &str, window: Duration) -> Result<f64, Strin
         .kill_on_drop(true)
         .output();
     let output = timeout(window + TIMEOUT, flood).await;
-    let output = output.map_err(|_| "the client timed out".to_owned())?;
-    let output = output.map_err(|error| error.to_string())?;
+    let output = output.map_err(|_| "the client timed out")?;
+    let output = output?;
     let stdout = String::from_utf8_lossy(&output.stdout);
     stdout
         .trim()
         .parse()
-        .map_err(|_| String::from_utf8_lossy(&output.stderr).into_owned())
+        .map_err(|_| String::from_utf8_lossy(&output.stderr).into())
 }

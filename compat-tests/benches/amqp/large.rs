@@ -8,13 +8,14 @@ use tokio::time::timeout;
 
 use super::flood::start_gateway;
 use super::peers;
+use crate::harness::BenchResult;
 
 /// Timeout for the transfer.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Returns the gateway's peak resident memory in MiB while it forwards a message of `mib` MiB from
 /// Proton to a weida puller.
-pub(crate) async fn peak_memory(mib: usize) -> Result<f64, String> {
+pub(crate) async fn peak_memory(mib: usize) -> BenchResult<f64> {
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
     let puller = listener.puller("/bench").unwrap();
@@ -38,10 +39,10 @@ pub(crate) async fn peak_memory(mib: usize) -> Result<f64, String> {
         bytes
     };
     let both = timeout(TIMEOUT, async { tokio::join!(proton, pulled) }).await;
-    let (output, bytes) = both.map_err(|_| "the transfer timed out".to_owned())?;
-    let output = output.map_err(|error| error.to_string())?;
+    let (output, bytes) = both.map_err(|_| "the transfer timed out")?;
+    let output = output?;
     if output.stdout != b"accepted\n" || bytes != mib << 20 {
-        return Err(format!("{bytes} bytes arrived: {output:?}"));
+        return Err(format!("{bytes} bytes arrived: {output:?}").into());
     }
     let peak = gateway.process.peak_resident_bytes().unwrap();
     drop(gateway);

@@ -2,10 +2,11 @@
 //! same broker.
 //!
 //! ```text
-//! cargo bench -p weida-compat-tests --bench amqp -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
+//! cargo bench -p weida-compat-tests --bench amqp -- \
+//!     [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|peer` runs one contender once.
+//! `--only ours|reference` runs one contender once.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
@@ -37,14 +38,13 @@ mod plan;
 mod queues;
 
 use broker::Broker;
-use harness::Options;
+use harness::{BenchResult, Options};
 
-fn main() -> Result<(), String> {
+fn main() -> BenchResult {
     let options = Options::parse(std::env::args().skip(1))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .build()
-        .map_err(|error| error.to_string())?;
+        .build()?;
     runtime.block_on(async {
         // All cases share one broker, because it is slow to start.
         let broker = Broker::start().await;

@@ -6,6 +6,7 @@ use super::broker::Broker;
 use super::flood::Library;
 use super::harness::{self, Contender, Options};
 use super::{exchanges, flood, large, queues};
+use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
 
@@ -26,12 +27,12 @@ pub(crate) enum Workload {
     Large,
 }
 
-const fn case(name: &'static str, peer: &'static str, ratio: f64, workload: Workload) -> Case {
+const fn case(name: &'static str, reference: &'static str, ratio: f64, workload: Workload) -> Case {
     Case {
         name,
         unit: "messages/s",
         better: Better::Higher,
-        peer,
+        reference,
         third: match workload {
             Workload::MqttToQueue => Some(ThirdContender::limit("lapin without MQTT")),
             Workload::FromClient(_) => {
@@ -75,7 +76,7 @@ pub(crate) const CASES: &[Case] = &[
         name: "peak memory, 1 GiB from AMQP 1.0 to weida",
         unit: "MiB",
         better: Better::Lower,
-        peer: "an 8 MiB message",
+        reference: "an 8 MiB message",
         third: None,
         aim: BenchTarget {
             ratio: None,
@@ -92,7 +93,7 @@ pub(crate) async fn run(
     contender: Contender,
     broker: &Broker,
     options: &Options,
-) -> Result<Option<f64>, String> {
+) -> BenchResult<Option<f64>> {
     let length = options.length();
     match (workload, contender) {
         (Workload::MqttToQueue, Contender::Third) => {
@@ -103,25 +104,27 @@ pub(crate) async fn run(
         }
         (_, Contender::Third) => return Ok(None),
         (Workload::QueueToWeida, Contender::Ours) => queues::into_weida(broker, length).await,
-        (Workload::QueueToWeida, Contender::Peer) => queues::direct_consume(broker, length).await,
+        (Workload::QueueToWeida, Contender::Reference) => {
+            queues::direct_consume(broker, length).await
+        }
         (Workload::WeidaToExchange, Contender::Ours) => exchanges::from_weida(broker, length).await,
-        (Workload::WeidaToExchange, Contender::Peer) => {
+        (Workload::WeidaToExchange, Contender::Reference) => {
             exchanges::direct_publish(broker, length).await
         }
         (Workload::MqttToQueue, Contender::Ours) => {
             exchanges::from_gateway_mqtt(broker, length).await
         }
-        (Workload::MqttToQueue, Contender::Peer) => {
+        (Workload::MqttToQueue, Contender::Reference) => {
             exchanges::from_broker_mqtt(broker, length).await
         }
         (Workload::FromClient(library), Contender::Ours) => {
             flood::into_weida(library, options.window).await
         }
-        (Workload::FromClient(library), Contender::Peer) => {
+        (Workload::FromClient(library), Contender::Reference) => {
             flood::into_queue(library, broker, options.window).await
         }
         (Workload::QueueToExchange, Contender::Ours) => queues::into_exchange(broker, length).await,
-        (Workload::QueueToExchange, Contender::Peer) => {
+        (Workload::QueueToExchange, Contender::Reference) => {
             queues::direct_forward(broker, length).await
         }
         (Workload::Large, Contender::Ours) if !options.is_smoke => large::peak_memory(1024).await,

@@ -1,5 +1,6 @@
-// Qpid Proton as fast as it sends: `proton HOST:PORT ADDRESS BYTES WINDOW SECONDS` prints how many messages were accepted in a second.
-// In C, because its Python binding is slower than every broker.
+// Sends messages as fast as possible, and prints the number accepted per second.
+// Written in C, because Proton's Python binding is slower than the brokers under test.
+// Usage: proton HOST:PORT ADDRESS BYTES WINDOW SECONDS
 
 #include <proton/engine.h>
 #include <proton/message.h>
@@ -13,7 +14,7 @@ enum { WARM_UP = 2000 };
 
 static pn_rwbytes_t encoded;
 static long window, sent, accepted;
-static double seconds, begun;
+static double seconds, started_at;
 
 static double now(void) {
     struct timespec time;
@@ -21,8 +22,8 @@ static double now(void) {
     return time.tv_sec + time.tv_nsec / 1e9;
 }
 
-static void fail(const char *why) {
-    fprintf(stderr, "%s\n", why);
+static void fail(const char *message) {
+    fprintf(stderr, "%s\n", message);
     exit(1);
 }
 
@@ -33,7 +34,7 @@ static void encode(size_t payload_bytes) {
     pn_message_set_inferred(message, true);
     pn_data_put_binary(pn_message_body(message), pn_bytes(payload_bytes, calloc(payload_bytes, 1)));
     ssize_t bytes = pn_message_encode2(message, &encoded);
-    if (bytes < 0) fail("no message");
+    if (bytes < 0) fail("cannot encode the message");
     encoded.size = bytes;
 }
 
@@ -46,11 +47,11 @@ static void fill(pn_link_t *link) {
 }
 
 static void settle(pn_delivery_t *delivery) {
-    if (pn_delivery_remote_state(delivery) != PN_ACCEPTED) fail("a message was refused");
+    if (pn_delivery_remote_state(delivery) != PN_ACCEPTED) fail("a message was not accepted");
     pn_delivery_settle(delivery);
-    if (++accepted == WARM_UP) begun = now();
-    if (accepted > WARM_UP && accepted % 64 == 0 && now() - begun >= seconds) {
-        printf("%f\n", (accepted - WARM_UP) / (now() - begun));
+    if (++accepted == WARM_UP) started_at = now();
+    if (accepted > WARM_UP && accepted % 64 == 0 && now() - started_at >= seconds) {
+        printf("%f\n", (accepted - WARM_UP) / (now() - started_at));
         exit(0);
     }
 }
@@ -76,7 +77,10 @@ int main(int count, char **arguments) {
         pn_event_batch_t *events = pn_proactor_wait(proactor);
         for (pn_event_t *event; (event = pn_event_batch_next(events));) {
             pn_event_type_t type = pn_event_type(event);
-            if (type == PN_TRANSPORT_CLOSED || type == PN_SESSION_REMOTE_CLOSE || type == PN_LINK_REMOTE_CLOSE) fail(pn_event_type_name(type));
+            if (type == PN_TRANSPORT_CLOSED || type == PN_SESSION_REMOTE_CLOSE ||
+                type == PN_LINK_REMOTE_CLOSE) {
+                fail(pn_event_type_name(type));
+            }
             if (type == PN_DELIVERY) settle(pn_event_delivery(event));
             if (type == PN_DELIVERY || type == PN_LINK_FLOW) fill(link);
         }

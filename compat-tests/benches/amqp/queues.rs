@@ -10,6 +10,7 @@ use super::broker::{self, Broker, WINDOW};
 use super::client::ArrivalCounter;
 use super::gateway::Gateway;
 use super::peers::{self, Receiver};
+use crate::harness::BenchResult;
 
 /// An upper bound on any consumer's messages per second.
 const MAX_RATE: f64 = 90_000.0;
@@ -30,18 +31,18 @@ async fn fill_queue(broker: &Broker, queue: &str, length: RunLength) -> u64 {
 
 /// Rejects a measurement if the queue ran empty during it.
 fn check_not_drained(
-    rate: Result<f64, String>,
+    rate: BenchResult<f64>,
     arrived: &ArrivalCounter,
     count: u64,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     if arrived.get() >= count {
-        return Err("the queue was empty before the end".to_owned());
+        return Err("the queue was empty before the end".into());
     }
     rate
 }
 
 /// Measures a route from a queue to a weida puller, acknowledged after the puller's receipt.
-pub(crate) async fn into_weida(broker: &Broker, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn into_weida(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let count = fill_queue(broker, "ours", length).await;
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
@@ -61,7 +62,7 @@ ack_on = "receipt""#
 }
 
 /// Measures a client that acknowledges and discards each message.
-pub(crate) async fn direct_consume(broker: &Broker, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn direct_consume(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let count = fill_queue(broker, "theirs", length).await;
     let client = broker.prefetch_client().await;
     let (options, table) = (BasicConsumeOptions::default(), FieldTable::default());
@@ -81,7 +82,7 @@ pub(crate) async fn direct_consume(broker: &Broker, length: RunLength) -> Result
 }
 
 /// Measures a route from a queue into an exchange, acknowledged after the confirm.
-pub(crate) async fn into_exchange(broker: &Broker, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn into_exchange(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let count = fill_queue(broker, "ours", length).await;
     let counted = broker.count_queue("moved").await;
     let route = format!(
@@ -96,7 +97,7 @@ ack_on = "accepted""#
 }
 
 /// Measures a client that does the same work as `into_exchange`.
-pub(crate) async fn direct_forward(broker: &Broker, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn direct_forward(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let count = fill_queue(broker, "theirs", length).await;
     let counted = broker.count_queue("moved").await;
     let (reader, writer) = (broker.prefetch_client().await, broker.rabbit.client().await);
@@ -126,6 +127,6 @@ pub(crate) async fn direct_forward(broker: &Broker, length: RunLength) -> Result
     let arrived = &counted.receiver.arrived;
     tokio::select! {
         rate = broker::measure_rate(arrived, length) => check_not_drained(rate, arrived, count),
-        () = forwarding => Err("the consumer ended".to_owned()),
+        () = forwarding => Err("the consumer ended".into()),
     }
 }

@@ -17,6 +17,7 @@ use super::harness;
 use super::mosquitto;
 use super::publisher::PAYLOAD_BYTES;
 use super::throughput::{PUBLISH, gateway_to};
+use crate::harness::BenchResult;
 
 /// Background messages per millisecond.
 const BACKGROUND_PER_MILLI: usize = 10;
@@ -46,7 +47,7 @@ async fn measure_under_load(
     source: SocketAddr,
     destination: SocketAddr,
     length: RunLength,
-) -> Result<RunResult, String> {
+) -> BenchResult<RunResult> {
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
     let (reading, writing) = client::device(destination, any_port, "load").await.unwrap();
     let mut background = JoinSet::new();
@@ -87,7 +88,7 @@ async fn measure_under_load(
         .is_err()
     {
         if started.elapsed() > TIMEOUT {
-            return Err("no message arrived".to_owned());
+            return Err("no message arrived".into());
         }
     }
     let mut target = Some(target);
@@ -99,7 +100,7 @@ async fn measure_under_load(
 }
 
 /// Returns a latency quantile in microseconds, through the gateway or directly through the broker.
-pub(crate) async fn latency(ours: bool, length: RunLength, quantile: f64) -> Result<f64, String> {
+pub(crate) async fn latency(ours: bool, length: RunLength, quantile: f64) -> BenchResult<f64> {
     let destination = mosquitto::start("").await;
     let run = if ours {
         let gateway = gateway_to(destination.address, 0).await;
@@ -112,7 +113,7 @@ pub(crate) async fn latency(ours: bool, length: RunLength, quantile: f64) -> Res
 
 /// Returns the maximum latency in milliseconds. With `reload`, the configuration is reloaded during
 /// the run.
-pub(crate) async fn reload(reload: bool, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn reload(reload: bool, length: RunLength) -> BenchResult<f64> {
     let destination = mosquitto::start("").await;
     let mut gateway = gateway_to(destination.address, 0).await;
     let (source, admin) = (gateway.mqtt, gateway.admin);
@@ -144,7 +145,7 @@ pub(crate) async fn reload(reload: bool, length: RunLength) -> Result<f64, Strin
 }
 
 /// Waits until the gateway's metrics contain `line`.
-async fn wait_for_metric(admin: SocketAddr, line: &str) -> Result<(), String> {
+async fn wait_for_metric(admin: SocketAddr, line: &str) -> BenchResult {
     let started = Instant::now();
     loop {
         let mut stream = TcpStream::connect(admin).await.unwrap();
@@ -162,14 +163,14 @@ async fn wait_for_metric(admin: SocketAddr, line: &str) -> Result<(), String> {
                 .lines()
                 .filter(|line| line.starts_with(metric))
                 .collect();
-            return Err(format!("no `{line}`, but {found:?}"));
+            return Err(format!("no `{line}`, but {found:?}").into());
         }
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Returns the resident memory of an idle process in MiB.
-pub(crate) async fn idle_memory(ours: bool) -> Result<f64, String> {
+pub(crate) async fn idle_memory(ours: bool) -> BenchResult<f64> {
     let bytes = if ours {
         let gateway = Gateway::start("").await;
         sleep(SETTLE_TIME).await;
@@ -179,12 +180,12 @@ pub(crate) async fn idle_memory(ours: bool) -> Result<f64, String> {
         sleep(SETTLE_TIME).await;
         broker.process.resident_bytes()
     };
-    let bytes = bytes.map_err(|error| error.to_string())?;
+    let bytes = bytes?;
     Ok(bytes as f64 / f64::from(1 << 20))
 }
 
 /// Returns the milliseconds from process start until a client can connect.
-pub(crate) async fn startup_time(ours: bool) -> Result<f64, String> {
+pub(crate) async fn startup_time(ours: bool) -> BenchResult<f64> {
     let started = Instant::now();
     let (address, _gateway, _broker);
     if ours {

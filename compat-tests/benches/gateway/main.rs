@@ -1,10 +1,11 @@
 //! Benchmarks the cost of a route, against a direct connection or Mosquitto's own bridge.
 //!
 //! ```text
-//! cargo bench -p weida-compat-tests --bench gateway -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
+//! cargo bench -p weida-compat-tests --bench gateway -- \
+//!     [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|peer` runs one contender once.
+//! `--only ours|reference` runs one contender once.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
@@ -30,14 +31,13 @@ mod latency;
 mod plan;
 mod throughput;
 
-use harness::Options;
+use harness::{BenchResult, Options};
 
-fn main() -> Result<(), String> {
+fn main() -> BenchResult {
     let options = Options::parse(std::env::args().skip(1))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .build()
-        .map_err(|error| error.to_string())?;
+        .build()?;
     runtime.block_on(harness::run(
         plan::CASES,
         &options,

@@ -5,6 +5,7 @@ use weida_compat_tests::figures::{BenchTarget, Better};
 use super::harness::{self, Contender, Options};
 use super::publisher::PAYLOAD_BYTES;
 use super::{latency, peers, throughput};
+use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
 
@@ -37,7 +38,7 @@ const fn case(
     name: &'static str,
     unit: &'static str,
     better: Better,
-    peer: &'static str,
+    reference: &'static str,
     ratio: Option<f64>,
     workload: Workload,
 ) -> Case {
@@ -45,7 +46,7 @@ const fn case(
         name,
         unit,
         better,
-        peer,
+        reference,
         third: None,
         aim: BenchTarget {
             ratio,
@@ -75,23 +76,23 @@ pub(crate) const CASES: &[Case] = &[
         Workload::ToBroker { qos: 1 },
     ),
     case(
-        "MQTT to weida, QoS 1 (peer: weida to weida)",
+        "MQTT to weida, QoS 1",
         "messages/s",
         Better::Higher,
-        "weida without a gateway",
+        "weida to weida, no gateway",
         None,
         Workload::IntoWeida,
     ),
     case(
-        "weida to MQTT, QoS 0 (peer: weida to weida)",
+        "weida to MQTT, QoS 0",
         "messages/s",
         Better::Higher,
-        "weida without a gateway",
+        "weida to weida, no gateway",
         None,
         Workload::FromWeida,
     ),
     case(
-        "processor time for a message to a second broker, QoS 1",
+        "CPU time per message to a second broker, QoS 1",
         "µs",
         Better::Lower,
         "Mosquitto's bridge",
@@ -99,7 +100,7 @@ pub(crate) const CASES: &[Case] = &[
         Workload::CpuTime,
     ),
     case(
-        "latency at 10 000 messages/s, median (peer: no gateway between)",
+        "p50 latency at 10 000 messages/s",
         "µs",
         Better::Lower,
         MOSQUITTO,
@@ -107,7 +108,7 @@ pub(crate) const CASES: &[Case] = &[
         Workload::Latency { quantile: 0.5 },
     ),
     case(
-        "latency at 10 000 messages/s, 99th percentile (peer: no gateway between)",
+        "p99 latency at 10 000 messages/s",
         "µs",
         Better::Lower,
         MOSQUITTO,
@@ -115,7 +116,7 @@ pub(crate) const CASES: &[Case] = &[
         Workload::Latency { quantile: 0.99 },
     ),
     case(
-        "spilled to the disk, QoS 1 (peer: a queue in memory)",
+        "spooling to disk, QoS 1",
         "messages/s",
         Better::Higher,
         MOSQUITTO,
@@ -131,7 +132,7 @@ pub(crate) const CASES: &[Case] = &[
         Workload::IdleMemory,
     ),
     case(
-        "start to ready",
+        "startup time",
         "ms",
         Better::Lower,
         MOSQUITTO,
@@ -139,7 +140,7 @@ pub(crate) const CASES: &[Case] = &[
         Workload::Start,
     ),
     case(
-        "longest wait at 10 000 messages/s during a reload (peer: without one)",
+        "max latency during a reload, 10 000 messages/s",
         "ms",
         Better::Lower,
         "no reload",
@@ -153,11 +154,11 @@ pub(crate) async fn run(
     workload: Workload,
     contender: Contender,
     options: &Options,
-) -> Result<Option<f64>, String> {
+) -> BenchResult<Option<f64>> {
     let length = options.length();
     let ours = match contender {
         Contender::Ours => true,
-        Contender::Peer => false,
+        Contender::Reference => false,
         Contender::Third => return Ok(None),
     };
     match workload {

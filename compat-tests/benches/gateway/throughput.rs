@@ -12,6 +12,7 @@ use super::harness;
 use super::mosquitto;
 use super::peers::{self, Receiver};
 use super::publisher::{PAYLOAD_BYTES, WARM_UP, publish};
+use crate::harness::BenchResult;
 
 pub(crate) const PUBLISH: u8 = 3;
 /// A topic that the routes and bridges forward.
@@ -51,7 +52,7 @@ url = "mqtt://{broker}"
 
 [[route]]
 name = "bench"
-from = {{ listen = "mqtt", filter = "cmd/#", qos = {qos} }}
+from = {{ listener = "mqtt", filter = "cmd/#", qos = {qos} }}
 to = {{ broker = "b", qos = {qos} }}
 {delivery}"#
     ))
@@ -68,7 +69,8 @@ async fn start_forwarder(ours: bool, broker: SocketAddr, qos: u8) -> Forwarder {
         };
     }
     let bridge = format!(
-        "{NO_DELAY}connection bench\naddress {broker}\ntopic cmd/# out {qos}\ncleansession true\nnotifications false\ntry_private false\nrestart_timeout 1\n"
+        "{NO_DELAY}connection bench\naddress {broker}\ntopic cmd/# out {qos}\n\
+         cleansession true\nnotifications false\ntry_private false\nrestart_timeout 1\n"
     );
     let mosquitto = mosquitto::start(&bridge).await;
     Forwarder {
@@ -79,7 +81,7 @@ async fn start_forwarder(ours: bool, broker: SocketAddr, qos: u8) -> Forwarder {
 }
 
 /// Measures forwarding from a client of one broker to a client of another.
-pub(crate) async fn to_broker(ours: bool, length: RunLength, qos: u8) -> Result<Sample, String> {
+pub(crate) async fn to_broker(ours: bool, length: RunLength, qos: u8) -> BenchResult<Sample> {
     let destination = mosquitto::start(NO_DELAY).await;
     let forwarder = start_forwarder(ours, destination.address, qos).await;
     let subscriber = client::subscriber(destination.address, "bench-subscriber", true, qos);
@@ -93,7 +95,7 @@ pub(crate) async fn to_broker(ours: bool, length: RunLength, qos: u8) -> Result<
     let run = publish(length, forwarder.mqtt, TOPIC, qos, paced).await;
     let after = forwarder.process.cpu_time();
     let used = after.and_then(|after| Ok(after.saturating_sub(before?)));
-    let used = used.map_err(|error| error.to_string())?;
+    let used = used?;
     let messages = (run.operations + WARM_UP) as f64;
     Ok(Sample {
         rate: harness::rate(&run)?,
@@ -102,7 +104,7 @@ pub(crate) async fn to_broker(ours: bool, length: RunLength, qos: u8) -> Result<
 }
 
 /// Waits until a message published at `from` arrives.
-async fn wait_until_connected(from: SocketAddr, arrived: &ArrivalCounter) -> Result<(), String> {
+async fn wait_until_connected(from: SocketAddr, arrived: &ArrivalCounter) -> BenchResult {
     let (mut probe, _acks) = client::publisher(from, TOPIC).await.unwrap();
     peers::wait_until_flowing(arrived, async || {
         probe.queue(b"probe", false);
@@ -112,7 +114,7 @@ async fn wait_until_connected(from: SocketAddr, arrived: &ArrivalCounter) -> Res
 }
 
 /// Measures a route from an MQTT client to a weida puller, acknowledged after the puller's receipt.
-pub(crate) async fn into_weida(length: RunLength) -> Result<f64, String> {
+pub(crate) async fn into_weida(length: RunLength) -> BenchResult<f64> {
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
     let receiver = Receiver::from_puller(listener.puller("/bench").unwrap());
@@ -120,7 +122,7 @@ pub(crate) async fn into_weida(length: RunLength) -> Result<f64, String> {
         r#"
 [[route]]
 name = "bench"
-from = {{ listen = "mqtt", filter = "cmd/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "cmd/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt""#
     ))
@@ -134,7 +136,7 @@ ack_on = "receipt""#
 }
 
 /// Measures a route from a weida publisher to an MQTT client.
-pub(crate) async fn from_weida(length: RunLength) -> Result<f64, String> {
+pub(crate) async fn from_weida(length: RunLength) -> BenchResult<f64> {
     let runtime = peers::runtime();
     let (listener, _binding, url) = peers::bind(&runtime).await;
     let publisher = listener.publisher("/bench").unwrap();
@@ -143,7 +145,7 @@ pub(crate) async fn from_weida(length: RunLength) -> Result<f64, String> {
 [[route]]
 name = "bench"
 from = {{ weida = "{url}", pattern = "subscribe" }}
-to = {{ listen = "mqtt", topic = "{{topic}}" }}
+to = {{ listener = "mqtt", topic = "{{topic}}" }}
 delivery = "at-most-once""#
     ))
     .await;
@@ -160,7 +162,7 @@ delivery = "at-most-once""#
 
 /// Measures acknowledged messages while the destination is down. The gateway spools them to disk,
 /// and Mosquitto queues them in memory.
-pub(crate) async fn spill(ours: bool, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn spill(ours: bool, length: RunLength) -> BenchResult<f64> {
     if !ours {
         let broker = mosquitto::start("").await;
         let subscriber = client::subscriber(broker.address, "bench-subscriber", false, 1);
@@ -179,7 +181,7 @@ url = "mqtt://{}"
 
 [[route]]
 name = "bench"
-from = {{ listen = "mqtt", filter = "cmd/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "cmd/#", qos = 1 }}
 to = {{ broker = "b", qos = 1 }}
 ack_on = "accepted"
 overflow = "spill""#,

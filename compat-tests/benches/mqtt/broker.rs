@@ -22,7 +22,7 @@ pub(crate) struct Broker {
 pub(crate) async fn start(contender: Contender) -> Broker {
     match contender {
         Contender::Ours => gateway().await,
-        Contender::Peer => mosquitto().await,
+        Contender::Reference => mosquitto().await,
         Contender::Third => start_self(rumqttd::FLAG).await,
     }
 }

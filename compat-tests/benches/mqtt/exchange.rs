@@ -12,6 +12,7 @@ use super::client::{self, ArrivalCounter};
 use super::harness::{self, Contender};
 use super::plan::{Exchange, Session};
 use super::publisher::{PAYLOAD_BYTES, publish};
+use crate::harness::BenchResult;
 
 /// A topic that matches no route.
 const TOPIC: &str = "bench/7/temp";
@@ -25,7 +26,7 @@ pub(crate) async fn rate(
     contender: Contender,
     length: RunLength,
     exchange: Exchange,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let broker = broker::start(contender).await;
     let received = Arc::new(ArrivalCounter::default());
     let mut counting = JoinSet::new();
@@ -67,7 +68,7 @@ pub(crate) async fn latency(
     contender: Contender,
     length: RunLength,
     quantile: f64,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let broker = broker::start(contender).await;
     let (reading, _writing) = client::subscriber(broker.address, "bench-subscriber", true, 0)
         .await
@@ -99,7 +100,7 @@ impl Target for ConnectTarget {
 }
 
 /// Returns the connections per second.
-pub(crate) async fn connects(broker: broker::Broker, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn connects(broker: broker::Broker, length: RunLength) -> BenchResult<f64> {
     let load = harness::load(length, 0, CONNECT_WORKERS);
     let run = load
         .run(|worker| ConnectTarget {

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::broker::{self, Broker};
 use super::client;
 use super::harness::Contender;
+use crate::harness::BenchResult;
 
 /// Connections made before the baseline reading, so that one-time allocations are excluded.
 const WARM_UP: usize = 200;
@@ -33,12 +34,9 @@ fn source_address(number: usize) -> SocketAddr {
 }
 
 /// Returns the additional resident memory per client in KiB.
-pub(crate) async fn memory(contender: Contender, count: usize) -> Result<f64, String> {
+pub(crate) async fn memory(contender: Contender, count: usize) -> BenchResult<f64> {
     let broker = broker::start(contender).await;
-    let resident = || {
-        let bytes = broker.process.resident_bytes();
-        bytes.map_err(|error| error.to_string())
-    };
+    let resident = || broker.process.resident_bytes();
     let mut clients = Clients::new();
     add_clients(&broker, &mut clients, WARM_UP).await;
     sleep(SETTLE_TIME).await;
@@ -54,7 +52,7 @@ pub(crate) async fn cpu_percent(
     contender: Contender,
     window: Duration,
     count: usize,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let broker = broker::start(contender).await;
     sleep(SETTLE_TIME).await;
     let empty = measure_cpu(&broker, window).await?;
@@ -66,11 +64,8 @@ pub(crate) async fn cpu_percent(
     Ok((full - empty).max(0.0))
 }
 
-async fn measure_cpu(broker: &Broker, window: Duration) -> Result<f64, String> {
-    let used = || {
-        let time = broker.process.cpu_time();
-        time.map_err(|error| error.to_string())
-    };
+async fn measure_cpu(broker: &Broker, window: Duration) -> BenchResult<f64> {
+    let used = || broker.process.cpu_time();
     let before = used()?;
     sleep(window).await;
     let used = used()?.saturating_sub(before);

@@ -12,12 +12,13 @@ use super::broker;
 use super::client::{self, ArrivalCounter};
 use super::harness::{self, Contender};
 use super::publisher::publish;
+use crate::harness::BenchResult;
 
 /// A topic that the route matches.
 const TOPIC: &str = "plant/7/temp";
 
 /// Returns the messages per second.
-pub(crate) async fn rate(length: RunLength, qos: u8) -> Result<f64, String> {
+pub(crate) async fn rate(length: RunLength, qos: u8) -> BenchResult<f64> {
     let gateway = broker::start(Contender::Ours).await;
     let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
     let subscriber = runtime.subscriber(weida::Trust::by_address());

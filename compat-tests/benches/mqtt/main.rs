@@ -2,10 +2,11 @@
 //! messages.
 //!
 //! ```text
-//! cargo bench -p weida-compat-tests --bench mqtt -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
+//! cargo bench -p weida-compat-tests --bench mqtt -- \
+//!     [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|peer|third` runs one contender once.
+//! `--only ours|reference|third` runs one contender once.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
@@ -26,9 +27,9 @@ mod plan;
 mod publisher;
 mod rumqttd;
 
-use harness::Options;
+use harness::{BenchResult, Options};
 
-fn main() -> Result<(), String> {
+fn main() -> BenchResult {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if arguments
         .first()
@@ -38,13 +39,12 @@ fn main() -> Result<(), String> {
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .build()
-        .map_err(|error| error.to_string())?;
+        .build()?;
     if let [flag, address] = &*arguments
         && flag == bare::FLAG
     {
         let served = runtime.block_on(bare::serve(address));
-        return served.map_err(|error| error.to_string());
+        return served.map_err(Into::into);
     }
     let options = Options::parse(arguments.into_iter())?;
     runtime.block_on(harness::run(

@@ -4,13 +4,14 @@ use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
 use super::harness::{self, Contender, Options};
 use super::{bare, broker, exchange, idle, into_weida};
+use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
 
 /// The workload of a case.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Workload {
-    /// From an MQTT client to a weida subscriber. The peer is Mosquitto between two MQTT clients.
+    /// From an MQTT client to a weida subscriber. Mosquitto delivers to an MQTT client instead.
     IntoWeida { qos: u8 },
     /// From one MQTT client to others.
     Exchange(Exchange),
@@ -47,7 +48,7 @@ pub(crate) enum Session {
 }
 
 const MOSQUITTO: &str = "Mosquitto";
-const RUMQTTD: Option<ThirdContender> = Some(ThirdContender::peer("rumqttd"));
+const RUMQTTD: Option<ThirdContender> = Some(ThirdContender::reference("rumqttd"));
 
 const fn exchange(
     name: &'static str,
@@ -59,7 +60,7 @@ const fn exchange(
         name,
         unit: "deliveries/s",
         better: Better::Higher,
-        peer: MOSQUITTO,
+        reference: MOSQUITTO,
         third: if of_third.is_some() { RUMQTTD } else { None },
         aim: BenchTarget {
             ratio,
@@ -91,7 +92,7 @@ const fn into_weida(name: &'static str, qos: u8) -> Case {
         name,
         unit: "messages/s",
         better: Better::Higher,
-        peer: MOSQUITTO,
+        reference: MOSQUITTO,
         third: None,
         aim: ratio(1.0),
         workload: Workload::IntoWeida { qos },
@@ -103,7 +104,7 @@ const fn latency(name: &'static str, quantile: f64, max: f64) -> Case {
         name,
         unit: "µs",
         better: Better::Lower,
-        peer: MOSQUITTO,
+        reference: MOSQUITTO,
         third: RUMQTTD,
         aim: ratio(max),
         workload: Workload::Latency { quantile },
@@ -128,40 +129,40 @@ const fn at_most(max: f64) -> BenchTarget {
 
 /// All cases. Payloads are 64 bytes.
 pub(crate) const CASES: &[Case] = &[
-    into_weida("MQTT to weida, QoS 0 (peer: MQTT to MQTT)", 0),
-    into_weida("MQTT to weida, QoS 1 (peer: MQTT to MQTT)", 1),
-    exchange("QoS 0, 1 to 1", clean(0, 1), Some(1.5), Some(0.8)),
-    exchange("QoS 1, 1 to 1", clean(1, 1), Some(3.0), Some(0.8)),
-    exchange("QoS 0, 1 to 10", clean(0, 10), Some(3.0), Some(0.8)),
-    exchange("QoS 1, 1 to 10", clean(1, 10), Some(5.0), Some(0.8)),
+    into_weida("MQTT to weida, QoS 0", 0),
+    into_weida("MQTT to weida, QoS 1", 1),
+    exchange("QoS 0, 1 subscriber", clean(0, 1), Some(1.5), Some(0.8)),
+    exchange("QoS 1, 1 subscriber", clean(1, 1), Some(3.0), Some(0.8)),
+    exchange("QoS 0, 10 subscribers", clean(0, 10), Some(3.0), Some(0.8)),
+    exchange("QoS 1, 10 subscribers", clean(1, 10), Some(5.0), Some(0.8)),
     exchange(
-        "QoS 1, durable session, client there (peer: not durable)",
+        "QoS 1, persistent session, subscriber online",
         persistent(Session::Persistent),
         Some(1.5),
         None,
     ),
     exchange(
-        "QoS 1, durable session, client away (peer: in memory)",
+        "QoS 1, persistent session, subscriber offline",
         persistent(Session::Offline),
         None,
         None,
     ),
-    latency("latency, QoS 0, median", 0.5, 1.2),
-    latency("latency, QoS 0, 99th percentile", 0.99, 1.5),
+    latency("p50 latency, QoS 0", 0.5, 1.2),
+    latency("p99 latency, QoS 0", 0.99, 1.5),
     Case {
         name: "connect and disconnect, 8 clients",
         unit: "connects/s",
         better: Better::Higher,
-        peer: MOSQUITTO,
+        reference: MOSQUITTO,
         third: None,
         aim: ratio(1.5),
         workload: Workload::Connects,
     },
     Case {
-        name: "connect and disconnect, beside the limit",
+        name: "connect and disconnect, against a no-op server",
         unit: "connects/s",
         better: Better::Higher,
-        peer: "bare sockets",
+        reference: "no-op server",
         third: None,
         aim: BenchTarget {
             ratio: None,
@@ -174,16 +175,16 @@ pub(crate) const CASES: &[Case] = &[
         name: "memory of an idle connection with a subscription",
         unit: "KiB",
         better: Better::Lower,
-        peer: MOSQUITTO,
+        reference: MOSQUITTO,
         third: None,
         aim: at_most(6.0),
         workload: Workload::IdleMemory,
     },
     Case {
-        name: "10 000 idle clients, above none",
+        name: "additional CPU use of 10 000 idle clients",
         unit: "% of a core",
         better: Better::Lower,
-        peer: MOSQUITTO,
+        reference: MOSQUITTO,
         third: None,
         aim: at_most(1.0),
         workload: Workload::IdleTime,
@@ -195,7 +196,7 @@ pub(crate) async fn run(
     workload: Workload,
     contender: Contender,
     options: &Options,
-) -> Result<Option<f64>, String> {
+) -> BenchResult<Option<f64>> {
     let length = options.length();
     match workload {
         Workload::IntoWeida { qos } if contender == Contender::Ours => {
@@ -204,7 +205,7 @@ pub(crate) async fn run(
         Workload::IntoWeida { qos } => exchange::rate(contender, length, clean(qos, 1)).await,
         Workload::Exchange(exchange) => exchange::rate(contender, length, exchange).await,
         Workload::Latency { quantile } => exchange::latency(contender, length, quantile).await,
-        Workload::BareConnects if contender == Contender::Peer => {
+        Workload::BareConnects if contender == Contender::Reference => {
             exchange::connects(broker::start_self(bare::FLAG).await, length).await
         }
         Workload::Connects | Workload::BareConnects => {

@@ -38,9 +38,13 @@ impl Target for PublishTarget {
         self.publisher.queue(payload, self.acknowledged);
         self.sent += 1;
         self.publisher.flush(false).await?;
-        let behind = |window: u64| (self.sent + 1).saturating_sub(window);
-        let acknowledged = if self.acknowledged { behind(WINDOW) } else { 0 };
-        let received = behind(MAX_IN_FLIGHT);
+        let required = |window: u64| (self.sent + 1).saturating_sub(window);
+        let acknowledged = if self.acknowledged {
+            required(WINDOW)
+        } else {
+            0
+        };
+        let received = required(MAX_IN_FLIGHT);
         let must_wait = match &self.received {
             Some((arrived, copies)) => arrived.get() < received * copies,
             None => false,

@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 
 use rumqttd::{Config, ConnectionSettings, RouterConfig, ServerSettings};
 
+use crate::harness::BenchResult;
+
 /// The argument that runs this program as rumqttd. An address follows it.
 pub(crate) const FLAG: &str = "--serve-rumqttd";
 
 /// Serves MQTT 3.1.1 with the settings of rumqttd's sample configuration until the process is
 /// killed.
-pub(crate) fn serve(address: &str) -> Result<(), String> {
+pub(crate) fn serve(address: &str) -> BenchResult {
     let listen: SocketAddr = address
         .parse()
         .map_err(|error| format!("{address}: {error}"))?;
@@ -39,7 +41,5 @@ pub(crate) fn serve(address: &str) -> Result<(), String> {
         v4: Some(HashMap::from([("v4".to_owned(), server)])),
         ..Config::default()
     };
-    rumqttd::Broker::new(config)
-        .start()
-        .map_err(|error| error.to_string())
+    rumqttd::Broker::new(config).start().map_err(Into::into)
 }

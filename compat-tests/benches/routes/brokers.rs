@@ -10,6 +10,7 @@ use super::gateway::Gateway;
 use super::load::{self, Flow, MAX_UNACKED, Publisher, Sample};
 use super::mosquitto::{self, Mosquitto};
 use super::nats::NatsClient;
+use crate::harness::BenchResult;
 
 /// Runs a route in mq-bridge's Rust core. No message passes through Python.
 const MQ_BRIDGE: &str = "import signal, sys, mq_bridge
@@ -45,7 +46,7 @@ impl Brokers {
         bridge: &Process,
         path: Path,
         length: RunLength,
-    ) -> Result<Sample, String> {
+    ) -> BenchResult<Sample> {
         let (port, mqtt) = (self.nats.port, self.mosquitto.address);
         let (publisher, subject) = match path {
             Path::SubjectToSubject => (Publisher::nats(port, "in").await, "out"),
@@ -61,7 +62,7 @@ impl Brokers {
     }
 }
 
-pub(crate) async fn gateway(path: Path, length: RunLength) -> Result<Sample, String> {
+pub(crate) async fn gateway(path: Path, length: RunLength) -> BenchResult<Sample> {
     let brokers = Brokers::start().await;
     let from = match path {
         Path::SubjectToSubject => r#"{ broker = "nats", subject = "in" }"#,
@@ -101,18 +102,14 @@ to = {to}"#
     brokers.measure(&gateway.process, path, length).await
 }
 
-/// The peer. For each path it gets the fastest of 1, 2 and 4 workers.
+/// The reference program. For each path it gets the fastest of 1, 2 and 4 workers.
 #[derive(Default)]
 pub(crate) struct MqBridge {
     workers: HashMap<Path, u32>,
 }
 
 impl MqBridge {
-    pub(crate) async fn measure(
-        &mut self,
-        path: Path,
-        length: RunLength,
-    ) -> Result<Sample, String> {
+    pub(crate) async fn measure(&mut self, path: Path, length: RunLength) -> BenchResult<Sample> {
         if !self.workers.contains_key(&path) {
             let mut best_rate = 0.0;
             for workers in [1, 2, 4] {
@@ -127,7 +124,7 @@ impl MqBridge {
     }
 }
 
-async fn mq_bridge(path: Path, workers: u32, length: RunLength) -> Result<Sample, String> {
+async fn mq_bridge(path: Path, workers: u32, length: RunLength) -> BenchResult<Sample> {
     let brokers = Brokers::start().await;
     let (nats, mqtt) = (brokers.nats.url(), brokers.mosquitto.address);
     let input = match path {

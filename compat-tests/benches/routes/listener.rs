@@ -7,6 +7,7 @@ use weida_testkit::{NatsServer, NatsVersion, Process, free_address};
 
 use super::gateway::Gateway;
 use super::load::{self, Flow, MAX_UNACKED, OUTPUT_TOPIC, Publisher, Sample};
+use crate::harness::BenchResult;
 
 const INPUT_TOPIC: &str = "in/busy/x";
 /// The subject to which both the gateway and nats-server map [`INPUT_TOPIC`].
@@ -18,22 +19,22 @@ async fn start(routes: &str) -> (Gateway, SocketAddr) {
     let address = free_address();
     let config = format!(
         r##"
-[[listen]]
+[[listener]]
 name = "load"
 protocol = "mqtt"
 bind = "{address}"
 auth = ["anonymous"]
 
-[listen.mqtt]
+[listener.mqtt]
 group = "load"
 receive_maximum = {MAX_UNACKED}
 max_inflight_out = {MAX_UNACKED}
 queue_messages = 10000
 write_buffer = "4MiB"
 
-[[grant]]
-who = ["anonymous"]
-listen = "load"
+[[acl]]
+principals = ["anonymous"]
+listener = "load"
 publish = ["#"]
 subscribe = ["#"]
 {routes}"##
@@ -51,7 +52,7 @@ fn route(name: &str, to: &str, qos: u8) -> String {
         r#"
 [[route]]
 name = "{name}"
-from = {{ listen = "load", filter = "in/{name}/#" }}
+from = {{ listener = "load", filter = "in/{name}/#" }}
 to = {{ {to} }}
 in_flight = {MAX_UNACKED}
 {delivery}
@@ -63,12 +64,12 @@ pub(crate) async fn through_route(
     qos: u8,
     idle_routes: usize,
     length: RunLength,
-) -> Result<Sample, String> {
+) -> BenchResult<Sample> {
     client_to_client(INPUT_TOPIC, qos, idle_routes, length).await
 }
 
 /// Runs the same gateway, but publishes to the subscriber's own topic.
-pub(crate) async fn without_route(qos: u8, length: RunLength) -> Result<Sample, String> {
+pub(crate) async fn without_route(qos: u8, length: RunLength) -> BenchResult<Sample> {
     client_to_client(OUTPUT_TOPIC, qos, 0, length).await
 }
 
@@ -77,8 +78,8 @@ async fn client_to_client(
     qos: u8,
     idle_routes: usize,
     length: RunLength,
-) -> Result<Sample, String> {
-    let to = |topic: &str| format!(r#"listen = "load", topic = "{topic}", qos = {qos}"#);
+) -> BenchResult<Sample> {
+    let to = |topic: &str| format!(r#"listener = "load", topic = "{topic}", qos = {qos}"#);
     let mut routes: String = (0..idle_routes)
         .map(|number| route(&format!("r{number}"), &to(&format!("out/{number}")), qos))
         .collect();
@@ -93,7 +94,7 @@ async fn client_to_client(
 }
 
 /// Measures a route from the gateway's listener to a NATS subject.
-pub(crate) async fn to_subject(length: RunLength) -> Result<Sample, String> {
+pub(crate) async fn to_subject(length: RunLength) -> BenchResult<Sample> {
     let server = NatsServer::start(NatsVersion::Current).await;
     let routes = format!(
         "[[broker]]\nname = \"nats\"\nprotocol = \"nats\"\nurl = \"{}\"\n{}",
@@ -105,7 +106,7 @@ pub(crate) async fn to_subject(length: RunLength) -> Result<Sample, String> {
 }
 
 /// Measures nats-server with its own MQTT listener.
-pub(crate) async fn nats_server_to_subject(length: RunLength) -> Result<Sample, String> {
+pub(crate) async fn nats_server_to_subject(length: RunLength) -> BenchResult<Sample> {
     let address = free_address();
     let config = format!("server_name: bench\nmqtt {{ listen: \"{address}\" }}");
     let server = NatsServer::start_with(NatsVersion::Current, &config).await;
@@ -117,7 +118,7 @@ async fn measure_to_subject(
     listener: SocketAddr,
     server: &NatsServer,
     length: RunLength,
-) -> Result<Sample, String> {
+) -> BenchResult<Sample> {
     let flow = Flow {
         subscriber: load::subscribe_nats(server.port, SUBJECT).await,
         publisher: Publisher::mqtt(listener, INPUT_TOPIC, 0).await,

@@ -1,6 +1,5 @@
 //! The load generator: it publishes at one endpoint and counts the messages at another.
 
-use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 
@@ -11,6 +10,7 @@ use weida_testkit::load::RunLength;
 use super::client;
 use super::nats::NatsClient;
 use super::peers::{self, Receiver, TIMEOUT};
+use crate::harness::BenchResult;
 
 /// 64 bytes of JSON, because a bridge may parse its payloads.
 const PAYLOAD: &str = r#"{"id":"s7","temp":31.5,"pad":"xxxxxxxxxxxxxxxxxxxxxxxxxxxxxxxx"}"#;
@@ -46,29 +46,26 @@ impl Flow {
         mut self,
         process: &Process,
         length: RunLength,
-    ) -> Result<Sample, String> {
+    ) -> BenchResult<Sample> {
         let probe = async || self.publisher.publish(1, false).await.unwrap();
         peers::wait_until_flowing(&self.subscriber.arrived, probe).await?;
-        let measured = async {
-            let warm_up = match length {
-                RunLength::Time(time) => RunLength::Time(time / 4),
-                RunLength::Operations(_) => RunLength::Operations(self.window),
-            };
-            self.send(warm_up).await?;
-            let (start, cpu_before) = (Instant::now(), process.cpu_time()?);
-            let messages = self.send(length).await? as f64;
-            let cpu = process.cpu_time()?.saturating_sub(cpu_before);
-            Ok::<_, Box<dyn Error>>(Sample {
-                rate: messages / start.elapsed().as_secs_f64(),
-                cpu_micros: cpu.as_secs_f64() * 1e6 / messages,
-            })
+        let warm_up = match length {
+            RunLength::Time(time) => RunLength::Time(time / 4),
+            RunLength::Operations(_) => RunLength::Operations(self.window),
         };
-        measured.await.map_err(|error| error.to_string())
+        self.send(warm_up).await?;
+        let (start, cpu_before) = (Instant::now(), process.cpu_time()?);
+        let messages = self.send(length).await? as f64;
+        let cpu = process.cpu_time()?.saturating_sub(cpu_before);
+        Ok(Sample {
+            rate: messages / start.elapsed().as_secs_f64(),
+            cpu_micros: cpu.as_secs_f64() * 1e6 / messages,
+        })
     }
 
     /// Publishes as fast as the windows allow, and returns the number of messages once all of
     /// them have arrived.
-    async fn send(&mut self, length: RunLength) -> Result<u64, Box<dyn Error>> {
+    async fn send(&mut self, length: RunLength) -> BenchResult<u64> {
         let arrived = &*self.subscriber.arrived;
         let acks = self.publisher.acks().map(|acks| acks.arrived.clone());
         let (start, mut sent) = (Instant::now(), 0);

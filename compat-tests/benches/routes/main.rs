@@ -1,10 +1,10 @@
-//! Measures the processor time that a route uses per message, as a ratio to a peer in the same run.
+//! Measures a route's CPU time per message, as a ratio to a reference in the same run.
 //!
 //! ```text
 //! compat-tests/bench routes [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|peer` runs one contender once.
+//! `--only ours|reference` runs one contender once.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 
@@ -31,11 +31,11 @@ mod load;
 mod nats;
 mod plan;
 
-use harness::Options;
+use harness::{BenchResult, Options};
 
-fn main() -> Result<(), String> {
+fn main() -> BenchResult {
     let options = Options::parse(std::env::args().skip(1))?;
-    let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
+    let runtime = tokio::runtime::Runtime::new()?;
     let mut mq_bridge = brokers::MqBridge::default();
     runtime.block_on(harness::run(
         plan::CASES,

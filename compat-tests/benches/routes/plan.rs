@@ -6,6 +6,7 @@ use weida_testkit::load::RunLength;
 use super::brokers::{self, MqBridge, Path};
 use super::harness::{Case, Contender};
 use super::listener;
+use crate::harness::BenchResult;
 
 /// The workload of a case.
 #[derive(Debug, Clone, Copy)]
@@ -22,7 +23,7 @@ pub(crate) enum Workload {
 
 const fn case(
     name: &'static str,
-    peer: &'static str,
+    reference: &'static str,
     ratio: f64,
     workload: Workload,
 ) -> Case<Workload> {
@@ -30,7 +31,7 @@ const fn case(
         name,
         unit: "µs",
         better: Better::Lower,
-        peer,
+        reference,
         third: None,
         aim: BenchTarget {
             ratio: Some(ratio),
@@ -44,13 +45,13 @@ const fn case(
 pub(crate) const CASES: &[Case<Workload>] = &[
     case(
         "MQTT client to client, QoS 0",
-        "no route",
+        "gateway without a route",
         2.5,
         Workload::ClientToClient { qos: 0 },
     ),
     case(
         "MQTT client to client, QoS 1",
-        "no route",
+        "gateway without a route",
         2.5,
         Workload::ClientToClient { qos: 1 },
     ),
@@ -86,24 +87,24 @@ pub(crate) const CASES: &[Case<Workload>] = &[
     ),
 ];
 
-/// Takes one sample, in microseconds of processor time per message.
+/// Takes one sample, in microseconds of CPU time per message.
 pub(crate) async fn run(
     workload: Workload,
     contender: Contender,
     length: RunLength,
     mq_bridge: &mut MqBridge,
-) -> Result<Option<f64>, String> {
-    use Contender::{Ours, Peer, Third};
+) -> BenchResult<Option<f64>> {
+    use Contender::{Ours, Reference, Third};
     let sample = match (workload, contender) {
         (_, Third) => return Ok(None),
         (Workload::ClientToClient { qos }, Ours) => listener::through_route(qos, 0, length).await,
-        (Workload::ClientToClient { qos }, Peer) => listener::without_route(qos, length).await,
+        (Workload::ClientToClient { qos }, Reference) => listener::without_route(qos, length).await,
         (Workload::ClientToSubject, Ours) => listener::to_subject(length).await,
-        (Workload::ClientToSubject, Peer) => listener::nats_server_to_subject(length).await,
+        (Workload::ClientToSubject, Reference) => listener::nats_server_to_subject(length).await,
         (Workload::ManyRoutes, Ours) => listener::through_route(1, 999, length).await,
-        (Workload::ManyRoutes, Peer) => listener::through_route(1, 0, length).await,
+        (Workload::ManyRoutes, Reference) => listener::through_route(1, 0, length).await,
         (Workload::BrokerToBroker(path), Ours) => brokers::gateway(path, length).await,
-        (Workload::BrokerToBroker(path), Peer) => mq_bridge.measure(path, length).await,
+        (Workload::BrokerToBroker(path), Reference) => mq_bridge.measure(path, length).await,
     };
     Ok(Some(sample?.cpu_micros))
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use super::harness::Contender;
 use super::{limit, ours, published};
+use crate::harness::BenchResult;
 
 /// The first argument that runs this program as the measuring process.
 pub(crate) const FLAG: &str = "--idle";
@@ -15,28 +16,28 @@ const WARM_UP: usize = 8;
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Returns the KiB per idle connection, measured in a child process.
-pub(crate) fn measure_in_child(contender: Contender, connections: usize) -> Result<f64, String> {
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+pub(crate) fn measure_in_child(contender: Contender, connections: usize) -> BenchResult<f64> {
+    let program = std::env::current_exe()?;
     let mut command = Command::new(program);
     command.args([FLAG, contender.as_str()]);
     if connections < 256 {
         command.arg("--smoke");
     }
-    let output = command.output().map_err(|error| error.to_string())?;
+    let output = command.output()?;
     if !output.status.success() {
-        return Err(String::from_utf8_lossy(&output.stderr).into_owned());
+        return Err(String::from_utf8_lossy(&output.stderr).into());
     }
     let text = String::from_utf8_lossy(&output.stdout);
     text.trim()
         .parse()
-        .map_err(|error| format!("{text:?}: {error}"))
+        .map_err(|error| format!("{text:?}: {error}").into())
 }
 
 /// Returns the KiB per idle connection, measured in this process.
-pub(crate) async fn measure(contender: Contender, connections: usize) -> Result<f64, String> {
+pub(crate) async fn measure(contender: Contender, connections: usize) -> BenchResult<f64> {
     match contender {
         Contender::Ours => memory_per_connection(connections, ours::cases::idle).await,
-        Contender::Peer => memory_per_connection(connections, published::cases::idle).await,
+        Contender::Reference => memory_per_connection(connections, published::cases::idle).await,
         Contender::Third => memory_per_connection(connections, limit::idle).await,
     }
 }
@@ -46,7 +47,7 @@ pub(crate) async fn measure(contender: Contender, connections: usize) -> Result<
 async fn memory_per_connection<H>(
     connections: usize,
     mut add_connections: impl AsyncFnMut(Option<H>, usize) -> H,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let open = add_connections(None, WARM_UP).await;
     tokio::time::sleep(SETTLE_TIME).await;
     let before = resident_kib()?;
@@ -57,11 +58,11 @@ async fn memory_per_connection<H>(
     Ok((after - before) / connections as f64)
 }
 
-fn resident_kib() -> Result<f64, String> {
-    let status = std::fs::read_to_string("/proc/self/status").map_err(|error| error.to_string())?;
+fn resident_kib() -> BenchResult<f64> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
     status
         .lines()
         .find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix("kB"))
         .and_then(|kib| kib.trim().parse().ok())
-        .ok_or_else(|| "VmRSS is missing from /proc/self/status".to_owned())
+        .ok_or_else(|| "VmRSS is missing from /proc/self/status".into())
 }

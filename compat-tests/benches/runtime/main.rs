@@ -2,11 +2,12 @@
 //! bound.
 //!
 //! ```text
-//! cargo bench -p weida-compat-tests --bench runtime -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
+//! cargo bench -p weida-compat-tests --bench runtime -- \
+//!     [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|peer|third` runs one contender once. `--operations N` runs a fixed number of
-//! operations, for profiling.
+//! `--only ours|reference|third` runs one contender once. `--operations N` runs a fixed number
+//! of operations, for profiling.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 #![expect(
@@ -24,7 +25,7 @@ mod idle;
 mod limit;
 mod plan;
 
-use harness::{Contender, Options};
+use harness::{BenchResult, Contender, Options};
 
 #[path = "."]
 mod ours {
@@ -52,7 +53,7 @@ struct RunSize {
     connections: usize,
 }
 
-fn main() -> Result<(), String> {
+fn main() -> BenchResult {
     let mut arguments: Vec<String> = std::env::args().skip(1).collect();
     let idle = match arguments.first() {
         Some(first) if first == idle::FLAG => {
@@ -71,8 +72,7 @@ fn main() -> Result<(), String> {
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        .build()
-        .map_err(|error| error.to_string())?;
+        .build()?;
     runtime.block_on(async {
         if let Some(contender) = idle {
             println!("{}", idle::measure(contender, plan.connections).await?);

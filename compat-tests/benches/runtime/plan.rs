@@ -4,6 +4,7 @@ use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
 use super::harness::{self, Contender, rate};
 use super::{RunSize, idle, limit, ours, published};
+use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
 
@@ -37,11 +38,11 @@ pub(crate) enum Transport {
 }
 
 /// The label of the implementation to compare with.
-const PEER: &str = "published crate";
+const REFERENCE: &str = "published crate";
 const RAW_QUIC: Option<ThirdContender> = Some(ThirdContender::limit("raw QUIC"));
 const RAW_UNIX: Option<ThirdContender> = Some(ThirdContender::limit("raw sockets"));
 
-/// Creates a target from the ratios to the peer and to the raw transport.
+/// Creates a target from the ratios to the reference and to the raw transport.
 const fn aim(ratio: Option<f64>, of_third: Option<f64>) -> BenchTarget {
     BenchTarget {
         ratio,
@@ -61,7 +62,7 @@ const fn requests(
         name,
         unit: "requests/s",
         better: Better::Higher,
-        peer: PEER,
+        reference: REFERENCE,
         third,
         aim,
         workload: Workload::RequestReply {
@@ -82,7 +83,7 @@ const fn pushes(
         name,
         unit: "messages/s",
         better: Better::Higher,
-        peer: PEER,
+        reference: REFERENCE,
         third,
         aim,
         workload: Workload::Push {
@@ -95,9 +96,9 @@ const fn pushes(
 const fn fan_out(name: &'static str, width: usize) -> Case {
     Case {
         name,
-        unit: "copies/s",
+        unit: "deliveries/s",
         better: Better::Higher,
-        peer: PEER,
+        reference: REFERENCE,
         third: RAW_QUIC,
         aim: aim(Some(1.5), None),
         workload: Workload::FanOut { width },
@@ -145,40 +146,40 @@ pub(crate) const CASES: &[Case] = &[
         name: "one-way stream of 1 GiB, 256 KiB writes",
         unit: "MiB/s",
         better: Better::Higher,
-        peer: PEER,
+        reference: REFERENCE,
         third: RAW_QUIC,
         aim: aim(Some(1.0), Some(0.95)),
         workload: Workload::Stream,
     },
-    fan_out("pub/sub 1 KiB to 8", 8),
-    fan_out("pub/sub 1 KiB to 256", 256),
+    fan_out("pub/sub 1 KiB, 8 subscribers", 8),
+    fan_out("pub/sub 1 KiB, 256 subscribers", 256),
     Case {
         name: "memory of an idle connection, both ends",
         unit: "KiB",
         better: Better::Lower,
-        peer: PEER,
+        reference: REFERENCE,
         third: RAW_QUIC,
         aim: aim(Some(0.7), None),
         workload: Workload::Idle,
     },
     Case {
-        name: "cold connect",
+        name: "time to open a new connection",
         unit: "µs",
         better: Better::Lower,
-        peer: PEER,
+        reference: REFERENCE,
         third: RAW_QUIC,
         aim: aim(Some(1.0), None),
         workload: Workload::Connect,
     },
     requests(
-        "unix request/reply 64 B, one in flight",
+        "Unix socket request/reply 64 B, one in flight",
         Transport::Unix,
         RAW_UNIX,
         1,
         aim(Some(1.5), None),
     ),
     pushes(
-        "unix push 64 B",
+        "Unix socket push 64 B",
         Transport::Unix,
         RAW_UNIX,
         64,
@@ -191,13 +192,13 @@ pub(crate) async fn run(
     workload: Workload,
     contender: Contender,
     plan: RunSize,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let length = plan.length;
     macro_rules! run {
             ($run:ident ( $($argument:expr),* )) => {
                 match contender {
                     Contender::Ours => Box::pin(ours::cases::$run($($argument),*)).await,
-                    Contender::Peer => Box::pin(published::cases::$run($($argument),*)).await,
+                    Contender::Reference => Box::pin(published::cases::$run($($argument),*)).await,
                     Contender::Third => Box::pin(limit::$run($($argument),*)).await,
                 }
             };

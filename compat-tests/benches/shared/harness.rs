@@ -3,33 +3,36 @@
 use std::time::Duration;
 
 use weida_compat_tests::figures::{BenchTarget, Better, Figure, Samples, ThirdContender};
-use weida_testkit::load::{Load, Machine, RunLength, RunResult, Schedule};
+use weida_testkit::load::{Load, Machine, RunLength, RunResult};
+
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BenchResult<T = ()> = Result<T, BoxError>;
 
 /// The implementation to measure: ours, the one to compare with, or an optional third.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Contender {
     Ours,
-    Peer,
+    Reference,
     Third,
 }
 
 impl Contender {
-    const ALL: [Self; 3] = [Self::Ours, Self::Peer, Self::Third];
+    const ALL: [Self; 3] = [Self::Ours, Self::Reference, Self::Third];
 
     /// Returns the name used on the command line.
     pub(crate) const fn as_str(self) -> &'static str {
         match self {
             Self::Ours => "ours",
-            Self::Peer => "peer",
+            Self::Reference => "reference",
             Self::Third => "third",
         }
     }
 
-    pub(crate) fn parse(name: &str) -> Result<Self, String> {
+    pub(crate) fn parse(name: &str) -> BenchResult<Self> {
         let found = Self::ALL
             .into_iter()
             .find(|contender| contender.as_str() == name);
-        found.ok_or_else(|| format!("{name} is not ours, peer or third"))
+        found.ok_or_else(|| format!("{name} is not ours, reference or third").into())
     }
 }
 
@@ -39,7 +42,7 @@ pub(crate) struct Case<W> {
     pub(crate) name: &'static str,
     pub(crate) unit: &'static str,
     pub(crate) better: Better,
-    pub(crate) peer: &'static str,
+    pub(crate) reference: &'static str,
     pub(crate) third: Option<ThirdContender>,
     pub(crate) aim: BenchTarget,
     pub(crate) workload: W,
@@ -61,7 +64,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Self, String> {
+    pub(crate) fn parse(mut arguments: impl Iterator<Item = String>) -> BenchResult<Self> {
         let mut options = Self {
             case: None,
             only: None,
@@ -72,10 +75,7 @@ impl Options {
             is_smoke: false,
         };
         while let Some(argument) = arguments.next() {
-            let mut value = || {
-                let value = arguments.next();
-                value.ok_or_else(|| format!("{argument} takes a value"))
-            };
+            let mut value = || arguments.next().ok_or(format!("{argument} takes a value"));
             let invalid_number = |error: &dyn std::fmt::Display| format!("{argument}: {error}");
             match argument.as_str() {
                 "--case" => options.case = Some(value()?),
@@ -100,7 +100,7 @@ impl Options {
                 }
                 // Arguments that cargo adds.
                 "--bench" | "--test" => {}
-                other => return Err(format!("unknown argument {other}")),
+                other => return Err(format!("unknown argument {other}").into()),
             }
         }
         Ok(options)
@@ -120,8 +120,8 @@ impl Options {
 pub(crate) async fn run<W>(
     cases: &[Case<W>],
     options: &Options,
-    mut sample: impl AsyncFnMut(&Case<W>, Contender) -> Result<Option<f64>, String>,
-) -> Result<(), String> {
+    mut sample: impl AsyncFnMut(&Case<W>, Contender) -> BenchResult<Option<f64>>,
+) -> BenchResult {
     let name = options.case.as_deref();
     // An exact match takes precedence over substring matches.
     let exact = cases.iter().any(|case| Some(case.name) == name);
@@ -133,7 +133,7 @@ pub(crate) async fn run<W>(
             return Ok(None);
         }
         let result = sample(case, contender).await;
-        result.map_err(|error| format!("{}, {}: {error}", case.name, contender.as_str()))
+        result.map_err(|error| format!("{}, {}: {error}", case.name, contender.as_str()).into())
     };
     let (mut figures, mut ran) = (Vec::new(), false);
     for case in cases.iter().filter(is_selected) {
@@ -158,7 +158,7 @@ pub(crate) async fn run<W>(
             name: case.name.to_owned(),
             unit: case.unit.to_owned(),
             better: case.better,
-            peer: case.peer.to_owned(),
+            reference: case.reference.to_owned(),
             third: case.third.clone(),
             aim: case.aim,
             samples,
@@ -170,10 +170,10 @@ pub(crate) async fn run<W>(
         figures.push(figure);
     }
     if !ran {
-        return Err("no case has that name".to_owned());
+        return Err("no case has that name".into());
     }
     if let Some(path) = &options.json {
-        let text = serde_json::to_string_pretty(&figures).map_err(|error| error.to_string())?;
+        let text = serde_json::to_string_pretty(&figures)?;
         std::fs::write(path, text).map_err(|error| format!("{path}: {error}"))?;
     }
     Ok(())
@@ -183,8 +183,8 @@ pub(crate) async fn run<W>(
 /// contenders equally.
 async fn run_rounds(
     rounds: usize,
-    mut take_sample: impl AsyncFnMut(Contender) -> Result<Option<f64>, String>,
-) -> Result<Samples, String> {
+    mut take_sample: impl AsyncFnMut(Contender) -> BenchResult<Option<f64>>,
+) -> BenchResult<Samples> {
     let mut samples = Samples::default();
     for round in 0..rounds.max(1) {
         for offset in 0..Contender::ALL.len() {
@@ -194,7 +194,7 @@ async fn run_rounds(
             };
             match contender {
                 Contender::Ours => samples.ours.push(sample),
-                Contender::Peer => samples.peer.push(sample),
+                Contender::Reference => samples.reference.push(sample),
                 Contender::Third => samples.third.push(sample),
             }
         }
@@ -203,9 +203,9 @@ async fn run_rounds(
 }
 
 /// Returns a run's rate, or an error if any operation failed.
-pub(crate) fn rate(run: &RunResult) -> Result<f64, String> {
+pub(crate) fn rate(run: &RunResult) -> BenchResult<f64> {
     match &run.first_error {
-        Some(error) => Err(format!("{} operations failed: {error}", run.errors)),
+        Some(error) => Err(format!("{} operations failed: {error}", run.errors).into()),
         None => Ok(run.per_second()),
     }
 }
@@ -218,7 +218,6 @@ pub(crate) fn load(length: RunLength, payload_bytes: usize, workers: usize) -> L
         RunLength::Operations(_) => Duration::from_secs(3600),
     };
     Load {
-        schedule: Schedule::Closed,
         workers,
         payload_bytes,
         warm_up: 200,

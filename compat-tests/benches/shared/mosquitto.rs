@@ -18,7 +18,8 @@ pub(crate) async fn start(extra_config: &str) -> Mosquitto {
     let config = dir.path().join("m.conf");
     let port = address.port();
     let text = format!(
-        "listener {port} 127.0.0.1\nallow_anonymous true\nuser root\nmax_queued_messages 0\nmax_inflight_messages 100\nlog_dest none\n{extra_config}"
+        "listener {port} 127.0.0.1\nallow_anonymous true\nuser root\n\
+         max_queued_messages 0\nmax_inflight_messages 100\nlog_dest none\n{extra_config}"
     );
     std::fs::write(&config, text).unwrap();
     let path = std::env::var("PATH").unwrap_or_default();

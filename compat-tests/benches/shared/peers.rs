@@ -13,6 +13,7 @@ use weida_testkit::load::{Load, RunLength, Target};
 
 use super::client::ArrivalCounter;
 use super::harness;
+use crate::harness::{BenchResult, BoxError};
 
 /// The topic that benchmark clients publish on.
 pub(crate) const SUBJECT: &str = "bench.topic";
@@ -81,13 +82,13 @@ impl Receiver {
 
 /// A client that publishes to [`SUBJECT`].
 pub(crate) trait Sender: Send + Sync + 'static {
-    fn send(&self, payload: &Bytes) -> impl Future<Output = Result<(), String>> + Send;
+    fn send(&self, payload: &Bytes) -> impl Future<Output = BenchResult> + Send;
 }
 
 impl Sender for weida::Publisher {
-    async fn send(&self, payload: &Bytes) -> Result<(), String> {
+    async fn send(&self, payload: &Bytes) -> BenchResult {
         let published = self.publish(SUBJECT, payload.clone());
-        published.map(drop).map_err(|error| error.to_string())
+        published.map(drop).map_err(Into::into)
     }
 }
 
@@ -98,9 +99,9 @@ struct PacedTarget<S> {
 }
 
 impl<S: Sender> Target for PacedTarget<S> {
-    type Error = String;
+    type Error = BoxError;
 
-    async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
+    async fn op(&mut self, payload: &Bytes, _: u64) -> BenchResult {
         self.sender.send(payload).await?;
         self.sent += 1;
         let min_arrived = self.sent.saturating_sub(MAX_IN_FLIGHT);
@@ -115,7 +116,7 @@ pub(crate) async fn measure_publish_rate(
     receiver: &Receiver,
     payload_bytes: usize,
     length: RunLength,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let probe = Bytes::from_static(b"probe");
     wait_until_flowing(&receiver.arrived, async || {
         sender.send(&probe).await.unwrap();
@@ -138,7 +139,7 @@ pub(crate) async fn measure_publish_rate(
 pub(crate) async fn wait_until_flowing(
     arrived: &ArrivalCounter,
     mut probe: impl AsyncFnMut(),
-) -> Result<(), String> {
+) -> BenchResult {
     let arrives = async {
         while arrived.get() == 0 {
             probe().await;
@@ -146,7 +147,7 @@ pub(crate) async fn wait_until_flowing(
         }
     };
     let result = timeout(TIMEOUT, arrives).await;
-    result.map_err(|_| "no message arrived".to_owned())?;
+    result.map_err(|_| "no message arrived")?;
     let quiet = AtomicU64::new(u64::MAX);
     let is_quiet = || quiet.swap(arrived.get(), Ordering::Relaxed) == arrived.get();
     eventually(is_quiet, TIMEOUT).await;
@@ -155,7 +156,7 @@ pub(crate) async fn wait_until_flowing(
 }
 
 /// Measures two weida peers without a gateway.
-pub(crate) async fn weida_direct(payload_bytes: usize, length: RunLength) -> Result<f64, String> {
+pub(crate) async fn weida_direct(payload_bytes: usize, length: RunLength) -> BenchResult<f64> {
     let (one, other) = (runtime(), runtime());
     let (listener, _binding, url) = bind(&one).await;
     let publisher = listener.publisher("/bench").unwrap();

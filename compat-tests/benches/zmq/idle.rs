@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use super::programs::{Programs, SampleParams};
 use super::role::Role;
+use crate::harness::BenchResult;
 
 /// Connections made before the baseline reading, so that one-time allocations are excluded.
 const WARM_UP: usize = 200;
@@ -25,7 +26,7 @@ pub(crate) async fn memory(
     programs: &Programs,
     params: SampleParams,
     count: usize,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let (publisher, endpoint) = programs.start_bound(params, Role::Idle).await?;
     let address = endpoint.trim_start_matches("tcp://").parse();
     let address: SocketAddr = address.map_err(|error| format!("{endpoint}: {error}"))?;
@@ -33,11 +34,10 @@ pub(crate) async fn memory(
     let mut add_subscribers = async |count: usize| {
         for _ in 0..count {
             let subscriber = subscribe(address, subscribers.len()).await;
-            subscribers.push(subscriber.map_err(|error| error.to_string())?);
+            subscribers.push(subscriber?);
         }
         sleep(SETTLE_TIME).await;
-        let resident = publisher.resident_bytes();
-        resident.map_err(|error| error.to_string())
+        BenchResult::Ok(publisher.resident_bytes()?)
     };
     let before = add_subscribers(WARM_UP).await?;
     let after = add_subscribers(count).await?;

@@ -1,9 +1,10 @@
-/* libzmq in every role of the comparison, as fast as its interface allows: message bodies are constant data that nobody copies,
- * and the clock is read once for a few hundred messages.
+/* The benchmark roles implemented with libzmq. Message bodies are constant and sent without
+ * copying, and the clock is read only once per few hundred messages.
  *
  *   libzmq ROLE ENDPOINT BYTES SECONDS
  *
- * Roles that bind print their endpoint first. Those that measure print one number at the end; the others go on until they are ended.
+ * Roles that bind print their endpoint first. Roles that measure print one number and exit; the
+ * others run until they are killed.
  */
 
 #include <pthread.h>
@@ -23,10 +24,10 @@ static char *body;
 static size_t body_bytes;
 static double window;
 
-static void check(int good, const char *what)
+static void check(int ok, const char *operation)
 {
-    if (!good) {
-        fprintf(stderr, "%s: %s\n", what, zmq_strerror(zmq_errno()));
+    if (!ok) {
+        fprintf(stderr, "%s: %s\n", operation, zmq_strerror(zmq_errno()));
         exit(1);
     }
 }
@@ -38,23 +39,24 @@ static double now(void)
     return time.tv_sec + time.tv_nsec / 1e9;
 }
 
-/* Messages between two looks at the clock. */
+/* Number of messages between clock readings. */
 static int stride(void) { return body_bytes > 16384 ? 16 : 256; }
 
-static void *opened(int type, int curve)
+static void *open_socket(int type, int curve)
 {
     void *socket = zmq_socket(context, type);
     check(socket != NULL, "socket");
     if (!curve)
         return socket;
-    /* The key pairs of the library's own manual. */
+    /* The example key pairs from zmq_curve(7). */
     const char *server_public = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
     const char *server_secret = "JTKVSB%%)wK0E.X)V>+}o?pNmC{O&4W4b!Ni{Lh6";
     const char *client_public = "Yne@$w-vo<fVvi]a<NY6T1ed:M$fCG*[IaLV{hID";
     const char *client_secret = "D:)Q[IlAW!ahhC2ac:9*A}h:p?([4%wOTJ%JR%cs";
     int is_server = type == ZMQ_PULL;
     if (is_server) {
-        check(zmq_setsockopt(socket, ZMQ_CURVE_SERVER, &is_server, sizeof is_server) == 0, "server");
+        check(zmq_setsockopt(socket, ZMQ_CURVE_SERVER, &is_server, sizeof is_server) == 0,
+              "server");
         check(zmq_setsockopt(socket, ZMQ_CURVE_SECRETKEY, server_secret, 41) == 0, "secret");
     } else {
         check(zmq_setsockopt(socket, ZMQ_CURVE_SERVERKEY, server_public, 41) == 0, "server key");
@@ -64,7 +66,7 @@ static void *opened(int type, int curve)
     return socket;
 }
 
-static void bound(void *socket, const char *endpoint)
+static void bind_and_print(void *socket, const char *endpoint)
 {
     char name[256];
     size_t size = sizeof name;
@@ -90,15 +92,15 @@ static void receive_one(void *socket)
     zmq_msg_close(&message);
 }
 
-static void *send_for_ever(void *socket)
+static void *send_forever(void *socket)
 {
     for (;;)
         send_one(socket);
     return NULL;
 }
 
-/* Messages per second, once they flow. */
-static double received(void *socket)
+/* Returns the messages per second after the warm-up. */
+static double measure_rate(void *socket)
 {
     int step = stride();
     double start = 0, end = 0, warm;
@@ -106,7 +108,7 @@ static double received(void *socket)
     receive_one(socket);
     warm = now() + WARM_UP_SECONDS;
     for (;;) {
-        for (int at = 0; at < step; at++)
+        for (int i = 0; i < step; i++)
             receive_one(socket);
         double time = now();
         if (start == 0) {
@@ -122,16 +124,16 @@ static double received(void *socket)
 }
 
 static double rates[SUBSCRIBERS];
-static pthread_barrier_t all_there;
+static pthread_barrier_t start_barrier;
 
 static void *subscriber(void *argument)
 {
     void **slot = argument;
     void *socket = slot[0];
     receive_one(socket);
-    pthread_barrier_wait(&all_there);
-    *(double *)slot[1] = received(socket);
-    /* The others still measure: a full queue here would hold the publisher back. */
+    pthread_barrier_wait(&start_barrier);
+    *(double *)slot[1] = measure_rate(socket);
+    /* Keep receiving, because a full queue would block the publisher while others measure. */
     for (;;)
         receive_one(socket);
     return NULL;
@@ -158,51 +160,51 @@ int main(int count, char **words)
     if (curve)
         role += 6;
     if (strcmp(role, "pull") == 0) {
-        void *socket = opened(ZMQ_PULL, curve);
-        bound(socket, endpoint);
-        printf("%f\n", received(socket));
+        void *socket = open_socket(ZMQ_PULL, curve);
+        bind_and_print(socket, endpoint);
+        printf("%f\n", measure_rate(socket));
     } else if (strcmp(role, "push") == 0) {
-        void *socket = opened(ZMQ_PUSH, curve);
+        void *socket = open_socket(ZMQ_PUSH, curve);
         check(zmq_connect(socket, endpoint) == 0, "connect");
-        send_for_ever(socket);
+        send_forever(socket);
     } else if (strcmp(role, "inproc") == 0) {
-        void *pull = opened(ZMQ_PULL, 0), *push = opened(ZMQ_PUSH, 0);
+        void *pull = open_socket(ZMQ_PULL, 0), *push = open_socket(ZMQ_PUSH, 0);
         pthread_t thread;
         check(zmq_bind(pull, "inproc://bench") == 0, "bind");
         check(zmq_connect(push, "inproc://bench") == 0, "connect");
-        pthread_create(&thread, NULL, send_for_ever, push);
-        printf("%f\n", received(pull));
+        pthread_create(&thread, NULL, send_forever, push);
+        printf("%f\n", measure_rate(pull));
     } else if (strcmp(role, "pub") == 0 || strcmp(role, "idle") == 0) {
-        void *socket = opened(ZMQ_PUB, 0);
+        void *socket = open_socket(ZMQ_PUB, 0);
         int one = 1, backlog = 1000;
         check(zmq_setsockopt(socket, ZMQ_XPUB_NODROP, &one, sizeof one) == 0, "nodrop");
         check(zmq_setsockopt(socket, ZMQ_BACKLOG, &backlog, sizeof backlog) == 0, "backlog");
-        bound(socket, endpoint);
+        bind_and_print(socket, endpoint);
         if (strcmp(role, "idle") == 0)
             for (;;)
                 pause();
-        send_for_ever(socket);
+        send_forever(socket);
     } else if (strcmp(role, "sub") == 0) {
         void *slots[SUBSCRIBERS][2];
         double sum = 0;
         pthread_t threads[SUBSCRIBERS];
-        pthread_barrier_init(&all_there, NULL, SUBSCRIBERS);
-        for (int at = 0; at < SUBSCRIBERS; at++) {
-            slots[at][0] = opened(ZMQ_SUB, 0);
-            slots[at][1] = &rates[at];
-            check(zmq_setsockopt(slots[at][0], ZMQ_SUBSCRIBE, "", 0) == 0, "subscribe");
-            check(zmq_connect(slots[at][0], endpoint) == 0, "connect");
-            pthread_create(&threads[at], NULL, subscriber, slots[at]);
+        pthread_barrier_init(&start_barrier, NULL, SUBSCRIBERS);
+        for (int i = 0; i < SUBSCRIBERS; i++) {
+            slots[i][0] = open_socket(ZMQ_SUB, 0);
+            slots[i][1] = &rates[i];
+            check(zmq_setsockopt(slots[i][0], ZMQ_SUBSCRIBE, "", 0) == 0, "subscribe");
+            check(zmq_connect(slots[i][0], endpoint) == 0, "connect");
+            pthread_create(&threads[i], NULL, subscriber, slots[i]);
         }
-        for (int at = 0; at < SUBSCRIBERS; at++) {
-            while (*(volatile double *)&rates[at] == 0)
+        for (int i = 0; i < SUBSCRIBERS; i++) {
+            while (*(volatile double *)&rates[i] == 0)
                 usleep(1000);
-            sum += rates[at];
+            sum += rates[i];
         }
         printf("%f\n", sum);
     } else if (strcmp(role, "rep") == 0) {
-        void *socket = opened(ZMQ_REP, 0);
-        bound(socket, endpoint);
+        void *socket = open_socket(ZMQ_REP, 0);
+        bind_and_print(socket, endpoint);
         for (;;) {
             zmq_msg_t message;
             zmq_msg_init(&message);
@@ -210,26 +212,26 @@ int main(int count, char **words)
             check(zmq_msg_send(&message, socket, 0) >= 0, "send");
         }
     } else if (strcmp(role, "req") == 0) {
-        void *socket = opened(ZMQ_REQ, 0);
-        size_t most = 10000000, taken = 0;
-        double *times = malloc(most * sizeof *times);
+        void *socket = open_socket(ZMQ_REQ, 0);
+        size_t capacity = 10000000, count = 0;
+        double *times = malloc(capacity * sizeof *times);
         check(zmq_connect(socket, endpoint) == 0, "connect");
         double begin = now(), start = begin;
-        while (taken < most && start - begin < WARM_UP_SECONDS + window) {
+        while (count < capacity && start - begin < WARM_UP_SECONDS + window) {
             send_one(socket);
             receive_one(socket);
             double end = now();
             if (start - begin >= WARM_UP_SECONDS)
-                times[taken++] = end - start;
+                times[count++] = end - start;
             start = end;
         }
-        qsort(times, taken, sizeof *times, compare);
-        printf("%f\n", times[taken / 2] * 1e6);
+        qsort(times, count, sizeof *times, compare);
+        printf("%f\n", times[count / 2] * 1e6);
     } else {
         fprintf(stderr, "no role %s\n", role);
         return 2;
     }
     fflush(stdout);
-    /* Sending threads still run: no orderly end. */
+    /* Exit without cleanup, because sender threads are still running. */
     _exit(0);
 }

@@ -2,10 +2,11 @@
 //! process.
 //!
 //! ```text
-//! cargo bench -p weida-compat-tests --bench zmq -- [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
+//! cargo bench -p weida-compat-tests --bench zmq -- \
+//!     [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|peer|third` runs one contender once.
+//! `--only ours|reference|third` runs one contender once.
 //! `--play ours|third ROLE ENDPOINT BYTES SECONDS` runs a single role, for profiling. `libzmq.c`
 //! takes the same arguments.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
@@ -24,10 +25,10 @@ mod zeromq_crate;
 use std::future::Future;
 use std::time::Duration;
 
-use harness::{Contender, Options};
+use harness::{BenchResult, BoxError, Contender, Options};
 use role::Role;
 
-fn main() -> Result<(), String> {
+fn main() -> BenchResult {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [flag, role_arguments @ ..] = arguments.as_slice()
         && flag == programs::FLAG
@@ -44,9 +45,9 @@ fn main() -> Result<(), String> {
 }
 
 /// Runs one role of a Rust library in a spawned task, as a server would.
-fn run_role(role_arguments: &[String]) -> Result<(), String> {
+fn run_role(role_arguments: &[String]) -> BenchResult {
     let [contender, role, endpoint, bytes, seconds] = role_arguments else {
-        return Err("--play ours|third ROLE ENDPOINT BYTES SECONDS".to_owned());
+        return Err("--play ours|third ROLE ENDPOINT BYTES SECONDS".into());
     };
     let role = Role::parse(role)?;
     let endpoint = endpoint.clone();
@@ -54,7 +55,7 @@ fn run_role(role_arguments: &[String]) -> Result<(), String> {
     let seconds = seconds
         .parse()
         .map_err(|error| format!("{seconds}: {error}"))?;
-    let window = Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?;
+    let window = Duration::try_from_secs_f64(seconds)?;
     let measured = match Contender::parse(contender)? {
         Contender::Ours => {
             run_spawned(async move { ours::run(role, &endpoint, bytes, window).await })
@@ -62,26 +63,25 @@ fn run_role(role_arguments: &[String]) -> Result<(), String> {
         Contender::Third => {
             run_spawned(async move { zeromq_crate::run(role, &endpoint, bytes, window).await })
         }
-        Contender::Peer => Err("libzmq's roles are implemented in libzmq.c".to_owned()),
+        Contender::Reference => Err("libzmq's roles are implemented in libzmq.c".into()),
     }?;
     println!("{measured}");
     Ok(())
 }
 
-fn run_spawned<E: std::fmt::Display + Send + 'static>(
+fn run_spawned<E: Into<BoxError> + Send + 'static>(
     role: impl Future<Output = Result<f64, E>> + Send + 'static,
-) -> Result<f64, String> {
+) -> BenchResult<f64> {
     let runtime = new_runtime()?;
     let done = runtime.block_on(runtime.spawn(role));
     // Do not wait for senders that are still running.
     runtime.shutdown_background();
-    done.map_err(|error| error.to_string())?
-        .map_err(|error| error.to_string())
+    done?.map_err(Into::into)
 }
 
-fn new_runtime() -> Result<tokio::runtime::Runtime, String> {
+fn new_runtime() -> BenchResult<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(|error| error.to_string())
+        .map_err(Into::into)
 }

@@ -6,6 +6,7 @@ use super::harness::{self, Contender, Options};
 use super::idle;
 use super::programs::{Programs, SampleParams};
 use super::role::Role;
+use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
 
@@ -25,7 +26,7 @@ pub(crate) enum Workload {
 }
 
 const LIBZMQ: &str = "libzmq";
-const ZEROMQ: Option<ThirdContender> = Some(ThirdContender::peer("zeromq crate"));
+const ZEROMQ: Option<ThirdContender> = Some(ThirdContender::reference("zeromq crate"));
 
 const fn case(
     name: &'static str,
@@ -38,7 +39,7 @@ const fn case(
         name,
         unit,
         better,
-        peer: LIBZMQ,
+        reference: LIBZMQ,
         third,
         aim: BenchTarget {
             ratio: Some(aim.0),
@@ -84,7 +85,7 @@ pub(crate) const CASES: &[Case] = &[
     ),
     case(
         "PUB to 8 SUB, 64 B",
-        ("copies/s", Better::Higher),
+        ("deliveries/s", Better::Higher),
         None,
         (1.0, None),
         Workload::Tcp {
@@ -94,7 +95,7 @@ pub(crate) const CASES: &[Case] = &[
         },
     ),
     case(
-        "REQ to REP and back, 64 B, median",
+        "REQ/REP round trip, 64 B, p50",
         ("µs", Better::Lower),
         ZEROMQ,
         (0.5, Some(0.9)),
@@ -119,7 +120,7 @@ pub(crate) const CASES: &[Case] = &[
         push(true, 1024),
     ),
     case(
-        "memory of an idle SUB at its PUB",
+        "PUB memory per idle subscriber",
         ("KiB", Better::Lower),
         None,
         (1.0, None),
@@ -133,7 +134,7 @@ pub(crate) async fn run(
     contender: Contender,
     programs: &Programs,
     options: &Options,
-) -> Result<Option<f64>, String> {
+) -> BenchResult<Option<f64>> {
     let params = |bytes| SampleParams {
         contender,
         bytes,

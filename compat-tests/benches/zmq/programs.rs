@@ -9,6 +9,7 @@ use weida_testkit::{Process, ProcessBuilder, Ready};
 
 use super::harness::Contender;
 use super::role::Role;
+use crate::harness::BenchResult;
 
 /// The argument that runs this program as a single role.
 pub(crate) const FLAG: &str = "--play";
@@ -34,8 +35,8 @@ pub(crate) struct SampleParams {
 
 impl Programs {
     /// Compiles the C program against the system's libzmq.
-    pub(crate) fn build() -> Result<Self, String> {
-        let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+    pub(crate) fn build() -> BenchResult<Self> {
+        let dir = tempfile::tempdir()?;
         let libzmq = dir.path().join("libzmq");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/zmq/libzmq.c");
         let built = Command::new("cc")
@@ -46,9 +47,9 @@ impl Programs {
             .map_err(|error| format!("cc: {error}"))?;
         if !built.status.success() {
             let errors = String::from_utf8_lossy(&built.stderr);
-            return Err(format!("run compat-tests/install: {errors}"));
+            return Err(format!("run compat-tests/install: {errors}").into());
         }
-        let rust = std::env::current_exe().map_err(|error| error.to_string())?;
+        let rust = std::env::current_exe()?;
         Ok(Self {
             rust,
             libzmq,
@@ -58,7 +59,7 @@ impl Programs {
 
     fn command(&self, params: SampleParams, role: Role, endpoint: &str) -> ProcessBuilder {
         let builder = match params.contender {
-            Contender::Peer => Process::builder(&self.libzmq),
+            Contender::Reference => Process::builder(&self.libzmq),
             Contender::Ours | Contender::Third => {
                 Process::builder(&self.rust).args([FLAG, params.contender.as_str()])
             }
@@ -72,10 +73,10 @@ impl Programs {
         &self,
         params: SampleParams,
         role: Role,
-    ) -> Result<(Process, String), String> {
+    ) -> BenchResult<(Process, String)> {
         let ready = Ready::Line("tcp://".to_owned());
         let process = self.command(params, role, ANY_PORT).ready(ready);
-        let process = process.spawn().await.map_err(|error| error.to_string())?;
+        let process = process.spawn().await?;
         let first = process.stdout().into_iter().next();
         let endpoint = first.ok_or("the process printed no endpoint")?;
         Ok((process, endpoint))
@@ -87,10 +88,10 @@ impl Programs {
         params: SampleParams,
         binds: Role,
         connects: Role,
-    ) -> Result<f64, String> {
+    ) -> BenchResult<f64> {
         let (bound, endpoint) = self.start_bound(params, binds).await?;
         let connected = self.command(params, connects, &endpoint).spawn().await;
-        let connected = connected.map_err(|error| error.to_string())?;
+        let connected = connected?;
         if binds.measures() {
             let measured = read_result(bound, params.window).await;
             drop(connected);
@@ -101,22 +102,22 @@ impl Programs {
     }
 
     /// Runs a role that needs no peer.
-    pub(crate) async fn run_single(&self, params: SampleParams, role: Role) -> Result<f64, String> {
+    pub(crate) async fn run_single(&self, params: SampleParams, role: Role) -> BenchResult<f64> {
         let process = self.command(params, role, "-").spawn().await;
-        read_result(process.map_err(|error| error.to_string())?, params.window).await
+        read_result(process?, params.window).await
     }
 }
 
 /// Waits for a process and parses the result on its last line.
-async fn read_result(mut process: Process, window: Duration) -> Result<f64, String> {
+async fn read_result(mut process: Process, window: Duration) -> BenchResult<f64> {
     let exit = process.wait(window + STARTUP_ALLOWANCE).await;
     let lines = process.stdout();
-    match exit.map_err(|error| error.to_string())? {
+    match exit? {
         Some(status) if status.success() => lines
             .last()
             .and_then(|line| line.parse().ok())
-            .ok_or_else(|| format!("no result in {lines:?}")),
-        Some(_) => Err(process.stderr().join("\n")),
-        None => Err("the process timed out".to_owned()),
+            .ok_or_else(|| format!("no result in {lines:?}").into()),
+        Some(_) => Err(process.stderr().join("\n").into()),
+        None => Err("the process timed out".into()),
     }
 }

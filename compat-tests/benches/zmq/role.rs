@@ -7,6 +7,8 @@ use std::time::Duration;
 use tokio::sync::{Barrier, mpsc};
 use tokio::time::Instant;
 
+use crate::harness::BenchResult;
+
 /// Number of subscribers in the fan-out case.
 pub(crate) const SUBSCRIBERS: usize = 8;
 const WARM_UP: Duration = Duration::from_millis(300);
@@ -51,7 +53,7 @@ impl Role {
         )
     }
 
-    pub(crate) fn parse(name: &str) -> Result<Self, String> {
+    pub(crate) fn parse(name: &str) -> BenchResult<Self> {
         let all = [
             Self::Pull { curve: false },
             Self::Pull { curve: true },
@@ -65,7 +67,7 @@ impl Role {
             Self::Idle,
         ];
         let found = all.into_iter().find(|role| role.as_str() == name);
-        found.ok_or_else(|| format!("no role {name}"))
+        found.ok_or_else(|| format!("no role {name}").into())
     }
 }
 

@@ -12,9 +12,10 @@
 //! | Reserve a port for a server that starts late or restarts | [`free_port`], [`free_address`] |
 //! | Inject network faults | [`TcpRelay`], [`UdpRelay`] |
 //! | Record events for failure output | [`Transcript`] |
+//! | Test an implementation of `Store` | [`store_contract`] |
 //! | Generate certificates | [`TestCa`] |
 //! | Extract commands from the documentation | [`book`] |
-//! | Benchmark and compare implementations | [`load`] |
+//! | Generate load for a benchmark | [`load`] |
 
 pub mod book;
 pub mod certs;
@@ -25,6 +26,7 @@ pub mod nats_wire;
 mod ports;
 pub mod process;
 pub mod relay;
+pub mod store_contract;
 pub mod transcript;
 mod wait;
 

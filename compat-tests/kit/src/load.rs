@@ -1,6 +1,6 @@
-//! A load generator that measures all implementations in the same way.
+//! A closed-loop load generator that measures all implementations in the same way.
 //!
-//! Each implementation provides a [`Target`], which performs one operation. Scheduling, workers,
+//! Each implementation provides a [`Target`], which performs one operation. Workers,
 //! payloads, warm-up, latency recording and reporting are shared.
 
 use std::future::Future;
@@ -9,12 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
-mod compare;
 mod machine;
 
-pub use compare::{Comparison, alternate};
 pub use machine::Machine;
 
 /// One worker's connection to the system under test.
@@ -30,20 +28,6 @@ pub trait Target: Send + 'static {
     ) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }
 
-/// The policy for starting operations.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub enum Schedule {
-    /// Closed loop: each worker starts an operation when its previous one completes. Measures peak
-    /// throughput.
-    Closed,
-    /// Open loop: operations start at a fixed rate. Latency is measured from the scheduled start,
-    /// which avoids coordinated omission.
-    Open {
-        /// The total rate across all workers.
-        per_second: f64,
-    },
-}
-
 /// The length of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RunLength {
@@ -53,11 +37,9 @@ pub enum RunLength {
     Time(Duration),
 }
 
-/// The parameters of a run.
+/// The parameters of a run. Each worker starts an operation when its previous one completes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Load {
-    /// The policy for starting operations.
-    pub schedule: Schedule,
     /// Number of concurrent workers. Each has its own target.
     pub workers: usize,
     /// Payload size of each operation.
@@ -76,7 +58,6 @@ impl Load {
     #[must_use]
     pub const fn closed() -> Self {
         Self {
-            schedule: Schedule::Closed,
             workers: 1,
             payload_bytes: 64,
             warm_up: 100,
@@ -181,26 +162,14 @@ impl<T: Target> Worker<T> {
         // Worker k performs operations k, k + workers, k + 2 * workers, and so on.
         let mut sequence = self.report.worker;
         while self.report.errors == 0 {
-            let planned = match self.load.schedule {
-                Schedule::Closed => None,
-                Schedule::Open { per_second } => Some(
-                    start_time
-                        + Duration::from_secs_f64(
-                            sequence as f64 / per_second.max(f64::MIN_POSITIVE),
-                        ),
-                ),
-            };
+            let start = Instant::now();
             let is_finished = match self.load.length {
                 RunLength::Operations(total) => sequence >= total,
-                RunLength::Time(time) => planned.unwrap_or_else(Instant::now) >= start_time + time,
+                RunLength::Time(time) => start >= start_time + time,
             };
             if is_finished {
                 return;
             }
-            if let Some(instant) = planned {
-                sleep_until(instant).await;
-            }
-            let start = planned.unwrap_or_else(Instant::now);
             match self.target.op(&self.payload, sequence).await {
                 Ok(()) => self.report.record_success(start),
                 Err(error) => self.report.record_error(&error),
@@ -297,24 +266,6 @@ impl RunResult {
     #[must_use]
     pub fn quantile(&self, quantile: f64) -> Duration {
         Duration::from_nanos(self.latency.value_at_quantile(quantile))
-    }
-
-    /// Converts the results to JSON for a report file.
-    #[must_use]
-    pub fn to_json(&self) -> serde_json::Value {
-        let micros = |quantile| self.quantile(quantile).as_nanos() as f64 / 1000.0;
-        serde_json::json!({
-            "operations": self.operations,
-            "errors": self.errors,
-            "first_error": self.first_error,
-            "seconds": self.elapsed.as_secs_f64(),
-            "per_second": self.per_second(),
-            "payload_bytes": self.payload_bytes,
-            "p50_us": micros(0.5),
-            "p99_us": micros(0.99),
-            "p999_us": micros(0.999),
-            "max_us": self.latency.max() as f64 / 1000.0,
-        })
     }
 }
 

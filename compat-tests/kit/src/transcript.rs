@@ -83,18 +83,6 @@ impl Transcript {
         });
     }
 
-    /// Records bytes in hexadecimal.
-    pub fn bytes(&self, side: &str, bytes: &[u8]) {
-        let prefix = &bytes[..bytes.len().min((Self::MAX_FRAME_BYTES - 64) / 3)];
-        let hex: Vec<String> = prefix.iter().map(|byte| format!("{byte:02x}")).collect();
-        let suffix = if prefix.len() < bytes.len() {
-            format!(" … {} bytes", bytes.len())
-        } else {
-            String::new()
-        };
-        self.note(side, format!("{}{suffix}", hex.join(" ")));
-    }
-
     /// Returns all retained entries.
     #[must_use]
     pub fn entries(&self) -> Vec<Entry> {
@@ -120,12 +108,6 @@ impl Transcript {
             .iter()
             .find(|entry| predicate(entry))
             .cloned()
-    }
-
-    /// Returns a guard that prints the transcript if it is dropped during a panic.
-    #[must_use = "the guard prints the transcript when dropped during a panic"]
-    pub fn print_on_failure(&self) -> PrintOnFailure {
-        PrintOnFailure(self.clone())
     }
 
     #[expect(
@@ -178,16 +160,6 @@ impl fmt::Debug for Transcript {
     }
 }
 
-/// A guard that prints its transcript if it is dropped during a panic.
-#[derive(Debug)]
-pub struct PrintOnFailure(Transcript);
-
-impl Drop for PrintOnFailure {
-    fn drop(&mut self) {
-        self.0.print_if_panicking();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,10 +169,11 @@ mod tests {
         let transcript = Transcript::new("a test");
         transcript.note("client", "CONNECT");
         tokio::time::advance(Duration::from_millis(1500)).await;
-        transcript.bytes("server", &[0x20, 0x02, 0xff]);
+        transcript.note("server", "20 02 ff");
         assert_eq!(
             transcript.to_string(),
-            "--- transcript of a test ---\n     0.000 ms  client       CONNECT\n  1500.000 ms  server       \
+            "--- transcript of a test ---\n     0.000 ms  client       CONNECT\n  \
+             1500.000 ms  server       \
              20 02 ff\n--- end of a test ---"
         );
         assert_eq!(transcript.frames("server"), ["20 02 ff"]);
@@ -221,7 +194,5 @@ mod tests {
         );
         transcript.note("b", "é".repeat(Transcript::MAX_FRAME_BYTES));
         assert!(transcript.frames("b")[0].len() <= Transcript::MAX_FRAME_BYTES + '…'.len_utf8());
-        transcript.bytes("c", &vec![7; 1 << 20]);
-        assert!(transcript.frames("c")[0].ends_with(" … 1048576 bytes"));
     }
 }

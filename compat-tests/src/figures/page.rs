@@ -25,14 +25,16 @@ pub fn page(previous: &str, benchmarks: &[(&str, Vec<Figure>)]) -> String {
 
 const HEAD: &str = "# Benchmarks
 
-Each table compares this project (**ours**) with a **peer**: another program that does the same job.
-Some cases add a second peer or a **baseline**, a minimal program that moves the same data with as
-little work as possible.
+Each table compares this project (**ours**) with a **reference**: another program or setup that does
+the same job. Some cases add a second reference or a **baseline**, a minimal program that moves the
+same data with as little work as possible.
 
-Each round runs the programs one after another, in rotating order. Results are medians over the
-rounds, and ratios show the lowest and highest round in parentheses. Higher is better for rates,
-lower for time and memory. A result within 3 % of its target counts as met. Absolute numbers apply
-only to the test machine, which also ran the clients and brokers.
+Each round runs the programs one after another, in rotating order. Absolute results are medians over
+the rounds. Each ratio is the median of the per-round ratios, so it can differ from the quotient of
+the absolute results. The lowest and highest per-round ratios follow in parentheses.
+
+Higher is better for rates, lower for time and memory. A result within 3 % of its target counts as
+met. Absolute numbers apply only to the test machine, which also ran the clients and brokers.
 
 The `gateway` and `routes` benchmarks measure the gateway from `cargo build --release`. The `mqtt`
 and `amqp` benchmarks measure the static binary of the container image, which is built with LTO.
@@ -44,14 +46,13 @@ of each benchmark. The [benchmark notes](benchmarks-notes.md) explain the missed
 
 const RUNTIME: &str = "
 The weida runtime compared with the published `weida` crate. The baseline uses QUIC or Unix sockets
-directly, without weida's headers, paths or endpoints. The pub/sub cases have 8 and 256 subscribers.
+directly, without weida's headers, paths or endpoints.
 ";
 
 const MQTT: &str = "
-The gateway as an MQTT broker, with 64 B payloads. `1 to 10` is one publisher and ten subscribers.
-The durable session cases have the subscriber online (`client there`) or offline (`client away`).
-`beside the limit` compares with a server that replies without parsing packets. `above none` is the
-CPU use in addition to that of a broker with no clients.
+The gateway as an MQTT broker, with one publisher and 64 B payloads. In the `MQTT to weida` cases,
+Mosquitto delivers to an MQTT subscriber instead. The gateway writes persistent sessions to disk,
+whereas Mosquitto keeps them in memory. The no-op server sends CONNACK without parsing its input.
 ";
 
 const ZMQ: &str = "
@@ -59,15 +60,15 @@ The `weida-zmq` library compared with libzmq and the `zeromq` crate.
 ";
 
 const GATEWAY: &str = "
-Gateway routes, with 64 B payloads. The latency cases compare a path through the gateway and a
-broker with a path through the broker alone. The spill case writes to the spool while the
-destination is down.
+Gateway routes, with 64 B payloads. The p50 and p99 cases compare a path through the gateway and
+Mosquitto with a path through Mosquitto alone. In the spooling case the destination is down: the
+gateway writes messages to disk, whereas Mosquitto queues them in memory.
 ";
 
 const ROUTES: &str = "
-Processor time per message of the gateway or its peer, at full load with 64 B payloads. `no route`
-is the same gateway delivering directly from one MQTT client to another. nats-server's time includes
-delivery to the subscriber. mq-bridge 1.2.0 runs with the fastest of 1, 2 and 4 workers. Routes to a
+CPU time per message, at full load with 64 B payloads. Without a route, the gateway delivers
+directly from one MQTT client to another. nats-server's time includes delivery to the subscriber.
+mq-bridge 1.2.0, another message bridge, runs with the fastest of 1, 2 and 4 workers. Routes to a
 NATS subject are at-most-once.
 ";
 
@@ -97,7 +98,8 @@ fn section(page: &mut String, name: &str, figures: &[Figure]) {
     // Writing to a string cannot fail.
     let _: std::fmt::Result = write!(
         page,
-        "\n## {name}\n{}\n- machine: {}\n- load average: {lowest:.1} to {highest:.1}\n- commit: {}\n- rounds: {}\n\n",
+        "\n## {name}\n{}\n- machine: {}\n- load average: {lowest:.1} to {highest:.1}\n\
+         - commit: {}\n- rounds: {}\n\n",
         introduction(name),
         first.machine,
         first.commit,
@@ -108,17 +110,21 @@ fn section(page: &mut String, name: &str, figures: &[Figure]) {
     let third = role.label();
     let column = match role {
         Role::Limit => "Baseline",
-        Role::Peer => "Second peer",
+        Role::Reference => "Second reference",
     };
     let _: std::fmt::Result = writeln!(
         page,
-        "| Case | Target | Ours / peer | Ours / {third} | Ours | Peer | {column} | Result |"
+        "| Case | Target | Ours / reference | Ours / {third} | Ours | Reference | {column} \
+         | Result |"
     );
     page.push_str("| --- | --- | --- | --- | --- | --- | --- | --- |\n");
     for figure in figures {
         row(page, figure);
     }
-    let _: std::fmt::Result = write!(page, "\n![Ratio to the peer](benchmarks/{name}-peer.svg)\n");
+    let _: std::fmt::Result = write!(
+        page,
+        "\n![Ratio to the reference](benchmarks/{name}-reference.svg)\n"
+    );
     if figures.iter().any(|figure| figure.of_third().is_some()) {
         let _: std::fmt::Result = write!(
             page,
@@ -150,8 +156,8 @@ fn row(page: &mut String, figure: &Figure) {
         figure.of_third().map_or_else(dash, percent),
         format_median(&samples.ours),
         figure.unit,
-        format_median(&samples.peer),
-        figure.peer,
+        format_median(&samples.reference),
+        figure.reference,
     );
 }
 
@@ -167,7 +173,7 @@ fn format_target(figure: &Figure) -> String {
     };
     let third = third_role(figure).label();
     let parts = [
-        ratio.map(|ratio| format!("{sign} {ratio} x peer")),
+        ratio.map(|ratio| format!("{sign} {ratio} x reference")),
         of_third.map(|share| format!("{sign} {:.0} % of {third}", 100.0 * share)),
         at_most.map(|limit| format!("≤ {limit} {}", figure.unit)),
     ];

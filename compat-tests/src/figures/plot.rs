@@ -17,8 +17,8 @@ pub struct PlotError {
     source: Box<dyn Error + Send + Sync>,
 }
 
-/// Returns the file name and SVG of each chart of a benchmark: the ratios to the peer, and to the
-/// third contender if one was measured.
+/// Returns the file name and SVG of each chart of a benchmark: the ratios to the reference, and to
+/// the third contender if one was measured.
 ///
 /// # Errors
 /// Fails if the drawing library reports an error.
@@ -26,13 +26,13 @@ pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)
     let mut charts = Vec::new();
     let named = figures.iter().find_map(|figure| figure.third.as_ref());
     let third = match named {
-        Some(third) if third.is == Role::Peer => format!("ratio to {}", third.name),
+        Some(third) if third.is == Role::Reference => format!("ratio to {}", third.name),
         Some(_) | None => "ratio to the baseline".to_owned(),
     };
     for (suffix, title, of) in [
         (
-            "peer",
-            "ratio to the peer",
+            "reference",
+            "ratio to the reference",
             Figure::ratio as fn(&Figure) -> Option<Ratio>,
         ),
         ("third", third.as_str(), Figure::of_third),
@@ -41,7 +41,7 @@ pub fn plots(benchmark: &str, figures: &[Figure]) -> Result<Vec<(String, String)
             .iter()
             .filter_map(|figure| {
                 let target = match suffix {
-                    "peer" => figure.aim.ratio,
+                    "reference" => figure.aim.ratio,
                     _ => figure.aim.of_third,
                 };
                 Some(Bar {
@@ -116,7 +116,8 @@ fn draw(title: &str, bars: &[Bar<'_>]) -> Result<String, Box<dyn Error>> {
         for (row, bar) in bars.iter().enumerate() {
             draw_bar(&area, &scale, bar, TOP + ROW_HEIGHT * row as i32)?;
         }
-        let legend = "green: target met, red: missed, grey: no target, black mark: target. For time and memory, lower is better.";
+        let legend = "green: target met, red: missed, grey: no target, black mark: target. For \
+            time and memory, lower is better.";
         write(&area, legend, (WIDTH / 2, height - 14), 12, HPos::Center)?;
         area.present()?;
     }

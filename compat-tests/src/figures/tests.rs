@@ -7,7 +7,7 @@ fn figure(better: Better, target: BenchTarget, samples: Samples) -> Figure {
         name: "push 64 B".to_owned(),
         unit: "messages/s".to_owned(),
         better,
-        peer: "published".to_owned(),
+        reference: "published".to_owned(),
         third: Some(ThirdContender::limit("raw QUIC")),
         aim: target,
         samples,
@@ -17,10 +17,10 @@ fn figure(better: Better, target: BenchTarget, samples: Samples) -> Figure {
     }
 }
 
-fn samples(ours: &[f64], peer: &[f64], third: &[f64]) -> Samples {
+fn samples(ours: &[f64], reference: &[f64], third: &[f64]) -> Samples {
     Samples {
         ours: ours.to_vec(),
-        peer: peer.to_vec(),
+        reference: reference.to_vec(),
         third: third.to_vec(),
     }
 }

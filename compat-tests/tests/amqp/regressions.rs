@@ -109,7 +109,10 @@ pub(crate) async fn permissions_and_password_changes_take_effect(rabbit: &Rabbit
         vec![sink("gone")],
     );
     for (route, expected) in [(queue, "ACCESS_REFUSED"), ("gone", "no exchange 'gone'")] {
-        let has_failed = || matches!(harness.route_table.state_of(route), Some(ConnectionState::Failed(reason)) if reason.contains(expected));
+        let has_failed = || match harness.route_table.state_of(route) {
+            Some(ConnectionState::Failed(reason)) => reason.contains(expected),
+            _ => false,
+        };
         assert!(eventually(has_failed, TIMEOUT).await, "{route}");
     }
     harness.wait_connected("open").await;

@@ -9,6 +9,8 @@
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
+#[path = "../shared/clients/harness.rs"]
+mod harness;
 mod mosquitto;
 #[path = "../shared/clients/peer.rs"]
 mod peer;
@@ -16,8 +18,6 @@ mod peer;
 mod scenarios;
 mod scram;
 mod script;
-#[path = "../shared/clients/world.rs"]
-mod world;
 
 use peer::Version::{V5, V311};
 use scenarios::run_all;

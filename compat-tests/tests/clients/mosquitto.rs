@@ -7,7 +7,7 @@ use tokio::io::{AsyncBufReadExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::peer::{Connect, LibzmqPeer, Message, TIMEOUT, Version};
+use crate::peer::{ClientDriver, Connect, Message, STEP_TIMEOUT, Version};
 
 /// The prefix of an output line that contains a message.
 const MESSAGE: &str = "MESSAGE ";
@@ -98,11 +98,11 @@ impl Subscriber {
                 }
             }
         };
-        timeout(TIMEOUT, found).await.expect("a line in time")
+        timeout(STEP_TIMEOUT, found).await.expect("a line in time")
     }
 }
 
-impl LibzmqPeer for Mosquitto {
+impl ClientDriver for Mosquitto {
     const WEBSOCKET: bool = false;
 
     async fn connect(&mut self, id: &str, options: &Connect) {
@@ -134,7 +134,7 @@ impl LibzmqPeer for Mosquitto {
         if message.retain {
             command.arg("-r");
         }
-        let status = timeout(TIMEOUT, command.status())
+        let status = timeout(STEP_TIMEOUT, command.status())
             .await
             .expect("mosquitto_pub exits");
         assert!(status.unwrap().success(), "mosquitto_pub failed");
@@ -169,7 +169,7 @@ impl LibzmqPeer for Mosquitto {
             .to_string();
         let status = Command::new("kill").args(["-INT", &pid]).status().await;
         assert!(status.unwrap().success());
-        let ended = timeout(TIMEOUT, running.process.wait()).await;
+        let ended = timeout(STEP_TIMEOUT, running.process.wait()).await;
         ended.expect("mosquitto_sub exits").unwrap();
     }
 }

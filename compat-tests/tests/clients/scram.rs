@@ -6,23 +6,23 @@ use std::process::{Command, Stdio};
 use serde_json::json;
 use weida_testkit::bin;
 
+use crate::harness::{port, run};
 use crate::script::Script;
-use crate::world::{port, run};
 
 const CONFIGURATION: &str = r##"
 [gateway]
 data_dir = "data"
 [admin]
 bind = "127.0.0.1:0"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["scram"]
 [[credential]]
 file = "passwd"
-[[grant]]
-who = ["user:ann"]
+[[acl]]
+principals = ["user:ann"]
 publish = ["#"]
 subscribe = ["#"]
 "##;
@@ -45,7 +45,8 @@ async fn mqtt_js_authenticates_with_scram() {
     let mut client = Script::mqtt_js();
     let connect = |password: &str| {
         json!({
-            "do": "connect", "as": "c", "version": 5, "clean": true, "expiry": 0, "port": port(&gateway, "mqtt"),
+            "do": "connect", "as": "c", "version": 5, "clean": true, "expiry": 0,
+            "port": port(&gateway, "mqtt"),
             "scram": {"user": "ann", "password": password},
         })
     };

@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::timeout;
 
-use crate::peer::{Connect, LibzmqPeer, Message, TIMEOUT};
+use crate::peer::{ClientDriver, Connect, Message, STEP_TIMEOUT};
 
 pub(crate) struct Script {
     input: ChildStdin,
@@ -59,20 +59,22 @@ impl Script {
         let line = format!("{command}\n");
         self.input.write_all(line.as_bytes()).await.unwrap();
         // The script's own timeout is shorter, and its error names the step.
-        let response = timeout(TIMEOUT, self.output.next_line()).await;
+        let response = timeout(STEP_TIMEOUT, self.output.next_line()).await;
         let response = response.expect("a response in time").unwrap();
         let response = response.expect("the script is running; run compat-tests/install");
         serde_json::from_str(&response).unwrap()
     }
 }
 
-impl LibzmqPeer for Script {
+impl ClientDriver for Script {
     const WEBSOCKET: bool = true;
 
     async fn connect(&mut self, id: &str, options: &Connect) {
         self.call(json!({
-            "do": "connect", "as": id, "version": options.version.level(), "clean": options.clean, "expiry": options.expiry_secs,
-            "port": options.listener.port, "socket": options.listener.socket, "ca": options.listener.ca, "websocket": options.listener.websocket,
+            "do": "connect", "as": id, "version": options.version.level(),
+            "clean": options.clean, "expiry": options.expiry_secs,
+            "port": options.listener.port, "socket": options.listener.socket,
+            "ca": options.listener.ca, "websocket": options.listener.websocket,
         }))
         .await;
     }
@@ -85,8 +87,8 @@ impl LibzmqPeer for Script {
 
     async fn publish(&mut self, id: &str, message: &Message) {
         self.call(json!({
-            "do": "publish", "as": id, "topic": message.topic, "payload": message.payload, "qos": message.qos,
-            "retain": message.retain,
+            "do": "publish", "as": id, "topic": message.topic, "payload": message.payload,
+            "qos": message.qos, "retain": message.retain,
         }))
         .await;
     }

@@ -26,7 +26,7 @@ impl TestGateway {
             .args(["--log-format", "json", "run"])
             .env("WEIDA_GATEWAY__GATEWAY__DATA_DIR", data.path())
             .env("WEIDA_GATEWAY__ADMIN__BIND", "127.0.0.1:0")
-            .env("WEIDA_GATEWAY__LISTEN__MQTT__BIND", "127.0.0.1:0")
+            .env("WEIDA_GATEWAY__LISTENER__MQTT__BIND", "127.0.0.1:0")
             .ready(Ready::Line("ready".to_owned()))
             .ready_within(Duration::from_secs(30))
             .grace(Duration::from_secs(12))
@@ -49,7 +49,7 @@ impl TestGateway {
 
 /// The context of one test case.
 pub(crate) struct TestCase<'a> {
-    pub(crate) world: &'a TestGateway,
+    pub(crate) gateway: &'a TestGateway,
     pub(crate) version: Version,
     /// The prefix of the case's topics and client IDs.
     pub(crate) name: &'static str,
@@ -65,7 +65,7 @@ impl TestCase<'_> {
     }
 
     pub(crate) async fn client_with(&self, options: ConnectOptions) -> Client {
-        Client::connect(self.world.addr, options).await
+        Client::connect(self.gateway.addr, options).await
     }
 
     /// Returns a topic or filter with the case's prefix.
@@ -130,19 +130,19 @@ pub(crate) async fn until_end(client: &mut Client) -> Vec<String> {
 }
 
 /// Runs cases concurrently. A failure names its case and does not stop the others.
-macro_rules! rows {
-    ($world:expr, $version:expr, $($module:ident: [$($row:ident),* $(,)?]),*) => {{
+macro_rules! run_cases {
+    ($gateway:expr, $version:expr, $($module:ident: [$($case:ident),* $(,)?]),*) => {{
         let mut running = Vec::new();
         $($(running.push({
-            let stage = $crate::harness::TestCase {
-                world: &$world,
+            let context = $crate::harness::TestCase {
+                gateway: &$gateway,
                 version: $version,
-                name: stringify!($row),
+                name: stringify!($case),
             };
-            let row = async move { $crate::$module::$row(&stage).await };
-            let caught = std::panic::AssertUnwindSafe(row);
+            let case = async move { $crate::$module::$case(&context).await };
+            let caught = std::panic::AssertUnwindSafe(case);
             let caught = futures_util::FutureExt::catch_unwind(caught);
-            let named = async move { caught.await.is_err().then_some(stringify!($row)) };
+            let named = async move { caught.await.is_err().then_some(stringify!($case)) };
             futures_util::FutureExt::boxed_local(named)
         });)*)*
         let ended = futures_util::future::join_all(running).await;
@@ -150,4 +150,4 @@ macro_rules! rows {
         assert!(failed.is_empty(), "{failed:?} in {:?}", $version);
     }};
 }
-pub(crate) use rows;
+pub(crate) use run_cases;

@@ -3,26 +3,26 @@
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
-mod both;
 #[expect(
     dead_code,
     reason = "shared with the adapter's tests, which use all of it"
 )]
 #[path = "../../../adapters/mqtt/tests/listener/common/client.rs"]
 mod client;
-mod five;
+mod common;
 mod harness;
 mod limits;
 mod sessions;
+mod v5;
 
 use weida_mqtt::codec::Version::{V5, V311};
 
-use harness::{TestGateway, rows};
+use harness::{TestGateway, run_cases};
 
 #[tokio::test]
 async fn paho_behaviours_of_3_1_1() {
     let gateway = TestGateway::start().await;
-    rows!(gateway, V311, both: [
+    run_cases!(gateway, V311, common: [
         basic,
         retained_messages,
         zero_length_client_id,
@@ -40,7 +40,7 @@ async fn paho_behaviours_of_3_1_1() {
 #[tokio::test]
 async fn paho_behaviours_of_5_0() {
     let gateway = TestGateway::start().await;
-    rows!(gateway, V5, both: [
+    run_cases!(gateway, V5, common: [
         basic,
         retained_messages,
         zero_length_client_id,
@@ -49,7 +49,7 @@ async fn paho_behaviours_of_5_0() {
         subscribe_failure,
         dollar_topics,
         unsubscribe,
-    ], five: [
+    ], v5: [
         will_message,
         user_properties_in_order,
         payload_format_and_content_type,

@@ -121,12 +121,12 @@ pub(crate) async fn will_delay(case: &TestCase<'_>) {
     watcher.subscribe(&topic, QoS::AtLeastOnce).await;
     let with_will = |name| persistent(case, name).will(&topic, name, Some(DELAY));
     let back = case.client_with(with_will("back")).await;
-    let gone = case.client_with(with_will("gone")).await;
+    let lost = case.client_with(with_will("gone")).await;
     drop(back);
     let back = case.client_with(with_will("back")).await;
     assert!(resumed(&back));
     let lost_at = Instant::now();
-    drop(gone);
+    drop(lost);
     assert_eq!(&receive(&mut watcher).await.payload[..], b"gone");
     assert!(lost_at.elapsed() >= Duration::from_secs(DELAY.into()));
     // The cancelled will would have been published by now.

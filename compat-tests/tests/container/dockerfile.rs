@@ -65,7 +65,8 @@ pub(crate) fn build(engine: &Engine) {
     });
     let repository = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let file = repository.join("docker/Dockerfile");
-    let command = "bud --isolation chroot --format docker --pull=never --network host --tag weida-gateway:local";
+    let command = "bud --isolation chroot --format docker --pull=never --network host --tag \
+        weida-gateway:local";
     let mut arguments: Vec<&str> = command.split(' ').collect();
     for mount in &mounts {
         arguments.extend(["--volume", mount]);

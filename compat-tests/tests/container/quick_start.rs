@@ -246,7 +246,8 @@ fn quick_start_bridges_a_broker_in_a_container_network() {
     let network = format!("plant-{}", std::process::id());
     machine.ok(&format!(
         "docker network create {network}
-         docker run -d --name old --network {network} -v $PWD/../mosquitto.conf:/mosquitto/config/mosquitto.conf eclipse-mosquitto:2"
+         docker run -d --name old --network {network} \
+         -v $PWD/../mosquitto.conf:/mosquitto/config/mosquitto.conf eclipse-mosquitto:2"
     ));
     machine.until_ok("docker exec old mosquitto_pub -t there -n");
 

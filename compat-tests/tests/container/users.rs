@@ -23,13 +23,13 @@ const UNPRIVILEGED: [&str; 9] = [
 const FILE: &str = r##"
 [gateway]
 data_dir = "/var/lib/weida-gateway"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:1883"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 "##;
 

@@ -28,12 +28,12 @@ allow_inline_secrets = true
 bind = "127.0.0.1:{admin}"
 token = "{TOKEN}"
 
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
 
-[[listen]]
+[[listener]]
 name = "devices"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
@@ -65,7 +65,7 @@ on_unroutable = "drop"
 [[route]]
 name = "to-devices"
 from = {{ broker = "mosquitto", filter = "cmd/#", qos = 1 }}
-to = {{ listen = "devices", topic = "{{topic}}", qos = 0 }}
+to = {{ listener = "devices", topic = "{{topic}}", qos = 0 }}
 delivery = "at-most-once"
 
 [[route]]
@@ -77,7 +77,7 @@ ack_on = "receipt"
 
 [[route]]
 name = "reports"
-from = {{ listen = "devices", filter = "locked/#", qos = 1 }}
+from = {{ listener = "devices", filter = "locked/#", qos = 1 }}
 to = {{ broker = "mosquitto", topic = "{{topic}}", qos = 1 }}
 delivery = "at-least-once"
 dead_letter = {{ to = "store", max_attempts = 1 }}
@@ -88,15 +88,15 @@ from = {{ socket = "market-feed", prefix = [""] }}
 to = {{ weida = "/ticks", pattern = "publish" }}
 delivery = "at-most-once"
 
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/commands"]
 subscribe = ["/readings", "/archive", "/ticks"]
 
-[[grant]]
-who = ["anonymous"]
-listen = "devices"
+[[acl]]
+principals = ["anonymous"]
+listener = "devices"
 publish = ["#"]
 subscribe = ["cmd/#"]
 "##

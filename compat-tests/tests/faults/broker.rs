@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use tempfile::TempDir;
 use weida_testkit::{NatsServer, Process, Ready, free_address};
 
+use crate::harness::TIMEOUT;
 use crate::rabbit::Rabbit;
-use crate::world::TIMEOUT;
 
 pub(crate) enum Broker {
     Mosquitto(Box<Mosquitto>),

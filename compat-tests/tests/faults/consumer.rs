@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use weida::{IncomingTransfer, Runtime, RuntimeConfig, ServerTls};
 use weida_zmq::{PullSocket, Security, SocketOptions, SubSocket};
 
-use crate::ClientResult;
+use crate::TestResult;
 use crate::flow::Flows;
 use crate::producer::{amqp10_connection, mqtt_options, nats_client, weida_client, with_channel};
 
@@ -53,7 +53,7 @@ impl Consumer {
     }
 
     /// Connects and receives until the connection fails or `leave` is cancelled.
-    pub(crate) async fn run(&self, flows: &Flows, stop: &CancellationToken) -> ClientResult {
+    pub(crate) async fn run(&self, flows: &Flows, stop: &CancellationToken) -> TestResult {
         let receive = async {
             match self {
                 Self::Mqtt(broker, filter) => mqtt(*broker, filter, false, flows).await,
@@ -81,7 +81,7 @@ impl Consumer {
     }
 }
 
-async fn mqtt(broker: SocketAddr, filter: &str, persistent: bool, flows: &Flows) -> ClientResult {
+async fn mqtt(broker: SocketAddr, filter: &str, persistent: bool, flows: &Flows) -> TestResult {
     let id = format!("reader-{}", filter.replace(['/', '#'], ""));
     let mut options = mqtt_options(&id, broker);
     options.set_manual_acks(true).set_clean_start(!persistent);
@@ -112,7 +112,7 @@ async fn mqtt(broker: SocketAddr, filter: &str, persistent: bool, flows: &Flows)
 }
 
 /// Sends a request to the JetStream API.
-pub(crate) async fn jetstream(client: &async_nats::Client, api: &str, body: Value) -> ClientResult {
+pub(crate) async fn jetstream(client: &async_nats::Client, api: &str, body: Value) -> TestResult {
     let reply = client.request(format!("$JS.API.{api}"), body.to_string().into());
     let reply: Value = serde_json::from_slice(&reply.await?.payload)?;
     match reply.get("error") {
@@ -121,7 +121,7 @@ pub(crate) async fn jetstream(client: &async_nats::Client, api: &str, body: Valu
     }
 }
 
-async fn stream(server: SocketAddr, name: &str, read: &AtomicU64, flows: &Flows) -> ClientResult {
+async fn stream(server: SocketAddr, name: &str, read: &AtomicU64, flows: &Flows) -> TestResult {
     let (client, lost) = nats_client(server).await?;
     let inbox = client.new_inbox();
     let mut messages = client.subscribe(inbox.clone()).await?;
@@ -143,7 +143,7 @@ async fn stream(server: SocketAddr, name: &str, read: &AtomicU64, flows: &Flows)
     lost.run_until_cancelled(receive).await.unwrap_or(Ok(()))
 }
 
-async fn subject(server: SocketAddr, filter: &'static str, flows: &Flows) -> ClientResult {
+async fn subject(server: SocketAddr, filter: &'static str, flows: &Flows) -> TestResult {
     let client = async_nats::connect(server.to_string()).await?;
     let mut messages = client.subscribe(filter).await?;
     while let Some(message) = messages.next().await {
@@ -152,7 +152,7 @@ async fn subject(server: SocketAddr, filter: &'static str, flows: &Flows) -> Cli
     Ok(())
 }
 
-async fn queue(channel: lapin::Channel, name: &str, flows: &Flows) -> ClientResult {
+async fn queue(channel: lapin::Channel, name: &str, flows: &Flows) -> TestResult {
     let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
     let consumer = channel.basic_consume(name.into(), "".into(), options, arguments);
     let mut deliveries = consumer.await?;
@@ -164,7 +164,7 @@ async fn queue(channel: lapin::Channel, name: &str, flows: &Flows) -> ClientResu
     Ok(())
 }
 
-async fn link(listener: SocketAddr, address: &str, flows: &Flows) -> ClientResult {
+async fn link(listener: SocketAddr, address: &str, flows: &Flows) -> TestResult {
     let mut connection = amqp10_connection(listener, false).await?;
     let mut session = Session::begin(&mut connection).await?;
     let mut receiver = Box::pin(Receiver::attach(&mut session, "receiver", address)).await?;
@@ -181,7 +181,7 @@ async fn pull(
     path: &str,
     flows: &Flows,
     stop: &CancellationToken,
-) -> ClientResult {
+) -> TestResult {
     let runtime = Runtime::new(RuntimeConfig::default())?;
     let listener = runtime.listener();
     let puller = listener.puller(path)?;
@@ -199,7 +199,7 @@ async fn pull(
     Ok(())
 }
 
-async fn report_arrival(transfer: IncomingTransfer, flows: Flows) -> ClientResult {
+async fn report_arrival(transfer: IncomingTransfer, flows: Flows) -> TestResult {
     let reporter = transfer.reporter();
     let payload = transfer.collect(1024).await?;
     flows.record_arrival(&payload);
@@ -212,7 +212,7 @@ async fn report_arrival(transfer: IncomingTransfer, flows: Flows) -> ClientResul
     Ok(())
 }
 
-async fn subscribe(url: &str, flows: &Flows) -> ClientResult {
+async fn subscribe(url: &str, flows: &Flows) -> TestResult {
     let (runtime, tls) = weida_client()?;
     let subscriber = runtime.subscriber(tls);
     subscriber.subscribe("#").await?;
@@ -222,7 +222,7 @@ async fn subscribe(url: &str, flows: &Flows) -> ClientResult {
     }
 }
 
-async fn zmq_pull(address: SocketAddr, flows: &Flows) -> ClientResult {
+async fn zmq_pull(address: SocketAddr, flows: &Flows) -> TestResult {
     let socket = PullSocket::new(&weida_zmq::Context::new())?;
     socket.bind(format!("tcp://{address}"))?;
     loop {
@@ -235,7 +235,7 @@ async fn zmq(
     security: &Security,
     prefix: &'static str,
     flows: &Flows,
-) -> ClientResult {
+) -> TestResult {
     let mut options = SocketOptions::default();
     options.security = security.clone();
     let socket = SubSocket::with_options(&weida_zmq::Context::new(), options)?;

@@ -16,9 +16,9 @@ use crate::driver;
 use crate::flow::Flow;
 use crate::flow::Guarantee::{AtLeastOnce, AtMostOnce};
 use crate::gateway::Gateway;
+use crate::harness::{report, run_command};
 use crate::producer::{LOGIN, Producer};
 use crate::rabbit::Rabbit;
-use crate::world::{report, run_command};
 
 /// The brokers that all recipes share.
 #[derive(Clone, Copy)]

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use weida::{Identity, ServerTls};
 use weida_testkit::{TcpRelay, UdpRelay, free_address};
 
-use crate::ClientResult;
+use crate::TestResult;
 use crate::broker::{Broker, Mosquitto};
 use crate::consumer::Consumer;
 use crate::flow::{Flow, Flows};
@@ -155,7 +155,7 @@ impl Deployment {
         self.clients.spawn(async move {
             loop {
                 // Errors are expected: the broker is sometimes down.
-                let _: ClientResult = consumer.run(&flows, &CancellationToken::new()).await;
+                let _: TestResult = consumer.run(&flows, &CancellationToken::new()).await;
                 sleep(RECONNECT).await;
             }
         });
@@ -191,9 +191,9 @@ impl Deployment {
     }
 
     /// Returns an error if a client has panicked.
-    pub(crate) fn check_clients(&mut self) -> Result<(), String> {
+    pub(crate) fn check_clients(&mut self) -> TestResult {
         match self.clients.try_join_next() {
-            Some(result) => Err(format!("a client ended: {result:?}")),
+            Some(result) => Err(format!("a client ended: {result:?}").into()),
             None => Ok(()),
         }
     }

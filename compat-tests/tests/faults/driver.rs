@@ -10,10 +10,11 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use weida_testkit::{Signal, eventually};
 
+use crate::TestResult;
 use crate::deployment::{Deployment, Link};
 use crate::flow::{Flow, parse, summarize};
+use crate::harness::is_long;
 use crate::pairs::EditableRoutes;
-use crate::world::is_long;
 
 /// The time that flows have to recover. It covers the default reconnect and idle timeouts.
 const RECOVERY: Duration = Duration::from_secs(90);
@@ -76,7 +77,7 @@ pub(crate) async fn run(
     routes: Option<EditableRoutes>,
     seed: u64,
     rounds: usize,
-) -> Result<String, String> {
+) -> TestResult<String> {
     let mut driver = Driver {
         deployment,
         routes,
@@ -113,7 +114,8 @@ pub(crate) async fn run(
         "{error}\nfaults:\n{}\nlogs: {}\nreplay with WEIDA_SEED={seed}",
         driver.history.join("\n"),
         dir.path().display(),
-    ))
+    )
+    .into())
 }
 
 struct Driver {
@@ -126,7 +128,7 @@ struct Driver {
 }
 
 impl Driver {
-    async fn run(&mut self, rounds: usize) -> Result<(), String> {
+    async fn run(&mut self, rounds: usize) -> TestResult {
         for gateway in self.deployment.gateways.iter_mut().rev() {
             gateway.start().await?;
         }
@@ -157,7 +159,7 @@ impl Driver {
         Ok(())
     }
 
-    async fn inject_all(&mut self, mut faults: Vec<Fault>) -> Result<(), String> {
+    async fn inject_all(&mut self, mut faults: Vec<Fault>) -> TestResult {
         faults.shuffle(&mut self.rng);
         for fault in faults {
             sleep(self.millis(100..1000)).await;
@@ -167,7 +169,7 @@ impl Driver {
         Ok(())
     }
 
-    async fn inject(&mut self, fault: Fault) -> Result<(), String> {
+    async fn inject(&mut self, fault: Fault) -> TestResult {
         // The first gateway has the routes under test, so it gets most faults.
         let last = self.deployment.gateways.len() - 1;
         let index = if self.rng.random_ratio(1, 4) { last } else { 0 };
@@ -264,12 +266,7 @@ impl Driver {
         Ok(())
     }
 
-    async fn restart(
-        &mut self,
-        index: usize,
-        signal: Signal,
-        down: Duration,
-    ) -> Result<(), String> {
+    async fn restart(&mut self, index: usize, signal: Signal, down: Duration) -> TestResult {
         self.deployment.gateways[index].stop(signal).await?;
         if index == 0 {
             self.edit_routes();
@@ -325,13 +322,13 @@ impl Driver {
     }
 
     /// Waits while `parts` are out of service, then requires that the other flows still progress.
-    async fn outage(&self, parts: &[String], duration: Duration) -> Result<(), String> {
+    async fn outage(&self, parts: &[String], duration: Duration) -> TestResult {
         sleep(duration).await;
         self.expect_progress(parts).await
     }
 
     /// Waits until each flow that depends on nothing `broken` has delivered a new message.
-    async fn expect_progress(&self, unavailable: &[String]) -> Result<(), String> {
+    async fn expect_progress(&self, unavailable: &[String]) -> TestResult {
         let is_removed = |flow: &Flow| {
             let routes = self.routes.as_ref();
             routes.is_some_and(|routes| routes.is_removed(&flow.name))
@@ -360,7 +357,7 @@ impl Driver {
     }
 
     /// Checks all messages that have been acknowledged so far. The producers keep running.
-    async fn verify(&self) -> Result<(), String> {
+    async fn verify(&self) -> TestResult {
         let flows = self.deployment.flows.all();
         let ends: Vec<_> = flows
             .iter()
@@ -394,7 +391,7 @@ impl Driver {
     async fn dead_letters(
         &self,
         violations: &mut Vec<String>,
-    ) -> Result<BTreeMap<String, Vec<u64>>, String> {
+    ) -> TestResult<BTreeMap<String, Vec<u64>>> {
         let mut dead: BTreeMap<String, Vec<u64>> = BTreeMap::new();
         for gateway in &self.deployment.gateways {
             for dead_letter in gateway.list("deadletters?payload=1&").await? {
@@ -417,7 +414,7 @@ impl Driver {
         Ok(dead)
     }
 
-    async fn unbalanced_routes(&self) -> Result<Vec<String>, String> {
+    async fn unbalanced_routes(&self) -> TestResult<Vec<String>> {
         let mut routes = Vec::new();
         for gateway in &self.deployment.gateways {
             routes.extend(gateway.list("routes?").await?);
@@ -428,9 +425,9 @@ impl Driver {
     }
 }
 
-fn to_result(violations: &[String]) -> Result<(), String> {
+fn to_result(violations: &[String]) -> TestResult {
     match violations {
         [] => Ok(()),
-        _ => Err(violations.join("\n")),
+        _ => Err(violations.join("\n").into()),
     }
 }

@@ -113,8 +113,8 @@ impl Flow {
 
 /// Shows the start of a list of numbers.
 pub(crate) fn summarize(numbers: &[u64]) -> String {
-    let shown = &numbers[..numbers.len().min(12)];
-    format!("{} messages, from {shown:?}", numbers.len())
+    let first = &numbers[..numbers.len().min(12)];
+    format!("{} messages, from {first:?}", numbers.len())
 }
 
 /// Splits a payload into the flow's name and the number.

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 use weida::Identity;
 use weida_testkit::{Process, Ready, Signal, bin, free_address};
 
-use crate::ClientResult;
-use crate::world::TIMEOUT;
+use crate::TestResult;
+use crate::harness::TIMEOUT;
 
 const TOKEN: &str = "a-token-for-the-fault-tests-0123456789";
 
@@ -60,7 +60,7 @@ impl Gateway {
         self.write_file("gateway.toml", &text);
     }
 
-    pub(crate) async fn start(&mut self) -> Result<(), String> {
+    pub(crate) async fn start(&mut self) -> TestResult {
         let process = Process::builder(bin("weida-gateway").unwrap())
             .args(["--config", "gateway.toml", "run"])
             .current_dir(&self.dir)
@@ -71,21 +71,21 @@ impl Gateway {
         Ok(())
     }
 
-    pub(crate) fn signal(&mut self, signal: Signal) -> Result<(), String> {
+    pub(crate) fn signal(&mut self, signal: Signal) -> TestResult {
         let sent = self.process.as_mut().unwrap().signal(signal);
-        sent.map_err(|error| format!("{}: {error}", self.name))
+        sent.map_err(|error| format!("{}: {error}", self.name).into())
     }
 
     /// Ends the process with `signal`, and fails if it does not exit in time or has panicked.
-    pub(crate) async fn stop(&mut self, signal: Signal) -> Result<(), String> {
+    pub(crate) async fn stop(&mut self, signal: Signal) -> TestResult {
         self.signal(signal)?;
         let exited = self.process.as_mut().unwrap().wait(TIMEOUT).await.unwrap();
         let log = self.save_log();
         if exited.is_none() {
-            return Err(format!("{} did not exit within {TIMEOUT:?}", self.name));
+            return Err(format!("{} did not exit within {TIMEOUT:?}", self.name).into());
         }
         match log.iter().find(|line| line.contains("panicked")) {
-            Some(line) => Err(format!("{}: {line}", self.name)),
+            Some(line) => Err(format!("{}: {line}", self.name).into()),
             None => Ok(()),
         }
     }
@@ -106,31 +106,33 @@ impl Gateway {
     }
 
     /// Calls the admin API. `path` follows `/api/v1/`.
-    pub(crate) async fn api(&self, method: &str, path: &str) -> Result<Value, String> {
+    pub(crate) async fn api(&self, method: &str, path: &str) -> TestResult<Value> {
         let response = timeout(TIMEOUT, self.call(method, path)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        response.map_err(|error| format!("{}: {method} {path}: {error}", self.name))
+        response.map_err(|error| format!("{}: {method} {path}: {error}", self.name).into())
     }
 
     /// Reloads the configuration. The gateway times out reading it after 10 s, which a busy machine
     /// can exceed, so that error is retried.
-    pub(crate) async fn reload(&self) -> Result<(), String> {
+    pub(crate) async fn reload(&self) -> TestResult {
         let mut retries = 0;
         loop {
             match self.api("POST", "reload").await {
-                Err(error) if error.contains("reload timed out") && retries < 3 => retries += 1,
+                Err(error) if error.to_string().contains("reload timed out") && retries < 3 => {
+                    retries += 1
+                }
                 result => return result.map(drop),
             }
         }
     }
 
     /// Returns the first page of a list of the admin API.
-    pub(crate) async fn list(&self, query: &str) -> Result<Vec<Value>, String> {
+    pub(crate) async fn list(&self, query: &str) -> TestResult<Vec<Value>> {
         let page = self.api("GET", &format!("{query}limit=1000")).await?;
         Ok(page["items"].as_array().unwrap().clone())
     }
 
-    async fn call(&self, method: &str, path: &str) -> ClientResult<Value> {
+    async fn call(&self, method: &str, path: &str) -> TestResult<Value> {
         let mut stream = TcpStream::connect(self.admin).await?;
         let request = format!(
             "{method} /api/v1/{path} HTTP/1.0\r\nHost: {}\r\nAuthorization: Bearer {TOKEN}\r\n\

@@ -27,14 +27,13 @@ mod deployment;
 mod driver;
 mod flow;
 mod gateway;
+#[expect(dead_code, reason = "shared with the scenario tests")]
+#[path = "../shared/harness.rs"]
+mod harness;
 mod pairs;
 mod producer;
 #[expect(dead_code, reason = "shared with the AMQP tests")]
 #[path = "../amqp/rabbit.rs"]
 mod rabbit;
-#[expect(dead_code, reason = "shared with the scenario tests")]
-#[path = "../shared/world.rs"]
-mod world;
 
-/// The result of a client's connection. After an error the client reconnects.
-type ClientResult<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
+type TestResult<T = ()> = Result<T, Box<dyn std::error::Error + Send + Sync>>;

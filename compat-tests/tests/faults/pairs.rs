@@ -16,14 +16,14 @@ use crate::deployment::Deployment;
 use crate::driver;
 use crate::flow::{Flow, Guarantee};
 use crate::gateway::Gateway;
+use crate::harness::{is_long, report};
 use crate::producer::Producer;
 use crate::rabbit::Rabbit;
-use crate::world::{is_long, report};
 
 /// The name and `from` of each source. `NAME` stands for the route's name, and a route edit widens
 /// a filter by replacing `LAST`.
 const SOURCES: &[(&str, &str)] = &[
-    ("listener", "listen = 'mqtt', filter = 'in/NAME/LAST'"),
+    ("listener", "listener = 'mqtt', filter = 'in/NAME/LAST'"),
     (
         "mosquitto",
         "broker = 'mosquitto-in', filter = 'in/NAME/LAST'",
@@ -36,7 +36,7 @@ const SOURCES: &[(&str, &str)] = &[
     ("rabbit", "broker = 'rabbit', queue = 'NAME'"),
     ("rabbit10", "broker = 'rabbit10', address = '/queues/NAME'"),
     ("weida", "weida = '/NAME', pattern = 'pull'"),
-    ("amqp10", "listen = 'amqp10', address = 'in-NAME'"),
+    ("amqp10", "listener = 'amqp10', address = 'in-NAME'"),
     ("subject", "broker = 'subject', subject = 'core.in.NAME'"),
     ("zmq", "socket = 'NAME'"),
 ];
@@ -55,9 +55,9 @@ const DESTINATIONS: &[(&str, &str)] = &[
     ("rabbit10", "broker = 'rabbit10', address = '/queues/out10'"),
     ("hub", "weida = 'HUB/in', pattern = 'push'"),
     ("peer", "weida = 'PEER/in', pattern = 'push'"),
-    ("session", "listen = 'mqtt', topic = 'session/NAME'"),
-    ("clean", "listen = 'mqtt', topic = 'clean/NAME'"),
-    ("receiver", "listen = 'amqp10', address = 'out-NAME'"),
+    ("session", "listener = 'mqtt', topic = 'session/NAME'"),
+    ("clean", "listener = 'mqtt', topic = 'clean/NAME'"),
+    ("receiver", "listener = 'amqp10', address = 'out-NAME'"),
     ("subject", "broker = 'subject', subject = 'core.out.NAME'"),
     ("zmq", "socket = 'zmq'"),
 ];
@@ -114,7 +114,8 @@ impl EditableRoutes {
                 ""
             };
             let table = format!(
-                "[[route]]\nname = 'NAME'\nfrom = {{ {from} }}\nto = {{ {to} }}\n{overflow}\n{tuning}\n"
+                "[[route]]\nname = 'NAME'\nfrom = {{ {from} }}\nto = {{ {to} }}\n\
+                 {overflow}\n{tuning}\n"
             );
             config += &table.replace("NAME", name);
         }
@@ -273,8 +274,8 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     let to_subject = deployment.tcp_link("subject", nats).await;
 
     hub.configure(&format!(
-        "listen = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]
-         grant = [{{ who = ['peer:*'], listen = 'weida', publish = ['/in'] }}]
+        "listener = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]
+         acl = [{{ principals = ['peer:*'], listener = 'weida', publish = ['/in'] }}]
          broker = [{{ name = 'mosquitto', protocol = 'mqtt', url = 'mqtt://{mosquitto}' }}]
          [gateway]
          data_dir = 'data'
@@ -301,7 +302,8 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
             "zmq" => {
                 let address = free_address();
                 zmq_sources += &format!(
-                    "{{ name = '{name}', protocol = 'zmq', pattern = 'pull', url = 'tcp://{address}' }},\n"
+                    "{{ name = '{name}', protocol = 'zmq', pattern = 'pull', \
+                     url = 'tcp://{address}' }},\n"
                 );
                 Producer::ZmqPush(address)
             }
@@ -324,15 +326,16 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     deployment.consume("clean", Consumer::Mqtt(mqtt, "clean/#"));
 
     let preamble = format!(
-        "listen = [
-           {{ name = 'mqtt', protocol = 'mqtt', bind = '{mqtt}', auth = ['anonymous'], anonymous_sessions = true }},
+        "listener = [
+           {{ name = 'mqtt', protocol = 'mqtt', bind = '{mqtt}', auth = ['anonymous'], \
+             anonymous_sessions = true }},
            {{ name = 'amqp10', protocol = 'amqp10', bind = '{amqp10}', auth = ['anonymous'] }},
            {{ name = 'weida', protocol = 'weida', bind = '{weida}' }},
          ]
-         grant = [
-           {{ who = ['anonymous'], listen = 'mqtt', publish = ['#'], subscribe = ['#'] }},
-           {{ who = ['anonymous'], listen = 'amqp10', publish = ['*'], subscribe = ['*'] }},
-           {{ who = ['peer:*'], listen = 'weida', publish = ['*'] }},
+         acl = [
+           {{ principals = ['anonymous'], listener = 'mqtt', publish = ['#'], subscribe = ['#'] }},
+           {{ principals = ['anonymous'], listener = 'amqp10', publish = ['*'], subscribe = ['*'] }},
+           {{ principals = ['peer:*'], listener = 'weida', publish = ['*'] }},
          ]
          broker = [
            {{ name = 'mosquitto-in', protocol = 'mqtt', url = 'mqtt://{to_mosquitto_in}' }},

@@ -20,9 +20,9 @@ use weida::{
     Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, ServerTls, TransferMeta, Trust,
 };
 
-use crate::ClientResult;
+use crate::TestResult;
 use crate::flow::{Flow, Flows};
-use crate::world::TIMEOUT;
+use crate::harness::TIMEOUT;
 
 /// Messages that a producer sends before it waits for their acknowledgements.
 const BURST: u64 = 4;
@@ -66,7 +66,7 @@ impl Producer {
     }
 
     /// Connects and sends until the connection fails.
-    pub(crate) async fn run(&self, flow: &Flow, flows: &Flows) -> ClientResult {
+    pub(crate) async fn run(&self, flow: &Flow, flows: &Flows) -> TestResult {
         match self {
             Self::Mqtt(broker, topic) => mqtt(*broker, topic, flow).await,
             Self::Stream(server, subject) => stream(*server, subject, flow).await,
@@ -142,7 +142,7 @@ pub(crate) fn mqtt_options(client_id: &str, broker: SocketAddr) -> MqttOptions {
     options
 }
 
-async fn mqtt(broker: SocketAddr, topic: &str, flow: &Flow) -> ClientResult {
+async fn mqtt(broker: SocketAddr, topic: &str, flow: &Flow) -> TestResult {
     let options = mqtt_options(&flow.name, broker);
     let (client, mut events) = AsyncClient::new(options, BURST as usize);
     loop {
@@ -168,7 +168,7 @@ async fn mqtt(broker: SocketAddr, topic: &str, flow: &Flow) -> ClientResult {
 /// replies never arrive after the client's automatic reconnect.
 pub(crate) async fn nats_client(
     server: SocketAddr,
-) -> ClientResult<(async_nats::Client, CancellationToken)> {
+) -> TestResult<(async_nats::Client, CancellationToken)> {
     let lost = CancellationToken::new();
     let token = lost.clone();
     let options = async_nats::ConnectOptions::new().request_timeout(None);
@@ -181,7 +181,7 @@ pub(crate) async fn nats_client(
     Ok((options.connect(server.to_string()).await?, lost))
 }
 
-async fn stream(server: SocketAddr, subject: &str, flow: &Flow) -> ClientResult {
+async fn stream(server: SocketAddr, subject: &str, flow: &Flow) -> TestResult {
     let (client, lost) = nats_client(server).await?;
     loop {
         for payload in next_burst(flow).await {
@@ -197,10 +197,10 @@ async fn stream(server: SocketAddr, subject: &str, flow: &Flow) -> ClientResult 
 }
 
 /// Connects to RabbitMQ and runs `work` on a channel until the connection is lost.
-pub(crate) async fn with_channel<F: Future<Output = ClientResult>>(
+pub(crate) async fn with_channel<F: Future<Output = TestResult>>(
     broker: SocketAddr,
     work: impl FnOnce(Channel) -> F,
-) -> ClientResult {
+) -> TestResult {
     let url = format!("amqp://guest:guest@{broker}/%2f");
     let connecting = lapin::Connection::connect(&url, ConnectionProperties::default());
     let connection = timeout(TIMEOUT, connecting).await??;
@@ -216,7 +216,7 @@ pub(crate) async fn with_channel<F: Future<Output = ClientResult>>(
     }
 }
 
-async fn queue(channel: Channel, name: &str, flow: &Flow) -> ClientResult {
+async fn queue(channel: Channel, name: &str, flow: &Flow) -> TestResult {
     channel
         .confirm_select(ConfirmSelectOptions::default())
         .await?;
@@ -241,7 +241,7 @@ async fn queue(channel: Channel, name: &str, flow: &Flow) -> ClientResult {
 pub(crate) async fn amqp10_connection(
     listener: SocketAddr,
     login: bool,
-) -> ClientResult<ConnectionHandle<()>> {
+) -> TestResult<ConnectionHandle<()>> {
     let stream = TcpStream::connect(listener).await?;
     stream.set_nodelay(true)?;
     let profile = match login {
@@ -253,7 +253,7 @@ pub(crate) async fn amqp10_connection(
     Ok(Box::pin(builder.sasl_profile(profile).open_with_stream(stream)).await?)
 }
 
-async fn link(listener: SocketAddr, address: &str, login: bool, flow: &Flow) -> ClientResult {
+async fn link(listener: SocketAddr, address: &str, login: bool, flow: &Flow) -> TestResult {
     let mut connection = amqp10_connection(listener, login).await?;
     let mut session = Session::begin(&mut connection).await?;
     let mut sender = Box::pin(Sender::attach(&mut session, "sender", address)).await?;
@@ -282,12 +282,12 @@ async fn link(listener: SocketAddr, address: &str, login: bool, flow: &Flow) -> 
     }
 }
 
-pub(crate) fn weida_client() -> ClientResult<(Runtime, ClientTls)> {
+pub(crate) fn weida_client() -> TestResult<(Runtime, ClientTls)> {
     let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate()?);
     Ok((Runtime::new(RuntimeConfig::default())?, tls))
 }
 
-async fn push(url: &str, flow: &Flow) -> ClientResult {
+async fn push(url: &str, flow: &Flow) -> TestResult {
     let (runtime, tls) = weida_client()?;
     let pusher = runtime.pusher(tls);
     pusher.connect(url).await?;
@@ -311,7 +311,7 @@ async fn push(url: &str, flow: &Flow) -> ClientResult {
     }
 }
 
-async fn request(url: &str, flow: &Flow, flows: &Flows) -> ClientResult {
+async fn request(url: &str, flow: &Flow, flows: &Flows) -> TestResult {
     let (runtime, tls) = weida_client()?;
     let requester = runtime.requester(tls);
     requester.connect(url).await?;

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use weida_testkit::{Process, Ready, bin, eventually, free_port};
 
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// SHA-256 of `only-looks`.
 const DIGEST: &str = "e2f53b4aad1d3ef0fca0d20aca4bb9cad0824ff168f0057a668f559fd0188831";
@@ -15,7 +15,8 @@ const DIGEST: &str = "e2f53b4aad1d3ef0fca0d20aca4bb9cad0824ff168f0057a668f559fd0
 fn request_status(port: u16, request: &str, token: &str) -> u16 {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     let request = format!(
-        "{request} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\nauthorization: Bearer {token}\r\n\r\n"
+        "{request} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\n\
+         authorization: Bearer {token}\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = String::new();
@@ -41,22 +42,22 @@ async fn admin_api_enforces_tokens_and_roles() {
             r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["#"]
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 [admin]
@@ -136,13 +137,13 @@ async fn check_queries_the_gateway_and_the_brokers() {
 [gateway]
 name = "{name}"
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 subscribe = ["#"]
 [limits]

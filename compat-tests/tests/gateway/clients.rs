@@ -1,13 +1,13 @@
 //! rumqttc against the gateway binary, with the scenarios that every MQTT client runs.
 
+#[path = "../shared/clients/harness.rs"]
+mod harness;
 #[expect(dead_code, reason = "shared with the other test tier")]
 #[path = "../shared/clients/peer.rs"]
 mod peer;
 mod rumqttc;
 #[path = "../shared/clients/scenarios.rs"]
 mod scenarios;
-#[path = "../shared/clients/world.rs"]
-mod world;
 
 use peer::Version::{V5, V311};
 use scenarios::run_all;

@@ -11,8 +11,8 @@ use std::time::Duration;
 use weida::{Acknowledgement, ClientTls, Identity, Runtime, RuntimeConfig, TransferMeta, Trust};
 use weida_testkit::{Process, Ready, Signal, bin, free_address};
 
+use crate::harness::{Gateway, TIMEOUT, base_config, wait_for_exit};
 use crate::raw_mqtt::{Client, puback, publish};
-use crate::world::{Gateway, TIMEOUT, base_config, wait_for_exit};
 
 const RECEIVED: &str = r#"weida_gateway_route_received_total{route="down"}"#;
 
@@ -21,17 +21,17 @@ const RECEIVED: &str = r#"weida_gateway_route_received_total{route="down"}"#;
 fn hub(bind: &str, principal: &str) -> String {
     base_config(&format!(
         r#"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "{bind}"
 [[route]]
 name = "down"
 from = {{ weida = "/in", pattern = "pull" }}
-to = {{ listen = "mqtt" }}
-[[grant]]
-who = ["{principal}"]
-listen = "weida"
+to = {{ listener = "mqtt" }}
+[[acl]]
+principals = ["{principal}"]
+listener = "weida"
 publish = ["*"]
 "#
     ))
@@ -47,7 +47,7 @@ async fn site(url: &str, rest: &str) -> Gateway {
         r#"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 {rest}
 "#

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use weida_testkit::{bin, free_port};
 
+use crate::harness::{Gateway, TIMEOUT, run_command};
 use crate::raw_mqtt::{connect, packet, session, text};
-use crate::world::{Gateway, TIMEOUT, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drops_for_a_client_that_does_not_read_are_counted() {
@@ -68,15 +68,15 @@ async fn flood_of_wrong_passwords_uses_bounded_memory() {
     let gateway = Gateway::run(&format!(
         "[gateway]
 data_dir = \"data\"
-[[listen]]
+[[listener]]
 name = \"mqtt\"
 protocol = \"mqtt\"
 bind = \"127.0.0.1:0\"
 auth = [\"password\"]
 [[credential]]
 file = {file:?}
-[[grant]]
-who = [\"user:*\"]
+[[acl]]
+principals = [\"user:*\"]
 publish = [\"#\"]
 subscribe = [\"#\"]
 [admin]

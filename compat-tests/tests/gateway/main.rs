@@ -4,8 +4,8 @@
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod admin_access;
-mod bridged;
 mod clients;
+mod connection_resets;
 #[expect(dead_code, reason = "shared with the other test tier")]
 #[path = "../shared/counting_peer.rs"]
 mod counting_peer;
@@ -15,17 +15,15 @@ mod end_to_end_acks;
 mod example;
 mod examples;
 mod floods;
-mod lifecycle;
+#[expect(dead_code, reason = "shared with the other test tier")]
+#[path = "../shared/harness.rs"]
+mod harness;
 mod many_clients;
 mod outages;
 mod pairs;
 mod peer_loss;
-mod quickstart;
-mod rabbit;
 #[path = "../shared/raw_mqtt.rs"]
 mod raw_mqtt;
 mod reloads;
 mod signals;
-#[expect(dead_code, reason = "shared with the other test tier")]
-#[path = "../shared/world.rs"]
-mod world;
+mod status;

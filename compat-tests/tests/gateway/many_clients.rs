@@ -12,8 +12,8 @@ use weida::{Identity, Runtime, RuntimeConfig};
 use weida_testkit::{TestCa, eventually, eventually_some};
 
 use crate::counting_peer::Peer;
+use crate::harness::{Gateway, TIMEOUT, base_config, is_long, report};
 use crate::raw_mqtt::{Client, puback, publish};
-use crate::world::{Gateway, TIMEOUT, base_config, is_long, report};
 
 const MIB: f64 = 1024.0 * 1024.0;
 
@@ -49,7 +49,7 @@ async fn thousands_of_filters_need_few_weida_subscriptions() {
 [[route]]
 name = "feed"
 from = {{ weida = "weida://{key}@{}/feed", pattern = "subscribe" }}
-to = {{ listen = "mqtt", qos = 1 }}
+to = {{ listener = "mqtt", qos = 1 }}
 delivery = "at-most-once"
 "##,
         binding.local_addr()
@@ -101,7 +101,7 @@ async fn burst_is_absorbed_without_drops() {
         r##"
 [[route]]
 name = "readings"
-from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 rate = {{ per_second = {CAPACITY}, burst = 10 }}
 "##
@@ -164,7 +164,7 @@ async fn mass_connect_and_disconnect_does_not_delay_others() {
         r##"
 [[route]]
 name = "readings"
-from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 "##
     ));
@@ -216,8 +216,8 @@ to = {{ weida = "{url}", pattern = "push" }}
     let sessions = r#"weida_gateway_listener_sessions{listener="mqtt"}"#;
     gateway.metric_reaches(sessions, client_count as f64).await;
     clients.abort_all();
-    let gone = || async { gateway.metric(sessions).await.filter(|value| *value < 1.5) };
-    assert!(eventually_some(gone, TIMEOUT).await.is_some());
+    let all_closed = || async { gateway.metric(sessions).await.filter(|value| *value < 1.5) };
+    assert!(eventually_some(all_closed, TIMEOUT).await.is_some());
     number += 1;
     send(number).await;
     println!(
@@ -244,7 +244,7 @@ async fn half_open_clients_cost_little() {
     let (cert, key) = own.write_to(&folder, "server").unwrap();
     let text = base_config(&format!(
         r##"
-[[listen]]
+[[listener]]
 name = "tls"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
@@ -252,9 +252,9 @@ auth = ["anonymous"]
 handshake_timeout = "2s"
 mqtt = {{ group = "tls" }}
 tls = {{ cert_file = {cert:?}, key_file = {key:?} }}
-[[grant]]
-who = ["anonymous"]
-listen = "tls"
+[[acl]]
+principals = ["anonymous"]
+listener = "tls"
 publish = ["#"]
 "##
     ));
@@ -294,7 +294,8 @@ publish = ["#"]
     let refused = gateway.sum("listener_refused_total").await;
     let grown = resident(&gateway).await - before;
     println!(
-        "{} half-open clients: {closed:?} closed, {refused} refused, 500 messages beside them in {took:?}, {grown:.1} MiB more",
+        "{} half-open clients: {closed:?} closed, {refused} refused, 500 messages beside them in \
+         {took:?}, {grown:.1} MiB more",
         2 * EACH
     );
     assert!(
@@ -315,7 +316,7 @@ async fn number_of_metric_series_does_not_grow() {
         r##"
 [[route]]
 name = "readings"
-from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 "##
     ));

@@ -3,8 +3,8 @@
 use weida_testkit::eventually;
 
 use crate::counting_peer::Peer;
+use crate::harness::{Gateway, TIMEOUT, base_config};
 use crate::raw_mqtt::{Client, publish};
-use crate::world::{Gateway, TIMEOUT, base_config};
 
 /// The route applies backpressure while its destination is down, and recovers without intervention.
 #[tokio::test(flavor = "multi_thread")]
@@ -17,7 +17,7 @@ async fn full_route_recovers_when_its_destination_returns() {
         r##"
 [[route]]
 name = "readings"
-from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 in_flight = 10
 buffer = {{ messages = 90 }}

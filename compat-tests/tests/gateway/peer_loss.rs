@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use weida_testkit::{Process, Ready, bin, eventually_some, free_port};
 
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// A killed peer is detected after the idle timeout of 30 s. The rest is margin for a busy machine.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(75);
@@ -48,22 +48,22 @@ async fn killed_peer_is_detected_and_reconnected() {
 data_dir = "data"
 [identity]
 key_file = "data/identity.key"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "push"
-from = {{ listen = "mqtt", filter = "up/#" }}
+from = {{ listener = "mqtt", filter = "up/#" }}
 to = {{ weida = "{to}", pattern = "push" }}
 [[route]]
 name = "subscribe"
 from = {{ weida = "{from}", pattern = "subscribe" }}
-to = {{ listen = "mqtt" }}
+to = {{ listener = "mqtt" }}
 delivery = "at-most-once"
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["up/#"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -82,11 +82,11 @@ bind = "127.0.0.1:{admin}"
             .await;
             assert!(reached.is_some(), "{route} is not {state}");
             let arguments = ["status", "--url", &url];
-            let (code, shown, _) =
+            let (code, output, _) =
                 run_command(bin("weida-gateway").unwrap(), &arguments, b"").await;
             assert_eq!(code, Some(0), "readiness does not depend on peers");
             let expected = format!("{route} {state}{reason}");
-            assert!(shown.contains(&expected), "{expected} is not in {shown}");
+            assert!(output.contains(&expected), "{expected} is not in {output}");
         }
     };
     expect_both_routes("idle", ",").await;

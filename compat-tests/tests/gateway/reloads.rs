@@ -3,7 +3,7 @@
 use weida_testkit::free_port;
 use weida_zmq::{Context, PushSocket};
 
-use crate::world::{GENERATION, Gateway, TIMEOUT, reload, reloads};
+use crate::harness::{GENERATION, Gateway, TIMEOUT, reload, reloads};
 
 /// A socket that a reload failed to bind is bound by a later reload, even if the configuration is
 /// unchanged.
@@ -15,12 +15,12 @@ async fn reload_retries_a_socket_that_failed_to_open() {
             r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "jobs"
 protocol = "zmq"
 bind = "ipc://run/jobs"
@@ -30,15 +30,15 @@ max_message_bytes = "{max}"
 [[route]]
 name = "work"
 from = {{ socket = "jobs" }}
-to = {{ listen = "mqtt", topic = "jobs" }}
+to = {{ listener = "mqtt", topic = "jobs" }}
 delivery = "at-most-once"
-[[grant]]
-who = ["anonymous"]
-listen = "jobs"
+[[acl]]
+principals = ["anonymous"]
+listener = "jobs"
 publish = [""]
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 subscribe = ["#"]
 [admin]
 bind = "127.0.0.1:{admin}"

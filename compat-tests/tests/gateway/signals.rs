@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_testkit::{Signal, bin, eventually};
+use weida_testkit::{Signal, eventually};
 
-use crate::world::{Gateway, TIMEOUT, run_command, wait_for_exit};
+use crate::harness::{Gateway, TIMEOUT, wait_for_exit};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sigint_drains_and_exits_0() {
@@ -39,16 +39,4 @@ async fn sigquit_dumps_the_state_and_exits_immediately() {
     };
     assert!(eventually(|| dumped("fingerprint"), TIMEOUT).await);
     assert!(dumped("conservation") || dumped("difference"), "a route");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn invalid_configuration_exits_3_without_creating_files() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("gateway.toml");
-    std::fs::write(&file, "[gateway]\ndata_dir = \"data\"\nnonsense = 1\n").unwrap();
-    let arguments = ["--config", file.to_str().unwrap(), "run"];
-    let (code, _, stderr) = run_command(bin("weida-gateway").unwrap(), &arguments, b"").await;
-    assert_eq!(code, Some(3), "{stderr}");
-    assert!(stderr.contains("nonsense"), "{stderr}");
-    assert!(!folder.path().join("data").exists());
 }

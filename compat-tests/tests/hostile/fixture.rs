@@ -6,7 +6,9 @@ use std::net::SocketAddr;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::raw::{DialOptions, HELLO, Raw, RawServer, data, soon};
-use crate::subject::{self, ReceiveResult, RequestCommand, Subject, TestRequester, Tuning};
+use crate::subject::{
+    self, ErrorVariant, ReceiveResult, RequestCommand, Subject, TestRequester, Tuning,
+};
 
 /// The role of the runtime under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +31,7 @@ pub(crate) struct Fixture {
     pub(crate) case: Case,
     pub(crate) raw: Raw,
     arrivals: mpsc::Receiver<ReceiveResult>,
-    connected: Option<oneshot::Receiver<Result<(), String>>>,
+    connected: Option<oneshot::Receiver<Result<(), ErrorVariant>>>,
     others: OtherPeers,
     _guard: Box<dyn Any + Send>,
 }
@@ -111,7 +113,7 @@ impl Fixture {
         other_peer
     }
 
-    /// Asserts that a message from `neighbour` is the next one delivered.
+    /// Asserts that a message from `other_peer` is the next one delivered.
     pub(crate) async fn assert_serves(&mut self, other_peer: &Raw) {
         other_peer
             .write_stream(&self.transfer(b"from another peer"))
@@ -121,14 +123,14 @@ impl Fixture {
     }
 
     /// Returns the result of `connect` if the runtime is the client.
-    pub(crate) async fn connect_result(&mut self) -> Option<Result<(), String>> {
+    pub(crate) async fn connect_result(&mut self) -> Option<Result<(), ErrorVariant>> {
         match self.connected.take() {
             Some(connected) => Some(soon(connected).await.unwrap()),
             None => None,
         }
     }
 
-    /// Asserts that `connect` failed with the error variant `why`, if the runtime is the client.
+    /// Asserts that `connect` failed with the given error variant, if the runtime is the client.
     ///
     /// The published release always reports `ConnectionLost`.
     pub(crate) async fn assert_connect_failed(&mut self, variant: &str) {
@@ -192,19 +194,19 @@ impl Fixture {
 /// A raw replier and the requester connected to it.
 pub(crate) struct ReplyFixture {
     pub(crate) raw: Raw,
-    asks: mpsc::Sender<RequestCommand>,
+    commands: mpsc::Sender<RequestCommand>,
     _guard: Box<dyn Any + Send>,
 }
 
 /// The result of a pending request.
-pub(crate) type PendingReply = oneshot::Receiver<Result<Vec<u8>, String>>;
+pub(crate) type PendingReply = oneshot::Receiver<Result<Vec<u8>, ErrorVariant>>;
 
 impl ReplyFixture {
     pub(crate) async fn new(subject: Subject) -> Self {
         let server = RawServer::bind();
         let TestRequester {
             connected,
-            asks,
+            commands,
             guard,
         } = subject::request(subject, &Tuning::default(), server.url("/echo"));
         let raw = server.accept().await.unwrap();
@@ -212,7 +214,7 @@ impl ReplyFixture {
         assert_eq!(soon(connected).await.unwrap(), Ok(()));
         Self {
             raw,
-            asks,
+            commands,
             _guard: Box::new((guard, server)),
         }
     }
@@ -220,7 +222,10 @@ impl ReplyFixture {
     /// Starts a request and returns its pending result and the raw reply stream.
     pub(crate) async fn start_request(&self) -> (PendingReply, quinn::SendStream) {
         let (done_tx, pending) = oneshot::channel();
-        self.asks.send((b"ping".to_vec(), done_tx)).await.unwrap();
+        self.commands
+            .send((b"ping".to_vec(), done_tx))
+            .await
+            .unwrap();
         let (reply, mut request) = self.raw.accept_bi().await;
         let request = soon(request.read_to_end(1024)).await.unwrap();
         assert_eq!(request, [data("/echo"), b"ping".to_vec()].concat());
@@ -228,7 +233,7 @@ impl ReplyFixture {
     }
 
     /// Sends a request, replies with `bytes` and a FIN, and returns the requester's result.
-    pub(crate) async fn reply_with(&self, bytes: &[u8]) -> Result<Vec<u8>, String> {
+    pub(crate) async fn reply_with(&self, bytes: &[u8]) -> Result<Vec<u8>, ErrorVariant> {
         let (pending, mut reply) = self.start_request().await;
         drop(soon(reply.write_all(bytes)).await);
         drop(reply.finish());

@@ -37,7 +37,7 @@ struct LeakCheck {
 }
 
 impl LeakCheck {
-    /// Creates a check for rounds of `things` objects of at least `bytes` each.
+    /// Creates a check for rounds of `count` objects of at least `bytes` each.
     fn new(count: usize, bytes: usize) -> Self {
         Self {
             done: 0,

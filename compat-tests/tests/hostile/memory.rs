@@ -36,7 +36,7 @@ pub(crate) async fn settled_allocations() -> usize {
     least
 }
 
-/// Runs `what` and returns its output and the peak growth of allocated bytes.
+/// Runs `future` and returns its output and the peak growth of allocated bytes.
 pub(crate) async fn peak_during<T>(future: impl Future<Output = T>) -> (T, usize) {
     let before = allocated();
     let mut peak = before;

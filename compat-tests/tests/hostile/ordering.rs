@@ -108,7 +108,7 @@ impl OrderedServer {
     }
 }
 
-/// Asserts that a request of `neighbour` succeeds.
+/// Asserts that a request of `other_peer` succeeds.
 async fn assert_served(other_peer: &Raw) {
     let ping = [data("/echo"), b"ping".to_vec()].concat();
     assert!(other_peer.request(&ping).await.ends_with(b"pong"));

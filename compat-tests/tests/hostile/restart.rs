@@ -17,7 +17,7 @@ both! {
     shutdown_triggers_no_immediate_reconnect
 }
 
-macro_rules! dials {
+macro_rules! reconnecting_client {
     ($module:ident, $weida:ident) => {
         mod $module {
             use std::any::Any;
@@ -31,7 +31,7 @@ macro_rules! dials {
             /// retry delay for each loss.
             pub(super) fn dial(
                 url: String,
-                tell: mpsc::Sender<(String, Duration)>,
+                updates: mpsc::Sender<(String, Duration)>,
             ) -> Box<dyn Any + Send> {
                 let hour = Duration::from_secs(3600);
                 let mut reconnect = ReconnectPolicy::default();
@@ -47,17 +47,17 @@ macro_rules! dials {
                     requester.connect(&url).await.unwrap();
                     let mut events = requester.events();
                     let connected = ("connected".to_owned(), Duration::ZERO);
-                    let _: Result<(), _> = tell.send(connected.clone()).await;
+                    let _: Result<(), _> = updates.send(connected.clone()).await;
                     let mut lost = String::new();
                     while let Some(event) = events.recv().await {
                         match event {
                             PeerEvent::Lost { cause, .. } => lost = format!("{cause:?}"),
                             PeerEvent::Retrying { delay, .. } => {
-                                let told = (std::mem::take(&mut lost), delay);
-                                let _: Result<(), _> = tell.send(told).await;
+                                let retry = (std::mem::take(&mut lost), delay);
+                                let _: Result<(), _> = updates.send(retry).await;
                             }
                             PeerEvent::Connected { .. } => {
-                                let _: Result<(), _> = tell.send(connected.clone()).await;
+                                let _: Result<(), _> = updates.send(connected.clone()).await;
                             }
                             _ => {}
                         }
@@ -69,8 +69,8 @@ macro_rules! dials {
     };
 }
 
-dials!(ours, weida);
-dials!(published, weida_published);
+reconnecting_client!(ours, weida);
+reconnecting_client!(published, weida_published);
 
 fn dial(
     subject: Subject,

@@ -56,8 +56,11 @@ impl Default for Tuning {
     }
 }
 
-/// A received message body, or the name of the error variant.
-pub(crate) type ReceiveResult = Result<Vec<u8>, String>;
+/// The name of an error's variant, since the two runtimes have different error types.
+pub(crate) type ErrorVariant = String;
+
+/// A received message body.
+pub(crate) type ReceiveResult = Result<Vec<u8>, ErrorVariant>;
 
 type Drain = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -73,31 +76,31 @@ pub(crate) struct TestServer {
 
 /// A subscriber that is connecting.
 pub(crate) struct TestSubscriber {
-    pub(crate) connected: oneshot::Receiver<Result<(), String>>,
-    /// Requests to connect to further addresses, each with a completion channel.
+    pub(crate) connected: oneshot::Receiver<Result<(), ErrorVariant>>,
+    /// Requests to connect to connect_commands addresses, each with a completion channel.
     pub(crate) more: mpsc::Sender<(String, oneshot::Sender<()>)>,
     pub(crate) arrivals: mpsc::Receiver<ReceiveResult>,
     pub(crate) guard: Box<dyn Any + Send>,
 }
 
 /// A request body and the channel for its result.
-pub(crate) type RequestCommand = (Vec<u8>, oneshot::Sender<Result<Vec<u8>, String>>);
+pub(crate) type RequestCommand = (Vec<u8>, oneshot::Sender<Result<Vec<u8>, ErrorVariant>>);
 
 /// A requester that is connecting.
 pub(crate) struct TestRequester {
-    pub(crate) connected: oneshot::Receiver<Result<(), String>>,
-    pub(crate) asks: mpsc::Sender<RequestCommand>,
+    pub(crate) connected: oneshot::Receiver<Result<(), ErrorVariant>>,
+    pub(crate) commands: mpsc::Sender<RequestCommand>,
     pub(crate) guard: Box<dyn Any + Send>,
 }
 
 /// A requester that reconnects whenever its connection is closed.
 pub(crate) struct ReconnectingRequester {
-    pub(crate) connected: mpsc::Receiver<Result<(), String>>,
+    pub(crate) connected: mpsc::Receiver<Result<(), ErrorVariant>>,
     _guard: Box<dyn Any + Send>,
 }
 
 /// Returns the name of an error's variant.
-fn variant_name(error: &impl std::fmt::Debug) -> String {
+fn variant_name(error: &impl std::fmt::Debug) -> ErrorVariant {
     let text = format!("{error:?}");
     let end = text.find(|c: char| !c.is_alphanumeric());
     text[..end.unwrap_or(text.len())].to_owned()
@@ -163,22 +166,23 @@ macro_rules! subject {
                 let acceptor = listener.acceptor("/raw").unwrap();
                 let binding = listener.bind_quic(loopback(), tls).await.unwrap();
                 let addr = binding.local_addr();
-                let (tell, arrivals) = mpsc::channel(4096);
+                let (results, arrivals) = mpsc::channel(4096);
                 let mut tasks = JoinSet::new();
                 tasks.spawn(async move {
                     let mut bodies = JoinSet::new();
                     while let Ok(transfer) = puller.recv().await {
-                        let tell = tell.clone();
+                        let results = results.clone();
                         bodies.spawn(async move {
                             let body = transfer.collect(BODY_BYTES).await;
-                            drop(tell.send(body.map_err(|error| variant_name(&error))).await);
+                            let body = body.map_err(|error| variant_name(&error));
+                            drop(results.send(body).await);
                         });
                     }
                 });
                 tasks.spawn(async move {
-                    let mut answers = JoinSet::new();
+                    let mut replies = JoinSet::new();
                     while let Ok(mut request) = replier.accept().await {
-                        answers.spawn(async move {
+                        replies.spawn(async move {
                             let Ok(body) = request.body().read_capped(BODY_BYTES).await else {
                                 return;
                             };
@@ -193,9 +197,9 @@ macro_rules! subject {
                 });
                 tasks.spawn(async move {
                     // Keep incoming streams open without reading them.
-                    let mut held = Vec::new();
+                    let mut streams = Vec::new();
                     while let Ok(incoming) = acceptor.accept().await {
-                        held.push(incoming);
+                        streams.push(incoming);
                     }
                 });
                 let draining = runtime.clone();
@@ -212,14 +216,15 @@ macro_rules! subject {
             pub(super) fn subscribe(tuning: &Tuning, url: String) -> TestSubscriber {
                 let runtime = runtime(tuning);
                 let (connecting, connected) = oneshot::channel();
-                let (tell, arrivals) = mpsc::channel(4096);
+                let (results, arrivals) = mpsc::channel(4096);
                 let subscriber = Arc::new(runtime.subscriber(Trust::by_address()));
                 let mut tasks = JoinSet::new();
-                let (more, mut further) = mpsc::channel::<(String, oneshot::Sender<()>)>(1);
-                let dialing = Arc::clone(&subscriber);
+                let (more, mut connect_commands) =
+                    mpsc::channel::<(String, oneshot::Sender<()>)>(1);
+                let shared = Arc::clone(&subscriber);
                 tasks.spawn(async move {
-                    while let Some((url, done)) = further.recv().await {
-                        dialing.connect(&url).await.unwrap();
+                    while let Some((url, done)) = connect_commands.recv().await {
+                        shared.connect(&url).await.unwrap();
                         // The receiver is gone once the test has ended.
                         let _: Result<(), ()> = done.send(());
                     }
@@ -233,10 +238,11 @@ macro_rules! subject {
                     }
                     let mut bodies = JoinSet::new();
                     while let Ok(transfer) = subscriber.recv().await {
-                        let tell = tell.clone();
+                        let results = results.clone();
                         bodies.spawn(async move {
                             let body = transfer.collect(BODY_BYTES).await;
-                            drop(tell.send(body.map_err(|error| variant_name(&error))).await);
+                            let body = body.map_err(|error| variant_name(&error));
+                            drop(results.send(body).await);
                         });
                     }
                 });
@@ -254,15 +260,16 @@ macro_rules! subject {
                     ..RuntimeConfig::default()
                 };
                 let runtime = Runtime::new(config).unwrap();
-                let (tell, connected) = mpsc::channel(8);
+                let (results, connected) = mpsc::channel(8);
                 let mut tasks = JoinSet::new();
-                let dialing = runtime.clone();
+                let shared = runtime.clone();
                 tasks.spawn(async move {
                     loop {
-                        let requester = dialing.requester(Trust::by_address());
+                        let requester = shared.requester(Trust::by_address());
                         let outcome = requester.connect(&url).await;
                         drop(
-                            tell.send(outcome.map_err(|error| variant_name(&error)))
+                            results
+                                .send(outcome.map_err(|error| variant_name(&error)))
                                 .await,
                         );
                         // Wait for the close, so that the next connection is a new one.
@@ -280,7 +287,7 @@ macro_rules! subject {
             pub(super) fn request(tuning: &Tuning, url: String) -> TestRequester {
                 let runtime = runtime(tuning);
                 let (connecting, connected) = oneshot::channel();
-                let (asks, mut asked) = mpsc::channel::<RequestCommand>(16);
+                let (commands, mut pending) = mpsc::channel::<RequestCommand>(16);
                 let requester = Arc::new(runtime.requester(Trust::by_address()));
                 let mut tasks = JoinSet::new();
                 tasks.spawn(async move {
@@ -291,7 +298,7 @@ macro_rules! subject {
                         return;
                     }
                     let mut requests = JoinSet::new();
-                    while let Some((body, tell)) = asked.recv().await {
+                    while let Some((body, results)) = pending.recv().await {
                         let requester = Arc::clone(&requester);
                         requests.spawn(async move {
                             let outcome = async {
@@ -299,13 +306,13 @@ macro_rules! subject {
                                 reply.collect(BODY_BYTES).await
                             };
                             let outcome = outcome.await;
-                            drop(tell.send(outcome.map_err(|error| variant_name(&error))));
+                            drop(results.send(outcome.map_err(|error| variant_name(&error))));
                         });
                     }
                 });
                 TestRequester {
                     connected,
-                    asks,
+                    commands,
                     guard: Box::new((tasks, runtime)),
                 }
             }

@@ -11,7 +11,7 @@
 )]
 
 /// Runs each listed function over QUIC and over a Unix socket.
-macro_rules! over_both {
+macro_rules! on_quic_and_unix {
     ($($(#[$doc:meta])* $body:ident,)*) => {
         mod quic {
             $($(#[$doc])* #[tokio::test(flavor = "multi_thread")]
@@ -27,7 +27,7 @@ macro_rules! over_both {
 mod timeouts;
 
 #[path = "."]
-mod ours_alone {
+mod workspace_only {
     use ::weida as client;
     use ::weida as server;
     /// Selects the expected result where the implementations differ.
@@ -51,7 +51,7 @@ mod ours_alone {
 }
 
 #[path = "."]
-mod published_serves {
+mod published_server {
     use ::weida as client;
     use ::weida_published as server;
     /// Selects the expected result where the implementations differ.
@@ -75,7 +75,7 @@ mod published_serves {
 }
 
 #[path = "."]
-mod published_dials {
+mod published_client {
     use ::weida as server;
     use ::weida_published as client;
     /// Selects the expected result where the implementations differ.

@@ -21,7 +21,7 @@ enum Transport {
 }
 
 /// Defines a server fixture for one implementation.
-macro_rules! served {
+macro_rules! host {
     ($name:ident, $side:ident) => {
         struct $name {
             runtime: $side::Runtime,
@@ -75,8 +75,8 @@ macro_rules! served {
     };
 }
 
-served!(Served, server);
-served!(Here, client);
+host!(ServerHost, server);
+host!(ClientHost, client);
 
 fn client_runtime() -> client::Runtime {
     let mut config = client::RuntimeConfig::default();
@@ -91,7 +91,7 @@ macro_rules! body {
     }};
 }
 
-over_both! {
+on_quic_and_unix! {
     pair_is_bidirectional,
     pair_rejects_a_second_peer,
     survey_collects_replies_and_errors,
@@ -101,7 +101,7 @@ over_both! {
 }
 
 async fn pair_is_bidirectional(transport: Transport) {
-    let remote = Served::start(transport).await;
+    let remote = ServerHost::start(transport).await;
     let bound = remote.listener.pair("/pair").unwrap();
     let runtime = client_runtime();
     let client_pair = runtime.pair(client::Trust::by_address());
@@ -127,17 +127,22 @@ async fn pair_is_bidirectional(transport: Transport) {
         result.unwrap();
         assert!(received == sent);
     }
-    // Send one at a time, because the published server does not wait for a parked connection.
     for n in 0..20_u8 {
         let meta = server::TransferMeta::default().with_topic("t");
-        with_timeout(bound.send_with(meta, &[n])).await.unwrap();
+        with_timeout(async {
+            // The published server does not wait for a parked connection.
+            while let Err(error) = bound.send_with(meta.clone(), &[n]).await {
+                assert!(
+                    matches!(error, server::Error::NoParkedConnection),
+                    "{error}"
+                );
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        })
+        .await;
         let transfer = with_timeout(client_pair.recv()).await.unwrap();
         assert_eq!(transfer.meta().topic.as_deref(), Some("t"));
         assert_eq!(with_timeout(transfer.collect(8)).await.unwrap(), [n]);
-        tokio::time::sleep(Duration::from_millis(
-            u64::from(transport == Transport::Unix) * 10,
-        ))
-        .await;
     }
     let error = with_timeout(client_pair.connect(&remote.url("/pair")))
         .await
@@ -150,7 +155,7 @@ async fn pair_is_bidirectional(transport: Transport) {
 }
 
 async fn pair_rejects_a_second_peer(transport: Transport) {
-    let remote = Served::start(transport).await;
+    let remote = ServerHost::start(transport).await;
     let bound = remote.listener.pair("/pair").unwrap();
     let (first_runtime, second_runtime) = (client_runtime(), client_runtime());
     let first = first_runtime.pair(client::Trust::by_address());
@@ -197,7 +202,7 @@ async fn pair_rejects_a_second_peer(transport: Transport) {
     assert_eq!(body!(second), b"4");
 }
 
-/// Accepts one request and replies with `answer`, or rejects it if `answer` is `None`.
+/// Accepts one request and replies with `reply_body`, or rejects it if `reply_body` is `None`.
 async fn respond(respondent: &server::Respondent, reply_body: Option<&[u8]>) {
     let mut request = with_timeout(respondent.accept()).await.unwrap();
     let body = with_timeout(request.body().read_capped(1 << 20))
@@ -228,7 +233,7 @@ async fn survey_collects_replies_and_errors(transport: Transport) {
     assert_eq!(run.respondents(), 0);
     let mut all = Vec::new();
     for _ in 0..3 {
-        let remote = Served::start(transport).await;
+        let remote = ServerHost::start(transport).await;
         let respondent = remote.listener.respondent("/s").unwrap();
         with_timeout(surveyor.connect(&remote.url("/s")))
             .await
@@ -274,7 +279,7 @@ async fn survey_collects_replies_and_errors(transport: Transport) {
 async fn survey_discards_late_replies(transport: Transport) {
     let runtime = client_runtime();
     let surveyor = runtime.surveyor(client::Trust::by_address());
-    let remote = Served::start(transport).await;
+    let remote = ServerHost::start(transport).await;
     let respondent = remote.listener.respondent("/s").unwrap();
     with_timeout(surveyor.connect(&remote.url("/s")))
         .await
@@ -306,8 +311,11 @@ async fn survey_discards_late_replies(transport: Transport) {
 }
 
 async fn bus_reaches_every_other_member(transport: Transport) {
-    let (remote, local) = (Served::start(transport).await, Here::start(transport).await);
-    let third = Here::start(transport).await;
+    let (remote, local) = (
+        ServerHost::start(transport).await,
+        ClientHost::start(transport).await,
+    );
+    let third = ClientHost::start(transport).await;
     let remote_member = remote
         .listener
         .bus("/bus", server::Trust::by_address())
@@ -370,7 +378,7 @@ async fn bus_reaches_every_other_member(transport: Transport) {
 }
 
 async fn flow_carries_datagrams_until_closed(transport: Transport) {
-    let remote = Served::start(transport).await;
+    let remote = ServerHost::start(transport).await;
     let acceptor = remote.listener.acceptor("/cam").unwrap();
     let _puller = remote.listener.puller("/pull").unwrap();
     let runtime = client_runtime();

@@ -95,7 +95,7 @@ async fn read_segment(dish: &client::Dish) -> (String, u64, u8, Vec<u8>) {
     (topic.unwrap(), segment.unwrap(), layer.unwrap(), payload)
 }
 
-over_both! {
+on_quic_and_unix! {
     segments_reach_a_dish,
     segments_are_superseded_and_expire,
     datagrams_and_streams_share_a_sequence,
@@ -170,11 +170,17 @@ async fn segments_are_superseded_and_expire(transport: Transport) {
         read_segment(&dish).await,
         ("v".into(), 1, 0, b"whole".to_vec())
     );
-    assert_eq!(radio.dropped_on("v").unwrap().superseded, 1);
-    let options = default_options().with_max_age(Duration::from_millis(30));
+    // The published release counts the drop after it has reset the stream.
+    eventually(|| {
+        radio
+            .dropped_on("v")
+            .is_some_and(|drops| drops.superseded == 1)
+    })
+    .await;
+    let options = default_options().with_max_age(Duration::from_millis(500));
     with_timeout(dish.join("old", options)).await.unwrap();
     // The join may still be in flight, so set the maximum age at the sender too.
-    let options = server::SegmentTerms::default().with_max_age(Duration::from_millis(30));
+    let options = server::SegmentTerms::default().with_max_age(Duration::from_millis(500));
     let mut segment = radio.segment("old", options).unwrap();
     segment.write("part").unwrap();
     let client::Received::Segment(mut old) = with_timeout(dish.recv()).await.unwrap() else {

@@ -66,7 +66,7 @@ fn trust() -> client::Trust {
     client::Trust::by_address()
 }
 
-over_both! {
+on_quic_and_unix! {
     raw_streams_and_requests_reach_an_acceptor,
     streaming_publish_arrives_complete,
     messages_for_a_stalled_subscriber_are_dropped,

@@ -34,7 +34,7 @@ pub(crate) mod named {
     use super::TEST_TIMEOUT;
     use std::time::Duration;
 
-    /// Awaits `step`, and panics with `what` on timeout.
+    /// Awaits `step`, and panics with `label` on timeout.
     pub(crate) async fn with_timeout<T>(label: &str, step: impl Future<Output = T>) -> T {
         match tokio::time::timeout(TEST_TIMEOUT, step).await {
             Ok(value) => value,

@@ -412,7 +412,7 @@ async fn client_reconnects_after_a_restart() {
 
 /// The report needs a parked connection, which the published pusher does not provide.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_over_a_socket_is_reported() {
+async fn push_over_a_socket_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let server = Server::start(dir.path());
     let puller = server.listener.puller("/jobs").unwrap();

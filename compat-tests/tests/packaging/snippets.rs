@@ -9,7 +9,7 @@ use weida_testkit::book::{self, Snippet};
 fn every_script_of_the_book_is_well_formed() {
     let mut scripts = 0;
     for Snippet {
-        location: place,
+        location,
         language,
         text,
     } in book::snippets().unwrap()
@@ -18,7 +18,7 @@ fn every_script_of_the_book_is_well_formed() {
             "sh" => ("bash", ["-n", "-c"]),
             "python" => ("python3", ["-c", "import ast, sys; ast.parse(sys.argv[1])"]),
             "conf" | "ini" | "rust" | "rust,ignore" | "text" | "toml" => continue,
-            _ => panic!("{place}: no test reads a block of {language:?}"),
+            _ => panic!("{location}: no test reads a block of {language:?}"),
         };
         let read = Command::new(program)
             .args(arguments)
@@ -26,7 +26,7 @@ fn every_script_of_the_book_is_well_formed() {
             .output()
             .unwrap();
         let stderr = String::from_utf8_lossy(&read.stderr);
-        assert!(read.status.success(), "{place}: {stderr}");
+        assert!(read.status.success(), "{location}: {stderr}");
         scripts += 1;
     }
     assert!(scripts >= 20, "{scripts}");

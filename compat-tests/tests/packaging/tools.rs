@@ -1,5 +1,6 @@
 //! The Helm chart, the book and the GitHub workflows, checked with tools from conda-forge.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -18,7 +19,7 @@ fn tool(name: &str) -> PathBuf {
     if own.exists() { own } else { name.into() }
 }
 
-fn output(command: &mut Command) -> Result<String, String> {
+fn output(command: &mut Command) -> Result<String, Box<dyn Error>> {
     let output = command.output();
     let output =
         output.unwrap_or_else(|error| panic!("{command:?}: {error}: run compat-tests/install"));
@@ -26,11 +27,11 @@ fn output(command: &mut Command) -> Result<String, String> {
         [output.stdout, output.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     match output.status.success() {
         true => Ok(out),
-        false => Err(format!("{out}{err}")),
+        false => Err(format!("{out}{err}").into()),
     }
 }
 
-fn render(more: &[&str]) -> Result<String, String> {
+fn render(more: &[&str]) -> Result<String, Box<dyn Error>> {
     let mut helm = Command::new(tool("helm"));
     output(
         helm.args(["template", "plant", "helm"])
@@ -72,7 +73,8 @@ fn manifests_match_the_chart() {
 
 #[test]
 fn every_part_of_the_chart_renders() {
-    let all = "secret=passwords,networkPolicy.enabled=true,serviceMonitor.enabled=true,prometheusRule.enabled=true,storage.className=fast";
+    let all = "secret=passwords,networkPolicy.enabled=true,serviceMonitor.enabled=true,\
+        prometheusRule.enabled=true,storage.className=fast";
     let rendered = render(&[&CONFIG[..], &["--set", all]].concat()).unwrap();
     assert_valid(&rendered);
     for expected in [
@@ -84,7 +86,7 @@ fn every_part_of_the_chart_renders() {
     ] {
         assert!(rendered.contains(expected), "{expected}");
     }
-    let error = render(&[]).unwrap_err();
+    let error = render(&[]).unwrap_err().to_string();
     assert!(error.contains("give the configuration"), "{error}");
 }
 

@@ -7,8 +7,8 @@ use weida::{Runtime, RuntimeConfig};
 use weida_testkit::{Process, Ready, bin, eventually, free_port};
 
 use crate::counting_peer::Peer;
+use crate::harness::{Gateway, TIMEOUT, run_command};
 use crate::killed::{push_accepted, pusher};
-use crate::world::{Gateway, TIMEOUT, run_command};
 
 /// The number of messages per direction, both before and after the broker's restart.
 const COUNT: usize = 50;
@@ -51,7 +51,7 @@ data_dir = "data"
 key_file = "data/identity.key"
 [store]
 min_free_disk = "0B"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -69,9 +69,9 @@ name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
 to = {{ broker = "bus", address = "down" }}
 ack_on = "accepted"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/down"]
 [admin]
 bind = "127.0.0.1:{admin}"

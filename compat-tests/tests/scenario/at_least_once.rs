@@ -5,7 +5,7 @@ use std::time::Duration;
 use weida_testkit::{Process, eventually, free_port};
 
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, TIMEOUT, python, script};
+use crate::harness::{Gateway, TIMEOUT, python, script};
 
 /// The number of messages to publish.
 pub(crate) const MESSAGES: usize = 10_000;
@@ -25,21 +25,21 @@ pub(crate) fn configuration(url: &str) -> String {
 data_dir = "data"
 [identity]
 key_file = "data/identity.key"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "readings"
-from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ weida = "{url}", pattern = "push" }}
 delivery = "at-least-once"
 ack_on = "receipt"
 attempt_timeout = "2s"
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["plant/#"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -63,7 +63,7 @@ pub(crate) async fn publisher_of(messages: usize, port: u16, ack_timeout: Durati
         "counter".to_owned(),
     ];
     Process::builder(python())
-        .env("PATIENCE", ack_timeout.as_secs().to_string())
+        .env("ACK_TIMEOUT", ack_timeout.as_secs().to_string())
         .args(arguments)
         .spawn()
         .await

@@ -7,7 +7,8 @@ use std::time::Duration;
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Subscriber, TransferMeta, Trust};
 use weida_testkit::{Process, Ready, free_port};
 
-use crate::world::{Gateway, TIMEOUT, http_get, run_command};
+use crate::harness::{Gateway, TIMEOUT, http_get, run_command};
+use crate::mosquitto;
 
 /// Returns the example configuration for existing brokers from `docs/protocols/mqtt.md`.
 fn documented() -> String {
@@ -89,21 +90,11 @@ async fn mosquitto_with_a_login(folder: &Path, password: &str) -> (Process, u16)
     let login = ["-b", "-c", logins.to_str().unwrap(), "gateway", password];
     let (code, _, stderr) = run_command("mosquitto_passwd", &login, b"").await;
     assert_eq!(code, Some(0), "{stderr}");
-    let config = format!(
-        "user root\nlog_dest stderr\nlistener {port} 127.0.0.1\nallow_anonymous false\npassword_file {}\n",
+    let settings = format!(
+        "log_dest stderr\nallow_anonymous false\npassword_file {}\n",
         logins.display()
     );
-    let file = folder.join("mosquitto.conf");
-    std::fs::write(&file, config).unwrap();
-    let process = Process::builder("/usr/sbin/mosquitto")
-        .arg("-c")
-        .arg(&file)
-        .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(TIMEOUT)
-        .spawn()
-        .await
-        .unwrap();
-    (process, port)
+    (mosquitto::start(folder, port, &settings).await, port)
 }
 
 /// Runs the documented example against Mosquitto with passwords, in both directions.
@@ -168,7 +159,7 @@ async fn two_routes_form_a_pipeline_through_a_broker() {
         r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -186,9 +177,9 @@ delivery = "at-most-once"
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
 to = {{ broker = "rumqttd" }}
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/down"]
 subscribe = ["/up"]
 [admin]

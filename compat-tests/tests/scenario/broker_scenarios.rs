@@ -8,8 +8,8 @@ use tokio::time::sleep;
 use weida_testkit::{Process, TcpRelay, bin, eventually, eventually_some, free_port};
 
 use crate::endurance::outage;
+use crate::harness::{Gateway, TIMEOUT, is_long, python, report, run_command, script};
 use crate::spool::RejectingPeer;
-use crate::world::{Gateway, TIMEOUT, is_long, python, report, run_command, script};
 
 /// A broker that stores messages in named queues or streams.
 pub(crate) trait StoringBroker {
@@ -50,14 +50,14 @@ bind = "127.0.0.1:{admin}"
 }
 
 const MQTT: &str = r##"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["#"]
 "##;
 
@@ -80,7 +80,7 @@ pub(crate) async fn full_routes_survive_an_outage<K: StoringBroker>(broker: &K) 
             r#"
 [[route]]
 name = "{policy}"
-from = {{ listen = "mqtt", filter = "{policy}" }}
+from = {{ listener = "mqtt", filter = "{policy}" }}
 to = {to}
 overflow = "{policy}"
 in_flight = 1
@@ -104,7 +104,10 @@ buffer = {{ messages = 20 }}
     let (port, sent) = (gateway.mqtt_port.to_string(), SENT.to_string());
     let publish = async |policy: &str| {
         let publisher = Process::builder(python())
-            .env("PATIENCE", (outage() + TIMEOUT * 2).as_secs().to_string())
+            .env(
+                "ACK_TIMEOUT",
+                (outage() + TIMEOUT * 2).as_secs().to_string(),
+            )
             .args([
                 &script("publish_numbered.py"),
                 &port,
@@ -173,7 +176,8 @@ buffer = {{ messages = 20 }}
             outage_duration.as_secs()
         ),
         &format!(
-            "`block` and `spill`: all {SENT} in order; `drop-oldest`: {dropped} missing and counted; {grown} MiB more memory"
+            "`block` and `spill`: all {SENT} in order; `drop-oldest`: {dropped} missing and \
+             counted; {grown} MiB more memory"
         ),
     );
 }

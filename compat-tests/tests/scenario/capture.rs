@@ -6,8 +6,8 @@ use std::time::Duration;
 use weida_protocol::{DataHeader, Decoded, ExtensionItem, ExtensionValue, FrameKind, decode_head};
 use weida_testkit::free_port;
 
+use crate::harness::{Gateway, run_command};
 use crate::raw_server::{HELLO, RawServer};
-use crate::world::{Gateway, run_command};
 
 /// A client ID that looks like the fingerprint of a weida peer.
 const FAKE_FINGERPRINT: &str =
@@ -23,19 +23,19 @@ fn configuration(url: &str, labels: bool) -> String {
 data_dir = "data"
 [identity]
 key_file = "data/identity.key"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "readings"
-from = {{ listen = "mqtt", filter = "#" }}
+from = {{ listener = "mqtt", filter = "#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt"
 labels = {labels}
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 [admin]
 bind = "127.0.0.1:{admin}"

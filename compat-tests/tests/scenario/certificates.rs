@@ -4,7 +4,7 @@ use std::path::Path;
 
 use weida_testkit::{Process, TestCa, TestCert, free_port};
 
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// Starts a gateway that requires a certificate from `authority`. `press-7` may publish below its
 /// own name.
@@ -17,17 +17,17 @@ async fn gateway(folder: &Path, authority: &TestCa) -> Gateway {
         r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "secure"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["client-cert"]
 tls = {{ cert_file = {cert:?}, key_file = {key:?}, client_ca_file = {ca:?}, client_auth = "required" }}
-[[grant]]
-who = ["cert-subject:CN=press-7"]
+[[acl]]
+principals = ["cert-subject:CN=press-7"]
 publish = ["{{user}}/#"]
-[[grant]]
-who = ["cert-subject:CN=display"]
+[[acl]]
+principals = ["cert-subject:CN=display"]
 subscribe = ["#"]
 [admin]
 bind = "127.0.0.1:{admin}"

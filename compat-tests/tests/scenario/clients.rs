@@ -5,8 +5,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida_testkit::{Process, Ready, TcpRelay, eventually, eventually_some, free_port};
 
+use crate::harness::{Gateway, TIMEOUT, base_config, http_get, is_long, run_command};
 use crate::killed::mosquitto;
-use crate::world::{Gateway, TIMEOUT, base_config, http_get, is_long, run_command};
 
 /// A denied publish or subscribe gets the protocol's error, keeps the connection open, and is
 /// recorded.
@@ -17,14 +17,14 @@ async fn denied_operations_are_rejected_and_audited() {
         r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["mine/#"]
 subscribe = ["mine/#"]
 [admin]
@@ -87,7 +87,7 @@ url = "mqtt://{}"
 mqtt = {{ version = "5", keep_alive = "5s" }}
 [[route]]
 name = "bulk"
-from = {{ listen = "mqtt", filter = "bulk/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "bulk/#", qos = 1 }}
 to = {{ broker = "b" }}
 "##,
         relay.addr()

@@ -2,9 +2,9 @@
 
 use weida_testkit::{Signal, eventually};
 
+use crate::harness::{Gateway, TIMEOUT};
 use crate::outages::{Broker, distinct, to_broker_config};
 use crate::raw_mqtt::{Client, puback, publish};
-use crate::world::{Gateway, TIMEOUT};
 
 /// The number of messages in flight at each kill.
 const WINDOW: u16 = 40;

@@ -1,29 +1,13 @@
 //! Routes between two external protocols, without a weida listener.
 
-use std::path::Path;
-
 use serde_json::json;
-use weida_testkit::{Process, Ready, free_port};
+use weida_testkit::free_port;
 
+use crate::harness::{Gateway, run_command};
+use crate::mosquitto::{self, ANONYMOUS};
 use crate::sockets::LibzmqSocket;
-use crate::world::{Gateway, TIMEOUT, run_command};
 
 const MESSAGES: usize = 20;
-
-async fn mosquitto(folder: &Path, port: u16) -> Process {
-    let config =
-        format!("user root\nlog_dest none\nlistener {port} 127.0.0.1\nallow_anonymous true\n");
-    let file = folder.join(format!("mosquitto-{port}.conf"));
-    std::fs::write(&file, config).unwrap();
-    Process::builder("/usr/sbin/mosquitto")
-        .arg("-c")
-        .arg(&file)
-        .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(TIMEOUT)
-        .spawn()
-        .await
-        .unwrap()
-}
 
 /// Messages that are published while the destination broker is down arrive once it is up, each once
 /// and under the mapped topic.
@@ -31,7 +15,7 @@ async fn mosquitto(folder: &Path, port: u16) -> Process {
 async fn messages_go_from_one_mqtt_broker_to_another() {
     let folder = tempfile::tempdir().unwrap().keep();
     let (near, far) = (free_port(), free_port());
-    let _near = mosquitto(&folder, near).await;
+    let _near = mosquitto::start(&folder, near, ANONYMOUS).await;
     let gateway = Gateway::run_in(
         folder.clone(),
         &format!(
@@ -82,7 +66,7 @@ bind = "127.0.0.1:{}"
     let delivered = r#"weida_gateway_route_delivered_total{route="archive"}"#;
     assert_eq!(gateway.metric(delivered).await, Some(0.0));
 
-    let _far = mosquitto(&folder, far).await;
+    let _far = mosquitto::start(&folder, far, ANONYMOUS).await;
     let (far, count) = (far.to_string(), MESSAGES.to_string());
     // The messages are retained, so the subscriber may connect late.
     let read = ["-p", &far, "-C", &count, "-W", "25", "-F", "%t %p"];
@@ -115,12 +99,12 @@ async fn mqtt_request_gets_a_reply_from_a_zeromq_worker() {
         r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "service"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
@@ -128,18 +112,18 @@ pattern = "dealer"
 auth = ["anonymous"]
 [[route]]
 name = "ask"
-from = {{ listen = "mqtt", filter = "ask/#" }}
+from = {{ listener = "mqtt", filter = "ask/#" }}
 to = {{ socket = "service" }}
 delivery = "at-most-once"
 timeout = "20s"
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["ask/#", "back/#"]
 subscribe = ["#"]
-[[grant]]
-who = ["anonymous"]
-listen = "service"
+[[acl]]
+principals = ["anonymous"]
+listener = "service"
 subscribe = [""]
 [admin]
 bind = "127.0.0.1:{}"

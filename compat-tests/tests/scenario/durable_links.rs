@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
 use weida_testkit::free_port;
 
+use crate::harness::{Gateway, TIMEOUT, run_command, script};
 use crate::killed::{push_accepted, pusher};
-use crate::world::{Gateway, TIMEOUT, run_command, script};
 
 /// The data directory and port that successive gateways share.
 struct Harness {
@@ -24,11 +24,11 @@ data_dir = "data"
 key_file = "data/identity.key"
 [store]
 min_free_disk = "0B"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
-[[listen]]
+[[listener]]
 name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:{port}"
@@ -38,15 +38,15 @@ amqp = {{ durable_terminus = "store" }}
 [[route]]
 name = "jobs"
 from = {{ weida = "/down", pattern = "pull" }}
-to = {{ listen = "amqp", address = "/jobs" }}
+to = {{ listener = "amqp", address = "/jobs" }}
 ack_on = "accepted"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/down"]
-[[grant]]
-who = ["anonymous"]
-listen = "amqp"
+[[acl]]
+principals = ["anonymous"]
+listener = "amqp"
 subscribe = ["/jobs"]
 [admin]
 bind = "127.0.0.1:{admin}"

@@ -11,9 +11,9 @@ use weida_testkit::{Process, eventually, eventually_some};
 
 use crate::at_least_once::{MESSAGES, configuration, publisher};
 use crate::counting_peer::Peer;
+use crate::harness::{Gateway, TIMEOUT, is_long, report};
 use crate::outages::Broker;
 use crate::raw_mqtt::{Client, puback, publish};
-use crate::world::{Gateway, TIMEOUT, is_long, report};
 
 const MIB: f64 = 1024.0 * 1024.0;
 /// The pause between two messages of one client in the mixed load.
@@ -84,7 +84,8 @@ async fn drop_oldest_counts_what_is_missing() {
         .replace("at-least-once", "at-most-once")
         .replace(
             "ack_on = \"receipt\"",
-            "overflow = \"drop-oldest\"\nin_flight = 4\nbuffer = { messages = 100, bytes = \"1MiB\" }",
+            "overflow = \"drop-oldest\"\nin_flight = 4\n\
+             buffer = { messages = 100, bytes = \"1MiB\" }",
         );
     let gateway = Gateway::run(&text).await;
     let port = gateway.mqtt_port.to_string();
@@ -130,17 +131,17 @@ async fn memory_and_descriptors_stay_flat_under_mixed_load() {
     let peer = Peer::start().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     let extra = r#"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
 [[route]]
 name = "down"
 from = { weida = "/in", pattern = "pull" }
-to = { listen = "mqtt", topic = "{topic}" }
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+to = { listener = "mqtt", topic = "{topic}" }
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/in"]
 [admin]"#;
     let text = configuration(&url).replace("[admin]", extra).replace(
@@ -158,7 +159,7 @@ reconnect = {{ min = "10ms", max = "200ms" }}
 
 [[route]]
 name = "out"
-from = {{ listen = "mqtt", filter = "out/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "out/#", qos = 1 }}
 to = {{ broker = "b", qos = 1 }}
 "#,
         broker.port

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use weida_testkit::{Process, bin};
 
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hear_example_responds_to_a_reading_with_a_command() {
     let gateway = Gateway::quickstart(&[]).await;
-    let hear = Process::builder(bin("examples/hear").unwrap()).arg(&gateway.weida);
-    let hear = hear.spawn().await.unwrap();
+    let thermostat = Process::builder(bin("examples/thermostat").unwrap()).arg(&gateway.weida);
+    let thermostat = thermostat.spawn().await.unwrap();
     let port = gateway.mqtt_port.to_string();
     let fan = Process::builder("mosquitto_sub").args(["-p", &port, "-v", "-t", "fan/#"]);
     let fan = fan.spawn().await.unwrap();
@@ -30,5 +30,10 @@ async fn hear_example_responds_to_a_reading_with_a_command() {
         }
     };
     tokio::time::timeout(TIMEOUT, commanded).await.unwrap();
-    assert!(hear.line("plant.7.temp 30.5", TIMEOUT).await.is_some());
+    assert!(
+        thermostat
+            .line("plant.7.temp 30.5", TIMEOUT)
+            .await
+            .is_some()
+    );
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust};
 use weida_testkit::{Process, Ready, TcpRelay, free_port};
 
+use crate::harness::{Gateway, TIMEOUT, base_config, run_command};
 use crate::killed::mosquitto;
-use crate::world::{Gateway, TIMEOUT, base_config, run_command};
 
 /// Returns the retained messages of a server.
 async fn retained(port: u16) -> BTreeSet<String> {
@@ -64,7 +64,7 @@ mqtt = {{ version = "5", retain_sync = true }}
 [[route]]
 name = "values"
 from = {{ broker = "b", filter = "r/#", qos = 1 }}
-to = {{ listen = "mqtt" }}
+to = {{ listener = "mqtt" }}
 "##,
         relay.addr()
     ));
@@ -127,7 +127,7 @@ url = "mqtt://127.0.0.1:{port}"
 mqtt = {{ version = "5" }}
 [[route]]
 name = "names"
-from = {{ listen = "mqtt", filter = "n/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "n/#", qos = 1 }}
 to = {{ broker = "b" }}
 dead_letter = {{ to = "discard" }}
 "##
@@ -186,13 +186,13 @@ async fn trace_context_is_forwarded_and_never_invented() {
     let _mosquitto = mosquitto(folder.path(), port).await;
     let text = base_config(&format!(
         r##"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/in"]
 subscribe = ["/up"]
 [[broker]]
@@ -202,12 +202,12 @@ url = "mqtt://127.0.0.1:{port}"
 mqtt = {{ version = "5" }}
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "t/#" }}
+from = {{ listener = "mqtt", filter = "t/#" }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]
 name = "across"
-from = {{ listen = "mqtt", filter = "t/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "t/#", qos = 1 }}
 to = {{ broker = "b" }}
 [[route]]
 name = "in"

@@ -5,7 +5,7 @@ use std::time::Duration;
 use weida::{Identity, PeerIdentity, Runtime, RuntimeConfig, ServerTls};
 use weida_testkit::free_port;
 
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// The weida peer sees the gateway's key, even if the client ID is a real fingerprint.
 #[tokio::test(flavor = "multi_thread")]
@@ -28,18 +28,18 @@ async fn fingerprint_as_client_id_is_not_an_identity() {
 data_dir = "data"
 [identity]
 key_file = "data/identity.key"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "readings"
-from = {{ listen = "mqtt", filter = "#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "#", qos = 1 }}
 to = {{ weida = "weida://{fingerprint}@{}/readings", pattern = "push" }}
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["#"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -121,16 +121,16 @@ async fn client_id_belongs_to_one_principal() {
 data_dir = "data"
 [identity]
 key_file = "data/identity.key"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["password"]
 [[credential]]
 file = "passwd"
-[[grant]]
-who = ["user:*"]
-listen = "mqtt"
+[[acl]]
+principals = ["user:*"]
+listener = "mqtt"
 publish = ["{{user}}/#"]
 subscribe = ["{{user}}/#"]
 [admin]
@@ -267,32 +267,32 @@ async fn both_ways() -> Gateway {
 data_dir = "data"
 [identity]
 key_file = "data/identity.key"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "#" }}
+from = {{ listener = "mqtt", filter = "#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]
 name = "down"
 from = {{ weida = "/to-mqtt", pattern = "pull" }}
-to = {{ listen = "mqtt", topic = "{{topic}}" }}
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+to = {{ listener = "mqtt", topic = "{{topic}}" }}
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["up/#"]
 subscribe = ["#"]
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/to-mqtt"]
 subscribe = ["/mqtt"]
 [admin]

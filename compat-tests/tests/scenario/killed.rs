@@ -12,7 +12,8 @@ use weida::{
 use weida_testkit::{Direction, Process, Ready, TcpRelay, eventually, free_port};
 
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
+use crate::mosquitto::{self, ANONYMOUS};
 
 /// The number of unacknowledged messages that Mosquitto sends.
 const WINDOW: u32 = 20;
@@ -51,7 +52,7 @@ data_dir = "data"
 key_file = "data/identity.key"
 [store]
 min_free_disk = "0B"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -70,9 +71,9 @@ to = {{ weida = "weida://{peer}@{address}/readings", pattern = "push" }}
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
 to = {{ broker = "b", qos = 2 }}
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/down"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -110,20 +111,8 @@ bind = "127.0.0.1:{admin}"
 }
 
 pub(crate) async fn mosquitto(folder: &Path, port: u16) -> Process {
-    let config = format!(
-        "user root\nlog_dest none\nlistener {port} 127.0.0.1\nallow_anonymous true\n\
-         max_queued_messages 0\nmax_inflight_messages {WINDOW}\n"
-    );
-    let file = folder.join("mosquitto.conf");
-    std::fs::write(&file, config).unwrap();
-    Process::builder("/usr/sbin/mosquitto")
-        .arg("-c")
-        .arg(&file)
-        .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(TIMEOUT)
-        .spawn()
-        .await
-        .unwrap()
+    let settings = format!("{ANONYMOUS}max_queued_messages 0\nmax_inflight_messages {WINDOW}\n");
+    mosquitto::start(folder, port, &settings).await
 }
 
 fn packets(kind: &str, dir: &str) -> String {

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use weida_testkit::{Process, Signal};
 
-use crate::world::{Gateway, TIMEOUT};
+use crate::harness::{Gateway, TIMEOUT};
 
 /// Under load, the gateway exits within the bound and logs one summary line.
 #[tokio::test(flavor = "multi_thread")]

@@ -6,8 +6,8 @@ use weida_testkit::{Process, Ready, eventually, free_port};
 use weida_zmq::{Context, PushSocket};
 
 use crate::counting_peer::Peer;
+use crate::harness::{GENERATION, Gateway, TIMEOUT, reload};
 use crate::rabbit::proton;
-use crate::world::{GENERATION, Gateway, TIMEOUT, reload};
 
 /// The route, a socket option and a limit change in turn. The port stays the same, and the peer
 /// reconnects automatically.
@@ -21,12 +21,12 @@ async fn a_zeromq_socket_keeps_its_port_and_its_peers() {
 data_dir = "data"
 [limits]
 max_message_bytes = "{limit}"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "jobs"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
@@ -36,15 +36,15 @@ zmq = {{ backlog = {backlog} }}
 [[route]]
 name = "work"
 from = {{ socket = "jobs" }}
-to = {{ listen = "mqtt", topic = "{topic}" }}
+to = {{ listener = "mqtt", topic = "{topic}" }}
 delivery = "at-most-once"
-[[grant]]
-who = ["anonymous"]
-listen = "jobs"
+[[acl]]
+principals = ["anonymous"]
+listener = "jobs"
 publish = [""]
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 subscribe = ["#"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -107,7 +107,8 @@ bind = "127.0.0.1:{admin}"
         "the counter survives reloads: {counted:?}"
     );
     // This reload does not affect the socket, so no peer is disconnected.
-    let acl_rule = "[[grant]]\nwho = [\"user:ann\"]\nlisten = \"mqtt\"\nsubscribe = [\"a\"]\n";
+    let acl_rule =
+        "[[acl]]\nprincipals = [\"user:ann\"]\nlistener = \"mqtt\"\nsubscribe = [\"a\"]\n";
     let same = configuration("two", 50, "2MiB") + acl_rule;
     reload(&mut gateway, folder.path(), &same);
     gateway.metric_reaches(GENERATION, 5.0).await;
@@ -129,7 +130,7 @@ async fn an_amqp_listener_keeps_its_port_and_loses_nothing() {
             r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:0"
@@ -137,12 +138,12 @@ auth = ["anonymous"]
 max_message_bytes = "{bytes}"
 [[route]]
 name = "up"
-from = {{ listen = "amqp", address = "/up" }}
+from = {{ listener = "amqp", address = "/up" }}
 to = {{ weida = "weida://{key}@{at}/readings", pattern = "push", topic = "plant.7.count" }}
 max_hops = {max_hops}
-[[grant]]
-who = ["anonymous"]
-listen = "amqp"
+[[acl]]
+principals = ["anonymous"]
+listener = "amqp"
 publish = ["/up", "{address}"]
 [admin]
 bind = "127.0.0.1:{admin}"

@@ -3,7 +3,7 @@
 use weida::{Identity, Runtime, RuntimeConfig};
 use weida_testkit::{eventually_some, free_port};
 
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// Starts a gateway where anonymous clients may publish below `up/` and subscribe below `down/`,
 /// and weida peers may do nothing.
@@ -15,27 +15,27 @@ async fn strict() -> Gateway {
 data_dir = "data"
 [identity]
 key_file = "data/identity.key"
-[[listen]]
+[[listener]]
 name = "plain"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
 [[route]]
 name = "up"
-from = {{ listen = "plain", filter = "up/#" }}
+from = {{ listener = "plain", filter = "up/#" }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]
 name = "in"
 from = {{ weida = "/in", pattern = "pull" }}
-to = {{ listen = "plain" }}
-[[grant]]
-who = ["anonymous"]
-listen = "plain"
+to = {{ listener = "plain" }}
+[[acl]]
+principals = ["anonymous"]
+listener = "plain"
 publish = ["up/#", "other/#"]
 subscribe = ["down/#"]
 [admin]
@@ -100,7 +100,7 @@ async fn rejection_log_names_the_client_and_the_topic() {
         .unwrap();
     let meta = weida::TransferMeta::default().with_topic("plant.7\n");
     pusher.send_with(meta, b"x").await.unwrap();
-    let rejection = line(&gateway, &["no matching grant", "publish"]).await;
+    let rejection = line(&gateway, &["no matching ACL rule", "publish"]).await;
     for part in ["\"listener\":\"weida\"", "127.0.0.1:", "/in", &key] {
         assert!(rejection.contains(part), "{part} is not in {rejection}");
     }
@@ -114,7 +114,7 @@ async fn rejection_log_names_the_client_and_the_topic() {
         .connect(&format!("{}/up", gateway.weida))
         .await
         .unwrap();
-    let rejection = line(&gateway, &["no matching grant", "subscribe"]).await;
+    let rejection = line(&gateway, &["no matching ACL rule", "subscribe"]).await;
     for part in ["\"listener\":\"weida\"", "/up", "a.#", &key] {
         assert!(rejection.contains(part), "{part} is not in {rejection}");
     }

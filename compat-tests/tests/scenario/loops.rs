@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use weida_testkit::{Process, Ready, bin, eventually, free_port};
 
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
+use crate::mosquitto::{self, ANONYMOUS};
 
 /// The identity and address of a gateway, allocated before it starts so that others can refer to
 /// it.
@@ -37,7 +38,7 @@ impl GatewaySlot {
 data_dir = "data"
 [identity]
 key_file = "identity.key"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:{port}"
@@ -47,9 +48,9 @@ protocol = "mqtt"
 url = "mqtt://127.0.0.1:{broker}"
 mqtt = {{ version = "5", client_id = "gateway-{port}" }}
 {routes}
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 subscribe = ["/ring"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -99,17 +100,7 @@ impl Mosquitto {
     async fn start() -> Self {
         let folder = tempfile::tempdir().unwrap().keep();
         let port = free_port();
-        let config = format!("user root\nlistener {port} 127.0.0.1\nallow_anonymous true\n");
-        let file = folder.join("mosquitto.conf");
-        std::fs::write(&file, config).unwrap();
-        let process = Process::builder("/usr/sbin/mosquitto")
-            .arg("-c")
-            .arg(&file)
-            .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-            .ready_within(TIMEOUT)
-            .spawn()
-            .await
-            .unwrap();
+        let process = mosquitto::start(&folder, port, ANONYMOUS).await;
         let subscriber = Process::builder("stdbuf")
             .args(["-oL", "mosquitto_sub", "-d", "-p", &port.to_string()])
             .args(["-q", "1", "-t", "a/#", "-F", "got %p"])

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weida_testkit::{Process, bin, free_port};
 
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// A late weida subscriber does not get a retained message, but a late MQTT client does.
 #[tokio::test(flavor = "multi_thread")]
@@ -50,30 +50,30 @@ const SESSIONS: &str = r##"
 data_dir = "data"
 [admin]
 bind = "127.0.0.1:ADMIN"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
 anonymous_sessions = true
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
 require_client_identity = false
 [[route]]
 name = "out"
-from = { listen = "mqtt", filter = "#" }
+from = { listener = "mqtt", filter = "#" }
 to = { weida = "/mqtt", pattern = "publish" }
 delivery = "at-most-once"
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["#"]
 subscribe = ["#"]
-[[grant]]
-who = ["anonymous"]
-listen = "weida"
+[[acl]]
+principals = ["anonymous"]
+listener = "weida"
 subscribe = ["/mqtt"]
 "##;
 

@@ -18,6 +18,9 @@ mod durable_links;
 mod endurance;
 mod examples;
 mod fidelity;
+#[expect(dead_code, reason = "shared with the other test tier")]
+#[path = "../shared/harness.rs"]
+mod harness;
 mod identity;
 mod killed;
 mod lifecycle;
@@ -26,6 +29,7 @@ mod logging;
 mod loops;
 mod losses;
 mod memory_pressure;
+mod mosquitto;
 mod nats;
 mod outages;
 mod quickstart;
@@ -45,6 +49,3 @@ mod spool;
 mod streaming;
 mod traces;
 mod upgrade;
-#[expect(dead_code, reason = "shared with the other test tier")]
-#[path = "../shared/world.rs"]
-mod world;

@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use weida_testkit::free_port;
 
+use crate::harness::{Gateway, TIMEOUT, base_config};
 use crate::killed::mosquitto;
 use crate::raw_mqtt::{connect, packet, session, text};
-use crate::world::{Gateway, TIMEOUT, base_config};
 
 /// Many clients publish while the destination is down. The gateway stops reading before its memory
 /// limit, rejects new connections, and recovers when the destination is up.
@@ -27,7 +27,7 @@ url = "mqtt://127.0.0.1:{broker}"
 reconnect = {{ min = "10ms", max = "200ms" }}
 [[route]]
 name = "out"
-from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ broker = "b" }}
 buffer = {{ messages = 100000, bytes = "512MiB" }}
 [limits]

@@ -19,10 +19,10 @@ use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 use weida::{ClientTls, Identity, Pusher, Runtime, RuntimeConfig, Trust};
-use weida_testkit::NatsServer;
+use weida_testkit::{NatsServer, eventually_some};
 
 pub(crate) use self::chain::whole_chain_keeps_order_and_headers;
-use crate::world::TIMEOUT;
+use crate::harness::TIMEOUT;
 
 /// An independent client of the server.
 struct NatsClient(Client);
@@ -65,38 +65,28 @@ impl NatsClient {
     }
 
     async fn wait_for_count(&self, stream: &str, messages: u64) {
-        let until = Instant::now() + TIMEOUT;
-        loop {
-            let count = self.message_count(stream).await;
-            if count == messages {
-                return;
-            }
-            assert!(Instant::now() < until, "{count} of {messages} in {stream}");
-            sleep(Duration::from_millis(20)).await;
+        let reached = || async { (self.message_count(stream).await == messages).then_some(()) };
+        if eventually_some(reached, TIMEOUT).await.is_none() {
+            assert_eq!(self.message_count(stream).await, messages, "in {stream}");
         }
     }
 
     /// Publishes to a stream, and retries until it is acknowledged. The stream deduplicates the
     /// retries.
     async fn publish_once(&self, subject: &str, payload: &str) {
-        let until = Instant::now() + TIMEOUT * 2;
         let mut headers = HeaderMap::new();
         headers.insert("Nats-Msg-Id", payload);
-        loop {
+        let publish = || async {
             let request = Request::new()
                 .headers(headers.clone())
                 .payload(payload.to_owned().into())
                 .timeout(Some(Duration::from_secs(1)));
             let response = self.0.send_request(subject.to_owned(), request).await;
-            let response = response.ok();
-            let response =
-                response.and_then(|reply| serde_json::from_slice::<Value>(&reply.payload).ok());
-            if response.is_some_and(|reply| reply.get("seq").is_some()) {
-                return;
-            }
-            assert!(Instant::now() < until, "the stream accepts no messages");
-            sleep(Duration::from_millis(20)).await;
-        }
+            let ack: Value = serde_json::from_slice(&response.ok()?.payload).ok()?;
+            ack.get("seq").cloned()
+        };
+        let sequence = eventually_some(publish, TIMEOUT * 2).await;
+        assert!(sequence.is_some(), "the stream accepts no messages");
     }
 
     /// Returns the messages of a stream, in order.

@@ -10,8 +10,9 @@ use weida_testkit::{Process, Ready, Signal, TcpRelay, eventually, eventually_som
 
 use crate::at_least_once::publisher_of;
 use crate::counting_peer::Peer;
+use crate::harness::{Gateway, TIMEOUT, base_config, is_long, report, run_command};
+use crate::mosquitto::{self, ANONYMOUS};
 use crate::raw_mqtt::{Client, publish};
-use crate::world::{Gateway, TIMEOUT, base_config, is_long, report, run_command};
 
 /// A persistent Mosquitto that can restart on the same directory and port.
 pub(crate) struct Broker {
@@ -70,21 +71,11 @@ impl Broker {
 }
 
 async fn run(folder: &Path, port: u16) -> Process {
-    let config = format!(
-        "user root\nlog_dest none\nlistener {port} 127.0.0.1\nallow_anonymous true\npersistence true\n\
-         persistence_location {}/\nmax_queued_messages 0\n",
+    let settings = format!(
+        "{ANONYMOUS}persistence true\npersistence_location {}/\nmax_queued_messages 0\n",
         folder.display()
     );
-    let file = folder.join("mosquitto.conf");
-    std::fs::write(&file, config).unwrap();
-    Process::builder("/usr/sbin/mosquitto")
-        .arg("-c")
-        .arg(&file)
-        .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(TIMEOUT)
-        .spawn()
-        .await
-        .unwrap()
+    mosquitto::start(folder, port, &settings).await
 }
 
 /// Returns a configuration that forwards `plant/#` from the gateway's clients to the broker at
@@ -101,7 +92,7 @@ reconnect = {{ min = "10ms", max = "200ms" }}
 mqtt = {{ version = "5", keep_alive = "5s" }}
 [[route]]
 name = "out"
-from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ broker = "b", qos = 1 }}
 {extra}
 "##
@@ -260,7 +251,7 @@ async fn flapping_connection_is_not_mistaken_for_a_loop() {
 [[route]]
 name = "back"
 from = { broker = "b", filter = "plant/#", qos = 1 }
-to = { listen = "mqtt", topic = "back/{topic}" }
+to = { listener = "mqtt", topic = "back/{topic}" }
 "#;
     let text = to_broker_config(&relay.addr().to_string(), back);
     let gateway = Gateway::run(&text).await;

@@ -2,7 +2,7 @@
 
 use weida_testkit::{NatsServer, NatsVersion, Process, bin};
 
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 const BAD_NAMES: &str =
     r#"weida_gateway_route_dead_lettered_total{route="weida-to-mqtt",cause="bad_name"}"#;

@@ -19,7 +19,7 @@ pub(crate) use self::broker::Rabbit;
 
 use self::broker::Client;
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// Builds the command for the Proton client script, which needs Debian's system Python.
 pub(crate) fn proton(
@@ -76,11 +76,11 @@ data_dir = "data"
 key_file = "data/identity.key"
 [store]
 min_free_disk = "0B"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
-[[listen]]
+[[listener]]
 name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:{port}"
@@ -104,17 +104,17 @@ ack_on = "accepted"
 {route_keys}
 [[route]]
 name = "up"
-from = {{ listen = "amqp", address = "/up" }}
+from = {{ listener = "amqp", address = "/up" }}
 to = {{ broker = "rabbit", exchange = "", routing_key = "up" }}
 ack_on = "accepted"
 {route_keys}
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/down"]
-[[grant]]
-who = ["anonymous"]
-listen = "amqp"
+[[acl]]
+principals = ["anonymous"]
+listener = "amqp"
 publish = ["/up"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -313,15 +313,9 @@ async fn denied_address_is_not_found_and_audited(harness: &Harness) {
 async fn frozen_broker_is_detected(harness: &mut Harness, gateway: &Gateway, client: &Client) {
     let up = r#"weida_gateway_broker_up{broker="rabbit"}"#;
     harness.rabbit.process.signal(Signal::Stop).unwrap();
-    let mut now = Some(1.0);
-    for _ in 0..300 {
-        now = gateway.metric(up).await;
-        if now == Some(0.0) {
-            break;
-        }
-        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
-    }
-    assert_eq!(now, Some(0.0), "two missed heartbeats");
+    let down = || async { gateway.metric(up).await.filter(|up| *up == 0.0) };
+    let down = weida_testkit::eventually_some(down, TIMEOUT * 2).await;
+    assert!(down.is_some(), "two heartbeats were missed");
     harness.rabbit.process.signal(Signal::Cont).unwrap();
     gateway.metric_reaches(up, 1.0).await;
     client.put("in", "7").await;

@@ -10,8 +10,8 @@ use weida_zmq::{Context, PushSocket};
 
 use crate::at_least_once::{MESSAGES, publisher};
 use crate::counting_peer::Peer;
+use crate::harness::{GENERATION, Gateway, TIMEOUT, reload, reloads, run_command};
 use crate::killed::mosquitto;
-use crate::world::{GENERATION, Gateway, TIMEOUT, reload, reloads, run_command};
 
 async fn subscriber(port: u16, extra: &[String]) -> Process {
     let port = port.to_string();
@@ -35,13 +35,13 @@ async fn invalid_file_changes_nothing() {
         r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 subscribe = ["#"]
 [admin]
@@ -56,7 +56,8 @@ bind = "127.0.0.1:{admin}"
     std::fs::write(folder.path().join("none.pem"), "no certificate").unwrap();
     let second = |rest: &str| {
         format!(
-            "{good}[[listen]]\nname = \"second\"\nprotocol = \"mqtt\"\nauth = [\"anonymous\"]\n{rest}\n"
+            "{good}[[listener]]\nname = \"second\"\nprotocol = \"mqtt\"\nauth = [\"anonymous\"]\n\
+             {rest}\n"
         )
     };
     // Each expected line number is relative to the end of the valid file.
@@ -66,7 +67,7 @@ bind = "127.0.0.1:{admin}"
         (
             "an unknown broker",
             format!(
-                "{good}[[route]]\nname = \"up\"\nfrom = {{ broker = \"nobody\", filter = \"#\" }}\nto = {{ listen = \"mqtt\" }}\n"
+                "{good}[[route]]\nname = \"up\"\nfrom = {{ broker = \"unknown\", filter = \"#\" }}\nto = {{ listener = \"mqtt\" }}\n"
             ),
             lines + 3,
         ),
@@ -78,7 +79,8 @@ bind = "127.0.0.1:{admin}"
         (
             "a bad certificate",
             second(
-                "bind = \"127.0.0.1:0\"\ntls = { cert_file = \"none.pem\", key_file = \"none.pem\" }",
+                "bind = \"127.0.0.1:0\"\n\
+                 tls = { cert_file = \"none.pem\", key_file = \"none.pem\" }",
             ),
             lines + 6,
         ),
@@ -134,31 +136,31 @@ async fn reload_under_load_does_not_affect_other_routes() {
             r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
 max_message_bytes = "{max}"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["#"]
 [[route]]
 name = "steady"
-from = {{ listen = "mqtt", filter = "plant/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "plant/#", qos = 1 }}
 to = {{ weida = "{steady}", pattern = "push" }}
 [[route]]
 name = "failing"
-from = {{ listen = "mqtt", filter = "lost/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "lost/#", qos = 1 }}
 to = {{ weida = "{failing}", pattern = "push", topic = "plant.7.count" }}
 [[route]]
 name = "changing"
-from = {{ listen = "mqtt", filter = "{changing}", qos = 1 }}
+from = {{ listener = "mqtt", filter = "{changing}", qos = 1 }}
 to = {{ weida = "/changing", pattern = "publish" }}
 delivery = "at-most-once"
 [admin]
@@ -217,7 +219,8 @@ bind = "127.0.0.1:{admin}"
     assert_eq!(gateway.address("mqtt").await, format!("127.0.0.1:{port}"));
     let closed = gateway.sum("listener_closed_total").await;
     println!(
-        "reloaded in {elapsed:?} after {during} of {MESSAGES} messages; {LOST} queued ones arrived; {closed} connections closed"
+        "reloaded in {elapsed:?} after {during} of {MESSAGES} messages; {LOST} queued ones \
+         arrived; {closed} connections closed"
     );
     gateway.assert_counters_balance().await;
 }
@@ -248,14 +251,14 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
         r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
 tls = {{ cert_file = {cert:?}, key_file = {key:?} }}
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 subscribe = ["#"]
 [admin]
@@ -295,7 +298,7 @@ async fn broker_session_survives_reloads() {
 data_dir = "data"
 [store]
 min_free_disk = "0B"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -321,7 +324,10 @@ bind = "127.0.0.1:{admin}"
     let granted = r#"weida_gateway_mqtt_suback_total{broker="b",code="0x01"}"#;
     gateway.metric_reaches(granted, 1.0).await;
     let mut publisher = publisher(free.port(), Duration::from_secs(60)).await;
-    let another = "[[route]]\nname = \"more\"\nfrom = { broker = \"b\", filter = \"office/#\", qos = 1 }\nto = { weida = \"/office\", pattern = \"publish\" }\ndelivery = \"at-most-once\"";
+    let another = "[[route]]\nname = \"more\"\n\
+                   from = { broker = \"b\", filter = \"office/#\", qos = 1 }\n\
+                   to = { weida = \"/office\", pattern = \"publish\" }\n\
+                   delivery = \"at-most-once\"";
     for (round, (keep_alive, extra)) in [(30, another), (20, another), (20, "")]
         .into_iter()
         .enumerate()
@@ -358,27 +364,27 @@ async fn listeners_and_brokers_can_be_added_and_removed() {
             r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "one"
 protocol = "weida"
 bind = "127.0.0.1:0"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
 {extra}
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["#"]
-[[grant]]
-who = ["peer:*"]
+[[acl]]
+principals = ["peer:*"]
 subscribe = ["/up"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -387,7 +393,7 @@ bind = "127.0.0.1:{admin}"
     };
     let extra = format!(
         r##"
-[[listen]]
+[[listener]]
 name = "two"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -397,17 +403,17 @@ protocol = "mqtt"
 url = "mqtt://{free}"
 [[route]]
 name = "out"
-from = {{ listen = "mqtt", filter = "out/#", qos = 1 }}
+from = {{ listener = "mqtt", filter = "out/#", qos = 1 }}
 to = {{ broker = "b" }}
-[[listen]]
+[[listener]]
 name = "jobs"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
 pattern = "pull"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "jobs"
+[[acl]]
+principals = ["anonymous"]
+listener = "jobs"
 publish = [""]
 [[route]]
 name = "work"
@@ -495,12 +501,12 @@ async fn backlog_follows_a_route_to_its_new_destination() {
             r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -509,12 +515,12 @@ name = "in"
 from = {{ weida = "/in", pattern = "pull" }}
 to = {{ {to} }}
 {}
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 subscribe = ["#"]
-[[grant]]
-who = ["peer:*"]
+[[acl]]
+principals = ["peer:*"]
 publish = ["/in"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -545,7 +551,7 @@ bind = "127.0.0.1:{admin}"
     reload(
         &mut gateway,
         folder.path(),
-        &configuration("listen = \"mqtt\""),
+        &configuration("listener = \"mqtt\""),
     );
     gateway.metric_reaches(GENERATION, 2.0).await;
     push("late").await;

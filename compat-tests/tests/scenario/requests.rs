@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use weida_testkit::{Process, Ready, bin, free_port};
 
-use crate::world::{Gateway, TIMEOUT, python, run_command, script};
+use crate::harness::{Gateway, TIMEOUT, python, run_command, script};
+use crate::mosquitto::{self, ANONYMOUS};
 
 async fn gateway(route: &str) -> Gateway {
     let admin = free_port();
@@ -15,25 +16,25 @@ async fn gateway(route: &str) -> Gateway {
 data_dir = "data"
 [identity]
 key_file = "data/identity.key"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
 [[route]]
 {route}
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["ask/#", "back/#"]
 subscribe = ["#"]
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/devices"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -67,7 +68,7 @@ async fn mqtt_client_sends_a_request_to_a_weida_peer() {
     let gateway = gateway(&format!(
         r##"
 name = "ask"
-from = {{ listen = "mqtt", filter = "ask/#" }}
+from = {{ listener = "mqtt", filter = "ask/#" }}
 to = {{ weida = "{url}", pattern = "request" }}
 delivery = "at-most-once"
 ack_on = "reply"
@@ -97,7 +98,7 @@ async fn weida_peer_sends_a_request_to_an_mqtt_client() {
         r##"
 name = "devices"
 from = { weida = "/devices", pattern = "reply" }
-to = { listen = "mqtt", topic = "rpc/{topic}" }
+to = { listener = "mqtt", topic = "rpc/{topic}" }
 delivery = "at-most-once"
 timeout = "20s"
 "##,
@@ -133,7 +134,7 @@ async fn bridge(broker: u16, route: &str) -> Gateway {
 data_dir = "data"
 [identity]
 key_file = "data/identity.key"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -144,9 +145,9 @@ url = "mqtt://127.0.0.1:{broker}"
 mqtt = {{ version = "5" }}
 [[route]]
 {route}
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/devices"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -158,18 +159,7 @@ bind = "127.0.0.1:{admin}"
 async fn mosquitto() -> (Process, u16) {
     let folder = tempfile::tempdir().unwrap().keep();
     let port = free_port();
-    let config = format!("user root\nlistener {port} 127.0.0.1\nallow_anonymous true\n");
-    let file = folder.join("mosquitto.conf");
-    std::fs::write(&file, config).unwrap();
-    let process = Process::builder("/usr/sbin/mosquitto")
-        .arg("-c")
-        .arg(&file)
-        .ready(Ready::Port(([127, 0, 0, 1], port).into()))
-        .ready_within(TIMEOUT)
-        .spawn()
-        .await
-        .unwrap();
-    (process, port)
+    (mosquitto::start(&folder, port, ANONYMOUS).await, port)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -245,7 +235,7 @@ async fn remote_publisher_reaches_mqtt_clients() {
         r##"
 name = "prices"
 from = {{ weida = "{url}", pattern = "subscribe", filter = "price.#" }}
-to = {{ listen = "mqtt", topic = "market/{{topic}}" }}
+to = {{ listener = "mqtt", topic = "market/{{topic}}" }}
 delivery = "at-most-once"
 "##
     ))

@@ -8,7 +8,9 @@ use weida_testkit::{Process, Signal, eventually, free_address};
 
 use crate::at_least_once::configuration;
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, TIMEOUT, is_long, python, report, run_command, script, wait_for_exit};
+use crate::harness::{
+    Gateway, TIMEOUT, is_long, python, report, run_command, script, wait_for_exit,
+};
 
 /// The number of messages from a publisher that reconnects across gateway restarts.
 const MESSAGES: usize = 3000;

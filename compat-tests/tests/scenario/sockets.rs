@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use weida_testkit::{Process, Ready, free_port};
 
-use crate::world::{Gateway, TIMEOUT, python, script};
+use crate::harness::{Gateway, TIMEOUT, python, script};
+
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A libzmq socket in a child process.
 pub(crate) struct LibzmqSocket {
@@ -41,7 +43,7 @@ impl LibzmqSocket {
     }
 
     /// Runs one step of the script, and returns its result.
-    async fn try_step(&mut self, step: &Value) -> Result<Value, String> {
+    async fn try_step(&mut self, step: &Value) -> Result<Value, BoxError> {
         self.begin(step);
         self.end().await
     }
@@ -58,7 +60,7 @@ impl LibzmqSocket {
         self.process.write_stdin(line.as_bytes()).unwrap();
     }
 
-    pub(crate) async fn end(&mut self) -> Result<Value, String> {
+    pub(crate) async fn end(&mut self) -> Result<Value, BoxError> {
         let mut items = Vec::new();
         loop {
             let next_line = || async { self.process.stdout().get(self.lines_read).cloned() };
@@ -67,12 +69,12 @@ impl LibzmqSocket {
             let line = line.unwrap_or_else(|| panic!("no response: {:?}", self.process.stderr()));
             self.lines_read += 1;
             let mut response: Value = serde_json::from_str(&line).unwrap();
-            if let Some(partial) = response["some"].as_array_mut() {
+            if let Some(partial) = response["partial"].as_array_mut() {
                 items.append(partial);
                 continue;
             }
             if let Some(error) = response["error"].as_str() {
-                return Err(error.to_owned());
+                return Err(error.into());
             }
             if let Some(last) = response["done"].as_array_mut() {
                 items.append(last);
@@ -125,12 +127,12 @@ fn base_config(admin: u16) -> String {
 data_dir = "data"
 [admin]
 bind = "127.0.0.1:{admin}"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["*"]
 subscribe = ["*"]
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"

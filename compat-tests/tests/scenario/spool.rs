@@ -11,8 +11,8 @@ use weida_testkit::{Process, Ready, bin, eventually, eventually_some, free_port}
 
 use crate::at_least_once::{configuration, publisher_of};
 use crate::counting_peer::Peer;
+use crate::harness::{Gateway, TIMEOUT, run_command};
 use crate::killed::mosquitto;
-use crate::world::{Gateway, TIMEOUT, run_command};
 
 /// The number of messages. Each one needs a round trip, including a possibly delayed receipt.
 const MESSAGES: usize = 1000;
@@ -161,8 +161,8 @@ async fn poison_message_blocks_nothing_and_is_replayed() {
         listed.starts_with("readings.0 refused_by_destination after 1 attempt"),
         "{listed}"
     );
-    let (_, shown, _) = routes(&["show", "readings.0"]).await;
-    assert!(shown.contains("\"payload\": \"poison\""), "{shown}");
+    let (_, details, _) = routes(&["show", "readings.0"]).await;
+    assert!(details.contains("\"payload\": \"poison\""), "{details}");
     peer.rejects_poison.store(false, Ordering::SeqCst);
     let (code, output, stderr) = routes(&["replay", "readings"]).await;
     assert_eq!(

@@ -11,8 +11,8 @@ use weida::{
 use weida_bridge::body::PROGRESS_TIMEOUT;
 use weida_testkit::{Process, Signal, eventually_some, free_port};
 
+use crate::harness::{Gateway, TIMEOUT, is_long, report, script};
 use crate::killed::pusher;
-use crate::world::{Gateway, TIMEOUT, is_long, report, script};
 
 const MIB: u64 = 1 << 20;
 /// The block size of the script. Each block is a number followed by zeros.
@@ -59,12 +59,12 @@ impl Harness {
 data_dir = "data"
 [store]
 min_free_disk = "0B"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 max_message_bytes = "{max_mib}MiB"
 bind = "127.0.0.1:0"
-[[listen]]
+[[listener]]
 name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:0"
@@ -74,7 +74,7 @@ amqp.idle_timeout = "2m"
 max_message_bytes = "{max_mib}MiB"
 [[route]]
 name = "up"
-from = {{ listen = "amqp", address = "up", credit = 1 }}
+from = {{ listener = "amqp", address = "up", credit = 1 }}
 to = {{ weida = "weida://{key}@{peer}/up", pattern = "push" }}
 ack_on = "accepted"
 attempt_timeout = "2m"
@@ -83,16 +83,16 @@ max_message_bytes = "{max_mib}MiB"
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
-to = {{ listen = "amqp", address = "down" }}
+to = {{ listener = "amqp", address = "down" }}
 max_message_bytes = "{max_mib}MiB"
 ack_on = "accepted"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/down"]
-[[grant]]
-who = ["anonymous"]
-listen = "amqp"
+[[acl]]
+principals = ["anonymous"]
+listener = "amqp"
 publish = ["up"]
 subscribe = ["down"]
 [admin]

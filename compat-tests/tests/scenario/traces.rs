@@ -7,23 +7,23 @@ use serde_json::Value;
 use weida::{Runtime, RuntimeConfig, Subscriber, TraceContext, Trust};
 use weida_testkit::{Process, Signal, TestCa, eventually, eventually_some};
 
-use crate::world::{Gateway, TIMEOUT, base_config, python, run_command, script};
+use crate::harness::{Gateway, TIMEOUT, base_config, python, run_command, script};
 
 const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 const UNSAMPLED: &str = "00-1af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
 const ROUTES: &str = r#"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
 require_client_identity = false
-[[grant]]
-who = ["anonymous"]
-listen = "weida"
+[[acl]]
+principals = ["anonymous"]
+listener = "weida"
 subscribe = ["/up"]
 [[route]]
 name = "up"
-from = { listen = "mqtt", filter = "t/#" }
+from = { listener = "mqtt", filter = "t/#" }
 to = { weida = "/up", pattern = "publish" }
 delivery = "at-most-once"
 [telemetry.otlp]
@@ -66,7 +66,7 @@ impl Hop {
         };
         eventually_some(arrives, TIMEOUT).await.unwrap();
         hop.reader.recv().await.unwrap();
-        let peers = crate::world::http_get(&hop.gateway.admin, "/api/v1/peers").await;
+        let peers = crate::harness::http_get(&hop.gateway.admin, "/api/v1/peers").await;
         assert!(peers.contains(r#""subscriptions":1,"#), "{peers}");
         hop
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use weida_testkit::{Process, Ready, bin, eventually, free_port};
 
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// The number of messages in the spool, and in the session.
 const STORED: usize = 20;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::world::TIMEOUT;
+use crate::harness::TIMEOUT;
 
 /// An MQTT 3.1.1 client that acknowledges nothing automatically.
 pub(crate) struct Client(TcpStream);

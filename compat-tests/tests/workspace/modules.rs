@@ -80,7 +80,12 @@ fn cycles(mut graph: ModuleGraph) -> ModuleGraph {
 
 #[test]
 fn top_level_modules_have_no_import_cycles() {
-    for directory in ["gateway/src", "adapters/bridge/src", "weida/runtime/src"] {
+    for directory in [
+        "gateway/src",
+        "adapters/amqp/src",
+        "adapters/bridge/src",
+        "weida/runtime/src",
+    ] {
         let graph = module_graph(directory);
         assert!(graph.len() >= 10, "{graph:?}");
         assert_eq!(cycles(graph), ModuleGraph::new(), "in {directory}");

@@ -40,7 +40,7 @@ async fn eventually(mut condition: impl FnMut() -> bool) {
 /// Builds a job that runs `steps`: `send` or `get` a message, or expect `nothing` for some
 /// milliseconds.
 fn scripted_job(kind: &str, endpoint: (&str, &str), extra: Value, steps: Value) -> Value {
-    let mut job = json!({ "type": kind, "do": "play", "steps": steps });
+    let mut job = json!({ "type": kind, "do": "script", "steps": steps });
     job[endpoint.0] = json!(endpoint.1);
     for (key, value) in extra.as_object().into_iter().flatten() {
         job[key] = value.clone();
@@ -106,7 +106,10 @@ async fn authentication_failure_is_reported_in_both_directions() {
     });
     let push = PushSocket::with_options(&context, client).unwrap();
     push.connect(&endpoint).unwrap();
-    let is_rejected = |state: &EndpointState| matches!(state, EndpointState::Failed { reason } if reason.contains("400"));
+    let is_rejected = |state: &EndpointState| match state {
+        EndpointState::Failed { reason } => reason.contains("400"),
+        _ => false,
+    };
     eventually(|| is_rejected(&push.endpoints()[0].state)).await;
     peer.finish_job().await;
 }
@@ -151,7 +154,9 @@ async fn queue_options_work_with_libzmq() {
 
     let pull = PullSocket::with_options(&context, options_with(|o| o.conflate = true)).unwrap();
     let endpoint = pull.bind(ANY_PORT).unwrap();
-    let job = json!({ "type": "PUSH", "do": "send", "connect": endpoint.as_str(), "count": 100, "size": 1000 });
+    let job = json!({
+        "type": "PUSH", "do": "send", "connect": endpoint.as_str(), "count": 100, "size": 1000,
+    });
     peer.start_job(&job).await;
     peer.finish_job().await;
     while with_timeout(pull.recv()).await.unwrap() != numbered(99) {}
@@ -353,7 +358,9 @@ async fn proxy_forwards_between_libzmq_sockets() {
     let scenario = async {
         let echo = json!({ "type": "REP", "do": "echo", "connect": servers.as_str(), "count": 10 });
         server.start_job(&echo).await;
-        let request_job = json!({ "type": "REQ", "do": "ask", "connect": clients.as_str(), "count": 10, "size": 300 });
+        let request_job = json!({
+            "type": "REQ", "do": "ask", "connect": clients.as_str(), "count": 10, "size": 300,
+        });
         client.start_job(&request_job).await;
         assert_eq!(client.finish_job().await, json!(10));
         assert_eq!(server.finish_job().await, json!(10));

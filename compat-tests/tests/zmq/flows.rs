@@ -58,7 +58,8 @@ async fn subscriptions_over_restarts(library: Library) {
     let mut peer = LibzmqPeer::start(library).await;
     let endpoint = free_endpoint();
     let job = json!({
-        "type": "SUB", "do": "receive", "connect": endpoint, "subscribe": ["topic"], "count": 30, "size": SIZE,
+        "type": "SUB", "do": "receive", "connect": endpoint, "subscribe": ["topic"], "count": 30,
+        "size": SIZE,
     });
     peer.start_job(&job).await;
     for round in 0..3 {
@@ -107,7 +108,8 @@ async fn high_water_marks(library: Library) {
     let push = PushSocket::with_options(&context, options).unwrap();
     let endpoint = push.bind("tcp://127.0.0.1:*").unwrap();
     let job = json!({
-        "type": "PULL", "do": "receive", "connect": endpoint.as_str(), "count": 1000, "size": SIZE * 100, "hold": true,
+        "type": "PULL", "do": "receive", "connect": endpoint.as_str(), "count": 1000,
+        "size": SIZE * 100, "hold": true,
         "options": {"RCVHWM": 10},
     });
     peer.start_job(&job).await;
@@ -140,7 +142,8 @@ async fn high_water_marks(library: Library) {
     let pull = PullSocket::with_options(&context, options).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let job = json!({
-        "type": "PUSH", "do": "flood", "connect": endpoint.as_str(), "size": SIZE * 100, "options": {"SNDHWM": 10},
+        "type": "PUSH", "do": "flood", "connect": endpoint.as_str(), "size": SIZE * 100,
+        "options": {"SNDHWM": 10},
     });
     peer.start_job(&job).await;
     // The test does not receive yet, so backpressure stops the peer.

@@ -23,7 +23,9 @@ macro_rules! any {
 
         impl Any {
             fn bind(&self, endpoint: &str) -> String {
-                match self { $(Self::$name(socket) => socket.bind(endpoint).unwrap().to_string(),)* }
+                match self {
+                    $(Self::$name(socket) => socket.bind(endpoint).unwrap().to_string(),)*
+                }
             }
 
             fn connect(&self, endpoint: &str) {
@@ -38,7 +40,8 @@ macro_rules! any {
 }
 
 any! {
-    Push(PushSocket), Pull(PullSocket), Req(ReqSocket), Rep(RepSocket), Dealer(DealerSocket), Router(RouterSocket),
+    Push(PushSocket), Pull(PullSocket), Req(ReqSocket), Rep(RepSocket), Dealer(DealerSocket),
+    Router(RouterSocket),
     Pub(PubSocket), Sub(SubSocket), XPub(XPubSocket), XSub(XSubSocket), Pair(PairSocket),
 }
 
@@ -204,7 +207,8 @@ async fn all_pairings(library: Library, mechanism: &str) {
                 options.security = security(mechanism, we_bind, &keys);
                 let mut socket = Any::new(kind, options);
                 let mut job = json!({
-                    "type": their_kind, "do": their_action, "mechanism": mechanism, "server": !we_bind,
+                    "type": their_kind, "do": their_action, "mechanism": mechanism,
+                    "server": !we_bind,
                     "keys": keys.to_json(), "count": COUNT, "size": SIZE,
                 });
                 if *their_action == "ask" {
@@ -255,12 +259,12 @@ macro_rules! pairings {
 }
 
 pairings! {
-    zmq_21_2_every_pairing_with_libzmq_with_null: Wheel "NULL",
-    zmq_21_2_every_pairing_with_libzmq_with_plain: Wheel "PLAIN",
-    zmq_21_2_every_pairing_with_libzmq_with_curve: Wheel "CURVE",
-    zmq_21_2_every_pairing_with_debian_libzmq_with_null: Debian "NULL",
-    zmq_21_2_every_pairing_with_debian_libzmq_with_plain: Debian "PLAIN",
-    zmq_21_2_every_pairing_with_debian_libzmq_with_curve: Debian "CURVE",
+    every_pairing_with_libzmq_with_null: Wheel "NULL",
+    every_pairing_with_libzmq_with_plain: Wheel "PLAIN",
+    every_pairing_with_libzmq_with_curve: Wheel "CURVE",
+    every_pairing_with_debian_libzmq_with_null: Debian "NULL",
+    every_pairing_with_debian_libzmq_with_plain: Debian "PLAIN",
+    every_pairing_with_debian_libzmq_with_curve: Debian "CURVE",
 }
 
 /// Sends messages of almost 64 MiB in both directions.
@@ -277,7 +281,8 @@ async fn large_frames_pass_both_ways() {
         options.queue_bytes = 1 << 30;
         let mut socket = Any::new(kind, options);
         let job: Value = json!({
-            "type": their_kind, "do": their_action, "connect": socket.bind("tcp://127.0.0.1:*"), "count": COUNT, "size": size,
+            "type": their_kind, "do": their_action, "connect": socket.bind("tcp://127.0.0.1:*"),
+            "count": COUNT, "size": size,
         });
         peer.start_job(&job).await;
         timeout(TIMEOUT, socket.run(action, &[], size))

@@ -16,7 +16,8 @@ async fn refuse_all(options: SocketOptions) -> (serde_json::Value, u64) {
     let mut xpub = XPubSocket::with_admission(&context, options).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
     peer.start_job(&json!({
-        "type": "SUB", "do": "watch", "watched": endpoint.as_str(), "subscribe": ["secret"], "seconds": 3,
+        "type": "SUB", "do": "watch", "watched": endpoint.as_str(), "subscribe": ["secret"],
+        "seconds": 3,
     }))
     .await;
     let mut refused = 0;
@@ -64,7 +65,8 @@ async fn libzmq_receives_only_after_its_own_admission() {
     let mut xpub = XPubSocket::with_admission(&context, SocketOptions::default()).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
     let watch = json!({
-        "type": "SUB", "do": "watch", "watched": endpoint.as_str(), "subscribe": ["secret"], "seconds": 3,
+        "type": "SUB", "do": "watch", "watched": endpoint.as_str(), "subscribe": ["secret"],
+        "seconds": 3,
     });
     admitted.start_job(&watch).await;
     let first = timeout(TIMEOUT, xpub.recv()).await.unwrap().unwrap();

@@ -3,7 +3,7 @@
 //! A caller gets a role from a bearer token, a client certificate or its user ID on the Unix
 //! socket. Anonymous callers can at most read.
 
-use std::fmt::{self, Write as _};
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -14,6 +14,7 @@ use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::IntoResponse;
+use data_encoding::HEXLOWER;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
@@ -400,11 +401,7 @@ fn is_local_dashboard_action(request: &Request) -> bool {
 fn certificate_fingerprint(request: &Request) -> Option<String> {
     let ConnectInfo(client) = request.extensions().get::<ConnectInfo<ClientInfo>>()?;
     let digest = client.certificate.get()?;
-    Some(digest.iter().take(8).fold(String::new(), |mut hex, byte| {
-        // Writing to a string cannot fail.
-        let _: fmt::Result = write!(hex, "{byte:02x}");
-        hex
-    }))
+    Some(HEXLOWER.encode(&digest[..8]))
 }
 
 fn request_origin(request: &Request) -> Origin {
@@ -435,18 +432,18 @@ enum AccessDenied {
 impl AccessDenied {
     fn problem(self) -> Problem {
         match self {
-            Self::TokenRequired | Self::WrongToken => Problem::new(
-                StatusCode::UNAUTHORIZED,
-                "unauthorized",
-                "token required",
+            Self::TokenRequired | Self::WrongToken => {
+                Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", "token required")
+            }
+            Self::NoTokenConfigured => Problem::forbidden(
+                "no admin token is configured, so this action is only allowed over the Unix \
+                 socket, for the user that runs the gateway",
             ),
-            Self::NoTokenConfigured => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with_detail(
-                "no admin token is configured, so this action is only allowed over the Unix socket, for the user that runs the gateway",
+            Self::DomainHost => Problem::forbidden(
+                "no admin token is configured, so the Host header must be an IP address or \
+                 `localhost`",
             ),
-            Self::DomainHost => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with_detail(
-                "no admin token is configured, so the Host header must be an IP address or `localhost`",
-            ),
-            Self::CrossSite => Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with_detail(
+            Self::CrossSite => Problem::forbidden(
                 "cross-site requests cannot authenticate with a client certificate",
             ),
             Self::Throttled => Problem::new(
@@ -454,13 +451,11 @@ impl AccessDenied {
                 "rate_limited",
                 "too many invalid tokens",
             ),
-            Self::Role { actual, required } => {
-                Problem::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with_detail(format!(
-                    "this request requires the role `{}`, but your role is `{}`",
-                    required.as_str(),
-                    actual.as_str()
-                ))
-            }
+            Self::Role { actual, required } => Problem::forbidden(format!(
+                "this request requires the role `{}`, but your role is `{}`",
+                required.as_str(),
+                actual.as_str()
+            )),
         }
     }
 
@@ -483,6 +478,7 @@ impl AccessDenied {
 
 #[cfg(test)]
 mod tests {
+    use crate::admin::tests::admin;
     use weida_bridge::config::Secret;
 
     use super::super::auth_throttle::MAX_FAILURES;
@@ -492,18 +488,7 @@ mod tests {
     /// throttled like a remote caller.
     #[tokio::test(start_paused = true)]
     async fn token_grants_its_role_on_the_unix_socket() {
-        let access = AccessControl::new(
-            &config::AdminConfig {
-                bind: "127.0.0.1:0".parse().unwrap(),
-                token: Some(Secret::new("secret")),
-                metrics_auth: false,
-                dashboard: true,
-                socket: None,
-                tls: None,
-                client_role: Role::Admin,
-            },
-            None,
-        );
+        let access = AccessControl::new(&admin(Some("secret"), false), None);
         let authorize = |uid: u32, token: &str, required: Role| {
             let mut request = Request::new(axum::body::Body::empty());
             let client = ClientInfo::new(Origin::Local { uid });
@@ -536,18 +521,7 @@ mod tests {
     /// Anonymous reads are allowed, but not through DNS rebinding.
     #[tokio::test(start_paused = true)]
     async fn anonymous_request_with_domain_host_is_rejected() {
-        let access = AccessControl::new(
-            &config::AdminConfig {
-                bind: "127.0.0.1:0".parse().unwrap(),
-                token: None,
-                metrics_auth: false,
-                dashboard: true,
-                socket: None,
-                tls: None,
-                client_role: Role::Admin,
-            },
-            None,
-        );
+        let access = AccessControl::new(&admin(None, false), None);
         let authorize = |host: &str| {
             let mut request = Request::new(axum::body::Body::empty());
             let client = ClientInfo::new(Origin::Net("127.0.0.1:5".parse().unwrap()));
@@ -605,10 +579,7 @@ mod tests {
 
     #[test]
     fn token_file_assigns_a_role_per_line() {
-        let other: String = Sha256::digest("other")
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let other = format!("{:x}", Sha256::digest("other"));
         let file = format!("view:{HEX}\noperate:{other}\n");
         assert_eq!(roles(&file, "secret"), Some((1, Role::View)));
         assert_eq!(roles(&file, "other"), Some((2, Role::Operate)));

@@ -5,9 +5,9 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Maximum number of invalid tokens per key within [`WINDOW`].
@@ -45,7 +45,7 @@ struct FailureWindow {
 impl AuthThrottle {
     /// Returns whether `key` has exceeded the failure limit.
     pub(super) fn is_throttled(&self, key: ThrottleKey, now: Instant) -> bool {
-        let windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let windows = self.0.lock();
         windows.get(&key).is_some_and(|window| {
             window.count >= MAX_FAILURES && now.saturating_duration_since(window.since) < WINDOW
         })
@@ -53,7 +53,7 @@ impl AuthThrottle {
 
     /// Records one invalid token.
     pub(super) fn record_failure(&self, key: ThrottleKey, now: Instant) {
-        let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.0.lock();
         let is_expired =
             |window: &FailureWindow| now.saturating_duration_since(window.since) >= WINDOW;
         if windows.len() >= MAX_KEYS && !windows.contains_key(&key) {
@@ -111,13 +111,9 @@ mod tests {
         for index in 0..MAX_KEYS * 2 {
             throttle.record_failure(key(index), now);
         }
-        assert_eq!(throttle.0.lock().unwrap().len(), MAX_KEYS);
+        assert_eq!(throttle.0.lock().len(), MAX_KEYS);
         let later = now + WINDOW;
         throttle.record_failure(key(MAX_KEYS * 3), later);
-        assert_eq!(
-            throttle.0.lock().unwrap().len(),
-            1,
-            "expired entries are evicted"
-        );
+        assert_eq!(throttle.0.lock().len(), 1, "expired entries are evicted");
     }
 }

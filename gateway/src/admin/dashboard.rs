@@ -11,8 +11,9 @@ use axum::routing::get;
 
 /// Content security policy that allows only the dashboard's own files and the API: no other hosts,
 /// inline code or framing.
-const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
-                      base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    img-src 'self' data:; connect-src 'self'; \
+    base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
@@ -31,15 +32,15 @@ const FILES: [(&str, &str, &str); 12] = [
         "style.css"
     ),
     file!("/dashboard/icon.svg", "image/svg+xml", "icon.svg"),
-    file!("/dashboard/page.js", SCRIPT, "page.js"),
+    file!("/dashboard/app.js", SCRIPT, "app.js"),
     file!("/dashboard/api.js", SCRIPT, "api.js"),
     file!("/dashboard/store.js", SCRIPT, "store.js"),
     file!("/dashboard/dom.js", SCRIPT, "dom.js"),
     file!("/dashboard/chart.js", SCRIPT, "chart.js"),
-    file!("/dashboard/picture.js", SCRIPT, "picture.js"),
+    file!("/dashboard/topology.js", SCRIPT, "topology.js"),
     file!("/dashboard/layout.js", SCRIPT, "layout.js"),
     file!("/dashboard/overview.js", SCRIPT, "overview.js"),
-    file!("/dashboard/lists.js", SCRIPT, "lists.js"),
+    file!("/dashboard/views.js", SCRIPT, "views.js"),
 ];
 
 /// Returns a router that serves the dashboard's files.

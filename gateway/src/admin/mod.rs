@@ -134,7 +134,11 @@ impl AdminServer {
                 });
             }
             (Err(error), _) => {
-                warn!(code = "ADM004", err = %error, "failed to create the admin socket; `routes` and other commands will need a token");
+                warn!(
+                    code = "ADM004", err = %error,
+                    "failed to create the admin socket; `routes` and other commands will \
+                     need a token"
+                );
                 None
             }
         };
@@ -283,7 +287,7 @@ async fn serve(
                 continue;
             }
         };
-        let door = AdminListener::new(
+        let listener = AdminListener::new(
             socket,
             Arc::clone(&state),
             MAX_CONNECTIONS,
@@ -294,7 +298,7 @@ async fn serve(
             .clone()
             .into_make_service_with_connect_info::<ClientInfo>();
         let stopped = stop.clone().cancelled_owned();
-        let server = axum::serve(door, service).with_graceful_shutdown(stopped);
+        let server = axum::serve(listener, service).with_graceful_shutdown(stopped);
         servers.spawn(server.into_future());
     }
     stop.cancelled().await;

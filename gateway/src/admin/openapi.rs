@@ -2,18 +2,21 @@
 
 use axum::Json;
 use utoipa::OpenApi;
-use utoipa::openapi::{Content, Ref, ResponseBuilder};
+use utoipa::openapi::{Content, Ref, RefOr, Response};
 
 use super::handlers::{
     brokers, dead_letter, events, history, listeners, peers, probes, process, routes, sessions,
     topology,
 };
+use super::problem::Problem;
 
 #[derive(OpenApi)]
 #[openapi(
     info(
         title = "weida-gateway",
-        description = "Admin API for monitoring and controlling a gateway. Roles: `view` can read; `operate` can also pause, test and disconnect; `admin` can also reload, drain and read the audit log."
+        description = "Admin API for monitoring and controlling a gateway. Roles: `view` can \
+            read; `operate` can also pause, test and disconnect; `admin` can also reload, drain \
+            and read the audit log."
     ),
     paths(
         probes::livez,
@@ -52,7 +55,8 @@ use super::handlers::{
         events::refusals,
         events::events,
         events::audit,
-    )
+    ),
+    components(schemas(Problem))
 )]
 struct ApiDoc;
 
@@ -77,14 +81,19 @@ pub fn description() -> utoipa::openapi::OpenApi {
             &mut item.delete,
         ];
         for operation in methods.into_iter().flatten() {
+            let responses = &mut operation.responses.responses;
             for (status, summary) in COMMON_ERRORS {
-                let content = Content::new(Some(Ref::from_schema_name("Problem")));
-                let response = ResponseBuilder::new()
-                    .description(summary)
-                    .content("application/problem+json", content);
-                let responses = &mut operation.responses.responses;
                 let entry = responses.entry(status.to_owned());
-                entry.or_insert_with(|| response.build().into());
+                entry.or_insert_with(|| Response::new(summary).into());
+            }
+            // Handlers declare only the status of their errors. The body is always a `Problem`.
+            for (status, response) in responses {
+                if let (RefOr::T(response), true) = (response, status.starts_with(['4', '5'])) {
+                    let content = Content::new(Some(Ref::from_schema_name("Problem")));
+                    response
+                        .content
+                        .insert("application/problem+json".to_owned(), content.into());
+                }
             }
         }
     }

@@ -11,6 +11,7 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
+use smart_default::SmartDefault;
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
@@ -22,19 +23,11 @@ use super::{MAX_BODY, MAX_CONNECTIONS};
 const MAX_ACTIONS: usize = 2 * MAX_CONNECTIONS;
 
 /// The mutating requests that are in progress.
-#[derive(Debug)]
+#[derive(Debug, SmartDefault)]
 pub(super) struct PendingActions {
     tasks: TaskTracker,
+    #[default(Arc::new(Semaphore::new(MAX_ACTIONS)))]
     permits: Arc<Semaphore>,
-}
-
-impl Default for PendingActions {
-    fn default() -> Self {
-        Self {
-            tasks: TaskTracker::new(),
-            permits: Arc::new(Semaphore::new(MAX_ACTIONS)),
-        }
-    }
 }
 
 impl PendingActions {
@@ -52,13 +45,8 @@ impl PendingActions {
         on_received: impl FnOnce(),
     ) -> Response {
         let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
-            return Problem::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "busy",
-                "temporarily unavailable",
-            )
-            .with_detail("too many actions are in progress; try again later")
-            .into_response();
+            return Problem::busy("too many actions are in progress; try again later")
+                .into_response();
         };
         let (parts, body) = request.into_parts();
         let Ok(body) = to_bytes(body, MAX_BODY).await else {
@@ -71,12 +59,8 @@ impl PendingActions {
             let _permit = permit;
             next.run(request).await
         });
-        task.await.unwrap_or_else(|panicked| {
-            let (status, code) = (StatusCode::INTERNAL_SERVER_ERROR, "internal");
-            Problem::new(status, code, "internal error")
-                .with_detail(panicked.to_string())
-                .into_response()
-        })
+        task.await
+            .unwrap_or_else(|error| Problem::internal(&error).into_response())
     }
 
     /// Closes the tracker and waits for the actions in progress.

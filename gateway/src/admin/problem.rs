@@ -3,6 +3,7 @@
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
+use tokio::task::JoinError;
 use utoipa::ToSchema;
 use weida_bridge::config::Diagnostic;
 
@@ -51,6 +52,23 @@ impl Problem {
     pub(crate) fn unknown(resource: &str, name: &str) -> Self {
         Self::new(StatusCode::NOT_FOUND, "not_found", "not found")
             .with_detail(format!("unknown {resource} {name:?}"))
+    }
+
+    /// Returns a 403 response.
+    pub(crate) fn forbidden(detail: impl Into<String>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, "forbidden", "forbidden").with_detail(detail)
+    }
+
+    /// Returns a 503 response for a request that can be retried.
+    pub(crate) fn busy(detail: impl Into<String>) -> Self {
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        Self::new(status, "busy", "temporarily unavailable").with_detail(detail)
+    }
+
+    /// Returns a 500 response for a task that panicked.
+    pub(crate) fn internal(error: &JoinError) -> Self {
+        let status = StatusCode::INTERNAL_SERVER_ERROR;
+        Self::new(status, "internal", "internal error").with_detail(error.to_string())
     }
 
     /// Returns a 400 response for an invalid request.

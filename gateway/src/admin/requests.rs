@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Request, State as Shared};
+use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 
@@ -10,7 +10,7 @@ use crate::topology::state::GatewayState;
 
 /// Counts one request with the status of its response.
 pub(super) async fn count_request(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -47,7 +47,7 @@ mod tests {
             ("/api/v1/config:check", "config"),
             ("/status", ""),
             ("/", "dashboard"),
-            ("/dashboard/page.js", "dashboard"),
+            ("/dashboard/app.js", "dashboard"),
             ("/dashboards", ""),
         ] {
             assert_eq!(handler(path), expected, "{path}");

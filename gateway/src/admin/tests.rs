@@ -180,7 +180,7 @@ to = { broker = "b" }
     );
 }
 
-fn admin(token: Option<&str>, metrics_auth: bool) -> config::AdminConfig {
+pub(super) fn admin(token: Option<&str>, metrics_auth: bool) -> config::AdminConfig {
     config::AdminConfig {
         bind: "127.0.0.1:0".parse().unwrap(),
         token: token.map(Secret::new),
@@ -412,12 +412,7 @@ fn dropping_the_server_frees_its_address() {
     drop(server);
     let same_address = config::AdminConfig {
         bind: address,
-        token: None,
-        metrics_auth: false,
-        dashboard: true,
-        socket: None,
-        tls: None,
-        client_role: Role::Admin,
+        ..admin(None, false)
     };
     assert!(AdminServer::start(&same_address, state()).is_ok());
 }
@@ -589,14 +584,20 @@ fn malformed_requests_are_rejected() {
         b"\r\n\r\n",
     ]
     .concat();
+    let post = b"POST /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n";
+    let non_ascii_token = b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\
+        authorization: Bearer \xff\r\n\r\n";
     let rows: [(&[u8], &[Option<u16>]); 8] = [
         (&long_header, &[Some(431), None]),
         (&many_headers, &[Some(431), None]),
         (&long_path, &[Some(414), Some(431), None]),
         (&long_token, &[Some(401), Some(431), None]),
-        (b"POST /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-length: 0\r\n\r\n", &[Some(405)]),
-        (b"GET /livez HTTP/1.1\r\nhost: x\r\nconnection: close\r\nauthorization: Bearer \xff\r\n\r\n", &[Some(200)]),
-        (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", &[Some(400), None]),
+        (post, &[Some(405)]),
+        (non_ascii_token, &[Some(200)]),
+        (
+            b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
+            &[Some(400), None],
+        ),
         (b"\r\n\r\n\r\nnonsense\r\n\r\n", &[Some(400), None]),
     ];
     for (request, expected) in rows {

@@ -3,7 +3,7 @@
 //! A method that returns `Err(code)` has printed the error, and `code` is the exit code.
 
 use std::fmt::Display;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -11,9 +11,9 @@ use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::http::{self, AdminEndpoint, HttpError, HttpResponse, Method, TlsFiles};
-use super::{GlobalArgs, INVALID, UNREACHABLE, USAGE, terminal};
-use crate::config::{ConfigInput, Secret, admin_location, token_digest};
-use crate::registry;
+use super::ports::reachable;
+use super::{GlobalArgs, INVALID, UNREACHABLE, USAGE, input, terminal};
+use crate::config::{Secret, admin_location, token_digest};
 
 /// The arguments that select a gateway.
 #[derive(Debug, Args)]
@@ -125,18 +125,21 @@ impl AdminClient {
         let endpoint = &self.endpoint;
         match (response.status, &self.token) {
             (401, None) => format!(
-                "{endpoint} requires an admin token: pass its file with --token-file or WEIDA_GATEWAY_TOKEN_FILE"
+                "{endpoint} requires an admin token: pass its file with --token-file or \
+                 WEIDA_GATEWAY_TOKEN_FILE"
             ),
             (401, Some(_)) => {
                 format!(
-                    "{endpoint} rejected the token: it does not match the running gateway's `admin.token`"
+                    "{endpoint} rejected the token: it does not match the running gateway's \
+                     `admin.token`"
                 )
             }
             (429, _) => format!(
                 "{endpoint} blocked this address after 10 invalid tokens: try again in a minute"
             ),
             (status, _) => format!(
-                "{endpoint} returned HTTP {status}: check that it is the admin address of a weida-gateway of this version"
+                "{endpoint} returned HTTP {status}: check that it is the admin address of a \
+                 weida-gateway of this version"
             ),
         }
     }
@@ -148,7 +151,8 @@ impl AdminClient {
     pub(super) fn report_unreachable(&self, error: &HttpError) -> u8 {
         terminal::fail(error);
         terminal::note(format!(
-            "no gateway is reachable at {}: check that it is running, and compare the address with `admin.bind` and its startup log",
+            "no gateway is reachable at {}: check that it is running, and compare the address \
+             with `admin.bind` and its startup log",
             self.endpoint
         ));
         UNREACHABLE
@@ -227,17 +231,14 @@ fn from_config(
     global: &GlobalArgs,
     tls: &TlsFiles,
 ) -> Result<(AdminEndpoint, Option<Zeroizing<String>>), u8> {
-    let admin = admin_location(&ConfigInput::from_process(
-        global.running_file(),
-        registry::adapters(),
-    ));
+    let admin = admin_location(&input(global.running_file()));
     let token = admin.token.as_ref().and_then(client_token);
     if let Some(socket) = admin.socket
         && std::os::unix::net::UnixStream::connect(&socket).is_ok()
     {
         return Ok((AdminEndpoint::Socket(socket), token));
     }
-    let mut bind = admin.bind.map_err(|report| {
+    let bind = admin.bind.map_err(|report| {
         terminal::report(&report);
         terminal::note(
             "use `--url http://HOST:PORT` to reach a gateway without a configuration file",
@@ -245,21 +246,16 @@ fn from_config(
         INVALID
     })?;
     if bind.port() == 0 {
-        terminal::fail_with(
-            "`admin.bind` has port 0, so the port is unknown: pass --url with the address from the gateway's startup log",
-        );
-        return Err(USAGE);
+        return Err(terminal::usage(
+            "`admin.bind` has port 0, so the port is unknown: pass --url with the address from \
+             the gateway's startup log",
+        ));
     }
-    if bind.ip().is_unspecified() {
-        bind.set_ip(match bind {
-            SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
-            SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
-        });
-    }
+
     let scheme = match admin.uses_tls {
         true => "https",
         false => "http",
     };
-    let url = format!("{scheme}://{bind}");
+    let url = format!("{scheme}://{}", reachable(bind));
     Ok((AdminEndpoint::Url(url, tls.clone()), token))
 }

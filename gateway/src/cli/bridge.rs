@@ -129,11 +129,7 @@ impl Side {
     }
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
-    try_run(global, arguments).unwrap_or_else(|code| code)
-}
-
-fn try_run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
     if global.named_file().is_some() {
         return Err(terminal::usage(
             "bridge reads no configuration file: remove --config, or use `weida-gateway run`",
@@ -379,7 +375,8 @@ fn save(draft: &ConfigDraft, input: &ConfigInput, dir: &Path) -> Result<(), u8> 
     let socket = admin_location(input).socket.filter(|_| input.file.exists());
     if socket.is_some_and(|socket| UnixStream::connect(socket).is_ok()) {
         return Err(terminal::fail_with(format!(
-            "another bridge or gateway is using {}: stop it, or choose another directory with --data-dir",
+            "another bridge or gateway is using {}: stop it, or choose another directory with \
+             --data-dir",
             dir.display()
         )));
     }
@@ -438,7 +435,8 @@ async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> u8 {
         Ok(started) = started => started,
     };
     terminal::out(format!(
-        "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n  Dashboard  http://{}/\n  Config     {}\n",
+        "The bridge is running. Press Ctrl-C to stop it.\n{}\n\n  Dashboard  http://{}/\n  \
+         Config     {}\n",
         guarantees.join("\n"),
         started.admin,
         file.display()

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{OK, USAGE, terminal};
+use super::{OK, terminal};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -57,10 +57,7 @@ pub(super) fn run(client: &AdminClient, command: &Command) -> Result<u8, u8> {
 fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Result<u8, u8> {
     let path = match id {
         Some(id) => {
-            let id = full_id(name, id).map_err(|error| {
-                terminal::fail_with(error);
-                USAGE
-            })?;
+            let id = full_id(name, id)?;
             format!("/api/v1/deadletters/{}:{action}", percent_encode(&id))
         }
         None => format!(
@@ -74,13 +71,13 @@ fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Re
 
 /// Returns the ID in the form `ROUTE.NUMBER`. The argument may omit the route, but must not name
 /// another one.
-fn full_id(route: &str, id: &str) -> Result<String, String> {
+fn full_id(route: &str, id: &str) -> Result<String, u8> {
     match id.rsplit_once('.') {
         None => Ok(format!("{route}.{id}")),
         Some((owner, _)) if owner == route => Ok(id.to_owned()),
-        Some((owner, _)) => Err(format!(
+        Some((owner, _)) => Err(terminal::usage(format!(
             "the dead letter {id:?} belongs to the route {owner:?}, not to {route:?}"
-        )),
+        ))),
     }
 }
 

@@ -192,7 +192,9 @@ impl Flow {
         let reason = tokio::select! {
             reason = self.reconnecting(state, "sender", || self.send(state)) => reason,
             reason = self.reconnecting(state, "receiver", || self.receive(state)) => reason,
-            () = stalled(STALL_TIMEOUT, &self.progress.received, || self.is_paused(state)) => self.stall_reason(state),
+            () = stalled(STALL_TIMEOUT, &self.progress.received, || self.is_paused(state)) => {
+                self.stall_reason(state)
+            }
         };
         FlowError {
             route: self.route,

@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
+use serde_json::json;
 use weida::Fingerprint;
 use weida_bridge::config::{Bind, IdentitySettings};
 
 use super::{GlobalArgs, terminal};
 use crate::config::Config;
-use crate::process::identity;
+use crate::process::identity::{self, IdentityError};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -34,7 +35,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct Export {
     #[command(flatten)]
-    place: KeyFileArgs,
+    key: KeyFileArgs,
     /// Confirm that only the public certificate is exported.
     #[arg(long, required = true)]
     public: bool,
@@ -50,126 +51,93 @@ struct KeyFileArgs {
 #[derive(Debug, Args)]
 struct Rotate {
     #[command(flatten)]
-    place: KeyFileArgs,
+    key: KeyFileArgs,
     /// How long the current key stays active.
-    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "7d")]
+    #[arg(value_parser = humantime::parse_duration)]
     overlap: Duration,
 }
 
 #[derive(Debug, Args)]
 struct Show {
     #[command(flatten)]
-    place: KeyFileArgs,
+    key: KeyFileArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
-    match &arguments.command {
-        Command::Init(place) => init(global, place),
-        Command::Rotate(rotate) => self::rotate(global, rotate),
-        Command::Show(show) => self::show(global, show),
-        Command::Export(export) => self::export(global, &export.place),
-    }
-}
-
-/// Returns the identity's files, and the configuration if they come from it.
-fn files(
-    global: &GlobalArgs,
-    key_args: &KeyFileArgs,
-) -> Result<(IdentitySettings, Option<Config>), u8> {
-    match &key_args.key_file {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let (Command::Init(key)
+    | Command::Rotate(Rotate { key, .. })
+    | Command::Show(Show { key, .. })
+    | Command::Export(Export { key, .. })) = &arguments.command;
+    let (files, config) = match &key.key_file {
         Some(file) => {
             let identity = IdentitySettings {
                 key_file: file.clone(),
                 cert_file: None,
                 trust: Vec::new(),
             };
-            Ok((identity, None))
+            (identity, None)
         }
         None => {
             let (config, _warnings) = global.load()?;
-            Ok((config.settings.identity.clone(), Some(config)))
+            (config.settings.identity.clone(), Some(config))
         }
-    }
+    };
+    let result = match &arguments.command {
+        Command::Init(_) => init(&files),
+        Command::Rotate(Rotate { overlap, .. }) => rotate(&files, *overlap),
+        Command::Show(Show { json, .. }) => show(&files, config.as_ref(), *json),
+        Command::Export(_) => public_parts(&files).map(|(_, pem)| terminal::out(pem.trim_end())),
+    };
+    result.map_err(|error| terminal::fail(&error))
 }
 
-fn init(global: &GlobalArgs, key_args: &KeyFileArgs) -> u8 {
-    let (files, _) = match files(global, key_args) {
-        Ok(files) => files,
-        Err(code) => return code,
-    };
-    match identity::create(&files.key_file) {
-        Ok(fingerprint) => {
-            terminal::note(format!("wrote {}", files.key_file.display()));
-            terminal::out(fingerprint)
-        }
-        Err(error) => terminal::fail(&error),
-    }
+fn init(files: &IdentitySettings) -> Result<u8, IdentityError> {
+    let fingerprint = identity::create(&files.key_file)?;
+    terminal::note(format!("wrote {}", files.key_file.display()));
+    Ok(terminal::out(fingerprint))
 }
 
-fn rotate(global: &GlobalArgs, rotate: &Rotate) -> u8 {
-    let (files, _) = match files(global, &rotate.place) {
-        Ok(files) => files,
-        Err(code) => return code,
-    };
+fn rotate(files: &IdentitySettings, overlap: Duration) -> Result<u8, IdentityError> {
     if files.cert_file.is_some() {
-        return terminal::fail_with(
-            "cannot rotate an externally issued certificate (`identity.cert_file`): replace the certificate and key files, then restart the gateway",
-        );
+        return Ok(terminal::fail_with(
+            "cannot rotate an externally issued certificate (`identity.cert_file`): replace the \
+             certificate and key files, then restart the gateway",
+        ));
     }
     // A rotation needs a current key.
-    let rotated = identity::load(&files)
-        .and_then(|_| identity::rotate(&files.key_file, SystemTime::now() + rotate.overlap));
-    match rotated {
-        Ok(next) => {
-            let due = humantime::format_rfc3339_seconds(next.due);
-            terminal::note(format!(
-                "add this key to your peers' trust lists; the gateway switches to it at its first start after {due}"
-            ));
-            terminal::out(next.fingerprint)
-        }
-        Err(error) => terminal::fail(&error),
-    }
+    identity::load(files)?;
+    let next = identity::rotate(&files.key_file, SystemTime::now() + overlap)?;
+    let due = humantime::format_rfc3339_seconds(next.due);
+    terminal::note(format!(
+        "add this key to your peers' trust lists; the gateway switches to it at its first start \
+         after {due}"
+    ));
+    Ok(terminal::out(next.fingerprint))
 }
 
-fn export(global: &GlobalArgs, key_args: &KeyFileArgs) -> u8 {
-    let (files, _) = match files(global, key_args) {
-        Ok(files) => files,
-        Err(code) => return code,
+/// Returns the identity's fingerprint, and its certificate as PEM.
+fn public_parts(files: &IdentitySettings) -> Result<(Fingerprint, String), IdentityError> {
+    let identity = identity::load(files)?;
+    let invalid = |source| IdentityError::Key {
+        path: files.key_file.clone(),
+        source,
     };
-    match identity::load(&files).map(|identity| identity.certificate_pem()) {
-        Ok(Ok(pem)) => terminal::out(pem.trim_end()),
-        Ok(Err(error)) => terminal::fail(&error),
-        Err(error) => terminal::fail(&error),
-    }
+    let fingerprint = identity.fingerprint().map_err(invalid)?;
+    Ok((fingerprint, identity.certificate_pem().map_err(invalid)?))
 }
 
 /// Reads only the key file, so it works while the gateway is running.
-fn show(global: &GlobalArgs, show: &Show) -> u8 {
-    let (files, config) = match files(global, &show.place) {
-        Ok(files) => files,
-        Err(code) => return code,
-    };
-    let loaded = identity::load(&files).and_then(|identity| {
-        let key = |source| identity::IdentityError::Key {
-            path: files.key_file.clone(),
-            source,
-        };
-        Ok((
-            identity.fingerprint().map_err(key)?,
-            identity.certificate_pem().map_err(key)?,
-        ))
-    });
-    let (fingerprint, certificate) = match loaded {
-        Ok(loaded) => loaded,
-        Err(error) => return terminal::fail(&error),
-    };
-    let next = match identity::next_key(&files.key_file) {
-        Ok(next) => next,
-        Err(error) => return terminal::fail(&error),
-    };
+fn show(
+    files: &IdentitySettings,
+    config: Option<&Config>,
+    json: bool,
+) -> Result<u8, IdentityError> {
+    let (fingerprint, certificate) = public_parts(files)?;
+    let next = identity::next_key(&files.key_file)?;
     let due = |next: &identity::NextKey| humantime::format_rfc3339_seconds(next.due).to_string();
     if let Some(next) = &next {
         terminal::note(format!(
@@ -178,24 +146,24 @@ fn show(global: &GlobalArgs, show: &Show) -> u8 {
             next.fingerprint
         ));
     }
-    let addresses = addresses(fingerprint, config.as_ref());
-    if show.json {
-        return terminal::out(serde_json::json!({
+    let addresses = addresses(fingerprint, config);
+    if json {
+        let next = next
+            .map(|next| json!({ "fingerprint": next.fingerprint.to_string(), "from": due(&next) }));
+        return Ok(terminal::out(json!({
             "schema": 1,
             "fingerprint": fingerprint.to_string(),
             "key_file": files.key_file,
             "certificate": certificate,
             "addresses": addresses,
-            "next": next.as_ref().map(|next| {
-                serde_json::json!({ "fingerprint": next.fingerprint.to_string(), "from": due(next) })
-            }),
-        }));
+            "next": next,
+        })));
     }
     let lines: String = addresses
         .iter()
         .map(|address| format!("\n{address}"))
         .collect();
-    terminal::out(format!("{fingerprint}{lines}"))
+    Ok(terminal::out(format!("{fingerprint}{lines}")))
 }
 
 /// Returns the URL of each bound path at each weida listener. Unknown parts are in capitals.

@@ -93,18 +93,15 @@ struct GeneratedConfig {
     container: Option<Container>,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
     let path = global.config.clone().unwrap_or_else(|| DEFAULT_FILE.into());
     if path.symlink_metadata().is_ok() {
-        return terminal::fail_with(format!(
+        return Err(terminal::fail_with(format!(
             "{} already exists: edit it, remove it, or choose another path with `--config FILE`",
             path.display()
-        ));
+        )));
     }
-    let generated = match GeneratedConfig::new(arguments, path).and_then(GeneratedConfig::write) {
-        Ok(generated) => generated,
-        Err(code) => return code,
-    };
+    let generated = GeneratedConfig::new(arguments, path).and_then(GeneratedConfig::write)?;
     let global = GlobalArgs {
         config: Some(generated.path.clone()),
         ..global.clone()
@@ -114,7 +111,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
         &check::Arguments::with_defaults(!arguments.offline),
     );
     next_steps::print(&generated, code);
-    code
+    Ok(code)
 }
 
 impl GeneratedConfig {

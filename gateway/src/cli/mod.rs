@@ -26,7 +26,7 @@ mod version;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use clap::{Args, CommandFactory as _, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use weida_bridge::config::Diagnostics;
 
 use crate::config::{
@@ -66,6 +66,15 @@ const IMAGE_VARIABLE: &str = "WEIDA_GATEWAY_IMAGE";
     max_term_width = 100
 )]
 struct Arguments {
+    #[command(flatten)]
+    global: GlobalArgs,
+    #[command(subcommand)]
+    command: Command,
+}
+
+// The arguments that all commands share. A doc comment would replace the program's description.
+#[derive(Debug, Clone, Args)]
+struct GlobalArgs {
     /// Configuration file. Default: `./gateway.toml`, or else `/etc/weida-gateway/gateway.toml`.
     #[arg(
         long,
@@ -79,11 +88,14 @@ struct Arguments {
     /// configuration.
     #[arg(long, global = true, value_name = "LEVEL")]
     log: Option<String>,
-    /// Log format. Overrides the configuration.
-    #[arg(long, global = true, value_name = "FORMAT")]
-    log_format: Option<LogFormatArgument>,
-    #[command(subcommand)]
-    command: Command,
+    /// Log format (text, json). Overrides the configuration.
+    #[arg(
+        long,
+        global = true,
+        value_name = "FORMAT",
+        hide_possible_values = true
+    )]
+    log_format: Option<LogFormat>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -123,58 +135,30 @@ struct Completions {
     shell: clap_complete::Shell,
 }
 
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum LogFormatArgument {
-    Text,
-    Json,
-}
-
-impl From<LogFormatArgument> for LogFormat {
-    fn from(format: LogFormatArgument) -> Self {
-        match format {
-            LogFormatArgument::Text => Self::Text,
-            LogFormatArgument::Json => Self::Json,
-        }
-    }
-}
-
-/// The arguments that all commands share.
-#[derive(Debug, Clone)]
-struct GlobalArgs {
-    config: Option<PathBuf>,
-    log: Option<String>,
-    log_format: Option<LogFormat>,
-}
-
 /// Parses the arguments of this process and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
     if let Some(code) = version::handle(std::env::args_os().skip(1)) {
         return ExitCode::from(code);
     }
-    let arguments = Arguments::parse();
-    let global = GlobalArgs {
-        config: arguments.config,
-        log: arguments.log,
-        log_format: arguments.log_format.map(LogFormat::from),
-    };
-    let code = match arguments.command {
+    let Arguments { global, command } = Arguments::parse();
+    let result = match command {
         Command::Run(run) => run::run(&global, &run),
         Command::Bridge(bridge) => bridge::run(&global, &bridge),
         #[cfg(feature = "demo")]
         Command::Quickstart(quickstart) => demo::quickstart::run(&global, &quickstart),
         Command::Init(init) => init::run(&global, &init),
-        Command::Check(check) => check::run(&global, &check),
+        Command::Check(check) => Ok(check::run(&global, &check)),
         Command::Identity(identity) => identity::run(&global, &identity),
         Command::Passwd(passwd) => passwd::run(&global, &passwd),
         Command::Status(status) => status::run(&global, &status),
         Command::Routes(routes) => routes::run(&global, &routes),
         Command::Sessions(sessions) => sessions::run(&global, &sessions),
         Command::Reload(reload) => reload::run(&global, &reload),
-        Command::Man(man) => man::run(&man),
-        Command::Completions(Completions { shell }) => completions(shell),
+        Command::Man(man) => Ok(man::run(&man)),
+        Command::Completions(Completions { shell }) => Ok(completions(shell)),
     };
-    ExitCode::from(code)
+    ExitCode::from(result.unwrap_or_else(|code| code))
 }
 
 fn completions(shell: clap_complete::Shell) -> u8 {
@@ -232,10 +216,7 @@ impl GlobalArgs {
 
     /// Loads the configuration and returns it with its warnings.
     fn load(&self) -> Result<(Config, Diagnostics), u8> {
-        load(&input(self.file())).map_err(|report| {
-            terminal::report(&report);
-            INVALID
-        })
+        load(&input(self.file())).map_err(|errors| terminal::invalid(&errors))
     }
 }
 

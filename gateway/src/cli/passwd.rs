@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use zeroize::Zeroizing;
 
-use super::{FAILED, GlobalArgs, INVALID, OK, input, terminal};
+use super::{GlobalArgs, OK, input, terminal};
 use crate::config::credential_files;
 use crate::config::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
 
@@ -44,53 +44,38 @@ enum Command {
     },
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
-    let path = match &arguments.file {
-        Some(file) => file.clone(),
-        None => match only_file(global) {
-            Ok(file) => file,
-            Err(code) => return code,
-        },
-    };
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let path = arguments
+        .file
+        .clone()
+        .map_or_else(|| only_file(global), Ok)?;
     match &arguments.command {
-        Command::List => match existing(&path) {
-            Ok(file) => {
-                let names: String = file.names().map(|name| format!("{name}\n")).collect();
-                terminal::out_bytes(names.as_bytes())
-            }
-            Err(code) => code,
-        },
-        Command::Delete { user } => edit(&path, |file| {
-            if file.delete(user) {
-                Ok(())
-            } else {
-                Err(terminal::fail_with(format!("user {user:?} not found")))
-            }
+        Command::List => {
+            let file = existing(&path)?;
+            let names: String = file.names().map(|name| format!("{name}\n")).collect();
+            Ok(terminal::out_bytes(names.as_bytes()))
+        }
+        Command::Delete { user } => edit(&path, |file| match file.delete(user) {
+            true => Ok(()),
+            false => Err(terminal::fail_with(format!("user {user:?} not found"))),
         }),
         #[cfg(feature = "scram")]
         Command::Set { user, scram: true } => set(&path, user, HashScheme::Scram),
         Command::Set { user, .. } => set(&path, user, HashScheme::Argon2id),
-        Command::Verify { user } => {
-            let verified =
-                existing(&path).and_then(|file| Ok(file.verify(user, &read_password(false)?)));
-            match verified {
-                Ok(true) => OK,
-                Ok(false) => terminal::fail_with("wrong user name or password"),
-                Err(code) => code,
-            }
-        }
+        Command::Verify { user } => match existing(&path)?.verify(user, &read_password(false)?) {
+            true => Ok(OK),
+            false => Err(terminal::fail_with("wrong user name or password")),
+        },
     }
 }
 
 /// Reads the password first, so that the file is not locked while the user types.
-fn set(path: &Path, user: &str, scheme: HashScheme) -> u8 {
-    match read_password(true) {
-        Ok(password) => edit(path, |file| {
-            let set = file.set(user, &password, scheme);
-            set.map_err(|error| terminal::fail(&error))
-        }),
-        Err(code) => code,
-    }
+fn set(path: &Path, user: &str, scheme: HashScheme) -> Result<u8, u8> {
+    let password = read_password(true)?;
+    edit(path, |file| {
+        let result = file.set(user, &password, scheme);
+        result.map_err(|error| terminal::fail(&error))
+    })
 }
 
 /// Reads a password file that must exist.
@@ -117,24 +102,19 @@ fn read(path: &Path) -> Result<PasswordFile, u8> {
 }
 
 /// Reads, changes and saves the file under a lock.
-fn edit(path: &Path, change: impl FnOnce(&mut PasswordFile) -> Result<(), u8>) -> u8 {
-    let _lock = match PasswordFile::lock(path) {
-        Ok(lock) => lock,
-        Err(error) => return terminal::fail_with(format!("{}: {error}", path.display())),
-    };
-    let changed = read(path).and_then(|mut file| {
-        change(&mut file)?;
-        file.save(path).map_err(|error| terminal::fail(&error))
-    });
-    changed.err().unwrap_or(OK)
+fn edit(path: &Path, change: impl FnOnce(&mut PasswordFile) -> Result<(), u8>) -> Result<u8, u8> {
+    let _lock = PasswordFile::lock(path)
+        .map_err(|error| terminal::fail_with(format!("{}: {error}", path.display())))?;
+    let mut file = read(path)?;
+    change(&mut file)?;
+    file.save(path).map_err(|error| terminal::fail(&error))?;
+    Ok(OK)
 }
 
 /// Returns the configuration's only password file, which need not exist yet.
 fn only_file(global: &GlobalArgs) -> Result<PathBuf, u8> {
-    let files = credential_files(&input(global.file())).map_err(|report| {
-        terminal::report(&report);
-        INVALID
-    })?;
+    let files =
+        credential_files(&input(global.file())).map_err(|errors| terminal::invalid(&errors))?;
     match &files[..] {
         [file] => Ok(file.clone()),
         [] => Err(terminal::fail_with(
@@ -157,8 +137,7 @@ fn read_password(new: bool) -> Result<Zeroizing<String>, u8> {
             let second =
                 Zeroizing::new(rpassword::prompt_password("Repeat password: ").map_err(io)?);
             if first != second {
-                terminal::fail_with("the passwords do not match");
-                return Err(FAILED);
+                return Err(terminal::fail_with("the passwords do not match"));
             }
         }
         return Ok(first);

@@ -10,15 +10,11 @@ use super::{GlobalArgs, INVALID, terminal};
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    at: AdminArgs,
+    admin: AdminArgs,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
-    reload(global, &arguments.at).unwrap_or_else(|code| code)
-}
-
-fn reload(global: &GlobalArgs, admin: &AdminArgs) -> Result<u8, u8> {
-    let client = AdminClient::new(global, admin)?;
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let client = AdminClient::new(global, &arguments.admin)?;
     match client.try_json(Method::Post(""), "/api/v1/reload")? {
         Ok(result) => Ok(terminal::out(describe(&result))),
         Err(problem) => {

@@ -7,12 +7,12 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{FAILED, GlobalArgs, INVALID, OK, USAGE, dead_letter, terminal};
+use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    at: AdminArgs,
+    admin: AdminArgs,
     #[command(subcommand)]
     command: Command,
 }
@@ -77,14 +77,11 @@ struct Test {
     user: Option<String>,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
-    let client = match AdminClient::new(global, &arguments.at) {
-        Ok(client) => client,
-        // This command does not validate the configuration; it only failed to find the gateway.
-        Err(INVALID) => return FAILED,
-        Err(code) => return code,
-    };
-    let result = match &arguments.command {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    // This command does not validate the configuration; it can only fail to find the gateway.
+    let client = AdminClient::new(global, &arguments.admin)
+        .map_err(|code| if code == INVALID { FAILED } else { code })?;
+    match &arguments.command {
         Command::List { json } => list_all(&client, *json),
         Command::Show { name } => client
             .json(Method::Get, &route_path(name, ""))
@@ -107,8 +104,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
                 .map(|result| terminal::out(dead_letter::summary(&result, "replay")))
         }
         Command::Dead(command) => dead_letter::run(&client, command),
-    };
-    result.unwrap_or_else(|code| code)
+    }
 }
 
 /// Returns the API path of a route.
@@ -131,7 +127,8 @@ fn line(route: &Value) -> String {
     let dropped: u64 = dropped.map_or(0, |causes| causes.values().filter_map(Value::as_u64).sum());
     let reason = super::status::route_reason(route);
     format!(
-        "{} {}{reason}, received {}, delivered {}, dead lettered {}, queued {}, dropped {dropped}{}",
+        "{} {}{reason}, received {}, delivered {}, dead lettered {}, queued {}, dropped \
+         {dropped}{}",
         sanitize(&route["name"]),
         sanitize(&route["state"]),
         count("received"),
@@ -155,8 +152,9 @@ fn test(client: &AdminClient, test: &Test) -> Result<u8, u8> {
     let mut headers = Vec::new();
     for pair in &test.meta {
         let Some((name, value)) = pair.split_once('=') else {
-            terminal::fail_with(format!("invalid --meta {pair:?}: expected NAME=VALUE"));
-            return Err(USAGE);
+            return Err(terminal::usage(format!(
+                "invalid --meta {pair:?}: expected NAME=VALUE"
+            )));
         };
         headers.push([name, value]);
     }

@@ -6,7 +6,7 @@ use clap::Args;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::{FAILED, GlobalArgs, INVALID, input, terminal};
+use super::{GlobalArgs, input, terminal};
 use crate::config::{Config, load};
 use crate::process::sockets::Sockets;
 use crate::process::{self, ExitReport, Inherited, ServiceManager, Started};
@@ -18,34 +18,26 @@ pub(super) struct Arguments {
     allow_overcommit: bool,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
     let mut input = input(global.file());
     input.allow_overcommit = arguments.allow_overcommit;
-    let (config, report) = match load(&input) {
-        Ok(loaded) => loaded,
-        Err(report) => {
-            terminal::report(&report);
-            return INVALID;
-        }
-    };
-    if let Err(code) = global.start_logging(&config.telemetry) {
-        return code;
-    }
+    let (config, report) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
+    global.start_logging(&config.telemetry)?;
     for warning in report.iter() {
-        tracing::warn!(code = warning.code, path = %warning.path, line = warning.line, "{}", warning.message);
+        tracing::warn!(
+            code = warning.code, path = %warning.path, line = warning.line,
+            "{}", warning.message
+        );
     }
     // These modify the environment, which is only safe while there is one thread.
     let inherited = Inherited {
         sockets: Sockets::from_environment(),
         manager: ServiceManager::from_environment(),
     };
-    let runtime = match runtime(&config) {
-        Ok(runtime) => runtime,
-        Err(code) => return code,
-    };
+    let runtime = runtime(&config)?;
     let stop = CancellationToken::new();
     let running = process::start_with(config, inherited, stop, |_: Started| {});
-    finish(&block_on(runtime, running))
+    Ok(finish(&block_on(runtime, running)))
 }
 
 /// Creates the async runtime.
@@ -54,10 +46,10 @@ pub(super) fn runtime(config: &Config) -> Result<Runtime, u8> {
     if config.gateway.worker_threads.get() > 0 {
         builder.worker_threads(config.gateway.worker_threads.get());
     }
-    builder.enable_all().build().map_err(|error| {
-        terminal::fail_with(format!("failed to start the async runtime: {error}"));
-        FAILED
-    })
+    builder
+        .enable_all()
+        .build()
+        .map_err(|error| terminal::fail_with(format!("failed to start the async runtime: {error}")))
 }
 
 /// How long blocking file operations may continue after the gateway has stopped.

@@ -12,7 +12,7 @@ use super::{GlobalArgs, terminal};
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    at: AdminArgs,
+    admin: AdminArgs,
     /// List only the sessions on this listener.
     #[arg(long, value_name = "NAME")]
     listener: Option<String>,
@@ -44,13 +44,12 @@ enum Command {
     },
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
-    let result =
-        AdminClient::new(global, &arguments.at).and_then(|client| match arguments.command {
-            None => list(&client, arguments),
-            Some(Command::End { number, purge }) => end(&client, number, purge),
-        });
-    result.unwrap_or_else(|code| code)
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let client = AdminClient::new(global, &arguments.admin)?;
+    match arguments.command {
+        None => list(&client, arguments),
+        Some(Command::End { number, purge }) => end(&client, number, purge),
+    }
 }
 
 fn list(client: &AdminClient, arguments: &Arguments) -> Result<u8, u8> {

@@ -14,7 +14,7 @@ use super::{GlobalArgs, NOT_READY, OK, terminal};
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
-    at: AdminArgs,
+    admin: AdminArgs,
     /// Report readiness by exit code only: 0 ready, 8 not ready, 7 unreachable.
     #[arg(long, conflicts_with_all = ["live", "json"])]
     ready: bool,
@@ -29,22 +29,19 @@ pub(super) struct Arguments {
     watch: bool,
 }
 
-pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
-    let client = match AdminClient::new(global, &arguments.at) {
-        Ok(client) => client,
-        Err(code) => return code,
-    };
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let client = AdminClient::new(global, &arguments.admin)?;
     if arguments.live || arguments.ready {
         let path = if arguments.live { "/livez" } else { "/readyz" };
-        return match client.get(path) {
+        return Ok(match client.get(path) {
             Ok(HttpResponse { status: 200, .. }) => OK,
             Ok(HttpResponse { status: 503, .. }) => NOT_READY,
             Ok(response) => client.report_status(&response),
             Err(error) => client.report_unreachable(&error),
-        };
+        });
     }
     if !arguments.watch {
-        return print_once(&client, arguments.json);
+        return Ok(print_once(&client, arguments.json));
     }
     loop {
         if std::io::stdout().is_terminal() {
@@ -53,7 +50,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
         }
         let code = print_once(&client, false);
         if !matches!(code, OK | NOT_READY) {
-            return code;
+            return Err(code);
         }
         #[expect(clippy::disallowed_methods, reason = "the command is single-threaded")]
         std::thread::sleep(Duration::from_secs(1));
@@ -225,9 +222,12 @@ mod tests {
             "status": {
                 "name": "plant-7", "state": "draining", "version": "0.2.0", "uptime_seconds": 3661,
                 "fingerprint": "sha256:ab",
-                "listeners": [{ "name": "peers", "protocol": "weida", "address": "127.0.0.1:7443" }],
+                "listeners": [
+                    { "name": "peers", "protocol": "weida", "address": "127.0.0.1:7443" },
+                ],
                 "routes": [{
-                    "name": "in", "state": "retrying", "reason": "not\u{1b}connected", "received": 5,
+                    "name": "in", "state": "retrying", "reason": "not\u{1b}connected",
+                    "received": 5,
                     "delivered": 2, "dead_lettered": 3, "dead_letters": 4, "queued": 1,
                     "in_flight": 0, "dropped": { "queue_full": 1, "loop": 1 },
                 }],
@@ -235,7 +235,8 @@ mod tests {
         });
         assert_eq!(
             render(&detail),
-            "not ready draining\nname      plant-7\nstate     draining\nversion   0.2.0\nup        1h 1m 1s\n\
+            "not ready draining\nname      plant-7\nstate     draining\nversion   0.2.0\n\
+             up        1h 1m 1s\n\
              key       sha256:ab\nlistener  peers (weida) 127.0.0.1:7443\n\
              route     in retrying (notconnected), received 5, delivered 2, dead lettered 3, \
              queued 1, in flight 0, dropped 2, stored dead letters 4\n"

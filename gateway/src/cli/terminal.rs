@@ -5,7 +5,7 @@ use std::io::Write as _;
 
 use weida_bridge::config::Diagnostics;
 
-use super::{FAILED, OK, USAGE};
+use super::{FAILED, INVALID, OK, USAGE};
 use crate::telemetry::logging::use_color;
 
 /// Prints one line of a result.
@@ -59,6 +59,12 @@ pub(super) fn fail_with(text: impl Display) -> u8 {
 pub(super) fn usage(text: impl Display) -> u8 {
     fail_with(text);
     USAGE
+}
+
+/// Prints the diagnostics of an invalid configuration, and returns its exit code.
+pub(super) fn invalid(diagnostics: &Diagnostics) -> u8 {
+    report(diagnostics);
+    INVALID
 }
 
 /// Prints diagnostics and their number.

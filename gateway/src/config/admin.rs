@@ -17,8 +17,8 @@ use super::{Role, parse_tokens};
 const DEFAULT_ADDRESS: SocketAddr =
     SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 7480);
 const MIN_TOKEN_BYTES: usize = 16;
-const ADD_TOKEN_HELP: &str = "run `(umask 077; openssl rand -hex 32 > admin.token)` beside this file, \
-    and add `token_file = \"admin.token\"` to `[admin]`";
+const ADD_TOKEN_HELP: &str = "run `(umask 077; openssl rand -hex 32 > admin.token)` \
+    beside this file, and add `token_file = \"admin.token\"` to `[admin]`";
 
 /// The HTTP server for the dashboard, the admin API, health checks and metrics.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]

@@ -1,5 +1,6 @@
 //! The token file of the admin API.
 
+use data_encoding::HEXLOWER_PERMISSIVE;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -83,12 +84,6 @@ fn split_line(line: &str) -> Option<(&str, [u8; 32])> {
 }
 
 fn parse_digest(hex: &str) -> Option<[u8; 32]> {
-    if hex.len() != 64 || !hex.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        return None;
-    }
-    let mut digest = [0; 32];
-    for (index, byte) in digest.iter_mut().enumerate() {
-        *byte = u8::from_str_radix(&hex[2 * index..][..2], 16).ok()?;
-    }
-    Some(digest)
+    let digest = HEXLOWER_PERMISSIVE.decode(hex.as_bytes()).ok()?;
+    digest.try_into().ok()
 }

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 use weida_bridge::engine::{DeadLetter, StoreUnavailable};
@@ -151,27 +152,23 @@ impl DeadLetterQueue {
         })
     }
 
-    fn index(&self) -> MutexGuard<'_, DeadLetterIndex> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the number of dead letters and their total payload size in bytes.
     #[must_use]
     pub fn size(&self) -> (usize, u64) {
-        let index = self.index();
+        let index = self.index.lock();
         (index.rows.len(), index.bytes)
     }
 
     /// Returns how many dead letters were evicted for newer ones.
     #[must_use]
     pub fn evicted(&self) -> u64 {
-        self.index().evicted
+        self.index.lock().evicted
     }
 
     /// Returns when a dead letter was last evicted.
     #[must_use]
     pub fn last_eviction(&self) -> Option<Instant> {
-        self.index().last_eviction
+        self.index.lock().last_eviction
     }
 
     /// Stores a dead letter, and removes the message's `spool_row` in the same write.
@@ -193,7 +190,7 @@ impl DeadLetterQueue {
             at: self.store.clock.millis(now),
         };
         let (number, evicted) = {
-            let mut index = self.index();
+            let mut index = self.index.lock();
             let (number, usage) = (index.next, index.usage(&row));
             let evicted = index.evict_for(usage.bytes, bounds);
             let evicted = evicted.ok_or(StoreUnavailable)?;
@@ -213,7 +210,7 @@ impl DeadLetterQueue {
             batch = batch.delete(key);
         }
         let written = self.store.write_or_move(batch, is_move).await;
-        let mut index = self.index();
+        let mut index = self.index.lock();
         if written.is_err() {
             index.remove(number);
             for (number, usage) in evicted {
@@ -236,33 +233,6 @@ impl DeadLetterQueue {
         Ok(())
     }
 
-    /// Returns up to `limit` dead letters with numbers above `after`.
-    ///
-    /// # Errors
-    /// Fails if the store cannot be read.
-    pub async fn list(
-        &self,
-        after: Option<u64>,
-        limit: usize,
-    ) -> Result<Vec<StoredDeadLetter>, StoreError> {
-        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let numbers: Vec<u64> = {
-            let index = self.index();
-            let rows = index.rows.range((from, Bound::Unbounded)).take(limit);
-            rows.map(|(number, _)| *number).collect()
-        };
-        let mut dead_letters = Vec::with_capacity(numbers.len());
-        for number in numbers {
-            // Skip an entry that was removed in the meantime or cannot be decoded.
-            dead_letters.extend(
-                self.read(number)
-                    .await?
-                    .map(|row| StoredDeadLetter::new(number, row)),
-            );
-        }
-        Ok(dead_letters)
-    }
-
     /// Returns one dead letter.
     ///
     /// # Errors
@@ -276,7 +246,7 @@ impl DeadLetterQueue {
     #[must_use]
     pub fn number_after(&self, after: Option<u64>) -> Option<u64> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-        let index = self.index();
+        let index = self.index.lock();
         let mut rows = index.rows.range((from, Bound::Unbounded));
         rows.next().map(|(number, _)| *number)
     }
@@ -284,12 +254,12 @@ impl DeadLetterQueue {
     /// Returns the numbers of all dead letters.
     #[must_use]
     pub fn numbers(&self) -> Vec<u64> {
-        self.index().rows.keys().copied().collect()
+        self.index.lock().rows.keys().copied().collect()
     }
 
     /// Returns whether a dead letter exists and has its payload.
     pub(crate) fn can_replay(&self, number: u64) -> bool {
-        let index = self.index();
+        let index = self.index.lock();
         index
             .rows
             .get(&number)
@@ -297,7 +267,7 @@ impl DeadLetterQueue {
     }
 
     pub(crate) async fn read(&self, number: u64) -> Result<Option<DeadLetterRow>, StoreError> {
-        if !self.index().rows.contains_key(&number) {
+        if !self.index.lock().rows.contains_key(&number) {
             return Ok(None);
         }
         let key = Table::DeadLetter.key(self.store.hash, number);
@@ -325,12 +295,12 @@ impl DeadLetterQueue {
 
     /// Removes a dead letter from the index while it is replayed. Its row remains in the store.
     pub(crate) fn unindex(&self, number: u64) -> Option<DeadLetterUsage> {
-        self.index().remove(number)
+        self.index.lock().remove(number)
     }
 
     /// Undoes [`unindex`](Self::unindex).
     pub(crate) fn restore(&self, number: u64, usage: DeadLetterUsage) {
-        self.index().insert(number, usage);
+        self.index.lock().insert(number, usage);
     }
 
     pub(crate) async fn remove_rows(&self, numbers: Vec<u64>) {

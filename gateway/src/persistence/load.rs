@@ -1,10 +1,11 @@
 //! Recovers route data from the store at startup, and hands each route its storage.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -169,7 +170,7 @@ impl Persistence {
             route_hash(route.as_str()),
             tenant.and_then(|name| self.quotas.get(name)),
         );
-        let mut routes = self.routes();
+        let mut routes = self.routes.lock();
         let previous = routes.quotas.get(&key);
         if previous.map(Arc::as_ptr) == quota.map(Arc::as_ptr) {
             return;
@@ -195,10 +196,6 @@ impl Persistence {
         routes.quotas.insert(key, Arc::clone(quota));
     }
 
-    fn routes(&self) -> MutexGuard<'_, RouteData> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn route_store(&self, routes: &mut RouteData, route: &RouteId) -> Arc<ScopedStore> {
         let entry = routes.stores.entry(route_hash(route.as_str()));
         let store = entry.or_insert_with(|| {
@@ -211,9 +208,9 @@ impl Persistence {
 
     /// Returns the storage for a route's engine. Only one engine of a name may have the spool.
     pub(crate) fn route(&self, route: &RouteId, with_spool: bool) -> Arc<RouteStorage> {
-        let shelf = self.route_store(&mut self.routes(), route);
+        let store = self.route_store(&mut self.routes.lock(), route);
         Arc::new(RouteStorage {
-            store: shelf,
+            store: store,
             spool: with_spool.then(|| self.spool(route)),
             dead_letters: self.dead_letters(route),
             history: self.history(route),
@@ -224,7 +221,7 @@ impl Persistence {
 
     fn spool(&self, route: &RouteId) -> Arc<Spool> {
         let key = route_hash(route.as_str());
-        let mut routes = self.routes();
+        let mut routes = self.routes.lock();
         let spool = routes.recovered.get_mut(&key);
         let spool = spool.map_or_else(RecoveredSpool::default, |recovered| {
             std::mem::take(&mut recovered.spool)
@@ -255,7 +252,7 @@ impl Persistence {
     /// Returns the dead-letter queue of a route.
     fn dead_letters(&self, route: &RouteId) -> Arc<DeadLetterQueue> {
         let key = route_hash(route.as_str());
-        let mut routes = self.routes();
+        let mut routes = self.routes.lock();
         if let Some(dead_letters) = routes.dead_letters.get(&key) {
             return Arc::clone(dead_letters);
         }
@@ -275,7 +272,7 @@ impl Persistence {
     fn history(&self, route: &RouteId) -> Option<Arc<ReplayHistory>> {
         let replay_window = self.replay_window?;
         let key = route_hash(route.as_str());
-        let mut routes = self.routes();
+        let mut routes = self.routes.lock();
         if let Some(history) = routes.histories.get(&key) {
             return Some(Arc::clone(history));
         }
@@ -301,7 +298,8 @@ impl Persistence {
             for (key, value) in rows {
                 range = range.after(&key);
                 let route = table.parse(&key).map(|(route, _)| route);
-                let history = route.and_then(|route| self.routes().histories.get(&route).cloned());
+                let history =
+                    route.and_then(|route| self.routes.lock().histories.get(&route).cloned());
                 match (route, history) {
                     (Some(route), Some(_)) if self.quotas.is_empty() => {
                         // Skip the rest of this route.
@@ -328,7 +326,7 @@ impl Persistence {
         let count = |recovered: &RecoveredRoute| {
             recovered.spool.messages + recovered.dead_letters.rows.len() as u64
         };
-        let routes = self.routes();
+        let routes = self.routes.lock();
         let stored = routes
             .recovered
             .values()
@@ -340,7 +338,7 @@ impl Persistence {
 
     /// Logs the stored messages of each route that is not running. They stay in the store.
     pub fn log_orphans(&self, disabled: &[crate::config::RouteConfig]) {
-        for recovered in self.routes().recovered.values() {
+        for recovered in self.routes.lock().recovered.values() {
             let (messages, dead_letter_count) =
                 (recovered.spool.messages, recovered.dead_letters.rows.len());
             let is_disabled = disabled

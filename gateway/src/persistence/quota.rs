@@ -2,9 +2,11 @@
 //! routes.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use smart_default::SmartDefault;
 use tokio::time::Instant;
 use weida_bridge::StoreError;
 use weida_bridge::store::Batch;
@@ -16,8 +18,9 @@ use super::spool::Spool;
 
 /// Tracks whether a writer is blocked on store space. A blocked writer retries at least once a
 /// second, so a recent rejection implies one.
-#[derive(Debug)]
+#[derive(Debug, SmartDefault)]
 pub(crate) struct SpaceShortage {
+    #[default(Instant::now())]
     start: Instant,
     /// Time of the last rejected write, in milliseconds after `start` plus one. Zero means never.
     last_rejection: AtomicU64,
@@ -33,15 +36,6 @@ impl SpaceShortage {
         let last_rejection = self.last_rejection.load(Ordering::Relaxed);
         let since = self.start.elapsed().as_millis();
         last_rejection > 0 && since < u128::from(last_rejection) + SHORTAGE_DURATION.as_millis()
-    }
-}
-
-impl Default for SpaceShortage {
-    fn default() -> Self {
-        Self {
-            start: Instant::now(),
-            last_rejection: AtomicU64::new(0),
-        }
     }
 }
 
@@ -85,23 +79,19 @@ impl TenantQuota {
     }
 
     pub(crate) fn join(&self, route: RouteHash, member: QuotaMember) {
-        let mut members = self.members();
+        let mut members = self.members.lock();
         members.retain(|(_, member)| member.stored_bytes().is_some());
         members.push((route, member));
     }
 
     /// Stops counting a route toward this quota.
     pub(crate) fn leave(&self, route: RouteHash) {
-        self.members().retain(|(hash, _)| *hash != route);
+        self.members.lock().retain(|(hash, _)| *hash != route);
     }
 
     /// Returns the tracker of writes that this quota rejected.
     pub(crate) const fn shortage(&self) -> &SpaceShortage {
         &self.shortage
-    }
-
-    fn members(&self) -> MutexGuard<'_, Vec<(RouteHash, QuotaMember)>> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Checks that `batch` fits, and records a shortage if it does not.
@@ -117,7 +107,7 @@ impl TenantQuota {
     /// # Errors
     /// Same as [`Self::admit`].
     pub(crate) fn fits(&self, batch: &Batch) -> Result<(), StoreError> {
-        let members = self.members();
+        let members = self.members.lock();
         let used: u64 = members
             .iter()
             .filter_map(|(_, member)| member.stored_bytes())

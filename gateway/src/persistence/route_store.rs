@@ -192,7 +192,10 @@ impl ScopedStore {
                 Ok(rows) => return Some(rows),
                 Err(StoreError::Closed) => return None,
                 Err(error) => {
-                    warn!(code = "RTE004", route = %self.route, err = %error, "failed to read from the store");
+                    warn!(
+                        code = "RTE004", route = %self.route, err = %error,
+                        "failed to read from the store"
+                    );
                 }
             }
             backoff.wait().await;

@@ -39,7 +39,7 @@ pub(crate) struct MessageRow {
     pub(crate) route: String,
     #[serde(rename = "t")]
     pub(crate) topic: String,
-    /// The syntax of `topic`. Version 0.2 wrote none: its topics are in weida syntax, and are
+    /// The syntax of `topic`. Earlier builds wrote none: their topics are in weida syntax, and are
     /// already mapped if the route's destination is weida.
     #[serde(rename = "y", default, skip_serializing_if = "Option::is_none")]
     syntax: Option<Cow<'static, str>>,

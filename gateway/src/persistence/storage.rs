@@ -37,7 +37,7 @@ pub(crate) struct StorageSettings {
     /// The route that carries dead letters to another destination. Those that it does not deliver
     /// are stored.
     pub(crate) forward: Option<RouteEnds>,
-    /// Whether the destination is weida, for rows that version 0.2 wrote.
+    /// Whether the destination is weida, for rows that earlier builds wrote.
     pub(crate) to_weida: bool,
 }
 

@@ -4,44 +4,55 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use weida_bridge::store::{
-    Batch, CommitToken, KeyRange, MemoryStore, StoreStats, SwapResult, Write,
-};
+use weida_bridge::store::{Batch, CommitToken, KeyRange, MemoryStore, StoreStats, Write};
 use weida_bridge::{BoxFuture, Store, StoreError};
 
-/// An in-memory store whose disk can be made full. Clones share their contents.
-#[derive(Clone, Debug)]
-pub(crate) struct FaultyStore(Arc<(MemoryStore, AtomicBool)>);
+use super::{DeadLetterQueue, StoredDeadLetter};
+
+/// A shared store whose disk can be made full.
+#[derive(Debug)]
+pub(crate) struct FaultyStore<S: ?Sized = MemoryStore> {
+    inner: Arc<S>,
+    is_full: Arc<AtomicBool>,
+}
+
+impl<S: ?Sized> FaultyStore<S> {
+    pub(crate) fn wrap(inner: Arc<S>) -> Self {
+        let is_full = Arc::default();
+        Self { inner, is_full }
+    }
+}
 
 impl FaultyStore {
     pub(crate) fn new() -> Self {
-        let store = MemoryStore::new(u64::MAX, u64::MAX);
-        Self(Arc::new((store, AtomicBool::new(false))))
+        Self::wrap(Arc::new(MemoryStore::new(u64::MAX, u64::MAX)))
     }
 
     /// Sets whether the disk is full. A full disk still accepts deletions.
     pub(crate) fn set_full(&self, full: bool) {
-        self.0.1.store(full, Ordering::SeqCst);
+        self.is_full.store(full, Ordering::SeqCst);
     }
 
     pub(crate) fn store(&self) -> Arc<dyn Store> {
-        Arc::new(self.clone())
+        Arc::new(Self {
+            inner: Arc::clone(&self.inner),
+            is_full: Arc::clone(&self.is_full),
+        })
     }
 
     /// Returns the number of rows in a table.
     pub(crate) async fn rows(&self, table: u8) -> usize {
-        let rows = self.0.0.scan(KeyRange::prefix(vec![table]), usize::MAX);
+        let rows = self.inner.scan(KeyRange::prefix(vec![table]), usize::MAX);
         rows.await.unwrap().len()
     }
 
     /// Flips a bit in the first row of a table.
     pub(crate) async fn damage_first(&self, table: u8) {
         let range = KeyRange::prefix(vec![table]);
-        for (key, value) in self.0.0.scan(range, 1).await.unwrap() {
+        for (key, value) in self.inner.scan(range, 1).await.unwrap() {
             let mut value = value.to_vec();
             value[1] ^= 1;
-            self.0
-                .0
+            self.inner
                 .put(key, value.into())
                 .await
                 .unwrap()
@@ -51,18 +62,9 @@ impl FaultyStore {
     }
 }
 
-impl Store for FaultyStore {
+impl<S: Store + ?Sized> Store for FaultyStore<S> {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
-        self.0.0.get(key)
-    }
-
-    fn compare_and_set(
-        &self,
-        key: Bytes,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
-        self.0.0.compare_and_set(key, expected, new)
+        self.inner.get(key)
     }
 
     fn scan(
@@ -70,7 +72,7 @@ impl Store for FaultyStore {
         range: KeyRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
-        self.0.0.scan(range, limit)
+        self.inner.scan(range, limit)
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
@@ -78,7 +80,7 @@ impl Store for FaultyStore {
             .writes()
             .iter()
             .any(|write| matches!(write, Write::Put(..)));
-        if puts && batch.grace() == 0 && self.0.1.load(Ordering::SeqCst) {
+        if puts && batch.grace() == 0 && self.is_full.load(Ordering::SeqCst) {
             let full = StoreError::DiskFull {
                 free_bytes: 0,
                 min_free_bytes: 1,
@@ -88,15 +90,20 @@ impl Store for FaultyStore {
         Box::pin(async move {
             // Yield like a real disk would, so that other tasks interleave.
             tokio::task::yield_now().await;
-            self.0.0.batch(batch).await
+            self.inner.batch(batch).await
         })
     }
 
-    fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        self.0.0.commit()
-    }
-
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
-        self.0.0.stats()
+        self.inner.stats()
     }
+}
+
+/// Returns all dead letters of a queue, oldest first.
+pub(crate) async fn list(queue: &DeadLetterQueue) -> Vec<StoredDeadLetter> {
+    let mut all = Vec::new();
+    for number in queue.numbers() {
+        all.extend(queue.get(number).await.unwrap());
+    }
+    all
 }

@@ -90,12 +90,16 @@ pub(super) async fn run(
                 SignalAction::Reload => {
                     requested.get_or_insert_default();
                 }
-                SignalAction::Drain(signal) => return requested_by(signal, ShutdownRequest::Drain(None)),
+                SignalAction::Drain(signal) => {
+                    return requested_by(signal, ShutdownRequest::Drain(None));
+                }
                 SignalAction::Quit => return requested_by("SIGQUIT", ShutdownRequest::Quit),
             },
             Some(command) = next_command(&mut commands) => match command {
                 Command::Reload(waiter) => requested.get_or_insert_default().push(waiter),
-                Command::Drain { timeout } => return requested_by("drain", ShutdownRequest::Drain(timeout)),
+                Command::Drain { timeout } => {
+                    return requested_by("drain", ShutdownRequest::Drain(timeout));
+                }
             },
             preparation = prepared(&mut reload) => {
                 let Some(reload) = reload.take() else { continue };
@@ -106,7 +110,8 @@ pub(super) async fn run(
                 }
             }
             _ = file_checks.tick() => {
-                reload.get_or_insert_with(|| PendingReload::start(gateway, Trigger::Timer, Vec::new()));
+                let check = || PendingReload::start(gateway, Trigger::Timer, Vec::new());
+                reload.get_or_insert_with(check);
             }
             now = ticks.tick() => {
                 let state = &gateway.state;
@@ -116,9 +121,13 @@ pub(super) async fn run(
                 state.sample(now);
                 logging::tick(now);
                 counters.check(state, &gateway.config, now);
-                if let Some(broker) = state.pending_broker().filter(|_| now >= start + STRICT_START_TIMEOUT) {
+                let is_overdue = now >= start + STRICT_START_TIMEOUT;
+                if let Some(broker) = state.pending_broker().filter(|_| is_overdue) {
                     let err = broker.reason.as_deref();
-                    error!(code = "LIF013", broker = &*broker.name, err, "broker unreachable at startup");
+                    error!(
+                        code = "LIF013", broker = &*broker.name, err,
+                        "broker unreachable at startup"
+                    );
                     failed.cancel();
                 }
             }

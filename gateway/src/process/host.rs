@@ -15,7 +15,7 @@ const SPARE_FILES: u64 = 64;
 
 /// Raises the limit of open files as far as the system allows, and warns if that is too low.
 pub(super) fn raise_open_files(config: &Config) {
-    let wanted = config.settings.limits.max_sessions.as_u64() + SPARE_FILES;
+    let required = config.settings.limits.max_sessions.as_u64() + SPARE_FILES;
     let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     if limit.current != limit.maximum {
         limit.current = limit.maximum;
@@ -25,10 +25,12 @@ pub(super) fn raise_open_files(config: &Config) {
         }
     }
     let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-    if let Some(limit) = limit.filter(|limit| *limit < wanted) {
+    if let Some(limit) = limit.filter(|limit| *limit < required) {
         warn!(
             code = "LIF008",
-            limit, wanted, "open file limit is too low for max_sessions"
+            limit,
+            wanted = required,
+            "open file limit is too low for max_sessions"
         );
     }
 }
@@ -43,7 +45,10 @@ pub(super) struct DataDir {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DataDirError {
     /// Another process holds the lock.
-    #[error("{} is locked by another process: another weida-gateway is using this `gateway.data_dir`", path.display())]
+    #[error(
+        "{} is locked by another process: another weida-gateway is using this `gateway.data_dir`",
+        path.display()
+    )]
     Locked {
         /// The lock file.
         path: PathBuf,

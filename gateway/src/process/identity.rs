@@ -22,13 +22,19 @@ pub enum IdentityError {
         path: PathBuf,
     },
     /// The file does not exist.
-    #[error("{} does not exist; create it with `identity init`, or start the gateway once", path.display())]
+    #[error(
+        "{} does not exist; create it with `identity init`, or start the gateway once",
+        path.display()
+    )]
     Missing {
         /// The file.
         path: PathBuf,
     },
     /// The file cannot be opened.
-    #[error("cannot read {}; it must be readable by the user that runs the gateway", path.display())]
+    #[error(
+        "cannot read {}; it must be readable by the user that runs the gateway",
+        path.display()
+    )]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -36,7 +42,11 @@ pub enum IdentityError {
         source: std::io::Error,
     },
     /// All users can read the key.
-    #[error("key file {} is world-readable: run `chmod o-rwx` on it, or generate a new key if it may have leaked", path.display())]
+    #[error(
+        "key file {} is world-readable: run `chmod o-rwx` on it, or generate a new key if it may \
+         have leaked",
+        path.display()
+    )]
     Exposed {
         /// The file.
         path: PathBuf,

@@ -289,7 +289,9 @@ async fn run(
     state.audit().close();
     match failed.is_cancelled() {
         true => Err(RunError::fatal(
-            "a listener stopped, a task panicked or a broker was unreachable; see the log for details".into(),
+            "a listener stopped, a task panicked or a broker was unreachable; see the log for \
+             details"
+                .into(),
         )),
         false => Ok(report),
     }
@@ -337,7 +339,10 @@ async fn start_topology(
     let mut prepared = prepared.map_err(fatal)??;
     persistence.log_orphans(&config.disabled_routes);
     if let Err(error) = persistence.prune_histories().await {
-        warn!(code = "RTE013", err = %error, "failed to delete the replay history of removed routes");
+        warn!(
+            code = "RTE013", err = %error,
+            "failed to delete the replay history of removed routes"
+        );
     }
     prepared.open().await?;
     topology.commit(prepared).await;

@@ -231,7 +231,7 @@ impl Gateway {
         for diagnostic in diagnostics.iter().take(MAX_LOGGED) {
             warn!(
                 code = "LIF022",
-                diagnostic = diagnostic.code,
+                finding = diagnostic.code,
                 at = %format_args!("{}:{}", diagnostic.file, diagnostic.line),
                 path = %diagnostic.path,
                 "reload rejected: {}",

@@ -9,7 +9,7 @@ use weida_bridge::{Store, StoreError};
 
 use crate::config::{Config, StoreEngine};
 use crate::persistence::Persistence;
-use crate::store::{self, OpenError, StoreMetrics};
+use crate::store::{self, OpenError};
 
 /// The open store.
 #[derive(Debug)]
@@ -31,8 +31,8 @@ pub(super) async fn open(
 ) -> Result<Storage, OpenError> {
     let is_durable = config.store.engine != StoreEngine::Memory;
     let to_error = |error| store::open_error(&config.store, error);
-    let (settings, meter) = (config.store.clone(), StoreMetrics::new(metrics));
-    let opened = spawn_blocking(move || store::open_metered(&settings, meter)).await;
+    let (settings, metrics) = (config.store.clone(), metrics.clone());
+    let opened = spawn_blocking(move || store::open(&settings, &metrics)).await;
     let store = opened.unwrap_or_else(|panic| Err(to_error(StoreError::Io(panic.into()))))?;
     let routes = Persistence::load(Arc::clone(&store), failed)
         .await

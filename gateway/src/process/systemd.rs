@@ -40,7 +40,10 @@ impl ServiceManager {
 
     fn new(name: &OsStr, has_watchdog: bool) -> Self {
         let socket = connect(name).inspect_err(|error| {
-            warn!(code = "LIF030", err = %error, socket = ?name, "cannot notify the service manager");
+            warn!(
+                code = "LIF030", err = %error, socket = ?name,
+                "cannot notify the service manager"
+            );
         });
         Self {
             socket: socket.ok(),

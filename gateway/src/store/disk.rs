@@ -9,14 +9,12 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
-use weida_bridge::store::{
-    Batch, CommitToken, KeyRange, MemoryStore, StoreStats, SwapResult, Write,
-};
+use weida_bridge::store::{Batch, CommitToken, KeyRange, MemoryStore, StoreStats, Write};
 use weida_bridge::{BoxFuture, Store, StoreError};
 
 use super::StoreMetrics;
 use super::engine::Engine;
-use super::writer::{self, Operation, Request, WriteResult, WriterConfig};
+use super::writer::{self, Request, WriterConfig};
 
 /// Maximum bytes queued for the writer thread. Further writers wait.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
@@ -62,14 +60,14 @@ impl<E: Engine> DiskStore<E> {
         })
     }
 
-    async fn submit(&self, operation: Operation, bytes: usize) -> Result<WriteResult, StoreError> {
-        let cost = (bytes + REQUEST_OVERHEAD_BYTES).min(MAX_QUEUED_BYTES);
+    async fn submit(&self, batch: Batch) -> Result<(), StoreError> {
+        let cost = (batch.bytes() + REQUEST_OVERHEAD_BYTES).min(MAX_QUEUED_BYTES);
         let cost = u32::try_from(cost).expect("the queue is smaller than 4 GiB");
         let permit = Arc::clone(&self.capacity).acquire_many_owned(cost).await;
         let permit = permit.map_err(|_| StoreError::Closed)?;
         let (reply, result) = oneshot::channel();
         let request = Request {
-            operation,
+            batch,
             reply,
             arrived: Instant::now(),
             permit,
@@ -99,27 +97,6 @@ impl<E: Engine> Store for DiskStore<E> {
         Box::pin(self.read(move |engine| engine.get(&key)))
     }
 
-    fn compare_and_set(
-        &self,
-        key: Bytes,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
-        Box::pin(async move {
-            check_key_length(&key)?;
-            let bytes = [&expected, &new]
-                .into_iter()
-                .flatten()
-                .map(Bytes::len)
-                .sum::<usize>();
-            let operation = Operation::Swap { key, expected, new };
-            Ok(match self.submit(operation, bytes).await? {
-                WriteResult::Written => SwapResult::Done(CommitToken::ready()),
-                WriteResult::Differs(found) => SwapResult::Mismatch(found),
-            })
-        })
-    }
-
     fn scan(
         &self,
         range: KeyRange,
@@ -141,15 +118,7 @@ impl<E: Engine> Store for DiskStore<E> {
                 let (Write::Put(key, _) | Write::Delete(key)) = write;
                 check_key_length(key)?;
             }
-            let bytes = batch.bytes();
-            self.submit(Operation::Batch(batch), bytes).await?;
-            Ok(CommitToken::ready())
-        })
-    }
-
-    fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        Box::pin(async move {
-            self.submit(Operation::Sync, 0).await?;
+            self.submit(batch).await?;
             Ok(CommitToken::ready())
         })
     }

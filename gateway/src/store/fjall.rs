@@ -68,7 +68,8 @@ impl<D: JournalSync> Fjall<D> {
         };
         // fjall panics on some torn journals.
         let opened = catch_unwind(AssertUnwindSafe(open));
-        let damaged = "the fjall journal is damaged: restore a backup, or move the directory away to start with an empty store";
+        let damaged = "the fjall journal is damaged: restore a backup, or move the directory away \
+            to start with an empty store";
         let database = opened
             .map_err(|_panic| StoreError::Io(io::Error::new(io::ErrorKind::InvalidData, damaged)))?
             .map_err(store_error)?;

@@ -65,23 +65,9 @@ pub struct OpenError {
 ///
 /// # Errors
 /// Fails if the path cannot be used or the store has an incompatible format.
-pub fn open(settings: &Settings) -> Result<Arc<dyn Store>, OpenError> {
-    open_metered(settings, StoreMetrics::new(&MetricsScope::default()))
-}
-
-/// Like [`open`], and records metrics in `meter`.
-///
-/// # Errors
-/// Same as [`open`].
-pub fn open_metered(
-    settings: &Settings,
-    meter: Arc<StoreMetrics>,
-) -> Result<Arc<dyn Store>, OpenError> {
+pub fn open(settings: &Settings, metrics: &MetricsScope) -> Result<Arc<dyn Store>, OpenError> {
     let to_error = |source| open_error(settings, source);
-    let config = writer::WriterConfig {
-        meter,
-        ..writer::WriterConfig::new(settings)
-    };
+    let config = writer::WriterConfig::new(settings, metrics);
     Ok(match settings.engine {
         StoreEngine::Memory => Arc::new(MemoryStore::new(u64::MAX, settings.max_bytes)),
         StoreEngine::Redb => {

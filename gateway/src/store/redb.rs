@@ -3,8 +3,8 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use ::redb::{
@@ -12,6 +12,7 @@ use ::redb::{
     TableError,
 };
 use bytes::Bytes;
+use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use tokio::time::Instant;
 use tracing::{info, warn};
 use weida_bridge::StoreError;
@@ -71,10 +72,7 @@ impl<M: Media> Redb<M> {
             Err(OpenFailure::Failed(error)) => return Err(error),
             Ok(database) => database,
         };
-        *store
-            .database
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = Some(database);
+        *store.database.write() = Some(database);
         Ok(store)
     }
 
@@ -110,50 +108,38 @@ impl<M: Media> Redb<M> {
     /// Moves the damaged file aside, and copies its readable rows to a new one.
     fn repair(&self, reason: &str) -> Result<Database, StoreError> {
         let (damaged, name) = self.media.set_aside().map_err(StoreError::Io)?;
-        let database = self.open_database(false).map_err(|error| match error {
-            OpenFailure::Failed(error) => error,
-            OpenFailure::Damaged(reason) => StoreError::Io(io::Error::other(reason)),
-        })?;
+        let database = self.open_database(false)?;
         let salvaged = salvage::copy(damaged, &database)?;
         warn!(
             code = "STO004",
             damage = reason,
             rows = salvaged.rows,
             gaps = salvaged.gaps,
-            damaged = name,
+            aside = name,
             "store was damaged, copied the readable records to a new file"
         );
         Ok(database)
     }
 
     /// Returns the open database, after reopening it if an earlier operation failed.
-    fn database(&self) -> Result<OpenDatabase<'_>, StoreError> {
+    fn database(&self) -> Result<MappedRwLockReadGuard<'_, Database>, StoreError> {
         if self.sync_failed.load(Ordering::Acquire) {
             return Err(StoreError::Closed);
         }
         if self.broken.load(Ordering::Acquire) {
             self.reopen()?;
         }
-        let open = self.database.read().unwrap_or_else(PoisonError::into_inner);
-        if open.is_none() {
-            return Err(StoreError::Closed);
-        }
-        Ok(OpenDatabase(open))
+        RwLockReadGuard::try_map(self.database.read(), Option::as_ref)
+            .map_err(|_| StoreError::Closed)
     }
 
     fn reopen(&self) -> Result<(), StoreError> {
-        let mut slot = self
-            .database
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.database.write();
         if !self.broken.load(Ordering::Acquire) {
             return Ok(()); // Another thread reopened it while this one waited.
         }
         let now = Instant::now();
-        let mut failed_at = self
-            .failed_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut failed_at = self.failed_at.lock();
         if let Some(at) = *failed_at
             && now.duration_since(at) < RETRY_AFTER
         {
@@ -163,15 +149,23 @@ impl<M: Media> Redb<M> {
         }
         *failed_at = Some(now);
         *slot = None; // Close the old handle first.
-        let database = self.open_database(false).map_err(|error| match error {
-            OpenFailure::Failed(error) => error,
-            OpenFailure::Damaged(reason) => StoreError::Io(io::Error::other(reason)),
-        })?;
+        let database = self.open_database(false)?;
         *slot = Some(database);
         self.broken.store(false, Ordering::Release);
         drop(failed_at);
         info!(code = "STO005", "store file reopened");
         Ok(())
+    }
+
+    /// Runs `read` in a read transaction.
+    fn read<T>(
+        &self,
+        read: impl FnOnce(&::redb::ReadTransaction) -> Result<T, ::redb::Error>,
+    ) -> Result<T, StoreError> {
+        let database = self.database()?;
+        let transaction = database.begin_read().map_err(::redb::Error::from);
+        let result = transaction.and_then(|transaction| read(&transaction));
+        self.invalidate_on_io_error(result.map_err(store_error))
     }
 
     fn invalidate_on_io_error<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
@@ -186,7 +180,7 @@ impl<M: Media> Engine for Redb<M> {
     fn write(&self, change: &mut TransactionFn<'_>) -> Result<(), StoreError> {
         let database = self.database()?;
         let mut write = || {
-            let transaction = database.get().begin_write().map_err(store_error)?;
+            let transaction = database.begin_write().map_err(store_error)?;
             let mut rows = RedbTransaction {
                 rows: transaction.open_table(ROWS).map_err(store_error)?,
                 counts: transaction.open_table(COUNTS).map_err(store_error)?,
@@ -203,53 +197,39 @@ impl<M: Media> Engine for Redb<M> {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let database = self.database()?;
-        let read = || {
-            let transaction = database.get().begin_read().map_err(store_error)?;
-            let rows = transaction.open_table(ROWS).map_err(store_error)?;
-            let value = rows.get(key).map_err(store_error)?;
+        self.read(|transaction| {
+            let value = transaction.open_table(ROWS)?.get(key)?;
             Ok(value.map(|value| Bytes::copy_from_slice(value.value())))
-        };
-        self.invalidate_on_io_error(read())
+        })
     }
 
     fn scan(&self, range: &KeyRange, limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        let database = self.database()?;
-        let read = || {
-            let transaction = database.get().begin_read().map_err(store_error)?;
-            let rows = transaction.open_table(ROWS).map_err(store_error)?;
-            let found = match &range.end {
-                Some(end) => rows.range::<&[u8]>(&*range.start..&**end),
-                None => rows.range::<&[u8]>(&*range.start..),
+        self.read(|transaction| {
+            let table = transaction.open_table(ROWS)?;
+            let rows = match &range.end {
+                Some(end) => table.range::<&[u8]>(&*range.start..&**end)?,
+                None => table.range::<&[u8]>(&*range.start..)?,
             };
             let mut out = Vec::new();
-            for row in found.map_err(store_error)?.take(limit) {
-                let (key, value) = row.map_err(store_error)?;
+            for row in rows.take(limit) {
+                let (key, value) = row?;
                 out.push((
                     Bytes::copy_from_slice(key.value()),
                     Bytes::copy_from_slice(value.value()),
                 ));
             }
             Ok(out)
-        };
-        self.invalidate_on_io_error(read())
+        })
     }
 
     fn stats(&self) -> Result<StoreStats, StoreError> {
-        let database = self.database()?;
-        let read = || {
-            let transaction = database.get().begin_read().map_err(store_error)?;
-            let counts = transaction.open_table(COUNTS).map_err(store_error)?;
-            let count = |name| -> Result<u64, StoreError> {
-                let count = counts.get(name).map_err(store_error)?;
-                Ok(count.map_or(0, |count| count.value()))
-            };
+        self.read(|transaction| {
+            let counts = transaction.open_table(COUNTS)?;
             Ok(StoreStats {
-                entries: count("entries")?,
-                bytes: count("bytes")?,
+                entries: counts.get("entries")?.map_or(0, |count| count.value()),
+                bytes: counts.get("bytes")?.map_or(0, |count| count.value()),
             })
-        };
-        self.invalidate_on_io_error(read())
+        })
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
@@ -257,21 +237,10 @@ impl<M: Media> Engine for Redb<M> {
     }
 
     fn invalidate(&self) {
-        let mut failed_at = self
-            .failed_at
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut failed_at = self.failed_at.lock();
         if !self.broken.swap(true, Ordering::AcqRel) {
             *failed_at = Some(Instant::now());
         }
-    }
-}
-
-struct OpenDatabase<'a>(RwLockReadGuard<'a, Option<Database>>);
-
-impl OpenDatabase<'_> {
-    fn get(&self) -> &Database {
-        self.0.as_ref().expect("checked when the guard was created")
     }
 }
 
@@ -308,6 +277,15 @@ impl Transaction for RedbTransaction<'_> {
 enum OpenFailure {
     Damaged(String),
     Failed(StoreError),
+}
+
+impl From<OpenFailure> for StoreError {
+    fn from(failure: OpenFailure) -> Self {
+        match failure {
+            OpenFailure::Failed(error) => error,
+            OpenFailure::Damaged(reason) => Self::Io(io::Error::other(reason)),
+        }
+    }
 }
 
 impl From<StoreError> for OpenFailure {

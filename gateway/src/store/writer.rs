@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tracing::{error, info, warn};
@@ -31,7 +30,7 @@ pub(super) struct WriterConfig {
 }
 
 impl WriterConfig {
-    pub(super) fn new(settings: &Settings) -> Self {
+    pub(super) fn new(settings: &Settings, metrics: &MetricsScope) -> Self {
         Self {
             group_operations: match settings.sync {
                 SyncMode::Each => 1,
@@ -40,7 +39,7 @@ impl WriterConfig {
             group_max_delay: settings.group_max_delay,
             max_bytes: settings.max_bytes,
             min_free_disk: settings.min_free_disk,
-            meter: StoreMetrics::new(&MetricsScope::default()),
+            meter: StoreMetrics::new(metrics),
         }
     }
 }
@@ -48,38 +47,11 @@ impl WriterConfig {
 /// A queued request to the writer thread.
 #[derive(Debug)]
 pub(super) struct Request {
-    pub(super) operation: Operation,
-    pub(super) reply: oneshot::Sender<Result<WriteResult, StoreError>>,
+    pub(super) batch: Batch,
+    pub(super) reply: oneshot::Sender<Result<(), StoreError>>,
     pub(super) arrived: Instant,
     /// The request's share of the queue capacity, released on completion.
     pub(super) permit: OwnedSemaphorePermit,
-}
-
-#[derive(Debug)]
-pub(super) enum Operation {
-    Batch(Batch),
-    Swap {
-        key: Bytes,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    },
-    /// Writes nothing, and completes after all earlier requests.
-    Sync,
-}
-
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum WriteResult {
-    Written,
-    Differs(Option<Bytes>),
-}
-
-impl Operation {
-    fn operations(&self) -> usize {
-        match self {
-            Self::Batch(batch) => batch.len().max(1),
-            Self::Swap { .. } | Self::Sync => 1,
-        }
-    }
 }
 
 /// Processes requests until all senders are dropped.
@@ -118,7 +90,7 @@ pub(super) fn run<E: Engine>(engine: &Arc<E>, config: &WriterConfig, queue: &Rec
 }
 
 impl Request {
-    fn complete(self, result: Result<WriteResult, StoreError>) {
+    fn complete(self, result: Result<(), StoreError>) {
         drop(self.permit);
         let _: Result<(), _> = self.reply.send(result); // The caller may no longer be waiting.
     }
@@ -126,7 +98,7 @@ impl Request {
 
 /// Collects the requests for one commit, up to the group limits. A single request is not delayed.
 fn collect_group(first: Request, config: &WriterConfig, queue: &Receiver<Request>) -> Vec<Request> {
-    let mut operations = first.operation.operations();
+    let mut operations = first.batch.len().max(1);
     // The delay counts from arrival, so a request that waited behind a slow commit waits no longer.
     let close_at = first.arrived + config.group_max_delay;
     let mut group = vec![first];
@@ -138,7 +110,7 @@ fn collect_group(first: Request, config: &WriterConfig, queue: &Receiver<Request
         };
         match next {
             Ok(next) => {
-                operations += next.operation.operations();
+                operations += next.batch.len().max(1);
                 group.push(next);
             }
             Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => break,
@@ -152,7 +124,7 @@ fn commit<E: Engine>(
     engine: &E,
     config: &WriterConfig,
     group: &[Request],
-) -> Result<Vec<Result<WriteResult, StoreError>>, StoreError> {
+) -> Result<Vec<Result<(), StoreError>>, StoreError> {
     let free = engine.free_bytes().map_err(StoreError::Io)?;
     let mut usage = SpaceTracker {
         config,
@@ -166,25 +138,8 @@ fn commit<E: Engine>(
         results.clear();
         let mut changed = false;
         for request in group {
-            let result = match &request.operation {
-                Operation::Batch(batch) => usage.write(rows, batch)?,
-                Operation::Swap { key, expected, new } => {
-                    let found = rows.get(key)?;
-                    if found == *expected {
-                        let batch = match new {
-                            Some(value) => Batch::new().put(key.clone(), value.clone()),
-                            None => Batch::new().delete(key.clone()),
-                        };
-                        usage.write(rows, &batch)?
-                    } else {
-                        Ok(WriteResult::Differs(found))
-                    }
-                }
-                Operation::Sync => Ok(WriteResult::Written),
-            };
-            changed |= matches!(result, Ok(WriteResult::Written))
-                && !matches!(&request.operation, Operation::Sync)
-                && !matches!(&request.operation, Operation::Batch(batch) if batch.is_empty());
+            let result = usage.write(rows, &request.batch)?;
+            changed |= result.is_ok() && !request.batch.is_empty();
             results.push(result);
         }
         if changed {
@@ -214,7 +169,7 @@ impl SpaceTracker<'_> {
         &mut self,
         rows: &mut dyn Transaction,
         batch: &Batch,
-    ) -> Result<Result<WriteResult, StoreError>, StoreError> {
+    ) -> Result<Result<(), StoreError>, StoreError> {
         if let Err(error) = self.admit(rows, batch)? {
             return Ok(Err(error));
         }
@@ -233,7 +188,7 @@ impl SpaceTracker<'_> {
                 self.stats.bytes += key + after;
             }
         }
-        Ok(Ok(WriteResult::Written))
+        Ok(Ok(()))
     }
 
     /// Checks the size limits. Near a limit it computes the net change, because a full store still
@@ -297,7 +252,7 @@ struct HealthLog {
 const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl HealthLog {
-    fn record(&mut self, results: &Result<Vec<Result<WriteResult, StoreError>>, StoreError>) {
+    fn record(&mut self, results: &Result<Vec<Result<(), StoreError>>, StoreError>) {
         let results = match results {
             Ok(results) => results,
             Err(failure) => {

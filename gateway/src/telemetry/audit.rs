@@ -12,11 +12,12 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
@@ -116,7 +117,7 @@ impl AuditLog {
         if let Value::Object(details) = details {
             line.extend(details);
         }
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        let writer = self.writer.lock();
         if let Some(writer) = &*writer
             && writer.lines.try_send(line).is_err()
         {
@@ -126,10 +127,7 @@ impl AuditLog {
 
     /// Records a rejected request, subject to the rate limit.
     pub fn record_rejection(&self, event: &str, principal: &str, mut details: Value) {
-        let mut rejections = self
-            .rejections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut rejections = self.rejections.lock();
         let now = Instant::now();
         if rejections.since.is_none_or(|since| now >= since + MINUTE) {
             (rejections.since, rejections.written) = (Some(now), 0);
@@ -173,11 +171,7 @@ impl AuditLog {
 
     /// Waits briefly for the queued lines, and stops the writer.
     pub fn close(&self) {
-        let writer = self
-            .writer
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let writer = self.writer.lock().take();
         if let Some(Writer { lines, done }) = writer {
             drop(lines);
             // Its sender is dropped when the thread ends.
@@ -196,10 +190,7 @@ pub fn is_chained(lines: &[&str]) -> bool {
 }
 
 fn digest(line: &str) -> String {
-    Sha256::digest(line)
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect()
+    format!("{:x}", Sha256::digest(line))
 }
 
 /// Reads up to `max_bytes` from the end of a file, starting at the first complete line.
@@ -308,7 +299,10 @@ impl RotatingFile {
             && let Err(error) = self.rotate()
         {
             // Keep writing to an oversized file instead of losing entries.
-            warn!(code = "AUD002", err = %error, "failed to rotate the audit log, continuing in the same file");
+            warn!(
+                code = "AUD002", err = %error,
+                "failed to rotate the audit log, continuing in the same file"
+            );
             self.rotate_at = self.bytes.saturating_add(self.rotate_bytes);
         }
         if let Err(error) = self.file.write_all(line) {

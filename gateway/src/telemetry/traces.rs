@@ -18,10 +18,11 @@ mod collector;
 mod export;
 mod spans;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwapOption;
+use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -77,7 +78,7 @@ impl Tracer {
 
     fn queue(&self, hop: Hop, result: HopResult) {
         let spans = result.spans();
-        let mut queued = self.queued.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queued = self.queued.lock();
         if queued.spans + spans > MAX_QUEUED_SPANS {
             self.queue_full.fetch_add(spans as u64, Ordering::Relaxed);
             return;
@@ -90,7 +91,7 @@ impl Tracer {
     }
 
     fn take(&self) -> SpanBatch {
-        std::mem::take(&mut *self.queued.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.queued.lock())
     }
 }
 

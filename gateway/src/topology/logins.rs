@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use smart_default::SmartDefault;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use weida_bridge::BoxFuture;
@@ -56,8 +57,10 @@ impl Users {
 }
 
 /// The users of one tenant. A reload replaces them under the running listeners.
+#[derive(SmartDefault)]
 struct PasswordFiles {
     users: ArcSwap<Users>,
+    #[default(Arc::new(Semaphore::new(MAX_CHECKS)))]
     checks: Arc<Semaphore>,
 }
 
@@ -111,15 +114,6 @@ impl PreparedLogins {
             (tenant, files)
         });
         LoginTable(tenants.collect())
-    }
-}
-
-impl Default for PasswordFiles {
-    fn default() -> Self {
-        Self {
-            users: ArcSwap::default(),
-            checks: Arc::new(Semaphore::new(MAX_CHECKS)),
-        }
     }
 }
 

@@ -1,8 +1,9 @@
 //! The connections to weida peers, as the admin API shows them.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 /// One connection to a weida peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -36,13 +37,13 @@ impl Peers {
     /// Returns the open connections.
     #[must_use]
     pub fn connections(&self) -> Vec<PeerConnection> {
-        let list = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let list = self.0.lock();
         list.as_ref().map_or_else(Vec::new, |list| list())
     }
 
     /// Replaces the function that lists the connections.
     pub fn set(&self, list: impl Fn() -> Vec<PeerConnection> + Send + 'static) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(list));
+        *self.0.lock() = Some(Box::new(list));
     }
 }
 

@@ -9,10 +9,11 @@
 
 use std::any::Any;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -123,15 +124,11 @@ impl RouteRegistry {
 
     /// Returns the removed routes that are still delivering their messages.
     pub(super) fn draining(&self) -> Vec<Arc<RouteHandle>> {
-        let removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+        let removed = self.removed.lock();
         let routes = removed.iter().filter_map(Weak::upgrade);
         routes
             .filter(|route| route.ends().is_active() && route.engine().unfinished() > 0)
             .collect()
-    }
-
-    fn known(&self) -> MutexGuard<'_, HashMap<(RouteId, bool), KnownRoute>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the name of each removed route that has spooled messages or dead letters, and their
@@ -140,7 +137,7 @@ impl RouteRegistry {
         let table = self.active.load();
         let persistence = self.persistence.as_deref();
         let mut spools = persistence.map_or_else(Vec::new, Persistence::unopened_spools);
-        for ((id, _), known) in self.known().iter() {
+        for ((id, _), known) in self.known.lock().iter() {
             let active = table.get(id).map(|route| route.shared());
             if active.is_none_or(|active| !Arc::ptr_eq(active, &known.route)) {
                 let messages = known.route.stored_messages();
@@ -167,7 +164,7 @@ impl RouteRegistry {
 
     fn new_handle(&self, config: &RouteConfig) -> Arc<RouteHandle> {
         let key = (config.route.id.clone(), config.route.is_request);
-        let mut known = self.known();
+        let mut known = self.known.lock();
         let known = known.entry(key).or_insert_with(|| KnownRoute {
             route: RouteShared::new(config, self.persistence.as_deref()),
             is_started: false,
@@ -209,7 +206,7 @@ impl RouteRegistry {
                 route.ends().activate();
             }
             let key = (route.id().clone(), route.config().route.is_request);
-            if let Some(known) = self.known().get_mut(&key)
+            if let Some(known) = self.known.lock().get_mut(&key)
                 && !std::mem::replace(&mut known.is_started, true)
             {
                 let route = Arc::clone(&known.route);
@@ -227,7 +224,7 @@ impl RouteRegistry {
             let successors = table.all().iter().filter(|new| new.replaces(old));
             let successors: Vec<_> = successors.map(|new| new.ends().clone()).collect();
             let (route, drain_timeout) = (Arc::clone(old), config.gateway.drain_timeout.get());
-            let mut removed = self.removed.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut removed = self.removed.lock();
             removed.retain(|route| route.strong_count() > 0);
             removed.push(Arc::downgrade(old));
             let mut disabled = config.disabled_routes.iter();

@@ -7,8 +7,9 @@ use std::net::TcpListener;
 use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use socket2::{Domain, SockAddr, Socket, Type};
 use weida_bridge::adapter::{AnySpec, ComponentError, InheritedSocket, SocketPool};
 use weida_bridge::config::Bind;
@@ -24,10 +25,6 @@ pub(super) struct ListenerSockets {
     tcp: Mutex<TcpSockets>,
     inherited: Arc<Mutex<BTreeMap<String, InheritedSocket>>>,
     previous: Weak<Self>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl ListenerSockets {
@@ -50,7 +47,7 @@ impl ListenerSockets {
     /// Takes over the sockets of the listeners whose addresses have not changed, and closes the
     /// other sockets of `previous`.
     pub(super) fn commit(&self, previous: &Self, old: Option<&Config>, new: &Config) {
-        let sockets = std::mem::take(&mut *lock(&previous.tcp));
+        let sockets = std::mem::take(&mut *previous.tcp.lock());
         let unchanged = sockets.into_iter().filter(|((listener, _), _)| {
             let bound = |config: &Config| {
                 let instance = config.instance(listener)?;
@@ -58,28 +55,28 @@ impl ListenerSockets {
             };
             old.and_then(bound) == bound(new)
         });
-        lock(&self.tcp).extend(unchanged);
+        self.tcp.lock().extend(unchanged);
     }
 
     /// Releases all sockets. Each closes when its component drops its duplicate.
     pub(super) fn close(&self) {
-        lock(&self.tcp).clear();
+        self.tcp.lock().clear();
     }
 
     /// Returns the names of the inherited sockets that no listener has taken.
     pub(super) fn unused(&self) -> Vec<String> {
-        lock(&self.inherited).keys().cloned().collect()
+        self.inherited.lock().keys().cloned().collect()
     }
 
     fn duplicate(&self, key: &(String, String)) -> Option<io::Result<TcpListener>> {
-        lock(&self.tcp).get(key).map(TcpListener::try_clone)
+        self.tcp.lock().get(key).map(TcpListener::try_clone)
     }
 
     fn inherited_tcp(&self, listener: &str) -> Option<TcpListener> {
         match self.inherited(listener)? {
             InheritedSocket::Tcp(socket) => Some(socket),
             other => {
-                lock(&self.inherited).insert(listener.to_owned(), other);
+                self.inherited.lock().insert(listener.to_owned(), other);
                 None
             }
         }
@@ -88,7 +85,7 @@ impl ListenerSockets {
 
 impl SocketPool for ListenerSockets {
     fn inherited(&self, listener: &str) -> Option<InheritedSocket> {
-        lock(&self.inherited).remove(listener)
+        self.inherited.lock().remove(listener)
     }
 
     fn tcp(
@@ -103,7 +100,7 @@ impl SocketPool for ListenerSockets {
             .or_else(|| self.previous.upgrade()?.duplicate(&key))
             .or_else(|| self.inherited_tcp(listener).map(Ok))
             .unwrap_or_else(bind)?;
-        lock(&self.tcp).insert(key, socket.try_clone()?);
+        self.tcp.lock().insert(key, socket.try_clone()?);
         Ok(socket)
     }
 }

@@ -131,7 +131,7 @@ impl ListenerAcl {
                 path = request.path,
                 filter = ?Untrusted(request.filter),
                 peer = %principal,
-                "access denied: no matching grant"
+                "access denied: no matching ACL rule"
             );
         }
         allowed
@@ -158,7 +158,7 @@ impl ListenerAcl {
                 topic = meta.topic.as_deref().map(Untrusted).map(tracing::field::debug),
                 peer = %principal,
                 addr = transfer.remote_address().map(tracing::field::display),
-                "access denied: no matching grant"
+                "access denied: no matching ACL rule"
             );
         }
         allowed
@@ -294,7 +294,8 @@ mod tests {
 
     #[test]
     fn deny_lists_take_precedence() {
-        let keys = "publish = ['*']\nsubscribe = ['*']\ndeny_publish = ['/admin']\ndeny_subscribe = ['/secret']";
+        let keys = "publish = ['*']\nsubscribe = ['*']\ndeny_publish = ['/admin']\ndeny_subscribe \
+            = ['/secret']";
         let acl = acl(&[("peer:*", keys)]);
         assert!(acl.publishes(key(1), "/in") && !acl.publishes(key(1), "/admin"));
         assert!(acl.subscribes(key(1), "/admin") && !acl.subscribes(key(1), "/secret"));

@@ -264,14 +264,6 @@ fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
 fn check_acl(spec: &Spec, out: &mut Diagnostics) {
     let ends = bound_ends(spec);
     for rule in &spec.acl {
-        let open = spec.instances.iter().find(|listener| {
-            rule.applies_to(&listener.name) && !listener.options.require_client_identity
-        });
-        if let Some(listener) = open.filter(|_| rule.rate.is_some()) {
-            report!(out, error "E024" at rule.section.key("rate"),
-                "`{}` cannot tell its peers apart to limit their rate", listener.name;
-                help: "set `listener` to an MQTT listener in this rule, or remove `rate`");
-        }
         // The paths of a rule for all listeners may be topics of another protocol.
         if rule.listener.is_none() {
             continue;

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 use std::future::ready;
 use std::panic::resume_unwind;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -64,10 +65,6 @@ impl RuntimeContext {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn trust(settings: &IdentitySettings) -> Trust {
     let entries = settings.trust.iter();
     entries.fold(Trust::by_address(), |trust, entry| match entry {
@@ -111,7 +108,7 @@ impl WeidaComponent {
         update.switch();
         shared.queue(update.tasks);
 
-        *lock(&cx.shared::<Inspector>().0) = Arc::downgrade(&shared);
+        *cx.shared::<Inspector>().0.lock() = Arc::downgrade(&shared);
         let (component, peers) = (Self(Arc::clone(&shared)), cx.shared::<Peers>());
         let task = Task::after(async move {
             shared.open_listeners().await?;
@@ -128,7 +125,7 @@ impl WeidaComponent {
 
 impl Shared {
     fn listeners(&self) -> Vec<Listener> {
-        lock(&self.active).listeners.clone()
+        self.active.lock().listeners.clone()
     }
 
     async fn open_listeners(&self) -> Result<(), ComponentError> {
@@ -139,14 +136,14 @@ impl Shared {
     }
 
     fn queue(&self, tasks: Vec<BoxFuture<'static, ()>>) {
-        lock(&self.queued).extend(tasks);
+        self.queued.lock().extend(tasks);
         self.has_queued.notify_one();
     }
 
     async fn run(self: Arc<Self>, shutdown: CancellationToken) -> Result<(), ComponentError> {
         let mut tasks = JoinSet::new();
         loop {
-            for task in std::mem::take(&mut *lock(&self.queued)) {
+            for task in std::mem::take(&mut *self.queued.lock()) {
                 tasks.spawn(task);
             }
             if shutdown.is_cancelled() {
@@ -221,7 +218,7 @@ impl Component<WeidaAdapter> for WeidaComponent {
 
     fn removed(&self, _routes_moved: bool) {
         self.0.context.stop_sources.cancel();
-        let listeners = std::mem::take(&mut lock(&self.0.active).listeners);
+        let listeners = std::mem::take(&mut self.0.active.lock().listeners);
         self.0.queue(
             listeners
                 .iter()
@@ -255,7 +252,7 @@ impl Inspector {
     /// Returns the paths and the socket of each open listener.
     #[must_use]
     pub fn listeners(&self) -> Vec<(weida::Listener, Arc<weida::Binding>)> {
-        let shared = lock(&self.0).upgrade();
+        let shared = self.0.lock().upgrade();
         let listeners = shared.map_or_else(Vec::new, |shared| shared.listeners());
         listeners.iter().filter_map(Listener::inspect).collect()
     }
@@ -335,7 +332,7 @@ impl PreparedUpdate {
             listener.configure(&self.acl, self.routes.published());
             tasks.extend(listener.serve_acl_queries(context));
         }
-        let mut active = lock(&self.shared.active);
+        let mut active = self.shared.active.lock();
         let changes = std::mem::take(&mut self.routes);
         active
             .routes
@@ -366,7 +363,10 @@ impl PreparedReload for PreparedUpdate {
         Box::pin(async move {
             for listener in listeners {
                 if let Err(error) = listener.open().await {
-                    error!(code = "WEI008", name = listener.name(), err = %error, "failed to apply a reload");
+                    error!(
+                        code = "WEI008", name = listener.name(), err = %error,
+                        "failed to apply a reload"
+                    );
                 }
             }
         })

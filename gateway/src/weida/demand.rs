@@ -6,9 +6,9 @@
 //! are rejected.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 use tracing::{error, warn};
@@ -100,7 +100,7 @@ impl FilterDemand {
         &self,
         routes: impl IntoIterator<Item = (RouteId, Vec<Filter>, bool)>,
     ) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut before = std::mem::take(&mut state.sources);
         state.sources = sources(routes);
         for (id, source) in &mut state.sources {
@@ -139,8 +139,11 @@ impl FilterDemand {
                     Some(PeerEvent::Lost { url, cause: LossCause::PeerClosed(Some(reason)) })
                         if reason.code() == weida::codes::LIMIT_EXCEEDED =>
                     {
-                        warn!(code = "WEI007", %url, filters = subscribed.len(), "publisher's filter limit reached, subscribing with wider filters");
-                        self.lock().max = subscribed.len().saturating_sub(1);
+                        warn!(
+                            code = "WEI007", %url, filters = subscribed.len(),
+                            "publisher's filter limit reached, subscribing with wider filters"
+                        );
+                        self.state.lock().max = subscribed.len().saturating_sub(1);
                     }
                     Some(_) => {}
                     None => return,
@@ -156,7 +159,7 @@ impl FilterDemand {
         subscribed: &mut SubscribedFilters,
     ) -> Option<Instant> {
         let (required, max) = {
-            let state = self.lock();
+            let state = self.state.lock();
             (state.required(), state.max)
         };
         let now = Instant::now();
@@ -203,15 +206,11 @@ impl FilterDemand {
         let unused_since = subscribed.values().flatten().min();
         unused_since.map(|since| *since + LINGER)
     }
-
-    fn lock(&self) -> MutexGuard<'_, DemandState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Upstream for FilterDemand {
     fn set_demand(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(source) = state.sources.get_mut(route) else {
             return Ok(());
         };
@@ -244,7 +243,7 @@ mod tests {
     }
 
     fn required(demand: &FilterDemand) -> Vec<String> {
-        let required = demand.lock().required();
+        let required = demand.state.lock().required();
         required
             .iter()
             .map(|filter| filter.as_str().to_owned())
@@ -272,7 +271,7 @@ mod tests {
         assert_eq!(required(&demand).len(), 256);
         demand.set_demand(some, &narrow(256)).unwrap();
         assert_eq!(required(&demand), ["eu.#", "log.#"]);
-        demand.lock().max = 2;
+        demand.state.lock().max = 2;
         let result = demand.set_demand(other, &[filter("us.ny.#")]);
         assert_eq!(result, Err(Refusal::LimitExceeded(None)));
         assert_eq!(required(&demand), ["eu.#", "log.#"]);
@@ -332,8 +331,8 @@ mod tests {
         let maintaining = demand.maintain(&subscriber, &mut subscribed);
         tokio::select! {
             () = test => {}
-            () = async { tokio::join!(connecting, maintaining); } => panic!("the connection tasks ended early"),
-            () = tokio::time::sleep(Duration::from_secs(30)) => panic!("timed out waiting for the filters"),
+            () = async { tokio::join!(connecting, maintaining); } => panic!("ended early"),
+            () = tokio::time::sleep(Duration::from_secs(30)) => panic!("timed out"),
         }
     }
 }

@@ -145,7 +145,10 @@ pub(super) async fn keep_connected(
                     // Log each distinct error once, not every attempt.
                     let text = error.to_string();
                     if last_error.as_ref() != Some(&text) {
-                        warn!(code = "DST002", %url, err = %text, "failed to connect to destination, retrying");
+                        warn!(
+                            code = "DST002", %url, err = %text,
+                            "failed to connect to destination, retrying"
+                        );
                         link.set_down(&url, format_args!("is unreachable: {text}"));
                         last_error = Some(text);
                     }
@@ -191,9 +194,9 @@ async fn watch_connection(
             PeerEvent::Retrying { attempt, delay, .. } => {
                 debug!(url, attempt, ?delay, "reconnect scheduled");
             }
-            PeerEvent::GaveUp { why, .. } => {
-                warn!(code = "DST004", url, reason = %why, "reconnect attempts exhausted, starting over");
-                return link.set_down(url, format_args!("is unreachable: {why}"));
+            PeerEvent::GaveUp { why: reason, .. } => {
+                warn!(code = "DST004", url, %reason, "reconnect attempts exhausted, starting over");
+                return link.set_down(url, format_args!("is unreachable: {reason}"));
             }
             // A missed event may have been the last transition, so check the peer count.
             PeerEvent::Missed(_) if endpoint.peer_count() > 0 => link.set_connected(),

@@ -299,96 +299,86 @@ pub(super) fn max_prefix_bytes(meta: &IncomingMeta) -> usize {
     meta.extension(WRAPPED).map_or(0, |_| MAX_PREFIX_BYTES)
 }
 
-/// A received message.
-#[derive(Debug)]
-pub(super) struct DecodedMessage {
-    pub(super) envelope: Envelope,
-    /// The number of headers that were removed because their names are reserved.
-    pub(super) reserved_names: usize,
-}
+/// Decodes the frame header. An extension key with an unexpected shape counts as absent.
+pub(super) fn decode(meta: &IncomingMeta, now: Instant) -> Envelope {
+    let topic = Topic::new(&WEIDA, meta.topic.as_deref().unwrap_or_default());
+    let mut envelope = Envelope::new(topic, Bytes::new(), now);
+    envelope.peer = meta.peer;
+    envelope.content_type = meta.content_type.as_deref().map(Into::into);
+    envelope.trace = meta.trace.map(|trace| {
+        Box::new(Trace {
+            parent: trace.to_traceparent(),
+            state: meta.tracestate.clone(),
+        })
+    });
+    if let Some(millis) = meta.extension(LIFETIME).and_then(|value| value.as_uint()) {
+        envelope.expires_at = now.checked_add(Duration::from_millis(millis));
+    }
+    // A peer with an authenticated key was configured or authorized by the operator. An
+    // anonymous one is an ordinary client, whose loop marks are not trusted.
+    if meta.peer.is_some()
+        && let Some(ExtensionValue::List(ids)) = meta.extension(VIA)
+    {
+        envelope.via = Via::from_received(ids.into_iter().filter_map(|item| match item {
+            ExtensionItem::Bytes(bytes) => bytes.try_into().ok().map(GatewayId),
+            ExtensionItem::Uint(_) | ExtensionItem::Text(_) => None,
+        }));
+    }
 
-impl DecodedMessage {
-    /// Decodes the frame header. An extension key with an unexpected shape counts as absent.
-    pub(super) fn new(meta: &IncomingMeta, now: Instant) -> Self {
-        let topic = Topic::new(&WEIDA, meta.topic.as_deref().unwrap_or_default());
-        let mut envelope = Envelope::new(topic, Bytes::new(), now);
-        envelope.peer = meta.peer;
-        envelope.content_type = meta.content_type.as_deref().map(Into::into);
-        envelope.trace = meta.trace.map(|trace| {
-            Box::new(Trace {
-                parent: trace.to_traceparent(),
-                state: meta.tracestate.clone(),
-            })
-        });
-        if let Some(millis) = meta.extension(LIFETIME).and_then(|value| value.as_uint()) {
-            envelope.expires_at = now.checked_add(Duration::from_millis(millis));
-        }
-        // A peer with an authenticated key was configured or authorized by the operator. An
-        // anonymous one is an ordinary client, whose loop marks are not trusted.
-        if meta.peer.is_some()
-            && let Some(ExtensionValue::List(ids)) = meta.extension(VIA)
-        {
-            envelope.via = Via::from_received(ids.into_iter().filter_map(|item| match item {
-                ExtensionItem::Bytes(bytes) => bytes.try_into().ok().map(GatewayId),
-                ExtensionItem::Uint(_) | ExtensionItem::Text(_) => None,
-            }));
-        }
-        let mut decoded = Self {
-            envelope,
-            reserved_names: 0,
-        };
-        if let Some(ExtensionValue::List(items)) = meta.extension(HEADERS) {
-            let codes = meta
-                .extension(HEADER_TYPES)
-                .and_then(|value| value.as_bytes());
-            let codes = codes
-                .unwrap_or_default()
-                .iter()
-                .chain(std::iter::repeat(&0));
-            for (pair, code) in items.chunks_exact(2).zip(codes) {
-                if let [ExtensionItem::Text(name), ExtensionItem::Text(value)] = pair {
-                    // A frame header is far smaller than the limit for headers.
-                    let _: Option<()> = decoded.push_header(name, value, *code);
-                }
+    if let Some(ExtensionValue::List(items)) = meta.extension(HEADERS) {
+        let codes = meta
+            .extension(HEADER_TYPES)
+            .and_then(|value| value.as_bytes());
+        let codes = codes
+            .unwrap_or_default()
+            .iter()
+            .chain(std::iter::repeat(&0));
+        for (pair, code) in items.chunks_exact(2).zip(codes) {
+            if let [ExtensionItem::Text(name), ExtensionItem::Text(value)] = pair {
+                // A frame header is far smaller than the limit for headers.
+                let _: Option<()> = push_header(&mut envelope, name, value, *code);
             }
         }
-        decoded
     }
+    envelope
+}
 
-    /// Sets the payload from the transfer's bytes, and unwraps the metadata in front of it.
-    ///
-    /// Returns `None` if that metadata is malformed or has an unknown version.
-    #[must_use]
-    pub(super) fn set_payload(&mut self, meta: &IncomingMeta, bytes: Bytes) -> Option<()> {
-        self.envelope.payload = bytes;
-        let Some(version) = meta.extension(WRAPPED) else {
-            return Some(());
-        };
-        version.as_uint().filter(|v| *v == WRAPPED_VERSION)?;
-        let bytes = self.envelope.payload.clone();
-        let mut input = PrefixReader(&bytes);
-        let topic = input
-            .text()
-            .filter(|t| t.len() <= MAX_WRAPPED_TOPIC_BYTES)?;
-        self.envelope.topic = Topic::new(&WEIDA, topic);
-        let (has_content_type, content_type) = (input.byte()? != 0, input.text()?);
-        self.envelope.content_type = has_content_type.then(|| content_type.into());
-        for _ in 0..input.number()? {
-            let (code, name, value) = (input.byte()?, input.text()?, input.text()?);
-            self.push_header(name, value, code)?;
-        }
-        self.envelope.payload = bytes.slice_ref(input.0);
-        Some(())
+/// Sets the payload from the transfer's bytes, and unwraps the metadata in front of it.
+///
+/// Returns `None` if that metadata is malformed or has an unknown version.
+#[must_use]
+pub(super) fn set_payload(
+    envelope: &mut Envelope,
+    meta: &IncomingMeta,
+    bytes: Bytes,
+) -> Option<()> {
+    envelope.payload = bytes;
+    let Some(version) = meta.extension(WRAPPED) else {
+        return Some(());
+    };
+    version.as_uint().filter(|v| *v == WRAPPED_VERSION)?;
+    let bytes = envelope.payload.clone();
+    let mut input = PrefixReader(&bytes);
+    let topic = input
+        .text()
+        .filter(|t| t.len() <= MAX_WRAPPED_TOPIC_BYTES)?;
+    envelope.topic = Topic::new(&WEIDA, topic);
+    let (has_content_type, content_type) = (input.byte()? != 0, input.text()?);
+    envelope.content_type = has_content_type.then(|| content_type.into());
+    for _ in 0..input.number()? {
+        let (code, name, value) = (input.byte()?, input.text()?, input.text()?);
+        push_header(envelope, name, value, code)?;
     }
+    envelope.payload = bytes.slice_ref(input.0);
+    Some(())
+}
 
-    fn push_header(&mut self, name: &str, value: &str, code: u8) -> Option<()> {
-        if is_reserved(name, Toward::External) {
-            self.reserved_names += 1;
-            return Some(());
-        }
-        let kind = HeaderType::from_code(code);
-        self.envelope.headers.push_typed(name, value, kind).ok()
+fn push_header(envelope: &mut Envelope, name: &str, value: &str, code: u8) -> Option<()> {
+    if is_reserved(name, Toward::External) {
+        return Some(());
     }
+    let kind = HeaderType::from_code(code);
+    envelope.headers.push_typed(name, value, kind).ok()
 }
 
 /// The unread part of a wrapped transfer.

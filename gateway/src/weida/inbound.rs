@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use smart_default::SmartDefault;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::info;
@@ -13,7 +14,7 @@ use weida::{ConnectionId, IncomingTransfer};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{BoxFuture, DropCause, Envelope, Untrusted, WEIDA};
 
-use super::extension::{DecodedMessage, max_prefix_bytes};
+use super::extension::{decode, max_prefix_bytes, set_payload};
 use crate::topology::route::RouteHandle;
 use crate::weida::acl::{ListenerAcl, Principal};
 
@@ -84,7 +85,7 @@ pub(super) struct ReceivedTransfer<T> {
     /// Dropping it stops the stream if it was not read to its end.
     pub(super) transfer: IncomingTransfer,
     /// The message, or as much of it as is known if there is an `error`.
-    pub(super) decoded: DecodedMessage,
+    pub(super) envelope: Envelope,
     pub(super) error: Option<ReadError>,
     /// The size of the transfer, including wrapped metadata.
     pub(super) bytes: u64,
@@ -92,19 +93,11 @@ pub(super) struct ReceivedTransfer<T> {
 }
 
 /// Reads payloads concurrently, and yields those with the same key in the order they were started.
+#[derive(SmartDefault)]
 pub(super) struct PayloadReader<T> {
     reading: FuturesUnordered<BoxFuture<'static, ReceivedTransfer<T>>>,
     /// For each key, a channel that closes when its latest transfer has been yielded.
     latest: HashMap<(ConnectionId, u64), oneshot::Receiver<()>>,
-}
-
-impl<T> Default for PayloadReader<T> {
-    fn default() -> Self {
-        Self {
-            reading: FuturesUnordered::new(),
-            latest: HashMap::new(),
-        }
-    }
 }
 
 impl<T: Send + 'static> PayloadReader<T> {
@@ -235,23 +228,21 @@ impl Payload {
         context: T,
     ) -> ReceivedTransfer<T> {
         let (meta, bytes) = (self.transfer.meta(), self.len() as u64);
-        let mut decoded = DecodedMessage::new(meta, now);
+        let mut envelope = decode(meta, now);
         let result = result.and_then(|()| {
             let bytes = match self.joined.is_empty() {
                 true => self.first,
                 false => self.joined.freeze(),
             };
-            decoded
-                .set_payload(meta, bytes)
-                .ok_or(ReadError::Malformed)?;
-            match decoded.envelope.payload.len() > self.max_bytes {
+            set_payload(&mut envelope, meta, bytes).ok_or(ReadError::Malformed)?;
+            match envelope.payload.len() > self.max_bytes {
                 true => Err(ReadError::TooLarge),
                 false => Ok(()),
             }
         });
         ReceivedTransfer {
             transfer: self.transfer,
-            decoded,
+            envelope,
             error: result.err(),
             bytes,
             context,
@@ -260,10 +251,7 @@ impl Payload {
 }
 
 /// Updates the statistics of `route` for a message that enters it.
-pub(super) fn record_stats(route: &RouteHandle, envelope: &Envelope, reserved_names: usize) {
-    if reserved_names > 0 {
-        route.stats().record_reserved_names(reserved_names);
-    }
+pub(super) fn record_stats(route: &RouteHandle, envelope: &Envelope) {
     if !WEIDA.is_canonical(envelope.topic.as_str()) {
         route.stats().record_respelled();
     }

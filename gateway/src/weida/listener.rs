@@ -6,9 +6,10 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::ArcSwap;
+use parking_lot::{Mutex, MutexGuard};
 use socket2::{Domain, Socket, Type};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
@@ -70,10 +71,6 @@ struct Port {
     /// The socket and TLS settings, until the port is opened.
     unopened: Mutex<Option<(Option<UdpSocket>, ServerTls)>>,
     binding: OnceLock<(Arc<Binding>, BindingMetrics)>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn max_message_bytes(instance: &Instance<WeidaAdapter>) -> usize {
@@ -207,7 +204,7 @@ impl Listener {
     /// Starts to accept connections, unless it already does.
     pub(super) async fn open(&self) -> Result<(), ComponentError> {
         let (namespace, address) = (&self.namespace, self.port.configured);
-        let Some((socket, tls)) = lock(&self.port.unopened).take() else {
+        let Some((socket, tls)) = self.port.unopened.lock().take() else {
             return Ok(());
         };
         let binding = match socket {
@@ -241,7 +238,7 @@ impl Listener {
         if !namespace.acl.set_rules(rules) {
             return;
         }
-        for endpoint in lock(&namespace.endpoints).values() {
+        for endpoint in namespace.endpoints.lock().values() {
             if let Endpoint::Publisher(publisher, stats) = endpoint
                 && let Some(publisher) = publisher.upgrade()
             {
@@ -268,7 +265,7 @@ impl Listener {
         context: &RuntimeContext,
     ) -> Option<BoxFuture<'static, ()>> {
         let namespace = &self.namespace;
-        let path = lock(&namespace.query_path).take()?;
+        let path = namespace.query_path.lock().take()?;
         let queries = AclQueryServer {
             replier: self.registered(&path, namespace.paths.replier(&path))?,
             acl: namespace.acl.clone(),
@@ -281,7 +278,7 @@ impl Listener {
 
     /// Checks that no endpoint of another pattern occupies the path of `end`.
     pub(super) fn check_path(&self, end: &BoundEnd<'_>) -> Result<(), ComponentError> {
-        let endpoints = lock(&self.namespace.endpoints);
+        let endpoints = self.namespace.endpoints.lock();
         let bound = endpoints
             .get(end.path)
             .filter(|endpoint| endpoint.is_bound());
@@ -334,7 +331,7 @@ impl Listener {
     }
 
     fn endpoints(&self) -> MutexGuard<'_, HashMap<String, Endpoint>> {
-        let mut endpoints = lock(&self.namespace.endpoints);
+        let mut endpoints = self.namespace.endpoints.lock();
         endpoints.retain(|_, endpoint| endpoint.is_bound());
         endpoints
     }
@@ -342,7 +339,10 @@ impl Listener {
     /// Logs a failure to bind a path, which [`check_path`](Self::check_path) should have ruled out.
     fn registered<E>(&self, path: &str, endpoint: Result<E, weida::Error>) -> Option<E> {
         let log = |error: &weida::Error| {
-            error!(code = "WEI008", name = self.name(), path, err = %error, "failed to apply a reload");
+            error!(
+                code = "WEI008", name = self.name(), path, err = %error,
+                "failed to apply a reload"
+            );
         };
         endpoint.inspect_err(log).ok()
     }

@@ -31,7 +31,8 @@ pub(super) const WATCHED: &[WatchedCounter] = &[
                 code = "WEI005",
                 listener,
                 connections,
-                "handshakes failed: the peer has no key, is not in identity.trust, or is not a weida client"
+                "handshakes failed: the peer has no key, is not in identity.trust, or is not a \
+                 weida client"
             );
         },
     },

@@ -127,10 +127,12 @@ fn flags_give_a_valid_file_for_every_kind_of_broker() {
         "--broker mqtt://127.0.0.1:1",
         "--broker amqp10://127.0.0.1#/queues/orders",
         "--broker amqp://127.0.0.1:1/orders --broker nats://127.0.0.1#plant.>",
-        "--broker amqps://gw@a#events --broker tls://gw@b --broker nats://[::1] --password-file secret",
+        "--broker amqps://gw@a#events --broker tls://gw@b --broker nats://[::1] --password-file \
+         secret",
         "--serve-mqtt 127.0.0.1:1884",
         "--broker tcp://127.0.0.1:5556 --broker mqtts://a#a@b/#",
-        "--broker mqtts://gw@a --broker mqtt://b --password-file secret --serve-mqtt 127.0.0.1:1884",
+        "--broker mqtts://gw@a --broker mqtt://b --password-file secret --serve-mqtt \
+         127.0.0.1:1884",
     ] {
         let folder = folder_with_secret();
         let (file, messages) = generate(folder.path(), arguments, "");

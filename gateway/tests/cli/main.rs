@@ -312,7 +312,7 @@ fn status_works_with_an_invalid_configuration_file() {
     let file = folder.path().join("gateway.toml");
     for rest in [
         "[[route]]\nname = 7\nno_such_key = true\n",
-        "[gateway]\ndata_dir = \"data\"\n[[listen]]\nname = \n",
+        "[gateway]\ndata_dir = \"data\"\n[[listener]]\nname = \n",
     ] {
         let (url, server) = fake_admin_server(vec![(200, "ready\n")]);
         let bind = url.strip_prefix("http://").unwrap();
@@ -436,33 +436,33 @@ fn identity_show_prints_the_addresses_that_peers_dial() {
     let file = r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "near"
 protocol = "weida"
 bind = "[::1]:7443"
-[[listen]]
+[[listener]]
 name = "far"
 protocol = "weida"
 bind = "0.0.0.0:0"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:1883"
 auth = ["anonymous"]
 [[route]]
 name = "up"
-from = { listen = "mqtt", filter = "up/#" }
+from = { listener = "mqtt", filter = "up/#" }
 to = { weida = "/up", pattern = "publish" }
 delivery = "at-most-once"
 [[route]]
 name = "also-up"
-from = { listen = "mqtt", filter = "also/#" }
+from = { listener = "mqtt", filter = "also/#" }
 to = { weida = "/up", pattern = "publish" }
 delivery = "at-most-once"
 [[route]]
 name = "down"
 from = { weida = "/down", pattern = "pull" }
-to = { listen = "mqtt" }
+to = { listener = "mqtt" }
 "##;
     std::fs::write(folder.path().join("gateway.toml"), file).unwrap();
     let init = gateway(
@@ -663,8 +663,8 @@ fn identity_rotate_makes_the_next_key() {
     assert!(next.starts_with("sha256:") && next != first);
     assert_eq!(mode(&folder.path().join("id.key.next")), 0o600);
     assert_eq!(run(&["rotate"]).0, Some(1), "a rotation is already pending");
-    let (_, shown, stderr) = run(&["show"]);
-    assert!(shown.starts_with(first.trim()), "{shown}");
+    let (_, output_text, stderr) = run(&["show"]);
+    assert!(output_text.starts_with(first.trim()), "{output_text}");
     assert!(stderr.contains(next.trim()), "{stderr}");
 }
 
@@ -730,7 +730,8 @@ fn commands_page_is_up_to_date() {
     };
     let whole = help(&[]);
     let mut page = format!(
-        "# Commands\n\nThe `--help` output of every `weida-gateway` command. See\n[Operating the gateway](operating.md) for when to use each one.\n\n```text\n{whole}\n```\n"
+        "# Commands\n\nThe `--help` output of every `weida-gateway` command. See\n\
+         [Operating the gateway](operating.md) for when to use each one.\n\n```text\n{whole}\n```\n"
     );
     for command in commands(&whole) {
         let command_help = help(&[&command]);

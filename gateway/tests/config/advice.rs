@@ -165,30 +165,40 @@ const TO: &str = "to = { broker = \"rabbit\", queue = \"readings\" }";
 /// following that help. `+` keeps the line.
 #[rustfmt::skip]
 const CASES: &[(&str, &str, &str, &str)] = &[
-    (TO, "to = { broker = 'nats', subject = 'a', stream = 'S' }", "`expect_stream`", "to = { broker = 'nats', subject = 'a', expect_stream = 'S' }"),
+    (TO, "to = { broker = 'nats', subject = 'a', stream = 'S' }",
+        "`expect_stream`", "to = { broker = 'nats', subject = 'a', expect_stream = 'S' }"),
     (ROUTE, "+buffer = { type = 'disk' }", "`overflow = \"spill\"`", "+overflow = 'spill'"),
     (AMQP_URL, "+prefetch = 10", "if that uses amqp091; otherwise remove it", "+"),
     (MQTT_URL, "+prefetch = 10", "remove it; the keys here", "+"),
-    (TO, "to = { broker = 'nats', subject = 'a/{topic}' }", "\"a.{topic}\"", "to = { broker = 'nats', subject = 'a.{topic}' }"),
-    (TO, "to = { broker = 'nats', subject = 'a.{{topic}}' }", "\"a.{topic}\"", "to = { broker = 'nats', subject = 'a.{topic}' }"),
-    (TO, "to = { broker = 'nats', subject = 'a/{{ topic }}' }", "\"a.{topic}\"", "to = { broker = 'nats', subject = 'a.{topic}' }"),
+    (TO, "to = { broker = 'nats', subject = 'a/{topic}' }",
+        "\"a.{topic}\"", "to = { broker = 'nats', subject = 'a.{topic}' }"),
+    (TO, "to = { broker = 'nats', subject = 'a.{{topic}}' }",
+        "\"a.{topic}\"", "to = { broker = 'nats', subject = 'a.{topic}' }"),
+    (TO, "to = { broker = 'nats', subject = 'a/{{ topic }}' }",
+        "\"a.{topic}\"", "to = { broker = 'nats', subject = 'a.{topic}' }"),
     (ROUTE, "+max_message_bytes = '10M'", "\"10MiB\"", "+max_message_bytes = '10MiB'"),
     (ROUTE, "+max_message_bytes = '1.5 mb'", "\"1536KiB\"", "+max_message_bytes = '1536KiB'"),
     (ROUTE, "+max_message_bytes = '10G'", "from \"1B\" to \"1GiB\"", "+max_message_bytes = '1MiB'"),
     (MQTT_URL, "+connect_timeout = '2 Min'", "\"2m\"", "+connect_timeout = '2m'"),
     (MQTT_URL, "+connect_timeout = '2M'", "\"2m\"", "+connect_timeout = '2m'"),
-    (AMQP_URL, "url = 'amqp10://localhost:5672'", "`amqp://`, and add `protocol = \"amqp10\"`", "+protocol = 'amqp10'"),
-    (TO, "to = { broker = 'rabbit', queue = 'q', declare = true }", "`declare = {}`", "to = { broker = 'rabbit', queue = 'q', declare = {} }"),
-    (ROUTE, "+dead_letter = 'dlq'", "`dead_letter = { to = \"store\" }`", "+dead_letter = { to = 'store' }"),
+    (AMQP_URL, "url = 'amqp10://localhost:5672'",
+        "`amqp://`, and add `protocol = \"amqp10\"`", "+protocol = 'amqp10'"),
+    (TO, "to = { broker = 'rabbit', queue = 'q', declare = true }",
+        "`declare = {}`", "to = { broker = 'rabbit', queue = 'q', declare = {} }"),
+    (ROUTE, "+dead_letter = 'dlq'",
+        "`dead_letter = { to = \"store\" }`", "+dead_letter = { to = 'store' }"),
     (ROUTE, "+retry = true", "`retry = {}`; the keys", "+retry = {}"),
     (ROUTE, "+dedup = false", "remove it", "+"),
-    (TO, "to = { broker = 'rabbit', exchange = 'e', subject = 'a' }", "`topic`", "to = { broker = 'rabbit', exchange = 'e', topic = 'a' }"),
+    (TO, "to = { broker = 'rabbit', exchange = 'e', subject = 'a' }",
+        "`topic`", "to = { broker = 'rabbit', exchange = 'e', topic = 'a' }"),
     (MQTT_URL, "+cleansession = true", "`mqtt.clean_start`", "+mqtt.clean_start = true"),
-    (MQTT_URL, "servers = ['mqtt://localhost']", "rename it to `url`", "url = ['mqtt://localhost']"),
+    (MQTT_URL, "servers = ['mqtt://localhost']",
+        "rename it to `url`", "url = ['mqtt://localhost']"),
     (MQTT_URL, "+tls = true", "`mqtts://`", "url = 'mqtts://localhost'"),
     (TO, "to = 'amqp://localhost'", "broker = \"rabbit\"", "+"),
     (TO, "to = 'amqp://elsewhere'", "add a `[[broker]]`", "+"),
-    (TO, "to = [{ broker = 'rabbit' }, { broker = 'nats' }]", "one `[[route]]` per destination", "+"),
+    (TO, "to = [{ broker = 'rabbit' }, { broker = 'nats' }]",
+        "one `[[route]]` per destination", "+"),
 ];
 
 #[test]
@@ -238,7 +248,7 @@ fn no_diagnostic_shows_a_password() {
         ("password_env = \"RABBIT_PASSWORD\"", "password: hunter2"),
     ] {
         let found = check(&bridge().replace(good, bad)).expect_err(bad);
-        let shown = found.to_text(false) + &found.to_json();
-        assert!(!shown.contains("hunter2"), "{shown}");
+        let printed = found.to_text(false) + &found.to_json();
+        assert!(!printed.contains("hunter2"), "{printed}");
     }
 }

@@ -11,7 +11,7 @@ use weida_gateway::config::Config;
 
 use super::{codes, diagnostics, load_with, valid};
 
-/// Every kind of AMQP route end, written with the key names of version 0.2.
+/// Every kind of AMQP route end, written with the legacy key names.
 const EXAMPLE: &str = r##"
 [gateway]
 data_dir = "data"
@@ -251,7 +251,8 @@ fn invalid_settings_have_the_expected_code() {
 fn amqp_listener_accepts_messages_up_to_a_gibibyte() {
     for (protocol, is_refused) in [("amqp10", false), ("mqtt", true)] {
         let text = format!(
-            "[[listen]]\nname = \"l\"\nprotocol = \"{protocol}\"\nbind = \"127.0.0.1:0\"\nauth = [\"anonymous\"]\nmax_message_bytes = \"1GiB\"\n"
+            "[[listen]]\nname = \"l\"\nprotocol = \"{protocol}\"\nbind = \"127.0.0.1:0\"\n\
+             auth = [\"anonymous\"]\nmax_message_bytes = \"1GiB\"\n"
         );
         let found = codes(load_with(&text, &[]));
         assert_eq!(found.contains(&"E007"), is_refused, "{protocol}: {found:?}");
@@ -386,7 +387,8 @@ fn errors_name_the_offending_key() {
         ),
         (
             "amqp = { strict_terminus = true, disclose = true }",
-            "anonymous_sessions = true\namqp.durable_terminus = 'store'\n[store]\nengine = 'memory'",
+            "anonymous_sessions = true\namqp.durable_terminus = 'store'\n[store]\n\
+             engine = 'memory'",
             "durable_terminus",
         ),
     ] {
@@ -484,7 +486,7 @@ fn binding_key_with_another_protocols_wildcards_gets_a_warning() {
         let from = format!("broker = 'rabbit', exchange = 'amq.topic', topic = '{key}'");
         load_with(&bridge(&from, "broker = 'plant'"), &[])
     };
-    for (key, meant) in [
+    for (key, corrected) in [
         ("plant/#", "plant.#"),
         ("plant.>", "plant.#"),
         ("a/+/b", "a.*.b"),
@@ -493,9 +495,9 @@ fn binding_key_with_another_protocols_wildcards_gets_a_warning() {
         assert!(
             diagnostics(load(key))
                 .to_text(false)
-                .contains(&format!("write \"{meant}\""))
+                .contains(&format!("write \"{corrected}\""))
         );
-        valid(load(meant));
+        valid(load(corrected));
     }
     valid(load("orders/new.c++"));
 }

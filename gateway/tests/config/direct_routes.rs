@@ -35,7 +35,8 @@ fn with(route: &str) -> String {
     let mut text = ENDS.to_owned();
     for (index, pattern) in SOCKETS.iter().enumerate() {
         text += &format!(
-            "[[broker]]\nname = \"{pattern}\"\nprotocol = \"zmq\"\nurl = \"tcp://localhost:{}\"\npattern = \"{pattern}\"\n",
+            "[[broker]]\nname = \"{pattern}\"\nprotocol = \"zmq\"\nurl = \"tcp://localhost:{}\"\n\
+             pattern = \"{pattern}\"\n",
             6000 + index
         );
     }
@@ -178,7 +179,8 @@ fn bridge_between_two_brokers_needs_no_listener() {
         format!("[[broker]]\nname = \"{name}\"\nprotocol = \"mqtt\"\nurl = \"mqtt://localhost\"\n")
     };
     let gateway = "[gateway]\ndata_dir = \"data\"\n";
-    let route = "[[route]]\nname = \"r\"\nfrom = { broker = \"near\", filter = \"a/#\" }\nto = { broker = \"far\", topic = \"b/{rest}\" }\n";
+    let route = "[[route]]\nname = \"r\"\nfrom = { broker = \"near\", filter = \"a/#\" }\n\
+        to = { broker = \"far\", topic = \"b/{rest}\" }\n";
     let text = format!("{gateway}{}{}{route}", broker("near"), broker("far"));
     let config = load_with(&text, &[]).expect("the configuration is valid").0;
     assert!(config.listeners().next().is_none());

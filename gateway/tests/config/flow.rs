@@ -64,7 +64,8 @@ fn route_between_tenants_needs_cross_tenant() {
         ["E049"]
     );
     let joined = |rest: &str| {
-        let route = "[[route]]\nname = \"r\"\nfrom = { listen = \"a\", filter = \"x/#\" }\nto = { listen = \"b\" }\n";
+        let route = "[[route]]\nname = \"r\"\nfrom = { listen = \"a\", filter = \"x/#\" }\n\
+            to = { listen = \"b\" }\n";
         codes(load_with(&format!("{BASE}{route}{rest}"), &[]))
     };
     assert_eq!(joined(""), ["E049"]);
@@ -96,7 +97,8 @@ fn listener_sessions_fit_the_limit_of_their_tenant() {
             &format!("tenant = \"plant\"\n{listener}"),
         );
         format!(
-            "{text}[[tenant]]\nname = \"plant\"\nmax_sessions = {most}\n[[tenant]]\nname = \"office\"\n"
+            "{text}[[tenant]]\nname = \"plant\"\nmax_sessions = {most}\n[[tenant]]\n\
+             name = \"office\"\n"
         )
     };
     let (config, _) = load_with(&with(50, ""), &[]).unwrap();
@@ -119,7 +121,8 @@ fn topic_mapping_needs_exactly_one_mqtt_end() {
     let names = "names = \"nats-server\"";
     assert_eq!(codes(load_with(&pushed(names), &[])), [""; 0]);
     let both = format!(
-        "{BASE}[[route]]\nname = \"r\"\nfrom = {{ listen = \"a\", filter = \"x/#\" }}\nto = {{ listen = \"b\" }}\ncross_tenant = true\n{names}\n"
+        "{BASE}[[route]]\nname = \"r\"\nfrom = {{ listen = \"a\", filter = \"x/#\" }}\n\
+         to = {{ listen = \"b\" }}\ncross_tenant = true\n{names}\n"
     );
     assert_eq!(codes(load_with(&both, &[])), ["E031"]);
 }

@@ -132,7 +132,7 @@ fn route_reports_the_losses_of_its_configuration() {
     };
     assert_eq!(losses("ack_on = \"processed\""), [""; 0]);
     assert_eq!(losses(""), [""; 0]);
-    assert_eq!(losses("ack_on = \"receipt\""), ["N3"]);
+    assert_eq!(losses("ack_on = \"receipt\""), ["receipt"]);
     assert_eq!(
         losses("delivery = \"at-most-once\"\noverflow = \"drop-oldest\""),
         ["at-most-once", "drop-oldest"]

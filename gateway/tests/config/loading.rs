@@ -396,7 +396,8 @@ fn files_of_the_container_image_are_valid() {
 fn too_many_metric_series_are_a_warning() {
     let route = |number| {
         format!(
-            "[[route]]\nname = 'r{number}'\nfrom = {{ listener = 'mqtt-tls', topic = 'a/{number}' }}\nto = {{ weida = '/mqtt', pattern = 'publish' }}\n"
+            "[[route]]\nname = 'r{number}'\nfrom = {{ listener = 'mqtt-tls', topic = 'a/{number}' \
+             }}\nto = {{ weida = '/mqtt', pattern = 'publish' }}\n"
         )
     };
     let routes: String = (0..200).map(route).collect();

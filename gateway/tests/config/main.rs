@@ -19,7 +19,7 @@ mod reference;
 mod rules;
 mod sockets;
 
-/// A small configuration, written with the key names of version 0.2.
+/// A small configuration, written with the legacy key names.
 const BASE: &str = r##"
 [gateway]
 data_dir = "data"

@@ -10,7 +10,7 @@ use super::{codes, load_with};
 
 const KEY: &str = "rq:rM>}U?@Lns47E1%kR.o@n%FcmmsL/@{H8]yf7";
 
-/// Every socket pattern, written with the key names of version 0.2.
+/// Every socket pattern, written with the legacy key names.
 const EXAMPLE: &str = r##"
 [gateway]
 data_dir = "data"

@@ -210,11 +210,12 @@ impl Subscriber {
     pub(crate) async fn new(
         gateway_address: &mut GatewayAddress,
         name: &'static str,
-        habits: SubscriberOptions,
+        subscriber_options: SubscriberOptions,
         received: ReceivedMessages,
     ) -> Self {
-        let mut connection = Connection::new(gateway_address, name, habits.window).await;
-        let filter = TopicFilter::parse(habits.filter).unwrap();
+        let mut connection =
+            Connection::new(gateway_address, name, subscriber_options.window).await;
+        let filter = TopicFilter::parse(subscriber_options.filter).unwrap();
         let options = SubscribeOptions::new(QoS::ExactlyOnce);
         let subscribe = Subscribe {
             packet_id: PacketId::new(1).unwrap(),
@@ -226,7 +227,7 @@ impl Subscriber {
         assert!(matches!(connection.next().await, Ok(Packet::Suback(_))));
         Self {
             name,
-            options: habits,
+            options: subscriber_options,
             unreleased: HashSet::new(),
             received,
         }

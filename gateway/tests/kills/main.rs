@@ -26,7 +26,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 const CONFIGURATION: &str = r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
@@ -34,8 +34,8 @@ auth = ["anonymous"]
 anonymous_sessions = true
 session_expiry_max = "1h"
 mqtt = { queue_messages = 1000000, queue_bytes = "256MiB" }
-[[grant]]
-who = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
 publish = ["#"]
 subscribe = ["#"]
 [store]

@@ -11,17 +11,17 @@ fn routes(acl: &str) -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 [[route]]
 name = "down"
 from = {{ weida = "/to-mqtt", pattern = "pull" }}
-to = {{ listen = "mqtt", topic = "{{topic}}" }}
+to = {{ listener = "mqtt", topic = "{{topic}}" }}
 [[route]]
 name = "ask"
 from = {{ weida = "/devices", pattern = "reply" }}
-to = {{ listen = "mqtt", topic = "rpc/{{topic}}", reply = "response-topic" }}
+to = {{ listener = "mqtt", topic = "rpc/{{topic}}", reply = "response-topic" }}
 delivery = "at-most-once"
 timeout = "5s"
 {acl}
@@ -32,9 +32,9 @@ timeout = "5s"
 fn acl_rule(peer: &Peer, publish: &str, subscribe: &str) -> String {
     format!(
         r#"
-[[grant]]
-who = ["peer:{}"]
-listen = "weida"
+[[acl]]
+principals = ["peer:{}"]
+listener = "weida"
 publish = [{publish}]
 subscribe = [{subscribe}]
 "#,

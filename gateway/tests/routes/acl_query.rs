@@ -6,24 +6,24 @@ use weida::Error;
 use crate::harness::{Peer, TestGateway, within};
 
 const TABLES: &str = r##"
-[[listen]]
+[[listener]]
 name = "asked"
 protocol = "weida"
 bind = "127.0.0.1:0"
 companion = "/may-i"
 [[route]]
 name = "events"
-from = { listen = "mqtt", filter = "events/#" }
+from = { listener = "mqtt", filter = "events/#" }
 to = { weida = "/events", pattern = "publish" }
 delivery = "at-most-once"
 [[route]]
 name = "secrets"
-from = { listen = "mqtt", filter = "secrets/#" }
+from = { listener = "mqtt", filter = "secrets/#" }
 to = { weida = "/secrets", pattern = "publish" }
 delivery = "at-most-once"
-[[grant]]
-who = ["peer:*"]
-listen = "asked"
+[[acl]]
+principals = ["peer:*"]
+listener = "asked"
 subscribe = ["/events", "/not-there"]
 "##;
 

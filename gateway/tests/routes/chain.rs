@@ -13,7 +13,7 @@ use crate::harness::{ANY_PEER, TestGateway, TestSink, eventually, message, withi
 const OUTAGE: Duration = Duration::from_millis(600);
 
 pub(crate) const AMQP_LISTENER: &str = r#"
-[[listen]]
+[[listener]]
 name = "amqp"
 protocol = "amqp10"
 bind = "127.0.0.1:0"
@@ -27,7 +27,7 @@ pub(crate) fn hub_route(name: &str, rest: &str) -> String {
 [[route]]
 name = "{name}"
 from = {{ weida = "/{name}", pattern = "pull" }}
-to = {{ listen = "mqtt" }}
+to = {{ listener = "mqtt" }}
 {rest}
 "#
     )
@@ -39,7 +39,7 @@ pub(crate) fn site_route(hub: &TestGateway, name: &str, rest: &str) -> String {
         r##"
 [[route]]
 name = "{name}"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 {rest}
 "##
@@ -231,7 +231,9 @@ async fn first_copies_keep_their_order_across_connection_losses() {
         }
     };
     tokio::select! {
-        outcomes = site.offer("r", numbered(700)) => assert_eq!(outcomes, vec![Outcome::Accepted; 700]),
+        outcomes = site.offer("r", numbered(700)) => {
+            assert_eq!(outcomes, vec![Outcome::Accepted; 700]);
+        }
         () = receive => {}
     }
 }
@@ -323,7 +325,7 @@ async fn streamed_body_keeps_its_order_and_delays_no_other_key() {
         r#"{AMQP_LISTENER}
 [[route]]
 name = "r"
-from = {{ listen = "amqp", address = "up" }}
+from = {{ listener = "amqp", address = "up" }}
 to = {{ weida = "{}", pattern = "push" }}
 max_message_bytes = "2MiB"
 "#,
@@ -335,9 +337,7 @@ max_message_bytes = "2MiB"
     let (send_chunk, chunk) = oneshot::channel();
     let chunks = futures_util::stream::once(async { Ok(chunk.await.unwrap()) });
     let mut streamed = message("plant.7", "");
-    permit
-        .body(Length::Exactly(4), chunks)
-        .into_envelope(&mut streamed);
+    streamed.set_body(permit.body(Length::Exactly(4), chunks));
     let (before, after) = (message("plant.7", "before"), message("plant.7", "after"));
     let sent = site.offer("r", [before, streamed, after, message("plant.8", "other")]);
     assert_eq!(sink.accept().await.payload, "before");

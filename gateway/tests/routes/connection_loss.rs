@@ -17,7 +17,7 @@ fn push_route(url: &str, rest: &str) -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt"
 {rest}

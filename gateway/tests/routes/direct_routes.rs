@@ -104,7 +104,7 @@ delivery = "at-most-once"
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
-to = {{ listen = "mqtt", topic = "{{topic}}", qos = 1 }}
+to = {{ listener = "mqtt", topic = "{{topic}}", qos = 1 }}
 {ANY_PEER}
 "##
     );

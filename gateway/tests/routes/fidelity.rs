@@ -51,7 +51,7 @@ async fn publisher_and_subscriber() -> (TestGateway, TestGateway) {
         r##"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "/feed", pattern = "publish" }}
 delivery = "at-most-once"
 {ANY_PEER}"##
@@ -62,7 +62,7 @@ delivery = "at-most-once"
 [[route]]
 name = "down"
 from = {{ weida = "{}", pattern = "subscribe", filter = "plant.*.#" }}
-to = {{ listen = "mqtt" }}
+to = {{ listener = "mqtt" }}
 delivery = "at-most-once"
 "#,
         publisher.url("/feed")
@@ -119,7 +119,7 @@ async fn request_and_reply_cross_two_gateways_unchanged() {
 [[route]]
 name = "r"
 from = {{ weida = "/r", pattern = "reply" }}
-to = {{ listen = "mqtt", reply = "response-topic" }}
+to = {{ listener = "mqtt", reply = "response-topic" }}
 delivery = "at-most-once"
 {ANY_PEER}"#
     ))
@@ -156,7 +156,7 @@ async fn push_that_does_not_fit_is_not_sent_to_a_plain_peer() {
         r##"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "{}", pattern = "push" }}
 "##,
         peer.url(&binding, "/in")

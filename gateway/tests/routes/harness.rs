@@ -36,15 +36,12 @@ use weida_testkit::free_port;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Waits until `condition` holds.
-pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = Instant::now() + TIMEOUT;
-    while !condition() {
-        assert!(
-            Instant::now() < deadline,
-            "timed out after {TIMEOUT:?} waiting for {description}"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+pub(crate) async fn eventually(description: &str, condition: impl FnMut() -> bool) {
+    let holds = weida_testkit::eventually(condition, TIMEOUT).await;
+    assert!(
+        holds,
+        "timed out after {TIMEOUT:?} waiting for {description}"
+    );
 }
 
 /// Awaits `future`, and panics if it exceeds [`TIMEOUT`].
@@ -130,11 +127,11 @@ pub(crate) fn configure(folder: &Path, tables: &str) -> Arc<Config> {
         r#"
 [gateway]
 data_dir = "{data}"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
@@ -391,9 +388,9 @@ pub(crate) fn message(topic: &str, payload: impl Into<Bytes>) -> Envelope {
 
 /// An ACL rule that allows everything to every authenticated peer.
 pub(crate) const ANY_PEER: &str = r#"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["*"]
 subscribe = ["*"]
 "#;

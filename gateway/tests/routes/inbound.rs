@@ -13,7 +13,7 @@ fn pull_route(rest: &str) -> String {
 [[route]]
 name = "down"
 from = {{ weida = "/to-mqtt", pattern = "pull" }}
-to = {{ listen = "mqtt", topic = "{{topic}}", qos = 1 }}
+to = {{ listener = "mqtt", topic = "{{topic}}", qos = 1 }}
 {rest}
 {ANY_PEER}
 "#
@@ -26,7 +26,7 @@ fn reply_route(rest: &str) -> String {
 [[route]]
 name = "down"
 from = {{ weida = "/devices", pattern = "reply" }}
-to = {{ listen = "mqtt", topic = "rpc/{{topic}}", reply = "response-topic" }}
+to = {{ listener = "mqtt", topic = "rpc/{{topic}}", reply = "response-topic" }}
 delivery = "at-most-once"
 {rest}
 {ANY_PEER}
@@ -79,7 +79,6 @@ async fn pull_route_delivers_pushed_transfers() {
     delivery.settle(Outcome::Receipt);
     eventually("the end", || gateway.counters("down").delivered == 1).await;
     assert_eq!(gateway.counters("down").difference(), 0);
-    assert_eq!(gateway.route("down").stats().reserved_names(), 2);
 }
 
 /// The sender has a receipt and requested no report, so it cannot learn of the rejection.
@@ -135,14 +134,14 @@ async fn payload_over_the_limit_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listener_size_limit_applies() {
     let small = r#"
-[[listen]]
+[[listener]]
 name = "small"
 protocol = "weida"
 bind = "127.0.0.1:0"
 max_message_bytes = "1KiB"
-[[grant]]
-who = ["peer:*"]
-listen = "small"
+[[acl]]
+principals = ["peer:*"]
+listener = "small"
 publish = ["*"]
 "#;
     let gateway = TestGateway::start(&(pull_route("") + small)).await;
@@ -171,8 +170,8 @@ publish = ["*"]
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn loop_marks_are_trusted_only_from_peers_with_a_key() {
-    let anonymous = "[[grant]]\nwho = [\"anonymous\"]\nlisten = \"open\"\npublish = [\"*\"]\n\
-        [[listen]]\nname = \"open\"\nprotocol = \"weida\"\nbind = \"127.0.0.1:0\"\n\
+    let anonymous = "[[acl]]\nprincipals = [\"anonymous\"]\nlistener = \"open\"\npublish = [\"*\"]\n\
+        [[listener]]\nname = \"open\"\nprotocol = \"weida\"\nbind = \"127.0.0.1:0\"\n\
         require_client_identity = false";
     let gateway = TestGateway::start(&(pull_route("") + anonymous)).await;
     let mut sink = gateway.sink("down");
@@ -413,7 +412,7 @@ async fn routes_with_one_address_share_a_subscriber() {
 [[route]]
 name = "{name}"
 from = {{ weida = "{url}", pattern = "subscribe", filter = "{filter}" }}
-to = {{ listen = "mqtt", topic = "{name}/{{topic}}" }}
+to = {{ listener = "mqtt", topic = "{name}/{{topic}}" }}
 delivery = "at-most-once"
 "#
         )

@@ -13,7 +13,7 @@ fn publish_route() -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "/mqtt", pattern = "publish" }}
 delivery = "at-most-once"
 {ANY_PEER}
@@ -26,7 +26,7 @@ fn remote_route(pattern: &str, url: &str, rest: &str) -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "{url}", pattern = "{pattern}" }}
 {rest}
 "##
@@ -178,7 +178,7 @@ async fn push_to_an_unknown_path_waits_for_its_endpoint() {
     }
 }
 
-/// Without a report, only the stream's stop code reveals the path, as with version 0.2.
+/// Without a report, only the stream's stop code reveals the path, as with earlier builds.
 #[tokio::test]
 async fn short_push_to_an_unknown_path_is_not_settled_by_its_receipt() {
     let peer = Peer::new();
@@ -203,7 +203,7 @@ async fn queue_waits_for_an_absent_or_slow_subscriber() {
         let route = r#"
 [[route]]
 name = "up"
-from = { listen = "amqp", address = "up" }
+from = { listener = "amqp", address = "up" }
 to = { weida = "/feed", pattern = "publish", topic = "{topic}" }
 "#;
         let gateway = TestGateway::start(&[AMQP_LISTENER, route, ANY_PEER].concat()).await;
@@ -217,7 +217,7 @@ to = { weida = "/feed", pattern = "publish", topic = "{topic}" }
 [[route]]
 name = "down"
 from = {{ weida = "{}", pattern = "subscribe", filter = "#" }}
-to = {{ listen = "mqtt" }}
+to = {{ listener = "mqtt" }}
 "##,
             gateway.url("/feed")
         ))

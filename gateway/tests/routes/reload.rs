@@ -69,7 +69,8 @@ async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
     let _subscriber = subscribe(&peer, &gateway).await;
     let port = weida_testkit::free_port();
     let next = format!(
-        "{PUBLISH}{PULL}{ANY_PEER}[[listener]]\nname = 'new'\nprotocol = 'weida'\nbind = '127.0.0.1:{port}'"
+        "{PUBLISH}{PULL}{ANY_PEER}[[listener]]\nname = 'new'\nprotocol = 'weida'\n\
+         bind = '127.0.0.1:{port}'"
     );
     let prepared = gateway.prepare(&next).await.unwrap();
     assert_eq!(denied_subscriptions(&gateway), 0);
@@ -94,7 +95,8 @@ async fn rejected_reload_changes_nothing() {
     for (next, expected) in [
         (
             format!(
-                "{PULL}max_hops = 3\n[[listener]]\nname = 'new'\nprotocol = 'weida'\nbind = '{address}'"
+                "{PULL}max_hops = 3\n[[listener]]\nname = 'new'\nprotocol = 'weida'\n\
+                 bind = '{address}'"
             ),
             "cannot bind",
         ),
@@ -121,7 +123,8 @@ async fn subscription_with_several_topics_keeps_its_connection_across_a_reload()
     let url = peer.url(&binding, "/feed");
     let route = |topics: &str| {
         format!(
-            "[[route]]\nname = 'r'\nfrom = {{ weida = '{url}', topic = {topics} }}\nto.listener = 'mqtt'"
+            "[[route]]\nname = 'r'\nfrom = {{ weida = '{url}', topic = {topics} }}\n\
+             to.listener = 'mqtt'"
         )
     };
     let mut gateway = TestGateway::start(&route("'a.#'")).await;

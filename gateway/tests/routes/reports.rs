@@ -18,7 +18,7 @@ fn push_route(url: &str, rest: &str) -> String {
         r##"
 [[route]]
 name = "up"
-from = {{ listen = "mqtt", filter = "plant/#" }}
+from = {{ listener = "mqtt", filter = "plant/#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 {rest}
 "##
@@ -85,7 +85,7 @@ async fn silent_peer_is_named_in_the_state_and_gets_one_copy() {
     assert_eq!(gateway.state("up"), (RouteState::Flowing, String::new()));
 }
 
-/// A gateway of version 0.2 ends its reports like this whenever it cannot deliver.
+/// An older gateway ends its reports like this whenever it cannot deliver.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_report_is_named_in_the_state_and_never_dead_lettered() {
     let peer = Peer::new();
@@ -162,7 +162,7 @@ const PULL: &str = r#"
 [[route]]
 name = "down"
 from = { weida = "/to-mqtt", pattern = "pull" }
-to = { listen = "mqtt", topic = "{topic}", qos = 1 }
+to = { listener = "mqtt", topic = "{topic}", qos = 1 }
 max_message_bytes = "64KiB"
 "#;
 

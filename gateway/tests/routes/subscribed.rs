@@ -16,7 +16,7 @@ fn route(name: &str, url: &str, filter: &str) -> String {
 [[route]]
 name = "{name}"
 from = {{ weida = "{url}", pattern = "subscribe", filter = "{filter}" }}
-to = {{ listen = "mqtt", topic = "{name}/{{topic}}" }}
+to = {{ listener = "mqtt", topic = "{name}/{{topic}}" }}
 delivery = "at-most-once"
 "#
     )
@@ -121,8 +121,9 @@ fn check_rejects_more_than_256_filters_for_one_address() {
             .collect();
         let file = folder.path().join("gateway.toml");
         let text = format!(
-            "[gateway]\ndata_dir = \"data\"\n[[listen]]\nname = \"mqtt\"\nprotocol = \"mqtt\"\n\
-             bind = \"127.0.0.1:0\"\nauth = [\"anonymous\"]\n[admin]\nbind = \"127.0.0.1:0\"\n{routes}"
+            "[gateway]\ndata_dir = \"data\"\n[[listener]]\nname = \"mqtt\"\nprotocol = \"mqtt\"\n\
+             bind = \"127.0.0.1:0\"\nauth = [\"anonymous\"]\n\
+             [admin]\nbind = \"127.0.0.1:0\"\n{routes}"
         );
         std::fs::write(&file, text).unwrap();
         let report = match load(&input(file)) {

@@ -32,7 +32,7 @@ fn configured(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
         "{gateway}{MQTT}
         [[route]]
         name = 'out'
-        from = {{ listen = 'mqtt', filter = 't' }}
+        from = {{ listener = 'mqtt', filter = 't' }}
         to = {{ broker = 'b', qos = 1 }}
         [[broker]]
         name = 'b'
@@ -229,7 +229,7 @@ async fn zeromq_broker_reconnects_on_request() {
         "{MQTT}
         [[route]]
         name = 'out'
-        from = {{ listen = 'mqtt', filter = 't' }}
+        from = {{ listener = 'mqtt', filter = 't' }}
         to = {{ socket = 'b' }}
         delivery = 'at-most-once'
         [[broker]]
@@ -274,7 +274,7 @@ fn full_store_raises_an_alarm_for_the_spilling_route() {
         "{MQTT}
         [[route]]
         name = 'out'
-        from = {{ listen = 'mqtt', filter = 't' }}
+        from = {{ listener = 'mqtt', filter = 't' }}
         to = {{ broker = 'b', qos = 1 }}
         overflow = 'spill'
         [[broker]]
@@ -307,16 +307,16 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
     let producer = PushSocket::new(&Context::new()).unwrap();
     let jobs = producer.bind("tcp://127.0.0.1:*").unwrap();
     let gateway = Gateway::run(&format!(
-        "[[listen]]
+        "[[listener]]
         name = 'workers'
         protocol = 'zmq'
         pattern = 'push'
         bind = 'tcp://127.0.0.1:0'
         auth = ['anonymous']
         zmq = {{ backlog = 100 }}
-        [[grant]]
-        who = ['anonymous']
-        listen = 'workers'
+        [[acl]]
+        principals = ['anonymous']
+        listener = 'workers'
         subscribe = ['']
         [[broker]]
         name = 'jobs'
@@ -373,15 +373,15 @@ async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
     let publisher = PubSocket::new(&Context::new()).unwrap();
     let (feed, nats) = (publisher.bind("tcp://127.0.0.1:*").unwrap(), free_address());
     let gateway = Gateway::run(&format!(
-        "[[listen]]
+        "[[listener]]
         name = 'screens'
         protocol = 'zmq'
         pattern = 'pub'
         bind = 'tcp://127.0.0.1:0'
         auth = ['anonymous']
-        [[grant]]
-        who = ['anonymous']
-        listen = 'screens'
+        [[acl]]
+        principals = ['anonymous']
+        listener = 'screens'
         subscribe = ['']
         [[broker]]
         name = 'feed'

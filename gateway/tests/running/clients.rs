@@ -10,9 +10,9 @@ use crate::harness::{Gateway, MQTT, MqttStream, until};
 
 const BALANCER: &str = "proxy_protocol = ['127.0.0.1']";
 const BANNED: u8 = 0x8A;
-const AMQP: &str = "[[listen]]\nname = 'in'\nprotocol = 'amqp10'\nbind = '127.0.0.1:0'";
+const AMQP: &str = "[[listener]]\nname = 'in'\nprotocol = 'amqp10'\nbind = '127.0.0.1:0'";
 const ZMQ: &str =
-    "[[listen]]\nname = 'in'\nprotocol = 'zmq'\nbind = 'tcp://127.0.0.1:0'\npattern = 'pull'";
+    "[[listener]]\nname = 'in'\nprotocol = 'zmq'\nbind = 'tcp://127.0.0.1:0'\npattern = 'pull'";
 
 /// Opens a connection with a PROXY protocol header for this client address.
 fn dial_from(gateway: &Gateway, address: [u8; 4]) -> MqttStream {
@@ -47,7 +47,7 @@ fn twenty_violations_ban_an_address() {
 fn client_id_takeover_is_denied_and_flapping_raises_an_alarm() {
     let listener = MQTT
         .replace("auth = [", "auth = ['password', ")
-        .replace("who = [", "who = ['user:*', ");
+        .replace("principals = [", "principals = ['user:*', ");
     let mut gateway = Gateway::new(&format!(
         "{listener}{BALANCER}\n[[credential]]\nfile = 'users'"
     ));
@@ -104,7 +104,8 @@ fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
         (ZMQ, "zmq", "", greeting, "disconnected by an operator"),
     ] {
         let gateway = Gateway::run(&format!(
-            "{listener}\nauth = ['anonymous']\n[[grant]]\nwho = ['anonymous']\nlisten = 'in'\npublish = ['{allowed}']"
+            "{listener}\nauth = ['anonymous']\n[[acl]]\nprincipals = ['anonymous']\nlisten = 'in'\n\
+             publish = ['{allowed}']"
         ));
         let mut stream = gateway.dial();
         stream.0.write_all(&hello).unwrap();
@@ -130,8 +131,8 @@ fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
 #[test]
 fn session_shows_its_tenant_and_messages_in_flight() {
     let listener = MQTT.replacen(
-        "[[listen]]",
-        "[[tenant]]\nname = 't'\n[[listen]]\ntenant = 't'",
+        "[[listener]]",
+        "[[tenant]]\nname = 't'\n[[listener]]\ntenant = 't'",
         1,
     );
     let gateway = Gateway::run(&listener);
@@ -190,8 +191,8 @@ async fn removed_curve_key_is_rejected_after_a_reload() {
     let mut gateway = Gateway::new(&format!(
         "{ZMQ}
         curve = {{ secret_key_file = 'secret', allowed_keys_file = 'allowed' }}
-        [[grant]]
-        who = ['curve-key:*']
+        [[acl]]
+        principals = ['curve-key:*']
         publish = ['']"
     ));
     let [(own, server), (secret, client), (_, other)] = [(); 3].map(|()| curve_keypair());

@@ -17,12 +17,12 @@ pub(crate) const BINARY: &str = env!("CARGO_BIN_EXE_weida-gateway");
 
 /// An MQTT listener that allows everything. More listener keys can be appended.
 pub(crate) const MQTT: &str = r##"
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["#"]
 subscribe = ["#"]
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"

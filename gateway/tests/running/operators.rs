@@ -114,9 +114,9 @@ fn key_rotation_is_shown_and_audited() {
         old,
         gateway.stdout_of("identity rotate --overlap 0s").trim()
     ]);
-    let shown = gateway.get("identity");
-    assert_eq!(shown["fingerprints"], keys);
-    assert!(shown["expires"].is_string() && shown["next_from"].is_string());
+    let identity = gateway.get("identity");
+    assert_eq!(identity["fingerprints"], keys);
+    assert!(identity["expires"].is_string() && identity["next_from"].is_string());
     for _ in 0..2 {
         gateway.stop();
         gateway.start();

@@ -48,9 +48,6 @@ pub enum FilterError {
 }
 
 impl Filter {
-    /// The filter that matches every topic.
-    pub const EVERYTHING: Self = Self(Text::from_static(""));
-
     /// Validates the length and syntax of `text` and creates a filter.
     ///
     /// # Errors

@@ -1,8 +1,8 @@
 //! Shared types of the weida runtime and its wire codec: addresses, topics, filters, peer
 //! identities, limits and errors. This crate does no I/O.
 //!
-//! Constructors validate their input, so a [`Topic`], [`Filter`] or [`EndpointPath`] is always
-//! well-formed and within its length limit.
+//! Constructors validate their input, so an [`Address`] or [`Filter`] is always well-formed and
+//! within its length limit.
 //!
 //! ```
 //! use weida_core::{Address, Filter, Fingerprint};
@@ -24,7 +24,6 @@ pub mod host;
 pub mod identity;
 pub mod level;
 pub mod limits;
-pub mod path;
 pub mod text;
 pub mod topic;
 pub mod trace;
@@ -44,7 +43,5 @@ pub use host::{HostKey, host_key};
 pub use identity::{Fingerprint, LocalPrincipal, PeerIdentity, Proved};
 pub use level::{CursorLevel, ReportMode};
 pub use limits::{Congestion, DEFAULT_DATAGRAM_RECEIVE_BYTES, Limits};
-pub use path::EndpointPath;
 pub use text::Text;
-pub use topic::{Topic, TopicTooLong};
 pub use trace::{TraceContext, TraceError};

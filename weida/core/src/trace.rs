@@ -157,7 +157,7 @@ mod tests {
     const TEXT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn a_traceparent_round_trips() {
+    fn traceparent_round_trips() {
         let context = TraceContext::parse_traceparent(TEXT).unwrap();
         assert_eq!(context.to_traceparent(), TEXT);
         assert_eq!(context.trace_id_hex(), &TEXT[3..35]);

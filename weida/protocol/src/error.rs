@@ -1,6 +1,6 @@
 //! Decoding and encoding errors.
 
-use weida_core::{Error, FilterError, GuaranteeError, codes};
+use weida_core::{Error, FilterError, GuaranteeError};
 
 /// A violation of the wire protocol by the peer.
 ///
@@ -188,13 +188,6 @@ pub enum DecodeError {
         /// The limit.
         max_bytes: usize,
     },
-}
-
-impl DecodeError {
-    /// Returns the application error code with which to close the connection.
-    pub const fn close_code(&self) -> u64 {
-        codes::PROTOCOL_VIOLATION
-    }
 }
 
 impl From<DecodeError> for Error {

@@ -76,9 +76,6 @@ pub enum ExtensionError {
 // === impl Extensions ===
 
 impl<'a> Extensions<'a> {
-    /// The empty set of extensions.
-    pub const NONE: Self = Self { raw: &[], pairs: 0 };
-
     /// Wraps `pairs` key-value pairs that the CBOR reader has already validated.
     pub(crate) const fn from_checked(raw: &'a [u8], pairs: usize) -> Self {
         Self { raw, pairs }

@@ -2,7 +2,7 @@
 //!
 //! See `docs/wire-protocol.md#connection-setup`.
 
-use weida_core::{Error, GuaranteeError, GuaranteeSet, codes};
+use weida_core::{Error, GuaranteeError, GuaranteeSet};
 
 use crate::{error::EncodeError, header::Hello};
 
@@ -43,7 +43,10 @@ pub enum NegotiateError {
     #[error("incompatible guarantees")]
     Incomparable(#[source] GuaranteeError),
     /// The intersection of the offers is weaker than one peer requires.
-    #[error("the guarantees that both peers offer are weaker than {} requires", if *.peers_requirement { "the remote peer" } else { "this peer" })]
+    #[error(
+        "the guarantees that both peers offer are weaker than {} requires",
+        if *.peers_requirement { "the remote peer" } else { "this peer" }
+    )]
     GuaranteeNotOffered {
         /// `true` if the unmet requirement is the remote peer's.
         peers_requirement: bool,
@@ -99,13 +102,6 @@ impl Agreed {
             });
         }
         Ok(())
-    }
-}
-
-impl NegotiateError {
-    /// Returns the application error code with which to close the connection.
-    pub const fn close_code(&self) -> u64 {
-        codes::NEGOTIATION_FAILED
     }
 }
 

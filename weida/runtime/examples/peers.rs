@@ -28,7 +28,7 @@ async fn main() -> weida::Result<()> {
     let (reply, served) = tokio::join!(requester.request(b"hello"), serve);
     served?;
     let payload = reply?.collect(1024).await?;
-    println!("answered {}", String::from_utf8_lossy(&payload));
+    println!("reply: {}", String::from_utf8_lossy(&payload));
     runtime.shutdown().await;
     Ok(())
 }

@@ -1,14 +1,13 @@
 //! Graceful drain and immediate shutdown of a runtime.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use weida_core::codes;
 
-use crate::connection::{Connection, SendHalf};
-use crate::shared::RuntimeShared;
+use crate::guard::RuntimeGuard;
+use crate::link::SendHalf;
 
 /// The result of a drain.
 ///
@@ -25,7 +24,8 @@ pub struct Drained {
 }
 
 /// Stops accepting new work, waits for pending receipts, then closes all connections.
-pub(crate) async fn drain(shared: &Arc<RuntimeShared>, limit: Duration) -> Drained {
+pub(crate) async fn drain(runtime: &RuntimeGuard, limit: Duration) -> Drained {
+    let shared = &runtime.shared;
     let start = shared.exec.now();
     let abandoned_before = shared.pending_writes.abandoned();
     shared.stop_admission();
@@ -39,17 +39,17 @@ pub(crate) async fn drain(shared: &Arc<RuntimeShared>, limit: Duration) -> Drain
     drained.outstanding += shared.pending_writes.count() as u64;
     drained.outstanding += shared.pending_writes.abandoned() - abandoned_before;
     let mut streams: Vec<SendHalf> = Vec::new();
-    for connection in shared.connections() {
+    for connection in runtime.connections.all() {
         let (receipts, evicted) = connection.take_receipts();
         drained.outstanding += evicted;
         streams.extend(receipts);
     }
     let total = streams.len() as u64;
     // Wait concurrently, so that one unresponsive peer does not hide the other receipts.
-    let mut settled: FuturesUnordered<_> = streams.iter().map(SendHalf::acknowledged).collect();
+    let mut pending: FuturesUnordered<_> = streams.iter().map(SendHalf::acknowledged).collect();
     let wait = async {
-        while let Some(receipts) = settled.next().await {
-            if receipts.is_ok() {
+        while let Some(receipt) = pending.next().await {
+            if receipt.is_ok() {
                 drained.delivered += 1;
             }
         }
@@ -57,7 +57,7 @@ pub(crate) async fn drain(shared: &Arc<RuntimeShared>, limit: Duration) -> Drain
     let remaining = limit.saturating_sub(shared.exec.now() - start);
     shared.exec.timeout(remaining, wait).await;
     drained.outstanding += total - drained.delivered;
-    drop(settled);
+    drop(pending);
     drop(streams);
     if drained.delivered > 0 {
         let remaining = limit.saturating_sub(shared.exec.now() - start);
@@ -65,7 +65,7 @@ pub(crate) async fn drain(shared: &Arc<RuntimeShared>, limit: Duration) -> Drain
     }
     let remaining = limit.saturating_sub(shared.exec.now() - start);
     let remaining = remaining.min(shared.config.shutdown_timeout);
-    close(shared, remaining.max(CLOSE_FLUSH_TIMEOUT)).await;
+    close(runtime, remaining.max(CLOSE_FLUSH_TIMEOUT)).await;
     drained
 }
 
@@ -84,7 +84,8 @@ const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 pub(crate) const HANDSHAKE_GRACE: Duration = Duration::from_millis(250);
 
 /// Closes all connections with SHUTDOWN and releases the ports.
-pub(crate) async fn close(shared: &Arc<RuntimeShared>, mut limit: Duration) {
+pub(crate) async fn close(runtime: &RuntimeGuard, mut limit: Duration) {
+    let shared = &runtime.shared;
     let bindings = shared.bindings();
     shared.stop_admission();
     shared.stop.cancel();
@@ -97,7 +98,7 @@ pub(crate) async fn close(shared: &Arc<RuntimeShared>, mut limit: Duration) {
         .exec
         .timeout(HANDSHAKE_GRACE.min(limit), handshakes_done)
         .await;
-    let connections: Vec<Connection> = shared.connections();
+    let connections = runtime.connections.all();
     if connections.is_empty() {
         // An unanswered dial would keep its endpoint busy for three seconds, and no peer is waiting
         // for its close.
@@ -111,12 +112,12 @@ pub(crate) async fn close(shared: &Arc<RuntimeShared>, mut limit: Duration) {
             binding.close_now();
             binding.wait_idle().await;
         }
-        shared.sockets.close_and_wait().await;
+        runtime.pool.connector.sockets.close_and_wait().await;
     };
     shared.exec.timeout(limit, idle).await;
     for binding in &bindings {
         binding.close_now();
         binding.release_address();
     }
-    shared.sockets.free_ports();
+    runtime.pool.connector.sockets.free_ports();
 }

@@ -7,11 +7,12 @@ use std::cell::RefCell;
 use std::fmt;
 use std::future::Future;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
 use std::thread::AccessError;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep};
@@ -186,10 +187,7 @@ impl SharedTaskScope {
             // run anyway.
             return;
         };
-        self.scope
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .spawn(future);
+        self.scope.lock().spawn(future);
     }
 }
 
@@ -217,15 +215,9 @@ impl SpawnGuard {
 
 impl Drop for SpawnGuard {
     fn drop(&mut self) {
-        let _: std::result::Result<Option<usize>, AccessError> =
+        let _: Result<Option<usize>, AccessError> =
             // already destroyed during thread exit
             SPAWNING.try_with(|spawning| spawning.borrow_mut().pop());
-    }
-}
-
-impl fmt::Debug for SharedTaskScope {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tasks").finish_non_exhaustive()
     }
 }
 
@@ -261,9 +253,7 @@ impl Drop for OwnedRuntime {
         // Shut down on another thread, because the last handle may be dropped on one of the
         // runtime's own workers, where blocking panics.
         let slot = Arc::new(Mutex::new(Some(runtime)));
-        let take = |slot: &Mutex<Option<tokio::runtime::Runtime>>| {
-            slot.lock().unwrap_or_else(PoisonError::into_inner).take()
-        };
+        let take = |slot: &Mutex<Option<tokio::runtime::Runtime>>| slot.lock().take();
         let thread_slot = Arc::clone(&slot);
         let shutdown = move || {
             if let Some(runtime) = take(&thread_slot) {
@@ -285,15 +275,47 @@ impl Drop for OwnedRuntime {
 /// Time allowed for sending close packets before an owned runtime shuts down.
 const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
-impl fmt::Debug for OwnedRuntime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Reactor").finish()
+/// Makes a loop that may never wait yield to other tasks periodically.
+pub(crate) struct YieldEvery {
+    interval: u32,
+    count: u32,
+}
+
+impl YieldEvery {
+    pub(crate) fn new(interval: u32) -> Self {
+        Self { interval, count: 0 }
+    }
+
+    /// Returns whether the next `tick` yields.
+    pub(crate) fn is_last(&self) -> bool {
+        self.count + 1 == self.interval
+    }
+
+    /// Counts one iteration, and yields if it completes a batch.
+    pub(crate) async fn tick(&mut self) {
+        self.count += 1;
+        if self.count == self.interval {
+            self.count = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Releases `guard`, then wakes the waker that `select` finds in it, if any.
+pub(crate) fn unlock_and_wake<T>(
+    mut guard: MutexGuard<'_, T>,
+    select: impl FnOnce(&mut T) -> &mut Option<Waker>,
+) {
+    let waker = select(&mut guard).take();
+    drop(guard);
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }
 
 /// Polls `future` once with a no-op waker.
 pub(crate) fn poll_once<F: Future>(future: F) -> Poll<F::Output> {
-    let mut cx = Context::from_waker(std::task::Waker::noop());
+    let mut cx = Context::from_waker(Waker::noop());
     pin!(future).poll(&mut cx)
 }
 
@@ -309,7 +331,7 @@ mod tests {
     impl Drop for SpawnOnDrop {
         fn drop(&mut self) {
             self.0.spawn(std::future::ready(()));
-            let _: std::result::Result<(), _> = self.1.send(()); // the test may have timed out
+            let _: Result<(), _> = self.1.send(()); // the test may have timed out
         }
     }
 

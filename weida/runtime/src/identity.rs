@@ -219,7 +219,7 @@ impl Identity {
     fn load_chain(&self) -> Result<Vec<CertificateDer<'static>>> {
         let pem = self.cert_chain.load()?;
         let chain = CertificateDer::pem_slice_iter(&pem)
-            .collect::<std::result::Result<Vec<_>, _>>()
+            .collect::<Result<Vec<_>, _>>()
             .map_err(|_| Error::Tls("certificate chain is not valid PEM".into()))?;
         if chain.is_empty() {
             return Err(Error::Tls(
@@ -297,7 +297,7 @@ impl LoadedIdentity {
 
 impl fmt::Debug for LoadedIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Material")
+        f.debug_struct("LoadedIdentity")
             .field("fingerprint", &self.fingerprint)
             .finish_non_exhaustive()
     }

@@ -54,32 +54,48 @@
 //! # }
 //! ```
 
+// The modules form layers. Each uses only those listed before it:
+//
+// 1. Utilities, credentials and configuration: `exec`, `queue`, `identity`, `tls`, `config`, ...
+// 2. `shared`: the configuration, tasks and counters of a runtime.
+// 3. `link`: streams over QUIC, Unix sockets or in-process pipes.
+// 4. `connection`: HELLO, frame heads and the state of one connection.
+// 5. `cursor`, `transfer`, `flow`, `pubsub`, `radio`: messages on a connection.
+// 6. `dispatch`: accepts streams and routes them to the endpoint at their path.
+// 7. `dial`, `pool`, `slot`, `outbox`: outgoing connections and reconnecting.
+// 8. `guard`, `drain`: the lifetime of a runtime.
+// 9. `stream`, `endpoint`, `listener`, `runtime`, `blocking`: the public API.
+
 #[cfg(feature = "blocking")]
 pub mod blocking;
 mod config;
 mod connection;
 mod cursor;
+mod cursor_set;
 mod dial;
+mod dispatch;
 mod drain;
 mod endpoint;
 mod exec;
 mod flow;
+mod guard;
 mod handoff;
 mod identity;
+mod link;
 mod listener;
-mod local;
 mod network;
 mod outbox;
+mod pending_writes;
 mod pool;
 mod pubsub;
 mod queue;
+mod quic_config;
 mod radio;
 mod reconnect;
 mod reset;
 mod resolver;
 mod runtime;
 mod scopes;
-mod sequence;
 mod shared;
 mod slot;
 mod socket;
@@ -88,12 +104,13 @@ mod stream;
 mod tls;
 mod totals;
 mod transfer;
-mod transport;
 mod trust;
 
 pub use config::RuntimeConfig;
 pub use connection::ConnectionId;
-pub use cursor::{CursorSet, Cursors, REFUSED_LEVEL, Reporter};
+pub use cursor::{Cursors, REFUSED_LEVEL, Reporter};
+pub use cursor_set::CursorSet;
+pub use dispatch::{Consumer, ConsumerId, CreditGrant, Incoming};
 pub use drain::Drained;
 pub use endpoint::{
     Bus, BusDrops, BusMember, Cast, Dish, Endpoint, Pair, Paired, Pattern, Pub, Publisher, Pull,
@@ -101,7 +118,7 @@ pub use endpoint::{
     Subscriber, Survey, SurveyRun, Surveyor, Tune,
 };
 pub use exec::Exec;
-pub use flow::{Flow, FlowInfo, FlowMeta, FlowStats, IncomingFlow};
+pub use flow::{FlowInfo, FlowMeta, FlowStats, IncomingFlow};
 pub use handoff::Handoff;
 #[cfg(feature = "test-util")]
 #[doc(hidden)]
@@ -113,15 +130,15 @@ pub use listener::{Binding, Listener, LocalBinding, UnixBinding};
 pub use network::Network;
 #[cfg(feature = "test-util")]
 pub use network::{SimLink, SimNet, SimStats};
-pub use pubsub::{Admission, FanOut, Published, SubscriptionRequest, TopicDrops};
-pub use radio::{DishDrops, Join, JoinTerms, MAX_SEGMENT_LAYERS, Received, Segment, SegmentTerms};
+pub use pubsub::{Admission, FanOut, Join, Published, SubscriptionRequest, TopicDrops};
+pub use radio::{DishDrops, JoinTerms, MAX_SEGMENT_LAYERS, Received, Segment, SegmentTerms};
 pub use reconnect::{GiveUp, OutboxFull, PeerEvent, PeerEvents, ReconnectPolicy};
 pub use resolver::{
     Discovery, MAX_OUTSTANDING_LOOKUPS, Resolved, Resolver, SharedResolver, SystemResolver,
 };
 pub use runtime::Runtime;
 pub use stats::{ConnectionStats, PathStats, RemoteStats, TransportStats, UdpCounts};
-pub use stream::{Acceptor, Consumer, ConsumerId, CreditGrant, Incoming, Peer};
+pub use stream::{Acceptor, Flow, Peer};
 pub use tls::{ALPN, Alpn, ClientTls, PeerChain, RAFT_ALPN, ServerTls};
 pub use totals::{BindingStats, DirectionTotals, HandshakeTimes, LiveConnection, TransportTotals};
 pub use transfer::{

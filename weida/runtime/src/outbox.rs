@@ -7,25 +7,24 @@
 //! still writes to connected peers, and discards and counts the rest.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use weida_core::{Error, LossCause, Result};
 
-use crate::connection::Connection;
+use crate::connection::{Connection, StartError, start_stream};
 use crate::cursor::RequestedReport;
 use crate::reconnect::OutboxFull;
-use crate::sequence::{self, StartError};
 use crate::shared::RuntimeShared;
 use crate::slot::{AddressSlot, Dialer, PeerSelector, Selection};
 use crate::transfer::TransferMeta;
 
 /// The send path of a dialing endpoint. Writes directly while a peer is connected and queues
 /// otherwise.
-#[derive(Debug)]
 pub(crate) struct Outbox {
     /// Shared with the flush task, which keeps reconnecting until it is done.
     dialer: Arc<Dialer>,
@@ -68,7 +67,7 @@ impl Outbox {
 
     /// Returns the number of queued messages and their total size in bytes.
     pub(crate) fn depth(&self) -> (usize, usize) {
-        let state = self.queue.lock();
+        let state = self.queue.state.lock();
         (state.bodies.len(), state.bytes)
     }
 
@@ -83,7 +82,7 @@ impl Outbox {
     /// If the future is dropped while waiting for stream credit or capacity, nothing is sent. After
     /// the first byte is written, dropping it resets the transfer.
     pub(crate) async fn send(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
-        let flushing = self.queue.lock().flushing;
+        let flushing = self.queue.state.lock().flushing;
         if !flushing {
             match self.dialer.pick() {
                 Selection::Live(connection, slot) => {
@@ -111,7 +110,7 @@ impl Outbox {
             return Err(Error::LimitExceeded(None));
         }
         // Validate the metadata now, because the flush task cannot return errors.
-        drop(meta.frame("/", &RequestedReport::placeholder(&meta))?);
+        drop(meta.frame("/", &RequestedReport::placeholder(&meta.report))?);
         let shared = self.dialer.shared();
         let mut changes = self.dialer.changes();
         loop {
@@ -120,7 +119,7 @@ impl Outbox {
                 return Err(Error::ConnectionLost(LossCause::LocallyClosed));
             }
             {
-                let mut state = self.queue.lock();
+                let mut state = self.queue.state.lock();
                 if state.bodies.len() < config.outbox_messages
                     && state.bytes + body.len() <= config.outbox_bytes
                 {
@@ -162,13 +161,9 @@ impl Drop for Outbox {
 }
 
 impl OutboxQueue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Removes the oldest message. Marks the flush task as stopped if the queue is empty.
     fn next(&self) -> Option<(TransferMeta, Bytes)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some((meta, body)) = state.bodies.pop_front() else {
             state.flushing = false;
             return None;
@@ -181,7 +176,7 @@ impl OutboxQueue {
 
     /// Discards all queued messages, including the one that the flush task holds.
     fn abandon(&self, shared: &RuntimeShared) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let count = state.bodies.len() + 1;
         state.bodies.clear();
         state.bytes = 0;
@@ -250,13 +245,13 @@ async fn write(
     slot: &AddressSlot,
     meta: &TransferMeta,
     body: &[u8],
-) -> std::result::Result<(), StartError> {
+) -> Result<(), StartError> {
     connection
-        .check_capability(meta)
+        .check_capability(meta.needs_capability)
         .map_err(StartError::Failed)?;
-    let report = RequestedReport::untracked(connection, meta);
+    let report = RequestedReport::untracked(connection, &meta.report);
     let head = slot.head(meta, &report).map_err(StartError::Failed)?;
-    let stream = sequence::start(connection, slot.path(), head, Some(body)).await?;
+    let stream = start_stream(connection, slot.path(), head, Some(body)).await?;
     connection.track_receipt(stream);
     Ok(())
 }

@@ -4,43 +4,41 @@
 //! path also keeps a stalled path from blocking others.
 
 use std::collections::HashMap;
-use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use weida_core::{Error, Fingerprint, PeerIdentity, Result, codes};
 
-use crate::connection::Connection;
-use crate::dial::{self, DialFailure, DialTarget};
-use crate::shared::RuntimeShared;
+use crate::dial::{Connector, DialFailure, DialTarget};
+use crate::dispatch::ServedConnection;
+use crate::radio::TopicTable;
 use crate::tls::ClientTls;
 
 /// The dialed connections of one runtime.
 ///
 /// There is one entry per target. It is removed when its connection closes or has been unused for
 /// `idle_timeout`.
-#[derive(Default)]
 pub(crate) struct ConnectionPool {
+    pub(crate) connector: Connector,
     entries: Mutex<Entries>,
 }
 
-#[derive(Default)]
-struct Entries(HashMap<DialTarget, Arc<PooledConnection>>);
+type Entries = HashMap<DialTarget, Arc<PooledConnection>>;
 
-impl Entries {
-    /// Removes `pooled`, unless a newer connection has replaced it.
-    fn remove(&mut self, target: &DialTarget, pooled: &Arc<PooledConnection>) {
-        let known = self.0.get(target);
-        if known.is_some_and(|known| Arc::ptr_eq(known, pooled)) {
-            self.0.remove(target);
-        }
+/// Removes `pooled`, unless a newer connection has replaced it.
+fn remove(entries: &mut Entries, target: &DialTarget, pooled: &Arc<PooledConnection>) {
+    let known = entries.get(target);
+    if known.is_some_and(|known| Arc::ptr_eq(known, pooled)) {
+        entries.remove(target);
     }
 }
 
 /// One dialed connection.
-#[derive(Debug)]
 struct PooledConnection {
-    connection: Connection,
+    connection: ServedConnection,
+    /// Segment numbers of all peers that share the connection.
+    segment_topics: Arc<Mutex<TopicTable>>,
     tls_version: TlsVersion,
     /// Number of leases, and number of times that it has dropped to zero. Both change only under
     /// the pool's lock.
@@ -68,8 +66,11 @@ impl TlsVersion {
 }
 
 impl ConnectionPool {
-    fn lock(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn new(connector: Connector) -> Arc<Self> {
+        Arc::new(Self {
+            connector,
+            entries: Mutex::default(),
+        })
     }
 
     /// Leases the connection for `target`, dialing one if necessary.
@@ -82,100 +83,101 @@ impl ConnectionPool {
     /// Returns the dial error, or [`Error::Untrusted`] if another open connection with the same
     /// authority and TLS configuration has a different key.
     pub(crate) async fn lease(
-        shared: &Arc<RuntimeShared>,
+        self: &Arc<Self>,
         target: &DialTarget,
         previous_key: Option<Fingerprint>,
     ) -> Result<Lease, DialFailure> {
         let tls_version = TlsVersion::current(&target.tls);
-        if let Some(lease) = Self::reuse(shared, target, tls_version, previous_key) {
+        if let Some(lease) = self.reuse(target, tls_version, previous_key) {
             return Ok(lease);
         }
-        let connection = dial::dial(shared, target, previous_key).await?;
+        let connection = self.connector.dial(target, previous_key).await?;
         let peer = connection.peer();
-        let mut entries = shared.pool.lock();
-        if let Some(winner) = entries.0.get(target)
+        let mut entries = self.entries.lock();
+        if let Some(winner) = entries.get(target)
             && winner.connection.is_live()
             && winner.tls_version == tls_version
             && winner.connection.peer() == peer
         {
-            let lease = Lease::new(shared, target, winner);
+            let lease = Lease::new(self, target, winner);
             drop(entries);
             connection.close(codes::SHUTDOWN, "duplicate connection");
             return Ok(lease);
         }
-        let key_mismatch = entries.0.iter().any(|(known, entry)| {
+        let key_mismatch = entries.iter().any(|(known, entry)| {
             known.is_same_peer(target)
                 && entry.connection.is_live()
                 && entry.connection.peer() != peer
         });
         if key_mismatch {
             drop(entries);
-            connection.close(
-                codes::SHUTDOWN,
-                "already connected to a different peer at this address",
-            );
+            let reason = "already connected to a different peer at this address";
+            connection.close(codes::SHUTDOWN, reason);
             let error = match peer.as_ref().and_then(PeerIdentity::key) {
                 Some(fingerprint) => Error::Untrusted(fingerprint),
-                None => Error::Tls("already connected to a different peer at this address".into()),
+                None => Error::Tls(reason.into()),
             };
             return Err(error.into());
         }
+        let max_topics = connection.limits().max_sequence_scopes;
         let pooled = Arc::new(PooledConnection {
+            segment_topics: Arc::new(Mutex::new(TopicTable::new(max_topics))),
             connection,
             tls_version,
             users: AtomicUsize::new(0),
             releases: AtomicUsize::new(0),
         });
-        let lease = Lease::new(shared, target, &pooled);
+        let lease = Lease::new(self, target, &pooled);
         // A replaced connection stays open until its last lease is dropped.
-        entries.0.insert(target.clone(), pooled);
+        entries.insert(target.clone(), pooled);
         Ok(lease)
     }
 
     /// Leases an existing open connection for `target`, if there is one.
     fn reuse(
-        shared: &Arc<RuntimeShared>,
+        self: &Arc<Self>,
         target: &DialTarget,
         tls_version: TlsVersion,
         previous_key: Option<Fingerprint>,
     ) -> Option<Lease> {
-        let entries = shared.pool.lock();
-        let known = entries.0.get(target)?;
+        let entries = self.entries.lock();
+        let known = entries.get(target)?;
         let peer = known.connection.peer().as_ref().and_then(PeerIdentity::key);
         let reusable = known.connection.is_live()
             && known.tls_version == tls_version
             && (previous_key.is_none() || previous_key == peer);
-        reusable.then(|| Lease::new(shared, target, known))
+        reusable.then(|| Lease::new(self, target, known))
     }
 
     /// Releases a lease. Releasing the last one starts the idle timer.
-    fn release(shared: &Arc<RuntimeShared>, target: &DialTarget, pooled: &Arc<PooledConnection>) {
-        let mut entries = shared.pool.lock();
+    fn release(self: &Arc<Self>, target: &DialTarget, pooled: &Arc<PooledConnection>) {
+        let mut entries = self.entries.lock();
         if pooled.users.fetch_sub(1, Ordering::Relaxed) > 1 {
             return;
         }
         let release = pooled.releases.fetch_add(1, Ordering::Relaxed) + 1;
         if !pooled.connection.is_live() {
-            entries.remove(target, pooled);
+            remove(&mut entries, target, pooled);
             return;
         }
         drop(entries);
         let linger = Self::linger(
-            Arc::clone(shared),
+            Arc::clone(self),
             target.clone(),
             Arc::clone(pooled),
             release,
         );
-        shared.tasks.spawn(linger);
+        self.connector.shared().tasks.spawn(linger);
     }
 
     /// Closes a connection once it has been unused for `idle_timeout`.
     async fn linger(
-        shared: Arc<RuntimeShared>,
+        self: Arc<Self>,
         target: DialTarget,
         pooled: Arc<PooledConnection>,
         release: usize,
     ) {
+        let shared = self.connector.shared();
         let idle = shared.config.limits.idle_timeout;
         let connection = &pooled.connection;
         let mut last_activity = connection.activity();
@@ -186,7 +188,7 @@ impl ConnectionPool {
                 () = shared.exec.sleep(idle) => {}
             }
             let activity = connection.activity();
-            let mut entries = shared.pool.lock();
+            let mut entries = self.entries.lock();
             if pooled.users.load(Ordering::Relaxed) > 0
                 || pooled.releases.load(Ordering::Relaxed) != release
             {
@@ -198,7 +200,7 @@ impl ConnectionPool {
                 last_activity = activity;
                 continue;
             }
-            entries.remove(&target, &pooled);
+            remove(&mut entries, &target, &pooled);
             drop(entries);
             connection.close(codes::SHUTDOWN, "unused");
             return;
@@ -206,18 +208,9 @@ impl ConnectionPool {
     }
 }
 
-impl fmt::Debug for ConnectionPool {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pool")
-            .field("entries", &self.lock().0.len())
-            .finish()
-    }
-}
-
 /// A reference-counted use of a pooled connection.
-#[derive(Debug)]
 pub(crate) struct Lease {
-    shared: Arc<RuntimeShared>,
+    pool: Arc<ConnectionPool>,
     target: DialTarget,
     pooled: Arc<PooledConnection>,
 }
@@ -225,20 +218,24 @@ pub(crate) struct Lease {
 impl Lease {
     /// Creates a lease. The caller must hold the pool's lock.
     fn new(
-        shared: &Arc<RuntimeShared>,
+        pool: &Arc<ConnectionPool>,
         target: &DialTarget,
         pooled: &Arc<PooledConnection>,
     ) -> Self {
         pooled.users.fetch_add(1, Ordering::Relaxed);
         Self {
-            shared: Arc::clone(shared),
+            pool: Arc::clone(pool),
             target: target.clone(),
             pooled: Arc::clone(pooled),
         }
     }
 
-    pub(crate) fn connection(&self) -> &Connection {
+    pub(crate) fn connection(&self) -> &ServedConnection {
         &self.pooled.connection
+    }
+
+    pub(crate) fn segment_topics(&self) -> &Arc<Mutex<TopicTable>> {
+        &self.pooled.segment_topics
     }
 
     pub(crate) fn target(&self) -> &DialTarget {
@@ -248,6 +245,6 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        ConnectionPool::release(&self.shared, &self.target, &self.pooled);
+        self.pool.release(&self.target, &self.pooled);
     }
 }

@@ -9,13 +9,13 @@
 //! bounded.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// A bounded FIFO queue that its consumer closes.
@@ -61,13 +61,9 @@ impl<T> EndpointQueue<T> {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State<T>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Appends `item` if the queue has capacity.
     pub(crate) fn try_push(&self, item: T) -> Result<(), PushError<T>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.closed {
             return Err(PushError::Closed(item));
         }
@@ -83,7 +79,7 @@ impl<T> EndpointQueue<T> {
     /// Appends `item` as soon as the queue has capacity, unless the returned handle is dropped
     /// first. Returns the item if the queue is closed.
     pub(crate) fn enqueue(self: Arc<Self>, item: T) -> Result<QueueWaiter<T>, T> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.closed {
             return Err(item);
         }
@@ -127,7 +123,7 @@ impl<T> EndpointQueue<T> {
 
     /// Removes the oldest item, if any.
     pub(crate) fn try_pop(&self) -> Option<T> {
-        self.take(self.lock())
+        self.take(self.state.lock())
     }
 
     fn take(&self, mut state: MutexGuard<'_, State<T>>) -> Option<T> {
@@ -150,7 +146,7 @@ impl<T> EndpointQueue<T> {
         loop {
             let notified = self.items.notified();
             {
-                let state = self.lock();
+                let state = self.state.lock();
                 if state.closed || !state.items.is_empty() {
                     return self.take(state);
                 }
@@ -161,7 +157,7 @@ impl<T> EndpointQueue<T> {
 
     /// Closes the queue and returns all queued and waiting items.
     pub(crate) fn close(&self) -> VecDeque<T> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.closed = true;
         let mut remaining = std::mem::take(&mut state.items);
         let waiting = std::mem::take(&mut state.waiting);
@@ -177,16 +173,7 @@ impl<T> EndpointQueue<T> {
     }
 }
 
-impl<T> fmt::Debug for EndpointQueue<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Queue")
-            .field("capacity", &self.capacity)
-            .finish_non_exhaustive()
-    }
-}
-
 /// A waiting item. As a future, it completes when the item leaves the wait list.
-#[derive(Debug)]
 #[must_use = "dropping the waiter removes its item"]
 pub(crate) struct QueueWaiter<T> {
     queue: Arc<EndpointQueue<T>>,
@@ -204,7 +191,7 @@ impl<T> Future for QueueWaiter<T> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        let mut state = self.queue.lock();
+        let mut state = self.queue.state.lock();
         let Some((_, waker)) = state.waiting.get_mut(&self.ticket) else {
             return Poll::Ready(());
         };
@@ -217,7 +204,7 @@ impl<T> Drop for QueueWaiter<T> {
     fn drop(&mut self) {
         if self.is_waiting() {
             // Drop the item outside the lock, because its destructor stops a stream.
-            let removed = self.queue.lock().waiting.remove(&self.ticket);
+            let removed = self.queue.state.lock().waiting.remove(&self.ticket);
             drop(removed);
         }
     }

@@ -5,14 +5,13 @@
 //! derived from the identity and the address instead of being random. Otherwise clients would wait
 //! for their idle timeout. See `docs/decisions/0004-stateless-resets.md`.
 
-use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quinn::ConnectionId;
-use quinn::ConnectionIdGenerator;
+use parking_lot::Mutex;
 use quinn::crypto::{CryptoError, HmacKey};
+use quinn::{ConnectionId, ConnectionIdGenerator};
 use ring::hmac;
 
 /// The HMAC-SHA-256 key for the reset tokens of one identity at one address.
@@ -66,12 +65,6 @@ impl HmacKey for ResetKey {
     }
 }
 
-impl fmt::Debug for ResetKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ResetKey(..)")
-    }
-}
-
 /// Suppresses valid stateless resets for unknown connections.
 ///
 /// After a socket handoff, the successor receives packets for its predecessor's connections. It
@@ -89,16 +82,11 @@ impl ResetSuppression {
         self.enabled.store(enabled, Ordering::Relaxed);
     }
 
-    fn latest_id(&self) -> MutexGuard<'_, Option<[u8; ID_BYTES]>> {
-        self.latest_id
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn applies_to(&self, id: &[u8]) -> bool {
         self.enabled.load(Ordering::Relaxed)
             && self
-                .latest_id()
+                .latest_id
+                .lock()
                 .as_ref()
                 .is_none_or(|latest_id| latest_id != id)
     }
@@ -113,7 +101,7 @@ impl ConnectionIdGenerator for RandomIds {
     fn generate_cid(&mut self) -> ConnectionId {
         let id = rand::random::<[u8; ID_BYTES]>();
         if self.0.enabled.load(Ordering::Relaxed) {
-            *self.0.latest_id() = Some(id);
+            *self.0.latest_id.lock() = Some(id);
         }
         ConnectionId::new(&id)
     }

@@ -300,7 +300,7 @@ mod tests {
     }
 
     /// Recorded resolver calls: name, port and limit.
-    type Calls = Arc<std::sync::Mutex<Vec<(String, Option<u16>, usize)>>>;
+    type Calls = Arc<parking_lot::Mutex<Vec<(String, Option<u16>, usize)>>>;
 
     /// A resolver that returns fixed addresses and records its calls.
     #[derive(Debug)]
@@ -319,7 +319,6 @@ mod tests {
         ) -> Resolved<'a> {
             self.calls
                 .lock()
-                .unwrap()
                 .push((name.to_owned(), port, max_addresses));
             Box::pin(async { Ok(self.addresses.clone()) })
         }
@@ -350,18 +349,18 @@ mod tests {
             let found = lookup.candidates(&exec(), host, port).await.unwrap();
             assert_eq!(found, [expected.parse().unwrap()]);
         }
-        assert!(calls.lock().unwrap().is_empty());
+        assert!(calls.lock().is_empty());
     }
 
     #[tokio::test]
     async fn lookups_beyond_the_limit_fail_until_one_ends() {
         static LIMITER: LookupLimiter = LookupLimiter::new(2);
         let (release, blocker) = mpsc::channel::<()>();
-        let blocker = Arc::new(std::sync::Mutex::new(blocker));
+        let blocker = Arc::new(parking_lot::Mutex::new(blocker));
         let stuck = || {
             let blocker = Arc::clone(&blocker);
             LIMITER.run(&exec(), move || {
-                let _ended: Result<(), _> = blocker.lock().unwrap().recv();
+                let _ended: Result<(), _> = blocker.lock().recv();
                 Ok(vec![addr(1)])
             })
         };
@@ -408,7 +407,7 @@ mod tests {
         };
         let found = lookup.candidates(&exec(), "queue", None).await.unwrap();
         assert_eq!(found, [addr(1), addr(2), addr(3)]);
-        assert_eq!(*calls.lock().unwrap(), [("queue".to_owned(), None, 3)]);
+        assert_eq!(*calls.lock(), [("queue".to_owned(), None, 3)]);
 
         let (nothing, _) = fixed_resolver(Vec::new());
         let lookup = Lookup {

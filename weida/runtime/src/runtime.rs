@@ -8,11 +8,14 @@ use tokio::runtime::Handle;
 use weida_core::Result;
 
 use crate::config::RuntimeConfig;
+use crate::connection::FlowTable;
+use crate::dispatch::ServedConnection;
 use crate::drain::{self, Drained};
 use crate::endpoint::{Dish, Paired, Pusher, Requester, Subscriber, Surveyor};
 use crate::exec::{Exec, OwnedRuntime};
+use crate::guard::RuntimeGuard;
 use crate::listener::Listener;
-use crate::shared::{RuntimeGuard, RuntimeShared};
+use crate::shared::RuntimeShared;
 use crate::stream::Peer;
 use crate::tls::ClientTls;
 use crate::totals::{LiveConnection, TransportTotals};
@@ -28,7 +31,7 @@ use crate::totals::{LiveConnection, TransportTotals};
 /// [`Binding::close`](crate::Binding::close) first.
 #[derive(Clone, Debug)]
 pub struct Runtime {
-    guard: Arc<RuntimeGuard>,
+    pub(crate) guard: Arc<RuntimeGuard>,
 }
 
 impl Runtime {
@@ -60,13 +63,13 @@ impl Runtime {
 
     fn with_exec(exec: Exec, config: RuntimeConfig, owned: Option<OwnedRuntime>) -> Self {
         Self {
-            guard: RuntimeGuard::new(RuntimeShared::new(exec, config), owned),
+            guard: Arc::new(RuntimeGuard::new(exec, config, owned)),
         }
     }
 
     /// Returns the number of outgoing transfers that were reset because their deadline passed.
     pub fn expired_transfers(&self) -> u64 {
-        self.shared().expired()
+        self.shared().expired.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages from lost connections that were still waiting for queue
@@ -89,30 +92,33 @@ impl Runtime {
     /// Returns the number of duplicate messages discarded by bounded deduplication. Always 0
     /// without that guarantee.
     pub fn suppressed_duplicates(&self) -> u64 {
-        self.shared().suppressed()
+        self.shared().suppressed.load(Ordering::Relaxed)
     }
 
     /// Returns the number of datagrams discarded because their flow was unknown or not registered
     /// in time.
     pub fn stray_datagrams(&self) -> u64 {
-        self.shared().strays()
+        let connections = self.guard.connections.all();
+        let flows = connections
+            .iter()
+            .filter_map(|connection| connection.flows());
+        self.shared().strays.load(Ordering::Relaxed) + flows.map(FlowTable::strays).sum::<u64>()
     }
 
     /// Returns cumulative transport counters for dialed and accepted connections, including closed
     /// ones. Failed handshakes are not included.
     pub fn transport_totals(&self) -> TransportTotals {
-        self.shared().transport_totals()
+        self.guard.connections.totals()
     }
 
     /// Returns all open connections, both dialed and accepted.
     pub fn connections(&self) -> Vec<LiveConnection> {
-        let (shared, now) = (self.shared(), self.shared().exec.now());
-        let live = shared
-            .connections()
-            .into_iter()
-            .filter(|connection| connection.is_live());
-        live.map(|connection| LiveConnection::new(&connection, now))
-            .collect()
+        let mut connections = self.guard.connections.all();
+        connections.retain(|connection| connection.is_live());
+        let describe = |connection: &ServedConnection| {
+            LiveConnection::new(connection, connection.table().filter_count(connection))
+        };
+        connections.iter().map(describe).collect()
     }
 
     /// Creates a listener with no endpoints and no bindings.
@@ -176,7 +182,7 @@ impl Runtime {
     /// the last handle is dropped.
     pub async fn shutdown(self) {
         let limit = self.shared().config.shutdown_timeout;
-        drain::close(self.shared(), limit).await;
+        drain::close(&self.guard, limit).await;
     }
 
     /// Shuts down gracefully.
@@ -194,7 +200,7 @@ impl Runtime {
     /// Same as [`Runtime::shutdown`]. After cancellation, the runtime still accepts no new work,
     /// and the counts are lost.
     pub async fn drain(self, deadline: Duration) -> Drained {
-        drain::drain(self.shared(), deadline).await
+        drain::drain(&self.guard, deadline).await
     }
 
     /// Returns the configuration of this runtime.
@@ -207,7 +213,7 @@ impl Runtime {
         &self.shared().exec
     }
 
-    pub(crate) fn shared(&self) -> &Arc<RuntimeShared> {
+    fn shared(&self) -> &Arc<RuntimeShared> {
         &self.guard.shared
     }
 }

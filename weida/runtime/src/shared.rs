@@ -1,34 +1,26 @@
 //! State shared by all parts of a runtime.
 
-use std::collections::HashMap;
-use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use weida_core::codes;
+use weida_core::{Error, LossCause, Result};
 
 use crate::config::RuntimeConfig;
-use crate::connection::{Connection, ConnectionId, WeakConnection};
-use crate::dial::ClientSockets;
-use crate::exec::{Exec, OwnedRuntime, SharedTaskScope};
-use crate::flow::FlowTable;
-use crate::listener::BindingControl;
-use crate::pool::ConnectionPool;
-use crate::pubsub::PendingWrites;
-use crate::totals::TransportTotals;
+use crate::exec::{Exec, SharedTaskScope};
+use crate::pending_writes::PendingWrites;
 
-/// A runtime's configuration, tasks, connections and counters.
+/// A runtime's configuration, tasks and counters.
 ///
-/// Background tasks hold only this. Application handles also hold a [`RuntimeGuard`], and dropping
+/// Background tasks hold only this. Application handles also hold a `RuntimeGuard`, and dropping
 /// the last of those stops the tasks.
 pub(crate) struct RuntimeShared {
     pub(crate) config: RuntimeConfig,
     pub(crate) exec: Exec,
     pub(crate) tasks: SharedTaskScope,
-    pub(crate) pool: ConnectionPool,
-    pub(crate) sockets: ClientSockets,
     /// Messages accepted for sending but not yet written.
     pub(crate) pending_writes: PendingWrites,
     /// Limits the disconnect notifications that wait for a full acceptor queue to
@@ -42,19 +34,10 @@ pub(crate) struct RuntimeShared {
     pub(crate) drain_started: CancellationToken,
     /// Mirrors `drain_started` for cheap checks on the hot path.
     draining: AtomicBool,
-    expired: AtomicU64,
-    suppressed: AtomicU64,
-    strays: AtomicU64,
-    connections: Mutex<ConnectionRegistry>,
+    pub(crate) expired: AtomicU64,
+    pub(crate) suppressed: AtomicU64,
+    pub(crate) strays: AtomicU64,
     bindings: Mutex<Vec<Weak<dyn BindingControl>>>,
-}
-
-/// The connections of a runtime.
-#[derive(Default)]
-struct ConnectionRegistry {
-    live: HashMap<ConnectionId, WeakConnection>,
-    /// Totals of the closed connections.
-    closed: TransportTotals,
 }
 
 impl RuntimeShared {
@@ -64,8 +47,6 @@ impl RuntimeShared {
             tasks: exec.tasks(),
             exec,
             config,
-            pool: ConnectionPool::default(),
-            sockets: ClientSockets::default(),
             pending_writes: PendingWrites::default(),
             disconnect_permits: Arc::new(Semaphore::new(disconnect_permits)),
             undelivered: AtomicU64::new(0),
@@ -75,7 +56,6 @@ impl RuntimeShared {
             expired: AtomicU64::new(0),
             suppressed: AtomicU64::new(0),
             strays: AtomicU64::new(0),
-            connections: Mutex::default(),
             bindings: Mutex::default(),
         })
     }
@@ -83,6 +63,15 @@ impl RuntimeShared {
     /// Returns whether the runtime has stopped accepting new work.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)
+    }
+
+    /// Checks that a new binding or connection is allowed.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.config.check_guarantees()?;
+        if self.is_draining() {
+            return Err(Error::ConnectionLost(LossCause::LocallyClosed));
+        }
+        Ok(())
     }
 
     pub(crate) fn stop_admission(&self) {
@@ -94,10 +83,6 @@ impl RuntimeShared {
         self.expired.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn expired(&self) -> u64 {
-        self.expired.load(Ordering::Relaxed)
-    }
-
     pub(crate) fn count_suppressed(&self) {
         self.suppressed.fetch_add(1, Ordering::Relaxed);
     }
@@ -106,60 +91,8 @@ impl RuntimeShared {
         self.strays.fetch_add(datagrams, Ordering::Relaxed);
     }
 
-    pub(crate) fn strays(&self) -> u64 {
-        let live = self.connections();
-        let live = live.iter().filter_map(Connection::flows);
-        self.strays.load(Ordering::Relaxed) + live.map(FlowTable::strays).sum::<u64>()
-    }
-
-    pub(crate) fn suppressed(&self) -> u64 {
-        self.suppressed.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn track(&self, connection: &Connection) {
-        self.connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .live
-            .insert(connection.id(), connection.downgrade());
-    }
-
-    pub(crate) fn untrack(&self, connection: &Connection) {
-        let mut registry = self
-            .connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if registry.live.remove(&connection.id()).is_some() {
-            registry.closed.add(connection);
-        }
-    }
-
-    /// Returns the totals of all open and closed connections.
-    pub(crate) fn transport_totals(&self) -> TransportTotals {
-        let registry = self
-            .connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        let mut totals = registry.closed;
-        for connection in registry.live.values().filter_map(WeakConnection::upgrade) {
-            totals.add(&connection).connections += 1;
-        }
-        totals
-    }
-
-    /// Returns all connections whose accept loop is still running.
-    pub(crate) fn connections(&self) -> Vec<Connection> {
-        self.connections
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .live
-            .values()
-            .filter_map(WeakConnection::upgrade)
-            .collect()
-    }
-
     pub(crate) fn track_binding(&self, binding: Weak<dyn BindingControl>) {
-        let mut bindings = self.bindings.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bindings = self.bindings.lock();
         bindings.retain(|known| known.strong_count() > 0);
         bindings.push(binding);
     }
@@ -167,57 +100,27 @@ impl RuntimeShared {
     pub(crate) fn bindings(&self) -> Vec<Arc<dyn BindingControl>> {
         self.bindings
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
             .iter()
             .filter_map(Weak::upgrade)
             .collect()
     }
-
-    /// Stops accepting and reconnecting, and closes all connections and bindings without waiting.
-    pub(crate) fn close_now(&self) {
-        self.stop_admission();
-        self.stop.cancel();
-        for connection in self.connections() {
-            connection.close(codes::SHUTDOWN, "runtime shut down");
-        }
-        for binding in self.bindings() {
-            binding.close_now();
-        }
-        self.sockets.close_now();
-    }
 }
 
-impl fmt::Debug for RuntimeShared {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Shared")
-            .field("exec", &self.exec)
-            .field("draining", &self.is_draining())
-            .finish_non_exhaustive()
-    }
-}
+/// Shutdown interface of a binding. The defaults suit local transports, which close immediately.
+pub(crate) trait BindingControl: Send + Sync + 'static {
+    /// Stops accepting connections without waiting.
+    fn close_now(&self);
 
-/// Keeps a runtime running. Application handles share it, and dropping it closes the runtime.
-#[derive(Debug)]
-pub(crate) struct RuntimeGuard {
-    pub(crate) shared: Arc<RuntimeShared>,
-    /// The Tokio runtime, if this library created it.
-    _owned_runtime: Option<OwnedRuntime>,
-}
-
-impl RuntimeGuard {
-    pub(crate) fn new(
-        shared: Arc<RuntimeShared>,
-        owned_runtime: Option<OwnedRuntime>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            shared,
-            _owned_runtime: owned_runtime,
-        })
+    /// Waits until no handshake is in progress.
+    fn handshakes_done(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
     }
-}
 
-impl Drop for RuntimeGuard {
-    fn drop(&mut self) {
-        self.shared.close_now();
+    /// Waits until the transport has no connections left.
+    fn wait_idle(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::ready(()))
     }
+
+    /// Releases the address, even if handles to the binding still exist.
+    fn release_address(&self) {}
 }

@@ -10,9 +10,10 @@ use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::os::fd::AsFd as _;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use parking_lot::{Mutex, RwLock};
 use quinn::udp::{RecvMeta, Transmit, UdpSocketState};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::io::Interest;
@@ -20,7 +21,7 @@ use tokio::net::UdpSocket;
 
 use crate::exec::Exec;
 use crate::handoff::{ClosePackets, HeldDatagram};
-use crate::transport;
+use crate::quic_config;
 
 /// Requested kernel buffer size per direction. It holds a full congestion window while the process
 /// is not scheduled. The kernel clamps it to its own maximum.
@@ -28,7 +29,7 @@ const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// Maximum number of datagrams per read. The kernel coalesces at most 64 KiB (GRO).
 const MAX_GRO_SEGMENTS: usize =
-    (u16::MAX as usize).div_ceil(transport::MAX_DATAGRAM_BYTES as usize);
+    (u16::MAX as usize).div_ceil(quic_config::MAX_DATAGRAM_BYTES as usize);
 
 /// A UDP socket whose descriptor can be closed at any time.
 pub(crate) struct ClosableUdpSocket {
@@ -87,7 +88,7 @@ impl ClosableUdpSocket {
 
     /// Closes the descriptor unless the socket is paused. Later sends are discarded.
     pub(crate) fn close(&self) {
-        let mut io = self.io.write().unwrap_or_else(PoisonError::into_inner);
+        let mut io = self.io.write();
         if matches!(*io, SocketState::Open(_)) {
             *io = SocketState::Closed;
         }
@@ -95,7 +96,7 @@ impl ClosableUdpSocket {
 
     /// Stops reading and starts capturing sent packets. Returns `false` if the socket is not open.
     pub(crate) fn pause(&self) -> bool {
-        let mut io = self.io.write().unwrap_or_else(PoisonError::into_inner);
+        let mut io = self.io.write();
         let SocketState::Open(socket) = &*io else {
             return false;
         };
@@ -110,7 +111,7 @@ impl ClosableUdpSocket {
     ///
     /// Fails if the descriptor is still shared and cannot be duplicated.
     pub(crate) fn release(&self) -> Option<io::Result<(std::net::UdpSocket, ClosePackets)>> {
-        let mut io = self.io.write().unwrap_or_else(PoisonError::into_inner);
+        let mut io = self.io.write();
         if !matches!(*io, SocketState::Paused(..)) {
             return None;
         }
@@ -119,7 +120,7 @@ impl ClosableUdpSocket {
             return None;
         };
         drop(io);
-        let packets = packets.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let packets = packets.into_inner();
         let socket = match Arc::try_unwrap(socket) {
             Ok(socket) => socket.into_std(),
             // A connection is still waiting for the socket to become writable.
@@ -151,7 +152,7 @@ impl ClosableUdpSocket {
     }
 
     fn open(&self) -> Option<Arc<UdpSocket>> {
-        match &*self.io.read().unwrap_or_else(PoisonError::into_inner) {
+        match &*self.io.read() {
             SocketState::Open(socket) => Some(Arc::clone(socket)),
             SocketState::Paused(..) | SocketState::Closed => None,
         }
@@ -167,11 +168,11 @@ impl AsyncUdpSocket for ClosableUdpSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        let guard = self.io.read().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.io.read();
         let io = match &*guard {
             SocketState::Open(io) => io,
             SocketState::Paused(_, packets) => {
-                let mut packets = packets.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut packets = packets.lock();
                 packets.push(transmit);
                 return Ok(());
             }
@@ -188,7 +189,7 @@ impl AsyncUdpSocket for ClosableUdpSocket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let guard = self.io.read().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.io.read();
         let SocketState::Open(io) = &*guard else {
             return Poll::Pending;
         };
@@ -222,7 +223,7 @@ impl AsyncUdpSocket for ClosableUdpSocket {
 
 impl fmt::Debug for ClosableUdpSocket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Socket")
+        f.debug_struct("ClosableUdpSocket")
             .field("local_addr", &self.local_addr)
             .finish_non_exhaustive()
     }
@@ -262,6 +263,6 @@ impl UdpPoller for WritablePoller {
 
 impl fmt::Debug for WritablePoller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Writable").finish_non_exhaustive()
+        f.debug_struct("WritablePoller").finish_non_exhaustive()
     }
 }

@@ -239,14 +239,6 @@ impl DialCrypto {
     }
 }
 
-impl fmt::Debug for DialCrypto {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DialCrypto")
-            .field("refused_key", &self.rejected_key())
-            .finish_non_exhaustive()
-    }
-}
-
 /// Builds the TLS configuration for one connection attempt from the current identity and trust.
 ///
 /// # Errors

@@ -3,13 +3,12 @@
 //! The counters include closed connections, so they never decrease. They contain no socket
 //! addresses or topics.
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio::time::Instant;
 use weida_core::{LossCause, PeerIdentity};
 
-use crate::connection::{Connection, Link};
+use crate::connection::Connection;
+use crate::link::Link;
 use crate::stats::{TransportStats, UdpCounts};
 
 /// Totals over all connections of a runtime. See
@@ -84,15 +83,12 @@ pub struct LiveConnection {
 }
 
 impl LiveConnection {
-    pub(crate) fn new(connection: &Connection, now: Instant) -> Self {
+    pub(crate) fn new(connection: &Connection, subscriptions: usize) -> Self {
         Self {
             peer: connection.peer(),
             is_dialed: is_dialed(connection.link()),
-            age: now - connection.established(),
-            subscriptions: connection
-                .table()
-                .registry()
-                .map_or(0, |registry| registry.filters_of(connection.id())),
+            age: connection.exec().now() - connection.established(),
+            subscriptions,
             transport: connection.link().stats(),
         }
     }
@@ -147,69 +143,20 @@ impl HandshakeTimes {
     ];
 }
 
-/// The atomic counters behind [`BindingStats`].
-#[derive(Debug, Default)]
-pub(crate) struct BindingCounters {
-    accepted: AtomicU64,
-    refused: AtomicU64,
-    failed: AtomicU64,
-    idle: AtomicU64,
-    by_peer: AtomicU64,
-    local: AtomicU64,
-    error: AtomicU64,
-    handshakes: [AtomicU64; HandshakeTimes::BOUNDS_MICROS.len() + 1],
-    handshake_nanos: AtomicU64,
-}
-
-fn count(counter: &AtomicU64) {
-    counter.fetch_add(1, Ordering::Relaxed);
-}
-
-impl BindingCounters {
-    pub(crate) fn accepted(&self) {
-        count(&self.accepted);
-    }
-
-    pub(crate) fn refused(&self) {
-        count(&self.refused);
-    }
-
-    pub(crate) fn failed(&self) {
-        count(&self.failed);
-    }
-
-    pub(crate) fn closed(&self, cause: &LossCause) {
-        count(match cause {
-            LossCause::IdleTimeout => &self.idle,
-            LossCause::PeerClosed(_) | LossCause::PeerRestarting => &self.by_peer,
-            LossCause::LocallyClosed => &self.local,
-            LossCause::Reset | LossCause::TransportError => &self.error,
-        });
-    }
-
-    pub(crate) fn record_handshake(&self, elapsed: Duration) {
-        let micros = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
-        let bucket = HandshakeTimes::BOUNDS_MICROS.partition_point(|bound| *bound < micros);
-        count(&self.handshakes[bucket]);
-        let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
-        self.handshake_nanos.fetch_add(nanos, Ordering::Relaxed);
-    }
-
-    pub(crate) fn snapshot(&self) -> BindingStats {
-        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        BindingStats {
-            accepted: load(&self.accepted),
-            refused_at_limit: load(&self.refused),
-            handshakes_failed: load(&self.failed),
-            closed_idle: load(&self.idle),
-            closed_by_peer: load(&self.by_peer),
-            closed_locally: load(&self.local),
-            closed_by_error: load(&self.error),
-            handshakes: HandshakeTimes {
-                counts: std::array::from_fn(|bucket| load(&self.handshakes[bucket])),
-                sum: Duration::from_nanos(load(&self.handshake_nanos)),
-            },
+impl BindingStats {
+    pub(crate) fn record_close(&mut self, cause: &LossCause) {
+        match cause {
+            LossCause::IdleTimeout => self.closed_idle += 1,
+            LossCause::PeerClosed(_) | LossCause::PeerRestarting => self.closed_by_peer += 1,
+            LossCause::LocallyClosed => self.closed_locally += 1,
+            LossCause::Reset | LossCause::TransportError => self.closed_by_error += 1,
         }
+    }
+
+    pub(crate) fn record_handshake(&mut self, elapsed: Duration) {
+        let is_below = |bound: &u64| u128::from(*bound) < elapsed.as_micros();
+        self.handshakes.counts[HandshakeTimes::BOUNDS_MICROS.partition_point(is_below)] += 1;
+        self.handshakes.sum += elapsed;
     }
 }
 
@@ -219,11 +166,11 @@ mod tests {
 
     #[test]
     fn histogram_bounds_are_inclusive() {
-        let counts = BindingCounters::default();
-        counts.record_handshake(Duration::from_micros(50));
-        counts.record_handshake(Duration::from_micros(51));
-        counts.record_handshake(Duration::from_secs(11));
-        let times = counts.snapshot().handshakes;
+        let mut stats = BindingStats::default();
+        stats.record_handshake(Duration::from_micros(50));
+        stats.record_handshake(Duration::from_micros(51));
+        stats.record_handshake(Duration::from_secs(11));
+        let times = stats.handshakes;
         assert_eq!(
             (times.counts[0], times.counts[1], times.counts[17]),
             (1, 1, 1)
@@ -236,7 +183,7 @@ mod tests {
 
     #[test]
     fn each_loss_cause_is_counted() {
-        let counts = BindingCounters::default();
+        let mut stats = BindingStats::default();
         for cause in [
             LossCause::IdleTimeout,
             LossCause::PeerClosed(None),
@@ -245,9 +192,9 @@ mod tests {
             LossCause::Reset,
             LossCause::TransportError,
         ] {
-            counts.closed(&cause);
+            stats.record_close(&cause);
         }
-        let stats = counts.snapshot();
+
         assert_eq!(
             (
                 stats.closed_idle,

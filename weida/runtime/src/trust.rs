@@ -5,8 +5,9 @@
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::RwLock;
 use weida_core::Fingerprint;
 use zeroize::Zeroizing;
 
@@ -174,8 +175,7 @@ impl TrustSource {
             return;
         }
         {
-            let current = self.inner.current.write();
-            let mut current = current.unwrap_or_else(PoisonError::into_inner);
+            let mut current = self.inner.current.write();
             current.version += 1;
             current.trust = Arc::new(trust);
         }
@@ -208,8 +208,7 @@ impl TrustSource {
     }
 
     pub(crate) fn snapshot(&self) -> TrustSnapshot {
-        let current = self.inner.current.read();
-        current.unwrap_or_else(PoisonError::into_inner).clone()
+        self.inner.current.read().clone()
     }
 }
 

@@ -137,7 +137,7 @@ mod tests {
                         };
                         prop_assert!(!ack.multiple || in_flight.range(..=ack.tag).next().is_none());
                         for tag in acked {
-                            prop_assert!(done.remove(&tag), "{tag} was acknowledged before it completed");
+                            prop_assert!(done.remove(&tag), "{tag} was acknowledged early");
                         }
                     }
                     prop_assert!(done.is_empty());

@@ -16,7 +16,7 @@ use weida_bridge::{Adapter, ComponentContext, NamedLoss, report};
 use super::config::{Broker, BrokerOptions, Mechanism, ReplyMode, SinkConfig, SourceConfig};
 use super::connector::{Connector, ConnectorConfig};
 use super::endpoints::{ExchangeSink, QueueSource};
-use crate::amqp10::client::Mechanism as Sasl;
+use crate::broker::Mechanism as Sasl;
 use crate::broker::{self, BrokerHandle};
 use crate::{check, reserved_routing_keys};
 

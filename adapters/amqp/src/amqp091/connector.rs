@@ -11,8 +11,8 @@ use weida_bridge::{ComponentContext, RouteTableError, TaskScope};
 use super::config::Broker;
 use super::endpoints::{ExchangeSink, QueueSource};
 use super::managed_connection::{ConnectionSnapshot, ManagedConnection};
-use crate::bridge::{ExchangePublisher, QueueConsumer, ReplyPublisher};
-use crate::error::RunError;
+use super::routes::{ExchangePublisher, QueueConsumer, ReplyPublisher};
+use crate::error::{RunError, task_panicked};
 use crate::metrics::BrokerMetrics;
 
 /// How long closing the connections may take.
@@ -157,20 +157,12 @@ impl Connector {
         for sink in sinks {
             routes.spawn(sink.run(routes.token().clone(), drain));
         }
-        let mut panicked = false;
-        while !stop.is_cancelled() && !panicked {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => {}
-                Some(ended) = connection_tasks.join_next(), if connection_tasks.running() > 0 => {
-                    panicked |= ended.is_err();
-                }
-                Some(ended) = routes.join_next(), if routes.running() > 0 => {
-                    panicked |= ended.is_err();
-                }
-                else => stop.cancelled().await,
-            }
-        }
+        let mut panicked = tokio::select! {
+            biased;
+            () = stop.cancelled() => false,
+            () = task_panicked(&mut connection_tasks) => true,
+            () = task_panicked(&mut routes) => true,
+        };
         panicked |= routes.finish().await.panicked > 0;
         panicked |= connection_tasks.finish().await.panicked > 0;
         match panicked {

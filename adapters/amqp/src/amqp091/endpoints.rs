@@ -1,6 +1,6 @@
 //! Validates the `from` and `to` tables, and converts them into source and sink settings.
 
-use weida_bridge::config::{Diagnostics, Section};
+use weida_bridge::config::{Diagnostics, Section, list_help};
 use weida_bridge::{Route, report};
 
 use super::config::{
@@ -308,8 +308,8 @@ fn queue_kind(properties: &Exchange) -> Option<QueueKind> {
 }
 
 fn bindings(exchange: &str, queue: &str, keys: &[String]) -> Vec<Binding> {
-    let everything = keys.is_empty().then_some("#");
-    let keys = keys.iter().map(String::as_str).chain(everything);
+    let match_all = keys.is_empty().then_some("#");
+    let keys = keys.iter().map(String::as_str).chain(match_all);
     keys.map(|key| Binding::new(exchange, queue, key)).collect()
 }
 
@@ -349,15 +349,15 @@ fn check_queues(topology: &Topology, section: &Section, out: &mut Diagnostics) {
 /// Warns of binding keys with commas or the wildcards of MQTT or NATS, which AMQP takes literally.
 fn check_wildcards(keys: &[String], path: &str, section: &Section, out: &mut Diagnostics) {
     for (index, key) in keys.iter().enumerate() {
-        let list: Vec<_> = key.split(',').map(str::trim).collect();
-        if list.len() > 1 && !list.contains(&"") {
+        if let Some(help) = list_help(key) {
             report!(out, warning "W022" at section.item(path, index),
                 "{key:?} is one binding key, because a comma does not separate keys";
-                help: "write a list: {list:?}");
+                help: "{help}");
         } else if let Some(translated) = translate_wildcards(key) {
             report!(out, warning "W022" at section.item(path, index),
                 "binding key {key:?} has another protocol's wildcards, and matches only that text";
-                help: "write {translated:?}: `.` separates words, `*` is one word, `#` is any number");
+                help: "write {translated:?}: `.` separates words, `*` is one word, \
+                       `#` is any number");
         }
     }
 }

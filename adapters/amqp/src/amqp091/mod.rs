@@ -7,6 +7,7 @@
 //! | `adapter`, `endpoints`, `probe` | validation, and the interface to the gateway |
 //! | `connector` | starts and stops the connections and routes |
 //! | `managed_connection` | keeps one connection open |
+//! | `routes` | the source and the sink of a route |
 //! | `topology` | checks and declares queues, exchanges and bindings |
 //! | `acks` | batches acknowledgements |
 //! | `value` | field values and message properties |
@@ -20,6 +21,7 @@ mod endpoints;
 mod io;
 mod managed_connection;
 mod probe;
+mod routes;
 mod topology;
 mod value;
 

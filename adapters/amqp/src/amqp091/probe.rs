@@ -4,6 +4,7 @@ use weida_bridge::adapter::{ComponentError, ProbeResult};
 
 use super::config::ReplyMode;
 use super::connector::ConnectorConfig;
+use super::endpoints::QueueSource;
 use super::io::{ClientError, Connection, open};
 use super::topology::{BrokerObject, Topology};
 
@@ -44,11 +45,12 @@ impl ConnectorConfig {
         }
         objects.retain(|(.., object)| *object != BrokerObject::Queue(""));
         for (id, topology, object) in objects {
-            let is_unbound_source = self.sources.iter().any(|source| {
-                source.route.id == *id
-                    && object == BrokerObject::Queue(&source.queue)
-                    && matches!(topology, Topology::IfMissing(declared) if declared.bindings.is_empty())
-            });
+            let is_unbound =
+                matches!(topology, Topology::IfMissing(declared) if declared.bindings.is_empty());
+            let is_source = |source: &QueueSource| {
+                source.route.id == *id && object == BrokerObject::Queue(&source.queue)
+            };
+            let is_unbound_source = is_unbound && self.sources.iter().any(is_source);
             results.push(ProbeResult {
                 route: Some(id.clone()),
                 result: verify(&connection, topology, object, is_unbound_source).await,

@@ -1,72 +1,57 @@
 //! The metrics of one listener.
 
-use weida_bridge::metrics::{self as general, Counter, Gauge, MetricsScope};
+use std::collections::HashMap;
+
+use weida_bridge::metrics::{
+    self as general, Counter, Gauge, MetricsScope, RefusedCause, RefusedOp,
+};
 
 use crate::metrics;
 
-/// Defines an enum for the values of a metric label.
-macro_rules! labels {
-    ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal,)+ }) => {
-        $(#[$doc])*
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum $name { $($(#[$each])* $variant),+ }
+/// The operations that a listener can reject.
+const REFUSED_OPS: [RefusedOp; 3] = [RefusedOp::Connect, RefusedOp::Publish, RefusedOp::Subscribe];
+/// The causes for which a listener rejects an operation.
+const REFUSED_CAUSES: [RefusedCause; 6] = [
+    RefusedCause::NotAuthenticated,
+    RefusedCause::NotAuthorized,
+    RefusedCause::Limit,
+    RefusedCause::Unsupported,
+    RefusedCause::Malformed,
+    RefusedCause::Banned,
+];
 
-        impl $name {
-            const ALL: &'static [Self] = &[$(Self::$variant),+];
-
-            /// Returns the label value.
-            pub const fn as_str(self) -> &'static str {
-                match self { $(Self::$variant => $text),+ }
-            }
-        }
-    };
+/// The reason why a connection ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CloseReason {
+    /// The client sent `close`.
+    Client,
+    /// The socket closed or failed without a `close`.
+    Lost,
+    /// The client did not open in time, or failed to authenticate.
+    Handshake,
+    /// The client violated the protocol or exceeded the idle timeout.
+    Violation,
+    /// The gateway is shutting down.
+    Shutdown,
+    /// An operator disconnected the client.
+    Admin,
 }
 
-labels! {
-    /// The operation that was rejected.
-    RejectedOp {
-        /// Connecting.
-        Connect = "connect",
-        /// Sending to an address.
-        Publish = "publish",
-        /// Receiving from an address.
-        Subscribe = "subscribe",
-    }
-}
+impl CloseReason {
+    /// The label values, in the order of the variants.
+    const LABELS: [&str; 6] = [
+        "client",
+        "lost",
+        "handshake",
+        "violation",
+        "shutdown",
+        "admin",
+    ];
 
-labels! {
-    /// The cause of a rejection.
-    RejectionCause {
-        /// The credentials were wrong or missing.
-        NotAuthenticated = "not_authenticated",
-        /// No ACL rule allows the address, or it does not exist.
-        NotAuthorized = "not_authorized",
-        /// A limit was reached.
-        Limit = "limit",
-        /// The feature is not supported.
-        Unsupported = "unsupported",
-        /// The client violated the protocol.
-        Malformed = "malformed",
-        /// The client's IP address is banned for repeated protocol violations.
-        Banned = "banned",
-    }
-}
-
-labels! {
-    /// The reason why a connection ended.
-    CloseReason {
-        /// The client sent `close`.
-        Client = "client",
-        /// The socket closed or failed without a `close`.
-        Lost = "lost",
-        /// The client did not open in time, or failed to authenticate.
-        Handshake = "handshake",
-        /// The client violated the protocol or exceeded the idle timeout.
-        Violation = "violation",
-        /// The gateway is shutting down.
-        Shutdown = "shutdown",
-        /// An operator disconnected the client.
-        Admin = "admin",
+    /// Returns the label value.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        Self::LABELS[self as usize]
     }
 }
 
@@ -95,17 +80,20 @@ pub struct ListenerMetrics {
     pub reserved_headers_removed: Counter,
     /// Sections and properties that cannot be forwarded and were dropped.
     pub headers_dropped: Counter,
-    refused: [[Counter; RejectionCause::ALL.len()]; RejectedOp::ALL.len()],
-    closed: [Counter; CloseReason::ALL.len()],
+    refused: HashMap<(RefusedOp, RefusedCause), Counter>,
+    closed: [Counter; CloseReason::LABELS.len()],
 }
 
 impl ListenerMetrics {
     pub(super) fn new(listener: &str, scope: &MetricsScope) -> Self {
         let scope = scope.with_label("listener", listener);
-        let refused = |op: RejectedOp, cause: RejectionCause| {
-            let scope = scope.with_labels(&[("op", op.as_str()), ("cause", cause.as_str())]);
-            scope.counter(&general::LISTENER_REFUSED)
-        };
+        let mut refused = HashMap::new();
+        for op in REFUSED_OPS {
+            for cause in REFUSED_CAUSES {
+                let scope = scope.with_labels(&[("op", op.as_str()), ("cause", cause.as_str())]);
+                refused.insert((op, cause), scope.counter(&general::LISTENER_REFUSED));
+            }
+        }
         Self {
             sessions: scope.gauge(&general::LISTENER_SESSIONS),
             accepted: scope.counter(&general::LISTENER_ACCEPTED),
@@ -116,24 +104,27 @@ impl ListenerMetrics {
             copies_dropped: scope.counter(&metrics::COPIES_DROPPED),
             reply_undeliverable: scope.counter(&metrics::REPLY_UNDELIVERABLE),
             reply_orphan: scope.counter(&metrics::REPLY_ORPHAN),
-            reserved_headers_removed: scope.counter(&metrics::RESERVED_META_REMOVED),
-            headers_dropped: scope.counter(&metrics::META_LEFT_OUT),
-            refused: std::array::from_fn(|op| {
-                std::array::from_fn(|cause| {
-                    refused(RejectedOp::ALL[op], RejectionCause::ALL[cause])
-                })
-            }),
-            closed: std::array::from_fn(|reason| {
-                let scope = scope.with_label("reason", CloseReason::ALL[reason].as_str());
+            reserved_headers_removed: scope.counter(&metrics::RESERVED_HEADERS_REMOVED),
+            headers_dropped: scope.counter(&metrics::HEADERS_DROPPED),
+            refused,
+            closed: CloseReason::LABELS.map(|reason| {
+                let scope = scope.with_label("reason", reason);
                 scope.counter(&general::LISTENER_CLOSED)
             }),
         }
     }
 
-    /// Returns the counter of rejections for an operation and a cause.
+    /// Returns the counter of rejections for an operation and a cause, or `None` if the listener
+    /// never rejects for that cause.
     #[must_use]
-    pub fn refused(&self, op: RejectedOp, cause: RejectionCause) -> &Counter {
-        &self.refused[op as usize][cause as usize]
+    pub fn refused(&self, op: RefusedOp, cause: RefusedCause) -> Option<&Counter> {
+        self.refused.get(&(op, cause))
+    }
+
+    pub(crate) fn count_rejection(&self, op: RefusedOp, cause: RefusedCause) {
+        if let Some(counter) = self.refused(op, cause) {
+            counter.inc();
+        }
     }
 
     /// Returns the counter of connections that ended for `reason`.

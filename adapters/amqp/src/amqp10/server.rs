@@ -17,7 +17,7 @@ use super::config::{Config, DurableTerminus, strip_slash};
 use super::io::{ConnectionLimiter, ListenerShared, accept};
 use super::metrics::ListenerMetrics;
 use super::termini::TerminusRegistry;
-use crate::bridge::{IncomingAddress, OutgoingAddress, PendingRequests};
+use crate::amqp10::addresses::{IncomingAddress, OutgoingAddress, PendingRequests};
 use crate::error::RunError;
 
 /// An AMQP 1.0 listener with its routes.
@@ -40,7 +40,8 @@ impl Server {
         let tls = tls.map(|files| ServerTls::load(files, &[])).transpose()?;
         let (ingress, egress) = (config.ingress.into_iter(), config.egress.into_iter());
         let incoming = ingress.map(|route| IncomingAddress::new(route, cx).map(Arc::new));
-        let outgoing = egress.map(|route| OutgoingAddress::new(route, cx).map(Arc::new));
+        let metrics = Arc::new(ListenerMetrics::new(&listener.name, &cx.metrics));
+        let outgoing = egress.map(|route| OutgoingAddress::new(route, cx, &metrics).map(Arc::new));
         let stores = listener.options.amqp.durable_terminus == DurableTerminus::Store;
         let shared = ListenerShared {
             requests: Arc::new(PendingRequests::new()),
@@ -48,10 +49,11 @@ impl Server {
             termini: config.termini.clone().filter(|_| stores),
             limiter: ConnectionLimiter::new(&listener),
             acl: Acl(config.acl),
-            metrics: Arc::new(ListenerMetrics::new(&listener.name, &cx.metrics)),
+
             cx: cx.clone(),
             incoming: incoming.collect::<Result<_, _>>()?,
             outgoing: outgoing.collect::<Result<_, _>>()?,
+            metrics,
             config: listener,
         };
         Ok(Self {
@@ -94,7 +96,7 @@ impl Server {
         shared.metrics.sessions.set(0);
         let mut tasks = JoinSet::new();
         for sink in shared.outgoing.iter().filter(|sink| !sink.is_queue()) {
-            tasks.spawn(Arc::clone(sink).run_fan_out(Arc::clone(&shared.metrics), stop.clone()));
+            tasks.spawn(Arc::clone(sink).run_fan_out(stop.clone()));
         }
         // These tasks outlive the connections, whose last settlements must still be stored.
         let closed = CancellationToken::new();

@@ -5,9 +5,9 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use weida_amqp::amqp10::codec::{
-    Attach, Begin, Close, DeliveryState, Detach, Disposition, End, ErrorBody, ExpiryPolicy, Flow,
-    Message, MessageHeader, MessageProperties, Open, Performative, ReceiverSettleMode, Role,
-    Section, SenderSettleMode, Source, Target, Transfer, Value,
+    Attach, Begin, DeliveryState, Detach, Disposition, ErrorBody, ExpiryPolicy, Flow, Message,
+    MessageHeader, MessageProperties, Open, Performative, ReceiverSettleMode, Role, Section,
+    SenderSettleMode, Source, Target, Transfer, Value,
 };
 
 fn text() -> impl Strategy<Value = Box<str>> {
@@ -216,8 +216,8 @@ pub(crate) fn any_performative() -> impl Strategy<Value = Performative> {
                 error,
             })
         }),
-        any_error().prop_map(|error| Performative::End(End { error })),
-        any_error().prop_map(|error| Performative::Close(Close { error })),
+        any_error().prop_map(Performative::End),
+        any_error().prop_map(Performative::Close),
     ]
 }
 

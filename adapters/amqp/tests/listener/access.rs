@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use weida_amqp::amqp10::CloseReason;
 use weida_amqp::amqp10::codec::{Attach, Role, SaslCode, Source, Target};
 use weida_amqp::amqp10::config::Config;
-use weida_amqp::amqp10::{CloseReason, RejectedOp, RejectionCause};
 use weida_bridge::auth::Logins;
 use weida_bridge::config::{AuthMethod, Count};
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{BoxFuture, MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually;
 
@@ -47,7 +48,8 @@ async fn wrong_password_and_unknown_user_fail_alike() {
     }
     let rejected = harness
         .metrics
-        .refused(RejectedOp::Connect, RejectionCause::NotAuthenticated);
+        .refused(RefusedOp::Connect, RefusedCause::NotAuthenticated)
+        .unwrap();
     assert_eq!(rejected.get(), 3);
     harness.stop().await;
 }

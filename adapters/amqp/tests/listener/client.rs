@@ -8,9 +8,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 use weida_amqp::amqp10::codec::{
-    Attach, Begin, Close, Decoded, DeliveryState, Detach, Disposition, Flow, FrameKind, Message,
-    Open, Performative, ProtocolHeader, Role, SaslCode, SaslFrame, Section, Source, Target,
-    Transfer, decode_frame,
+    Attach, Begin, Decoded, DeliveryState, Detach, Disposition, Flow, FrameKind, Message, Open,
+    Performative, ProtocolHeader, Role, SaslCode, SaslFrame, Section, Source, Target, Transfer,
+    decode_frame,
 };
 
 use crate::harness::TIMEOUT;
@@ -101,7 +101,7 @@ impl Client {
         let response =
             self.wait(|frame| matches!(frame, Performative::Begin(_) | Performative::Close(_)));
         match response.await.unwrap() {
-            (Performative::Close(close), _) => Err(close.error.unwrap().condition),
+            (Performative::Close(error), _) => Err(error.unwrap().condition),
             _ => Ok(()),
         }
     }
@@ -295,7 +295,7 @@ impl Client {
             error: None,
         };
         Performative::Detach(detach).encode(0, &[], &mut frames);
-        Performative::Close(Close { error: None }).encode(0, &[], &mut frames);
+        Performative::Close(None).encode(0, &[], &mut frames);
         self.write(&frames).await;
     }
 
@@ -346,7 +346,7 @@ impl Client {
     /// Sends `attach`, a closing `detach` and `close` in one write.
     pub(crate) async fn attach_close_and_disconnect(&mut self, attach: Attach) {
         let mut frames = attach_and_close(attach);
-        Performative::Close(Close { error: None }).encode(0, &[], &mut frames);
+        Performative::Close(None).encode(0, &[], &mut frames);
         self.write(&frames).await;
     }
 
@@ -359,7 +359,10 @@ impl Client {
             error,
         };
         self.send_frame(Performative::Detach(detach)).await;
-        let is_detach = |frame: &Performative| matches!(frame, Performative::Detach(frame) if frame.handle == handle);
+        let is_detach = |frame: &Performative| match frame {
+            Performative::Detach(detach) => detach.handle == handle,
+            _ => false,
+        };
         assert!(self.wait(is_detach).await.is_some());
     }
 

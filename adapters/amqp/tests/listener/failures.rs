@@ -76,10 +76,10 @@ async fn shutdown_closes_the_connection_but_not_its_links() {
     harness.begin_stop();
     let end =
         client.wait(|frame| matches!(frame, Performative::Detach(_) | Performative::Close(_)));
-    let Some((Performative::Close(close), _)) = end.await else {
+    let Some((Performative::Close(Some(error)), _)) = end.await else {
         panic!("no close");
     };
-    assert!(close.error.unwrap().is(Condition::ConnectionForced));
+    assert!(error.is(Condition::ConnectionForced));
     assert_eq!(harness.stop().await, 0);
 }
 
@@ -160,7 +160,7 @@ async fn streamed_body_is_aborted_if_the_window_stays_closed() {
         .try_acquire()
         .unwrap()
         .body(Length::Exactly(100_000), chunks);
-    body.into_envelope(&mut large);
+    large.set_body(body);
     let start = Instant::now();
     source.push(Some(0), large);
     let mut acks = Vec::new();

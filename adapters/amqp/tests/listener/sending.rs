@@ -102,7 +102,12 @@ async fn link_with_a_backlog_loses_its_credit_until_its_route_admits_again() {
     let harness = Harness::start(route_table, config(&[("in", Pattern::Push)])).await;
     let mut client = Client::connect(harness.addr).await;
     client.sender(0, "in").await.unwrap();
-    let has_credit = |expected: bool| move |frame: &Performative| matches!(frame, Performative::Flow(flow) if flow.link_credit.map(|credit| credit > 0) == Some(expected));
+    let has_credit = |expected: bool| {
+        move |frame: &Performative| match frame {
+            Performative::Flow(flow) => flow.link_credit.map(|credit| credit > 0) == Some(expected),
+            _ => false,
+        }
+    };
     client.wait(has_credit(true)).await.unwrap();
     for _ in 0..2 {
         client.send(0, &message("a", &"x".repeat(40 << 10))).await;
@@ -176,12 +181,18 @@ async fn shutdown_starts_no_new_deliveries() {
     let settled = out.push(envelope);
     let (unsettled, _) = client.receive().await;
     harness.begin_stop();
-    let is_credit_withdrawn = |frame: &Performative| matches!(frame, Performative::Flow(frame) if frame.handle == Some(0) && frame.link_credit == Some(0));
+    let is_credit_withdrawn = |frame: &Performative| match frame {
+        Performative::Flow(flow) => flow.handle == Some(0) && flow.link_credit == Some(0),
+        _ => false,
+    };
     assert!(client.wait(is_credit_withdrawn).await.is_some());
     let late = client.send(0, &message("a", "1")).await;
     assert_eq!(client.outcome(late).await, DeliveryState::Released);
     client.dispose(unsettled, DeliveryState::Accepted).await;
-    let is_forced_close = |frame: &Performative| matches!(frame, Performative::Close(frame) if frame.error.as_ref().is_some_and(|frame| frame.is(Condition::ConnectionForced)));
+    let is_forced_close = |frame: &Performative| match frame {
+        Performative::Close(Some(error)) => error.is(Condition::ConnectionForced),
+        _ => false,
+    };
     assert!(client.wait(is_forced_close).await.is_some());
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Accepted);
     assert_eq!((harness.stop().await, probe.seen()), (0, 0));

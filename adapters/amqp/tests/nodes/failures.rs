@@ -98,10 +98,8 @@ async fn crash_leaves_undelivered_messages_unsettled() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Push)).await;
     let finished = peer.send(link, &message("a", "1")).await;
     peer.send(link, &message("a", "2")).await;
     assert!(eventually(|| probe.held() == 2, TIMEOUT).await);

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
 use weida_amqp::amqp10::client::{Broker, Connector, ConnectorConfig, NodeSink, NodeSource};
+use weida_amqp::amqp10::state::LinkId;
 use weida_amqp::metrics::BrokerMetrics;
 use weida_bridge::config::Time;
 use weida_bridge::{
@@ -26,6 +27,8 @@ pub(crate) struct Harness {
     pub(crate) metrics: Arc<BrokerMetrics>,
     stop: CancellationToken,
     tasks: JoinSet<()>,
+    /// Keeps the broker listening, if the test does not own it.
+    broker: Option<broker::Broker>,
 }
 
 pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
@@ -66,6 +69,19 @@ impl Harness {
         sinks: Vec<NodeSink>,
     ) -> Self {
         Self::start_with(route_table, broker, sources, sinks, |_| {})
+    }
+
+    /// Starts a broker and a connector with one source, and accepts the source's link.
+    pub(crate) async fn attach_source(
+        route_table: MemoryRouteTable,
+        source: NodeSource,
+    ) -> (Self, broker::Peer, LinkId) {
+        let broker = broker::Broker::start().await;
+        let mut harness = Self::start(route_table, &broker, vec![source], vec![]);
+        let mut peer = broker.accept().await;
+        let (link, _) = peer.attached().await;
+        harness.broker = Some(broker);
+        (harness, peer, link)
     }
 
     pub(crate) fn start_with(
@@ -109,6 +125,7 @@ impl Harness {
             metrics,
             stop,
             tasks,
+            broker: None,
         }
     }
 

@@ -21,10 +21,8 @@ async fn requester_at_the_broker_gets_its_reply() {
         ..Reply::default()
     };
     let _probe = route_table.add_ingress("in", Outcome::Reply(Box::new(response)));
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Request)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Request)).await;
     let mut request = message("price", "?");
     request.properties.reply_to = Some("mine".into());
     request.properties.message_id = Value::Ulong(7);
@@ -52,10 +50,8 @@ async fn requester_at_the_broker_gets_its_reply() {
 async fn undeliverable_reply_is_counted() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Request)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Request)).await;
     let mut request = message("price", "?");
     request.properties.reply_to = Some("gone".into());
     let id = peer.send(link, &request).await;
@@ -112,10 +108,8 @@ async fn responder_at_the_broker_replies_to_a_route() {
 async fn invalid_reply_address_affects_only_its_own_reply() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Request)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Request)).await;
     let mut request = message("price", "?");
     request.properties.reply_to = Some("honest".into());
     let valid = peer.send(link, &request).await;
@@ -204,13 +198,10 @@ async fn send_requests(peer: &mut Peer, link: LinkId, sent: &mut usize) {
 async fn undelivered_replies_apply_backpressure() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
-    let broker = Broker::start().await;
     let mut config = source(Pattern::Request);
     config.table.credit = Count::new(2);
     config.route.delivery = DeliveryClass::AtMostOnce;
-    let harness = Harness::start(route_table, &broker, vec![config], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     let (mut sent, mut reply_links) = (0, Vec::new());
     // Each reply needs a link, and no `attach` gets a response.
     let fifth = async {

@@ -50,10 +50,8 @@ async fn route_outcomes_map_to_dispositions() {
     let route_table = MemoryRouteTable::new();
     route_table.set_dead_letter(DeadLetterTarget::Source);
     let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Push)).await;
     for (outcome, expected) in [
         (Outcome::Refused(Refusal::Rejected), None),
         (Outcome::Expired, None),
@@ -76,10 +74,8 @@ async fn undecodable_message_is_dead_lettered_unchanged() {
     let route_table = MemoryRouteTable::new();
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Push)).await;
     let malformed = Bytes::from_static(b"\x00\x53\x99no section");
     let id = peer.send_bytes(link, malformed.clone()).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
@@ -100,10 +96,8 @@ async fn paused_route_releases_its_messages_once_and_in_order() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Push)).await;
     let at_sink = peer.send(link, &message("a", "0")).await;
     assert!(eventually(|| probe.held() == 1, TIMEOUT).await);
     probe.stall();
@@ -140,10 +134,8 @@ async fn paused_route_releases_its_messages_once_and_in_order() {
 async fn long_subject_many_headers_and_via_are_forwarded() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Push)).await;
     let subject = "a.".repeat(300);
     let mut sent = message(&subject, "1");
     let text = |text: &str| Value::String(text.into());
@@ -163,12 +155,9 @@ async fn credit_bounds_unsettled_messages() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
-    let broker = Broker::start().await;
     let mut config = source(Pattern::Push);
     config.table.credit = Count::new(2);
-    let harness = Harness::start(route_table, &broker, vec![config], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     let ids = [
         peer.send(link, &message("a", "1")).await,
         peer.send(link, &message("a", "2")).await,
@@ -193,13 +182,10 @@ async fn at_most_once_route_accepts_immediately() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Indeterminate);
     probe.hold();
-    let broker = Broker::start().await;
     let mut config = source(Pattern::Push);
     config.route.delivery = DeliveryClass::AtMostOnce;
     config.route.ack_on = AckOn::Sent;
-    let harness = Harness::start(route_table, &broker, vec![config], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     let id = peer.send(link, &message("a", "1")).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
     probe.release_all();
@@ -233,10 +219,8 @@ async fn shutdown_completes_deliveries_in_flight() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Push)).await;
     let in_flight = peer.send(link, &message("a", "1")).await;
     assert!(eventually(|| probe.held() == 1, TIMEOUT).await);
     probe.stall();
@@ -264,14 +248,11 @@ async fn shutdown_completes_deliveries_in_flight() {
 async fn message_without_a_subject_gets_the_default_topic() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let broker = Broker::start().await;
     let config = NodeSource {
         default_topic: "orders".into(),
         ..source(Pattern::Push)
     };
-    let harness = Harness::start(route_table, &broker, vec![config], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     for (subject, topic) in [(None, "orders"), (Some("eu.new"), "eu.new")] {
         let mut sent = message("", "1");
         sent.properties.subject = subject.map(Box::from);
@@ -289,10 +270,8 @@ async fn message_too_large_to_buffer_is_dead_lettered_and_rejected() {
     let route_table = MemoryRouteTable::new();
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let broker = Broker::start().await;
-    let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) =
+        Harness::attach_source(route_table, source(Pattern::Push)).await;
     let id = peer.send_bytes(link, vec![0; 129 << 20].into()).await;
     let DeliveryState::Rejected(Some(error)) = peer.outcome(id).await else {
         panic!("not rejected");
@@ -318,14 +297,11 @@ async fn message_too_large_to_buffer_is_dead_lettered_and_rejected() {
 async fn oversized_message_stays_at_the_broker_if_the_route_stops() {
     let route_table = MemoryRouteTable::new();
     let _probe = route_table.add_ingress("in", Outcome::Receipt);
-    let broker = Broker::start().await;
     let config = NodeSource {
         stops_at_oversize: true,
         ..source(Pattern::Push)
     };
-    let harness = Harness::start(route_table, &broker, vec![config], vec![]);
-    let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     peer.send_bytes(link, vec![0; 129 << 20].into()).await;
     while let Some(event) = peer.next().await {
         assert!(!matches!(event, Event::Settled(..)), "{event:?}");

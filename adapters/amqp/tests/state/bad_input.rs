@@ -3,7 +3,7 @@
 use weida_amqp::amqp10::codec::{Attach, Begin, Condition, Detach, Open, Performative, Role};
 use weida_amqp::amqp10::state::{Event, ProtocolViolation};
 
-use crate::harness::{Client, delivered};
+use crate::harness::{Client, delivered, link_params};
 
 /// Sends a performative, and returns the condition with which the session ends.
 fn session_error(client: &mut Client, performative: Performative) -> Condition {
@@ -12,7 +12,7 @@ fn session_error(client: &mut Client, performative: Performative) -> Condition {
     let end = frames
         .iter()
         .find_map(|(performative, _)| match performative {
-            Performative::End(end) => end.error.clone(),
+            Performative::End(error) => error.clone(),
             _ => None,
         });
     let error = end.unwrap_or_else(|| panic!("{frames:?}"));
@@ -49,7 +49,7 @@ async fn session_error_ends_only_that_session() {
         assert_eq!(session_error(&mut client, performative), expected);
         // Frames in flight are discarded, and the channel can be reused.
         assert!(client.transfer(0, 0, false, b"x").is_empty());
-        let end = Performative::End(Default::default());
+        let end = Performative::End(None);
         client.send(0, end).unwrap();
         client.begin(0);
         client.sender(0, 1);
@@ -64,6 +64,24 @@ async fn delivery_ids_must_be_consecutive() {
     delivered(client.transfer(0, 7, false, b"x"));
     let events = client.transfer(0, 9, false, b"x");
     assert!(matches!(&*events, [Event::Detached(_)]));
+}
+
+#[tokio::test]
+async fn transfer_before_the_attach_response_detaches_the_link() {
+    let mut client = Client::open();
+    let link = client.attach(0, Role::Sender);
+    assert_eq!(client.transfer(0, 0, false, b"x"), [Event::Detached(link)]);
+    client.received();
+
+    // A late response is ignored, and the client's `detach` does not end the session.
+    client.machine.accept(link, link_params(5));
+    let detach = Detach {
+        handle: 0,
+        closed: true,
+        error: None,
+    };
+    assert_eq!(client.send(0, Performative::Detach(detach)).unwrap(), []);
+    assert_eq!(client.received(), []);
 }
 
 #[tokio::test]
@@ -82,11 +100,7 @@ async fn connection_error_closes_with_a_condition() {
         (32, begin(None), Condition::FramingError),
         (0, begin(None), Condition::NotAllowed),
         (0, high, Condition::FramingError),
-        (
-            5,
-            Performative::End(Default::default()),
-            Condition::NotAllowed,
-        ),
+        (5, Performative::End(None), Condition::NotAllowed),
         (
             0,
             Performative::Open(Open::new("again")),
@@ -97,10 +111,10 @@ async fn connection_error_closes_with_a_condition() {
         let violation: ProtocolViolation = client.send(channel, performative).unwrap_err();
         assert_eq!(violation.condition, expected);
         let frames = client.received();
-        let Some((Performative::Close(close), _)) = frames.last() else {
+        let Some((Performative::Close(Some(error)), _)) = frames.last() else {
             panic!("{frames:?}");
         };
-        assert!(close.error.as_ref().unwrap().is(expected));
+        assert!(error.is(expected));
         assert!(client.machine.is_closed());
         assert!(client.bytes(b"anything").unwrap().is_empty());
     }
@@ -124,10 +138,10 @@ async fn open_with_invalid_limits_is_rejected() {
         let violation = client.send(0, Performative::Open(open)).unwrap_err();
         assert_eq!(violation.condition, Condition::InvalidField);
         let frames = client.received();
-        let [(Performative::Open(_), _), (Performative::Close(close), _)] = &*frames else {
+        let [(Performative::Open(_), _), (Performative::Close(error), _)] = &*frames else {
             panic!("{frames:?}");
         };
-        assert!(close.error.is_some());
+        assert!(error.is_some());
     }
 }
 

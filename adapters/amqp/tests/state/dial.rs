@@ -3,9 +3,9 @@
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 use weida_amqp::amqp10::codec::{
-    Attach, Begin, Condition, Decoded, DeliveryState, Detach, Disposition, End, ErrorBody, Flow,
-    Frame, FrameKind, Open, Performative, ProtocolHeader, ReceiverSettleMode, Role, SaslCode,
-    SaslFrame, Source, Target, Transfer, decode_frame,
+    Attach, Begin, Condition, Decoded, DeliveryState, Detach, Disposition, ErrorBody, Flow, Frame,
+    FrameKind, Open, Performative, ProtocolHeader, ReceiverSettleMode, Role, SaslCode, SaslFrame,
+    Source, Target, Transfer, decode_frame,
 };
 use weida_amqp::amqp10::state::{
     ClientLogin, Connection, ConnectionLimits, Event, ProtocolViolation,
@@ -109,9 +109,10 @@ impl Broker {
         );
         broker.bytes(ProtocolHeader::Amqp.as_bytes()).unwrap();
         let received = broker.received();
-        assert!(
-            matches!(&*received, [(0, Performative::Open(open))] if open.hostname.as_deref() == Some("hub"))
-        );
+        let [(0, Performative::Open(open))] = &*received else {
+            panic!("{received:?}")
+        };
+        assert_eq!(open.hostname.as_deref(), Some("hub"));
         let mut open = BytesMut::new();
         let broker_open = Open {
             channel_max,
@@ -268,7 +269,7 @@ async fn refused_link_reports_the_brokers_error() {
     assert_eq!(broker.machine.take_error(), error());
 
     let (mut broker, _) = Broker::attaching(Role::Receiver);
-    let ended = broker.send(Performative::End(End { error: error() }));
+    let ended = broker.send(Performative::End(error()));
     assert!(matches!(&*ended, [Event::Detached(_)]), "{ended:?}");
     assert_eq!(broker.machine.take_error(), error());
     assert!(broker.machine.sessions_ended());
@@ -297,7 +298,7 @@ async fn sessions_are_limited_by_channel_max() {
         assert!(events.is_empty());
         broker.machine.close_session(1);
         assert_eq!(broker.machine.begin(), None, "the broker still has it");
-        let ended = broker.send(Performative::End(End { error: None }));
+        let ended = broker.send(Performative::End(None));
         assert_eq!(ended, [Event::SessionEnded]);
         assert_eq!(broker.machine.begin(), Some(1));
     }

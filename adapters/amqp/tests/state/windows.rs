@@ -108,7 +108,7 @@ async fn heartbeats_are_sent_and_idle_timeout_is_enforced() {
     client.advance(Duration::from_secs(28));
     assert!(client.machine.check_time(client.now).is_err());
     let frames = client.received();
-    assert!(matches!(&*frames, [(Performative::Close(close), _)] if close.error.is_some()));
+    assert!(matches!(&*frames, [(Performative::Close(Some(_)), _)]));
     assert!(client.machine.is_closed());
 }
 

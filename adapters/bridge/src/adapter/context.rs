@@ -4,9 +4,10 @@ use std::any::{Any, TypeId};
 use std::collections::HashMap;
 use std::net::{TcpListener, UdpSocket};
 use std::os::unix::net::UnixListener;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{fmt, io};
 
+use parking_lot::Mutex;
 use weida_core::Filter;
 
 use crate::auth::Logins;
@@ -82,7 +83,7 @@ impl Process {
     /// Returns the process's one value of type `T`, and creates it on first use.
     #[must_use]
     pub fn shared<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
-        let mut values = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut values = self.shared.lock();
         let value = values.entry(TypeId::of::<T>());
         let value = Arc::clone(value.or_insert_with(|| Arc::new(T::default())));
         value.downcast().expect("the key is the value's type")

@@ -26,50 +26,50 @@ pub fn is_secret(key: &str) -> bool {
 
 /// Returns whether `text` matches `[A-Z_][A-Z0-9_]*`, as environment variables usually do.
 pub(super) fn is_variable_name(text: &str) -> bool {
-    let is_initial = |letter: char| letter.is_ascii_uppercase() || letter == '_';
-    let is_valid = |letter: char| is_initial(letter) || letter.is_ascii_digit();
+    let is_initial = |c: char| c.is_ascii_uppercase() || c == '_';
+    let is_valid = |c: char| is_initial(c) || c.is_ascii_digit();
     text.starts_with(is_initial) && text.chars().all(is_valid)
 }
 
 /// Hides the password of every URL in `text`.
 #[must_use]
 pub fn mask_urls(text: &str) -> String {
-    let mut letters: Vec<char> = text.chars().collect();
-    for index in 0..letters.len() {
-        if letters[index..].starts_with(&[':', '/', '/'])
-            && let Some(password) = url_password(&letters, index + 3)
+    let mut chars: Vec<char> = text.chars().collect();
+    for index in 0..chars.len() {
+        if chars[index..].starts_with(&[':', '/', '/'])
+            && let Some(password) = url_password(&chars, index + 3)
         {
-            letters[password].fill('*');
+            chars[password].fill('*');
         }
     }
-    letters.into_iter().collect()
+    chars.into_iter().collect()
 }
 
 /// Hides URL passwords and the values of secret keys in a line of TOML, which may be invalid.
 pub(super) fn mask_line(line: &str) -> String {
-    let mut letters: Vec<char> = mask_urls(line).chars().collect();
-    for index in 0..letters.len() {
-        if !matches!(letters[index], '=' | ':') {
+    let mut chars: Vec<char> = mask_urls(line).chars().collect();
+    for index in 0..chars.len() {
+        if !matches!(chars[index], '=' | ':') {
             continue;
         }
-        let before = letters[..index].iter().rev();
+        let before = chars[..index].iter().rev();
         let key: Vec<char> = before
-            .skip_while(|letter| matches!(letter, ' ' | '\t' | '"' | '\''))
-            .take_while(|letter| letter.is_alphanumeric() || matches!(letter, '_' | '-'))
+            .skip_while(|c| matches!(c, ' ' | '\t' | '"' | '\''))
+            .take_while(|c| c.is_alphanumeric() || matches!(c, '_' | '-'))
             .copied()
             .collect();
         let key: String = key.iter().rev().collect();
-        let Some(value) = value_after(&letters, index + 1) else {
+        let Some(value) = value_after(&chars, index + 1) else {
             continue;
         };
         // A secret may have been pasted in place of the name of its variable.
         let is_pasted = key.strip_suffix("_env").is_some_and(is_secret)
-            && !is_variable_name(&String::from_iter(&letters[value.clone()]));
+            && !is_variable_name(&String::from_iter(&chars[value.clone()]));
         if is_secret(&key) || is_pasted {
-            letters[value].fill('*');
+            chars[value].fill('*');
         }
     }
-    letters.into_iter().collect()
+    chars.into_iter().collect()
 }
 
 /// Finds a value up to its closing quote, or to the end of a line that lacks the quote.

@@ -152,9 +152,9 @@ impl Reader {
                     self.check_keys(inner, &key_path, misspelled, out);
                 }
             } else if !progress.secrets.contains(&id(&entry.node)) {
-                let (help, meant) = self.unknown_key_help(entry, table, path, fields);
-                let secret = meant.as_deref() == Some("password_env");
-                misspelled.extend(meant.map(|key| join(&self.section.path, &join(path, &key))));
+                let (help, intended) = self.unknown_key_help(entry, table, path, fields);
+                let secret = intended.as_deref() == Some("password_env");
+                misspelled.extend(intended.map(|key| join(&self.section.path, &join(path, &key))));
                 let location = Location {
                     written: entry.written.clone(),
                     secret,
@@ -181,12 +181,12 @@ impl Reader {
         }
         let known = self.known_keys.get_or_init(|| self.list_known_keys());
         let own = known.iter().filter(|known| known.protocol == Some(OWN));
-        let (here, nested): (Vec<_>, Vec<_>) = own.partition(|known| known.table == kind);
-        let here = here.iter().map(|known| known.key.as_str());
+        let (in_table, nested): (Vec<_>, Vec<_>) = own.partition(|known| known.table == kind);
+        let in_table = in_table.iter().map(|known| known.key.as_str());
         // A second `[[route]]` is fine, but a second value for a key is not.
         let is_table = entry.node.tables().next().is_some();
         let is_free = |key: &&str| is_table || table.get(key).is_none();
-        let candidates = fields.iter().copied().chain(here).filter(is_free);
+        let candidates = fields.iter().copied().chain(in_table).filter(is_free);
         if let Some(key) = nearest(&entry.key, candidates) {
             return (format!("did you mean `{key}`?"), Some(key.to_owned()));
         }

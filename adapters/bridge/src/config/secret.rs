@@ -44,10 +44,10 @@ pub(super) fn resolve(
         Some("_file") => from_file(text, &value, context, out),
         _ => {
             let message = format!("`{name}` is a secret, but is written in the configuration");
-            let meant = text
+            let placeholder = text
                 .strip_prefix("${")
                 .and_then(|rest| rest.strip_suffix('}'));
-            let variable = meant.map_or_else(|| name.to_ascii_uppercase(), str::to_owned);
+            let variable = placeholder.map_or_else(|| name.to_ascii_uppercase(), str::to_owned);
             let help = format!(
                 "replace it with `{name}_env = \"{variable}\"` and set that environment \
                  variable, or with `{name}_file` and the path of a file that contains it"

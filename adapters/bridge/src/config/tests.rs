@@ -164,7 +164,7 @@ fn excerpt_counts_characters_and_has_no_control_characters() {
 
 #[test]
 fn secrets_are_masked_in_source_lines() {
-    for (line, shown) in [
+    for (line, masked) in [
         (
             "admin = { token = 'x', n = 1 }",
             "admin = { token = '*', n = 1 }",
@@ -176,7 +176,7 @@ fn secrets_are_masked_in_source_lines() {
             "url = ['a://u:***@a', 'a://b']",
         ),
     ] {
-        assert_eq!(mask::mask_line(line), shown);
+        assert_eq!(mask::mask_line(line), masked);
     }
     for line in [
         "token_file = 'a'",

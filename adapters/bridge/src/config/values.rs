@@ -347,6 +347,14 @@ impl From<PathBuf> for FilePath {
 
 schema!([] FilePath, |_| { "type": "string", "x-type": "path" });
 
+/// Returns the help for a comma-separated `text` that should be written as a [`OneOrMany`] list, or
+/// `None` if it is not such a text.
+#[must_use]
+pub fn list_help(text: &str) -> Option<String> {
+    let list: Vec<_> = text.split(',').map(str::trim).collect();
+    (list.len() > 1 && !list.contains(&"")).then(|| format!("write a list: {list:?}"))
+}
+
 /// An array whose brackets may be left out around a single item.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename = "$OneOrMany")]

@@ -1,8 +1,8 @@
 //! Rate limiting with the generic cell rate algorithm.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::settings::Rate;
@@ -35,7 +35,7 @@ impl RateLimiter {
 
     /// Reserves a permit and returns when it may be used.
     pub(super) fn reserve(&self, now: Instant) -> Instant {
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = self.next.lock();
         let even = next.filter(|at| *at + TIMER_SLACK >= now).unwrap_or(now);
         *next = Some(even + self.interval);
         now + even

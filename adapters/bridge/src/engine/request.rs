@@ -16,6 +16,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use parking_lot::Mutex;
 use tokio::time::{Sleep, sleep};
 use tower::retry::Policy;
 use tower::util::BoxCloneSyncService;
@@ -24,10 +25,10 @@ use tower::{BoxError, ServiceBuilder, ServiceExt, service_fn};
 use super::settings::{RequestSettings, RouteSettings};
 use super::state::{OutcomeClass, PendingMessage, SourceId, action, classify};
 use super::{Engine, RouteEnds};
+use crate::BoxFuture;
+use crate::engine::source::Ack;
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome};
-use crate::route_table::BoxFuture;
-use crate::source::Ack;
 
 pub(super) type RequestService = BoxCloneSyncService<Arc<Request>, Outcome, BoxError>;
 
@@ -180,7 +181,7 @@ impl Drop for Attempt {
 #[derive(Default)]
 pub(crate) struct OpenRequests {
     /// The mutex only makes the handle `Sync`. It is never locked.
-    calls: std::sync::Mutex<FuturesUnordered<BoxFuture<'static, Option<Ack>>>>,
+    calls: Mutex<FuturesUnordered<BoxFuture<'static, Option<Ack>>>>,
     recalled: Arc<AtomicBool>,
 }
 
@@ -213,7 +214,7 @@ impl OpenRequests {
             offer,
             outcome: cancelled,
         };
-        self.calls().push(Box::pin(async move {
+        self.calls.get_mut().push(Box::pin(async move {
             let envelope = Arc::clone(&open.offer.envelope);
             let at_most_once =
                 envelope.at_most_once || service.as_ref().is_some_and(|s| !s.1.idempotent);
@@ -254,7 +255,7 @@ impl OpenRequests {
     }
 
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>, out: &mut Vec<Ack>) {
-        while let Poll::Ready(Some(ack)) = self.calls().poll_next_unpin(cx) {
+        while let Poll::Ready(Some(ack)) = self.calls.get_mut().poll_next_unpin(cx) {
             out.extend(ack);
         }
     }
@@ -262,13 +263,8 @@ impl OpenRequests {
     /// Ends the open requests that have not reached the sink, when they are next polled.
     pub(crate) fn recall(&mut self) {
         std::mem::take(&mut self.recalled).store(true, Relaxed);
-        let calls = std::mem::take(self.calls());
-        self.calls().extend(calls);
-    }
-
-    fn calls(&mut self) -> &mut FuturesUnordered<BoxFuture<'static, Option<Ack>>> {
-        let calls = self.calls.get_mut();
-        calls.unwrap_or_else(std::sync::PoisonError::into_inner)
+        let calls = std::mem::take(self.calls.get_mut());
+        self.calls.get_mut().extend(calls);
     }
 }
 

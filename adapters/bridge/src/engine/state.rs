@@ -41,11 +41,11 @@ use super::rate::RateLimiter;
 use super::settings::{Ordering, RouteSettings};
 use super::store::{DeadLetter, SpoolContents};
 use super::{ConnectionState, Span};
+use crate::engine::source::{Ack, AckTag};
 use crate::envelope::Envelope;
 use crate::metrics::LatencyCounts;
 use crate::outcome::{Outcome, Reason};
-use crate::route::RouteId;
-use crate::source::{Ack, AckTag};
+use crate::route_id::RouteId;
 
 /// Identifies a source within a route.
 pub(crate) type SourceId = usize;

@@ -4,9 +4,9 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::BoxFuture;
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Reason};
-use crate::route_table::BoxFuture;
 
 /// The spool, dead letters and history of one route.
 ///

@@ -1,5 +1,7 @@
 //! Tests of the engine through its handles, in virtual time.
 
+mod simulation;
+
 use std::sync::Arc;
 use std::time::Duration;
 

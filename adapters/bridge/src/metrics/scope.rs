@@ -3,8 +3,9 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, text};
 use prometheus_client::registry::Registry;
@@ -77,7 +78,7 @@ impl MetricsScope {
     /// Returns a scope with the same labels that is a new owner.
     #[must_use]
     pub fn child(&self) -> Self {
-        lock(&self.index).prune();
+        self.index.lock().prune();
         Self {
             owner: Arc::default(),
             ..self.clone()
@@ -157,10 +158,12 @@ impl MetricsScope {
     ) {
         let series = Arc::new(Series::Latency(Box::new(read)));
         let labels = self.labels_for(metric);
-        lock(&self.index)
+        self.index
+            .lock()
             .family(metric)
             .insert(labels.clone(), Arc::downgrade(&series));
-        lock(&self.owner)
+        self.owner
+            .lock()
             .series
             .insert((metric.name, labels), series);
     }
@@ -171,10 +174,11 @@ impl MetricsScope {
     /// does not get this scope's labels, and must not hold a clone of this scope.
     pub fn register(&self, collector: impl Collector) {
         let collector = Arc::new(BoxedCollector(Box::new(collector)));
-        lock(&self.index)
+        self.index
+            .lock()
             .collectors
             .push(Arc::downgrade(&collector));
-        lock(&self.owner).collectors.push(collector);
+        self.owner.lock().collectors.push(collector);
     }
 
     /// Returns the sum of the counters or gauges of `metric` that have this scope's labels and
@@ -190,7 +194,7 @@ impl MetricsScope {
     /// Returns each counter or gauge of `metric` that has this scope's labels.
     #[must_use]
     pub fn values(&self, metric: &Metric) -> Vec<(Labels, f64)> {
-        let index = lock(&self.index);
+        let index = self.index.lock();
         let family = index.families.get(metric.name);
         let family = family.into_iter().flat_map(|(_, family)| family);
         let matching: Vec<_> = family
@@ -211,7 +215,7 @@ impl MetricsScope {
     /// Fails only if a registered collector fails.
     pub fn encode(&self, out: &mut String) -> fmt::Result {
         let mut registry = Registry::default();
-        let mut index = lock(&self.index);
+        let mut index = self.index.lock();
         index.prune();
         registry.register_collector(Box::new(Families(index.families.clone())));
         for collector in index.collectors.iter().filter_map(Weak::upgrade) {
@@ -230,12 +234,13 @@ impl MetricsScope {
 
     fn series(&self, metric: &Metric, create: impl FnOnce() -> Series) -> Arc<Series> {
         let labels = self.labels_for(metric);
-        let mut index = lock(&self.index);
+        let mut index = self.index.lock();
         let slot = index.family(metric).entry(labels.clone()).or_default();
         let series = slot.upgrade().unwrap_or_else(|| Arc::new(create()));
         *slot = Arc::downgrade(&series);
         drop(index);
-        lock(&self.owner)
+        self.owner
+            .lock()
             .series
             .insert((metric.name, labels), Arc::clone(&series));
         series
@@ -313,10 +318,6 @@ impl Collector for Families {
         }
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -99,8 +99,8 @@ impl ReservedNames {
 /// The error for a computed name in a reserved namespace that the route does not name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{name:?} is in the reserved space {namespace:?}, which the route does not name; see \"Reserved \
-     names\" in docs/security.md"
+    "{name:?} is in the reserved space {namespace:?}, which the route does not name; see \
+     \"Reserved names\" in docs/security.md"
 )]
 pub struct ReservedNameError {
     name: Box<str>,

@@ -7,7 +7,7 @@
 use std::fmt;
 
 use super::{NameError, TopicSyntax, WEIDA};
-use crate::envelope::Headers;
+use crate::headers::Headers;
 
 /// A parsed name template in the destination's syntax.
 ///
@@ -95,7 +95,7 @@ impl Template {
 
     /// Returns the highest `{n}` in the template, or 0 if it has none.
     #[must_use]
-    pub fn highest_capture(&self) -> usize {
+    fn highest_capture(&self) -> usize {
         self.parts()
             .map(|part| match part {
                 Part::Capture(index) => *index,
@@ -107,7 +107,7 @@ impl Template {
 
     /// Returns whether the template uses `{rest}`.
     #[must_use]
-    pub fn uses_rest(&self) -> bool {
+    fn uses_rest(&self) -> bool {
         self.segments
             .iter()
             .any(|segment| matches!(segment, Segment::Rest))
@@ -458,7 +458,8 @@ pub enum TemplateError {
     Name(#[source] NameError),
     /// The source filter has too few single-level wildcards for `{n}`.
     #[error(
-        "the template uses {{{index}}}, but the source filter has {wildcards} single-level wildcard(s)"
+        "the template uses {{{index}}}, but the source filter has {wildcards} single-level \
+         wildcard(s)"
     )]
     NoSuchCapture {
         /// The placeholder's number.

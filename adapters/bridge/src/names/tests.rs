@@ -2,32 +2,10 @@
 
 use proptest::prelude::*;
 
+use super::syntax::{AMQP, MQTT, NATS, ZEROMQ};
 use super::*;
 
-const MQTT: TopicSyntax = TopicSyntax::new('/')
-    .single_level("+")
-    .multi_level("#")
-    .reserve("+#\0")
-    .refuse_empty()
-    .max_bytes(65_535);
-const NATS: TopicSyntax = TopicSyntax::new('.')
-    .single_level("*")
-    .multi_level(">")
-    .multi_level_needs_segment()
-    .reserve(
-        "\0\x01\x02\x03\x04\x05\x06\x07\x08\t\n\x0b\x0c\r\x0e\x0f\x10\x11\x12\x13\x14\x15\x16\x17\
-         \x18\x19\x1a\x1b\x1c\x1d\x1e\x1f \x7f",
-    )
-    .reserve_whole(&["*", ">"])
-    .refuse_empty()
-    .escape_empty();
-const AMQP: TopicSyntax = TopicSyntax::new('.')
-    .single_level("*")
-    .multi_level("#")
-    .max_bytes(255);
-const ZMQ: TopicSyntax = TopicSyntax::new('.');
-
-const SYNTAXES: [&TopicSyntax; 5] = [&WEIDA, &MQTT, &NATS, &AMQP, &ZMQ];
+const SYNTAXES: [&TopicSyntax; 5] = [&WEIDA, &MQTT, &NATS, &AMQP, &ZEROMQ];
 
 /// Checks that `name` in `source` maps to `mapped` in `target`, and back.
 fn check(source: &TopicSyntax, name: &str, target: &TopicSyntax, encoded: &str) {
@@ -170,7 +148,11 @@ fn zeromq_topic_vectors() {
         ("a b", "a b", "a b", "a%20b"),
     ];
     for (zmq, weida, mqtt, nats) in rows {
-        check_row(&ZMQ, zmq, [(&WEIDA, weida), (&MQTT, mqtt), (&NATS, nats)]);
+        check_row(
+            &ZEROMQ,
+            zmq,
+            [(&WEIDA, weida), (&MQTT, mqtt), (&NATS, nats)],
+        );
     }
 }
 
@@ -226,14 +208,17 @@ fn prefixes_become_filters() {
         ("a.*.", "a.%2A.#", PostFilter::DropParent),
     ];
     for (prefix, filter, post_filter) in rows {
-        let cover = ZMQ.prefix_cover(&WEIDA, prefix).unwrap();
+        let cover = ZEROMQ.prefix_cover(&WEIDA, prefix).unwrap();
         assert_eq!(
             (&*cover.filter, cover.post_filter),
             (filter, post_filter),
             "{prefix:?}"
         );
     }
-    assert_eq!(WEIDA.prefix_cover(&ZMQ, "a."), Err(NameError::NoWildcard));
+    assert_eq!(
+        WEIDA.prefix_cover(&ZEROMQ, "a."),
+        Err(NameError::NoWildcard)
+    );
 }
 
 #[test]
@@ -294,7 +279,7 @@ fn unmappable_filters_are_rejected() {
         WEIDA.filter_to(&MQTT, "a.x*"),
         Err(NameError::WildcardInSegment)
     );
-    assert_eq!(WEIDA.filter_to(&ZMQ, "a.*"), Err(NameError::NoWildcard));
+    assert_eq!(WEIDA.filter_to(&ZEROMQ, "a.*"), Err(NameError::NoWildcard));
     let error = MQTT.filter_to(&WEIDA, &"x/".repeat(200)).unwrap_err();
     assert_eq!(
         error,
@@ -340,8 +325,9 @@ fn tricky_text(separator: char) -> impl Strategy<Value = String> {
     .map(|fragment| (*fragment).to_owned())
     .chain([separator.to_string(), separator.to_string()])
     .collect();
+    let parts = prop::collection::vec(prop::sample::select(fragments), 0..9);
     prop_oneof![
-        4 => prop::collection::vec(prop::sample::select(fragments), 0..9).prop_map(|parts| parts.concat()),
+        4 => parts.prop_map(|parts| parts.concat()),
         1 => any::<String>(),
     ]
 }
@@ -374,7 +360,11 @@ impl TopicSyntax {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 20_000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 20_000,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     /// `decode(encode(x)) == x` in every syntax, and the encoded form has no unescaped reserved
     /// byte.
@@ -426,13 +416,15 @@ proptest! {
         name_follows_filter in any::<bool>(),
     ) {
         let (source, target) = (SYNTAXES[from].unbounded(), SYNTAXES[to].unbounded());
-        let (Some(one), Some(rest)) = (source.single_level, source.multi_level) else { return Ok(()) };
+        let (Some(one), Some(rest)) = (source.single_level, source.multi_level) else {
+            return Ok(());
+        };
         let separator = source.separator().to_string();
         let mut levels: Vec<_> = filter.iter().map(|level| match level {
             None => one.to_owned(),
             Some(text) => source.encoded(text),
         }).collect();
-        let followed = levels.iter().map(|level| if level == one { "q".to_owned() } else { level.clone() });
+        let followed = levels.iter().map(|level| if level == one { "q" } else { level });
         let name = if name_follows_filter {
             followed.collect::<Vec<_>>().join(&separator)
         } else {
@@ -442,15 +434,17 @@ proptest! {
             levels.push(rest.to_owned());
         }
         let filter = levels.join(&separator);
-        let (Ok(cover), Ok(mapped)) = (source.cover(&target, &filter), source.name_to(&target, &name)) else {
+        let mapped = (source.cover(&target, &filter), source.name_to(&target, &name));
+        let (Ok(cover), Ok(mapped)) = mapped else {
             return Ok(());
         };
         let source_matches = source.matches(&filter, &name);
         let target_matches = target.matches(&cover.filter, &mapped);
+        let case = format!("{filter} {name} -> {} {mapped}", cover.filter);
         match cover.post_filter {
-            PostFilter::None => prop_assert_eq!(source_matches, target_matches, "{} {} -> {} {}", filter, name, cover.filter, mapped),
+            PostFilter::None => prop_assert_eq!(source_matches, target_matches, "{}", case),
             PostFilter::DropParent | PostFilter::Refilter => {
-                prop_assert!(!source_matches || target_matches, "{} {} -> {} {}", filter, name, cover.filter, mapped);
+                prop_assert!(!source_matches || target_matches, "{}", case);
             }
         }
         if cover.post_filter == PostFilter::DropParent && target_matches && !source_matches {
@@ -470,7 +464,8 @@ proptest! {
                 let _: Result<MappedFilter, NameError> = source.prefix_cover(target, &text);
             }
             if let Ok(template) = Template::parse(&text, source) {
-                let _: Result<String, NameError> = template.render(&Captures::new(&MQTT, &filter, &text));
+                let captures = Captures::new(&MQTT, &filter, &text);
+                let _: Result<String, NameError> = template.render(&captures);
             }
         }
     }
@@ -638,8 +633,7 @@ fn template_reports_its_placeholders() {
     );
     assert!(!Template::parse("x.{topic}", &WEIDA).unwrap().is_identity());
     let template = Template::parse("{1}.{user}.{tenant}.{rest}", &WEIDA).unwrap();
-    assert_eq!(template.highest_capture(), 1);
-    assert!(template.uses_user() && template.uses_tenant() && template.uses_rest());
+    assert!(template.uses_user() && template.uses_tenant());
     assert!(!template.is_static());
     assert_eq!(template.to_string(), "{1}.{user}.{tenant}.{rest}");
 }

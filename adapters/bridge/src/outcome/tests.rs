@@ -9,59 +9,26 @@ fn reply(achieved: Option<Level>) -> Outcome {
     }))
 }
 
-/// The columns are sent, receipt, accepted, stored, processed and reply.
 #[test]
-fn outcomes_satisfy_the_expected_ack_levels() {
+fn outcomes_reach_the_expected_level() {
     let published = |copies, dropped| Outcome::Published { copies, dropped };
-    let rows: &[(Outcome, &str)] = &[
-        (published(1, 0), "y....."),
-        (published(3, 9), "y....."),
-        (published(0, 0), "......"),
-        (published(0, 4), "......"),
-        (Outcome::Receipt, "yy...."),
-        (Outcome::Accepted, "yyy..."),
-        (Outcome::Stored, "yyyy.."),
-        (Outcome::Processed, "yyyyy."),
-        (reply(None), "yy...y"),
-        (reply(Some(Level::Sent)), "yy...y"),
-        (reply(Some(Level::Receipt)), "yy...y"),
-        (reply(Some(Level::Accepted)), "yyy..y"),
-        (reply(Some(Level::Stored)), "yyyy.y"),
-        (reply(Some(Level::Processed)), "yyyyyy"),
-        (Outcome::Refused(Refusal::Rejected), "......"),
-        (Outcome::Dropped(DropCause::QueueFull), "......"),
-        (
-            Outcome::DeadLettered(DropCause::AttemptsExhausted),
-            "......",
-        ),
-        (Outcome::Filtered, "......"),
-        (Outcome::Expired, "......"),
-        (Outcome::Indeterminate, "......"),
-    ];
-    for (outcome, expected) in rows {
-        let got: String = AckOn::ALL
-            .iter()
-            .map(|ack| if outcome.satisfies(*ack) { 'y' } else { '.' })
-            .collect();
-        assert_eq!(&got, expected, "{outcome:?}");
+    for (outcome, level) in [
+        (published(3, 9), Some(Level::Sent)),
+        (published(0, 4), None),
+        (Outcome::Receipt, Some(Level::Receipt)),
+        (Outcome::Accepted, Some(Level::Accepted)),
+        (Outcome::Stored, Some(Level::Stored)),
+        (Outcome::Processed, Some(Level::Processed)),
+        (reply(None), Some(Level::Receipt)),
+        (reply(Some(Level::Sent)), Some(Level::Receipt)),
+        (reply(Some(Level::Stored)), Some(Level::Stored)),
+        (Outcome::Refused(Refusal::Rejected), None),
+        (Outcome::DeadLettered(DropCause::Loop), None),
+        (Outcome::Filtered, None),
+        (Outcome::Indeterminate, None),
+    ] {
+        assert_eq!(outcome.reached(), level, "{outcome:?}");
     }
-}
-
-#[test]
-fn levels_are_ordered() {
-    let mut levels = [
-        Level::Processed,
-        Level::Sent,
-        Level::Stored,
-        Level::Receipt,
-        Level::Accepted,
-    ];
-    levels.sort();
-    let names: Vec<_> = levels.iter().map(|level| level.as_str()).collect();
-    assert_eq!(
-        names,
-        ["sent", "receipt", "accepted", "stored", "processed"]
-    );
 }
 
 #[test]

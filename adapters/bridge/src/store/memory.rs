@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 use std::future::ready;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
-use super::{
-    Batch, CommitPromise, CommitToken, KeyRange, Store, StoreError, StoreStats, SwapResult, Write,
-};
-use crate::route_table::BoxFuture;
+use super::{Batch, CommitPromise, CommitToken, KeyRange, Store, StoreError, StoreStats, Write};
+use crate::BoxFuture;
 
 /// A bounded in-memory store. It is not durable, and its tokens resolve immediately.
 ///
@@ -50,13 +48,13 @@ impl MemoryStore {
     /// disk.
     #[cfg(feature = "test-util")]
     pub fn hold_commits(&self) {
-        self.lock().held.get_or_insert_default();
+        self.state.lock().held.get_or_insert_default();
     }
 
     /// Resolves all waiting tokens successfully, and stops holding new ones.
     #[cfg(feature = "test-util")]
     pub fn release_commits(&self) {
-        let held = self.lock().held.take();
+        let held = self.state.lock().held.take();
         for promise in held.into_iter().flatten() {
             promise.resolve(Ok(()));
         }
@@ -66,12 +64,7 @@ impl MemoryStore {
     #[cfg(feature = "test-util")]
     #[must_use]
     pub fn held_commits(&self) -> usize {
-        self.lock().held.as_ref().map_or(0, Vec::len)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No update can panic halfway, so the state is consistent even if the lock is poisoned.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().held.as_ref().map_or(0, Vec::len)
     }
 
     fn write(&self, state: &mut State, batch: Batch) -> Result<CommitToken, StoreError> {
@@ -158,29 +151,8 @@ impl State {
 
 impl Store for MemoryStore {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
-        let value = self.lock().rows.get(&key).cloned();
+        let value = self.state.lock().rows.get(&key).cloned();
         Box::pin(ready(Ok(value)))
-    }
-
-    fn compare_and_set(
-        &self,
-        key: Bytes,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
-        let mut state = self.lock();
-        let found = state.rows.get(&key).cloned();
-        let swap = if found == expected {
-            let batch = match new {
-                Some(value) => Batch::new().put(key, value),
-                None => Batch::new().delete(key),
-            };
-            self.write(&mut state, batch).map(SwapResult::Done)
-        } else {
-            Ok(SwapResult::Mismatch(found))
-        };
-        drop(state);
-        Box::pin(ready(swap))
     }
 
     fn scan(
@@ -193,7 +165,7 @@ impl Store for MemoryStore {
             Vec::new()
         } else {
             let end = range.end.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-            let state = self.lock();
+            let state = self.state.lock();
             let rows = state
                 .rows
                 .range::<Bytes, _>((Bound::Included(&range.start), end));
@@ -205,17 +177,12 @@ impl Store for MemoryStore {
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        let written = self.write(&mut self.lock(), batch);
+        let written = self.write(&mut self.state.lock(), batch);
         Box::pin(ready(written))
     }
 
-    fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        let token = self.lock().token();
-        Box::pin(ready(Ok(token)))
-    }
-
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
-        let state = self.lock();
+        let state = self.state.lock();
         let stats = StoreStats {
             entries: state.rows.len() as u64,
             bytes: state.bytes,

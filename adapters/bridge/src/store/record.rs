@@ -113,7 +113,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bit_flips_and_truncation_are_detected(value in prop::collection::vec(any::<u8>(), 0..64), bit in any::<prop::sample::Index>(), cut in any::<prop::sample::Index>()) {
+        fn bit_flips_and_truncation_are_detected(
+            value in prop::collection::vec(any::<u8>(), 0..64),
+            bit in any::<prop::sample::Index>(),
+            cut in any::<prop::sample::Index>(),
+        ) {
             let record = seal(b"key", 1, &value);
             let mut flipped = record.to_vec();
             let bit = bit.index(flipped.len() * 8);

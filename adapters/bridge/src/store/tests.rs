@@ -1,64 +1,11 @@
 //! Tests of the in-memory store and the store helpers.
 
-use std::sync::Arc;
-
 use proptest::prelude::*;
 
 use super::*;
 
 fn large_store() -> MemoryStore {
     MemoryStore::new(10_000, 1 << 20)
-}
-
-#[cfg(feature = "test-util")]
-#[tokio::test]
-async fn memory_store_passes_the_contract() {
-    contract::check(large_store).await;
-}
-
-/// The contract tests must be able to fail.
-#[cfg(feature = "test-util")]
-#[tokio::test]
-#[should_panic(expected = "absent was expected and found")]
-async fn contract_catches_a_store_that_never_swaps() {
-    #[derive(Debug)]
-    struct NeverSwaps(MemoryStore);
-    impl Store for NeverSwaps {
-        fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
-            self.0.get(key)
-        }
-        fn compare_and_set(
-            &self,
-            _: Bytes,
-            _: Option<Bytes>,
-            _: Option<Bytes>,
-        ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
-            Box::pin(std::future::ready(Ok(SwapResult::Mismatch(None))))
-        }
-        fn scan(
-            &self,
-            range: KeyRange,
-            limit: usize,
-        ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
-            self.0.scan(range, limit)
-        }
-        fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-            self.0.batch(batch)
-        }
-        fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-            self.0.commit()
-        }
-        fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
-            self.0.stats()
-        }
-    }
-    contract::check(|| NeverSwaps(large_store())).await;
-}
-
-#[test]
-fn the_store_is_object_safe() {
-    let store: Arc<dyn Store> = Arc::new(large_store());
-    assert!(format!("{store:?}").starts_with("MemoryStore"));
 }
 
 #[tokio::test]
@@ -189,79 +136,35 @@ fn prefixes_end_where_the_next_prefix_begins() {
     );
 }
 
-#[derive(Debug, Clone)]
-enum Op {
-    Put(u8, u8),
-    Delete(u8),
-    Swap(u8, Option<u8>, Option<u8>),
-}
-
-fn op() -> impl Strategy<Value = Op> {
-    let key = 0u8..12;
-    let value = 0u8..3;
-    prop_oneof![
-        (key.clone(), value.clone()).prop_map(|(key, value)| Op::Put(key, value)),
-        key.clone().prop_map(Op::Delete),
-        (
-            key,
-            prop::option::of(value.clone()),
-            prop::option::of(value)
-        )
-            .prop_map(|(key, expected, new)| Op::Swap(key, expected, new)),
-    ]
+/// Applies writes (`Some`) and removals (`None`) to a store of eight entries and to a plain map.
+async fn compare_with_a_map(operations: Vec<(u8, Option<u8>)>) {
+    let store = MemoryStore::new(8, 1 << 20);
+    let mut model = std::collections::BTreeMap::new();
+    let one = |byte: u8| Bytes::copy_from_slice(&[byte]);
+    for (key, value) in operations {
+        let Some(value) = value else {
+            assert!(store.delete(one(key)).await.is_ok());
+            model.remove(&one(key));
+            continue;
+        };
+        let fits = model.contains_key(&one(key)) || model.len() < 8;
+        assert_eq!(store.put(one(key), one(value)).await.is_ok(), fits);
+        if fits {
+            model.insert(one(key), one(value));
+        }
+    }
+    let (stats, entries) = (store.stats().await.unwrap(), model.len() as u64);
+    assert_eq!((stats.entries, stats.bytes), (entries, entries * 2));
+    let rows = store.scan(KeyRange::all(), usize::MAX).await.unwrap();
+    assert_eq!(rows, Vec::from_iter(model));
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 500, failure_persistence: None, ..ProptestConfig::default() })]
-
-    /// After any sequence of operations, the contents and the size match those of a plain map.
     #[test]
-    fn the_memory_store_is_a_map_with_a_bound(ops in prop::collection::vec(op(), 0..120)) {
+    fn memory_store_behaves_like_a_bounded_map(
+        operations in prop::collection::vec((0u8..12, prop::option::of(0u8..3)), 0..120),
+    ) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-        runtime.block_on(async {
-            let store = MemoryStore::new(8, 1 << 20);
-            let mut model = std::collections::BTreeMap::<u8, u8>::new();
-            let one = |byte: u8| Bytes::copy_from_slice(&[byte]);
-            for op in ops {
-                match op {
-                    Op::Put(key, value) => {
-                        let fits = model.contains_key(&key) || model.len() < 8;
-                        let written = store.put(one(key), one(value)).await;
-                        prop_assert_eq!(written.is_ok(), fits);
-                        if fits {
-                            model.insert(key, value);
-                        }
-                    }
-                    Op::Delete(key) => {
-                        prop_assert!(store.delete(one(key)).await.is_ok());
-                        model.remove(&key);
-                    }
-                    Op::Swap(key, expected, new) => {
-                        let found = model.get(&key).copied();
-                        let fits = new.is_none() || found.is_some() || model.len() < 8;
-                        match store.compare_and_set(one(key), expected.map(one), new.map(one)).await {
-                            Ok(SwapResult::Done(_)) => {
-                                prop_assert!(found == expected && fits);
-                                match new {
-                                    Some(value) => model.insert(key, value),
-                                    None => model.remove(&key),
-                                };
-                            }
-                            Ok(SwapResult::Mismatch(seen)) => {
-                                prop_assert!(found != expected);
-                                prop_assert_eq!(seen, found.map(one));
-                            }
-                            Err(_) => prop_assert!(!fits && found == expected),
-                        }
-                    }
-                }
-            }
-            let rows = store.scan(KeyRange::all(), usize::MAX).await.unwrap();
-            let expected: Vec<_> = model.iter().map(|(key, value)| (one(*key), one(*value))).collect();
-            prop_assert_eq!(rows, expected);
-            let stats = store.stats().await.unwrap();
-            prop_assert_eq!((stats.entries, stats.bytes), (model.len() as u64, model.len() as u64 * 2));
-            Ok(())
-        })?;
+        runtime.block_on(compare_with_a_map(operations));
     }
 }

@@ -1,5 +1,6 @@
 //! Per-client response topics below `$reply/`, advertised as Response Information.
 
+use data_encoding::BASE32_NOPAD;
 use sha2::{Digest, Sha256};
 use weida_bridge::SessionKey;
 
@@ -22,15 +23,8 @@ impl ResponseTopics {
             hash.update((part.len() as u64).to_be_bytes());
             hash.update(part);
         }
-        let digest = hash.finalize();
-        let mut name = String::from(ROOT);
-        for index in 0..HASH_CHARS {
-            let bit = |at: usize| (digest[at / 8] >> (7 - at % 8)) & 1;
-            let value = (0..5).fold(0, |value, at| (value << 1) | bit(index * 5 + at));
-            name.push(char::from(ALPHABET[usize::from(value)]));
-        }
-        name.push('/');
-        Self(name.into())
+        let name = BASE32_NOPAD.encode(&hash.finalize()).to_ascii_lowercase();
+        Self(format!("{ROOT}{}/", &name[..HASH_CHARS]).into())
     }
 
     /// Returns the prefix, including the trailing `/`.

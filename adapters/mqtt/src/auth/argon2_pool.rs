@@ -3,10 +3,9 @@
 //! Each hash needs megabytes. If every login allocated them, a burst of logins would leave such a
 //! block in each of the allocator's per-thread arenas, and the process would never shrink.
 
-use std::sync::{Mutex, PoisonError};
-
 use argon2::password_hash::{Output, PasswordHash};
 use argon2::{Algorithm, Argon2, Block, Params, Version};
+use parking_lot::Mutex;
 
 /// Size of the largest pooled buffer, in 1 KiB blocks. The default parameters need 19 MiB.
 const MAX_POOLED_BLOCKS: usize = 32 * 1024;
@@ -44,7 +43,7 @@ impl Argon2Pool {
     }
 
     fn take(&self, blocks: usize) -> Vec<Block> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         let mut buffer = idle.pop().unwrap_or_default();
         drop(idle);
         if buffer.len() < blocks {
@@ -57,14 +56,14 @@ impl Argon2Pool {
 
     fn release(&self, buffer: Vec<Block>) {
         if buffer.len() <= MAX_POOLED_BLOCKS {
-            let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut idle = self.idle.lock();
             idle.push(buffer);
         }
     }
 
     #[cfg(test)]
     pub(super) fn idle_count(&self) -> usize {
-        self.idle.lock().unwrap().len()
+        self.idle.lock().len()
     }
 }
 

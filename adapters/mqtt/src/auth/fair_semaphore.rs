@@ -5,8 +5,9 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 /// A semaphore with one wait queue per source address.
@@ -49,7 +50,7 @@ impl FairSemaphore {
     /// This method is cancel safe, but the caller loses its position in the queue.
     pub(super) async fn acquire(self: &Arc<Self>, from: IpAddr) -> Option<Permit> {
         let receiver = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if state.running < self.max_running {
                 state.running += 1;
                 return Some(Permit(Arc::clone(self)));
@@ -66,10 +67,6 @@ impl FairSemaphore {
             receiver
         };
         receiver.await.ok()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -137,7 +134,7 @@ impl State {
 impl Drop for Permit {
     fn drop(&mut self) {
         let next = {
-            let mut state = self.0.lock();
+            let mut state = self.0.state.lock();
             let next = state.pop_waiter();
             if next.is_none() {
                 state.running -= 1;
@@ -220,8 +217,10 @@ mod tests {
         drop(permit);
         drop(flood);
         assert!(matches!(poll(&mut other), Poll::Ready(Some(_))));
-        assert_eq!(semaphore.lock().running, 0);
-        assert!(semaphore.lock().queues.is_empty() && semaphore.lock().order.is_empty());
+        assert_eq!(semaphore.state.lock().running, 0);
+        assert!(
+            semaphore.state.lock().queues.is_empty() && semaphore.state.lock().order.is_empty()
+        );
     }
 
     #[tokio::test]

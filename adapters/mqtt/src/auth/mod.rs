@@ -5,7 +5,6 @@
 //! identity.
 
 mod argon2_pool;
-mod certificate;
 mod client_addr;
 mod fair_semaphore;
 mod password;
@@ -16,9 +15,9 @@ use std::sync::Arc;
 
 use weida_bridge::Principal;
 
-pub(crate) use certificate::ClientCertificate;
 pub(crate) use client_addr::ClientAddr;
 pub(crate) use password::{PasswordFile, PasswordVerifier};
+pub(crate) use weida_net::ClientCertificate;
 
 use crate::config::AuthMethod;
 

@@ -3,13 +3,16 @@
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::password_hash::{PasswordHash, PasswordHasher, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
+use weida_bridge::auth::scram::sign;
+use zeroize::Zeroizing;
 
 use super::AuthError;
 use super::argon2_pool::Argon2Pool;
@@ -43,7 +46,8 @@ pub(crate) enum PasswordFileError {
     },
     /// Hash parameters with which a single login could exhaust the machine.
     #[error(
-        "the hash on line {line} needs {memory_kib} KiB and {passes} passes; the limits are 1048576 KiB and 64 passes"
+        "the hash on line {line} needs {memory_kib} KiB and {passes} passes; \
+         the limits are 1048576 KiB and 64 passes"
     )]
     TooCostly {
         /// Line number, starting at 1.
@@ -178,7 +182,7 @@ struct CacheEntry {
 
 impl std::fmt::Debug for PasswordVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Passwords")
+        f.debug_struct("PasswordVerifier")
             .field("file", &self.file)
             .finish_non_exhaustive()
     }
@@ -230,7 +234,8 @@ impl PasswordVerifier {
         from: IpAddr,
     ) -> Result<(), AuthError> {
         let known = self.file.users.get_key_value(user);
-        let mac = hmac_sha256(&self.key, &[user.as_bytes(), b"\0", password]);
+        let login = Zeroizing::new([user.as_bytes(), b"\0", password].concat());
+        let mac = sign(&self.key, &login);
         if known.is_some() && self.is_cached(user, &mac) {
             return Ok(());
         }
@@ -245,7 +250,7 @@ impl PasswordVerifier {
 
     /// Returns the decoy hash for an unknown user.
     fn decoy_for(&self, user: &str) -> &Arc<str> {
-        let [.., a, b, c, d] = hmac_sha256(&self.decoy_key, &[user.as_bytes()]);
+        let [.., a, b, c, d] = sign(&self.decoy_key, user.as_bytes());
         let index = u32::from_be_bytes([a, b, c, d]) as usize % self.decoys.len();
         &self.decoys[index]
     }
@@ -270,7 +275,7 @@ impl PasswordVerifier {
         from: IpAddr,
     ) -> Result<bool, AuthError> {
         let permit = self.permits.acquire(from).await.ok_or(AuthError::Busy)?;
-        let password = zeroize::Zeroizing::new(password.to_vec());
+        let password = Zeroizing::new(password.to_vec());
         let memory_pool = Arc::clone(&self.memory_pool);
         let check = tokio::task::spawn_blocking(move || {
             let _permit = permit;
@@ -284,7 +289,7 @@ impl PasswordVerifier {
     }
 
     fn is_cached(&self, user: &str, mac: &[u8; 32]) -> bool {
-        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cache = self.cache.lock();
         cache.get(user).is_some_and(|entry| {
             entry.expires_at > Instant::now() && constant_time_eq(&entry.mac, mac)
         })
@@ -293,7 +298,7 @@ impl PasswordVerifier {
     fn add_to_cache(&self, user: &str, mac: [u8; 32]) {
         if !self.cache_ttl.is_zero() {
             let expires_at = Instant::now() + self.cache_ttl;
-            let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut cache = self.cache.lock();
             cache.insert(user.into(), CacheEntry { mac, expires_at });
         }
     }
@@ -306,26 +311,6 @@ fn dummy_hash() -> Arc<str> {
     let argon = Argon2::new(Algorithm::Argon2id, Version::V0x13, Params::DEFAULT);
     let hashed = salt.and_then(|salt| argon.hash_password(&secret, &salt).map(|h| h.to_string()));
     hashed.unwrap_or_default().into()
-}
-
-/// Computes HMAC-SHA-256 (RFC 2104) with a 32-byte key.
-fn hmac_sha256(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 32] {
-    let pad = |byte: u8| {
-        let mut block = [byte; 64];
-        for (b, k) in block.iter_mut().zip(key) {
-            *b ^= k;
-        }
-        block
-    };
-    let mut inner = Sha256::new().chain_update(pad(0x36));
-    for part in parts {
-        inner.update(part);
-    }
-    Sha256::new()
-        .chain_update(pad(0x5c))
-        .chain_update(inner.finalize())
-        .finalize()
-        .into()
 }
 
 /// Compares in constant time.
@@ -376,7 +361,7 @@ mod tests {
             Err(AuthError::NotAuthenticated)
         );
         assert_eq!(
-            passwords.cache.lock().unwrap().len(),
+            passwords.cache.lock().len(),
             1,
             "only successful checks are cached"
         );
@@ -527,18 +512,5 @@ mod tests {
             error,
             PasswordFileError::WorldReadable { mode: 0o644 }
         ));
-    }
-
-    /// Test case 2 of RFC 4231, with the key padded by zeros to 32 bytes (the same key block).
-    #[test]
-    fn hmac_matches_the_published_vector() {
-        let mut key = [0; 32];
-        key[..4].copy_from_slice(b"Jefe");
-        let mac = hmac_sha256(&key, &[b"what do ya want ", b"for nothing?"]);
-        let hex: String = mac.iter().map(|b| format!("{b:02x}")).collect();
-        assert_eq!(
-            hex,
-            "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843"
-        );
     }
 }

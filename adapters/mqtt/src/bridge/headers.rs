@@ -3,7 +3,9 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use data_encoding::BASE64URL_NOPAD;
 use tokio::time::Instant;
+use tracing::debug;
 use weida_bridge::reserved::{Toward, is_protocol_field, is_reserved};
 use weida_bridge::{Envelope, Headers, HeadersError, Reply, Trace, Via};
 use weida_core::TraceContext;
@@ -37,8 +39,8 @@ fn remove(properties: &mut UserProperties, is_removed: impl Fn(&str) -> bool) ->
     let removed = properties.iter().filter(|(name, _)| is_removed(name));
     let removed = removed.count() as u64;
     if removed > 0 {
-        let kept = properties.iter().filter(|(name, _)| !is_removed(name));
-        *properties = UserProperties::from_valid(kept);
+        let remaining = properties.iter().filter(|(name, _)| !is_removed(name));
+        *properties = UserProperties::from_valid(remaining);
     }
     removed
 }
@@ -115,7 +117,7 @@ impl MappedProperties<'_> {
             push(PAYLOAD_FORMAT, "1")?;
         }
         if let Some(data) = &message.correlation_data {
-            push(CORRELATION, &base64url(data))?;
+            push(CORRELATION, &BASE64URL_NOPAD.encode(data))?;
         }
         if let Some(topic) = message.response_topic.as_ref().filter(|_| !self.is_request) {
             push(RESPONSE_TOPIC, topic.as_str())?;
@@ -193,14 +195,20 @@ pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedPrope
 }
 
 /// Converts a reply's headers to properties for an MQTT requester.
-pub(super) fn from_reply(reply: &Reply) -> ConvertedProperties {
+pub(super) fn from_reply(reply: &Reply) -> MessageProperties {
     let mut builder = PropertiesBuilder::default();
     builder.content_type(reply.content_type.as_deref());
     builder.restore(&reply.headers, &reply.payload);
     if let Some(peer) = &reply.peer {
         builder.push(PEER, peer.to_string());
     }
-    builder.build()
+    if builder.omitted > 0 {
+        debug!(
+            left_out = builder.omitted,
+            "omitted reply properties that are not valid in MQTT"
+        );
+    }
+    builder.build().properties
 }
 
 /// Returns the properties of an error reply.
@@ -258,7 +266,10 @@ impl<'a> PropertiesBuilder<'a> {
                     self.omitted += 1
                 }
                 PAYLOAD_FORMAT => self.properties.payload_is_utf8 = (value == "1").then_some(true),
-                CORRELATION => self.properties.correlation_data = from_base64url(value),
+                CORRELATION => {
+                    let data = BASE64URL_NOPAD.decode(value.as_bytes()).ok();
+                    self.properties.correlation_data = data.map(Bytes::from);
+                }
                 RESPONSE_TOPIC => {
                     self.properties.response_topic = TopicName::parse_strict(value).ok();
                     self.omitted += u32::from(self.properties.response_topic.is_none());
@@ -290,46 +301,9 @@ fn is_traceparent(value: &str) -> bool {
     TraceContext::parse_traceparent(value).is_ok()
 }
 
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
-
-fn base64url(bytes: &[u8]) -> String {
-    let mut out = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let shifted = |(index, byte): (usize, &u8)| u32::from(*byte) << (16 - 8 * index);
-        let word = chunk
-            .iter()
-            .enumerate()
-            .map(shifted)
-            .fold(0, |word, part| word | part);
-        for index in 0..=chunk.len() {
-            out.push(char::from(
-                ALPHABET[(word >> (18 - 6 * index)) as usize & 63],
-            ));
-        }
-    }
-    out
-}
-
-fn from_base64url(text: &str) -> Option<Bytes> {
-    let mut out = Vec::with_capacity(text.len() * 3 / 4);
-    for chunk in text.as_bytes().chunks(4) {
-        let mut word = 0u32;
-        for (index, digit) in chunk.iter().enumerate() {
-            let value = ALPHABET.iter().position(|letter| letter == digit)?;
-            word |= u32::try_from(value).ok()? << (18 - 6 * index);
-        }
-        if chunk.len() < 2 {
-            return None;
-        }
-        out.extend_from_slice(&word.to_be_bytes()[1..chunk.len()]);
-    }
-    Some(out.into())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
     use weida_bridge::Topic;
 
     fn envelope() -> Envelope {
@@ -381,6 +355,7 @@ mod tests {
         assert_eq!(mapped.content_type.as_deref(), Some("text/plain"));
         assert_eq!(mapped.trace.as_ref().unwrap().parent, trace);
         assert_eq!(mapped.headers.get("mqtt.qos"), Some("1"));
+        assert_eq!(mapped.headers.get("mqtt.correlation"), Some("AP8Q"));
         let now = mapped.received_at;
         mapped.via.push([7; 8]).unwrap();
         let back = from_envelope(&mapped, now).properties;
@@ -522,9 +497,7 @@ mod tests {
                 ..Reply::default()
             };
             reply.headers.push("bad", invalid).unwrap();
-            let converted = from_reply(&reply);
-            assert_eq!(converted.omitted, 2);
-            assert_eq!(converted.properties, MessageProperties::default());
+            assert_eq!(from_reply(&reply), MessageProperties::default());
         }
     }
 
@@ -537,15 +510,6 @@ mod tests {
             mapped.headers.push(PAYLOAD_FORMAT, "1").unwrap();
             let converted = from_envelope(&mapped, mapped.received_at);
             assert_eq!(converted.properties.payload_is_utf8, expected);
-        }
-    }
-
-    proptest! {
-        #[test]
-        fn base64url_is_a_bijection(bytes in proptest::collection::vec(any::<u8>(), 0..50)) {
-            let text = base64url(&bytes);
-            prop_assert!(!text.contains(['+', '/', '=']));
-            prop_assert_eq!(from_base64url(&text).unwrap(), Bytes::from(bytes));
         }
     }
 }

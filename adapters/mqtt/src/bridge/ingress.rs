@@ -14,10 +14,10 @@ use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout_at};
 use weida_bridge::{DropCause, Outcome, RetainPolicy, SourceHandle, Topic};
 
-use self::link::{ClientMessage, Requester, RouteLink};
+use self::link::{ClientMessage, RouteLink};
 use super::headers;
 use super::names::MQTT;
-use super::replies::PendingReplies;
+use super::replies::{PendingReplies, Requester};
 use super::settle::publish_rejection;
 use crate::codec::{Publish, ReasonCode};
 use crate::config::IngressRoute;
@@ -207,19 +207,20 @@ impl SessionIngress {
 /// Validates the Response Topic of a request. The gateway must not publish a reply where the
 /// client itself may not publish.
 fn requester(publish: &Publish, client: &ConnectionHandle) -> Result<Requester, PublishRejection> {
-    let Some(topic) = &publish.properties.message.response_topic else {
+    let Some(requester) = Requester::new(publish) else {
         let rejection = publish_rejection(ReasonCode::TopicNameInvalid, RejectionCause::BadName);
         return Err(rejection.with_reason(
-            "this topic is a request route: publish with MQTT 5 and a Response Topic, and subscribe to that topic for the reply",
+            "this topic is a request route: publish with MQTT 5 and a Response Topic, and \
+             subscribe to that topic for the reply",
         ));
     };
-    if !client.access().may_reply_to(topic) {
+    if !client.access().may_reply_to(requester.response_topic()) {
         return Err(publish_rejection(
             ReasonCode::NotAuthorized,
             RejectionCause::NotAuthorized,
         ));
     }
-    Ok(Requester::new(topic, publish))
+    Ok(requester)
 }
 
 impl PublishHandler for SessionIngress {

@@ -127,7 +127,11 @@ impl PublishConverter {
             omitted,
         } = headers::from_envelope(envelope, now);
         if omitted > 0 {
-            debug!(route = %self.route.id, omitted, "omitted properties that are not valid in MQTT");
+            debug!(
+                route = %self.route.id,
+                left_out = omitted,
+                "omitted properties that are not valid in MQTT"
+            );
         }
         // The Payload Format Indicator is checked against each payload.
         let cacheable = cacheable && omitted == 0 && properties.payload_is_utf8.is_none();

@@ -3,17 +3,16 @@
 //! Only a session that received the request may reply, once, with the matching Correlation Data.
 
 use std::collections::HashMap;
-use std::fmt::Write;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tracing::debug;
+
 use weida_bridge::{GatewayId, Outcome, Reply, RequestFailure};
 
 use super::headers::{error, from_reply, to_reply};
 use super::settle::rejected_verdict;
-use crate::codec::{MessageProperties, Publish, PublishProperties, QoS, ReasonCode, TopicName};
+use crate::codec::{Publish, QoS, ReasonCode, TopicName};
 use crate::io::PublishVerdict;
 use crate::metrics::{Counter, RejectionCause};
 
@@ -40,41 +39,44 @@ pub(super) struct ReplyAddress {
     token: Box<str>,
 }
 
-/// Builds the reply, or the error reply, to the request of an MQTT client.
-pub(super) fn reply_publish(
-    outcome: &Outcome,
+/// An MQTT client that waits for the reply to its request.
+pub(super) struct Requester {
     topic: TopicName,
     correlation: Option<Bytes>,
     qos: QoS,
-) -> Publish {
-    let (message, payload) = match outcome {
-        Outcome::Reply(reply) => {
-            let converted = from_reply(reply);
-            if converted.omitted > 0 {
-                let left_out = converted.omitted;
-                debug!(
-                    left_out,
-                    "omitted reply properties that are not valid in MQTT"
-                );
-            }
-            (converted.properties, reply.payload.clone())
-        }
-        other => (error(RequestFailure::of(other).as_str()), Bytes::new()),
-    };
-    let message = MessageProperties {
-        correlation_data: correlation,
-        ..message
-    };
-    let properties = PublishProperties {
-        message: message.into(),
-        ..PublishProperties::default()
-    };
-    Publish {
-        qos,
-        topic,
-        properties,
-        payload,
-        ..Publish::default()
+}
+
+impl Requester {
+    /// Returns `None` if the request has no Response Topic.
+    pub(super) fn new(request: &Publish) -> Option<Self> {
+        let message = &request.properties.message;
+        let correlation = message.correlation_data.as_deref();
+        Some(Self {
+            topic: message.response_topic.as_ref()?.detached(),
+            correlation: correlation.map(Bytes::copy_from_slice),
+            qos: request.qos,
+        })
+    }
+
+    pub(super) const fn response_topic(&self) -> &TopicName {
+        &self.topic
+    }
+
+    /// Builds the reply, or the error reply, for `outcome`.
+    pub(super) fn into_reply(self, outcome: &Outcome) -> Publish {
+        let (mut message, payload) = match outcome {
+            Outcome::Reply(reply) => (from_reply(reply), reply.payload.clone()),
+            other => (error(RequestFailure::of(other).as_str()), Bytes::new()),
+        };
+        message.correlation_data = self.correlation;
+        let mut reply = Publish {
+            qos: self.qos,
+            topic: self.topic,
+            payload,
+            ..Publish::default()
+        };
+        reply.properties.message = message.into();
+        reply
     }
 }
 
@@ -94,7 +96,7 @@ impl PendingReplies {
         publish: impl FnOnce(&ReplyAddress) -> Vec<u64>,
     ) -> Option<(ReplyAddress, oneshot::Receiver<Reply>)> {
         let correlation: [u8; 16] = rand::random();
-        let token: Box<str> = hex(rand::random()).into();
+        let token: Box<str> = format!("{:032x}", rand::random::<u128>()).into();
         let topic = TopicName::parse(&format!("{}{token}", self.prefix)).ok()?;
         let address = ReplyAddress {
             topic,
@@ -103,7 +105,7 @@ impl PendingReplies {
         };
         let (sender, receiver) = oneshot::channel();
         // Hold the lock during the fan-out, because a reply may arrive before it has finished.
-        let mut open = self.lock();
+        let mut open = self.pending.lock();
         let receivers = publish(&address);
         if receivers.is_empty() {
             return None;
@@ -122,7 +124,7 @@ impl PendingReplies {
 
     /// Removes a pending request.
     pub(super) fn close(&self, address: &ReplyAddress) {
-        self.lock().remove(&address.token);
+        self.pending.lock().remove(&address.token);
     }
 
     /// Handles a reply from session `number`. `late` counts replies that no request is waiting for.
@@ -137,7 +139,7 @@ impl PendingReplies {
         let Some(token) = topic.strip_prefix(&*self.prefix) else {
             return denied;
         };
-        let mut open = self.lock();
+        let mut open = self.pending.lock();
         let Some(request) = open.get(token) else {
             late.add(1);
             return PublishVerdict::NoSubscribers;
@@ -160,18 +162,4 @@ impl PendingReplies {
             }
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<Box<str>, PendingRequest>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-fn hex(bytes: [u8; 16]) -> String {
-    bytes
-        .iter()
-        .fold(String::with_capacity(32), |mut out, byte| {
-            // Writing to a `String` cannot fail.
-            let _: std::fmt::Result = write!(out, "{byte:02x}");
-            out
-        })
 }

@@ -18,7 +18,7 @@ use weida_bridge::{Completer, DeliveryId, GatewayId, Outcome};
 
 use super::headers::to_reply;
 use super::names::VIA;
-use super::replies::reply_publish;
+use super::replies::Requester;
 use crate::codec::{Publish, QoS, TopicFilter, TopicName, Utf8Bytes};
 
 pub(super) const NEEDS_MQTT_5: &str =
@@ -26,27 +26,6 @@ pub(super) const NEEDS_MQTT_5: &str =
 
 /// The unguessable last level of the Response Topic of one of our requests.
 pub(super) type RequestToken = u128;
-
-/// A client of the broker that waits for a reply.
-pub(super) struct Requester {
-    topic: TopicName,
-    correlation: Option<Bytes>,
-    qos: QoS,
-}
-
-impl Requester {
-    /// Returns `None` if the request has no Response Topic that a gateway may publish to.
-    pub(super) fn new(request: &Publish) -> Option<Self> {
-        let message = &request.properties.message;
-        let topic = message.response_topic.as_ref()?;
-        let correlation = message.correlation_data.as_deref();
-        (!topic.is_reserved()).then(|| Self {
-            topic: topic.detached(),
-            correlation: correlation.map(Bytes::copy_from_slice),
-            qos: request.qos,
-        })
-    }
-}
 
 /// An outgoing request that waits for a reply from a client of the broker.
 struct PendingRequest {
@@ -87,12 +66,7 @@ impl BrokerRequests {
 
     /// Queues the reply to a client of the broker, or an error reply.
     pub(super) fn reply(&mut self, requester: Requester, outcome: &Outcome) {
-        let mut publish = reply_publish(
-            outcome,
-            requester.topic,
-            requester.correlation,
-            requester.qos,
-        );
+        let mut publish = requester.into_reply(outcome);
         // A request route that reads the Response Topic ignores a reply with our `weida-via`
         // marker.
         if let Ok(marker) = Utf8Bytes::parse(&self.gateway.to_string()) {

@@ -87,7 +87,8 @@ impl BrokerRouteSink {
             Err("the broker does not support retained messages; remove to.retain")
         } else if configured > granted.max_qos && !may_lower_qos {
             Err(
-                "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \"lower\"",
+                "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \
+                 \"lower\"",
             )
         } else {
             Ok(configured.min(granted.max_qos))

@@ -25,7 +25,8 @@ use weida_bridge::{
 use self::filters::SourceFilters;
 use super::headers::{HeaderCache, MappedProperties};
 use super::names::{TopicCache, VIA};
-use super::requests::{BrokerRequests, NEEDS_MQTT_5, Requester};
+use super::replies::Requester;
+use super::requests::{BrokerRequests, NEEDS_MQTT_5};
 use crate::client::{Broker, BrokerSource, Disposition, SubscriptionStatus, subscription_id};
 use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName};
 
@@ -189,7 +190,9 @@ impl BrokerRouteSource {
     /// Starts a request. The broker is acknowledged at once, because the reply reports the result.
     fn request(&mut self, incoming: &IncomingPublish<'_>, shared: &SourceShared) -> Disposition {
         let publish = incoming.publish;
-        let Some(requester) = Requester::new(publish) else {
+        // The gateway does not publish to the broker's own topics.
+        let is_allowed = |requester: &Requester| !requester.response_topic().is_reserved();
+        let Some(requester) = Requester::new(publish).filter(is_allowed) else {
             let mut properties = publish.properties.message.user_properties.iter();
             if properties.any(|(name, _)| name == VIA) {
                 // A gateway's reply on a topic that this route reads.

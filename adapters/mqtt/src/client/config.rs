@@ -8,7 +8,7 @@ use weida_bridge::{Reconnect, Route};
 use weida_net::{BrokerUrl, UrlSyntax};
 
 use crate::codec::{TopicFilter, TopicName};
-use crate::config::{BrokerOptions, ReplyMode, SinkConfig};
+use crate::config::{BrokerMqtt, BrokerOptions, ReplyMode, SinkConfig};
 
 /// The schemes and default ports of MQTT URLs.
 pub const URLS: UrlSyntax = UrlSyntax {
@@ -71,6 +71,11 @@ impl Broker {
             common: BrokerConfig::default(),
             options: BrokerOptions::default(),
         }
+    }
+
+    /// Returns the broker's `mqtt` table.
+    pub(crate) const fn mqtt(&self) -> &BrokerMqtt {
+        &self.options.mqtt
     }
 
     pub(super) fn availability(&self) -> Option<TopicName> {

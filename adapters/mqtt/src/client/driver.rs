@@ -106,10 +106,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         let now = Instant::now();
         let broker = Arc::clone(&session.broker);
         let options = SubscriberOptions {
-            no_local: broker.options.mqtt.no_local,
-            retain_as_published: broker.options.mqtt.retain_as_published,
-            retain_sync: broker.options.mqtt.retain_sync,
-            lower_qos: broker.options.mqtt.qos_cap == QosCap::Lower,
+            no_local: broker.mqtt().no_local,
+            retain_as_published: broker.mqtt().retain_as_published,
+            retain_sync: broker.mqtt().retain_sync,
+            lower_qos: broker.mqtt().qos_cap == QosCap::Lower,
         };
         let mut subscriber =
             BrokerSubscriber::new(Arc::clone(&session.subscriptions), options, granted);
@@ -117,7 +117,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         subscriber.subscribe_all(&session.filters.removed());
         // No Local matters only to a connection that also publishes.
         let can_replace = granted.shared && granted.subscription_ids;
-        if can_replace && !broker.options.mqtt.no_local && !session.endpoints.sinks.is_empty() {
+        if can_replace && !broker.mqtt().no_local && !session.endpoints.sinks.is_empty() {
             subscriber.replace(session.filters.replace_no_local());
         }
         session.retry_rejected();
@@ -165,7 +165,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     /// Cancel safe. Unfinished exchanges remain in [`ClientSession`].
     pub(super) async fn serve(&mut self) -> CloseReason {
         poll_fn(|cx| match self.poll_rounds(cx) {
-            Err(end) => Poll::Ready(end),
+            Err(close_reason) => Poll::Ready(close_reason),
             Ok(()) => Poll::Pending,
         })
         .await
@@ -178,15 +178,15 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
 
     /// Encodes the final packets, and returns the stream and the unsent bytes for the caller to
     /// flush and close.
-    pub(super) fn into_closing_parts(mut self, end: &CloseReason) -> (S, WriteBuffer) {
+    pub(super) fn into_closing_parts(mut self, close_reason: &CloseReason) -> (S, WriteBuffer) {
         // The last batch that was read may not have reached its routes.
         self.poll_routes(&mut Context::from_waker(Waker::noop()));
-        if end.kind == DisconnectKind::Shutdown {
+        if close_reason.kind == DisconnectKind::Shutdown {
             self.publish_availability(false);
         }
         let in_flight = self.session.outbox.on_wire().try_into().unwrap_or(i64::MAX);
         self.session.metrics.status.in_flight().dec_by(in_flight);
-        if let Some(disconnect) = end
+        if let Some(disconnect) = close_reason
             .send_code
             .and_then(|reason| self.connection.close(reason))
         {
@@ -218,11 +218,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                 return Err(CloseReason::planned(&weida_net::Disconnect::SHUTDOWN));
             }
             let is_flushed = self.session.outbox.on_wire() == 0;
-            if let Some((_, end)) = self
+            if let Some((_, close_reason)) = self
                 .closing
                 .take_if(|(at, _)| is_flushed || *at <= self.now)
             {
-                return Err(end);
+                return Err(close_reason);
             }
             let resumed = paused && !self.is_paused();
             if !(read || routed || written || resumed) {
@@ -250,7 +250,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     /// clear.
     fn is_paused(&self) -> bool {
         let max_unacked =
-            usize::from(self.session.broker.options.mqtt.receive_maximum.as_u16()).max(64) * 16;
+            usize::from(self.session.broker.mqtt().receive_maximum.as_u16()).max(64) * 16;
         let sources = &self.session.endpoints.sources;
         // Keep reading while our own messages are in flight: their acknowledgements are queued
         // behind the broker's messages.
@@ -328,7 +328,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             ServerEvent::Suback(suback) => self.on_suback(&suback),
             ServerEvent::Unsuback(unsuback) => {
                 for filter in self.subscriber.on_unsuback(unsuback.packet_id) {
-                    let no_local = self.session.broker.options.mqtt.no_local;
+                    let no_local = self.session.broker.mqtt().no_local;
                     self.session.filters.unsubscribed(&filter, no_local);
                 }
                 self.requested_at = self.subscriber.is_waiting().then_some(self.now);

@@ -56,7 +56,7 @@ pub(super) fn connect_packet(
     );
     Connect {
         clean_start: !persistent,
-        keep_alive_secs: u16::try_from(broker.options.mqtt.keep_alive.get().as_secs())
+        keep_alive_secs: u16::try_from(broker.mqtt().keep_alive.get().as_secs())
             .unwrap_or(u16::MAX),
         user_name: user_name.and_then(|name| UserName::parse(name).ok()),
         password: password.map(|secret| Password::new(secret.expose().to_owned().into())),
@@ -70,9 +70,8 @@ pub(super) fn connect_packet(
         properties: match version {
             Version::V311 => ConnectProperties::default(),
             Version::V5 => ConnectProperties {
-                session_expiry_secs: persistent
-                    .then(|| secs(broker.options.mqtt.session_expiry.get())),
-                receive_maximum: NonZeroU16::new(broker.options.mqtt.receive_maximum.as_u16()),
+                session_expiry_secs: persistent.then(|| secs(broker.mqtt().session_expiry.get())),
+                receive_maximum: NonZeroU16::new(broker.mqtt().receive_maximum.as_u16()),
                 topic_alias_maximum: Some(TOPIC_ALIAS_MAXIMUM),
                 ..ConnectProperties::default()
             },

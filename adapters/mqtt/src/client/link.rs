@@ -103,7 +103,7 @@ impl<D: Dial> BrokerLink<D> {
 
     /// Returns whether the broker should keep the session between connections.
     fn is_persistent(&self) -> bool {
-        self.has_persistent_routes && !self.session.broker.options.mqtt.clean_start
+        self.has_persistent_routes && !self.session.broker.mqtt().clean_start
     }
 
     fn next_version(&self) -> Version {
@@ -111,7 +111,7 @@ impl<D: Dial> BrokerLink<D> {
             .history
             .v311_until
             .is_some_and(|until| Instant::now() < until);
-        match self.session.broker.options.mqtt.version {
+        match self.session.broker.mqtt().version {
             VersionChoice::V311 => Version::V311,
             VersionChoice::Auto if self.history.try_v311 || is_v311_broker => Version::V311,
             VersionChoice::V5 | VersionChoice::Auto => Version::V5,
@@ -119,45 +119,48 @@ impl<D: Dial> BrokerLink<D> {
     }
 
     /// Returns whether a failed handshake suggests that the broker only supports MQTT 3.1.1.
-    fn should_fall_back(&mut self, end: &CloseReason, version: Version) -> bool {
+    fn should_fall_back(&mut self, close_reason: &CloseReason, version: Version) -> bool {
         let history = &mut self.history;
         // Some 3.1.1 brokers just close the connection, but so does a proxy during an outage.
-        let is_closed = end.kind == DisconnectKind::Handshake && version == Version::V5;
+        let is_closed = close_reason.kind == DisconnectKind::Handshake && version == Version::V5;
         history.closes = history.closes.saturating_add(is_closed.into());
         let closes_needed = if history.used_v5 { 16 } else { 2 };
-        let is_unsupported = end.code == Some(ReasonCode::UnsupportedProtocolVersion)
+        let is_unsupported = close_reason.code == Some(ReasonCode::UnsupportedProtocolVersion)
             || (is_closed && history.closes >= closes_needed);
-        let is_auto = self.session.broker.options.mqtt.version == VersionChoice::Auto;
+        let is_auto = self.session.broker.mqtt().version == VersionChoice::Auto;
         is_unsupported && is_auto && version == Version::V5
     }
 
     /// Describes the end of a connection or handshake, and chooses the delay after it.
     fn disconnect(
         &mut self,
-        end: &CloseReason,
+        close_reason: &CloseReason,
         url: &BrokerUrl,
         is_interrupted: bool,
     ) -> Disconnect {
-        let retry = match end.kind {
-            DisconnectKind::Redirected => self.redirected(end, url),
+        let retry = match close_reason.kind {
+            DisconnectKind::Redirected => self.redirected(close_reason, url),
             DisconnectKind::TakenOver => self.history.taken_over(Instant::now()),
             DisconnectKind::Requested => Retry::Now,
             _ if is_interrupted => Retry::AtMost(MAX_DELAY_AFTER_INTERRUPT),
-            _ if end.is_login_rejected() => Retry::Slow,
+            _ if close_reason.is_login_rejected() => Retry::Slow,
             _ => Retry::Backoff,
         };
-        end.disconnect().with_retry(retry)
+        close_reason.disconnect().with_retry(retry)
     }
 
-    fn redirected(&mut self, end: &CloseReason, from: &BrokerUrl) -> Retry {
-        let reference = end.server_reference.as_ref().map_or("", Utf8Bytes::as_str);
+    fn redirected(&mut self, close_reason: &CloseReason, from: &BrokerUrl) -> Retry {
+        let reference = close_reason
+            .server_reference
+            .as_ref()
+            .map_or("", Utf8Bytes::as_str);
         let mut servers = reference.split(' ');
         let server = servers.find_map(|text| URLS.parse_authority(text, from.tls).ok());
-        let Some(url) = server.filter(|_| self.session.broker.options.mqtt.follow_redirect) else {
+        let Some(url) = server.filter(|_| self.session.broker.mqtt().follow_redirect) else {
             return Retry::Slow;
         };
         info!(addr = %url, "following broker redirect");
-        self.history.redirect = Some((url, end.code == Some(ReasonCode::ServerMoved)));
+        self.history.redirect = Some((url, close_reason.code == Some(ReasonCode::ServerMoved)));
         Retry::Backoff
     }
 
@@ -180,7 +183,8 @@ impl<D: Dial> BrokerLink<D> {
         history.has_session = is_persistent;
         if is_persistent && granted.session_expiry_secs == 0 {
             warn!(
-                "broker does not persist the session, messages published while disconnected will be lost"
+                "broker does not persist the session, messages published while disconnected will \
+                 be lost"
             );
         }
     }
@@ -201,14 +205,17 @@ impl<D: Dial> Connector for BrokerLink<D> {
         };
         let result: Result<_, Disconnect> = tokio::select! {
             biased;
-            () = self.updates.available() => Err(Disconnect::new(DisconnectKind::Requested, RELOADED)),
+            () = self.updates.available() => {
+                Err(Disconnect::new(DisconnectKind::Requested, RELOADED))
+            }
             result = attempt => result,
         };
-        result?.map_err(|end| {
-            self.history.try_v311 = self.should_fall_back(&end, version);
+        result?.map_err(|close_reason| {
+            self.history.try_v311 = self.should_fall_back(&close_reason, version);
             match self.history.try_v311 {
-                true => Disconnect::new(end.kind, end.description).with_retry(Retry::Now),
-                false => self.disconnect(&end, url, false),
+                true => Disconnect::new(close_reason.kind, close_reason.description)
+                    .with_retry(Retry::Now),
+                false => self.disconnect(&close_reason, url, false),
             }
         })
     }
@@ -225,9 +232,9 @@ impl<D: Dial> Connector for BrokerLink<D> {
             link.shutdown.cancelled().await;
             sleep(drain).await;
         };
-        let end = tokio::select! {
+        let close_reason = tokio::select! {
             biased;
-            end = driver.serve() => end,
+            close_reason = driver.serve() => close_reason,
             () = drained => CloseReason::planned(&Disconnect::SHUTDOWN),
             () = link.status.reconnect_requested() => CloseReason::planned(&Disconnect::REQUESTED),
             () = updates.available() => {
@@ -236,17 +243,22 @@ impl<D: Dial> Connector for BrokerLink<D> {
             }
         };
         let made_progress = driver.made_progress();
-        let (stream, write) = driver.into_closing_parts(&end);
-        let is_interrupted = self.session.outbox.on_wire() > 0 && end.may_be_caused_by_message();
-        let disconnect = self.disconnect(&end, link.url, is_interrupted);
+        let (stream, write) = driver.into_closing_parts(&close_reason);
+        let is_interrupted =
+            self.session.outbox.on_wire() > 0 && close_reason.may_be_caused_by_message();
+        let disconnect = self.disconnect(&close_reason, link.url, is_interrupted);
         let reason = format!("{disconnect} ({})", link.url).into();
-        self.session
-            .disconnected(&end, &reason, made_progress, updates.is_abandoned());
-        if end.send_code.is_some() {
+        self.session.disconnected(
+            &close_reason,
+            &reason,
+            made_progress,
+            updates.is_abandoned(),
+        );
+        if close_reason.send_code.is_some() {
             close(stream, write).await;
         }
         // A takeover must back off however well the connection worked.
-        disconnect.with_progress(made_progress && end.kind != DisconnectKind::TakenOver)
+        disconnect.with_progress(made_progress && close_reason.kind != DisconnectKind::TakenOver)
     }
 
     fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {

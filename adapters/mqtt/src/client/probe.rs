@@ -16,7 +16,7 @@ use crate::io::{WriteBuffer, close};
 /// The connection has a random client ID, no session and no will, so it cannot disturb a gateway
 /// that is running.
 pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentError> {
-    let versions: &[Version] = match broker.options.mqtt.version {
+    let versions: &[Version] = match broker.mqtt().version {
         VersionChoice::Auto => &[Version::V5, Version::V311],
         VersionChoice::V5 => &[Version::V5],
         VersionChoice::V311 => &[Version::V311],
@@ -29,16 +29,16 @@ pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentErro
                 will: None,
                 ..connect_packet(broker, &client_id, version, false)
             };
-            let Err(end) = Box::pin(log_in(broker, url, request)).await else {
+            let Err(close_reason) = Box::pin(log_in(broker, url, request)).await else {
                 return Ok(version_name(version));
             };
-            failure = ComponentError::new(format!("{} ({url})", end.disconnect()));
-            if end.is_login_rejected() {
+            failure = ComponentError::new(format!("{} ({url})", close_reason.disconnect()));
+            if close_reason.is_login_rejected() {
                 let help = "check `username` and the password of this broker";
                 return Err(failure.with_help(help));
             }
-            let may_be_version = end.code == Some(ReasonCode::UnsupportedProtocolVersion)
-                || end.kind == DisconnectKind::Handshake;
+            let may_be_version = close_reason.code == Some(ReasonCode::UnsupportedProtocolVersion)
+                || close_reason.kind == DisconnectKind::Handshake;
             if !may_be_version {
                 break;
             }

@@ -1,12 +1,12 @@
 //! Persists in-flight messages to a broker, using the same store rows as the sessions of the
 //! listener.
 //!
-//! | Message | Stored | Reason |
+//! | Direction | Stored | Reason |
 //! | --- | --- | --- |
-//! | from the broker, QoS 2 | packet identifier, before PUBREC | the broker may resend it |
-//! | to the broker, source does not redeliver | the whole message | the source has already been acknowledged |
-//! | to the broker, source redelivers, QoS 2 | packet identifier, before PUBLISH | the broker holds it until PUBREL |
-//! | to the broker, source redelivers, QoS 1 | nothing | the source redelivers it |
+//! | in, QoS 2 | packet identifier, before PUBREC | the broker may resend it |
+//! | out, source does not redeliver | the whole message | this is the only copy |
+//! | out, source redelivers, QoS 2 | packet identifier, before PUBLISH | the broker awaits PUBREL |
+//! | out, source redelivers, QoS 1 | nothing | the source redelivers it |
 
 use std::sync::Arc;
 

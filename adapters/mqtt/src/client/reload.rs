@@ -2,9 +2,10 @@
 //! session and unfinished exchanges.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weida_bridge::adapter::ComponentError;
 use weida_bridge::{ComponentContext, RouteId};
@@ -35,12 +36,12 @@ pub(super) struct Updates {
 
 impl Updates {
     pub(super) fn take(&self) -> Option<Update> {
-        self.queue().pop_front()
+        self.queue.lock().pop_front()
     }
 
     /// Completes when there is an update to take. Cancel safe.
     pub(super) async fn available(&self) {
-        while self.queue().is_empty() {
+        while self.queue.lock().is_empty() {
             self.added.notified().await;
         }
     }
@@ -48,10 +49,6 @@ impl Updates {
     /// See [`MqttClient::abandon_in_flight`].
     pub(super) fn is_abandoned(&self) -> bool {
         self.is_abandoned.load(Ordering::Acquire)
-    }
-
-    fn queue(&self) -> MutexGuard<'_, VecDeque<Update>> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -69,7 +66,7 @@ impl MqttClient {
         cx: &ComponentContext,
         unchanged: Vec<RouteId>,
     ) -> Result<impl FnOnce() + Send + use<>, ComponentError> {
-        let (broker, mqtt) = (&config.broker, &config.broker.options.mqtt);
+        let (broker, mqtt) = (&config.broker, config.broker.mqtt());
         let needs_restart = |key: &str, reason| {
             Err(ComponentError::needs_restart(
                 format!("broker.{}{key}", broker.name),
@@ -104,7 +101,7 @@ impl MqttClient {
         };
         let updates = Arc::clone(&self.updates[0]);
         Ok(move || {
-            updates.queue().push_back(update);
+            updates.queue.lock().push_back(update);
             updates.added.notify_one();
         })
     }

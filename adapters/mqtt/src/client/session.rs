@@ -230,14 +230,15 @@ impl ClientSession {
     /// `is_removed` means that the routes continue with another broker.
     pub(super) fn disconnected(
         &mut self,
-        end: &CloseReason,
+        close_reason: &CloseReason,
         reason: &Reason,
         made_progress: bool,
         is_removed: bool,
     ) {
-        let mut is_suspect = end.may_be_caused_by_message();
+        let mut is_suspect = close_reason.may_be_caused_by_message();
         // A broker that stays overloaded must not make its oldest messages look like poison.
-        let counts_as_attempt = is_suspect || made_progress || end.kind == DisconnectKind::Shutdown;
+        let counts_as_attempt =
+            is_suspect || made_progress || close_reason.kind == DisconnectKind::Shutdown;
         let (endpoints, interrupted_qos2) = (&mut self.endpoints, &mut self.interrupted_qos2);
         endpoints.sinks.flush();
         let mut poison = None;
@@ -266,7 +267,7 @@ impl ClientSession {
         });
         endpoints.sinks.return_unsent(None);
         // The next run sends the stored messages that their sources will not send again.
-        let keeps_rows = end.kind == DisconnectKind::Shutdown && !is_removed;
+        let keeps_rows = close_reason.kind == DisconnectKind::Shutdown && !is_removed;
         let rows = removed.into_iter().filter_map(|sent| sent.stored);
         for stored_copy in rows.filter(|_| !keeps_rows).chain(poison) {
             self.record.delete(&stored_copy);
@@ -285,13 +286,11 @@ impl ClientSession {
         let session_present = granted.session_present;
         self.inbox.connect(session_present);
         self.echo.extend(now);
-        self.resubscribed = match session_present
-            && !granted.version.is_v5()
-            && !self.broker.options.mqtt.retain_sync
-        {
-            true => self.filters.current().cloned().collect(),
-            false => Vec::new(),
-        };
+        self.resubscribed =
+            match session_present && !granted.version.is_v5() && !self.broker.mqtt().retain_sync {
+                true => self.filters.current().cloned().collect(),
+                false => Vec::new(),
+            };
         if !session_present {
             self.interrupted_qos2.clear();
             // The broker has lost these exchanges, and only their packet identifiers were stored,
@@ -313,18 +312,15 @@ impl ClientSession {
         if !session_present {
             self.inherited = Some(false);
         }
-        if !session_present || self.broker.options.mqtt.retain_sync || !granted.version.is_v5() {
+        if !session_present || self.broker.mqtt().retain_sync || !granted.version.is_v5() {
             self.retained.begin(now);
         }
         self.metrics
             .status
             .set_send_window(granted.send_window.into());
         let configured: Vec<_> = self.subscriptions.filters().collect();
-        self.filters.update(
-            &configured,
-            self.broker.options.mqtt.no_local,
-            session_present,
-        );
+        self.filters
+            .update(&configured, self.broker.mqtt().no_local, session_present);
         self.update_filter_history();
     }
 

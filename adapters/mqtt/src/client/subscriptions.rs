@@ -92,7 +92,7 @@ impl Subscriptions {
 ///
 /// The broker keeps identifiers with the messages that it queues. An identifier therefore depends
 /// only on its filter, and keeps its meaning when other routes change. Bit 27 separates it from
-/// the small identifiers that version 0.2 counted up.
+/// the small identifiers that earlier builds counted up.
 pub(crate) fn subscription_id(filter: &TopicFilter) -> SubscriptionId {
     let hash = key_hash(&[b"mqtt-subscription", filter.as_bytes()]);
     let hash = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);

@@ -25,10 +25,12 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::Process;
 use weida_bridge::config::{Count, Time};
 use weida_bridge::engine::RouteSettings;
+use weida_bridge::memory::{EgressProbe, IngressProbe};
 use weida_bridge::status::BrokerState;
 use weida_bridge::{
     AckOn, ComponentContext, ConnectionState, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
-    MemoryStore, RetainPolicy, Route, RouteTable, SourceHandle, Store, Template, Topic, WEIDA,
+    MemoryStore, Outcome, RetainPolicy, Route, RouteTable, SourceHandle, Store, Template, Topic,
+    WEIDA,
 };
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind};
 
@@ -167,6 +169,26 @@ impl Fixture {
         sinks: Vec<BrokerSink>,
     ) -> Self {
         Self::start_with(broker, route_table, sources, sinks, None)
+    }
+
+    /// Starts the link with one source, whose route delivers to the returned probe.
+    fn with_source(broker: Broker, source: BrokerSource) -> (Self, IngressProbe) {
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress(source.route.id.as_str(), Outcome::Receipt);
+        (
+            Self::start(broker, route_table, vec![source], Vec::new()),
+            probe,
+        )
+    }
+
+    /// Starts the link with one sink, whose route is fed by the returned probe.
+    fn with_sink(broker: Broker, sink: BrokerSink) -> (Self, EgressProbe) {
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_egress(sink.route.id.as_str(), 8);
+        (
+            Self::start(broker, route_table, Vec::new(), vec![sink]),
+            probe,
+        )
     }
 
     /// Starts the link with the sessions in `store`.

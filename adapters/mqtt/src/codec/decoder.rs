@@ -128,11 +128,6 @@ impl Decoder {
         self.reply_version
     }
 
-    /// Sets the maximum packet size.
-    pub const fn set_max_packet_bytes(&mut self, max_packet_bytes: u32) {
-        self.limits.max_packet_bytes = max_packet_bytes;
-    }
-
     #[inline]
     fn decode_open(&mut self, src: &mut BytesMut) -> Result<Decoded, Violation> {
         let Some((&first, rest)) = src.split_first() else {

@@ -99,12 +99,6 @@ impl Encoder {
         Ok(total)
     }
 
-    /// Returns the encoded size of `packet` with all its properties.
-    #[must_use]
-    pub fn encoded_len(&self, packet: &Packet) -> usize {
-        total_bytes(self.body_bytes(packet, OptionalProperties::ALL))
-    }
-
     /// Returns the encoded size of `publish`.
     #[must_use]
     pub fn publish_len<'a>(&self, publish: impl Into<PublishRef<'a>>) -> usize {

@@ -237,8 +237,6 @@ pub enum Violation {
         max: usize,
         /// `levels` or `bytes`.
         unit: &'static str,
-        /// Packet Identifier of the message; `None` at QoS 0.
-        packet_id: Option<PacketId>,
     },
     /// A message whose User Properties exceed the size limit.
     #[error("{got} bytes of user properties exceed the maximum of {max}")]
@@ -247,8 +245,6 @@ pub enum Violation {
         got: usize,
         /// The limit in bytes.
         max: usize,
-        /// Packet Identifier of the message; `None` at QoS 0.
-        packet_id: Option<PacketId>,
     },
     /// A Packet Identifier that is still in use.
     #[error("packet identifier {packet_id} is in use")]
@@ -256,7 +252,7 @@ pub enum Violation {
         /// The identifier.
         packet_id: PacketId,
     },
-    /// More unacknowledged QoS 1 and 2 messages than our Receive Maximum.
+    /// More unacknowledged QoS 1 and 2 messages than the Receive Maximum.
     #[error("receive maximum {max} exceeded")]
     ReceiveMaximumExceeded {
         /// The advertised Receive Maximum.
@@ -346,82 +342,62 @@ impl Violation {
         }
     }
 
-    /// Returns the Packet Identifier for a [`ViolationScope::Message`] violation; `None` at QoS 0.
-    #[must_use]
-    pub const fn packet_id(&self) -> Option<PacketId> {
-        match self {
-            Self::TopicTooBig { packet_id, .. } | Self::UserPropertyQuota { packet_id, .. } => {
-                *packet_id
-            }
-            Self::PacketIdInUse { packet_id } => Some(*packet_id),
-            _ => None,
-        }
-    }
-
-    /// Attaches the Packet Identifier of the offending message.
-    #[must_use]
-    pub(crate) const fn with_packet_id(mut self, id: Option<PacketId>) -> Self {
-        if let Self::TopicTooBig { packet_id, .. } | Self::UserPropertyQuota { packet_id, .. } =
-            &mut self
-        {
-            *packet_id = id;
-        }
-        self
-    }
-
-    /// Returns a stable code for the violated rule, for logs and metrics.
+    /// Returns a stable code for the kind of violation. It is the value of the `rule` log field and
+    /// metric label.
     #[must_use]
     pub const fn rule(&self) -> &'static str {
         match self {
-            Self::VarintTooLong | Self::VarintNotMinimal => "mqtt_3_5_01",
-            Self::PacketTooLarge { .. } => "mqtt_3_5_02",
-            Self::ReservedFlags { .. } => "mqtt_3_5_03",
-            Self::ReservedPacketType { .. } => "mqtt_3_5_04",
-            Self::Truncated { .. } | Self::TrailingBytes { .. } => "mqtt_3_5_05",
+            Self::VarintTooLong | Self::VarintNotMinimal => "varint",
+            Self::PacketTooLarge { .. } => "packet_too_large",
+            Self::ReservedFlags { .. } => "reserved_flags",
+            Self::ReservedPacketType { .. } => "packet_type",
+            Self::Truncated { .. } | Self::TrailingBytes { .. } => "packet_length",
             Self::ConnectReservedFlag | Self::WillFlags { .. } | Self::PasswordWithoutUserName => {
-                "mqtt_3_5_06"
+                "connect_flags"
             }
-            Self::SecondConnect | Self::BeforeConnect { .. } => "mqtt_3_5_07",
-            Self::Text(TextError::Disallowed { .. }) => "mqtt_3_5_09",
-            Self::Text(_) => "mqtt_3_5_08",
+            Self::SecondConnect | Self::BeforeConnect { .. } => "connect_order",
+            Self::Text(TextError::Disallowed { .. }) => "disallowed_character",
+            Self::Text(_) => "string_encoding",
             Self::UnknownProperty { .. }
             | Self::PropertyMisplaced { .. }
-            | Self::PropertyLength { .. } => "mqtt_3_5_10",
+            | Self::PropertyLength { .. } => "unknown_property",
             Self::PropertyRepeated { .. }
             | Self::PropertyValue { .. }
-            | Self::AuthMethodMissing => "mqtt_3_5_11",
-            Self::PublishQos3 => "mqtt_3_5_12",
-            Self::DupWithQos0 => "mqtt_3_5_13",
+            | Self::AuthMethodMissing => "property_value",
+            Self::PublishQos3 => "qos_3",
+            Self::DupWithQos0 => "dup_with_qos_0",
             Self::PacketIdZero {
                 packet: PacketType::Publish,
-            } => "mqtt_3_5_14",
+            } => "packet_id_zero",
             Self::PacketIdZero {
                 packet: PacketType::Subscribe | PacketType::Unsubscribe,
-            } => "mqtt_3_5_20",
-            Self::PacketIdZero { .. } => "mqtt_3_5_23",
-            Self::TopicWildcard | Self::ResponseTopic | Self::WillTopic => "mqtt_3_5_15",
-            Self::EmptyTopic => "mqtt_3_5_16",
-            Self::TopicAliasRange { .. } | Self::TopicAliasUnknown { .. } => "mqtt_3_5_17",
-            Self::SubscriptionIdFromClient => "mqtt_3_5_18",
-            Self::QosNotSupported { .. } | Self::RetainNotSupported => "mqtt_3_5_19",
+            } => "subscribe",
+            Self::PacketIdZero { .. } => "acknowledgement",
+            Self::TopicWildcard | Self::ResponseTopic | Self::WillTopic => "topic_wildcard",
+            Self::EmptyTopic => "empty_topic",
+            Self::TopicAliasRange { .. } | Self::TopicAliasUnknown { .. } => "topic_alias",
+            Self::SubscriptionIdFromClient => "subscription_id",
+            Self::QosNotSupported { .. } | Self::RetainNotSupported => "unsupported_feature",
             Self::NoFilters { .. } | Self::SubscribeOptions { .. } | Self::RetainHandling => {
-                "mqtt_3_5_20"
+                "subscribe"
             }
-            Self::Filter(FilterError::TooDeep { .. }) | Self::TopicTooBig { .. } => "mqtt_3_5_27",
-            Self::Filter(_) => "mqtt_3_5_21",
-            Self::SharedNoLocal => "mqtt_3_5_22",
-            Self::AckCode { .. } | Self::ConnackFlags { .. } => "mqtt_3_5_23",
-            Self::WrongDirection { .. } => "mqtt_3_5_24",
-            Self::SessionExpiryRaised => "mqtt_3_5_25",
-            Self::UnknownProtocol | Self::UnsupportedVersion { .. } => "mqtt_3_1_version",
-            Self::UnexpectedAuth => "mqtt_3_2_auth",
-            Self::UserPropertyQuota { .. } => "mqtt_3_3_user_property",
-            Self::PacketIdInUse { .. } => "mqtt_3_4_id_in_use",
-            Self::ReceiveMaximumExceeded { .. } => "mqtt_8_1_receive_maximum",
-            Self::KeepAliveTimeout => "mqtt_8_3_keep_alive",
-            Self::ConnectTimeout => "mqtt_3_1_handshake_timeout",
-            Self::AuthMethodUnsupported => "mqtt_3_3_auth_method",
-            Self::EmptyClientId => "mqtt_3_4_client_id",
+            Self::Filter(FilterError::TooDeep { .. }) | Self::TopicTooBig { .. } => {
+                "topic_too_large"
+            }
+            Self::Filter(_) => "topic_filter",
+            Self::SharedNoLocal => "shared_no_local",
+            Self::AckCode { .. } | Self::ConnackFlags { .. } => "acknowledgement",
+            Self::WrongDirection { .. } => "wrong_direction",
+            Self::SessionExpiryRaised => "session_expiry",
+            Self::UnknownProtocol | Self::UnsupportedVersion { .. } => "protocol_version",
+            Self::UnexpectedAuth => "unexpected_auth",
+            Self::UserPropertyQuota { .. } => "user_property_quota",
+            Self::PacketIdInUse { .. } => "packet_id_in_use",
+            Self::ReceiveMaximumExceeded { .. } => "receive_maximum",
+            Self::KeepAliveTimeout => "keep_alive",
+            Self::ConnectTimeout => "connect_timeout",
+            Self::AuthMethodUnsupported => "auth_method",
+            Self::EmptyClientId => "client_id",
         }
     }
 }

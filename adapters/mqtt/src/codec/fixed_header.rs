@@ -62,25 +62,8 @@ impl PacketType {
 
     /// Returns the type for the upper four bits of the first byte, or `None` for the reserved 0.
     #[must_use]
-    pub const fn from_bits(bits: u8) -> Option<Self> {
-        Some(match bits {
-            1 => Self::Connect,
-            2 => Self::Connack,
-            3 => Self::Publish,
-            4 => Self::PubAck,
-            5 => Self::PubRec,
-            6 => Self::PubRel,
-            7 => Self::PubComp,
-            8 => Self::Subscribe,
-            9 => Self::Suback,
-            10 => Self::Unsubscribe,
-            11 => Self::Unsuback,
-            12 => Self::Pingreq,
-            13 => Self::Pingresp,
-            14 => Self::Disconnect,
-            15 => Self::Auth,
-            _ => return None,
-        })
+    pub fn from_bits(bits: u8) -> Option<Self> {
+        Self::ALL.get(usize::from(bits.checked_sub(1)?)).copied()
     }
 
     /// Returns the first byte of a packet of this type with these flags.

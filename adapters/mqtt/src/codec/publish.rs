@@ -133,30 +133,13 @@ impl PublishProperties {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SubscriptionIds(Ids);
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 enum Ids {
     #[default]
     None,
     One(SubscriptionId),
+    /// At least two identifiers.
     Many(Arc<Vec<SubscriptionId>>),
-}
-
-impl PartialEq for Ids {
-    fn eq(&self, other: &Self) -> bool {
-        self.as_slice() == other.as_slice()
-    }
-}
-
-impl Eq for Ids {}
-
-impl Ids {
-    fn as_slice(&self) -> &[SubscriptionId] {
-        match self {
-            Self::None => &[],
-            Self::One(id) => std::slice::from_ref(id),
-            Self::Many(ids) => ids,
-        }
-    }
 }
 
 impl SubscriptionIds {
@@ -172,7 +155,11 @@ impl SubscriptionIds {
     /// Returns the identifiers in order.
     #[must_use]
     pub fn as_slice(&self) -> &[SubscriptionId] {
-        self.0.as_slice()
+        match &self.0 {
+            Ids::None => &[],
+            Ids::One(id) => std::slice::from_ref(id),
+            Ids::Many(ids) => ids,
+        }
     }
 
     /// Returns whether there are no identifiers.

@@ -127,7 +127,7 @@ impl SubscribeOptions {
         }
     }
 
-    fn from_byte(options: u8, version: Version) -> Result<Self, Violation> {
+    pub(crate) fn from_byte(options: u8, version: Version) -> Result<Self, Violation> {
         let malformed = Violation::SubscribeOptions { options };
         let reserved = match version {
             Version::V311 => 0b1111_1100,
@@ -149,7 +149,7 @@ impl SubscribeOptions {
         })
     }
 
-    const fn to_byte(self) -> u8 {
+    pub(crate) const fn to_byte(self) -> u8 {
         self.max_qos.bits()
             | ((self.no_local as u8) << 2)
             | ((self.retain_as_published as u8) << 3)

@@ -1,6 +1,5 @@
 //! UTF-8 Encoded Strings: validated once, then carried as slices of the read buffer. [MQTT5 1.5.4]
 
-use std::borrow::Borrow;
 use std::fmt;
 
 use bytes::Bytes;
@@ -81,12 +80,6 @@ impl Utf8Bytes {
         &self.0
     }
 
-    /// Returns the underlying buffer.
-    #[must_use]
-    pub fn into_bytes(self) -> Bytes {
-        self.0
-    }
-
     /// Returns the length in bytes.
     #[must_use]
     pub fn len(&self) -> usize {
@@ -161,18 +154,6 @@ pub enum TextError {
         /// Its length.
         got_bytes: usize,
     },
-}
-
-impl Borrow<[u8]> for Utf8Bytes {
-    fn borrow(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl AsRef<[u8]> for Utf8Bytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
 }
 
 impl PartialEq<str> for Utf8Bytes {

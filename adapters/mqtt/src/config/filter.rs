@@ -1,6 +1,6 @@
 //! Validates the topic filters in a configuration.
 
-use weida_bridge::config::{Diagnostics, Location, Section};
+use weida_bridge::config::{Diagnostics, Location, Section, list_help};
 use weida_bridge::report;
 
 use super::TopicFilter;
@@ -60,12 +60,6 @@ pub(crate) fn help_for_invalid(text: &str) -> String {
     })
 }
 
-/// Returns the advice for several filters in one text.
-fn list_help(text: &str) -> Option<String> {
-    let list: Vec<_> = text.split(',').map(str::trim).collect();
-    (list.len() > 1 && !list.contains(&"")).then(|| format!("write a list: {list:?}"))
-}
-
 /// Warns of a source's filter with a comma, `*` or `>`, which MQTT takes literally.
 fn warn_of_literal_text(text: &str, location: &Location, out: &mut Diagnostics) {
     if let Some(help) = list_help(text) {
@@ -81,7 +75,8 @@ fn warn_of_literal_text(text: &str, location: &Location, out: &mut Diagnostics) 
         };
         let widened = text.split('/').map(widen).collect::<Vec<_>>().join("/");
         report!(out, warning "W022" at location,
-            "MQTT matches `*` and `>` in {text:?} literally, and has no wildcard for part of a level";
+            "MQTT matches `*` and `>` in {text:?} literally, and has no wildcard for part of a \
+             level";
             help: "write {widened:?} to match the whole level, or list each topic");
     } else {
         warn_of_non_mqtt_wildcards(text, &[], location, out);

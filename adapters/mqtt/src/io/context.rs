@@ -20,8 +20,8 @@ use crate::acl::{AccessDenied, Permissions, ResponseTopics};
 use crate::auth::{ClientAddr, ClientIdentity, PasswordVerifier};
 use crate::codec::{Connect, QoS, Version};
 use crate::config::{
-    ClientIdScope, DurableSessions, KeepAliveZero, Limits, Listener, ParsedAclRule, QueueFull,
-    QueueLimits, SessionExpiry, TransientDedup,
+    ClientIdScope, DurableSessions, KeepAliveZero, Limits, Listener, ListenerMqtt, ParsedAclRule,
+    QueueFull, QueueLimits, SessionExpiry, TransientDedup,
 };
 use crate::metrics::ListenerMetrics;
 use crate::router::Router;
@@ -69,6 +69,11 @@ pub(crate) struct ServerContext<I> {
 }
 
 impl<I> ServerContext<I> {
+    /// Returns the listener's `mqtt` table.
+    pub(crate) const fn mqtt(&self) -> &ListenerMqtt {
+        &self.config.options.mqtt
+    }
+
     /// Returns the listener's current context if a reload has replaced this one.
     pub(crate) fn successor(&self) -> Option<Arc<Self>> {
         match self.replaced.load(Ordering::Acquire) {
@@ -90,7 +95,7 @@ impl<I> ServerContext<I> {
         let tenant = self.config.tenant();
         let login = attachment.login();
         let access = Permissions::resolve(&self.acl, &self.name, tenant, login, &key.client_id)?;
-        let has_response_info = self.config.options.mqtt.response_information;
+        let has_response_info = self.mqtt().response_information;
         Ok(
             access
                 .with_response_topics(has_response_info.then(|| ResponseTopics::for_session(key))),
@@ -112,9 +117,7 @@ impl<I> ServerContext<I> {
             Version::V5 => connect.properties.session_expiry_secs.unwrap_or_default(),
             Version::V311 if connect.clean_start => 0,
             Version::V311 => seconds(
-                self.config
-                    .options
-                    .mqtt
+                self.mqtt()
                     .v3_session_expiry
                     .or(self.config.options.session_expiry_max),
             ),
@@ -131,13 +134,13 @@ impl<I> ServerContext<I> {
 
     /// Returns whether sessions are written to the store.
     pub(super) fn persists_sessions(&self) -> bool {
-        self.durable && self.config.options.mqtt.durable_sessions != DurableSessions::Process
+        self.durable && self.mqtt().durable_sessions != DurableSessions::Process
     }
 
     /// Returns whether QoS 2 identifiers of non-persistent sessions are stored, to detect
     /// duplicates across restarts.
     pub(crate) fn persists_qos2_ids(&self) -> bool {
-        self.durable && self.config.options.mqtt.qos2_transient_dedup == TransientDedup::Durable
+        self.durable && self.mqtt().qos2_transient_dedup == TransientDedup::Durable
     }
 
     /// Returns the settings for a new session of `principal`.
@@ -155,7 +158,7 @@ impl<I> ServerContext<I> {
     /// publishers.
     fn queue_for(&self, principal: &Principal) -> QueueLimits {
         let mut queue = self.queue;
-        let mut may_block = self.config.options.mqtt.queue_block_for.iter();
+        let mut may_block = self.mqtt().queue_block_for.iter();
         if queue.full == QueueFull::Block
             && !may_block.any(|pattern| pattern.matches(principal.as_str()))
         {
@@ -184,7 +187,7 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         client_id: &Arc<str>,
         remote: Option<ClientAddr>,
     ) -> ConnectionInfo {
-        let response_prefix = self.config.options.mqtt.response_information.then(|| {
+        let response_prefix = self.mqtt().response_information.then(|| {
             let principal = login.principal.clone();
             ResponseTopics::for_session(&SessionKey::new(
                 Arc::clone(&self.group),
@@ -253,7 +256,7 @@ impl PublishFinisher {
         }
     }
 
-    /// Reserves capacity for the publishes that `intake` has in flight.
+    /// Reserves capacity for the publishes that `handler` has in flight.
     pub(crate) fn try_reserve(
         &self,
         handler: &impl PublishHandler,
@@ -263,6 +266,19 @@ impl PublishFinisher {
         let kib = Arc::clone(&self.kib).try_acquire_many_owned(kib);
         Some([publishes.ok()?, kib.ok()?])
     }
+
+    /// Runs `finished` in the background until it completes or the drain times out.
+    pub(crate) fn spawn(
+        &self,
+        permit: [OwnedSemaphorePermit; 2],
+        finished: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let finished = self.abort.clone().run_until_cancelled_owned(finished);
+        self.tasks.spawn(async move {
+            finished.await;
+            drop(permit);
+        });
+    }
 }
 
 fn semaphore(count: usize) -> Arc<Semaphore> {
@@ -271,39 +287,28 @@ fn semaphore(count: usize) -> Arc<Semaphore> {
 
 /// Returns the limits that a listener announces in CONNACK and enforces.
 pub(crate) fn server_limits(config: &Listener, limits: &Limits) -> ServerLimits {
+    let mqtt = &config.options.mqtt;
     let packet = u32::try_from(config.max_packet_bytes()).unwrap_or(u32::MAX);
     ServerLimits {
-        receive_maximum: NonZeroU16::new(config.options.mqtt.receive_maximum.as_u16())
-            .unwrap_or(NonZeroU16::MIN),
+        receive_maximum: NonZeroU16::new(mqtt.receive_maximum.as_u16()).unwrap_or(NonZeroU16::MIN),
         max_packet_bytes: NonZeroU32::new(packet).unwrap_or(NonZeroU32::MIN),
         max_connect_bytes: 64 << 10,
-        topic_alias_maximum: config.options.mqtt.topic_alias_max.as_u16(),
-        max_qos: QoS::from_bits(config.options.mqtt.max_qos.as_u8()).unwrap_or_default(),
-        retain_available: config.options.mqtt.retain,
-        wildcard_subscriptions: true,
-        subscription_ids: true,
-        shared_subscriptions: true,
+        topic_alias_maximum: mqtt.topic_alias_max.as_u16(),
+        max_qos: QoS::from_bits(mqtt.max_qos.as_u8()).unwrap_or_default(),
+        retain_available: mqtt.retain,
         keep_alive_max_secs: u16::try_from(config.options.keep_alive_max.get().as_secs())
             .unwrap_or(u16::MAX),
-        keep_alive_zero: match config.options.mqtt.keep_alive_zero {
+        keep_alive_zero: match mqtt.keep_alive_zero {
             KeepAliveZero::Allow => ZeroKeepAlive::Allow,
             KeepAliveZero::Replace => ZeroKeepAlive::Replace,
         },
-        idle_max: config.options.mqtt.idle_max.get(),
-        max_topic_bytes: config.options.mqtt.max_topic_bytes.get(),
-        max_topic_levels: config.options.mqtt.max_levels.get(),
+        idle_max: mqtt.idle_max.get(),
+        max_topic_bytes: mqtt.max_topic_bytes.get(),
+        max_topic_levels: mqtt.max_levels.get(),
         max_user_property_bytes: limits.max_meta_bytes.get(),
-        max_inflight_out: config
-            .options
-            .mqtt
-            .max_inflight_out
-            .map_or(64, |count| count.as_u16()),
-        max_inflight_out_v311: config
-            .options
-            .mqtt
-            .max_inflight_out
-            .map_or(20, |count| count.as_u16()),
-        strict_utf8: config.options.mqtt.strict_utf8,
+        max_inflight_out: mqtt.max_inflight_out.map_or(64, |count| count.as_u16()),
+        max_inflight_out_v311: mqtt.max_inflight_out.map_or(20, |count| count.as_u16()),
+        strict_utf8: mqtt.strict_utf8,
         #[cfg(feature = "scram")]
         auth_method: config
             .common

@@ -257,7 +257,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             .in_flight
             .store(in_flight, Ordering::Relaxed);
         match polled {
-            Err(end) => Poll::Ready(end),
+            Err(close_reason) => Poll::Ready(close_reason),
             Ok(()) => Poll::Pending,
         }
     }
@@ -500,9 +500,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// 3.1.1 clients, which have no Receive Maximum.
     fn max_unacknowledged(&self) -> usize {
         self.server
-            .config
-            .options
-            .mqtt
+            .mqtt()
             .receive_maximum
             .get()
             .saturating_mul(16)
@@ -560,7 +558,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         self.rate_limiter.tick(now);
         if self
             .stalled_since
-            .is_some_and(|since| now >= since + self.server.config.options.mqtt.write_stall.get())
+            .is_some_and(|since| now >= since + self.server.mqtt().write_stall.get())
         {
             return Err(CloseReason::with_code(
                 CloseCause::WriteStall,
@@ -603,7 +601,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         };
         let stall = self
             .stalled_since
-            .map(|since| since + self.server.config.options.mqtt.write_stall.get());
+            .map(|since| since + self.server.mqtt().write_stall.get());
         let deadlines = [
             stall,
             self.progress_deadline(),

@@ -30,7 +30,7 @@ use super::stream::Stream;
 use super::write::WriteBuffer;
 use crate::auth::ClientAddr;
 use crate::codec::{ClientId, Connect, PacketType, Utf8Bytes};
-use crate::metrics::{CloseCause, Operation, RejectionCause};
+use crate::metrics::{CloseCause, RejectionCause};
 use crate::session::DisconnectRequest;
 use crate::state::{AcceptParams, Connection};
 
@@ -92,9 +92,7 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         let transport = timeout_at(self.deadline, self.open(stream, remote)).await;
         let Ok(transport) = transport else {
             self.server
-                .metrics
-                .refused(Operation::Connect, RejectionCause::Malformed)
-                .add(1);
+                .count_rejected_connect(RejectionCause::Malformed);
             return None;
         };
         let Transport {
@@ -108,21 +106,22 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             biased;
             () = stop.cancelled() => {
                 // A client that is still in its handshake at shutdown gets no response.
-                self.server.metrics.refused(Operation::Connect, RejectionCause::Draining).add(1);
+                self.server.count_rejected_connect(RejectionCause::Draining);
                 return None;
             }
             () = slot.evicted() => return self.count_eviction(),
             read = timeout_at(self.deadline, self.read_connect(&mut stream)) => match read {
                 Ok(Ok(connect)) => connect,
                 Ok(Err(rejection)) => {
-                    if let (Ok(permit), Some(RejectionCause::Malformed)) = (&permit, rejection.map(|rejection| rejection.cause)) {
+                    let cause = rejection.map(|rejection| rejection.cause);
+                    if let (Ok(permit), Some(RejectionCause::Malformed)) = (&permit, cause) {
                         permit.record_violation();
                     }
                     Box::pin(self.refuse(stream, rejection, None, slot)).await;
                     return None;
                 }
                 Err(_) => {
-                    self.server.metrics.refused(Operation::Connect, RejectionCause::Malformed).add(1);
+                    self.server.count_rejected_connect(RejectionCause::Malformed);
                     return None;
                 }
             },
@@ -209,10 +208,7 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         let Some(rejection) = rejection.into() else {
             return;
         };
-        self.server
-            .metrics
-            .refused(Operation::Connect, rejection.cause)
-            .add(1);
+        self.server.count_rejected_connect(rejection.cause);
         rejection.log(connect, stream.certificate().as_ref());
         self.server
             .record_connect_rejection(rejection, connect, self.remote);

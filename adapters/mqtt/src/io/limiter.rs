@@ -5,12 +5,14 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::token_bucket::TokenBucket;
 use crate::config::Limits;
 
 /// Maximum number of tracked addresses. Beyond it, new addresses are rejected.
@@ -86,11 +88,11 @@ impl ConnectionLimiter {
     pub(crate) fn set_limits(&self, limits: Limits) {
         let rate = limits.new_connections_per_second_per_ip.as_u32();
         let (before, now) = (self.limits.swap(Arc::new(limits)), Instant::now());
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.rate_bucket = None;
         if before.new_connections_per_second_per_ip.as_u32() != rate {
             for address in state.addresses.values_mut() {
-                address.rate_bucket = TokenBucket::full(rate, now);
+                address.rate_bucket = full_bucket(rate, now);
             }
         }
     }
@@ -99,11 +101,11 @@ impl ConnectionLimiter {
     /// admitted connections count, so a host that is rejected repeatedly cannot block others.
     pub(crate) fn accept_delay(&self, now: Instant) -> Option<Duration> {
         let rate = self.limits.load().new_connections_per_second.as_u32();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state
             .rate_bucket
-            .get_or_insert_with(|| TokenBucket::full(rate, now))
-            .wait(now)
+            .get_or_insert_with(|| full_bucket(rate, now))
+            .wait(1, now)
     }
 
     /// Admits and counts a connection from `ip`.
@@ -121,19 +123,19 @@ impl ConnectionLimiter {
             ip,
         };
         let global_bucket =
-            || TokenBucket::full(self.limits.load().new_connections_per_second.as_u32(), now);
+            || full_bucket(self.limits.load().new_connections_per_second.as_u32(), now);
         let rate = self
             .limits
             .load()
             .new_connections_per_second_per_ip
             .as_u32();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let state = &mut *state;
         let Some(ip) = self.limit_key(ip) else {
             state
                 .rate_bucket
                 .get_or_insert_with(global_bucket)
-                .charge(now);
+                .charge(1, now);
             return Ok(permit(None));
         };
         if state.addresses.len() >= MAX_ADDRESSES && !state.addresses.contains_key(&ip) {
@@ -144,16 +146,17 @@ impl ConnectionLimiter {
         }
         let address = state.addresses.entry(ip).or_insert_with(|| AddressState {
             connections: 0,
-            rate_bucket: TokenBucket::full(rate, now),
+            rate_bucket: full_bucket(rate, now),
             login_failures: FailureCounter::default(),
             violations: FailureCounter::default(),
         });
         if address.login_failures.is_banned(now) || address.violations.is_banned(now) {
             return Err(LimitError::Banned);
         }
-        if !address.rate_bucket.take(now) {
+        if address.rate_bucket.wait(1, now).is_some() {
             return Err(LimitError::Rate);
         }
+        address.rate_bucket.charge(1, now);
         if address.connections >= self.limits.load().max_connections_per_ip.get() {
             return Err(LimitError::PerAddress);
         }
@@ -161,7 +164,7 @@ impl ConnectionLimiter {
         state
             .rate_bucket
             .get_or_insert_with(global_bucket)
-            .charge(now);
+            .charge(1, now);
         Ok(permit(Some(ip)))
     }
 
@@ -170,7 +173,7 @@ impl ConnectionLimiter {
         let Some(ip) = self.limit_key(ip) else {
             return true;
         };
-        let state = self.lock();
+        let state = self.state.lock();
         let banned = |failures: &FailureCounter| failures.is_banned(now);
         let user = user.and_then(|user| state.users.get(&(ip, user.into())));
         !(state
@@ -183,7 +186,7 @@ impl ConnectionLimiter {
     pub(crate) fn login_failed(&self, ip: IpAddr, user: Option<&str>, now: Instant) {
         let Some(ip) = self.limit_key(ip) else { return };
         let ban = self.limits.load().login_ban.get();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(address) = state.addresses.get_mut(&ip) {
             address.login_failures.record(
                 self.limits.load().login_failures_per_ip.as_u32(),
@@ -209,7 +212,7 @@ impl ConnectionLimiter {
     /// Temporarily bans `ip` from using the client ID `key`. Other addresses are not affected.
     pub(crate) fn ban_key(&self, ip: IpAddr, key: &str, now: Instant) {
         let Some(ip) = self.limit_key(ip) else { return };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.banned_keys.len() >= MAX_PAIRS {
             state.banned_keys.retain(|_, until| *until > now);
         }
@@ -225,7 +228,12 @@ impl ConnectionLimiter {
         let Some(ip) = self.limit_key(ip) else {
             return false;
         };
-        let until = self.lock().banned_keys.get(&(ip, key.into())).copied();
+        let until = self
+            .state
+            .lock()
+            .banned_keys
+            .get(&(ip, key.into()))
+            .copied();
         until.is_some_and(|until| until > now)
     }
 
@@ -244,17 +252,13 @@ impl ConnectionLimiter {
             }
         })
     }
-
-    fn lock(&self) -> MutexGuard<'_, LimiterState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl ConnectionPermit {
     /// Records that the client violated the protocol.
     pub(crate) fn record_violation(&self) {
         if let Some(ip) = self.ip
-            && let Some(address) = self.limiter.lock().addresses.get_mut(&ip)
+            && let Some(address) = self.limiter.state.lock().addresses.get_mut(&ip)
         {
             address
                 .violations
@@ -266,7 +270,7 @@ impl ConnectionPermit {
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         if let Some(ip) = self.ip
-            && let Some(address) = self.limiter.lock().addresses.get_mut(&ip)
+            && let Some(address) = self.limiter.state.lock().addresses.get_mut(&ip)
         {
             address.connections -= 1;
         }
@@ -307,62 +311,9 @@ impl FailureCounter {
     }
 }
 
-/// A token bucket that holds two seconds' worth of tokens.
-#[derive(Debug)]
-struct TokenBucket {
-    per_second: f64,
-    tokens: f64,
-    refilled_at: Instant,
-}
-
-impl TokenBucket {
-    fn full(per_second: u32, now: Instant) -> Self {
-        let per_second = f64::from(per_second.max(1));
-        Self {
-            per_second,
-            tokens: per_second * 2.0,
-            refilled_at: now,
-        }
-    }
-
-    /// Takes one token if available.
-    fn take(&mut self, now: Instant) -> bool {
-        let is_available = self.wait(now).is_none();
-        if is_available {
-            self.tokens -= 1.0;
-        }
-        is_available
-    }
-
-    /// Takes one token, going into debt if necessary.
-    fn charge(&mut self, now: Instant) {
-        self.refill(now);
-        self.tokens -= 1.0;
-    }
-
-    /// Returns the time until a token is available, or `None` if one is available now.
-    fn wait(&mut self, now: Instant) -> Option<Duration> {
-        self.refill(now);
-        let missing = (self.tokens < 1.0).then_some(1.0 - self.tokens)?;
-        Some(Duration::from_secs_f64(missing / self.per_second))
-    }
-
-    fn refill(&mut self, now: Instant) {
-        let refilled = now
-            .saturating_duration_since(self.refilled_at)
-            .as_secs_f64()
-            * self.per_second;
-        self.tokens = (self.tokens + refilled).min(self.per_second * 2.0);
-        self.refilled_at = now;
-    }
-
-    fn is_full(&self, now: Instant) -> bool {
-        let refilled = now
-            .saturating_duration_since(self.refilled_at)
-            .as_secs_f64()
-            * self.per_second;
-        self.tokens + refilled >= self.per_second * 2.0
-    }
+/// Returns a full bucket for a connection rate. It allows a burst of two seconds.
+fn full_bucket(per_second: u32, now: Instant) -> TokenBucket {
+    TokenBucket::new(per_second.into(), 2, now)
 }
 
 #[cfg(test)]
@@ -485,7 +436,7 @@ mod tests {
             let _result: Result<ConnectionPermit, LimitError> =
                 limiter.admit(IpAddr::from(index.to_be_bytes()), now);
         }
-        assert!(limiter.lock().addresses.len() <= MAX_ADDRESSES);
+        assert!(limiter.state.lock().addresses.len() <= MAX_ADDRESSES);
         let later = now + Duration::from_secs(5);
         assert!(
             limiter.admit(IpAddr::from([9, 9, 9, 9]), later).is_ok(),

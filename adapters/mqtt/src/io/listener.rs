@@ -128,9 +128,15 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
                 tokio::select! {
                     biased;
                     () = &mut stopped => break None,
-                    Some(joined) = connections.join_next(), if connections.len() >= max => report(joined),
-                    _ = reap_timer.tick(), if !connections.is_empty() => reap_finished(&mut connections),
-                    accepted = acceptor.accept(), if connections.len() < max => break Some(accepted),
+                    Some(joined) = connections.join_next(), if connections.len() >= max => {
+                        report(joined);
+                    }
+                    _ = reap_timer.tick(), if !connections.is_empty() => {
+                        reap_finished(&mut connections);
+                    }
+                    accepted = acceptor.accept(), if connections.len() < max => {
+                        break Some(accepted);
+                    }
                 }
             };
             match accepted {
@@ -183,7 +189,11 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
         let aborted = match timeout_at(deadline, ended).await {
             Ok(()) => 0,
             Err(_) => {
-                warn!(listener = %state.current().name, aborted = connections.len(), "drain timed out with connections still open");
+                warn!(
+                    listener = %state.current().name,
+                    cut = connections.len(),
+                    "drain timed out with connections still open"
+                );
                 connections.len()
             }
         };

@@ -18,6 +18,7 @@ mod read;
 mod rejection;
 mod restore;
 mod stream;
+mod token_bucket;
 mod upgrade;
 mod websocket;
 mod will;

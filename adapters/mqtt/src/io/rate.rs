@@ -1,59 +1,52 @@
 //! Enforces the publish rate of an ACL rule. A client that exceeds it is paused or disconnected.
 
-use std::time::Duration;
-
 use tokio::time::Instant;
 use weida_bridge::auth::{OnExceed, PublishRate};
+
+use super::token_bucket::TokenBucket;
 
 /// Token buckets for messages and bytes. The client is not read while either is in debt.
 #[derive(Debug)]
 pub(crate) struct RateLimiter {
-    rate: Option<PublishRate>,
-    messages: f64,
-    bytes: f64,
-    refilled_at: Instant,
+    /// Boxed, because most connections have no limit.
+    buckets: Option<Box<Buckets>>,
     paused_until: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Buckets {
+    messages: Option<TokenBucket>,
+    bytes: Option<TokenBucket>,
+    on_exceed: OnExceed,
 }
 
 impl RateLimiter {
     pub(crate) fn new(rate: Option<PublishRate>, now: Instant) -> Self {
-        let mut limiter = Self {
-            rate,
-            messages: 0.0,
-            bytes: 0.0,
-            refilled_at: now,
+        let bucket = |per_second| TokenBucket::new(per_second, 1, now);
+        let buckets = rate.map(|rate| Buckets {
+            messages: rate.messages_per_second.map(|count| bucket(count.as_u64())),
+            bytes: rate.bytes_per_second.map(|size| bucket(size.as_u64())),
+            on_exceed: rate.on_exceed,
+        });
+        Self {
+            buckets: buckets.map(Box::new),
             paused_until: None,
-        };
-        if let Some(rate) = rate {
-            limiter.messages = messages_per_second(rate);
-            limiter.bytes = bytes_per_second(rate);
         }
-        limiter
     }
 
     /// Counts one publish. Returns whether the client must be disconnected.
     pub(crate) fn consume(&mut self, payload_bytes: usize, now: Instant) -> bool {
-        let Some(rate) = self.rate else { return false };
-        let elapsed = now
-            .saturating_duration_since(self.refilled_at)
-            .as_secs_f64();
-        self.refilled_at = now;
-        let mut wait = 0.0_f64;
-        if rate.messages_per_second.is_some() {
-            let per_second = messages_per_second(rate);
-            self.messages = (self.messages + elapsed * per_second).min(per_second) - 1.0;
-            wait = wait.max(-self.messages / per_second);
-        }
-        if rate.bytes_per_second.is_some() {
-            let per_second = bytes_per_second(rate);
-            self.bytes = (self.bytes + elapsed * per_second).min(per_second);
-            self.bytes -= payload_bytes as f64;
-            wait = wait.max(-self.bytes / per_second);
-        }
-        if wait > 0.0 {
-            self.paused_until = Some(now + Duration::from_secs_f64(wait));
-        }
-        wait > 0.0 && rate.on_exceed == OnExceed::Disconnect
+        let Some(buckets) = &mut self.buckets else {
+            return false;
+        };
+        let charge = |bucket: &mut Option<TokenBucket>, count| {
+            let bucket = bucket.as_mut()?;
+            bucket.charge(count, now);
+            bucket.wait(0, now)
+        };
+        let wait = charge(&mut buckets.messages, 1).max(charge(&mut buckets.bytes, payload_bytes));
+        self.paused_until = wait.map(|wait| now + wait).or(self.paused_until);
+        wait.is_some() && buckets.on_exceed == OnExceed::Disconnect
     }
 
     pub(crate) fn paused_until(&self) -> Option<Instant> {
@@ -67,18 +60,10 @@ impl RateLimiter {
     }
 }
 
-fn bytes_per_second(rate: PublishRate) -> f64 {
-    rate.bytes_per_second
-        .map_or(0.0, |size| size.as_u64() as f64)
-}
-
-fn messages_per_second(rate: PublishRate) -> f64 {
-    rate.messages_per_second
-        .map_or(0.0, |count| count.as_u32().into())
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

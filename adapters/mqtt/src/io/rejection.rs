@@ -2,15 +2,16 @@
 
 use std::fmt;
 
+use data_encoding::HEXLOWER;
 use tracing::info;
 use weida_bridge::metrics::RefusedOp;
-use weida_bridge::{Rejection as Told, Untrusted};
+use weida_bridge::{Rejection, Untrusted};
 
 use super::context::ServerContext;
 use super::limiter::LimitError;
 use crate::auth::{ClientAddr, ClientCertificate};
 use crate::codec::{Connect, ReasonCode, UserProperties};
-use crate::metrics::RejectionCause;
+use crate::metrics::{Operation, RejectionCause};
 use crate::session::ConnectionHandle;
 
 /// The reason for rejecting a CONNECT.
@@ -21,6 +22,17 @@ pub(super) struct ConnectRejection {
 }
 
 impl ConnectRejection {
+    pub(super) const BAD_CREDENTIALS: Self = Self::new(
+        ReasonCode::BadUserNameOrPassword,
+        RejectionCause::NotAuthenticated,
+    );
+    pub(super) const BANNED: Self = Self::new(ReasonCode::Banned, RejectionCause::Banned);
+    pub(super) const LIMIT: Self = Self::new(ReasonCode::QuotaExceeded, RejectionCause::Limit);
+    pub(super) const NOT_AUTHORIZED: Self =
+        Self::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized);
+    pub(super) const STORE_UNAVAILABLE: Self =
+        Self::new(ReasonCode::ServerUnavailable, RejectionCause::Internal);
+
     pub(super) const fn new(reason: ReasonCode, cause: RejectionCause) -> Self {
         Self { reason, cause }
     }
@@ -31,7 +43,8 @@ impl ConnectRejection {
         let user = connect.and_then(|connect| connect.user_name.as_ref());
         let user = user.map(|name| Untrusted(name.as_str()));
         let id = connect.map(|connect| Untrusted(connect.client_id.as_str()));
-        let key = certificate.map(|certificate| Hex(certificate.spki_sha256()));
+        let key = certificate.map(|certificate| HEXLOWER.encode(certificate.spki_sha256()));
+        let key = key.map(|hex| format!("sha256:{hex}"));
         let subject = certificate
             .and_then(ClientCertificate::subject)
             .map(Untrusted);
@@ -48,6 +61,11 @@ impl ConnectRejection {
 }
 
 impl<I> ServerContext<I> {
+    /// Counts a connection that did not become a session.
+    pub(super) fn count_rejected_connect(&self, cause: RejectionCause) {
+        self.metrics.refused(Operation::Connect, cause).add(1);
+    }
+
     /// Records a rejected CONNECT for the admin API.
     pub(super) fn record_connect_rejection(
         &self,
@@ -55,11 +73,11 @@ impl<I> ServerContext<I> {
         connect: Option<&Connect>,
         remote: Option<ClientAddr>,
     ) {
-        self.cx.record_rejection(&Told {
+        self.cx.record_rejection(&Rejection {
             client_id: connect.map(|connect| connect.client_id.as_str().to_owned()),
             address: remote.map(|remote| remote.to_string()),
             response: Some(HexCode(rejection.reason).to_string()),
-            ..Told::new(&self.name, RefusedOp::Connect, rejection.cause.as_str())
+            ..Rejection::new(&self.name, RefusedOp::Connect, rejection.cause.as_str())
         });
     }
 
@@ -72,13 +90,13 @@ impl<I> ServerContext<I> {
         name: Option<&str>,
     ) {
         let key = client.session().key();
-        self.cx.record_rejection(&Told {
+        self.cx.record_rejection(&Rejection {
             principal: Some(key.principal.to_string()),
             client_id: Some(key.client_id.to_string()),
             address: client.session_ref().address.clone(),
             name: name.map(str::to_owned),
             response: Some(HexCode(rejection.reason).to_string()),
-            ..Told::new(&self.name, op, rejection.cause.as_str())
+            ..Rejection::new(&self.name, op, rejection.cause.as_str())
         });
     }
 }
@@ -90,8 +108,8 @@ impl From<LimitError> for ConnectRejection {
                 ReasonCode::ConnectionRateExceeded,
                 RejectionCause::RateLimited,
             ),
-            LimitError::PerAddress => Self::new(ReasonCode::QuotaExceeded, RejectionCause::Limit),
-            LimitError::Banned => Self::new(ReasonCode::Banned, RejectionCause::Banned),
+            LimitError::PerAddress => Self::LIMIT,
+            LimitError::Banned => Self::BANNED,
         }
     }
 }
@@ -116,28 +134,5 @@ impl fmt::Debug for LoggedProperties<'_> {
         let pairs = self.0.iter().take(MAX_LOGGED_PROPERTIES);
         let entries = pairs.map(|(name, value)| (Untrusted(name), Untrusted(value)));
         f.debug_map().entries(entries).finish()
-    }
-}
-
-struct Hex<T>(T);
-
-impl<T: AsRef<[u8]>> fmt::Display for Hex<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("sha256:")?;
-        self.0
-            .as_ref()
-            .iter()
-            .try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn codes_and_key_hashes_are_formatted_as_hex() {
-        assert_eq!(HexCode(ReasonCode::NotAuthorized).to_string(), "0x87");
-        assert_eq!(Hex([0xab, 1]).to_string(), "sha256:ab01");
     }
 }

@@ -20,7 +20,7 @@ use crate::session::{
 };
 use crate::store::keys::{QueueId, StoredKey};
 use crate::store::rows::{FilterRow, PublisherRow, WillRow};
-use crate::store::{LoadedState, StoredRetained, StoredSession, delete_copy, group_hash};
+use crate::store::{LoadedState, StoredRetained, StoredSession, group_hash};
 
 /// Minimum delay of wills after a start, which gives the clients time to reconnect.
 const WILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
@@ -173,7 +173,7 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
             // After PUBREC the client has the message, so only the exchange is completed.
             let is_allowed = *received || info.access.may_deliver(copy.message.topic());
             if !is_allowed {
-                delete_copy(&**journal, copy, false);
+                copy.delete_from(&**journal, false);
                 revoked.messages += 1;
             }
             is_allowed

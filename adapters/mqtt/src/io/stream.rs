@@ -1,11 +1,12 @@
 //! The transport of a client connection: TCP, Unix socket, TLS or WebSocket.
 
-use std::io;
+use std::io::{self, Cursor};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Chain, Join, ReadBuf};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
 
@@ -100,60 +101,10 @@ impl AsyncWrite for Stream {
 }
 
 /// A socket with already-read bytes put back in front.
-#[derive(Debug)]
-pub(crate) struct PrefixedStream {
-    prefix: Bytes,
-    socket: TcpStream,
-}
+type PrefixedStream = Join<Chain<Cursor<Bytes>, OwnedReadHalf>, OwnedWriteHalf>;
 
-impl PrefixedStream {
-    pub(crate) fn new(prefix: Bytes, socket: TcpStream) -> Self {
-        Self { prefix, socket }
-    }
-}
-
-impl AsyncRead for PrefixedStream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let this = self.get_mut();
-        if this.prefix.is_empty() {
-            return Pin::new(&mut this.socket).poll_read(cx, buf);
-        }
-        let count = this.prefix.len().min(buf.remaining());
-        buf.put_slice(&this.prefix.split_to(count));
-        Poll::Ready(Ok(()))
-    }
-}
-
-impl AsyncWrite for PrefixedStream {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bufs: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().socket).poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        true
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().socket).poll_flush(cx)
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().socket).poll_shutdown(cx)
-    }
+/// Returns a stream that reads `prefix` before the bytes of `socket`.
+pub(super) fn with_prefix(prefix: Bytes, socket: TcpStream) -> PrefixedStream {
+    let (read, write) = socket.into_split();
+    tokio::io::join(Cursor::new(prefix).chain(read), write)
 }

@@ -63,7 +63,7 @@ pub(super) async fn upgrade(
         Err(rejection) => {
             info!(
                 status = rejection.status.as_u16(),
-                reason = rejection.reason,
+                why = rejection.reason,
                 claimed_origin = rejection
                     .origin
                     .as_deref()
@@ -107,7 +107,8 @@ impl UpgradeRejection {
         let (status, reason) = (self.status, self.reason);
         let length = reason.len() + 1;
         format!(
-            "HTTP/1.1 {status}\r\n{upgrade}Content-Type: text/plain\r\nContent-Length: {length}\r\n\r\n{reason}\n"
+            "HTTP/1.1 {status}\r\n{upgrade}Content-Type: text/plain\r\n\
+             Content-Length: {length}\r\n\r\n{reason}\n"
         )
         .into_bytes()
     }
@@ -255,8 +256,10 @@ mod tests {
 
     fn request(path: &str, headers: &str) -> String {
         format!(
-            "GET {path} HTTP/1.1\r\nHost: gw.example:8083\r\nUpgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n\
-             Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n{headers}\r\n"
+            "GET {path} HTTP/1.1\r\nHost: gw.example:8083\r\nUpgrade: websocket\r\n\
+             Connection: keep-alive, Upgrade\r\n\
+             Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
+             Sec-WebSocket-Version: 13\r\n{headers}\r\n"
         )
     }
 

@@ -18,7 +18,7 @@ use crate::session::{ConnectionHandle, WillPublisher};
 
 impl<I: PublishHandlerFactory> WillPublisher for ListenerState<I> {
     fn publishes_on_shutdown(&self) -> bool {
-        self.current().config.options.mqtt.will_on_shutdown == WillOnShutdown::Publish
+        self.current().mqtt().will_on_shutdown == WillOnShutdown::Publish
     }
 
     fn metrics(&self) -> &Arc<ListenerMetrics> {
@@ -35,14 +35,7 @@ impl<I: PublishHandlerFactory> WillPublisher for ListenerState<I> {
         if !handler.is_idle()
             && let Some(permit) = server.finisher.try_reserve(&handler)
         {
-            let abort = server.finisher.abort.clone();
-            server.finisher.tasks.spawn(async move {
-                let _permit = permit;
-                tokio::select! {
-                    () = abort.cancelled() => {}
-                    () = handler.finish(|_, _| {}) => {}
-                }
-            });
+            server.finisher.spawn(permit, handler.finish(|_, _| {}));
         }
     }
 }
@@ -67,12 +60,16 @@ pub(super) fn publish<I: PublishHandlerFactory>(
             .refused(Operation::Publish, RejectionCause::NotAuthorized)
             .add(1);
         let key = owner.session().key();
-        info!(principal = %key.principal, topic = ?Untrusted(will.topic.as_str()), "will message refused");
+        info!(
+            principal = %key.principal,
+            topic = ?Untrusted(will.topic.as_str()),
+            "will message refused"
+        );
         return published(PublishResult::Refused);
     }
     handler.sanitize(&mut will);
     let message = Arc::new(Message::new(will.clone(), now));
-    let retains = will.retain && !server.config.options.mqtt.routes_only;
+    let retains = will.retain && !server.mqtt().routes_only;
     let publisher = Some(owner.publisher());
     let retained = server.router.retained();
     if retains
@@ -86,7 +83,7 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     }
     let dispatched = handler.dispatch(&will, None, now);
     let mut reached = usize::from(retains);
-    if !server.config.options.mqtt.routes_only {
+    if !server.mqtt().routes_only {
         let publication = PublishContext {
             origin: Some(owner.session().number()),
             ..PublishContext::default()

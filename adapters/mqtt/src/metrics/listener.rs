@@ -2,8 +2,9 @@
 
 use std::array::from_fn;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use weida_bridge::metrics::{self as general, Histogram, MetricsScope};
 
 use super::{CloseCause, Counter, Gauge, Operation, PublishResult, RejectionCause, Traffic};
@@ -176,7 +177,7 @@ impl ListenerMetrics {
 
     pub(crate) fn suback(&self, code: ReasonCode) {
         let create = || super::suback_counter(&self.scope.upgrade().unwrap_or_default(), code);
-        let mut subacks = self.subacks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut subacks = self.subacks.lock();
         subacks.entry(code.code()).or_insert_with(create).add(1);
     }
 

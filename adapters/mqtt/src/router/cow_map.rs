@@ -8,29 +8,13 @@ use std::borrow::Borrow;
 use std::hash::{BuildHasher, Hash};
 use std::sync::Arc;
 
+use smart_default::SmartDefault;
+
 /// A hash map that is cheap to clone and then modify.
-#[derive(Debug)]
+#[derive(Debug, Clone, SmartDefault)]
 pub(crate) struct CowMap<K, V> {
     buckets: Vec<Arc<Vec<(K, V)>>>,
     entries: usize,
-}
-
-impl<K, V> Default for CowMap<K, V> {
-    fn default() -> Self {
-        Self {
-            buckets: Vec::new(),
-            entries: 0,
-        }
-    }
-}
-
-impl<K, V> Clone for CowMap<K, V> {
-    fn clone(&self) -> Self {
-        Self {
-            buckets: self.buckets.clone(),
-            entries: self.entries,
-        }
-    }
 }
 
 impl<K: Hash + Eq + Clone, V: Clone> CowMap<K, V> {
@@ -149,7 +133,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_as_a_map_and_clones_are_independent(ops in proptest::collection::vec((any::<bool>(), 0u16..200), 0..600)) {
+        fn behaves_as_a_map_and_clones_are_independent(
+            ops in proptest::collection::vec((any::<bool>(), 0u16..200), 0..600),
+        ) {
             let hasher = RandomState::new();
             let (mut table, mut model) = (CowMap::default(), HashMap::new());
             for (index, (put, key)) in ops.into_iter().enumerate() {

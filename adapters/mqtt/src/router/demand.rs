@@ -1,10 +1,11 @@
 //! Notifies route sinks when a subscriber, or room in a subscriber's queue, appears.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Waker;
 
 use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
 
 /// A handle that wakes the task of one route sink.
 #[derive(Debug, Default)]
@@ -56,7 +57,7 @@ impl WaitingSinks {
         if sink.waiting.load(Ordering::SeqCst) {
             return;
         }
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         if self.version() == version {
             sink.waiting.store(true, Ordering::SeqCst);
             waiting.push(Arc::clone(sink));
@@ -67,7 +68,7 @@ impl WaitingSinks {
 
     /// Reports that subscriptions changed or that a queue has space again.
     pub(crate) fn notify(&self) {
-        let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = self.waiting.lock();
         self.version.fetch_add(1, Ordering::SeqCst);
         for sink in waiting.drain(..) {
             sink.waiting.store(false, Ordering::SeqCst);

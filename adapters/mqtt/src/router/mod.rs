@@ -14,9 +14,10 @@ mod shared;
 mod trie;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 
 use cow_map::CowMap;
 pub(crate) use demand::{SinkWaker, WaitingSinks};
@@ -141,10 +142,7 @@ impl Router {
             self.demand.notify();
             return joined;
         }
-        let _write_lock = self
-            .write_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _write_lock = self.write_lock.lock();
         let mut trie = Trie::clone(&self.trie.load());
         let full = trie.len() + self.shares.len() >= max_total;
         let number = subscription.session.number();
@@ -164,10 +162,7 @@ impl Router {
         filters: impl IntoIterator<Item = &'a [u8]>,
     ) {
         let mut shared = Vec::new();
-        let _write_lock = self
-            .write_lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _write_lock = self.write_lock.lock();
         let mut trie = Trie::clone(&self.trie.load());
         for filter in filters {
             if filter.starts_with(SHARE_PREFIX) {

@@ -5,9 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Message;
@@ -88,7 +89,7 @@ impl RetainedMessages {
 
     /// Inserts a message from the store. Returns `false` if it exceeds the quota.
     pub(crate) fn restore(&self, message: &Arc<Message>) -> bool {
-        let mut index = self.lock();
+        let mut index = self.index.lock();
         let restored = self.replace(&mut index, message.topic(), Some(message));
         index.has_unloaded |= restored.is_err();
         restored.is_ok()
@@ -116,7 +117,7 @@ impl RetainedMessages {
         publisher: Option<PublisherIdentity<'_>>,
         now: Instant,
     ) -> Result<JournalToken, RetainedQuotaExceeded> {
-        let mut index = self.lock();
+        let mut index = self.index.lock();
         self.expire(&mut index, now);
         let new = (!message.publish().payload.is_empty()).then_some(message);
         let replaces = self.replace(&mut index, message.topic(), new)?;
@@ -160,7 +161,7 @@ impl RetainedMessages {
         now: Instant,
         mut consume: impl FnMut(&Arc<Message>) -> bool,
     ) -> WalkStatus {
-        let mut index = self.lock();
+        let mut index = self.index.lock();
         self.expire(&mut index, now);
         let from = match &cursor.after {
             Some(topic) => Bound::Excluded(topic),
@@ -197,7 +198,7 @@ impl RetainedMessages {
 
     #[cfg(test)]
     pub(super) fn len(&self) -> usize {
-        self.lock().messages.len()
+        self.index.lock().messages.len()
     }
 
     fn expire(&self, index: &mut Index, now: Instant) {
@@ -240,10 +241,6 @@ impl RetainedMessages {
             metrics.retained_bytes.add(message.cost() as u64);
         }
         Ok(replaces)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -297,7 +294,7 @@ impl RetainedQuota {
     /// Replaces a message of `old` bytes with one of `new` bytes. Always succeeds if usage does not
     /// grow.
     fn resize(&self, old: Option<usize>, new: Option<usize>) -> Result<(), RetainedQuotaExceeded> {
-        let mut usage = self.usage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut usage = self.usage.lock();
         let (messages, bytes) = *usage;
         let (old_bytes, new_bytes) = (old.unwrap_or(0), new.unwrap_or(0));
         let messages = messages - usize::from(old.is_some()) + usize::from(new.is_some());

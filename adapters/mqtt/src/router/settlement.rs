@@ -5,8 +5,10 @@
 
 use std::cell::{Cell, OnceCell};
 use std::num::NonZeroU64;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::SinkWaker;
 
@@ -83,9 +85,7 @@ impl<'a> FanOutTracker<'a> {
 
     /// Continues an earlier attempt. Sessions whose copies are overdue get no second copy.
     pub(crate) fn resume(&mut self, settlement: Arc<Settlement>) {
-        let overdue = settlement.overdue.lock();
-        self.skipped
-            .clone_from(&overdue.unwrap_or_else(PoisonError::into_inner));
+        self.skipped.clone_from(&settlement.overdue.lock());
         self.settlement = OnceCell::from(settlement);
     }
 
@@ -269,10 +269,7 @@ impl DeliveryTicket {
         if !std::mem::replace(&mut self.overdue, true) {
             let settlement = &self.settlement;
             if let Some(number) = self.session {
-                let overdue = settlement.overdue.lock();
-                overdue
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push(number.get());
+                settlement.overdue.lock().push(number.get());
             }
             let before = settlement.state.fetch_sub(AWAITED, Ordering::AcqRel);
             settlement.notify(SettlementStatus(before - AWAITED));

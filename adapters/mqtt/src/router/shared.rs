@@ -9,10 +9,11 @@ mod member;
 mod queue;
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use arc_swap::ArcSwap;
+use parking_lot::Mutex;
 
 pub(crate) use group::{Dispatch, ShareGroup};
 use queue::ShareQueue;
@@ -72,7 +73,7 @@ impl SharedSubscriptions {
 
     /// Moves restored messages from `queues` to their groups.
     pub(super) fn restore(&self, queues: &mut HashMap<StoredKey, Vec<(u64, Arc<Message>)>>) {
-        let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.groups.lock();
         for group in groups.values() {
             if let Some(queue) = queues.remove(&group.store_key()) {
                 group.restore(queue);
@@ -82,7 +83,7 @@ impl SharedSubscriptions {
 
     /// Returns the groups by their key in the store.
     pub(super) fn stored(&self) -> HashMap<StoredKey, Arc<ShareGroup>> {
-        let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.groups.lock();
         let groups = groups.values();
         groups
             .map(|group| (group.store_key(), Arc::clone(group)))
@@ -97,7 +98,7 @@ impl SharedSubscriptions {
         max_members: usize,
     ) -> Result<bool, TooManySubscriptions> {
         let session = Arc::clone(&subscription.session);
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.lock();
         let existing = groups.get(filter.as_bytes());
         if let Some(group) = existing
             && group.replace(&subscription)
@@ -124,7 +125,7 @@ impl SharedSubscriptions {
 
     /// Removes the session from a group. Removing the last member drops the group and its queue.
     pub(super) fn leave(&self, filter: &[u8], session: &Session) {
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.lock();
         let Some(group) = groups.get(filter).cloned() else {
             return;
         };
@@ -177,7 +178,7 @@ impl Memberships {
         if !self.any.load(Ordering::Relaxed) {
             return false;
         }
-        let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.groups.lock();
         let mut starved = false;
         for group in &*groups {
             starved |= group.pull(session);
@@ -187,18 +188,18 @@ impl Memberships {
 
     /// Stops routes from waiting for those groups that have no responsive member.
     pub(crate) fn release_routes(&self) {
-        let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.groups.lock();
         groups.iter().for_each(|group| group.release_routes());
     }
 
     fn add(&self, group: Arc<ShareGroup>) {
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.lock();
         groups.push(group);
         self.any.store(true, Ordering::Relaxed);
     }
 
     fn remove(&self, group: &Arc<ShareGroup>) {
-        let mut groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut groups = self.groups.lock();
         groups.retain(|existing| !Arc::ptr_eq(existing, group));
         self.any.store(!groups.is_empty(), Ordering::Relaxed);
     }

@@ -6,10 +6,12 @@
 use std::hash::RandomState;
 use std::sync::Arc;
 
+use smart_default::SmartDefault;
+
 use super::cow_map::CowMap;
 
 /// A snapshot of all subscriptions. `S` is the value stored per session and filter.
-#[derive(Debug)]
+#[derive(Debug, Clone, SmartDefault)]
 pub(crate) struct Trie<S> {
     root: Arc<Node<S>>,
     hasher: RandomState,
@@ -18,54 +20,12 @@ pub(crate) struct Trie<S> {
 
 /// One topic level. `exact` holds the filters that end here and `multi_level` those that continue
 /// with `#`.
-#[derive(Debug)]
+#[derive(Debug, Clone, SmartDefault)]
 struct Node<S> {
     exact: CowMap<u64, S>,
     multi_level: CowMap<u64, S>,
     plus: Option<Arc<Self>>,
     children: CowMap<Box<[u8]>, Arc<Self>>,
-}
-
-impl<S> Default for Node<S> {
-    fn default() -> Self {
-        Self {
-            exact: CowMap::default(),
-            multi_level: CowMap::default(),
-            plus: None,
-            children: CowMap::default(),
-        }
-    }
-}
-
-impl<S> Clone for Node<S> {
-    fn clone(&self) -> Self {
-        Self {
-            exact: self.exact.clone(),
-            multi_level: self.multi_level.clone(),
-            plus: self.plus.clone(),
-            children: self.children.clone(),
-        }
-    }
-}
-
-impl<S> Default for Trie<S> {
-    fn default() -> Self {
-        Self {
-            root: Arc::default(),
-            hasher: RandomState::new(),
-            filters: 0,
-        }
-    }
-}
-
-impl<S> Clone for Trie<S> {
-    fn clone(&self) -> Self {
-        Self {
-            root: Arc::clone(&self.root),
-            hasher: self.hasher.clone(),
-            filters: self.filters,
-        }
-    }
 }
 
 impl<S: Clone> Trie<S> {
@@ -322,7 +282,8 @@ mod tests {
                 let topic = topic.join("/");
                 prop_assume!(!topic.is_empty());
                 let expected: Vec<u64> = filters.iter().enumerate()
-                    .filter(|(id, filter)| !removed[*id] && filter.matches(&TopicName::parse(&topic).unwrap()))
+                    .filter(|(id, _)| !removed[*id])
+                    .filter(|(_, filter)| filter.matches(&TopicName::parse(&topic).unwrap()))
                     .map(|(id, _)| id as u64)
                     .collect();
                 let found: Vec<u64> = hits(&trie, &topic).into_iter().map(|(id, _)| id).collect();

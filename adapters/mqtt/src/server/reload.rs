@@ -17,8 +17,8 @@ use crate::io::{BoundSocket, ListenerState, ServerContext};
 
 /// A configuration that can replace the active one. Dropping it changes nothing.
 pub struct PreparedConfig {
-    core: Arc<ServerState>,
-    hosts: Vec<ServerContext<IngressRoutes>>,
+    server: Arc<ServerState>,
+    contexts: Vec<ServerContext<IngressRoutes>>,
     /// The newly bound socket of each listener whose address changed.
     sockets: Vec<Option<BoundSocket>>,
     egress: Vec<Egress>,
@@ -37,23 +37,23 @@ impl MqttServer {
         config: &Config,
         cx: &ComponentContext,
     ) -> Result<PreparedConfig, ComponentError> {
-        let hosts = self.0.hosts(config, cx)?;
+        let contexts = self.0.contexts(config, cx)?;
         let egress = self.0.egress(config, cx)?;
         let mut sockets = Vec::new();
-        for host in &hosts {
+        for context in &contexts {
             let unchanged = self
                 .0
                 .listeners()
                 .iter()
-                .any(|handle| is_unchanged(handle, host));
+                .any(|handle| is_unchanged(handle, context));
             sockets.push(match unchanged {
                 true => None,
-                false => Some(BoundSocket::new(&host.config, None)?),
+                false => Some(BoundSocket::new(&context.config, None)?),
             });
         }
         Ok(PreparedConfig {
-            core: Arc::clone(&self.0),
-            hosts,
+            server: Arc::clone(&self.0),
+            contexts,
             sockets,
             egress,
             limits: config.limits.clone(),
@@ -62,9 +62,9 @@ impl MqttServer {
 }
 
 /// Returns whether `handle` is the same listener at the same address.
-fn is_unchanged(handle: &ListenerHandle, host: &ServerContext<IngressRoutes>) -> bool {
-    let current = handle.site.current();
-    current.name == host.name && current.config.bind == host.config.bind
+fn is_unchanged(handle: &ListenerHandle, context: &ServerContext<IngressRoutes>) -> bool {
+    let current = handle.state.current();
+    current.name == context.name && current.config.bind == context.config.bind
 }
 
 impl PreparedConfig {
@@ -74,45 +74,45 @@ impl PreparedConfig {
     ///
     /// This method is cancel safe: it applies either everything or nothing.
     pub async fn apply(self) {
-        let core = &self.core;
-        let Ok(permit) = core.changes.reserve().await else {
+        let server = &self.server;
+        let Ok(permit) = server.changes.reserve().await else {
             return;
         };
-        core.gate.set_limits(self.limits.clone());
-        core.sessions.set_limits(&self.limits);
+        server.limiter.set_limits(self.limits.clone());
+        server.sessions.set_limits(&self.limits);
         let (messages, bytes) = (self.limits.max_retained, self.limits.max_retained_bytes);
-        core.retained.set_limits(messages.get(), bytes.get());
+        server.retained.set_limits(messages.get(), bytes.get());
         let mut change = ReloadTasks {
             egress: self.egress,
             ..ReloadTasks::default()
         };
-        let mut listeners = core.listeners();
+        let mut listeners = server.listeners();
         let mut previous = std::mem::take(&mut *listeners);
         let mut acl_changed = false;
-        for (host, socket) in self.hosts.into_iter().zip(self.sockets) {
+        for (context, socket) in self.contexts.into_iter().zip(self.sockets) {
             let index = previous
                 .iter()
-                .position(|handle| handle.site.current().name == host.name);
+                .position(|handle| handle.state.current().name == context.name);
             let old = index.map(|index| previous.remove(index));
             if let Some(old) = &old {
-                acl_changed |= old.site.current().acl != host.acl;
+                acl_changed |= old.state.current().acl != context.acl;
             }
             listeners.push(match (old, socket) {
                 (Some(old), None) => {
-                    old.site.replace(host);
+                    old.state.replace(context);
                     old
                 }
                 (old, Some(socket)) => {
-                    let site = match old {
+                    let state = match old {
                         // Clients connected to the old address stay connected.
                         Some(old) => {
                             old.closing.cancel();
-                            old.site.replace(host);
-                            old.site
+                            old.state.replace(context);
+                            old.state
                         }
-                        None => ListenerState::new(host),
+                        None => ListenerState::new(context),
                     };
-                    let (handle, task) = ListenerHandle::new(site, socket);
+                    let (handle, task) = ListenerHandle::new(state, socket);
                     change.listeners.push(task);
                     handle
                 }
@@ -123,18 +123,19 @@ impl PreparedConfig {
         drop(listeners);
         for removed in &previous {
             removed.closing.cancel();
-            core.sessions
-                .close_listener_connections(&removed.site.current().name);
+            server
+                .sessions
+                .close_listener_connections(&removed.state.current().name);
         }
         permit.send(change);
-        core.sessions.notify_reload(acl_changed);
+        server.sessions.notify_reload(acl_changed);
     }
 }
 
 impl fmt::Debug for PreparedConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PreparedConfig")
-            .field("hosts", &self.hosts)
+            .field("contexts", &self.contexts)
             .finish_non_exhaustive()
     }
 }

@@ -3,9 +3,10 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
@@ -42,7 +43,7 @@ pub(super) struct ServerState {
     gateway: GatewayId,
     pub(super) sessions: Arc<SessionTable>,
     pub(super) finisher: Arc<PublishFinisher>,
-    pub(super) gate: Arc<ConnectionLimiter>,
+    pub(super) limiter: Arc<ConnectionLimiter>,
     pub(super) retained: Arc<RetainedQuota>,
     /// Whether there is a store.
     durable: bool,
@@ -55,7 +56,7 @@ pub(super) struct ServerState {
 /// A handle to an active listener.
 #[derive(Debug)]
 pub(super) struct ListenerHandle {
-    pub(super) site: Arc<ListenerState<IngressRoutes>>,
+    pub(super) state: Arc<ListenerState<IngressRoutes>>,
     pub(super) address: Bind,
     /// Closes the listening socket.
     pub(super) closing: CancellationToken,
@@ -64,17 +65,17 @@ pub(super) struct ListenerHandle {
 impl ListenerHandle {
     /// Pairs a listener with its socket. It accepts connections once the second value runs.
     pub(super) fn new(
-        site: Arc<ListenerState<IngressRoutes>>,
+        state: Arc<ListenerState<IngressRoutes>>,
         socket: BoundSocket,
     ) -> (Self, ListenerTask) {
         let (closing, address) = (CancellationToken::new(), socket.addr.clone());
         let task = ListenerTask {
-            listener: io::AcceptLoop::new(Arc::clone(&site), socket, closing.clone()),
+            listener: io::AcceptLoop::new(Arc::clone(&state), socket, closing.clone()),
             closing: closing.clone(),
         };
         (
             Self {
-                site,
+                state,
                 address,
                 closing,
             },
@@ -113,11 +114,11 @@ impl ServerState {
     ) -> (Arc<Self>, mpsc::Receiver<ReloadTasks>) {
         let limits = &config.limits;
         let (changes, receiver) = mpsc::channel(RELOAD_CHANNEL_CAPACITY);
-        let core = Self {
+        let server = Self {
             gateway: cx.process.gateway_id,
             sessions: Arc::new(SessionTable::new(limits, journal).with_pressure(cx.pressure())),
             finisher: Arc::new(PublishFinisher::new(config.fixed.max_finishing_bytes)),
-            gate: ConnectionLimiter::new(limits.clone(), config.fixed.exempt_loopback),
+            limiter: ConnectionLimiter::new(limits.clone(), config.fixed.exempt_loopback),
             retained: RetainedQuota::new(
                 limits.max_retained.get(),
                 limits.max_retained_bytes.get(),
@@ -127,53 +128,53 @@ impl ServerState {
             listeners: Mutex::default(),
             changes,
         };
-        (Arc::new(core), receiver)
+        (Arc::new(server), receiver)
     }
 
     pub(super) fn listeners(&self) -> MutexGuard<'_, Vec<ListenerHandle>> {
-        self.listeners
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.listeners.lock()
     }
 
-    pub(super) fn current_hosts(&self) -> Vec<Arc<ServerContext<IngressRoutes>>> {
+    pub(super) fn current_contexts(&self) -> Vec<Arc<ServerContext<IngressRoutes>>> {
         self.listeners()
             .iter()
-            .map(|handle| handle.site.current())
+            .map(|handle| handle.state.current())
             .collect()
     }
 
     /// Returns a `$SYS` publisher for each listener group that enables one.
     pub(super) fn sys_topics(&self) -> Vec<SysTopics> {
-        let hosts = self.current_hosts();
+        let contexts = self.current_contexts();
         let mut groups: Vec<SysTopics> = Vec::new();
-        for host in hosts
+        for context in contexts
             .iter()
-            .filter(|host| host.config.options.mqtt.sys_topics)
+            .filter(|context| context.config.options.mqtt.sys_topics)
         {
-            let is_same_group = |group: &SysTopics| Arc::ptr_eq(&group.router, &host.router);
+            let is_same_group = |group: &SysTopics| Arc::ptr_eq(&group.router, &context.router);
             if groups.iter().any(is_same_group) {
                 continue;
             }
-            let members = hosts
+            let members = contexts
                 .iter()
-                .filter(|other| Arc::ptr_eq(&other.router, &host.router));
+                .filter(|other| Arc::ptr_eq(&other.router, &context.router));
             groups.push(SysTopics {
-                router: Arc::clone(&host.router),
-                listeners: members.map(|host| Arc::clone(&host.metrics)).collect(),
+                router: Arc::clone(&context.router),
+                listeners: members
+                    .map(|context| Arc::clone(&context.metrics))
+                    .collect(),
             });
         }
         groups
     }
 
     /// Builds the state of each listener. An existing listener keeps its metrics and limiters.
-    pub(super) fn hosts(
+    pub(super) fn contexts(
         &self,
         config: &Config,
         cx: &ComponentContext,
     ) -> Result<Vec<ServerContext<IngressRoutes>>, ComponentError> {
         let rules: Arc<[ParsedAclRule]> = config.acl.clone().into();
-        let mut hosts = Vec::new();
+        let mut contexts = Vec::new();
         for listener in &config.listeners {
             let previous = self.active_listener(&listener.name);
             let previous = previous.as_deref();
@@ -215,7 +216,7 @@ impl ServerState {
             let max_handshakes = config.limits.max_handshakes;
             let same_limit =
                 previous.filter(|previous| previous.limits.max_handshakes == max_handshakes);
-            hosts.push(ServerContext {
+            contexts.push(ServerContext {
                 protocol_limits: server_limits(listener, &config.limits),
                 queue,
                 name: Arc::clone(&listener.name),
@@ -224,7 +225,7 @@ impl ServerState {
                 scope,
                 router: Arc::clone(&group.router),
                 sessions: Arc::clone(&self.sessions),
-                limiter: Arc::clone(&self.gate),
+                limiter: Arc::clone(&self.limiter),
                 acl: Arc::clone(&rules),
                 passwords: passwords(config, listener, previous)?,
                 tls: tls(listener)?,
@@ -248,13 +249,13 @@ impl ServerState {
                 replaced: AtomicBool::new(false),
             });
         }
-        Ok(hosts)
+        Ok(contexts)
     }
 
     fn active_listener(&self, name: &str) -> Option<Arc<ServerContext<IngressRoutes>>> {
         let listeners = self.listeners();
-        let mut hosts = listeners.iter().map(|handle| handle.site.current());
-        hosts.find(|host| *host.name == *name)
+        let mut contexts = listeners.iter().map(|handle| handle.state.current());
+        contexts.find(|context| *context.name == *name)
     }
 
     /// Returns the listener's group, creating it with `metrics` if it is new.
@@ -304,7 +305,7 @@ impl ServerState {
     }
 
     fn groups(&self) -> MutexGuard<'_, HashMap<GroupKey, ListenerGroup>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner)
+        self.groups.lock()
     }
 
     /// Builds the routes that deliver to clients. A route whose sink is already taken keeps running

@@ -13,8 +13,9 @@
 //! keeps up needs only its free allowance, or space for one large message.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use weida_bridge::pressure::{Pressure, PressureLevel};
 
 use crate::router::Message;
@@ -252,7 +253,7 @@ impl PayloadCharge {
         if bytes == 0 {
             return reserve(0).then(PayloadReservation::default);
         }
-        let mut charged = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut charged = self.0.lock();
         if let Some(charge) = charged.upgrade() {
             return reserve(0).then_some(PayloadReservation {
                 _content: Some(charge),

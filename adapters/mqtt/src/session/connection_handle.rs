@@ -134,7 +134,7 @@ impl ConnectionHandle {
 
     /// Asks the driver to close the connection. The first reason wins.
     pub(crate) fn close(&self, close_reason: DisconnectRequest) {
-        let _: Result<(), DisconnectRequest> = self.close_reason.set(close_reason); // keep the first reason
+        let _: Result<(), DisconnectRequest> = self.close_reason.set(close_reason);
         self.session.waker().wake();
     }
 

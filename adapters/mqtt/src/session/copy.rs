@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::JournalToken;
 use super::budget::PayloadReservation;
 use super::journal::CopyKey;
+use super::{ContentRef, Journal};
 use crate::codec::{PacketId, QoS, SubscriptionIds};
 use crate::router::{DeliveryTicket, Message, ShareGroup};
 use crate::store::keys::QueueId;
@@ -51,6 +52,17 @@ impl MessageCopy {
     /// Stops a route from waiting for this copy. See [`DeliveryTicket::into_overdue`].
     pub(crate) fn mark_overdue(&mut self) {
         self.ticket = self.ticket.take().and_then(DeliveryTicket::into_overdue);
+    }
+
+    /// Deletes the copy's row from `journal`, if it has one.
+    pub(crate) fn delete_from(&self, journal: &dyn Journal, pubrec_received: bool) {
+        if let Some(key) = self.key() {
+            let content = match pubrec_received {
+                true => ContentRef::Released,
+                false => ContentRef::Message(Arc::clone(&self.message)),
+            };
+            journal.delete_copy(key, content);
+        }
     }
 
     /// Returns the copy's key in the store, if it is persisted.

@@ -1,8 +1,8 @@
 //! A timer queue for the expiry and will deadlines of offline sessions.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -19,7 +19,7 @@ pub(super) struct Deadlines {
 impl Deadlines {
     /// Schedules a deadline for session `number`.
     pub(super) fn set(&self, at: Instant, number: u64, key: TableKey) {
-        let mut due = self.lock();
+        let mut due = self.due.lock();
         let first = due.first_key_value().is_none_or(|(next, _)| at < next.0);
         due.insert((at, number), key);
         drop(due);
@@ -29,12 +29,12 @@ impl Deadlines {
     }
 
     pub(super) fn clear(&self, at: Instant, number: u64) {
-        self.lock().remove(&(at, number));
+        self.due.lock().remove(&(at, number));
     }
 
     /// Removes and returns a session whose deadline has passed.
     pub(super) fn pop_due(&self, now: Instant) -> Option<(u64, TableKey)> {
-        let mut due = self.lock();
+        let mut due = self.due.lock();
         let first = due.first_entry().filter(|first| first.key().0 <= now)?;
         let ((_, number), key) = first.remove_entry();
         Some((number, key))
@@ -50,7 +50,7 @@ impl Deadlines {
             if let Some(due) = self.pop_due(Instant::now()) {
                 return due;
             }
-            let next = self.lock().first_key_value().map(|((at, _), _)| *at);
+            let next = self.due.lock().first_key_value().map(|((at, _), _)| *at);
             match next {
                 Some(at) => tokio::select! {
                     () = sleep_until(at) => {}
@@ -59,10 +59,6 @@ impl Deadlines {
                 None => self.earlier.notified().await,
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(Instant, u64), TableKey>> {
-        self.due.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,10 +6,11 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, RwLockReadGuard};
 use std::task::{Context, Poll};
 
+use parking_lot::RwLockReadGuard;
 use tokio::time::Instant;
 use weida_bridge::BoxFuture;
 
@@ -431,13 +432,6 @@ impl Persister {
 
     /// Deletes a completed copy.
     pub(crate) fn delete_copy(&self, copy: &MessageCopy, pubrec_received: bool) {
-        if let Some(key) = copy.key() {
-            let content = if pubrec_received {
-                ContentRef::Released
-            } else {
-                ContentRef::Message(Arc::clone(&copy.message))
-            };
-            self.journal.delete_copy(key, content);
-        }
+        copy.delete_from(&*self.journal, pubrec_received);
     }
 }

@@ -5,13 +5,14 @@
 //! restart.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::Journal;
 use super::inbound_qos2::PayloadDigest;
-use super::{Journal, lock};
 use crate::codec::PacketId;
 use crate::store::keys::StoredKey;
 
@@ -62,7 +63,7 @@ impl OrphanedPacketIds {
         let now = Instant::now();
         let surplus = ids.split_off(ids.len().min(MAX_PER_SESSION));
         self.delete_stored(key, surplus);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if !ids.is_empty() {
             state.last_generation += 1;
             let generation = state.last_generation;
@@ -89,7 +90,7 @@ impl OrphanedPacketIds {
 
     /// Removes the identifiers for `key`. The caller becomes responsible for their stored rows.
     pub(super) fn take(&self, key: StoredKey) -> Vec<OrphanedPacketId> {
-        let taken = lock(&self.state).open.remove(&key);
+        let taken = self.state.lock().open.remove(&key);
         taken.map_or_else(Vec::new, |(_, ids)| ids)
     }
 
@@ -124,7 +125,7 @@ mod tests {
             orphans.insert(key(1), ids(1));
             assert_eq!(orphans.take(key(1)), ids(1));
         }
-        assert_eq!(lock(&orphans.state).order.len(), 3);
+        assert_eq!(orphans.state.lock().order.len(), 3);
         orphans.insert(key(2), ids(1));
         tokio::time::advance(TTL).await;
         orphans.insert(key(3), ids(1));

@@ -9,10 +9,11 @@
 //! ```
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::debug;
 use weida_bridge::adapter::ClientSession;
@@ -23,7 +24,7 @@ use super::key::{BuildIdentityHasher, TableKey};
 use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
 use super::{
     AcquireError, ConnectionHandle, DisconnectRequest, Journal, JournalToken, MemoryBudget,
-    OrphanedPacketIds, Session, lock, view,
+    OrphanedPacketIds, Session, view,
 };
 use crate::router::return_to_groups;
 
@@ -156,7 +157,7 @@ impl SessionTable {
     /// authorized again.
     pub(crate) fn notify_reload(&self, acl_changed: bool) {
         for shard in &self.shards {
-            for entry in lock(shard).values() {
+            for entry in shard.lock().values() {
                 if acl_changed {
                     entry.session.mark_acl_changed();
                 }
@@ -436,7 +437,7 @@ impl SessionTable {
         predicate: impl Fn(&ConnectionHandle) -> bool,
     ) {
         for shard in &self.shards {
-            for entry in lock(shard).values() {
+            for entry in shard.lock().values() {
                 if let SessionState::Attached(attached) = &entry.state
                     && predicate(attached)
                 {
@@ -450,7 +451,8 @@ impl SessionTable {
     pub(crate) fn list(&self) -> Vec<ClientSession> {
         let mut all = Vec::with_capacity(self.len());
         for shard in &self.shards {
-            let snapshot: Vec<_> = lock(shard)
+            let snapshot: Vec<_> = shard
+                .lock()
                 .values()
                 .map(|entry| {
                     let attached = match &entry.state {
@@ -476,7 +478,7 @@ impl SessionTable {
         let mut killed = false;
         for shard in &self.shards {
             let _batch = self.journal.atomic_batch();
-            let mut shard = lock(shard);
+            let mut shard = shard.lock();
             let found = shard
                 .iter()
                 .filter(|(_, entry)| entry.session.number() == number);
@@ -508,7 +510,7 @@ impl SessionTable {
         for shard in &self.shards {
             let (mut ended, mut wills) = (Vec::new(), Vec::new());
             let _batch = self.journal.atomic_batch();
-            let mut shard = lock(shard);
+            let mut shard = shard.lock();
             let mut transient = Vec::new();
             for (key, entry) in &mut *shard {
                 let SessionState::Offline(offline) = &mut entry.state else {
@@ -537,7 +539,7 @@ impl SessionTable {
     }
 
     pub(super) fn shard(&self, key: &TableKey) -> MutexGuard<'_, Entries> {
-        lock(&self.shards[key.shard(SHARDS)])
+        self.shards[key.shard(SHARDS)].lock()
     }
 
     /// Counts a new session, unless that exceeds a limit.
@@ -553,7 +555,7 @@ impl SessionTable {
         if principal.is_anonymous() {
             return Ok(());
         }
-        let mut principals = lock(&self.principals);
+        let mut principals = self.principals.lock();
         let sessions = principals.entry(principal).or_default();
         if *sessions >= self.max_per_principal.load(Ordering::Relaxed) {
             self.count.fetch_sub(1, Ordering::Relaxed);
@@ -567,13 +569,13 @@ impl SessionTable {
     fn count_restored(&self, principal: &Principal) {
         self.count.fetch_add(1, Ordering::Relaxed);
         if !principal.is_anonymous() {
-            *lock(&self.principals).entry(principal.clone()).or_default() += 1;
+            *self.principals.lock().entry(principal.clone()).or_default() += 1;
         }
     }
 
     fn uncount(&self, principal: &Principal) {
         self.count.fetch_sub(1, Ordering::Relaxed);
-        let mut principals = lock(&self.principals);
+        let mut principals = self.principals.lock();
         if let Some(sessions) = principals.get_mut(principal) {
             *sessions -= 1;
             if *sessions == 0 {

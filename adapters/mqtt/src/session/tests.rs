@@ -1,9 +1,10 @@
 //! Tests of wills, session expiry and takeovers, in virtual time and without sockets.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use weida_bridge::{Principal, SessionKey, SessionRef};
@@ -37,7 +38,7 @@ impl WillPublisher for WillRecorder {
     fn publish_will(self: Arc<Self>, _: &Arc<ConnectionHandle>, will: Publish) {
         let at = self.1.map_or(0, |start| start.elapsed().as_secs());
         let topic = will.topic.as_str().to_owned();
-        self.0.lock().unwrap().push((at, topic));
+        self.0.lock().push((at, topic));
     }
 
     fn publishes_on_shutdown(&self) -> bool {
@@ -136,7 +137,7 @@ impl Fixture {
 
     /// Returns the times, in seconds, at which wills were published.
     fn published(&self) -> Vec<u64> {
-        let wills = self.wills.0.lock().unwrap();
+        let wills = self.wills.0.lock();
         wills.iter().map(|(at, _)| *at).collect()
     }
 }
@@ -263,7 +264,7 @@ struct RecordingJournal(Mutex<(Option<u32>, u32)>);
 
 impl Journal for RecordingJournal {
     fn save_will(&self, _: crate::store::keys::StoredKey, will: Option<&Will>) -> JournalToken {
-        self.0.lock().unwrap().0 = will.and_then(|will| will.properties.delay_secs);
+        self.0.lock().0 = will.and_then(|will| will.properties.delay_secs);
         JournalToken::COMMITTED
     }
 
@@ -272,7 +273,7 @@ impl Journal for RecordingJournal {
         _: crate::store::keys::StoredKey,
         record: &SessionRecord<'_>,
     ) -> JournalToken {
-        self.0.lock().unwrap().1 = record.expiry_secs;
+        self.0.lock().1 = record.expiry_secs;
         JournalToken::COMMITTED
     }
 }
@@ -294,10 +295,10 @@ async fn refused_reconnect_does_not_cancel_the_will() {
             keep_will_stored: false,
         });
         fixture.advance_to(refused_at).await;
-        assert_eq!(*journal.0.lock().unwrap(), (Some(5), 600));
+        assert_eq!(*journal.0.lock(), (Some(5), 600));
         drop(reconnected);
         if will_published > refused_at {
-            assert_eq!(*journal.0.lock().unwrap(), (Some(17), 47));
+            assert_eq!(*journal.0.lock(), (Some(17), 47));
         }
         fixture.advance_to(59).await;
         assert_eq!(

@@ -78,12 +78,6 @@ impl InboundAliases {
         }
         validated
     }
-
-    /// Returns the advertised Topic Alias Maximum.
-    #[must_use]
-    pub const fn max(&self) -> u16 {
-        self.max
-    }
 }
 
 /// Aliases sent to the peer, with least-recently-used eviction.
@@ -117,12 +111,6 @@ impl OutboundAliases {
             max,
             clock: 0,
         }
-    }
-
-    /// Returns the maximum number of aliases.
-    #[must_use]
-    pub const fn max(&self) -> u16 {
-        self.max
     }
 
     /// Encodes a PUBLISH, using an alias where possible. A failed write records no alias.

@@ -131,7 +131,6 @@ enum Phase {
 /// State of an established connection.
 #[derive(Debug)]
 struct Established {
-    negotiated: NegotiatedParams,
     encoder: Encoder,
     heartbeat: Heartbeat,
     inbound_aliases: InboundAliases,
@@ -195,9 +194,9 @@ impl ClientConnection {
         let before = src.len();
         let skipped = self.skipper.skip(src);
         if src.len() < before
-            && let Phase::Connected(open) = &mut self.phase
+            && let Phase::Connected(established) = &mut self.phase
         {
-            open.heartbeat.on_packet(now);
+            established.heartbeat.on_packet(now);
         }
         if !skipped {
             return Ok(None);
@@ -231,31 +230,27 @@ impl ClientConnection {
     }
 
     fn on_packet(&mut self, packet: Packet, now: Instant) -> Result<ServerEvent, Violation> {
-        let open = match (&mut self.phase, packet) {
-            (Phase::AwaitConnack { .. }, Packet::Connack(connack)) => {
-                return Ok(self.on_connack(connack, now));
-            }
-            (Phase::Connected(open), packet) => {
-                open.heartbeat.on_packet(now);
-                (open, packet)
-            }
-            (Phase::AwaitConnack { .. } | Phase::Closing, other) => {
-                return Err(Violation::BeforeConnect {
-                    packet: other.packet_type(),
-                });
-            }
-        };
-        let (open, packet) = open;
         let packet_type = packet.packet_type();
+        let Phase::Connected(established) = &mut self.phase else {
+            return match (&self.phase, packet) {
+                (Phase::AwaitConnack { .. }, Packet::Connack(connack)) => {
+                    Ok(self.on_connack(connack, now))
+                }
+                _ => Err(Violation::BeforeConnect {
+                    packet: packet_type,
+                }),
+            };
+        };
+        established.heartbeat.on_packet(now);
         Ok(match packet {
-            Packet::Publish(publish) => open.on_publish(publish)?,
+            Packet::Publish(publish) => established.on_publish(publish)?,
             Packet::PubAck(ack) | Packet::PubRec(ack) | Packet::PubComp(ack) => {
                 ServerEvent::Acknowledged(packet_type, ack)
             }
             Packet::PubRel(ack) => ServerEvent::Release(ack.packet_id),
             Packet::Suback(suback) => ServerEvent::Suback(suback),
             Packet::Unsuback(unsuback) => ServerEvent::Unsuback(unsuback),
-            Packet::Pingresp => ServerEvent::Pong(open.heartbeat.on_pingresp(now)),
+            Packet::Pingresp => ServerEvent::Pong(established.heartbeat.on_pingresp(now)),
             Packet::Disconnect(disconnect) => {
                 self.phase = Phase::Closing;
                 ServerEvent::Disconnect(disconnect)
@@ -285,7 +280,6 @@ impl ClientConnection {
             .unwrap_or_default()
             .min(self.limits.topic_aliases);
         self.phase = Phase::Connected(Box::new(Established {
-            negotiated,
             encoder: Encoder {
                 version: negotiated.version,
                 peer_max_packet_bytes: negotiated.max_packet_bytes,
@@ -341,13 +335,14 @@ impl ClientConnection {
         publish: impl Into<PublishRef<'a>>,
         dst: &mut BytesMut,
     ) -> Result<usize, EncodeError> {
-        let Phase::Connected(open) = &mut self.phase else {
+        let Phase::Connected(established) = &mut self.phase else {
             return Err(EncodeError::NotInVersion {
                 packet: PacketType::Publish,
             });
         };
-        open.outbound_aliases
-            .write(&open.encoder, publish.into(), dst)
+        established
+            .outbound_aliases
+            .write(&established.encoder, publish.into(), dst)
     }
 
     /// Encodes any packet other than PUBLISH.
@@ -357,7 +352,7 @@ impl ClientConnection {
     /// On [`EncodeError`], nothing is written.
     pub fn write(&self, packet: &Packet, dst: &mut BytesMut) -> Result<usize, EncodeError> {
         match &self.phase {
-            Phase::Connected(open) => open.encoder.encode(packet, dst),
+            Phase::Connected(established) => established.encoder.encode(packet, dst),
             Phase::AwaitConnack { .. } | Phase::Closing => {
                 Encoder::new(self.requested.version).encode(packet, dst)
             }
@@ -388,8 +383,8 @@ impl ClientConnection {
     }
 
     fn release(&mut self, packet_id: PacketId) {
-        if let Phase::Connected(open) = &mut self.phase {
-            open.quota.release(packet_id);
+        if let Phase::Connected(established) = &mut self.phase {
+            established.quota.release(packet_id);
         }
     }
 
@@ -399,7 +394,7 @@ impl ClientConnection {
         match &mut self.phase {
             Phase::AwaitConnack { deadline } if now >= *deadline => HeartbeatAction::TimedOut,
             Phase::AwaitConnack { deadline } => HeartbeatAction::WaitUntil(Some(*deadline)),
-            Phase::Connected(open) => open.heartbeat.poll(now),
+            Phase::Connected(established) => established.heartbeat.poll(now),
             Phase::Closing => HeartbeatAction::WaitUntil(None),
         }
     }
@@ -416,15 +411,6 @@ impl ClientConnection {
         };
         // A 3.1.1 DISCONNECT always means a normal close, so omit it on errors. [MQTT311 3.14]
         (has_reason_code || is_normal).then(|| Packet::Disconnect(Disconnect::new(reason)))
-    }
-
-    /// Returns the negotiated parameters while connected.
-    #[must_use]
-    pub fn negotiated(&self) -> Option<&NegotiatedParams> {
-        match &self.phase {
-            Phase::Connected(open) => Some(&open.negotiated),
-            Phase::AwaitConnack { .. } | Phase::Closing => None,
-        }
     }
 }
 

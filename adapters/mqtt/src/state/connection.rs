@@ -164,15 +164,6 @@ pub struct AcceptParams {
     pub ordered: bool,
 }
 
-/// A successfully encoded PUBLISH.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SentPublish {
-    /// Its identifier; none at QoS 0.
-    pub packet_id: Option<PacketId>,
-    /// Size of the packet.
-    pub packet_bytes: usize,
-}
-
 /// An error sending a message. The connection's state is unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -225,12 +216,12 @@ impl Connection {
             }
             Phase::AwaitConnect { .. } | Phase::Challenged(_) | Phase::Connected(_) => {}
         }
-        if let Phase::Connected(open) = &mut self.phase
+        if let Phase::Connected(established) = &mut self.phase
             && self.decoder.version() == Some(Version::V311)
         {
             if let Some(skipper) = &mut self.skipper {
                 if !src.is_empty() {
-                    open.keep_alive.on_packet(now);
+                    established.keep_alive.on_packet(now);
                 }
                 if !skipper.skip(src) {
                     return Ok(None);
@@ -275,7 +266,7 @@ impl Connection {
         now: Instant,
         mut on_acked: impl FnMut(PacketId),
     ) -> u32 {
-        let (Phase::Connected(open), None) = (&mut self.phase, &self.skipper) else {
+        let (Phase::Connected(established), None) = (&mut self.phase, &self.skipper) else {
             return 0;
         };
         let mut count = 0u32;
@@ -286,14 +277,14 @@ impl Connection {
             let Some(packet_id) = PacketId::new(u16::from_be_bytes([high, low])) else {
                 break;
             };
-            if open.window.on_puback(packet_id) != AckEffect::Finished {
+            if established.window.on_puback(packet_id) != AckEffect::Finished {
                 break;
             }
             on_acked(packet_id);
             count = count.saturating_add(1);
         }
         if count > 0 {
-            open.keep_alive.on_packet(now);
+            established.keep_alive.on_packet(now);
             src.advance(MIN_PUBACK_BYTES.saturating_mul(count as usize));
         }
         count
@@ -332,9 +323,9 @@ impl Connection {
                     packet: packet_type,
                 })
             }
-            (Phase::Connected(open), packet) => {
-                open.keep_alive.on_packet(now);
-                let event = open.on_packet(packet, &self.limits)?;
+            (Phase::Connected(established), packet) => {
+                established.keep_alive.on_packet(now);
+                let event = established.on_packet(packet, &self.limits)?;
                 if matches!(event, Event::Disconnect(_)) {
                     self.phase = Phase::Closing;
                 }
@@ -398,9 +389,13 @@ impl Connection {
             Phase::Authenticating(peer) | Phase::Challenged(peer) => {
                 ClientParams::refusal(peer.version, valid_reason(reason, PacketType::Connack))
             }
-            Phase::Connected(open) => {
+            Phase::Connected(established) => {
                 let reason = valid_reason(reason, PacketType::Disconnect);
-                let last = open.peer.version.is_v5().then(|| Disconnect::new(reason));
+                let last = established
+                    .peer
+                    .version
+                    .is_v5()
+                    .then(|| Disconnect::new(reason));
                 self.phase = Phase::Closing;
                 return last.map(Packet::Disconnect);
             }
@@ -413,8 +408,8 @@ impl Connection {
     /// Returns the PUBACK for a QoS 1 message and releases its receive quota. 3.1.1 omits the
     /// reason code, so the caller decides whether to acknowledge a rejected message.
     pub fn puback(&mut self, packet_id: PacketId, reason: ReasonCode) -> Packet {
-        if let Phase::Connected(open) = &mut self.phase {
-            open.quota.release(packet_id);
+        if let Phase::Connected(established) = &mut self.phase {
+            established.quota.release(packet_id);
         }
         Packet::PubAck(Ack::new(packet_id, reason))
     }
@@ -422,10 +417,10 @@ impl Connection {
     /// Returns the PUBREC for a QoS 2 message. An error code ends the exchange and releases its
     /// receive quota.
     pub fn pubrec(&mut self, packet_id: PacketId, reason: ReasonCode) -> Packet {
-        if let Phase::Connected(open) = &mut self.phase
+        if let Phase::Connected(established) = &mut self.phase
             && reason.is_error()
         {
-            open.quota.release(packet_id);
+            established.quota.release(packet_id);
         }
         Packet::PubRec(Ack::new(packet_id, reason))
     }
@@ -433,16 +428,12 @@ impl Connection {
     /// Returns the PUBCOMP for a PUBREL and releases its receive quota. An unknown identifier
     /// (`known` is `false`) is not a violation, because it may date from before a restart.
     pub fn pubcomp(&mut self, packet_id: PacketId, known: bool) -> Packet {
-        let reason = match &mut self.phase {
-            Phase::Connected(open) => {
-                open.quota.release(packet_id);
-                open.release_reason(known)
-            }
-            Phase::AwaitConnect { .. }
-            | Phase::Authenticating(_)
-            | Phase::Challenged(_)
-            | Phase::Closing => ReasonCode::Success,
-        };
+        let reason = self
+            .established_mut()
+            .map_or(ReasonCode::Success, |established| {
+                established.quota.release(packet_id);
+                established.release_reason(known)
+            });
         Packet::PubComp(Ack::new(packet_id, reason))
     }
 
@@ -453,19 +444,12 @@ impl Connection {
     ///
     /// Returns [`SendError::WindowFull`] if no quota is left.
     pub fn resume_released(&mut self, packet_id: PacketId) -> Result<(), SendError> {
-        match &mut self.phase {
-            Phase::Connected(open) => Ok(open.window.resume_released(packet_id)?),
-            Phase::AwaitConnect { .. }
-            | Phase::Authenticating(_)
-            | Phase::Challenged(_)
-            | Phase::Closing => Err(SendError::NotConnected),
-        }
+        let established = self.established_mut().ok_or(SendError::NotConnected)?;
+        Ok(established.window.resume_released(packet_id)?)
     }
 
-    /// Encodes a PUBLISH, using topic aliases and respecting the client's Maximum Packet Size.
-    ///
-    /// At QoS 1 and 2 this reserves send quota and assigns a packet identifier, unless the message
-    /// already has one.
+    /// Encodes a PUBLISH, using topic aliases and respecting the client's Maximum Packet Size, and
+    /// returns its size. At QoS 1 and 2 this reserves send quota and the packet identifier.
     ///
     /// # Errors
     ///
@@ -474,38 +458,19 @@ impl Connection {
         &mut self,
         publish: impl Into<PublishRef<'a>>,
         dst: &mut BytesMut,
-    ) -> Result<SentPublish, SendError> {
-        let mut publish = publish.into();
-        let Phase::Connected(open) = &mut self.phase else {
-            return Err(SendError::NotConnected);
-        };
-        let has_packet_id = publish.packet_id.is_some();
-        publish.packet_id = match (publish.qos, publish.packet_id) {
-            (QoS::AtMostOnce, _) => None,
-            (qos, Some(packet_id)) => {
-                open.window.begin_as(packet_id, qos)?;
-                Some(packet_id)
-            }
-            (qos, None) => Some(open.window.begin(open.next_seq, qos)?),
-        };
-        let packet_id = publish.packet_id;
-        match open.write_publish(publish, dst) {
-            Ok(packet_bytes) => {
-                if packet_id.is_some() && !has_packet_id {
-                    open.next_seq = open.next_seq.saturating_add(1);
-                }
-                Ok(SentPublish {
-                    packet_id,
-                    packet_bytes,
-                })
-            }
-            Err(error) => {
-                if let Some(packet_id) = packet_id {
-                    open.window.abandon(packet_id);
-                }
-                Err(error.into())
-            }
+    ) -> Result<usize, SendError> {
+        let publish = publish.into();
+        let established = self.established_mut().ok_or(SendError::NotConnected)?;
+        if let Some(packet_id) = publish.packet_id {
+            established.window.begin(packet_id, publish.qos)?;
         }
+        let written = established
+            .outbound_aliases
+            .write(&established.encoder, publish, dst);
+        if let (Err(_), Some(packet_id)) = (&written, publish.packet_id) {
+            established.window.abandon(packet_id);
+        }
+        Ok(written?)
     }
 
     /// Encodes any packet other than PUBLISH within the client's limits.
@@ -522,7 +487,7 @@ impl Connection {
     pub fn on_timeout(&self, now: Instant) -> Option<Violation> {
         match &self.phase {
             Phase::AwaitConnect { deadline } if now >= *deadline => Some(Violation::ConnectTimeout),
-            Phase::Connected(open) if open.keep_alive.is_expired(now) => {
+            Phase::Connected(established) if established.keep_alive.is_expired(now) => {
                 Some(Violation::KeepAliveTimeout)
             }
             Phase::AwaitConnect { .. }
@@ -538,7 +503,7 @@ impl Connection {
     pub fn next_deadline(&self) -> Option<Instant> {
         match &self.phase {
             Phase::AwaitConnect { deadline } => Some(*deadline),
-            Phase::Connected(open) => open.keep_alive.deadline(),
+            Phase::Connected(established) => established.keep_alive.deadline(),
             Phase::Authenticating(_) | Phase::Challenged(_) | Phase::Closing => None,
         }
     }
@@ -554,7 +519,7 @@ impl Connection {
     pub fn peer(&self) -> Option<&ClientParams> {
         match &self.phase {
             Phase::Authenticating(peer) | Phase::Challenged(peer) => Some(peer),
-            Phase::Connected(open) => Some(&open.peer),
+            Phase::Connected(established) => Some(&established.peer),
             Phase::AwaitConnect { .. } | Phase::Closing => None,
         }
     }
@@ -568,31 +533,15 @@ impl Connection {
     /// Returns the number of outgoing QoS 1 and 2 messages in flight.
     #[must_use]
     pub fn in_flight(&self) -> usize {
-        match &self.phase {
-            Phase::Connected(open) => open.window.in_flight(),
-            Phase::AwaitConnect { .. }
-            | Phase::Authenticating(_)
-            | Phase::Challenged(_)
-            | Phase::Closing => 0,
-        }
-    }
-
-    /// Returns whether [`publish`](Self::publish) would accept a QoS 1 or 2 message now.
-    #[must_use]
-    pub fn window_is_open(&self) -> bool {
-        matches!(&self.phase, Phase::Connected(open) if !open.window.is_full())
+        self.established()
+            .map_or(0, |established| established.window.in_flight())
     }
 
     /// Returns the number of incoming QoS 1 and 2 messages in flight.
     #[must_use]
     pub fn unacknowledged(&self) -> usize {
-        match &self.phase {
-            Phase::Connected(open) => open.quota.open(),
-            Phase::AwaitConnect { .. }
-            | Phase::Authenticating(_)
-            | Phase::Challenged(_)
-            | Phase::Closing => 0,
-        }
+        self.established()
+            .map_or(0, |established| established.quota.open())
     }
 
     /// Returns the name of the current state, for logs and tests.
@@ -600,16 +549,30 @@ impl Connection {
     pub const fn state(&self) -> &'static str {
         match self.phase {
             Phase::AwaitConnect { .. } => "await-connect",
-            Phase::Authenticating(_) => "deciding",
+            Phase::Authenticating(_) => "authenticating",
             Phase::Challenged(_) => "challenged",
             Phase::Connected(_) => "connected",
             Phase::Closing => "closing",
         }
     }
 
+    fn established(&self) -> Option<&Established> {
+        let Phase::Connected(established) = &self.phase else {
+            return None;
+        };
+        Some(established)
+    }
+
+    fn established_mut(&mut self) -> Option<&mut Established> {
+        let Phase::Connected(established) = &mut self.phase else {
+            return None;
+        };
+        Some(established)
+    }
+
     fn encoder(&self) -> Encoder {
         match &self.phase {
-            Phase::Connected(open) => open.encoder,
+            Phase::Connected(established) => established.encoder,
             Phase::Authenticating(peer) | Phase::Challenged(peer) => encoder_for(peer),
             Phase::AwaitConnect { .. } | Phase::Closing => {
                 Encoder::new(self.decoder.reply_version().unwrap_or(Version::V311))

@@ -72,23 +72,12 @@ impl OutboundWindow {
             .expect("1 + (n mod 65535) is between 1 and 65535")
     }
 
-    /// Reserves send quota and a packet identifier for the message with sequence number `seq`.
+    /// Reserves send quota and `packet_id` for a QoS 1 or 2 message.
     ///
     /// # Errors
     ///
     /// Returns [`WindowFull`] if no quota is left or an older message still uses the identifier.
-    pub fn begin(&mut self, seq: u64, qos: QoS) -> Result<PacketId, WindowFull> {
-        let packet_id = Self::packet_id(seq);
-        self.begin_as(packet_id, qos)?;
-        Ok(packet_id)
-    }
-
-    /// Like [`begin`](Self::begin), for a message that already has an identifier.
-    ///
-    /// # Errors
-    ///
-    /// See [`begin`](Self::begin).
-    pub fn begin_as(&mut self, packet_id: PacketId, qos: QoS) -> Result<(), WindowFull> {
+    pub fn begin(&mut self, packet_id: PacketId, qos: QoS) -> Result<(), WindowFull> {
         let stage = match qos {
             QoS::ExactlyOnce => Stage::AwaitPubrec,
             QoS::AtMostOnce | QoS::AtLeastOnce => Stage::AwaitPuback,
@@ -153,12 +142,6 @@ impl OutboundWindow {
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.open.len()
-    }
-
-    /// Returns whether no further QoS 1 or 2 message may be sent.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.open.len() >= usize::from(self.window)
     }
 
     fn finish(&mut self, packet_id: PacketId, expected: Stage) -> AckEffect {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use super::keepalive::negotiate;
 use super::{Event, ZeroKeepAlive};
 use crate::codec::{
-    Auth, Connack, ConnackProperties, Connect, Publish, QoS, ReasonCode, SubscribeProperties,
-    Subscription, TopicName, Utf8Bytes, Version, Violation,
+    Auth, Connack, ConnackProperties, Connect, Publish, QoS, ReasonCode, Subscription, TopicName,
+    Utf8Bytes, Version, Violation,
 };
 
 /// The limits and features that a listener advertises and enforces on each connection.
@@ -25,12 +25,6 @@ pub struct ServerLimits {
     pub max_qos: QoS,
     /// Retain Available. Default true.
     pub retain_available: bool,
-    /// Wildcard Subscription Available. Default true.
-    pub wildcard_subscriptions: bool,
-    /// Subscription Identifier Available. Default true.
-    pub subscription_ids: bool,
-    /// Shared Subscription Available. Default true.
-    pub shared_subscriptions: bool,
     /// Longest Keep Alive. Default 1200 s.
     pub keep_alive_max_secs: u16,
     /// Handling of a Keep Alive of 0. Default `Replace`.
@@ -62,9 +56,6 @@ impl Default for ServerLimits {
             topic_alias_maximum: 16,
             max_qos: QoS::ExactlyOnce,
             retain_available: true,
-            wildcard_subscriptions: true,
-            subscription_ids: true,
-            shared_subscriptions: true,
             keep_alive_max_secs: 1200,
             keep_alive_zero: ZeroKeepAlive::Replace,
             idle_max: Duration::from_secs(3600),
@@ -124,14 +115,9 @@ impl ServerLimits {
         if properties.is_empty() {
             return Ok(());
         }
-        let packet_id = publish.packet_id;
         let (got, max) = (properties.wire_bytes(), self.max_user_property_bytes);
         if got > max {
-            return Err(Violation::UserPropertyQuota {
-                got,
-                max,
-                packet_id,
-            });
+            return Err(Violation::UserPropertyQuota { got, max });
         }
         Ok(())
     }
@@ -144,7 +130,6 @@ impl ServerLimits {
                 got,
                 max,
                 unit: "bytes",
-                packet_id: None,
             });
         }
         let (got, max) = (topic.levels(), self.max_topic_levels);
@@ -153,51 +138,30 @@ impl ServerLimits {
                 got,
                 max,
                 unit: "levels",
-                packet_id: None,
             });
         }
         Ok(())
     }
 
-    /// Returns the SUBACK error code if the subscription exceeds a limit or uses a disabled
-    /// feature. ACL rules are checked elsewhere.
+    /// Returns the SUBACK error code if the filter is invalid or exceeds a limit. ACL rules are
+    /// checked elsewhere.
     #[must_use]
-    pub fn subscription_error(
-        &self,
-        subscription: &Subscription,
-        properties: &SubscribeProperties,
-    ) -> Option<ReasonCode> {
-        let Ok(filter) = &subscription.filter else {
-            return Some(ReasonCode::TopicFilterInvalid);
-        };
-        if filter.pattern().len() > self.max_topic_bytes || filter.levels() > self.max_topic_levels
-        {
-            return Some(ReasonCode::TopicFilterInvalid);
-        }
-        if filter.is_shared() && !self.shared_subscriptions {
-            return Some(ReasonCode::SharedSubscriptionsNotSupported);
-        }
-        if properties.subscription_id.is_some() && !self.subscription_ids {
-            return Some(ReasonCode::SubscriptionIdentifiersNotSupported);
-        }
-        if filter.has_wildcard() && !self.wildcard_subscriptions {
-            return Some(ReasonCode::WildcardSubscriptionsNotSupported);
-        }
-        None
+    pub fn subscription_error(&self, subscription: &Subscription) -> Option<ReasonCode> {
+        let is_valid = subscription.filter.as_ref().is_ok_and(|filter| {
+            filter.pattern().len() <= self.max_topic_bytes
+                && filter.levels() <= self.max_topic_levels
+        });
+        (!is_valid).then_some(ReasonCode::TopicFilterInvalid)
     }
 
     /// Returns the CONNACK properties that advertise the limits, omitting default values.
     pub(super) fn connack_properties(&self, peer: &ClientParams) -> ConnackProperties {
-        let off = |available: bool| (!available).then_some(false);
         ConnackProperties {
             receive_maximum: Some(self.receive_maximum),
             maximum_qos: (self.max_qos != QoS::ExactlyOnce).then_some(self.max_qos),
-            retain_available: off(self.retain_available),
+            retain_available: (!self.retain_available).then_some(false),
             maximum_packet_bytes: Some(self.max_packet_bytes),
             topic_alias_maximum: (self.topic_alias_maximum > 0).then_some(self.topic_alias_maximum),
-            wildcard_subscription_available: off(self.wildcard_subscriptions),
-            subscription_id_available: off(self.subscription_ids),
-            shared_subscription_available: off(self.shared_subscriptions),
             server_keep_alive_secs: peer.server_keep_alive_secs,
             ..ConnackProperties::default()
         }

@@ -21,7 +21,7 @@ mod outbox;
 
 pub use self::alias::{InboundAliases, OutboundAliases};
 pub use self::client::{ClientConnection, ClientLimits, NegotiatedParams, ServerEvent};
-pub use self::connection::{AcceptParams, Connection, Event, SendError, SentPublish};
+pub use self::connection::{AcceptParams, Connection, Event, SendError};
 pub use self::heartbeat::{Heartbeat, HeartbeatAction};
 pub use self::inflight::{AckEffect, InboundQuota, OutboundWindow, QuotaCheck, WindowFull};
 pub use self::keepalive::{KeepAlive, ZeroKeepAlive};

@@ -3,6 +3,8 @@
 
 use std::collections::VecDeque;
 
+use smart_default::SmartDefault;
+
 use crate::codec::{PacketId, Publish, QoS, ReasonCode};
 
 /// Number of packet identifiers for messages. Higher ones are reserved for [`request_id`].
@@ -42,7 +44,7 @@ pub fn request_id(nth: u32) -> PacketId {
 ///
 /// At most the server's Receive Maximum is in flight, and at most 65 279 messages are stored. A
 /// message that is never acknowledged blocks the later message that needs its identifier.
-#[derive(Debug)]
+#[derive(Debug, SmartDefault)]
 pub struct Outbox<T> {
     /// Entry `n` has sequence number `first + n`. Finished entries are `None` until they reach the
     /// front.
@@ -102,7 +104,7 @@ pub struct UnfinishedMessage<'a, T> {
     pub item: &'a mut T,
 }
 
-/// How the next connection treats an [`UnfinishedMessage`] message.
+/// How the next connection treats an [`UnfinishedMessage`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resend {
     /// Send it, unless it is already held.
@@ -122,21 +124,6 @@ pub enum OutboxAck<T> {
     Release,
     /// No message with this identifier expects this packet.
     Unknown,
-}
-
-impl<T> Default for Outbox<T> {
-    fn default() -> Self {
-        Self {
-            entries: VecDeque::new(),
-            first: 0,
-            first_new_seq: 0,
-            next: 0,
-            on_wire: 0,
-            window: 0,
-            unheld: VecDeque::new(),
-            last_finished: None,
-        }
-    }
 }
 
 impl<T> Outbox<T> {
@@ -193,15 +180,9 @@ impl<T> Outbox<T> {
         true
     }
 
-    /// Returns whether [`room`](Self::room) is not zero.
-    #[must_use]
-    pub fn has_room(&self) -> bool {
-        self.room() > 0
-    }
-
     /// Returns how many more messages fit into the window.
     #[must_use]
-    pub fn room(&self) -> usize {
+    pub fn free_slots(&self) -> usize {
         let waiting = self.entries.len().saturating_sub(self.next);
         let used = self
             .on_wire
@@ -329,7 +310,7 @@ impl<T> Outbox<T> {
             .collect()
     }
 
-    /// Appends a QoS 1 or 2 message. Check [`has_room`](Self::has_room) first.
+    /// Appends a QoS 1 or 2 message. Check [`free_slots`](Self::free_slots) first.
     pub fn push(&mut self, publish: Publish, item: T) {
         self.entries.push_back(Some(Entry {
             publish,

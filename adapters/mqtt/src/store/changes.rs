@@ -148,7 +148,7 @@ pub(super) enum BatchFilter {
     /// Deletions only.
     Deletions,
     /// No changes. The batch only probes the store.
-    Nothing,
+    Probe,
 }
 
 /// All uncommitted changes.
@@ -308,7 +308,7 @@ impl PendingChanges {
     pub(super) fn take_batch(&mut self, filter: BatchFilter) -> Arc<Changes> {
         let changes = match filter {
             BatchFilter::All => std::mem::take(&mut self.collecting),
-            BatchFilter::Nothing => Changes::new(),
+            BatchFilter::Probe => Changes::new(),
             BatchFilter::Metadata | BatchFilter::Sessions | BatchFilter::Deletions => {
                 let select = |(row, entry): (&RowId, &PendingChange)| {
                     self.is_selected(filter, row, entry).then(|| row.clone())
@@ -345,7 +345,7 @@ impl PendingChanges {
                     is_table(Table::Session) || is_table(Table::Filter) || is_table(Table::Will)
                 }
                 BatchFilter::Sessions => is_table(Table::Session) && !entry.tokens.is_empty(),
-                BatchFilter::All | BatchFilter::Deletions | BatchFilter::Nothing => false,
+                BatchFilter::All | BatchFilter::Deletions | BatchFilter::Probe => false,
             },
         }
     }

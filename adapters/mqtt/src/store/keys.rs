@@ -85,12 +85,6 @@ impl Table {
         KeyRange::prefix(vec![self as u8])
     }
 
-    /// Returns the key range of one session, for tables that are keyed by session.
-    #[must_use]
-    pub fn of(self, session: StoredKey) -> KeyRange {
-        KeyRange::prefix(self.key(&[&session.0]))
-    }
-
     fn key(self, parts: &[&[u8]]) -> Bytes {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         let mut key = BytesMut::with_capacity(length + 1);
@@ -159,12 +153,6 @@ pub fn retained(group: &str, topic: &[u8]) -> Bytes {
 
 /// Maximum number of topic bytes in a key.
 const TOPIC_BYTES: usize = 960;
-
-/// Returns the key range of a listener group's retained messages.
-#[must_use]
-pub fn retained_of(group: &str) -> KeyRange {
-    KeyRange::prefix(retained(group, b""))
-}
 
 /// Returns the key of the listeners' heartbeat row.
 #[must_use]

@@ -4,10 +4,11 @@
 //! again, after its predecessor has written its last changes.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -51,7 +52,7 @@ impl StoreLease {
         // All components are built before the first one runs, so the rest has no owner.
         if !self.registry.has_started.swap(true, Ordering::Relaxed) {
             let initial = self.registry.initial.get();
-            let sessions = initial.map_or(0, |initial| lock(initial).loaded.brokers.len());
+            let sessions = initial.map_or(0, |initial| initial.lock().loaded.brokers.len());
             if sessions > 0 {
                 warn!(
                     code = "MQT006",
@@ -125,7 +126,7 @@ async fn lease<T>(
         .await
         .map_err(unreadable)?;
     let (is_first, semaphore) = {
-        let mut owners = lock(&registry.owners);
+        let mut owners = registry.owners.lock();
         let is_first = !owners.contains_key(&owner);
         let semaphore = owners
             .entry(owner)
@@ -137,7 +138,7 @@ async fn lease<T>(
         return Err(ComponentError::new(message).with_help("wait a few seconds, and reload again"));
     };
     let taken = match is_first {
-        true => take(&mut lock(initial)),
+        true => take(&mut initial.lock()),
         false => take(
             &mut Box::pin(LoadedStore::reread(Arc::clone(store)))
                 .await
@@ -151,8 +152,4 @@ async fn lease<T>(
             _permit: permit,
         },
     )))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -23,7 +23,7 @@ use super::rows::{
 };
 use super::writer::StoreWriter;
 use crate::codec::{PacketId, Publish, QoS, SubscriptionId};
-use crate::router::{ContentLocation as Place, Message};
+use crate::router::{ContentLocation, Message};
 use crate::session::{
     BacklogEntry, ContentRef, Journal, MessageCopy, OrphanedPacketId, PayloadDigest, StoredCopy,
 };
@@ -84,7 +84,7 @@ impl StoredSession {
         }
         for (entry, pubrec_received) in &self.copies {
             match entry {
-                BacklogEntry::InMemory(copy) => delete_copy(journal, copy, *pubrec_received),
+                BacklogEntry::InMemory(copy) => copy.delete_from(journal, *pubrec_received),
                 BacklogEntry::Stored(copy) => {
                     let key = (QueueId::Session(self.key), copy.seq);
                     journal.delete_copy(key, ContentRef::Stored(copy.content));
@@ -93,18 +93,6 @@ impl StoredSession {
         }
         journal.save_will(self.key, None);
         journal.delete_session(self.key);
-    }
-}
-
-/// Deletes a copy from the store.
-pub(crate) fn delete_copy(journal: &dyn Journal, copy: &MessageCopy, pubrec_received: bool) {
-    if let Some(key) = copy.key() {
-        let content = if pubrec_received {
-            ContentRef::Released
-        } else {
-            ContentRef::Message(Arc::clone(&copy.message))
-        };
-        journal.delete_copy(key, content);
     }
 }
 
@@ -314,7 +302,7 @@ impl StoreScanner<'_> {
         while let Some(rows) = self.page::<MessageRow<'static>>(&mut range).await? {
             for (key, row) in rows {
                 if let Some(id) = keys::number_of(&key)
-                    && let Some(message) = decode_message(row, clock, Place::Shared(id))
+                    && let Some(message) = decode_message(row, clock, ContentLocation::Shared(id))
                 {
                     let shared = SharedBody {
                         cost: message.cost(),
@@ -336,7 +324,7 @@ impl StoreScanner<'_> {
         for (key, mut row) in self.table::<MessageRow<'static>>(Table::Retained).await? {
             let publisher = row.publisher.take();
             if let Some(group) = keys::owner_of(&key)
-                && let Some(message) = decode_message(row, clock, Place::Inline)
+                && let Some(message) = decode_message(row, clock, ContentLocation::Inline)
             {
                 let retained: &mut Vec<_> = retained.entry(group.0).or_default();
                 retained.push((message, publisher));
@@ -404,10 +392,12 @@ impl CopyLoader<'_> {
         let in_memory = table == Table::Group || pubrec_received || sent || share.is_some();
         let message = match row.body {
             QueueBody::Released => Arc::clone(&self.placeholder),
-            QueueBody::Own(row) => match decode_message(*row, self.clock, Place::Inline) {
-                Some(message) => message,
-                None => return Ok(false),
-            },
+            QueueBody::Own(row) => {
+                match decode_message(*row, self.clock, ContentLocation::Inline) {
+                    Some(message) => message,
+                    None => return Ok(false),
+                }
+            }
             QueueBody::Shared(id) => {
                 let Some(shared) = self.contents.get_mut(&id) else {
                     return Ok(false);
@@ -417,7 +407,7 @@ impl CopyLoader<'_> {
                     let copy = StoredCopy {
                         seq,
                         cost: shared.cost,
-                        content: Place::Shared(id),
+                        content: ContentLocation::Shared(id),
                         expires_at: shared.expires_at,
                     };
                     session.copies.push((BacklogEntry::Stored(copy), false));
@@ -447,7 +437,7 @@ impl CopyLoader<'_> {
             let copy = StoredCopy {
                 seq,
                 cost: message.cost(),
-                content: Place::Inline,
+                content: ContentLocation::Inline,
                 expires_at: message.expires_at(),
             };
             session.copies.push((BacklogEntry::Stored(copy), false));

@@ -4,8 +4,7 @@
 //! | --- | --- |
 //! | [`keys`] | Row keys |
 //! | [`rows`] | Row values |
-//! | `journal` | Maps session changes to rows |
-//! | `writer`, `changes`, `batch` | Group commit, which skips changes that became obsolete |
+//! | `writer`, `changes`, `batch` | Writes session changes with group commit |
 //! | `commit_tracker` | Wakes tasks when their changes are committed |
 //! | `load` | Reads the store at startup |
 //! | `lease` | Assigns the loaded state to components |
@@ -18,7 +17,6 @@ mod brokers;
 mod changes;
 mod clock;
 mod commit_tracker;
-mod journal;
 pub mod keys;
 mod lease;
 mod load;
@@ -29,5 +27,5 @@ mod writer;
 pub(crate) use batch::BodyRefCounts;
 pub(crate) use brokers::{BrokerRows, StoredBroker};
 pub(crate) use lease::{StoreLease, lease_broker, lease_listeners};
-pub(crate) use load::{LoadedState, StoredRetained, StoredSession, delete_copy, group_hash};
+pub(crate) use load::{LoadedState, StoredRetained, StoredSession, group_hash};
 pub(crate) use writer::StoreWriter;

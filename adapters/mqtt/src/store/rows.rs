@@ -13,8 +13,8 @@ use weida_bridge::StoreError;
 use weida_bridge::store::record;
 
 use crate::codec::{
-    MessageProperties, Publish, PublishProperties, QoS, RetainHandling, SubscribeOptions,
-    SubscriptionId, TopicName, UserProperties, Utf8Bytes,
+    MessageProperties, Publish, PublishProperties, QoS, SubscribeOptions, SubscriptionId,
+    TopicName, UserProperties, Utf8Bytes, Version,
 };
 
 /// Format version of all rows.
@@ -100,10 +100,7 @@ impl FilterRow {
     pub fn new(filter: &str, options: SubscribeOptions, id: Option<SubscriptionId>) -> Self {
         Self {
             filter: filter.to_owned(),
-            options: options.max_qos.bits()
-                | u8::from(options.no_local) << 2
-                | u8::from(options.retain_as_published) << 3
-                | (options.retain_handling as u8) << 4,
+            options: options.to_byte(),
             id: id.map(SubscriptionId::get),
             outlived: Vec::new(),
             removed: false,
@@ -114,17 +111,7 @@ impl FilterRow {
     /// Returns the options, or `None` if they are invalid.
     #[must_use]
     pub fn options(&self) -> Option<SubscribeOptions> {
-        Some(SubscribeOptions {
-            max_qos: QoS::from_bits(self.options & 0b11)?,
-            no_local: self.options & 0b100 != 0,
-            retain_as_published: self.options & 0b1000 != 0,
-            retain_handling: match self.options >> 4 {
-                0 => RetainHandling::Send,
-                1 => RetainHandling::SendIfNew,
-                2 => RetainHandling::DoNotSend,
-                _ => return None,
-            },
-        })
+        SubscribeOptions::from_byte(self.options, Version::V5).ok()
     }
 }
 

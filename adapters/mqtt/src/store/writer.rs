@@ -7,12 +7,14 @@
 //! out in the meantime. A full store first gets the deletions and the rows that clients need in
 //! order to connect and drain their queues.
 
+mod journal;
+
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::task::{Context, Poll};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -22,15 +24,13 @@ use weida_bridge::store::Batch;
 use weida_bridge::{Store, StoreError};
 
 use super::batch::{BodyRefCounts, RowBatch};
-use super::changes::{BatchFilter, Changes, PendingChanges, QueuedCopy, Tokens};
+use super::changes::{BatchFilter, Changes, PendingChanges, Tokens};
 use super::clock::StoreClock;
 use super::commit_tracker::PendingWakers;
 use super::keys;
 use super::rows::{HeartbeatRow, millis, seal};
-use crate::codec::QoS;
 use crate::metrics::StoreMetrics;
-use crate::router::Message;
-use crate::session::{ContentRef, CopyKey, JournalToken, MessageCopy, StoreHealth};
+use crate::session::JournalToken;
 
 /// Delay for changes that may soon be obsolete or that nothing waits for.
 const LAZY_WRITE_DELAY: Duration = Duration::from_millis(4);
@@ -53,11 +53,12 @@ pub(crate) struct StoreWriter {
     store: Arc<dyn Store>,
     state: Mutex<State>,
     /// Read-locked by atomic batches, so that their changes are written together.
-    pub(super) batch_lock: RwLock<()>,
+    batch_lock: RwLock<()>,
     work: Notify,
     clock: StoreClock,
     /// Key of the heartbeat row.
     heartbeat_key: Bytes,
+    /// 0: healthy, 1: full, 2: failing.
     health: AtomicU8,
     metrics: Option<StoreMetrics>,
 }
@@ -118,14 +119,6 @@ impl StoreWriter {
         }
     }
 
-    pub(super) const fn clock(&self) -> &StoreClock {
-        &self.clock
-    }
-
-    pub(super) const fn store(&self) -> &Arc<dyn Store> {
-        &self.store
-    }
-
     /// Converts a stored timestamp to an `Instant`, clamped to the start of the process.
     pub(crate) fn to_instant(&self, millis: u64) -> Instant {
         self.clock.instant(millis)
@@ -140,7 +133,7 @@ impl StoreWriter {
         is_new: bool,
     ) -> JournalToken {
         let mut wakers = PendingWakers::default();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let commits = &mut state.pending.commits;
         let token = match awaited_by {
             AwaitedBy::None => JournalToken::COMMITTED,
@@ -153,58 +146,10 @@ impl StoreWriter {
         token
     }
 
-    /// Stores a queued copy. If the client is `online`, the write may be delayed briefly.
-    pub(super) fn queue_copy(
-        &self,
-        to: CopyKey,
-        copy: &MessageCopy,
-        from: Option<CopyKey>,
-        online: bool,
-    ) -> JournalToken {
-        let queued = QueuedCopy {
-            message: Arc::clone(&copy.message),
-            qos: copy.qos,
-            retain: copy.retain,
-            subscription_ids: copy.subscription_ids.clone(),
-            share: copy.share.as_ref().map(|share| share.store_key()),
-            from: None,
-        };
-        let mut state = self.state();
-        let token = JournalToken::message(state.pending.commits.messages.next());
-        state.pending.queue_copy(to, queued, from, token);
-        // QoS 2 copies are sent only after the commit, so a delay gains nothing.
-        let lazy = online && copy.qos == QoS::AtLeastOnce;
-        self.schedule(state, lazy, PendingWakers::default());
-        token
-    }
-
-    /// Records PUBREC for a QoS 2 copy. PUBREL waits for the token; the publisher stops waiting.
-    pub(super) fn record_pubrec(&self, key: CopyKey, message: &Arc<Message>) -> JournalToken {
-        let mut wakers = PendingWakers::default();
-        let mut state = self.state();
-        let token = JournalToken::session(state.pending.commits.sessions.next());
-        state
-            .pending
-            .record_pubrec(key, message, token, &mut wakers);
-        self.schedule(state, false, wakers);
-        token
-    }
-
-    /// Deletes a copy that was acknowledged, expired or dropped.
-    pub(super) fn finish_copy(&self, key: CopyKey, content: ContentRef) {
-        let mut wakers = PendingWakers::default();
-        let mut state = self.state();
-        if state.pending.finish(key, content, &mut wakers) {
-            return self.schedule(state, true, wakers);
-        }
-        drop(state);
-        wakers.wake();
-    }
-
     /// Shortens the heartbeat interval as needed for a session with this expiry.
-    pub(super) fn adjust_heartbeat(&self, expiry: Duration) {
+    fn adjust_heartbeat(&self, expiry: Duration) {
         let heartbeat_interval = (expiry / 4).clamp(HEARTBEAT_RANGE.0, HEARTBEAT_RANGE.1);
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if heartbeat_interval < state.heartbeat_interval {
             state.heartbeat_interval = heartbeat_interval;
             drop(state);
@@ -227,50 +172,6 @@ impl StoreWriter {
         }
     }
 
-    pub(super) fn health(&self) -> StoreHealth {
-        match self.health.load(Ordering::Relaxed) {
-            0 => StoreHealth::Healthy,
-            1 => StoreHealth::Full,
-            _ => StoreHealth::Failing,
-        }
-    }
-
-    pub(super) fn is_committed(&self, token: JournalToken) -> bool {
-        let state = self.state();
-        let commits = &state.pending.commits;
-        commits.messages.is_committed(token.messages)
-            && commits.sessions.is_committed(token.sessions)
-    }
-
-    /// Polls whether `token` is committed.
-    pub(super) fn poll(
-        &self,
-        token: JournalToken,
-        waiter: u64,
-        registered: &mut JournalToken,
-        cx: &Context<'_>,
-    ) -> Poll<()> {
-        let mut state = self.state();
-        let commits = &mut state.pending.commits;
-        let messages = &mut commits.messages;
-        if messages
-            .poll(token.messages, waiter, &mut registered.messages, cx)
-            .is_pending()
-        {
-            return Poll::Pending;
-        }
-        let sessions = &mut commits.sessions;
-        sessions.poll(token.sessions, waiter, &mut registered.sessions, cx)
-    }
-
-    /// Removes a waiter's wakers.
-    pub(super) fn remove_waiter(&self, waiter: u64, registered: JournalToken) {
-        let mut state = self.state();
-        let commits = &mut state.pending.commits;
-        commits.messages.remove_waiter(registered.messages, waiter);
-        commits.sessions.remove_waiter(registered.sessions, waiter);
-    }
-
     /// Writes batches until `stop` is cancelled, then flushes the remaining changes.
     ///
     /// # Errors
@@ -286,10 +187,10 @@ impl StoreWriter {
         stop: CancellationToken,
     ) -> Result<(), StoreError> {
         loop {
-            let (due, heartbeat_interval) = self.next_deadlines();
+            let (due, heartbeat_at) = self.next_deadlines();
             tokio::select! {
                 biased;
-                () = sleep_until(due.unwrap_or(heartbeat_interval)) => {}
+                () = sleep_until(due.unwrap_or(heartbeat_at)) => {}
                 () = self.work.notified() => continue,
                 () = stop.cancelled() => {
                     if due.is_none() {
@@ -305,7 +206,7 @@ impl StoreWriter {
 
     /// Returns when the next batch and the next heartbeat are due.
     fn next_deadlines(&self) -> (Option<Instant>, Instant) {
-        let state = self.state();
+        let state = self.state.lock();
         (state.due, state.written_at + state.heartbeat_interval)
     }
 
@@ -329,7 +230,7 @@ impl StoreWriter {
             let probed = if full {
                 self.make_room(bodies).await
             } else {
-                self.write(BatchFilter::Nothing, bodies).await
+                self.write(BatchFilter::Probe, bodies).await
             };
             let written = match probed {
                 Ok(any) if any || !full || retries % FULL_RETRY_INTERVAL == 0 => {
@@ -372,7 +273,7 @@ impl StoreWriter {
     ) -> Result<bool, StoreError> {
         let (changes, heartbeat_due) = self.take_batch(filter);
         let any = !changes.is_empty();
-        if !any && !heartbeat_due && filter != BatchFilter::Nothing {
+        if !any && !heartbeat_due && filter != BatchFilter::Probe {
             return Ok(false);
         }
         let (mut batch, deltas) = RowBatch::new(&changes, bodies, &self.clock);
@@ -380,14 +281,15 @@ impl StoreWriter {
         let heartbeat = HeartbeatRow {
             at: self.clock.millis(Instant::now()),
             wall: Some(millis(SystemTime::now())),
-            beat: u64::try_from(self.state().heartbeat_interval.as_millis()).unwrap_or(u64::MAX),
+            beat: u64::try_from(self.state.lock().heartbeat_interval.as_millis())
+                .unwrap_or(u64::MAX),
         };
         let value = seal(&key, &heartbeat);
         batch.put(key, value);
         let (started, rows) = (Instant::now(), batch.len());
         let written = write(&*self.store, batch.into_batch()).await;
         let mut wakers = PendingWakers::default();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match &written {
             Ok(()) => {
                 if let Some(metrics) = &self.metrics {
@@ -413,18 +315,11 @@ impl StoreWriter {
 
     /// Takes the changes for a batch, and returns whether a heartbeat is due.
     fn take_batch(&self, filter: BatchFilter) -> (Arc<Changes>, bool) {
-        let _exclusive = self
-            .batch_lock
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
-        let mut state = self.state();
+        let _exclusive = self.batch_lock.write();
+        let mut state = self.state.lock();
         state.due = None;
         let heartbeat_due = state.written_at.elapsed() >= state.heartbeat_interval;
         (state.pending.take_batch(filter), heartbeat_due)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -80,7 +80,7 @@ fn lengths_are_minimal_and_at_most_four_bytes() {
         let decode_one = |bytes: &[u8]| decode(Role::Server, V5, bytes);
         check(
             [decode_one(&good), decode_one(&hex(bad))],
-            "mqtt_3_5_01",
+            "varint",
             MALFORMED,
         );
     }
@@ -90,28 +90,28 @@ fn lengths_are_minimal_and_at_most_four_bytes() {
         V5,
         PUBLISH0,
         (0x30, "0001'a' 80 00 'x'"),
-        "mqtt_3_5_01",
+        "varint",
         MALFORMED,
     );
     assert_rejected(
         V5,
         (0x30, "0001'a' 02 01 00"),
         (0x30, "0001'a' 03 81 00 00"),
-        "mqtt_3_5_01",
+        "varint",
         MALFORMED,
     );
     assert_rejected(
         V5,
         (0x82, "0001 02 0b 01 0001'a' 01"),
         (0x82, "0001 03 0b 81 00 0001'a' 01"),
-        "mqtt_3_5_01",
+        "varint",
         MALFORMED,
     );
     assert_rejected(
         V5,
         (0x82, "0001 05 0b ff ff ff 7f 0001'a' 01"),
         (0x82, "0001 06 0b ff ff ff ff 01 0001'a' 01"),
-        "mqtt_3_5_01",
+        "varint",
         MALFORMED,
     );
 }
@@ -138,7 +138,7 @@ fn oversized_length_is_rejected_before_the_body() {
             }
         );
         assert_eq!(violation.reason_code(), ReasonCode::PacketTooLarge);
-        assert_eq!(violation.rule(), "mqtt_3_5_02");
+        assert_eq!(violation.rule(), "packet_too_large");
     }
 }
 
@@ -167,13 +167,13 @@ fn invalid_fixed_header_flags_are_malformed() {
         assert_connect_rejected(
             CONNECT5,
             (0x10 | bits, CONNECT5.1),
-            "mqtt_3_5_03",
+            "reserved_flags",
             MALFORMED,
         );
         assert_connect_rejected(
             CONNECT4,
             (0x10 | bits, CONNECT4.1),
-            "mqtt_3_5_03",
+            "reserved_flags",
             MALFORMED,
         );
         for version in [V311, V5] {
@@ -188,7 +188,7 @@ fn invalid_fixed_header_flags_are_malformed() {
                     version,
                     (first, body),
                     (first | bits, body),
-                    "mqtt_3_5_03",
+                    "reserved_flags",
                     MALFORMED,
                 );
             }
@@ -197,7 +197,7 @@ fn invalid_fixed_header_flags_are_malformed() {
             V5,
             (0xf0, "18 04 15 0001'm'"),
             (0xf0 | bits, "18 04 15 0001'm'"),
-            "mqtt_3_5_03",
+            "reserved_flags",
             MALFORMED,
         );
         if bits != 2 {
@@ -210,43 +210,49 @@ fn invalid_fixed_header_flags_are_malformed() {
                     V5,
                     (first | 2, body),
                     (first | bits, body),
-                    "mqtt_3_5_03",
+                    "reserved_flags",
                     MALFORMED,
                 );
             }
         }
     }
-    assert_rejected(V5, (0x62, "0001"), (0x60, "0001"), "mqtt_3_5_03", MALFORMED);
+    assert_rejected(
+        V5,
+        (0x62, "0001"),
+        (0x60, "0001"),
+        "reserved_flags",
+        MALFORMED,
+    );
     assert_rejected(
         V5,
         SUBSCRIBE5,
         (0x80, SUBSCRIBE5.1),
-        "mqtt_3_5_03",
+        "reserved_flags",
         MALFORMED,
     );
     assert_rejected(
         V311,
         (0x82, "0001 0001'a' 01"),
         (0x80, "0001 0001'a' 01"),
-        "mqtt_3_5_03",
+        "reserved_flags",
         MALFORMED,
     );
     assert_client_rejects(
         V5,
         (0x20, "00 00 00"),
         (0x21, "00 00 00"),
-        "mqtt_3_5_03",
+        "reserved_flags",
         MALFORMED,
     );
 }
 
 #[test]
 fn packet_type_0_and_auth_in_3_1_1_are_malformed() {
-    assert_rejected(V5, (0xc0, ""), (0x00, ""), "mqtt_3_5_04", MALFORMED);
-    assert_rejected(V311, (0xc0, ""), (0x00, ""), "mqtt_3_5_04", MALFORMED);
+    assert_rejected(V5, (0xc0, ""), (0x00, ""), "packet_type", MALFORMED);
+    assert_rejected(V311, (0xc0, ""), (0x00, ""), "packet_type", MALFORMED);
     let good = decode(Role::Server, V5, &packet(0xf0, "18 04 15 0001'm'"));
     let bad = decode(Role::Server, V311, &packet(0xf0, "18 04 15 0001'm'"));
-    check([good, bad], "mqtt_3_5_04", MALFORMED);
+    check([good, bad], "packet_type", MALFORMED);
 }
 
 #[test]
@@ -255,87 +261,93 @@ fn a_packet_is_exactly_as_long_as_its_fields() {
     assert_connect_rejected(
         CONNECT5,
         (0x10, "0004'MQTT' 05 02 003c 00 0001'a' 00"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     assert_connect_rejected(
         CONNECT4,
         (0x10, "0004'MQTT' 04 02 003c 0001'a' 00"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     for version in [V311, V5] {
-        assert_rejected(version, (0xc0, ""), (0xc0, "00"), "mqtt_3_5_05", MALFORMED);
+        assert_rejected(
+            version,
+            (0xc0, ""),
+            (0xc0, "00"),
+            "packet_length",
+            MALFORMED,
+        );
     }
-    assert_rejected(V311, (0xe0, ""), (0xe0, "00"), "mqtt_3_5_05", MALFORMED);
+    assert_rejected(V311, (0xe0, ""), (0xe0, "00"), "packet_length", MALFORMED);
     assert_rejected(
         V311,
         (0x40, "0001"),
         (0x40, "0001 00"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     assert_rejected(
         V5,
         (0x40, "0001 00 00"),
         (0x40, "0001 00 00 00"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     assert_rejected(
         V5,
         (0xe0, "00 00"),
         (0xe0, "00 00 00"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     assert_client_rejects(
         V311,
         (0x20, "00 00"),
         (0x20, "00 00 00"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     assert_client_rejects(
         V311,
         (0xb0, "0001"),
         (0xb0, "0001 00"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     // Shorter.
-    assert_rejected(V5, (0x40, "0001"), (0x40, "00"), "mqtt_3_5_05", MALFORMED);
+    assert_rejected(V5, (0x40, "0001"), (0x40, "00"), "packet_length", MALFORMED);
     assert_rejected(
         V311,
         (0x30, "0001'a'"),
         (0x30, "0002'a'"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     assert_rejected(
         V311,
         (0x30, "0001'a'"),
         (0x30, ""),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     assert_rejected(
         V311,
         (0x82, "0001 0001'a' 01"),
         (0x82, "0001 0001'a'"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     assert_connect_rejected(
         CONNECT5,
         (0x10, "0004'MQTT' 05 02 003c 00 0002'a'"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
     assert_connect_rejected(
         CONNECT5,
         (0x10, "0004'MQTT' 05 82 003c 00 0001'a'"),
-        "mqtt_3_5_05",
+        "packet_length",
         MALFORMED,
     );
 }
@@ -345,44 +357,44 @@ fn connect_flags_are_consistent() {
     assert_connect_rejected(
         CONNECT5,
         (0x10, "0004'MQTT' 05 03 003c 00 0001'a'"),
-        "mqtt_3_5_06",
+        "connect_flags",
         MALFORMED,
     );
     assert_connect_rejected(
         CONNECT4,
         (0x10, "0004'MQTT' 04 03 003c 0001'a'"),
-        "mqtt_3_5_06",
+        "connect_flags",
         MALFORMED,
     );
     let will = (0x10, "0004'MQTT' 05 16 003c 00 0001'a' 00 0001't' 0001'm'");
     assert_connect_rejected(
         will,
         (0x10, "0004'MQTT' 05 1e 003c 00 0001'a' 00 0001't' 0001'm'"),
-        "mqtt_3_5_06",
+        "connect_flags",
         MALFORMED,
     );
     assert_connect_rejected(
         CONNECT5,
         (0x10, "0004'MQTT' 05 0a 003c 00 0001'a'"),
-        "mqtt_3_5_06",
+        "connect_flags",
         MALFORMED,
     );
     assert_connect_rejected(
         CONNECT5,
         (0x10, "0004'MQTT' 05 22 003c 00 0001'a'"),
-        "mqtt_3_5_06",
+        "connect_flags",
         MALFORMED,
     );
     assert_connect_rejected(
         CONNECT4,
         (0x10, "0004'MQTT' 04 22 003c 0001'a'"),
-        "mqtt_3_5_06",
+        "connect_flags",
         MALFORMED,
     );
     assert_connect_rejected(
         (0x10, "0004'MQTT' 04 c2 003c 0001'a' 0001'u' 0001'p'"),
         (0x10, "0004'MQTT' 04 42 003c 0001'a' 0001'p'"),
-        "mqtt_3_5_06",
+        "connect_flags",
         MALFORMED,
     );
     // 5.0 dropped that rule. [MQTT5 3.1.2.9]
@@ -393,7 +405,13 @@ fn connect_flags_are_consistent() {
 fn connect_comes_first_and_once() {
     for version in [V311, V5] {
         let connect = if version == V5 { CONNECT5 } else { CONNECT4 };
-        assert_rejected(version, (0xc0, ""), connect, "mqtt_3_5_07", PROTOCOL_ERROR);
+        assert_rejected(
+            version,
+            (0xc0, ""),
+            connect,
+            "connect_order",
+            PROTOCOL_ERROR,
+        );
     }
     // The first byte is enough to reject it.
     let mut decoder = Decoder::server(Limits::default());
@@ -406,10 +424,10 @@ fn connect_comes_first_and_once() {
             packet: PacketType::Publish
         }
     );
-    assert_eq!(violation.rule(), "mqtt_3_5_07");
+    assert_eq!(violation.rule(), "connect_order");
     assert_eq!(decoder.reply_version(), None, "closed without a CONNACK");
     for first in [0x20, 0x40, 0x62, 0x82, 0xa2, 0xc0, 0xd0, 0xe0, 0xf0] {
-        assert_connect_rejected(CONNECT5, (first, ""), "mqtt_3_5_07", PROTOCOL_ERROR);
+        assert_connect_rejected(CONNECT5, (first, ""), "connect_order", PROTOCOL_ERROR);
     }
 }
 
@@ -429,41 +447,41 @@ fn text_is_utf8_without_surrogates_and_nul() {
         assert_connect_rejected(
             CONNECT5,
             (0x10, &format!("0004'MQTT' 05 02 003c 00 {body}")),
-            "mqtt_3_5_08",
+            "string_encoding",
             MALFORMED,
         );
         assert_connect_rejected(
             CONNECT4,
             (0x10, &format!("0004'MQTT' 04 02 003c {body}")),
-            "mqtt_3_5_08",
+            "string_encoding",
             MALFORMED,
         );
         assert_rejected(
             V5,
             PUBLISH0,
             (0x30, &format!("{body} 00")),
-            "mqtt_3_5_08",
+            "string_encoding",
             MALFORMED,
         );
         assert_rejected(
             V311,
             (0x30, "0001'a'"),
             (0x30, &body),
-            "mqtt_3_5_08",
+            "string_encoding",
             MALFORMED,
         );
         assert_rejected(
             V5,
             SUBSCRIBE5,
             (0x82, &format!("0001 00 {body} 01")),
-            "mqtt_3_5_08",
+            "string_encoding",
             MALFORMED,
         );
         assert_rejected(
             V5,
             (0xa2, "0001 00 0001'a'"),
             (0xa2, &format!("0001 00 {body}")),
-            "mqtt_3_5_08",
+            "string_encoding",
             MALFORMED,
         );
         let block = format!("{:02x} 03 {body}", count + 3);
@@ -471,7 +489,7 @@ fn text_is_utf8_without_surrogates_and_nul() {
             V5,
             PUBLISH0,
             (0x30, &format!("0001'a' {block}")),
-            "mqtt_3_5_08",
+            "string_encoding",
             MALFORMED,
         );
     }
@@ -496,7 +514,13 @@ fn strict_text_has_no_controls_and_no_noncharacters() {
         "f0 9f bf bf",
     ] {
         let body = format!("{:04x} {discouraged} 00", hex(discouraged).len());
-        assert_rejected(V5, PUBLISH0, (0x30, &body), "mqtt_3_5_09", MALFORMED);
+        assert_rejected(
+            V5,
+            PUBLISH0,
+            (0x30, &body),
+            "disallowed_character",
+            MALFORMED,
+        );
         let decoder = open_decoder(Role::Server, V5, lax);
         assert!(
             decode_with(decoder, &packet(0x30, &body)).is_ok(),
@@ -520,7 +544,7 @@ fn unknown_misplaced_or_truncated_properties_are_malformed() {
             V5,
             PUBLISH0,
             (0x30, &format!("0001'a' 02 {id} 00")),
-            "mqtt_3_5_10",
+            "unknown_property",
             MALFORMED,
         );
     }
@@ -529,27 +553,27 @@ fn unknown_misplaced_or_truncated_properties_are_malformed() {
         V5,
         PUBLISH0,
         (0x30, "0001'a' 05 11 00000001"),
-        "mqtt_3_5_10",
+        "unknown_property",
         MALFORMED,
     );
     assert_rejected(
         V5,
         (0x40, "0001 00 00"),
         (0x40, "0001 00 05 11 00000001"),
-        "mqtt_3_5_10",
+        "unknown_property",
         MALFORMED,
     );
     assert_rejected(
         V5,
         SUBSCRIBE5,
         (0x82, "0001 04 1f 0001'r' 0001'a' 01"),
-        "mqtt_3_5_10",
+        "unknown_property",
         MALFORMED,
     );
     assert_connect_rejected(
         CONNECT5,
         (0x10, "0004'MQTT' 05 02 003c 03 13 0001 0001'a'"),
-        "mqtt_3_5_10",
+        "unknown_property",
         MALFORMED,
     );
     assert_connect_rejected(
@@ -561,13 +585,13 @@ fn unknown_misplaced_or_truncated_properties_are_malformed() {
             0x10,
             "0004'MQTT' 05 06 003c 00 0001'a' 03 23 0001 0001't' 0001'm'",
         ),
-        "mqtt_3_5_10",
+        "unknown_property",
         MALFORMED,
     );
     assert_connect_rejected(
         CONNECT5,
         (0x10, "0004'MQTT' 05 02 003c 05 18 00000001 0001'a'"),
-        "mqtt_3_5_10",
+        "unknown_property",
         MALFORMED,
     );
     // Cut by the end of the block, and a block that is longer than the packet.
@@ -575,21 +599,21 @@ fn unknown_misplaced_or_truncated_properties_are_malformed() {
         V5,
         (0x30, "0001'a' 05 02 00000001"),
         (0x30, "0001'a' 03 02 0000 0001"),
-        "mqtt_3_5_10",
+        "unknown_property",
         MALFORMED,
     );
     assert_rejected(
         V5,
         PUBLISH0,
         (0x30, "0001'a' 7f 01 00"),
-        "mqtt_3_5_10",
+        "unknown_property",
         MALFORMED,
     );
     assert_rejected(
         V5,
         PUBLISH0,
         (0x30, "0001'a' 01 26"),
-        "mqtt_3_5_10",
+        "unknown_property",
         MALFORMED,
     );
 }
@@ -601,14 +625,14 @@ fn repeated_or_out_of_range_properties_are_protocol_errors() {
         V5,
         (0x30, "0001'a' 02 01 00"),
         (0x30, "0001'a' 04 01 00 01 00"),
-        "mqtt_3_5_11",
+        "property_value",
         PROTOCOL_ERROR,
     );
     assert_rejected(
         V5,
         (0x82, "0001 02 0b 01 0001'a' 01"),
         (0x82, "0001 04 0b 01 0b 02 0001'a' 01"),
-        "mqtt_3_5_11",
+        "property_value",
         PROTOCOL_ERROR,
     );
     let connect = |properties: &str| {
@@ -628,7 +652,7 @@ fn repeated_or_out_of_range_properties_are_protocol_errors() {
     ] {
         check(
             [decode_first(&connect(good)), decode_first(&connect(bad))],
-            "mqtt_3_5_11",
+            "property_value",
             PROTOCOL_ERROR,
         );
     }
@@ -636,35 +660,35 @@ fn repeated_or_out_of_range_properties_are_protocol_errors() {
         V5,
         (0x30, "0001'a' 02 01 01"),
         (0x30, "0001'a' 02 01 02"),
-        "mqtt_3_5_11",
+        "property_value",
         PROTOCOL_ERROR,
     );
     assert_rejected(
         V5,
         (0x82, "0001 02 0b 01 0001'a' 01"),
         (0x82, "0001 02 0b 00 0001'a' 01"),
-        "mqtt_3_5_11",
+        "property_value",
         PROTOCOL_ERROR,
     );
     assert_rejected(
         V5,
         (0xf0, "18 04 15 0001'm'"),
         (0xf0, "18 00"),
-        "mqtt_3_5_11",
+        "property_value",
         PROTOCOL_ERROR,
     );
     assert_client_rejects(
         V5,
         (0x20, "00 00 02 24 01"),
         (0x20, "00 00 02 24 02"),
-        "mqtt_3_5_11",
+        "property_value",
         PROTOCOL_ERROR,
     );
     assert_client_rejects(
         V5,
         (0x30, "0001'a' 02 0b 01"),
         (0x30, "0001'a' 02 0b 00"),
-        "mqtt_3_5_11",
+        "property_value",
         PROTOCOL_ERROR,
     );
     // User Properties may repeat, and so may Subscription Identifiers toward a client.
@@ -685,14 +709,14 @@ fn publish_with_qos_3_is_malformed() {
         V5,
         (0x34, "0001'a' 0001 00"),
         (0x36, "0001'a' 0001 00"),
-        "mqtt_3_5_12",
+        "qos_3",
         MALFORMED,
     );
     assert_rejected(
         V311,
         (0x34, "0001'a' 0001"),
         (0x36, "0001'a' 0001"),
-        "mqtt_3_5_12",
+        "qos_3",
         MALFORMED,
     );
 }
@@ -703,14 +727,14 @@ fn dup_at_qos_0_is_malformed() {
         V5,
         (0x3a, PUBLISH1.1),
         (0x38, PUBLISH0.1),
-        "mqtt_3_5_13",
+        "dup_with_qos_0",
         MALFORMED,
     );
     assert_rejected(
         V311,
         (0x30, "0001'a'"),
         (0x38, "0001'a'"),
-        "mqtt_3_5_13",
+        "dup_with_qos_0",
         MALFORMED,
     );
 }
@@ -721,14 +745,14 @@ fn packet_identifier_0_is_malformed() {
         V5,
         PUBLISH1,
         (0x32, "0001'a' 0000 00"),
-        "mqtt_3_5_14",
+        "packet_id_zero",
         MALFORMED,
     );
     assert_rejected(
         V311,
         (0x34, "0001'a' 0001"),
         (0x34, "0001'a' 0000"),
-        "mqtt_3_5_14",
+        "packet_id_zero",
         MALFORMED,
     );
 }
@@ -738,13 +762,13 @@ fn topics_have_no_wildcards() {
     let invalid = ReasonCode::TopicNameInvalid;
     for topic in ["+", "#", "a/+", "a/#", "a+b"] {
         let body = format!("{:04x}'{topic}' 00", topic.len());
-        assert_rejected(V5, PUBLISH0, (0x30, &body), "mqtt_3_5_15", invalid);
+        assert_rejected(V5, PUBLISH0, (0x30, &body), "topic_wildcard", invalid);
         let body = format!("{:04x}'{topic}'", topic.len());
         assert_rejected(
             V311,
             (0x30, "0001'a'"),
             (0x30, &body),
-            "mqtt_3_5_15",
+            "topic_wildcard",
             invalid,
         );
     }
@@ -753,20 +777,20 @@ fn topics_have_no_wildcards() {
         V5,
         (0x30, good),
         (0x30, "0001'a' 04 08 0001'+'"),
-        "mqtt_3_5_15",
+        "topic_wildcard",
         PROTOCOL_ERROR,
     );
     assert_rejected(
         V5,
         (0x30, good),
         (0x30, "0001'a' 03 08 0000"),
-        "mqtt_3_5_15",
+        "topic_wildcard",
         PROTOCOL_ERROR,
     );
     assert_connect_rejected(
         (0x10, "0004'MQTT' 05 06 003c 00 0001'a' 00 0001't' 0001'm'"),
         (0x10, "0004'MQTT' 05 06 003c 00 0001'a' 00 0001'#' 0001'm'"),
-        "mqtt_3_5_15",
+        "topic_wildcard",
         invalid,
     );
 }
@@ -777,14 +801,14 @@ fn an_empty_topic_needs_an_alias() {
         V5,
         (0x30, "0000 03 23 0001"),
         (0x30, "0000 00"),
-        "mqtt_3_5_16",
+        "empty_topic",
         PROTOCOL_ERROR,
     );
     assert_rejected(
         V311,
         (0x30, "0001'a'"),
         (0x30, "0000"),
-        "mqtt_3_5_16",
+        "empty_topic",
         PROTOCOL_ERROR,
     );
 }
@@ -795,7 +819,7 @@ fn topic_alias_0_is_invalid() {
         V5,
         (0x30, "0001'a' 03 23 0001"),
         (0x30, "0001'a' 03 23 0000"),
-        "mqtt_3_5_17",
+        "topic_alias",
         ReasonCode::TopicAliasInvalid,
     );
 }
@@ -806,7 +830,7 @@ fn client_must_not_publish_a_subscription_identifier() {
         V5,
         PUBLISH0,
         (0x30, "0001'a' 02 0b 01"),
-        "mqtt_3_5_18",
+        "subscription_id",
         PROTOCOL_ERROR,
     );
     assert!(decode(Role::Client, V5, &packet(0x30, "0001'a' 02 0b 01")).is_ok());
@@ -820,20 +844,20 @@ fn invalid_subscribe_and_unsubscribe_are_rejected() {
             V311 => (v4, (0xa2, "0001 0001'a'"), "0001"),
             V5 => (SUBSCRIBE5, (0xa2, "0001 00 0001'a'"), "0001 00"),
         };
-        assert_rejected(version, sub, (0x82, empty), "mqtt_3_5_20", PROTOCOL_ERROR);
-        assert_rejected(version, unsub, (0xa2, empty), "mqtt_3_5_20", PROTOCOL_ERROR);
+        assert_rejected(version, sub, (0x82, empty), "subscribe", PROTOCOL_ERROR);
+        assert_rejected(version, unsub, (0xa2, empty), "subscribe", PROTOCOL_ERROR);
         assert_rejected(
             version,
             sub,
             (0x82, &sub.1.replacen("0001", "0000", 1)),
-            "mqtt_3_5_20",
+            "subscribe",
             MALFORMED,
         );
         assert_rejected(
             version,
             unsub,
             (0xa2, &unsub.1.replacen("0001", "0000", 1)),
-            "mqtt_3_5_20",
+            "subscribe",
             MALFORMED,
         );
     }
@@ -842,7 +866,7 @@ fn invalid_subscribe_and_unsubscribe_are_rejected() {
             V5,
             SUBSCRIBE5,
             (0x82, &format!("0001 00 0001'a' {options}")),
-            "mqtt_3_5_20",
+            "subscribe",
             MALFORMED,
         );
     }
@@ -851,7 +875,7 @@ fn invalid_subscribe_and_unsubscribe_are_rejected() {
             V311,
             v4,
             (0x82, &format!("0001 0001'a' {options}")),
-            "mqtt_3_5_20",
+            "subscribe",
             MALFORMED,
         );
     }
@@ -859,7 +883,7 @@ fn invalid_subscribe_and_unsubscribe_are_rejected() {
         V5,
         (0x82, "0001 00 0001'a' 21"),
         (0x82, "0001 00 0001'a' 31"),
-        "mqtt_3_5_20",
+        "subscribe",
         PROTOCOL_ERROR,
     );
 }
@@ -893,7 +917,7 @@ fn invalid_filter_affects_only_its_own_subscription() {
         assert_eq!(invalid.text, bad);
         assert_eq!(violation.scope(), ViolationScope::Subscription);
         assert_eq!(violation.reason_code(), ReasonCode::TopicFilterInvalid);
-        assert_eq!(violation.rule(), "mqtt_3_5_21");
+        assert_eq!(violation.rule(), "topic_filter");
 
         let body = format!("0001 0001'a' {:04x}'{bad}'", bad.len());
         let Ok(Packet::Unsubscribe(unsubscribe)) = decode(Role::Server, V311, &packet(0xa2, &body))
@@ -911,7 +935,7 @@ fn no_local_on_a_shared_subscription_is_a_protocol_error() {
         V5,
         (0x82, "0001 00 000a'$share/g/a' 01"),
         (0x82, "0001 00 000a'$share/g/a' 05"),
-        "mqtt_3_5_22",
+        "shared_no_local",
         PROTOCOL_ERROR,
     );
     assert!(decode(Role::Server, V5, &packet(0x82, "0001 00 0001'a' 05")).is_ok());
@@ -925,7 +949,7 @@ fn invalid_reason_codes_are_rejected() {
                 V5,
                 (first, "0001 10"),
                 (first, &format!("0001 {bad}")),
-                "mqtt_3_5_23",
+                "acknowledgement",
                 PROTOCOL_ERROR,
             );
         }
@@ -936,7 +960,7 @@ fn invalid_reason_codes_are_rejected() {
                 V5,
                 (first, "0001 92"),
                 (first, &format!("0001 {bad}")),
-                "mqtt_3_5_23",
+                "acknowledgement",
                 PROTOCOL_ERROR,
             );
         }
@@ -946,75 +970,81 @@ fn invalid_reason_codes_are_rejected() {
             V5,
             (first, "0001"),
             (first, "0000"),
-            "mqtt_3_5_23",
+            "acknowledgement",
             MALFORMED,
         );
         assert_rejected(
             V311,
             (first, "0001"),
             (first, "0000"),
-            "mqtt_3_5_23",
+            "acknowledgement",
             MALFORMED,
         );
     }
     // Some DISCONNECT codes are valid in one direction only.
     for bad in ["87", "89", "8b", "8d", "8e", "9c", "a0", "01", "05"] {
-        assert_rejected(V5, (0xe0, "04"), (0xe0, bad), "mqtt_3_5_23", PROTOCOL_ERROR);
+        assert_rejected(
+            V5,
+            (0xe0, "04"),
+            (0xe0, bad),
+            "acknowledgement",
+            PROTOCOL_ERROR,
+        );
     }
     assert_client_rejects(
         V5,
         (0xe0, "8e"),
         (0xe0, "04"),
-        "mqtt_3_5_23",
+        "acknowledgement",
         PROTOCOL_ERROR,
     );
     assert_rejected(
         V5,
         (0xf0, "19 04 15 0001'm'"),
         (0xf0, "00 04 15 0001'm'"),
-        "mqtt_3_5_23",
+        "acknowledgement",
         PROTOCOL_ERROR,
     );
     assert_client_rejects(
         V311,
         (0x90, "0001 80"),
         (0x90, "0001 87"),
-        "mqtt_3_5_23",
+        "acknowledgement",
         PROTOCOL_ERROR,
     );
     assert_client_rejects(
         V5,
         (0x90, "0001 00 87"),
         (0x90, "0001 00 11"),
-        "mqtt_3_5_23",
+        "acknowledgement",
         PROTOCOL_ERROR,
     );
     assert_client_rejects(
         V5,
         (0xb0, "0001 00 11"),
         (0xb0, "0001 00 10"),
-        "mqtt_3_5_23",
+        "acknowledgement",
         PROTOCOL_ERROR,
     );
     assert_client_rejects(
         V5,
         (0x20, "01 00 00"),
         (0x20, "02 00 00"),
-        "mqtt_3_5_23",
+        "acknowledgement",
         MALFORMED,
     );
     assert_client_rejects(
         V5,
         (0x20, "00 87 00"),
         (0x20, "01 87 00"),
-        "mqtt_3_5_23",
+        "acknowledgement",
         MALFORMED,
     );
     assert_client_rejects(
         V311,
         (0x20, "00 05"),
         (0x20, "00 06"),
-        "mqtt_3_5_23",
+        "acknowledgement",
         PROTOCOL_ERROR,
     );
 }
@@ -1027,7 +1057,7 @@ fn packets_in_the_wrong_direction_are_protocol_errors() {
                 version,
                 (0xc0, ""),
                 (first, ""),
-                "mqtt_3_5_24",
+                "wrong_direction",
                 PROTOCOL_ERROR,
             );
         }
@@ -1036,13 +1066,19 @@ fn packets_in_the_wrong_direction_are_protocol_errors() {
                 version,
                 (0xd0, ""),
                 (first, ""),
-                "mqtt_3_5_24",
+                "wrong_direction",
                 PROTOCOL_ERROR,
             );
         }
     }
     // A 3.1.1 server has no DISCONNECT.
-    assert_client_rejects(V311, (0xd0, ""), (0xe0, ""), "mqtt_3_5_24", PROTOCOL_ERROR);
+    assert_client_rejects(
+        V311,
+        (0xd0, ""),
+        (0xe0, ""),
+        "wrong_direction",
+        PROTOCOL_ERROR,
+    );
     assert!(decode(Role::Client, V5, &packet(0xe0, "")).is_ok());
 }
 
@@ -1071,7 +1107,7 @@ fn filter_depth_is_limited() {
             max_levels: 128
         }
     );
-    assert_eq!(Violation::Filter(error).rule(), "mqtt_3_5_27");
+    assert_eq!(Violation::Filter(error).rule(), "topic_too_large");
     assert_eq!(
         Violation::Filter(error).scope(),
         ViolationScope::Subscription
@@ -1107,7 +1143,7 @@ fn unsupported_versions_get_a_compatible_connack() {
         let violation = decoder
             .decode(&mut BytesMut::from(&packet(0x10, body)[..]))
             .unwrap_err();
-        assert_eq!(violation.rule(), "mqtt_3_1_version", "{body}");
+        assert_eq!(violation.rule(), "protocol_version", "{body}");
         assert_eq!(violation.reason_code(), code, "{body}");
         assert_eq!(decoder.reply_version(), version, "{body}");
     }

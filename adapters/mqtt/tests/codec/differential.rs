@@ -8,44 +8,34 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use mqtt_protocol_core::mqtt::packet as core;
 use proptest::prelude::*;
-use weida_mqtt::codec::{Encoder, Limits, Packet, PacketType, Role, Version};
+use weida_mqtt::codec::{Limits, Packet, PacketType, Role, Version};
 
 use crate::generators::{any_traffic, connect, receiver_of};
-use crate::helpers::{decode_first, decode_with, open_decoder};
+use crate::helpers::{decode_first, decode_with, encode, open_decoder};
 
-fn encode(version: Version, packet: &Packet) -> BytesMut {
-    let mut bytes = BytesMut::new();
-    Encoder::new(version).encode(packet, &mut bytes).unwrap();
-    bytes
-}
+type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Decodes and re-encodes a packet with `rmqtt-codec`.
-fn through_rmqtt(version: Version, mut bytes: BytesMut) -> Result<BytesMut, String> {
+fn through_rmqtt(version: Version, mut bytes: BytesMut) -> Result<BytesMut, BoxError> {
     use rmqtt_codec::{v3, v5};
     use tokio_util::codec::{Decoder as _, Encoder as _};
     let mut out = BytesMut::new();
     match version {
         Version::V311 => {
             let mut codec = v3::Codec::new(0);
-            let (packet, _) = codec
-                .decode(&mut bytes)
-                .map_err(|e| e.to_string())?
-                .ok_or("more?")?;
-            codec.encode(packet, &mut out).map_err(|e| e.to_string())?;
+            let (packet, _) = codec.decode(&mut bytes)?.ok_or("incomplete packet")?;
+            codec.encode(packet, &mut out)?;
         }
         Version::V5 => {
             let mut codec = v5::Codec::new(0, 0);
-            let (packet, _) = codec
-                .decode(&mut bytes)
-                .map_err(|e| e.to_string())?
-                .ok_or("more?")?;
-            codec.encode(packet, &mut out).map_err(|e| e.to_string())?;
+            let (packet, _) = codec.decode(&mut bytes)?.ok_or("incomplete packet")?;
+            codec.encode(packet, &mut out)?;
         }
     }
     if bytes.is_empty() {
         Ok(out)
     } else {
-        Err(format!("{} bytes left", bytes.len()))
+        Err(format!("{} bytes left", bytes.len()).into())
     }
 }
 
@@ -56,14 +46,14 @@ fn body(bytes: &[u8]) -> (u8, &[u8]) {
 }
 
 /// Decodes and re-encodes a packet with `mqtt-protocol-core`.
-fn through_core(version: Version, packet: PacketType, bytes: &[u8]) -> Result<Vec<u8>, String> {
+fn through_core(version: Version, packet: PacketType, bytes: &[u8]) -> Result<Vec<u8>, BoxError> {
     let (flags, body) = body(bytes);
     macro_rules! relay {
         ($module:ident :: $name:ident) => {{
             let (parsed, taken) =
                 core::$module::$name::parse(body).map_err(|error| format!("{error:?}"))?;
             if taken != body.len() {
-                return Err(format!("{taken} of {} bytes taken", body.len()));
+                return Err(format!("{taken} of {} bytes taken", body.len()).into());
             }
             parsed.to_continuous_buffer()
         }};
@@ -167,7 +157,9 @@ proptest! {
     }
 
     #[test]
-    fn both_agree_on_connect(mut packet in prop_oneof![connect(Version::V311), connect(Version::V5)]) {
+    fn both_agree_on_connect(
+        mut packet in prop_oneof![connect(Version::V311), connect(Version::V5)],
+    ) {
         let Packet::Connect(connect) = &mut packet else { unreachable!() };
         // An empty client ID without Clean Start is valid in 5.0, but one of the codecs rejects it.
         connect.clean_start |= connect.client_id.is_empty();

@@ -1,7 +1,7 @@
 //! Helpers for building packets from hex and decoding them.
 
 use bytes::BytesMut;
-use weida_mqtt::codec::{Decoded, Decoder, Limits, Packet, Role, Version, Violation};
+use weida_mqtt::codec::{Decoded, Decoder, Encoder, Limits, Packet, Role, Version, Violation};
 
 /// Parses hex pairs and single-quoted text, as in `"10 0e 00 04 'MQTT' 04"`.
 pub(crate) fn hex(text: &str) -> Vec<u8> {
@@ -76,4 +76,12 @@ pub(crate) fn decode_with(mut decoder: Decoder, bytes: &[u8]) -> Result<Packet, 
         }
         Decoded::NeedMore(bytes) => panic!("{bytes} bytes missing"),
     }
+}
+
+pub(crate) fn encode(version: Version, packet: &Packet) -> BytesMut {
+    let encoder = Encoder::new(version);
+    let mut bytes = BytesMut::new();
+    let written = encoder.encode(packet, &mut bytes).unwrap();
+    assert_eq!(written, bytes.len());
+    bytes
 }

@@ -7,20 +7,7 @@ use weida_mqtt::codec::{
 };
 
 use crate::generators::{any_packet, any_traffic, connect, receiver_of};
-use crate::helpers::{decode_first, decode_with, open_decoder};
-
-fn encode(version: Version, packet: &Packet) -> BytesMut {
-    let encoder = Encoder::new(version);
-    let mut bytes = BytesMut::new();
-    let written = encoder.encode(packet, &mut bytes).unwrap();
-    assert_eq!(written, bytes.len());
-    assert_eq!(
-        written,
-        encoder.encoded_len(packet),
-        "encoded_len matches the written length"
-    );
-    bytes
-}
+use crate::helpers::{decode_first, decode_with, encode, open_decoder};
 
 fn is_disconnect(packet: &Packet) -> bool {
     matches!(packet, Packet::Disconnect(_))
@@ -147,7 +134,7 @@ proptest! {
                 let decoder = open_decoder(Role::Client, Version::V5, Limits::default());
                 let read = decode_with(decoder, &bytes).unwrap();
                 prop_assert_eq!(read.packet_type(), packet.packet_type());
-                if encoder.encoded_len(&packet) <= max as usize {
+                if encode(Version::V5, &packet).len() <= max as usize {
                     prop_assert_eq!(read, packet);
                 }
             }
@@ -161,10 +148,12 @@ proptest! {
     }
 
     #[test]
-    fn every_violation_has_a_rule_and_an_error_code(bytes in proptest::collection::vec(any::<u8>(), 1..60)) {
+    fn every_violation_has_a_rule_and_an_error_code(
+        bytes in proptest::collection::vec(any::<u8>(), 1..60),
+    ) {
         let mut decoder = open_decoder(Role::Server, Version::V5, Limits::default());
         if let Err(violation) = decoder.decode(&mut BytesMut::from(&bytes[..])) {
-            prop_assert!(violation.rule().starts_with("mqtt_"));
+            prop_assert!(!violation.rule().is_empty());
             prop_assert!(violation.reason_code().is_error());
             let violation: Violation = violation;
             prop_assert!(!violation.to_string().is_empty());

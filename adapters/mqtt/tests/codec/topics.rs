@@ -154,7 +154,7 @@ proptest! {
     #[test]
     fn containment_implies_matching(outer in filter(), inner in filter(), topic in topic()) {
         if contains(&outer, &inner) && matches(&inner, &topic) {
-            prop_assert!(matches(&outer, &topic), "{} contains {} but misses {}", outer, inner, topic);
+            prop_assert!(matches(&outer, &topic), "{outer} contains {inner} but misses {topic}");
         }
     }
 

@@ -89,12 +89,6 @@ fn golden_packets_are_written_byte_for_byte() {
             "{}",
             vector.id
         );
-        assert_eq!(
-            encoder.encoded_len(&packet),
-            vector.bytes.len(),
-            "{}",
-            vector.id
-        );
         assert_eq!(&bytes[..], &vector.bytes[..], "{}", vector.id);
     }
 }

@@ -16,7 +16,7 @@ use crate::common::{
 #[tokio::test]
 async fn wrong_credentials_are_refused() {
     let (config, _passwords) = with_passwords(&["ann"]);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let _valid = Client::connect(server.addr, ConnectOptions::v5("a").login("ann", "ann")).await;
     let wrong = [
         ConnectOptions::v5("b").login("ann", "guess"),
@@ -44,7 +44,7 @@ async fn wrong_credentials_are_refused() {
 async fn connect_without_an_acl_rule_is_refused() {
     let mut config = config();
     config.acl.clear();
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     for options in [ConnectOptions::v5("a"), ConnectOptions::v4("a")] {
         let refused = Client::try_connect(server.addr, options).await;
         assert_eq!(refused.connack_reason(), Some(ReasonCode::NotAuthorized));
@@ -57,7 +57,7 @@ async fn connect_without_an_acl_rule_is_refused() {
 async fn unauthorized_publish_is_rejected_per_message() {
     let mut config = config();
     config.acl = vec![allow("anonymous", &["ok/#"], &["#"])];
-    let server = TestServer::start(config.clone(), MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config.clone()).await;
     let mut a = server.client("a").await;
     let mut observer = server.client("watch").await;
     observer.subscribe("#", QoS::AtMostOnce).await;
@@ -78,7 +78,7 @@ async fn unauthorized_publish_is_rejected_per_message() {
         2
     );
     config.listeners[0].options.mqtt.qos0_refusal = Qos0Refusal::Disconnect;
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     a.publish("secret", b"", QoS::AtMostOnce).await;
     assert_eq!(a.closed().await, Some(ReasonCode::NotAuthorized));
@@ -90,7 +90,7 @@ async fn overlapping_deny_filter_withholds_messages() {
     let mut reader = allow("anonymous", &["#"], &["s/#"]);
     reader.deny_subscribe = filters(&["s/secret/#"]);
     config.acl = vec![reader];
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     assert_eq!(
         a.subscribe("s/secret/x", QoS::AtMostOnce).await,
@@ -110,7 +110,7 @@ async fn overlapping_deny_filter_withholds_messages() {
 async fn wildcard_in_a_user_name_grants_nothing() {
     let (mut config, _passwords) = with_passwords(&["ann", "#", "+"]);
     config.acl = vec![allow("user:*", &["own/{user}/#"], &["own/{user}/#"])];
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut ann = Client::connect(server.addr, ConnectOptions::v5("a").login("ann", "ann")).await;
     assert_eq!(
         ann.subscribe("own/ann/#", QoS::AtMostOnce).await,
@@ -141,7 +141,7 @@ async fn acl_rule_can_bind_the_client_id_to_the_user() {
         ClientIdGlob::new("{user}"),
         ClientIdGlob::new("{user}-*"),
     ]);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     for id in ["ann", "ann-7"] {
         let _accepted =
             Client::connect(server.addr, ConnectOptions::v5(id).login("ann", "ann")).await;
@@ -162,7 +162,7 @@ async fn repeated_failed_logins_ban_the_user_at_that_address() {
     let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
     config.fixed.exempt_loopback = false;
     config.limits.new_connections_per_second_per_ip = Count::new(1000);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     for _ in 0..5 {
         let refused =
             Client::try_connect(server.addr, ConnectOptions::v5("x").login("ann", "no")).await;
@@ -181,7 +181,7 @@ async fn anonymous_is_never_a_fallback() {
     let (mut config, _passwords) = with_passwords(&["ann"]);
     config.listeners[0].common.auth = vec![AuthMethod::Password, AuthMethod::Anonymous];
     config.acl.push(allow("anonymous", &[], &["#"]));
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut anonymous = server.client("n").await;
     assert_eq!(
         anonymous.publish_acked("x", b"").await,
@@ -201,7 +201,7 @@ async fn publish_rate_limit_throttles_without_loss() {
         messages_per_second: Some(Count::new(50)),
         ..PublishRate::default()
     });
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     let started = tokio::time::Instant::now();
     for _ in 0..80 {
@@ -244,7 +244,7 @@ async fn exceeding_a_hard_rate_limit_disconnects() {
         bytes_per_second: Some(Size::new(100)),
         on_exceed: OnExceed::Disconnect,
     });
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     for options in [ConnectOptions::v5("a"), ConnectOptions::v4("b")] {
         let v5 = options.connect.version.is_v5();
         let mut client = Client::connect(server.addr, options).await;

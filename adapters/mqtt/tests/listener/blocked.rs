@@ -2,28 +2,21 @@
 
 use std::time::Duration;
 
-use tokio::time::{advance, pause, resume};
 use weida_bridge::config::{Count, Parsed};
 use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
-use weida_mqtt::config::{Config, QueueFull, SessionExpiry};
+use weida_mqtt::config::{Config, QueueFull};
 
 use crate::common::client::message;
-use crate::common::{Client, ConnectOptions, Disk, TestServer, config};
+use crate::common::{Client, Disk, TestServer, advance_clock, persistent, persistent_config};
 
 /// Returns a configuration whose queues block publishers after one message.
 fn blocking() -> Config {
-    let mut config = config();
+    let mut config = persistent_config();
     let listener = &mut config.listeners[0];
     listener.options.mqtt.queue_full = QueueFull::Block;
     listener.options.mqtt.queue_messages = Count::new(1);
     listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
-    listener.options.session_expiry_max = Some(SessionExpiry::After(Duration::from_secs(3600)));
-    listener.options.anonymous_sessions = true;
     config
-}
-
-fn persistent(id: &str) -> ConnectOptions {
-    ConnectOptions::v5(id).not_clean().expiry(3600)
 }
 
 /// Creates an offline session that is subscribed to `x`.
@@ -43,14 +36,10 @@ async fn blocked_publish_is_dropped_after_ten_seconds() {
     let blocked_id = client.publish("x", b"waits", QoS::AtLeastOnce).await;
     client.ping().await;
     let lost = || server.metrics.queue_dropped(QueueFull::Block).get();
-    pause();
-    advance(Duration::from_millis(9_500)).await;
-    resume();
+    advance_clock(Duration::from_millis(9_500)).await;
     client.ping().await;
     assert_eq!(lost(), 0);
-    pause();
-    advance(Duration::from_millis(600)).await;
-    resume();
+    advance_clock(Duration::from_millis(600)).await;
     assert_eq!(Some(client.puback().await.0), blocked_id);
     assert_eq!(lost(), 1);
     let mut reader = Client::connect(server.addr, persistent("sleeper")).await;

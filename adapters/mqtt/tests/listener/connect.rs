@@ -1,6 +1,5 @@
 //! Handling of CONNECT, and the CONNACK reason codes.
 
-use weida_bridge::MemoryRouteTable;
 use weida_bridge::config::{Count, Time};
 use weida_mqtt::codec::{ReasonCode, Utf8Bytes, Version};
 use weida_mqtt::metrics::{Operation, RejectionCause};
@@ -15,7 +14,7 @@ async fn idle_handshakes_do_not_block_new_clients() {
     let mut config = config();
     config.limits.max_handshakes = Count::new(4);
     config.listeners[0].common.handshake_timeout = Some(Time::new(60_000));
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut silent = Vec::new();
     for _ in 0..5 {
         silent.push(Client::open(server.addr, Version::V5).await);
@@ -123,7 +122,7 @@ async fn will_with_unsupported_qos_or_retain_is_refused() {
     let mut config = config();
     config.listeners[0].options.mqtt.max_qos = Count::new(1);
     config.listeners[0].options.mqtt.retain = false;
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let _valid = Client::connect(server.addr, ConnectOptions::v5("a").will("w", "", None)).await;
     let retained = |mut options: ConnectOptions| {
         options.connect.will.as_mut().unwrap().retain = true;
@@ -172,7 +171,7 @@ async fn enhanced_authentication_is_refused() {
 async fn sessions_are_bounded() {
     let mut config = config();
     config.listeners[0].common.max_sessions = Some(Count::new(2));
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     let _b = server.client("b").await;
     let refused = Client::try_connect(server.addr, ConnectOptions::v5("c")).await;
@@ -194,14 +193,14 @@ async fn connection_count_and_rate_are_limited_per_address() {
     config.fixed.exempt_loopback = false;
     config.limits.max_connections_per_ip = Count::new(2);
     config.limits.new_connections_per_second_per_ip = Count::new(1000);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let (_a, _b) = (server.client("a").await, server.client("b").await);
     let refused = Client::try_connect(server.addr, ConnectOptions::v5("c")).await;
     assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
     let mut config = crate::common::config();
     config.fixed.exempt_loopback = false;
     config.limits.new_connections_per_second_per_ip = Count::new(1);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let (_a, _b) = (server.client("a").await, server.client("b").await);
     let refused = Client::try_connect(server.addr, ConnectOptions::v5("c")).await;
     assert_eq!(
@@ -226,7 +225,10 @@ async fn packets_pipelined_after_connect_are_processed() {
     let mut client = Client::open(server.addr, Version::V5).await;
     // CONNECT, SUBSCRIBE x, PUBLISH x, PINGREQ in one segment.
     client
-        .send_hex("10 0e 0004 4d515454 05 02 003c 00 0001 70  82 07 0001 00 0001 78 00  30 05 0001 78 00 21  c000")
+        .send_hex(
+            "10 0e 0004 4d515454 05 02 003c 00 0001 70 \
+             82 07 0001 00 0001 78 00  30 05 0001 78 00 21  c000",
+        )
         .await;
     let names: Vec<String> = vec![
         format!("{:?}", client.next().await.unwrap().packet_type()),
@@ -245,7 +247,7 @@ async fn proxy_header_sets_the_client_address() {
     let mut config = config();
     config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1".parse().unwrap()];
     config.limits.max_connections_per_ip = Count::new(1);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let header = |last: u8| {
         format!("0d0a0d0a000d0a515549540a 21 11 000c c00002{last:02x} 7f000001 c350 075b")
     };
@@ -299,7 +301,7 @@ async fn full_login_queue_returns_server_busy() {
     let (mut config, _passwords) = with_slow_password("ann");
     config.fixed.login_queue = 1;
     config.limits.max_connections_per_ip = Count::new(1000);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let logins = (0..100).map(|number| {
         let options = ConnectOptions::v5(&format!("c{number}")).login("ann", "ann");
         Client::try_connect(server.addr, options)

@@ -7,10 +7,11 @@ use weida_bridge::config::{Count, Size};
 use weida_bridge::engine::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
 use weida_bridge::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
 use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode};
-use weida_mqtt::config::{Config, QueueFull, SessionExpiry};
+use weida_mqtt::config::{Config, QueueFull};
 
 use crate::common::{
     Client, ConnectOptions, TestServer, advance_clock, config, egress, envelope, eventually,
+    persistent, persistent_config,
 };
 
 const QUIET: Duration = Duration::from_millis(150);
@@ -34,10 +35,7 @@ impl RouteFixture {
     }
 
     async fn with(settings: RouteSettings, edit: impl FnOnce(&mut Config)) -> Self {
-        let mut config = config();
-        let listener = &mut config.listeners[0];
-        listener.options.session_expiry_max = Some(SessionExpiry::After(Duration::from_secs(3600)));
-        listener.options.anonymous_sessions = true;
+        let mut config = persistent_config();
         config.egress = vec![egress("out", AckOn::Receipt)];
         edit(&mut config);
         let route_table = MemoryRouteTable::new();
@@ -122,10 +120,6 @@ fn settings() -> RouteSettings {
         max_in_flight: 128,
         ..RouteSettings::default()
     }
-}
-
-fn persistent(id: &str) -> ConnectOptions {
-    ConnectOptions::v5(id).not_clean().expiry(3600)
 }
 
 async fn receive(client: &mut Client, numbers: std::ops::Range<u8>) -> Vec<Publish> {

@@ -2,38 +2,20 @@
 
 use std::time::Duration;
 
-use tokio::time::{advance, pause, resume};
 use weida_bridge::store::{Batch, KeyRange};
 use weida_bridge::{AckOn, MemoryRouteTable, Outcome, Store};
 use weida_mqtt::codec::{Packet, PacketId, QoS, ReasonCode};
-use weida_mqtt::config::{Config, SessionExpiry, WillOnShutdown};
+use weida_mqtt::config::{Config, WillOnShutdown};
 use weida_mqtt::store::keys::Table;
 use weida_mqtt::store::rows::{SessionRow, open, seal};
 
 use crate::common::client::message;
 use crate::common::{
-    Client, ConnectOptions, Disk, TestServer, allow, config, egress, envelope, eventually,
+    Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, egress, envelope,
+    eventually, persistent, persistent_config,
 };
 
-const HOUR: u32 = 3600;
 const QOS1: QoS = QoS::AtLeastOnce;
-
-fn durable_config() -> Config {
-    let mut config = config();
-    let listener = &mut config.listeners[0];
-    listener.options.session_expiry_max =
-        Some(SessionExpiry::After(Duration::from_secs(HOUR.into())));
-    listener.options.anonymous_sessions = true;
-    config
-}
-
-fn persistent(id: &str) -> ConnectOptions {
-    ConnectOptions::v5(id).not_clean().expiry(HOUR)
-}
-
-fn session_present(client: &Client) -> bool {
-    client.connack.as_ref().unwrap().session_present
-}
 
 /// Kills the server and restarts it on the same disk.
 async fn crash_and_restart(mut server: TestServer, config: Config, disk: &Disk) -> TestServer {
@@ -44,12 +26,12 @@ async fn crash_and_restart(mut server: TestServer, config: Config, disk: &Disk) 
 #[tokio::test]
 async fn restored_offline_session_receives_new_messages() {
     let disk = Disk::new();
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("x/#", QOS1).await;
     let mut client = server.client("p").await;
     client.publish_acked("x/1", b"before").await;
-    let server = crash_and_restart(server, durable_config(), &disk).await;
+    let server = crash_and_restart(server, persistent_config(), &disk).await;
     assert_eq!(server.metrics.sessions_offline.get(), 1);
     let mut client = server.client("p").await;
     let reason = client.publish_acked("x/2", b"after").await;
@@ -59,7 +41,7 @@ async fn restored_offline_session_receives_new_messages() {
         "the restored subscription matches"
     );
     let mut reader = Client::connect(server.addr, persistent("r")).await;
-    assert!(session_present(&reader));
+    assert!(reader.session_present());
     for payload in ["before", "after"] {
         let received = reader.message().await;
         assert_eq!(&received.payload[..], payload.as_bytes());
@@ -77,7 +59,7 @@ async fn restored_offline_session_receives_new_messages() {
 #[tokio::test]
 async fn qos2_exchange_survives_a_crash_at_each_step() {
     let disk = Disk::new();
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
     let mut client = Client::connect(server.addr, persistent("p")).await;
@@ -94,14 +76,14 @@ async fn qos2_exchange_survives_a_crash_at_each_step() {
         .await;
     assert!(matches!(reader.next().await, Some(Packet::PubRel(_))));
     // Crash with both exchanges incomplete.
-    let server = crash_and_restart(server, durable_config(), &disk).await;
+    let server = crash_and_restart(server, persistent_config(), &disk).await;
     let mut client = Client::connect(server.addr, persistent("p")).await;
     publish.dup = true;
     client.publish_with(publish.clone()).await;
     assert_eq!(client.pubrec().await.1, ReasonCode::Success);
     let released = client.release(PacketId::new(5).unwrap()).await;
     assert_eq!(released, ReasonCode::Success);
-    let server = crash_and_restart(server, durable_config(), &disk).await;
+    let server = crash_and_restart(server, persistent_config(), &disk).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     match reader.next().await {
         Some(Packet::PubRel(ack)) => assert_eq!(ack.packet_id, packet_id),
@@ -118,7 +100,7 @@ async fn qos2_exchange_survives_a_crash_at_each_step() {
 #[tokio::test]
 async fn sessions_expire_while_the_gateway_is_down() {
     let disk = Disk::new();
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     for (id, expiry) in [("short", 60), ("long", HOUR)] {
         let mut client = Client::connect(server.addr, persistent(id).expiry(expiry)).await;
         client.subscribe("x", QOS1).await;
@@ -135,39 +117,37 @@ async fn sessions_expire_while_the_gateway_is_down() {
         let batch = Batch::new().put(key.clone(), seal(&key, &row));
         disk.0.batch(batch).await.unwrap().await.unwrap();
     }
-    let server = TestServer::with_disk(durable_config(), &disk).await;
-    eventually("one session has expired", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
-    assert!(!session_present(
-        &Client::connect(server.addr, persistent("short")).await
-    ));
-    assert!(session_present(
-        &Client::connect(server.addr, persistent("long")).await
-    ));
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
+    server.wait_offline(1).await;
+    assert!(
+        !Client::connect(server.addr, persistent("short"))
+            .await
+            .session_present()
+    );
+    assert!(
+        Client::connect(server.addr, persistent("long"))
+            .await
+            .session_present()
+    );
 }
 
 #[tokio::test]
 async fn shared_subscription_queue_survives_a_crash() {
     let disk = Disk::new();
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     for id in ["a", "b"] {
         let mut member = Client::connect(server.addr, persistent(id)).await;
         member.subscribe("$share/g/jobs/#", QOS1).await;
     }
-    eventually("both members are offline", || {
-        server.metrics.sessions_offline.get() == 2
-    })
-    .await;
+    server.wait_offline(2).await;
     let mut client = server.client("p").await;
     for n in 0..50 {
         let job = format!("jobs/{n}");
         assert_eq!(client.publish_acked(&job, b"").await, ReasonCode::Success);
     }
-    let server = crash_and_restart(server, durable_config(), &disk).await;
+    let server = crash_and_restart(server, persistent_config(), &disk).await;
     let mut member = Client::connect(server.addr, persistent("b")).await;
-    assert!(session_present(&member));
+    assert!(member.session_present());
     for n in 0..50 {
         let received = member.message().await;
         assert_eq!(received.topic.as_str(), format!("jobs/{n}"));
@@ -184,7 +164,7 @@ async fn shared_subscription_queue_survives_a_crash() {
 #[tokio::test]
 async fn restored_session_is_reauthorized_and_works_on_any_listener() {
     let disk = Disk::new();
-    let mut config = durable_config();
+    let mut config = persistent_config();
     let mut second = config.listeners[0].clone();
     second.name = "other".into();
     config.listeners.push(second);
@@ -199,7 +179,7 @@ async fn restored_session_is_reauthorized_and_works_on_any_listener() {
     assert_eq!(reason, ReasonCode::NoMatchingSubscribers, "revoked");
     client.publish_acked("x", b"1").await;
     let mut reader = Client::connect(server.addrs[0], persistent("r")).await;
-    assert!(session_present(&reader));
+    assert!(reader.session_present());
     assert_eq!(&reader.message().await.payload[..], b"1");
     // The revoked subscription is deleted permanently.
     config.acl = vec![allow("anonymous", &["#"], &["#"])];
@@ -212,7 +192,7 @@ async fn restored_session_is_reauthorized_and_works_on_any_listener() {
 #[tokio::test]
 async fn retained_messages_survive_a_crash() {
     let disk = Disk::new();
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut client = server.client("p").await;
     for (topic, payload) in [("a", "1"), ("b", "1"), ("a", "2"), ("b", "")] {
         let mut publish = message(topic, payload.as_bytes(), QOS1);
@@ -220,7 +200,7 @@ async fn retained_messages_survive_a_crash() {
         client.publish_with(publish).await;
         client.puback().await;
     }
-    let server = crash_and_restart(server, durable_config(), &disk).await;
+    let server = crash_and_restart(server, persistent_config(), &disk).await;
     assert_eq!(server.metrics.retained_messages.get(), 1);
     let mut reader = server.client("r").await;
     reader.subscribe("#", QOS1).await;
@@ -235,7 +215,7 @@ async fn retained_messages_survive_a_crash() {
 #[tokio::test]
 async fn qos0_retained_update_may_be_lost_in_a_crash() {
     let disk = Disk::new();
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut client = server.client("p").await;
     let mut publish = message("a", b"1", QOS1);
     publish.retain = true;
@@ -246,7 +226,7 @@ async fn qos0_retained_update_may_be_lost_in_a_crash() {
     publish.payload = b"2"[..].into();
     client.publish_with(publish).await;
     client.ping().await;
-    let server = crash_and_restart(server, durable_config(), &disk).await;
+    let server = crash_and_restart(server, persistent_config(), &disk).await;
     let mut reader = server.client("r").await;
     reader.subscribe("a", QOS1).await;
     assert_eq!(&reader.message().await.payload[..], b"1");
@@ -257,7 +237,7 @@ async fn qos0_retained_update_may_be_lost_in_a_crash() {
 async fn will_is_published_after_a_restart_unless_the_client_returns() {
     for stopped in [false, true] {
         let disk = Disk::new();
-        let mut server = TestServer::with_disk(durable_config(), &disk).await;
+        let mut server = TestServer::with_disk(persistent_config(), &disk).await;
         let mut reader = Client::connect(server.addr, persistent("reader")).await;
         reader.subscribe("will/#", QOS1).await;
         let will = |id| persistent(id).will(&format!("will/{id}"), "gone", None);
@@ -270,13 +250,11 @@ async fn will_is_published_after_a_restart_unless_the_client_returns() {
         } else {
             server.kill().await;
         }
-        let server = TestServer::with_disk(durable_config(), &disk).await;
+        let server = TestServer::with_disk(persistent_config(), &disk).await;
         let _returning = Client::connect(server.addr, persistent("back")).await;
         let mut reader = Client::connect(server.addr, persistent("reader")).await;
         reader.silent_for(Duration::from_millis(20)).await;
-        pause();
-        advance(Duration::from_secs(31)).await;
-        resume();
+        advance_clock(Duration::from_secs(31)).await;
         assert_eq!(reader.message().await.topic.as_str(), "will/gone");
         reader.ping().await;
     }
@@ -285,7 +263,7 @@ async fn will_is_published_after_a_restart_unless_the_client_returns() {
 #[tokio::test]
 async fn will_on_shutdown_publish_sends_wills_at_shutdown() {
     let disk = Disk::new();
-    let mut config = durable_config();
+    let mut config = persistent_config();
     config.listeners[0].options.mqtt.will_on_shutdown = WillOnShutdown::Publish;
     let server = TestServer::with_disk(config.clone(), &disk).await;
     let mut reader = Client::connect(server.addr, persistent("reader")).await;
@@ -294,10 +272,7 @@ async fn will_on_shutdown_publish_sends_wills_at_shutdown() {
     let offline =
         Client::connect(server.addr, persistent("gone").will("will", "2", Some(60))).await;
     drop(offline);
-    eventually("one session is offline", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
+    server.wait_offline(1).await;
     server.stop().await;
     let server = TestServer::with_disk(config, &disk).await;
     let mut reader = Client::connect(server.addr, persistent("reader")).await;
@@ -310,16 +285,13 @@ async fn will_on_shutdown_publish_sends_wills_at_shutdown() {
 #[tokio::test]
 async fn ended_sessions_leave_no_rows() {
     let disk = Disk::new();
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut short = server.client("short").await;
     short.subscribe("x", QoS::ExactlyOnce).await;
     let mut old = Client::connect(server.addr, persistent("kept").will("w", "", Some(60))).await;
     old.subscribe("x", QoS::ExactlyOnce).await;
     drop(old);
-    eventually("the session is offline", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
+    server.wait_offline(1).await;
     let mut client = Client::connect(server.addr, persistent("p")).await;
     client.publish("x", b"1", QoS::ExactlyOnce).await;
     client.pubrec().await;
@@ -336,16 +308,13 @@ async fn ended_sessions_leave_no_rows() {
 #[tokio::test]
 async fn long_queue_keeps_its_order_with_a_minimal_cache() {
     const MESSAGES: u16 = 200;
-    let mut config = durable_config();
+    let mut config = persistent_config();
     config.fixed.queue_cache = 1;
     let server = TestServer::with_disk(config, &Disk::new()).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("x", QOS1).await;
     drop(reader);
-    eventually("the session is offline", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
+    server.wait_offline(1).await;
     let mut client = server.client("p").await;
     for number in 0..MESSAGES {
         client.publish_acked("x", &number.to_be_bytes()).await;
@@ -364,7 +333,7 @@ async fn ack_on_stored_waits_for_durable_sessions() {
     let disk = Disk::new();
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_egress("out", 16);
-    let mut config = durable_config();
+    let mut config = persistent_config();
     config.egress = vec![egress("out", AckOn::Stored)];
     let server = TestServer::with_disk_and_routes(config, &disk, route_table).await;
     let push = |payload: &[u8]| probe.push(envelope("cmd", payload));
@@ -381,8 +350,8 @@ async fn ack_on_stored_waits_for_durable_sessions() {
     assert_eq!(push(b"1").await, Outcome::Stored);
     let mut server = server;
     server.kill().await;
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
-    assert!(session_present(&reader));
+    assert!(reader.session_present());
     assert_eq!(&reader.message().await.payload[..], b"1");
 }

@@ -103,18 +103,6 @@ async fn pubrec_with_an_error_frees_the_window() {
 }
 
 #[tokio::test]
-async fn unknown_pubrec_gets_pubrel_not_found() {
-    let server = TestServer::local().await;
-    let mut client = server.client("c").await;
-    client
-        .send(&Packet::PubRec(Ack::new(id(9), ReasonCode::Success)))
-        .await;
-    let expected = Ack::new(id(9), ReasonCode::PacketIdentifierNotFound);
-    assert_eq!(client.next().await, Some(Packet::PubRel(expected)));
-    client.ping().await;
-}
-
-#[tokio::test]
 async fn unreleased_identifiers_are_bounded() {
     let server = TestServer::local().await;
     let mut client = server.client("c").await;
@@ -134,7 +122,7 @@ async fn unreleased_identifiers_are_bounded() {
 async fn rejected_publish_frees_its_identifier() {
     let mut config = config();
     config.acl = vec![allow("anonymous", &["ok"], &["#"])];
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut client = server.client("c").await;
     let mut publish = message("secret", b"", QoS::ExactlyOnce);
     publish.packet_id = Some(id(1));

@@ -5,7 +5,6 @@ use std::time::Duration;
 use crate::common::client::{message, user_properties};
 use crate::common::{Client, ConnectOptions, TestServer, config, eventually};
 use bytes::Bytes;
-use weida_bridge::MemoryRouteTable;
 use weida_bridge::config::Count;
 use weida_mqtt::codec::{
     Packet, PublishProperties, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
@@ -79,7 +78,7 @@ async fn persistent_session_is_downgraded_when_expiry_is_disabled() {
     first.disconnect(ReasonCode::Success).await;
     eventually("the session ends", || server.metrics.sessions.get() == 0).await;
     let mut second = Client::connect(server.addr, options).await;
-    assert!(!second.connack.as_ref().unwrap().session_present);
+    assert!(!second.session_present());
     assert_eq!(
         second.publish_acked("kept/x", b"").await,
         ReasonCode::NoMatchingSubscribers
@@ -94,7 +93,7 @@ async fn v311_clean_session_0_is_downgraded_when_expiry_is_disabled() {
     first.disconnect(ReasonCode::Success).await;
     eventually("the session ends", || server.metrics.sessions.get() == 0).await;
     let second = Client::connect(server.addr, ConnectOptions::v4("dev").not_clean()).await;
-    assert!(!second.connack.unwrap().session_present);
+    assert!(!second.session_present());
     let mut other = server.client("other").await;
     assert_eq!(
         other.publish_acked("kept/x", b"").await,
@@ -345,7 +344,7 @@ async fn sys_topics_are_retained_and_need_an_explicit_filter() {
     let mut config = config();
     config.listeners[0].options.mqtt.sys_topics = true;
     config.acl = vec![crate::common::allow("anonymous", &["#"], &["#", "$SYS/#"])];
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     a.subscribe("#", QoS::AtMostOnce).await;
     a.silent_for(Duration::from_millis(50)).await;
@@ -371,7 +370,7 @@ async fn sys_topics_are_retained_and_need_an_explicit_filter() {
 async fn invalid_filter_affects_only_its_own_suback_code() {
     let mut config = config();
     config.acl = vec![crate::common::allow("anonymous", &["#"], &["ok/#"])];
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     // Filters: valid at QoS 1, malformed, unauthorized, shared, valid at QoS 2.
     let mut bytes = vec![0x82, 0, 0, 1, 0];
@@ -483,7 +482,7 @@ async fn order_is_kept_per_client_topic_and_qos() {
 async fn filters_above_the_session_limit_are_rejected_individually() {
     let mut config = config();
     config.limits.max_filters_per_session = Count::new(3);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     let packet_id = a.id();
     let filter = |index: usize| TopicFilter::parse(&format!("f/{index}")).unwrap();

@@ -2,7 +2,6 @@
 
 use std::num::NonZeroU16;
 
-use weida_bridge::MemoryRouteTable;
 use weida_mqtt::codec::{Packet, QoS, ReasonCode, TopicName};
 use weida_mqtt::config::SessionExpiry;
 use weida_mqtt::metrics::PublishResult;
@@ -114,7 +113,7 @@ async fn ordered_acl_rule_keeps_one_message_in_flight() {
     config.acl[0].ordered = true;
     config.listeners[0].options.anonymous_sessions = true;
     config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let options = || ConnectOptions::v5("r").not_clean().expiry(60);
     let mut reader = Client::connect(server.addr, options()).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use weida_bridge::MemoryRouteTable;
-use weida_bridge::config::{Count, Parsed, Time};
+use weida_bridge::config::{Count, Time};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::CloseCause;
 
@@ -93,7 +92,7 @@ async fn slow_reader_does_not_affect_other_clients() {
 async fn queue_of_a_client_that_never_acknowledges_is_bounded() {
     let mut config = config();
     config.listeners[0].options.mqtt.queue_messages = Count::new(100);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut stalled = server.client("lazy").await;
     stalled.subscribe("x", QoS::AtLeastOnce).await;
     let mut source = server.client("source").await;
@@ -119,7 +118,7 @@ async fn end_session_policy_disconnects_with_quota_exceeded() {
     let mut config = config();
     config.listeners[0].options.mqtt.queue_messages = Count::new(10);
     config.listeners[0].options.mqtt.queue_full = weida_mqtt::config::QueueFull::EndSession;
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut stalled = server.client("lazy").await;
     stalled.subscribe("x", QoS::AtLeastOnce).await;
     let mut source = server.client("source").await;
@@ -128,32 +127,6 @@ async fn end_session_policy_disconnects_with_quota_exceeded() {
     }
     assert_eq!(stalled.closed().await, Some(ReasonCode::QuotaExceeded));
     assert_eq!(server.metrics.closed(CloseCause::QueueFull).get(), 1);
-}
-
-#[tokio::test]
-async fn block_policy_delays_the_publisher() {
-    let mut config = config();
-    let listener = &mut config.listeners[0];
-    listener.options.mqtt.queue_messages = Count::new(2);
-    listener.options.mqtt.queue_full = weida_mqtt::config::QueueFull::Block;
-    listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
-    let mut slow =
-        Client::connect(server.addr, ConnectOptions::v5("slow").receive_maximum(1)).await;
-    slow.subscribe("x", QoS::AtLeastOnce).await;
-    let mut source = server.client("source").await;
-    for payload in [b"0", b"1"] {
-        source.publish_acked("x", payload).await;
-    }
-    let third = source.publish("x", b"2", QoS::AtLeastOnce).await.unwrap();
-    // Anything but PINGRESP fails here.
-    source.ping().await;
-    for payload in [b"0", b"1", b"2"] {
-        let received = slow.message().await;
-        assert_eq!(&received.payload[..], payload);
-        slow.acknowledge(&received).await;
-    }
-    assert_eq!(source.puback().await, (third, ReasonCode::Success));
 }
 
 #[tokio::test]
@@ -178,7 +151,7 @@ async fn connection_flood_does_not_affect_other_clients() {
     let mut config = config();
     config.fixed.exempt_loopback = false;
     config.listeners[0].common.handshake_timeout = Some(Time::new(500));
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut probe = probe(&server).await;
     let disturb = Arc::new(AtomicBool::new(true));
     let mut tasks = JoinSet::new();

@@ -156,7 +156,11 @@ async fn invalid_alias_or_subscription_id_closes_the_connection() {
     let invalid = Some(ReasonCode::TopicAliasInvalid);
     assert_closes(&[
         ("alias 0", "30 07 0001 78 03 23 0000", invalid),
-        ("alias above ours", "alias above the maximum", invalid),
+        (
+            "alias above the maximum",
+            "30 07 0001 78 03 23 0011",
+            invalid,
+        ),
         ("alias never set", "30 06 0000 03 23 0001", PROTOCOL),
         ("subscription identifier", "30 06 0001 78 02 0b01", PROTOCOL),
     ])
@@ -254,7 +258,7 @@ async fn oversized_user_properties_reject_the_message() {
     use weida_mqtt::codec::QoS;
     let mut config = crate::common::config();
     config.limits.max_meta_bytes = Size::new(700);
-    let server = TestServer::start(config, weida_bridge::MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut client = server.client("c").await;
     for (count, code) in [
         (100, ReasonCode::NoMatchingSubscribers),
@@ -311,7 +315,7 @@ async fn invalid_utf8_payload_is_rejected_when_validation_is_on() {
     use weida_mqtt::codec::QoS;
     let mut config = crate::common::config();
     config.listeners[0].options.mqtt.validate_payload_utf8 = true;
-    let server = TestServer::start(config, weida_bridge::MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut client = server.client("c").await;
     let cases: [(&[u8], ReasonCode); 2] = [
         ("ä".as_bytes(), ReasonCode::NoMatchingSubscribers),

@@ -8,7 +8,6 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::MemoryRouteTable;
 use weida_bridge::config::Count;
 use weida_mqtt::codec::{
     Ack, Packet, PacketId, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions,
@@ -169,7 +168,7 @@ impl Subscriber {
     async fn ensure_connected(&mut self, server: &TestServer) {
         if self.client.is_none() {
             let client = Client::connect(server.addr, options(&self.id)).await;
-            assert!(client.connack.as_ref().unwrap().session_present);
+            assert!(client.session_present());
             self.client = Some(client);
         }
     }
@@ -216,7 +215,7 @@ impl Model {
         config.limits.takeovers_per_minute = Count::new(1_000_000);
         let server = match &disk {
             Some(disk) => TestServer::with_disk(config.clone(), disk).await,
-            None => TestServer::start(config.clone(), MemoryRouteTable::new()).await,
+            None => TestServer::with_config(config.clone()).await,
         };
         let mut subscribers = Vec::new();
         for n in 0..3 {

@@ -76,7 +76,7 @@ async fn routes_change_under_connected_clients() {
 #[tokio::test]
 async fn acl_rules_change_under_connected_clients() {
     let mut config = config();
-    let server = TestServer::start(config.clone(), MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config.clone()).await;
     let (mut reader, mut writer) = (server.client("reader").await, server.client("writer").await);
     assert_eq!(
         reader.subscribe("#", QoS::AtLeastOnce).await,
@@ -110,7 +110,7 @@ async fn listener_with_an_unchanged_address_keeps_its_socket() {
     config
         .listeners
         .push(listener("second", &free_address().to_string()));
-    let server = TestServer::start(config.clone(), MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config.clone()).await;
     let mut unchanged = server.client("stays").await;
     let mut removed = Client::connect(server.addrs[1], ConnectOptions::v5("goes")).await;
 
@@ -154,7 +154,7 @@ async fn listener_with_an_unchanged_address_keeps_its_socket() {
 #[tokio::test]
 async fn changing_the_listener_group_needs_a_restart() {
     let mut config = config();
-    let server = TestServer::start(config.clone(), MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config.clone()).await;
     config.listeners[0].options.mqtt.group = "another".into();
     let result = server
         .handle

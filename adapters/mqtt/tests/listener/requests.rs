@@ -6,11 +6,11 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Refusal, Reply};
 use weida_mqtt::codec::{Publish, QoS, ReasonCode, TopicName};
-use weida_mqtt::config::SessionExpiry;
 
 use crate::common::client::{message, user_properties};
 use crate::common::{
-    Client, ConnectOptions, TestServer, allow, config, egress, envelope, eventually, requests,
+    Client, ConnectOptions, TestServer, allow, config, egress, envelope, eventually,
+    persistent_config, requests,
 };
 
 fn request(topic: &str, response_topic: &str) -> Publish {
@@ -74,7 +74,8 @@ async fn request_without_a_response_topic_gets_a_reason_string() {
     let reason_string = ack.properties.reason_string.unwrap();
     assert_eq!(
         reason_string.as_str(),
-        "this topic is a request route: publish with MQTT 5 and a Response Topic, and subscribe to that topic for the reply"
+        "this topic is a request route: publish with MQTT 5 and a Response Topic, \
+         and subscribe to that topic for the reply"
     );
 }
 
@@ -211,19 +212,13 @@ async fn route_request_without_a_reply_never_hangs() {
 async fn request_to_an_offline_qos0_responder_fails_immediately() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_egress("rpc", 4);
-    let mut config = config();
+    let mut config = persistent_config();
     config.egress = vec![egress("rpc", AckOn::Reply)];
-    let listener = &mut config.listeners[0];
-    listener.options.session_expiry_max = Some(SessionExpiry::After(Duration::from_secs(3600)));
-    listener.options.anonymous_sessions = true;
     let server = TestServer::start(config, route_table).await;
     let mut device = Client::connect(server.addr, ConnectOptions::v5("device").expiry(3600)).await;
     device.subscribe("rpc/#", QoS::AtMostOnce).await;
     drop(device);
-    eventually("the session is offline", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
+    server.wait_offline(1).await;
     let deadline = Instant::now() + Duration::from_secs(3600);
     let settled = probe.request(envelope("rpc.7", b""), deadline);
     let outcome = timeout(Duration::from_secs(10), settled).await;
@@ -258,7 +253,7 @@ async fn response_information_is_private_and_stable() {
     let mut config = config();
     config.listeners[0].options.mqtt.response_information = true;
     config.acl = vec![allow("anonymous", &["#", "$reply/#"], &["#"])];
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut options = ConnectOptions::v5("asking");
     assert_eq!(response_information(&server, options.clone()).await.1, None);
     options.connect.properties.request_response_information = Some(true);

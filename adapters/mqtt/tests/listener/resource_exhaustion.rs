@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::MemoryRouteTable;
 use weida_bridge::config::{Size, Time};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::CloseCause;
@@ -14,7 +13,7 @@ use crate::common::{Client, TestServer, config, eventually};
 async fn slow_connect_is_closed_at_the_handshake_deadline() {
     let mut config = config();
     config.listeners[0].common.handshake_timeout = Some(Time::new(400));
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let _valid = server.client("ok").await;
     let started = Instant::now();
     let mut slow = Client::open(server.addr, Version::V5).await;
@@ -66,7 +65,7 @@ async fn a_huge_connect_is_refused_unread() {
 async fn client_that_floods_pings_without_reading_is_closed() {
     let mut config = config();
     config.listeners[0].options.mqtt.write_stall = Time::new(600);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut flood = server.client("flood").await;
     let pings = [0xc0, 0].repeat(32 << 10);
     let sent = async {
@@ -109,7 +108,7 @@ fn resident_kib() -> usize {
 async fn partial_packets_count_against_the_memory_budget() {
     let mut config = config();
     config.limits.max_held_bytes = Size::new(600 << 10);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let (mut first, mut second) = (server.client("first").await, server.client("second").await);
     let mut small = server.client("small").await;
     small.subscribe("t", QoS::AtLeastOnce).await;

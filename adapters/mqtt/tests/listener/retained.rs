@@ -11,7 +11,8 @@ use weida_mqtt::codec::{
 
 use crate::common::client::message;
 use crate::common::{
-    Client, ConnectOptions, TestServer, allow, config, egress, envelope, eventually, filters, push,
+    Client, ConnectOptions, TestServer, advance_clock, allow, config, egress, envelope, eventually,
+    filters, push,
 };
 
 const QUIET: Duration = Duration::from_millis(100);
@@ -155,7 +156,7 @@ async fn large_retained_replay_respects_the_window_and_loses_nothing() {
     let mut config = config();
     // The queue is much smaller than the number of retained messages.
     config.listeners[0].options.mqtt.queue_messages = Count::new(20);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut sensor = server.client("sensor").await;
     for index in 0..500 {
         let topic = format!("t/{index:03}");
@@ -196,7 +197,8 @@ async fn retained_message_expiry_counts_down() {
     publish.topic = weida_mqtt::codec::TopicName::parse("y").unwrap();
     publish.properties.message.message_expiry_secs = Some(1);
     client.publish_with(publish).await;
-    tokio::time::sleep(Duration::from_millis(1100)).await;
+    client.ping().await;
+    advance_clock(Duration::from_millis(1100)).await;
     client.subscribe("#", QoS::AtMostOnce).await;
     let received = client.message().await;
     assert_eq!(received.topic.as_str(), "x");
@@ -213,7 +215,7 @@ async fn message_that_cannot_be_retained_is_not_delivered() {
     config.limits.max_retained = Count::new(1);
     config.acl = vec![allow("anonymous", &["#"], &["#"])];
     config.acl[0].retain = Some(filters(&["state/#"]));
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let (mut sensor, mut live) = (server.client("sensor").await, server.client("live").await);
     live.subscribe("#", QoS::AtMostOnce).await;
     let cases = [

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use data_encoding::BASE64;
 use ring::{digest, hmac, pbkdf2};
-use weida_bridge::MemoryRouteTable;
 use weida_bridge::auth::CredentialFile;
 use weida_bridge::auth::scram::hash as scram_hash;
 use weida_mqtt::codec::{
@@ -139,7 +138,7 @@ async fn connect(server: &TestServer, scram: &mut ScramClient) -> (Client, Conna
 #[tokio::test]
 async fn scram_authenticates_client_and_server() {
     let (config, _dir) = with_users(&["ann"]);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut ann = ScramClient::new("ann", "ann");
     let (mut client, connack) = connect(&server, &mut ann).await;
     assert_eq!(connack.reason, ReasonCode::Success);
@@ -165,7 +164,7 @@ async fn scram_authenticates_client_and_server() {
 #[tokio::test]
 async fn reauthentication_must_keep_the_principal() {
     let (config, _dir) = with_users(&["ann", "bob"]);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut ann = ScramClient::new("ann", "ann");
     let (mut client, _) = connect(&server, &mut ann).await;
     client
@@ -199,7 +198,7 @@ async fn reauthentication_must_keep_the_principal() {
 #[tokio::test]
 async fn unexpected_auth_is_a_protocol_error() {
     let (config, _dir) = with_users(&["ann"]);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let reauth = auth(ReasonCode::ReAuthenticate, "n,,n=ann,r=abc".into());
     let step = auth(ReasonCode::ContinueAuthentication, Bytes::new());
     let mut plain =

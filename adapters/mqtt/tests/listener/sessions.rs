@@ -6,35 +6,13 @@ use std::time::Duration;
 use weida_bridge::config::{Count, Parsed};
 use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_mqtt::codec::{Ack, Disconnect, Packet, PacketId, Publish, QoS, ReasonCode, Version};
-use weida_mqtt::config::{Config, QueueFull, SessionExpiry};
+use weida_mqtt::config::{QueueFull, SessionExpiry};
 
 use crate::common::client::message;
-use crate::common::{Client, ConnectOptions, TestServer, config, eventually, push, with_passwords};
-
-const HOUR: u32 = 3600;
-
-/// Returns a configuration with a maximum session expiry of one hour.
-fn persistent_config() -> Config {
-    let mut config = config();
-    let listener = &mut config.listeners[0];
-    listener.options.session_expiry_max =
-        Some(SessionExpiry::After(Duration::from_secs(HOUR.into())));
-    listener.options.anonymous_sessions = true;
-    config.limits.takeovers_per_minute = Count::new(1000);
-    config
-}
-
-async fn start_server(config: Config) -> TestServer {
-    TestServer::start(config, MemoryRouteTable::new()).await
-}
-
-fn persistent(id: &str) -> ConnectOptions {
-    ConnectOptions::v5(id).not_clean().expiry(HOUR)
-}
-
-fn session_present(client: &Client) -> bool {
-    client.connack.as_ref().unwrap().session_present
-}
+use crate::common::{
+    Client, ConnectOptions, HOUR, TestServer, eventually, persistent, persistent_config, push,
+    with_passwords,
+};
 
 /// Drops the connection and waits until the session is offline.
 async fn drop_connection(server: &TestServer, client: Client) {
@@ -83,11 +61,11 @@ async fn publish_and_complete(client: &mut Client, topic: &str, payload: &str, q
 
 #[tokio::test]
 async fn messages_are_queued_for_an_offline_client() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut options = ConnectOptions::v4("reader");
     options.connect.clean_start = false;
     let mut reader = Client::connect(server.addr, options.clone()).await;
-    assert!(!session_present(&reader));
+    assert!(!reader.session_present());
     reader.subscribe("x", QoS::AtLeastOnce).await;
     drop_connection(&server, reader).await;
     let mut client = server.client("p").await;
@@ -95,7 +73,7 @@ async fn messages_are_queued_for_an_offline_client() {
         publish_and_complete(&mut client, "x", &n.to_string(), QoS::AtLeastOnce).await;
     }
     let mut reader = Client::connect(server.addr, options).await;
-    assert!(session_present(&reader));
+    assert!(reader.session_present());
     for n in 0..100 {
         assert_eq!(
             &receive(&mut reader).await.payload[..],
@@ -106,7 +84,7 @@ async fn messages_are_queued_for_an_offline_client() {
 
 #[tokio::test]
 async fn a_session_survives_many_reconnects() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut client = server.client("p").await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
@@ -114,7 +92,7 @@ async fn a_session_survives_many_reconnects() {
         drop_connection(&server, reader).await;
         publish_and_complete(&mut client, "x", &n.to_string(), QoS::ExactlyOnce).await;
         reader = Client::connect(server.addr, persistent("r")).await;
-        assert!(session_present(&reader));
+        assert!(reader.session_present());
         let received = receive(&mut reader).await;
         assert_eq!(
             (&received.payload[..], received.dup),
@@ -127,12 +105,12 @@ async fn a_session_survives_many_reconnects() {
 
 #[tokio::test]
 async fn clean_start_discards_a_persistent_session() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut old = Client::connect(server.addr, persistent("same")).await;
     old.subscribe("old", QoS::AtLeastOnce).await;
     drop_connection(&server, old).await;
     let mut new = Client::connect(server.addr, ConnectOptions::v4("same")).await;
-    assert!(!session_present(&new));
+    assert!(!new.session_present());
     new.subscribe("new", QoS::AtMostOnce).await;
     new.publish("old", b"", QoS::AtMostOnce).await;
     new.publish("new", b"here", QoS::AtMostOnce).await;
@@ -143,7 +121,7 @@ async fn clean_start_discards_a_persistent_session() {
 /// In-flight messages are resent first, with DUP and their original identifiers.
 #[tokio::test]
 async fn a_resume_keeps_identifiers_and_order() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut reader = Client::connect(server.addr, persistent("r").receive_maximum(20)).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
     let mut client = server.client("p").await;
@@ -185,7 +163,7 @@ async fn a_resume_keeps_identifiers_and_order() {
 
 #[tokio::test]
 async fn qos2_exchanges_resume_after_a_reconnect() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
     let mut client = Client::connect(server.addr, persistent("p")).await;
@@ -217,7 +195,7 @@ async fn qos2_exchanges_resume_after_a_reconnect() {
 
 #[tokio::test]
 async fn a_message_is_released_after_a_reconnect() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut reader = server.client("r").await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
     let mut client = Client::connect(server.addr, persistent("p")).await;
@@ -235,7 +213,7 @@ async fn a_message_is_released_after_a_reconnect() {
 
 #[tokio::test]
 async fn a_clamped_expiry_is_announced() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     for (requested, expected) in [
         (HOUR, None),
         (60, None),
@@ -251,7 +229,7 @@ async fn a_clamped_expiry_is_announced() {
     }
     let mut config = persistent_config();
     config.listeners[0].options.anonymous_sessions = false;
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let client = Client::connect(server.addr, ConnectOptions::v5("c").expiry(60)).await;
     let connack = client.connack.unwrap();
     assert_eq!(connack.properties.session_expiry_secs, Some(0));
@@ -259,18 +237,18 @@ async fn a_clamped_expiry_is_announced() {
 
 #[tokio::test]
 async fn disconnect_changes_the_expiry() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut client = Client::connect(server.addr, persistent("c")).await;
     let mut disconnect = Disconnect::new(ReasonCode::Success);
     disconnect.properties.session_expiry_secs = Some(0);
     client.send(&Packet::Disconnect(disconnect.clone())).await;
     client.closed().await;
     let mut client = Client::connect(server.addr, persistent("c")).await;
-    assert!(!session_present(&client), "the session ended");
+    assert!(!client.session_present(), "the session ended");
     client.disconnect(ReasonCode::Success).await;
     client.closed().await;
     let client = Client::connect(server.addr, persistent("c")).await;
-    assert!(session_present(&client), "the expiry from CONNECT applies");
+    assert!(client.session_present(), "the expiry from CONNECT applies");
     let mut other = Client::connect(server.addr, ConnectOptions::v5("other")).await;
     disconnect.properties.session_expiry_secs = Some(5);
     other.send(&Packet::Disconnect(disconnect)).await;
@@ -279,7 +257,7 @@ async fn disconnect_changes_the_expiry() {
 
 #[tokio::test]
 async fn takeover_keeps_in_flight_messages_across_versions() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut old = Client::connect(server.addr, persistent("r")).await;
     old.subscribe("x", QoS::AtLeastOnce).await;
     let mut client = server.client("p").await;
@@ -288,7 +266,7 @@ async fn takeover_keeps_in_flight_messages_across_versions() {
     let mut options = ConnectOptions::v4("r");
     options.connect.clean_start = false;
     let mut new = Client::connect(server.addr, options).await;
-    assert!(session_present(&new));
+    assert!(new.session_present());
     assert_eq!(old.closed().await, Some(ReasonCode::SessionTakenOver));
     let resent = receive(&mut new).await;
     assert_eq!((resent.packet_id, resent.dup), (first.packet_id, true));
@@ -298,7 +276,7 @@ async fn takeover_keeps_in_flight_messages_across_versions() {
 
 #[tokio::test]
 async fn receive_maximum_limits_qos2_messages_in_flight() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut reader = Client::connect(server.addr, persistent("r").receive_maximum(10)).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
     let mut client = server.client("p").await;
@@ -321,7 +299,7 @@ async fn long_qos2_queue_is_delivered_once_and_in_order() {
     const COUNT: usize = 10_000;
     let mut config = persistent_config();
     config.listeners[0].options.mqtt.queue_messages = Count::new(COUNT as u64);
-    let server = start_server(config).await;
+    let server = TestServer::with_config(config).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
     drop_connection(&server, reader).await;
@@ -371,7 +349,7 @@ async fn end_session_policy_ends_an_offline_session() {
     let mut config = persistent_config();
     config.listeners[0].options.mqtt.queue_full = QueueFull::EndSession;
     config.listeners[0].options.mqtt.queue_messages = Count::new(3);
-    let server = start_server(config).await;
+    let server = TestServer::with_config(config).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
     drop_connection(&server, reader).await;
@@ -379,13 +357,10 @@ async fn end_session_policy_ends_an_offline_session() {
     for _ in 0..4 {
         publish_and_complete(&mut client, "x", "", QoS::AtLeastOnce).await;
     }
-    eventually("the session ended", || {
-        server.metrics.sessions_offline.get() == 0
-    })
-    .await;
+    server.wait_offline(0).await;
     assert_eq!(server.metrics.queue_dropped(QueueFull::EndSession).get(), 1);
     let reader = Client::connect(server.addr, persistent("r")).await;
-    assert!(!session_present(&reader));
+    assert!(!reader.session_present());
 }
 
 #[tokio::test]
@@ -395,7 +370,7 @@ async fn block_policy_delays_puback_and_pubrec() {
     listener.options.mqtt.queue_full = QueueFull::Block;
     listener.options.mqtt.queue_messages = Count::new(2);
     listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
-    let server = start_server(config).await;
+    let server = TestServer::with_config(config).await;
     let mut reader = Client::connect(server.addr, persistent("r").receive_maximum(1)).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
     let mut client = server.client("p").await;
@@ -420,7 +395,7 @@ async fn block_policy_delays_puback_and_pubrec() {
 async fn unsuback_bypasses_a_full_queue() {
     let mut config = persistent_config();
     config.listeners[0].options.mqtt.queue_messages = Count::new(5);
-    let server = start_server(config).await;
+    let server = TestServer::with_config(config).await;
     let mut reader = Client::connect(server.addr, persistent("r").receive_maximum(1)).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
     let mut client = server.client("p").await;
@@ -438,7 +413,7 @@ async fn unsuback_bypasses_a_full_queue() {
 async fn offline_session_keeps_its_client_id_from_other_principals() {
     let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
     config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut owner = Client::connect(server.addr, persistent("id").login("ann", "ann")).await;
     owner.subscribe("mine", QoS::AtLeastOnce).await;
     drop_connection(&server, owner).await;
@@ -454,7 +429,7 @@ async fn offline_session_keeps_its_client_id_from_other_principals() {
     let mut bob = Client::connect(server.addr, ConnectOptions::v5("bob").login("bob", "bob")).await;
     publish_and_complete(&mut bob, "mine", "for ann", QoS::AtLeastOnce).await;
     let mut owner = Client::connect(server.addr, persistent("id").login("ann", "ann")).await;
-    assert!(session_present(&owner));
+    assert!(owner.session_present());
     assert_eq!(&receive(&mut owner).await.payload[..], b"for ann");
 }
 
@@ -511,7 +486,7 @@ async fn qos2_duplicate_is_routed_again_after_an_indeterminate_outcome() {
 
 #[tokio::test]
 async fn v311_takeover_publishes_the_will() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut watcher = server.client("watcher").await;
     watcher.subscribe("will", QoS::AtLeastOnce).await;
     for clean in [true, false] {
@@ -519,7 +494,7 @@ async fn v311_takeover_publishes_the_will() {
         options.connect.clean_start = clean;
         let mut old = Client::connect(server.addr, options.clone()).await;
         let new = Client::connect(server.addr, options).await;
-        assert_eq!(session_present(&new), !clean);
+        assert_eq!(new.session_present(), !clean);
         assert_eq!(old.closed().await, None);
         assert_eq!(&receive(&mut watcher).await.payload[..], b"gone");
         drop(new);
@@ -529,7 +504,7 @@ async fn v311_takeover_publishes_the_will() {
 
 #[tokio::test]
 async fn resumed_session_gets_no_retained_replay() {
-    let server = start_server(persistent_config()).await;
+    let server = TestServer::with_config(persistent_config()).await;
     let mut client = server.client("p").await;
     let mut publish = message("x", b"1", QoS::AtLeastOnce);
     publish.retain = true;
@@ -544,7 +519,7 @@ async fn resumed_session_gets_no_retained_replay() {
     assert_eq!(takeover.next().await, Some(Packet::Pingresp));
     drop_connection(&server, takeover).await;
     let mut resumed = Client::connect(server.addr, persistent("r")).await;
-    assert!(session_present(&resumed));
+    assert!(resumed.session_present());
     resumed.send(&Packet::Pingreq).await;
     assert_eq!(resumed.next().await, Some(Packet::Pingresp));
 }

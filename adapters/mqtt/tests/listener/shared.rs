@@ -211,7 +211,7 @@ async fn reassign_option_controls_when_messages_are_reassigned() {
         listener.options.mqtt.reassign = reassign;
         listener.options.anonymous_sessions = true;
         listener.options.session_expiry_max = Some(SessionExpiry::Never);
-        let server = TestServer::start(config, MemoryRouteTable::new()).await;
+        let server = TestServer::with_config(config).await;
         let persistent = || ConnectOptions::v5("a").not_clean().expiry(60);
         let mut a = Client::connect(server.addr, persistent()).await;
         a.subscribe(WORK, QoS::AtLeastOnce).await;
@@ -220,10 +220,7 @@ async fn reassign_option_controls_when_messages_are_reassigned() {
         a.message().await;
         let mut b = worker(&server, "b", 9).await;
         drop(a);
-        eventually("the session is offline", || {
-            server.metrics.sessions_offline.get() == 1
-        })
-        .await;
+        server.wait_offline(1).await;
         if reassign == Reassign::OnDisconnect {
             let received = b.message().await;
             assert_eq!((&received.payload[..], received.dup), (&b"1"[..], false));

@@ -9,33 +9,17 @@ use weida_mqtt::codec::{
     Ack, Packet, PacketId, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties,
     TopicFilter, Unsubscribe, UserProperties,
 };
-use weida_mqtt::config::{Config, SessionExpiry};
 use weida_mqtt::store::keys::{Table, listeners_heartbeat};
 use weida_mqtt::store::rows::{HeartbeatRow, SessionRow, open, seal};
 
 use crate::common::client::message;
-use crate::common::{Client, ConnectOptions, Disk, TestServer, allow, config, eventually};
+use crate::common::{
+    Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, persistent,
+    persistent_config,
+};
 
-const HOUR: u32 = 3600;
 const QOS1: QoS = QoS::AtLeastOnce;
 const QUIET: Duration = Duration::from_millis(60);
-
-fn durable_config() -> Config {
-    let mut config = config();
-    let listener = &mut config.listeners[0];
-    listener.options.session_expiry_max =
-        Some(SessionExpiry::After(Duration::from_secs(HOUR.into())));
-    listener.options.anonymous_sessions = true;
-    config
-}
-
-fn persistent(id: &str) -> ConnectOptions {
-    ConnectOptions::v5(id).not_clean().expiry(HOUR)
-}
-
-fn session_present(client: &Client) -> bool {
-    client.connack.as_ref().unwrap().session_present
-}
 
 fn id(id: u16) -> PacketId {
     PacketId::new(id).unwrap()
@@ -61,14 +45,11 @@ fn unsubscribe(filter: &str) -> Packet {
 /// Covers SUBACK, UNSUBACK, PUBACK, PUBREC, PUBCOMP and PUBREL.
 #[tokio::test]
 async fn acknowledgements_wait_for_the_store() {
-    let server = TestServer::with_disk(durable_config(), &Disk::new()).await;
+    let server = TestServer::with_disk(persistent_config(), &Disk::new()).await;
     let mut offline = Client::connect(server.addr, persistent("away")).await;
     offline.subscribe("x", QoS::ExactlyOnce).await;
     drop(offline);
-    eventually("the session is offline", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
+    server.wait_offline(1).await;
     let mut client = Client::connect(server.addr, persistent("c")).await;
     client.subscribe("old", QOS1).await;
     client.subscribe("double", QoS::ExactlyOnce).await;
@@ -107,7 +88,7 @@ async fn acknowledgements_wait_for_the_store() {
 
 #[tokio::test]
 async fn failing_store_refuses_only_persistent_sessions() {
-    let mut config = durable_config();
+    let mut config = persistent_config();
     config.listeners[0].common.handshake_timeout = Some(Time::new(300));
     let server = TestServer::with_disk(config, &Disk::new()).await;
     server.fail_disk();
@@ -134,7 +115,7 @@ async fn failing_store_refuses_only_persistent_sessions() {
         accepted = Client::try_connect(server.addr, persistent("kept")).await;
     }
     assert!(
-        !session_present(&accepted),
+        !accepted.session_present(),
         "the refused connections left no session"
     );
 }
@@ -143,7 +124,7 @@ async fn failing_store_refuses_only_persistent_sessions() {
 #[tokio::test]
 async fn shared_message_is_acknowledged_only_when_stored_or_delivered() {
     let disk = Disk::new();
-    let mut server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut member = Client::connect(server.addr, persistent("m").receive_maximum(1)).await;
     member.subscribe("$share/g/jobs", QOS1).await;
     let mut producer = server.client("boss").await;
@@ -164,13 +145,10 @@ async fn shared_message_is_acknowledged_only_when_stored_or_delivered() {
     producer.publish_acked("jobs", b"3").await;
     assert_eq!(&member.message().await.payload[..], b"3");
     drop(member);
-    eventually("the member is offline", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
+    server.wait_offline(1).await;
     producer.publish_acked("jobs", b"4").await;
     server.kill().await;
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut member = Client::connect(server.addr, persistent("m")).await;
     for payload in [b"3", b"4"] {
         assert_eq!(&member.message().await.payload[..], payload);
@@ -180,7 +158,7 @@ async fn shared_message_is_acknowledged_only_when_stored_or_delivered() {
 #[tokio::test]
 async fn in_flight_messages_return_to_the_group_after_a_restart() {
     let disk = Disk::new();
-    let mut server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut leaving = Client::connect(server.addr, persistent("gone")).await;
     leaving.subscribe("$share/g/jobs", QOS1).await;
     let mut producer = server.client("boss").await;
@@ -191,7 +169,7 @@ async fn in_flight_messages_return_to_the_group_after_a_restart() {
     let mut other = Client::connect(server.addr, persistent("other")).await;
     other.subscribe("$share/g/jobs", QOS1).await;
     server.kill().await;
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut other = Client::connect(server.addr, persistent("other")).await;
     other.silent_for(QUIET).await;
     let _new = Client::connect(server.addr, ConnectOptions::v5("gone")).await;
@@ -203,14 +181,11 @@ async fn in_flight_messages_return_to_the_group_after_a_restart() {
 /// Publishers get Quota exceeded, while subscribers can still connect and free space.
 #[tokio::test]
 async fn full_store_rejects_publishes_and_recovers() {
-    let server = TestServer::with_disk(durable_config(), &Disk::small(12)).await;
+    let server = TestServer::with_disk(persistent_config(), &Disk::small(12)).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("x", QOS1).await;
     drop(reader);
-    eventually("the session is offline", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
+    server.wait_offline(1).await;
     let mut first = server.client("first").await;
     let mut acked = 0;
     loop {
@@ -236,7 +211,7 @@ async fn full_store_rejects_publishes_and_recovers() {
     let refused = Client::try_connect(server.addr, persistent("new")).await;
     assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
     let mut reader = Client::connect(server.addr, persistent("r")).await;
-    assert!(session_present(&reader));
+    assert!(reader.session_present());
     for _ in 0..=acked {
         let received = reader.message().await;
         reader.acknowledge(&received).await;
@@ -266,7 +241,7 @@ fn heartbeat_range() -> KeyRange {
 async fn clock_set_forward_expires_no_session() {
     const DAY: u64 = 86_400_000;
     let disk = Disk::new();
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("x", QOS1).await;
     server.stop().await;
@@ -282,16 +257,18 @@ async fn clock_set_forward_expires_no_session() {
         },
     )
     .await;
-    let server = TestServer::with_disk(durable_config(), &disk).await;
-    assert!(session_present(
-        &Client::connect(server.addr, persistent("r")).await
-    ));
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
+    assert!(
+        Client::connect(server.addr, persistent("r"))
+            .await
+            .session_present()
+    );
 }
 
 #[tokio::test]
 async fn will_delay_restarts_after_a_crash() {
     let disk = Disk::new();
-    let mut server = TestServer::with_disk(durable_config(), &disk).await;
+    let mut server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("will", QOS1).await;
     let _online = Client::connect(server.addr, persistent("w").will("will", "", Some(300))).await;
@@ -302,12 +279,10 @@ async fn will_delay_restarts_after_a_crash() {
         row.wall = row.wall.map(|wall| wall - 240_000);
     })
     .await;
-    let server = TestServer::with_disk(durable_config(), &disk).await;
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut reader = Client::connect(server.addr, persistent("r").keep_alive(1000)).await;
     for (secs, is_published) in [(270, false), (31, true)] {
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(secs)).await;
-        tokio::time::resume();
+        advance_clock(Duration::from_secs(secs)).await;
         if is_published {
             assert_eq!(reader.message().await.topic.as_str(), "will");
         } else {
@@ -320,15 +295,12 @@ async fn will_delay_restarts_after_a_crash() {
 #[tokio::test]
 async fn revoked_acl_rule_drops_queued_and_retained_messages() {
     let disk = Disk::new();
-    let mut config = durable_config();
+    let mut config = persistent_config();
     let server = TestServer::with_disk(config.clone(), &disk).await;
     let mut reader = Client::connect(server.addr, persistent("r")).await;
     reader.subscribe("#", QOS1).await;
     drop(reader);
-    eventually("the session is offline", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
+    server.wait_offline(1).await;
     let mut client = server.client("p").await;
     for topic in ["secret/1", "open/1"] {
         let mut publish = message(topic, b"", QOS1);
@@ -357,16 +329,13 @@ async fn revoked_acl_rule_drops_queued_and_retained_messages() {
 #[tokio::test]
 async fn sessions_of_a_removed_listener_group_expire() {
     let disk = Disk::new();
-    let mut config = durable_config();
+    let mut config = persistent_config();
     let server = TestServer::with_disk(config.clone(), &disk).await;
     for (id, expiry) in [("short", 60), ("long", HOUR)] {
         let mut client = Client::connect(server.addr, persistent(id).expiry(expiry)).await;
         client.subscribe("x", QOS1).await;
     }
-    eventually("both sessions are offline", || {
-        server.metrics.sessions_offline.get() == 2
-    })
-    .await;
+    server.wait_offline(2).await;
     server.client("p").await.publish_acked("x", b"").await;
     server.stop().await;
     rewrite(
@@ -388,7 +357,7 @@ async fn sessions_of_a_removed_listener_group_expire() {
 #[tokio::test]
 async fn queues_larger_than_memory_are_delivered_in_order() {
     const MESSAGES: usize = 400;
-    let mut config = durable_config();
+    let mut config = persistent_config();
     config.limits.max_held_bytes = Size::new(128 << 10);
     for killed in [false, true] {
         let disk = Disk::new();
@@ -401,10 +370,7 @@ async fn queues_larger_than_memory_are_delivered_in_order() {
             let mut reader = Client::connect(server.addr, persistent(id)).await;
             reader.subscribe("x", qos).await;
         }
-        eventually("all sessions are offline", || {
-            server.metrics.sessions_offline.get() == 4
-        })
-        .await;
+        server.wait_offline(4).await;
         let mut client = server.client("p").await;
         for n in 0..MESSAGES {
             let payload = format!("{n:04}{}", "-".repeat(1000));
@@ -447,7 +413,7 @@ async fn queues_larger_than_memory_are_delivered_in_order() {
 
 #[tokio::test]
 async fn operator_can_disconnect_and_delete_sessions() {
-    let server = TestServer::with_disk(durable_config(), &Disk::new()).await;
+    let server = TestServer::with_disk(persistent_config(), &Disk::new()).await;
     assert!(!server.end_session("c", true), "the session does not exist");
     for purge in [false, true] {
         let mut client = Client::connect(server.addr, persistent("c")).await;
@@ -456,16 +422,15 @@ async fn operator_can_disconnect_and_delete_sessions() {
         let reason = client.closed().await;
         assert_eq!(reason, Some(ReasonCode::AdministrativeAction));
         let client = Client::connect(server.addr, persistent("c")).await;
-        assert_eq!(session_present(&client), !purge);
+        assert_eq!(client.session_present(), !purge);
         drop(client);
     }
-    eventually("the session is offline", || {
-        server.metrics.sessions_offline.get() == 1
-    })
-    .await;
+    server.wait_offline(1).await;
     assert!(!server.end_session("c", false), "no client is connected");
     assert!(server.end_session("c", true));
-    assert!(!session_present(
-        &Client::connect(server.addr, persistent("c")).await
-    ));
+    assert!(
+        !Client::connect(server.addr, persistent("c"))
+            .await
+            .session_present()
+    );
 }

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::MemoryRouteTable;
 use weida_bridge::config::Count;
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
@@ -17,7 +16,7 @@ async fn takeover_disconnects_the_old_client_with_0x8e() {
     let mut old = server.client("same").await;
     old.subscribe("x", QoS::AtLeastOnce).await;
     let new = server.client("same").await;
-    assert!(!new.connack.as_ref().unwrap().session_present);
+    assert!(!new.session_present());
     assert_eq!(old.closed().await, Some(ReasonCode::SessionTakenOver));
     let mut other = server.client("other").await;
     let code = other.publish_acked("x", b"").await;
@@ -45,7 +44,7 @@ async fn an_expiry_0_session_is_not_inherited() {
     let mut old = Client::connect(server.addr, ConnectOptions::v5("same").not_clean()).await;
     old.subscribe("x", QoS::AtMostOnce).await;
     let mut new = Client::connect(server.addr, ConnectOptions::v5("same").not_clean()).await;
-    assert!(!new.connack.as_ref().unwrap().session_present);
+    assert!(!new.session_present());
     new.publish("x", b"", QoS::AtMostOnce).await;
     new.ping().await;
 }
@@ -55,7 +54,7 @@ async fn an_expiry_0_session_is_not_inherited() {
 async fn other_principal_cannot_take_over_a_session() {
     let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
     config.limits.takeovers_per_minute = Count::new(100);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let versions = [Version::V311, Version::V5];
     for owner_version in versions {
         for other_version in versions {
@@ -104,7 +103,7 @@ async fn other_principal_cannot_take_over_a_session() {
 #[tokio::test]
 async fn failed_login_does_not_take_over_a_session() {
     let (config, _passwords) = with_passwords(&["ann"]);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut owner =
         Client::connect(server.addr, ConnectOptions::v5("id").login("ann", "ann")).await;
     let attacker =
@@ -121,7 +120,7 @@ async fn failed_login_does_not_take_over_a_session() {
 async fn principal_scoped_client_ids_do_not_collide() {
     let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
     config.listeners[0].options.client_id_scope = weida_mqtt::config::ClientIdScope::Principal;
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut ann = Client::connect(server.addr, ConnectOptions::v5("id").login("ann", "ann")).await;
     let mut bob = Client::connect(server.addr, ConnectOptions::v5("id").login("bob", "bob")).await;
     ann.ping().await;
@@ -134,7 +133,7 @@ async fn flapping_takeovers_ban_the_newest_address() {
     let mut config = config();
     config.fixed.exempt_loopback = false;
     config.limits.new_connections_per_second_per_ip = Count::new(1000);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut owner = server.client("flap").await;
     for _ in 0..5 {
         owner = server.client("flap").await;
@@ -157,7 +156,7 @@ async fn flapping_takeovers_ban_the_newest_address() {
 async fn racing_connects_of_one_id_leave_exactly_one() {
     let mut config = config();
     config.limits.takeovers_per_minute = Count::new(1000);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut clients: Vec<Client> = Vec::new();
     let racing = (0..8).map(|_| Client::connect(server.addr, ConnectOptions::v5("race")));
     clients.extend(futures_util::future::join_all(racing).await);

@@ -10,7 +10,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use weida_bridge::MemoryRouteTable;
 use weida_bridge::config::{ClientAuth, ServerTlsConfig};
 use weida_mqtt::codec::{
     ClientId, Connect, Decoded, Decoder, Encoder, Limits, Packet, ReasonCode, UserName, Version,
@@ -73,7 +72,7 @@ async fn start_with(
     websocket: Option<WebSocket>,
 ) -> TestServer {
     let config = tls_config(pki, dir, client_auth, auth, websocket, None);
-    TestServer::start(config, MemoryRouteTable::new()).await
+    TestServer::with_config(config).await
 }
 
 /// Returns a TLS listener configuration. `client_crl` is a certificate revocation list in PEM.
@@ -355,7 +354,7 @@ async fn a_revoked_certificate_is_refused() {
     let list = list.signed_by(&pki.ca).unwrap().pem().unwrap();
     let (required, auth) = (ClientAuth::Required, AuthMethod::ClientCert);
     let config = tls_config(&pki, dir.path(), required, auth, None, Some(list));
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut codes = Vec::new();
     for serial in [6, 7] {
         codes.push(match dial(&server, &pki, Some(&issue(serial))).await {

@@ -36,7 +36,7 @@ async fn unix_peer_is_authenticated_by_its_uid() {
         allow("user:root", &["#"], &["#"]),
         allow(&format!("uid:{uid}"), &["mine"], &[]),
     ];
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut client = connect(&path, ConnectOptions::v5("c").login("root", "guess")).await;
     assert_eq!(client.connack_reason(), Some(ReasonCode::Success));
     let mine = client.publish_acked("mine", b"").await;
@@ -54,7 +54,7 @@ async fn other_uid_is_not_authorized() {
     let uid = std::fs::metadata("/proc/self").unwrap().uid();
     let mut config = on_socket(&path);
     config.acl = vec![allow(&format!("uid:{}", uid + 1), &["#"], &["#"])];
-    let _server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let _server = TestServer::with_config(config).await;
     let client = connect(&path, ConnectOptions::v5("c")).await;
     assert_eq!(client.connack_reason(), Some(ReasonCode::NotAuthorized));
 }
@@ -64,7 +64,7 @@ async fn only_a_stale_socket_file_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("mqtt.sock");
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-    let _server = TestServer::start(on_socket(&path), MemoryRouteTable::new()).await;
+    let _server = TestServer::with_config(on_socket(&path)).await;
     assert_eq!(
         connect(&path, ConnectOptions::v5("c"))
             .await

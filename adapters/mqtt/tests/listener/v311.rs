@@ -15,7 +15,7 @@ async fn unsupported_qos_or_retain_closes_the_connection() {
     let mut config = config();
     config.listeners[0].options.mqtt.max_qos = Count::new(1);
     config.listeners[0].options.mqtt.retain = false;
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut retained = message("x", b"", QoS::AtMostOnce);
     retained.retain = true;
     let qos2 = message("x", b"", QoS::ExactlyOnce);
@@ -32,14 +32,14 @@ async fn unsupported_qos_or_retain_closes_the_connection() {
         assert_eq!(v4.closed().await, None);
     }
     assert_eq!(server.metrics.closed(CloseCause::Unsupported).get(), 4);
-    assert_eq!(server.metrics.malformed_count("mqtt_3_5_19"), 4);
+    assert_eq!(server.metrics.malformed_count("unsupported_feature"), 4);
 }
 
 #[tokio::test]
 async fn rejected_publish_follows_v3_deny_action() {
     let mut config = config();
     config.acl = vec![allow("anonymous", &["ok/#"], &["#"])];
-    let server = TestServer::start(config.clone(), MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config.clone()).await;
     let mut v4 = server.client_v4("v4").await;
     v4.publish_acked("ok/x", b"").await;
     v4.publish("secret", b"", QoS::AtMostOnce).await;
@@ -48,7 +48,7 @@ async fn rejected_publish_follows_v3_deny_action() {
     assert_eq!(v4.closed().await, None);
     assert_eq!(server.metrics.closed(CloseCause::Refused).get(), 1);
     config.listeners[0].options.v3_deny_action = V3DenyAction::Drop;
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let mut v4 = server.client_v4("v4").await;
     assert_eq!(v4.publish_acked("secret", b"").await, ReasonCode::Success);
     assert_eq!(
@@ -66,7 +66,7 @@ async fn rejected_publish_follows_v3_deny_action() {
 async fn client_without_keep_alive_is_closed_when_idle() {
     let mut config = config();
     config.listeners[0].options.mqtt.idle_max = Time::new(2000);
-    let server = TestServer::start(config, MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(config).await;
     let silent = ConnectOptions::v4("silent").keep_alive(0);
     let mut silent = Client::connect(server.addr, silent).await;
     let local = silent.stream.local_addr().unwrap();

@@ -264,7 +264,7 @@ async fn packets_are_independent_of_frame_boundaries() {
 #[tokio::test]
 async fn refused_connect_gets_a_connack_before_close() {
     let (config, _dir) = with_passwords(&["ann"]);
-    let server = TestServer::start(websocket(config), MemoryRouteTable::new()).await;
+    let server = TestServer::with_config(websocket(config)).await;
     let mut wrong = WebSocketClient::open(server.addr).await;
     let options = ConnectOptions::v5("ann").login("ann", "bob");
     let refused = wrong.connect(options).await;
@@ -422,7 +422,8 @@ async fn close_without_disconnect_publishes_the_will() {
 async fn cross_origin_upgrade_is_forbidden() {
     let server = local().await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
-    let request = "GET /mqtt HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+    let request = "GET /mqtt HTTP/1.1\r\nHost: localhost\r\n\
+                   Connection: Upgrade\r\nUpgrade: websocket\r\n\
                    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Version: 13\r\n\
                    Sec-WebSocket-Protocol: mqtt\r\nOrigin: https://evil.example\r\n\r\n";
     stream.write_all(request.as_bytes()).await.unwrap();

@@ -55,7 +55,7 @@ fn no_aliases_unless_the_client_allows_them() {
 fn a_retransmission_carries_its_full_topic() {
     let mut connection = with_alias_maximum(4);
     sent(&mut connection, "a");
-    let mut resent = publish("a", QoS::AtLeastOnce, None);
+    let mut resent = publish("a", QoS::AtLeastOnce, Some(1));
     resent.dup = true;
     let mut wire = BytesMut::new();
     connection.publish(&resent, &mut wire).unwrap();
@@ -86,9 +86,6 @@ fn failed_write_assigns_no_alias() {
     let mut exact = publish("b", QoS::AtMostOnce, None);
     exact.payload = vec![0; 6].into();
     let mut wire = BytesMut::new();
-    assert_eq!(
-        connection.publish(&exact, &mut wire).unwrap().packet_bytes,
-        12
-    );
+    assert_eq!(connection.publish(&exact, &mut wire).unwrap(), 12);
     assert_eq!(sent(&mut connection, "b").0, "b", "no alias was assigned");
 }

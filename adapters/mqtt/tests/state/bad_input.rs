@@ -53,7 +53,7 @@ fn out_of_range_or_unknown_alias_is_a_violation() {
         .unwrap_err();
     assert_eq!(violation, Violation::TopicAliasUnknown { alias: 3 });
     assert_eq!(violation.reason_code(), ReasonCode::ProtocolError);
-    assert_eq!(violation.rule(), "mqtt_3_5_17");
+    assert_eq!(violation.rule(), "topic_alias");
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn unsupported_qos_or_retain_is_a_violation() {
         assert_eq!(violation.reason_code(), ReasonCode::QosNotSupported);
         assert_eq!(
             (violation.rule(), violation.scope()),
-            ("mqtt_3_5_19", ViolationScope::Connection)
+            ("unsupported_feature", ViolationScope::Connection)
         );
     }
 }
@@ -144,11 +144,10 @@ fn oversized_topic_rejects_only_its_message() {
             panic!("expected a rejected message")
         };
         assert_eq!(packet_id, Some(id(2)));
-        assert_eq!(violation.packet_id(), Some(id(2)));
         assert_eq!(violation.reason_code(), ReasonCode::TopicNameInvalid);
         assert_eq!(
             (violation.rule(), violation.scope()),
-            ("mqtt_3_5_27", ViolationScope::Message)
+            ("topic_too_large", ViolationScope::Message)
         );
     }
     assert_eq!(

@@ -2,8 +2,8 @@
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{
-    ClientId, Connect, Packet, QoS, ReasonCode, SubscribeOptions, SubscribeProperties,
-    Subscription, SubscriptionId, TopicFilter, TopicName, Utf8Bytes, Version, Will, WillProperties,
+    ClientId, Connect, Packet, QoS, ReasonCode, SubscribeOptions, Subscription, TopicFilter,
+    TopicName, Utf8Bytes, Version, Will, WillProperties,
 };
 use weida_mqtt::state::{AcceptParams, Connection, Event, ServerLimits};
 
@@ -26,7 +26,6 @@ fn connack_advertises_limits_and_disabled_features() {
     let limits = ServerLimits {
         max_qos: QoS::AtLeastOnce,
         retain_available: false,
-        shared_subscriptions: false,
         ..ServerLimits::default()
     };
     let mut request = connect(Version::V5);
@@ -50,7 +49,6 @@ fn connack_advertises_limits_and_disabled_features() {
     );
     assert_eq!(properties.maximum_qos, Some(QoS::AtLeastOnce));
     assert_eq!(properties.retain_available, Some(false));
-    assert_eq!(properties.shared_subscription_available, Some(false));
     assert_eq!(
         properties.wildcard_subscription_available, None,
         "default values are omitted"
@@ -211,40 +209,21 @@ fn pipelined_packets_wait_for_authentication() {
 }
 
 #[test]
-fn disabled_subscription_features_have_specific_codes() {
-    let code = |limits: ServerLimits, filter: &str, id: Option<u32>| {
-        let subscription = Subscription {
+fn invalid_or_too_deep_filters_are_rejected() {
+    let error = |filter: &str| {
+        ServerLimits::default().subscription_error(&Subscription {
             filter: TopicFilter::from_text(Utf8Bytes::parse(filter).unwrap()),
             options: SubscribeOptions::default(),
-        };
-        let properties = SubscribeProperties {
-            subscription_id: id.and_then(SubscriptionId::new),
-            ..SubscribeProperties::default()
-        };
-        limits.subscription_error(&subscription, &properties)
+        })
     };
-    let all = ServerLimits::default();
-    for (filter, id) in [("a", None), ("a/#", Some(1)), ("$share/g/+", None)] {
-        assert_eq!(code(all, filter, id), None, "{filter}");
+    for filter in ["a", "a/#", "$share/g/+"] {
+        assert_eq!(error(filter), None, "{filter}");
     }
-    let none = ServerLimits {
-        shared_subscriptions: false,
-        subscription_ids: false,
-        wildcard_subscriptions: false,
-        ..all
-    };
-    assert_eq!(code(none, "a", None), None);
-    let shared = Some(ReasonCode::SharedSubscriptionsNotSupported);
-    assert_eq!(code(none, "$share/g/a", None), shared);
-    let ids = Some(ReasonCode::SubscriptionIdentifiersNotSupported);
-    assert_eq!(code(none, "a", Some(1)), ids);
-    let wildcards = Some(ReasonCode::WildcardSubscriptionsNotSupported);
-    assert_eq!(code(none, "a/+", None), wildcards);
-    let invalid = Some(ReasonCode::TopicFilterInvalid);
-    assert_eq!(code(all, "a#", None), invalid);
-    assert_eq!(
-        code(all, &("a/".repeat(32) + "a"), None),
-        invalid,
-        "deeper than 32 levels"
-    );
+    for filter in ["a#", &("a/".repeat(32) + "a")] {
+        assert_eq!(
+            error(filter),
+            Some(ReasonCode::TopicFilterInvalid),
+            "{filter}"
+        );
+    }
 }

@@ -23,18 +23,22 @@ fn identifiers_follow_the_sequence_and_are_never_0() {
 #[test]
 fn identifier_in_use_blocks_its_next_sequence_number() {
     let mut window = OutboundWindow::new(10);
-    window.begin(5, QoS::AtLeastOnce).unwrap();
-    assert!(window.begin(5 + 65_535, QoS::AtLeastOnce).is_err());
+    window
+        .begin(OutboundWindow::packet_id(5), QoS::AtLeastOnce)
+        .unwrap();
+    let reused = OutboundWindow::packet_id(5 + 65_535);
+    assert!(window.begin(reused, QoS::AtLeastOnce).is_err());
     assert_eq!(window.on_puback(id(6)), AckEffect::Finished);
-    assert_eq!(window.begin(5 + 65_535, QoS::AtLeastOnce), Ok(id(6)));
+    assert_eq!(window.begin(reused, QoS::AtLeastOnce), Ok(()));
 }
 
 #[test]
 fn outbound_qos2_state_transitions() {
     let mut window = OutboundWindow::new(2);
-    let one = window.begin(0, QoS::ExactlyOnce).unwrap();
-    let two = window.begin(1, QoS::ExactlyOnce).unwrap();
-    assert!(window.is_full());
+    let (one, two) = (id(1), id(2));
+    window.begin(one, QoS::ExactlyOnce).unwrap();
+    window.begin(two, QoS::ExactlyOnce).unwrap();
+    assert!(window.begin(id(3), QoS::ExactlyOnce).is_err());
     assert_eq!(
         window.on_puback(one),
         AckEffect::Unknown,
@@ -69,13 +73,13 @@ fn never_more_in_flight_than_the_peer_allows() {
     request.properties.receive_maximum = NonZeroU16::new(2);
     let mut connection = connected_with(ServerLimits::default(), request, now);
     let mut wire = BytesMut::new();
-    for _ in 0..2 {
+    for n in 1..=2 {
         connection
-            .publish(&publish("t", QoS::AtLeastOnce, None), &mut wire)
+            .publish(&publish("t", QoS::AtLeastOnce, Some(n)), &mut wire)
             .unwrap();
     }
     let written = wire.len();
-    let third = connection.publish(&publish("t", QoS::AtLeastOnce, None), &mut wire);
+    let third = connection.publish(&publish("t", QoS::AtLeastOnce, Some(3)), &mut wire);
     assert!(matches!(third, Err(SendError::WindowFull(_))));
     assert_eq!(wire.len(), written, "nothing was written");
     assert!(
@@ -97,10 +101,9 @@ fn never_more_in_flight_than_the_peer_allows() {
         }
     );
     assert_eq!(connection.in_flight(), 1);
-    let sent = connection
-        .publish(&publish("t", QoS::AtLeastOnce, None), &mut wire)
+    connection
+        .publish(&publish("t", QoS::AtLeastOnce, Some(3)), &mut wire)
         .unwrap();
-    assert_eq!(sent.packet_id, Some(id(3)), "identifiers keep increasing");
 }
 
 #[test]
@@ -110,13 +113,12 @@ fn default_send_windows_depend_on_the_version() {
         let mut wire = BytesMut::new();
         let mut sent = 0;
         while connection
-            .publish(&publish("t", QoS::AtLeastOnce, None), &mut wire)
+            .publish(&publish("t", QoS::AtLeastOnce, Some(sent + 1)), &mut wire)
             .is_ok()
         {
             sent += 1;
         }
         assert_eq!(sent, window);
-        assert!(!connection.window_is_open());
     }
 }
 
@@ -127,7 +129,7 @@ fn oversized_message_uses_no_send_quota() {
     request.properties.maximum_packet_bytes = std::num::NonZeroU32::new(20);
     let mut connection = connected_with(ServerLimits::default(), request, now);
     let mut wire = BytesMut::new();
-    let mut large = publish("t", QoS::AtLeastOnce, None);
+    let mut large = publish("t", QoS::AtLeastOnce, Some(1));
     large.payload = vec![0; 64].into();
     assert!(matches!(
         connection.publish(&large, &mut wire),
@@ -136,7 +138,7 @@ fn oversized_message_uses_no_send_quota() {
     assert_eq!((wire.len(), connection.in_flight()), (0, 0));
     assert!(
         connection
-            .publish(&publish("t", QoS::AtLeastOnce, None), &mut wire)
+            .publish(&publish("t", QoS::AtLeastOnce, Some(1)), &mut wire)
             .is_ok()
     );
 }
@@ -249,10 +251,9 @@ fn resumed_messages_keep_their_identifiers_and_use_send_quota() {
     let mut wire = BytesMut::new();
     connection.resume_released(id(7)).unwrap();
     let resent = publish("t", QoS::ExactlyOnce, Some(8));
-    assert_eq!(
-        connection.publish(&resent, &mut wire).unwrap().packet_id,
-        Some(id(8))
-    );
+    connection.publish(&resent, &mut wire).unwrap();
+    let sent = read_as_client(Version::V5, &mut wire);
+    assert_eq!(sent, Packet::Publish(resent));
     let third = connection.resume_released(id(9));
     assert!(matches!(third, Err(SendError::WindowFull(_))));
     let done = Packet::PubComp(Ack::new(id(7), ReasonCode::Success));

@@ -22,7 +22,7 @@ fn in_state(state: &str, version: Version, now: Instant) -> Connection {
     connection
         .on_packet(Packet::Connect(Box::new(connect(version))), now)
         .unwrap();
-    if state != "deciding" {
+    if state != "authenticating" {
         connection.accept(AcceptParams::default(), now);
     }
     if state == "closing" {
@@ -72,7 +72,7 @@ fn packets(version: Version) -> Vec<Packet> {
 
 fn describe(event: &Event) -> String {
     match event {
-        Event::Reply(packet) => format!("answer {}", packet.packet_type()),
+        Event::Reply(packet) => format!("reply {}", packet.packet_type()),
         Event::Connect(_) => "connect".into(),
         Event::Publish(_) => "publish".into(),
         Event::Acknowledged { .. } => "acknowledged".into(),
@@ -90,7 +90,7 @@ fn describe(event: &Event) -> String {
 fn state_transitions_match_the_table() {
     let now = start();
     let mut table = String::new();
-    for state in ["await-connect", "deciding", "connected", "closing"] {
+    for state in ["await-connect", "authenticating", "connected", "closing"] {
         for packet in packets(Version::V5) {
             let mut connection = in_state(state, Version::V5, now);
             assert_eq!(connection.state(), state);
@@ -106,21 +106,21 @@ fn state_transitions_match_the_table() {
                 }
             };
             let next_state = connection.state();
-            writeln!(table, "{state:13} {name:11} -> {next_state:13} {result}").unwrap();
+            writeln!(table, "{state:14} {name:11} -> {next_state:14} {result}").unwrap();
         }
         let far = now + Duration::from_secs(100_000);
         let mut connection = in_state(state, Version::V5, now);
         let due = connection
             .on_timeout(far)
             .map_or("nothing", |violation| violation.rule());
-        writeln!(table, "{state:13} {:11} -> {state:13} {due}", "timeout").unwrap();
+        writeln!(table, "{state:14} {:11} -> {state:14} {due}", "timeout").unwrap();
         let last = connection.close(ReasonCode::NotAuthorized);
         let last = last.map_or_else(
             || "nothing".into(),
             |packet| packet.packet_type().to_string(),
         );
         let next_state = connection.state();
-        writeln!(table, "{state:13} {:11} -> {next_state:13} {last}", "close").unwrap();
+        writeln!(table, "{state:14} {:11} -> {next_state:14} {last}", "close").unwrap();
         let mut connection = in_state(state, Version::V5, now);
         let Packet::Connack(connack) = connection.accept(AcceptParams::default(), now) else {
             panic!()
@@ -128,7 +128,7 @@ fn state_transitions_match_the_table() {
         let (next_state, code) = (connection.state(), connack.reason.code());
         writeln!(
             table,
-            "{state:13} {:11} -> {next_state:13} CONNACK {code:#04x}",
+            "{state:14} {:11} -> {next_state:14} CONNACK {code:#04x}",
             "accept"
         )
         .unwrap();

@@ -24,7 +24,7 @@ fn identifier_is_not_reused_while_in_flight() {
     outbox.push(publish("stuck", QoS::AtLeastOnce, None), 0);
     assert_eq!(sent(&mut outbox), Some((1, false)));
     let mut finished = 0;
-    while outbox.has_room() {
+    while outbox.free_slots() > 0 {
         outbox.push(publish("a", QoS::AtLeastOnce, None), 1);
         let (packet_id, _) = sent(&mut outbox).unwrap();
         assert!((2..=65_279).contains(&packet_id));
@@ -38,7 +38,7 @@ fn identifier_is_not_reused_while_in_flight() {
         OutboxAck::Finished(0, _)
     ));
     for _ in 0..150_000 {
-        assert!(outbox.has_room());
+        assert!(outbox.free_slots() > 0);
         outbox.push(publish("a", QoS::AtLeastOnce, None), 1);
         let (packet_id, _) = sent(&mut outbox).unwrap();
         outbox.on_puback(id(packet_id), ReasonCode::Success);
@@ -59,7 +59,7 @@ fn resend_respects_a_smaller_window() {
     assert_eq!(sent(&mut outbox), Some((1, true)));
     assert_eq!(sent(&mut outbox), Some((2, true)));
     assert_eq!(outbox.next_packet(), None);
-    assert!(!outbox.has_room());
+    assert_eq!(outbox.free_slots(), 0);
     assert_eq!(
         outbox.on_puback(id(4), ReasonCode::Success),
         OutboxAck::Unknown,

@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use proptest::prelude::*;
 use weida_bridge::SessionKey;
+use weida_bridge::store::KeyRange;
 use weida_bridge::store::MemoryStore;
 use weida_mqtt::codec::{
     MessageProperties, Publish, PublishProperties, QoS, TopicName, UserProperties, Utf8Bytes,
@@ -58,7 +59,8 @@ prop_compose! {
         payload in data(),
         properties in properties(),
     ) -> Publish {
-        Publish { qos: QoS::from_bits(qos).expect("it is below three"), retain, topic, payload, properties, ..Publish::default() }
+        let qos = QoS::from_bits(qos).expect("it is below three");
+        Publish { qos, retain, topic, payload, properties, ..Publish::default() }
     }
 }
 
@@ -77,10 +79,15 @@ proptest! {
     }
 
     #[test]
-    fn queue_keys_form_one_ordered_range(a in "[a-z]{1,4}", b in "[a-z]{1,4}", mut numbers in prop::collection::btree_set(any::<u64>(), 1..20)) {
+    fn queue_keys_form_one_ordered_range(
+        a in "[a-z]{1,4}",
+        b in "[a-z]{1,4}",
+        mut numbers in prop::collection::btree_set(any::<u64>(), 1..20),
+    ) {
         let (a, b) = (stored(&a), stored(&b));
-        let range = Table::Queue.of(a);
-        let keys: Vec<Bytes> = numbers.iter().map(|number| keys::queued(QueueId::Session(a), *number)).collect();
+        let range = KeyRange::prefix(keys::queued(QueueId::Session(a), 0).slice(..17));
+        let keys: Vec<Bytes> =
+            numbers.iter().map(|number| keys::queued(QueueId::Session(a), *number)).collect();
         prop_assert!(keys.is_sorted());
         for key in &keys {
             prop_assert!(range.contains(key) && Table::Queue.all().contains(key));
@@ -91,15 +98,19 @@ proptest! {
     }
 
     #[test]
-    fn retained_keys_are_distinct_and_bounded(a in "[ab]{1,3}", b in "[ab]{1,3}", long in 0usize..3) {
+    fn retained_keys_are_distinct_and_bounded(
+        a in "[ab]{1,3}",
+        b in "[ab]{1,3}",
+        long in 0usize..3,
+    ) {
         let long = ["", &"x".repeat(955), &"x".repeat(3000)][long].to_owned();
         let (one, two) = (long.clone() + &a, long + &b);
         let keys = [&one, &two].map(|topic| keys::retained("fleet", topic.as_bytes()));
         prop_assert_eq!(keys[0] == keys[1], one == two);
         for key in keys {
             prop_assert!(key.len() <= MemoryStore::MAX_KEY_BYTES);
-            prop_assert!(keys::retained_of("fleet").contains(&key));
-            prop_assert!(!keys::retained_of("lab").contains(&key));
+            prop_assert!(KeyRange::prefix(keys::retained("fleet", b"")).contains(&key));
+            prop_assert!(!KeyRange::prefix(keys::retained("lab", b"")).contains(&key));
         }
     }
 }

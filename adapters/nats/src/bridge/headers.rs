@@ -10,7 +10,7 @@ use weida_core::{PeerIdentity, TraceContext};
 
 use super::names::{PEER, VIA, is_gateway_only};
 use crate::client::IncomingMessage;
-use crate::codec::HeaderList;
+use crate::codec::{HeaderError, HeaderList};
 use crate::state::AckSubject;
 
 /// The ID by which a stream detects duplicates.
@@ -156,6 +156,18 @@ pub(super) enum Destination {
     Bucket,
 }
 
+/// A header that cannot be sent to NATS.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum EncodeHeaderError {
+    #[error("NATS cannot carry header {0:?}: {1}")]
+    Invalid(Box<str>, HeaderError),
+    #[error(
+        "header {0:?} is a command to the NATS server; add it to allow_nats_headers or remove it \
+         with headers.remove"
+    )]
+    ServerCommand(Box<str>),
+}
+
 /// Builds the headers of outgoing messages, reusing its buffers.
 #[derive(Debug)]
 pub(super) struct HeaderEncoder {
@@ -187,9 +199,9 @@ impl HeaderEncoder {
     ///
     /// # Errors
     ///
-    /// Returns the reason if NATS cannot represent a header, or if a header commands the server and
+    /// Fails if NATS cannot represent a header, or if a header is a command to the server and
     /// the route does not allow it. Leaving such a header out would change the message's meaning.
-    pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<(), String> {
+    pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<(), EncodeHeaderError> {
         let is_cacheable = !envelope.id.is_replay();
         match &self.cached {
             Some((cached, count)) if is_cacheable && *cached == envelope.headers => {
@@ -242,7 +254,7 @@ impl HeaderEncoder {
         Ok(())
     }
 
-    fn encode_envelope_headers(&mut self, envelope: &Envelope) -> Result<(), String> {
+    fn encode_envelope_headers(&mut self, envelope: &Envelope) -> Result<(), EncodeHeaderError> {
         for (name, value) in envelope.headers.iter().filter(|(name, _)| is_header(name)) {
             let name = match name {
                 MESSAGE_ID => {
@@ -257,9 +269,7 @@ impl HeaderEncoder {
                 }
                 REVISION if self.destination == Destination::Bucket => EXPECTED_REVISION,
                 _ if is_server_command(name) && !self.allowed.contains(name) => {
-                    return Err(format!(
-                        "header {name:?} is a command to the NATS server; add it to allow_nats_headers or remove it with set.drop_meta"
-                    ));
+                    return Err(EncodeHeaderError::ServerCommand(name.into()));
                 }
                 MSG_ID if envelope.id.is_replay() => MESSAGE_ID,
                 _ => name,
@@ -285,9 +295,13 @@ impl HeaderEncoder {
     }
 }
 
-pub(super) fn push(headers: &mut HeaderList, name: &str, value: &str) -> Result<(), String> {
+pub(super) fn push(
+    headers: &mut HeaderList,
+    name: &str,
+    value: &str,
+) -> Result<(), EncodeHeaderError> {
     let pushed = headers.push(name, value);
-    pushed.map_err(|error| format!("NATS cannot carry header {name:?}: {error}"))
+    pushed.map_err(|error| EncodeHeaderError::Invalid(name.into(), error))
 }
 
 /// Returns whether an envelope header is an application header.

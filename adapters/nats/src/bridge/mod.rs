@@ -23,28 +23,12 @@ pub use self::names::NATS;
 pub(crate) use self::names::reserved_subjects;
 
 pub(crate) use self::sink::sink;
-use self::sink::{Publisher, Requester};
+
 pub(crate) use self::source::source;
-use self::source::{BucketSource, StreamSource, SubjectSource};
+
 use crate::client::{ConnectionContext, ConnectionHandler, LibraryConnection};
 
-/// The handler of one connection.
-pub(crate) enum RouteHandler {
-    /// Only reports whether the broker is reachable.
-    Idle(IdleHandler),
-    /// Reads a subject.
-    Subscribe(Box<SubjectSource>),
-    /// Reads a stream.
-    Consume(Box<StreamSource>),
-    /// Reads a bucket.
-    Watch(Box<BucketSource>),
-    /// Publishes to subjects, a stream or a bucket.
-    Publish(Box<Publisher>),
-    /// Sends requests, or gets values from a bucket.
-    Request(Box<Requester>),
-}
-
-/// A connection without a route.
+/// The handler of a broker without routes. It only reports whether the broker is reachable.
 pub(crate) struct IdleHandler;
 
 impl ConnectionHandler for IdleHandler {

@@ -95,7 +95,10 @@ mod tests {
         #[test]
         fn no_topic_can_inject_an_operation(
             topic in proptest::collection::vec(
-                proptest::sample::select(vec!["a", ".", " ", "\r\n", "PUB x 0", "*", ">", "#", "%", "25", "\u{7f}", "\t", "\u{e4}"]),
+                proptest::sample::select(vec![
+                    "a", ".", " ", "\r\n", "PUB x 0", "*", ">", "#",
+                    "%", "25", "\u{7f}", "\t", "\u{e4}",
+                ]),
                 0..12,
             ),
         ) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_net::{BrokerUrl, Connector, Disconnect, DisconnectKind, OpenConnection, keep_connected};
@@ -42,21 +43,23 @@ impl RouteConnector {
             context,
         }
     }
+}
 
-    /// Keeps `handler` connected until shutdown, or until its route is closed.
-    pub(crate) async fn run(self, handler: impl ConnectionHandler) {
-        let (pool, stop) = (self.broker.pool.clone(), self.context.stop.clone());
-        let status = self.context.metrics.status.connection();
-        keep_connected(
-            &mut HandlerConnector {
-                route: self,
-                handler,
-            },
-            &pool,
-            status,
-            &stop,
-        )
-        .await;
+/// A [`ConnectionHandler`] of any type.
+pub(crate) trait RouteHandler: Send {
+    /// Keeps the handler connected until shutdown, or until its route is closed.
+    fn run(self: Box<Self>, route: RouteConnector) -> BoxFuture<'static, ()>;
+}
+
+impl<H: ConnectionHandler> RouteHandler for H {
+    fn run(self: Box<Self>, route: RouteConnector) -> BoxFuture<'static, ()> {
+        let (pool, stop) = (route.broker.pool.clone(), route.context.stop.clone());
+        let status = route.context.metrics.status.connection();
+        let mut connector = HandlerConnector {
+            route,
+            handler: *self,
+        };
+        Box::pin(async move { keep_connected(&mut connector, &pool, status, &stop).await })
     }
 }
 

@@ -2,13 +2,16 @@
 //!
 //! This module disables or compensates for what the library does implicitly:
 //!
-//! | async-nats | This module |
-//! | --- | --- |
-//! | reconnects, and replays subscriptions and queued messages | uses one client per connection; the reconnect is made to fail, which ends all pending calls |
-//! | `flush` only means that bytes were written | confirms with a round trip to our own inbox |
-//! | passes errors and announcements through a lossy queue | reads them immediately and counts losses |
-//! | does not report a denied subscription | matches the server's error text with our subjects |
-//! | forgets a subscription before the server has removed it | unsubscribes only when no message is in transit |
+//! - It reconnects, and replays subscriptions and queued messages. Here each connection has its own
+//!   client, whose reconnect is made to fail. That ends all pending calls.
+//! - Its `flush` only means that bytes were written. A round trip to our own inbox confirms that
+//!   the server has processed them.
+//! - It passes errors and announcements through a lossy queue. They are read immediately, and
+//!   losses are counted.
+//! - It does not report a denied subscription. The server's error text is matched with our
+//!   subjects.
+//! - It forgets a subscription before the server has removed it. A reader unsubscribes only when no
+//!   message is in transit.
 //!
 //! One limitation remains: a message with a malformed header block closes the connection. Every
 //! route has its own connection, so no other route is affected.
@@ -32,7 +35,7 @@ use weida_net::tls::client_config_with_server_name;
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind};
 
 pub(crate) use self::handle::{ClientHandle, OutgoingMessage, RequestError};
-pub(crate) use self::reader::{IncomingMessage, MalformedMessage, SubscriptionReader};
+pub(crate) use self::reader::{IncomingMessage, SubscriptionReader};
 
 use super::Broker;
 use super::handler::Connect;
@@ -153,7 +156,11 @@ impl LibraryConnection {
                 ConnectionEvent::Notice(ServerNotice::SubscribeDenied { subject, .. })
                     if self.client.is_inbox(&subject) =>
                 {
-                    warn!(%subject, "no permission to subscribe to the reply inbox; allow it on the server or change nats.inbox_prefix");
+                    warn!(
+                        %subject,
+                        "no permission to subscribe to the reply inbox; allow it on the server \
+                         or change nats.inbox_prefix"
+                    );
                     self.server_info.has_inbox = false;
                     return Ok(());
                 }
@@ -288,7 +295,9 @@ impl EventReceiver {
         tokio::select! {
             biased;
             Some(notice) = self.notices.recv() => match notice {
-                ServerNotice::PublishDenied(subject) if subject == self.echo_subject => ConnectionEvent::EchoDenied,
+                ServerNotice::PublishDenied(subject) if subject == self.echo_subject => {
+                    ConnectionEvent::EchoDenied
+                }
                 notice => ConnectionEvent::Notice(notice),
             },
             echoed = self.echo.next() => match echoed {

@@ -29,7 +29,7 @@ pub(crate) mod reason;
 
 pub(crate) use broker::Broker;
 pub(crate) use connection::{Connection, Event};
-pub(crate) use connector::RouteConnector;
+pub(crate) use connector::{RouteConnector, RouteHandler};
 pub(crate) use handler::{ConnectionContext, ConnectionHandler, subscribe_denied};
 pub(crate) use jetstream::{
     ApiError, BoundConsumer, ConsumerSpec, JetStreamApi, StoredMessage, api_prefix, bind_consumer,
@@ -37,8 +37,8 @@ pub(crate) use jetstream::{
     parse_pub_ack, parse_response,
 };
 pub(crate) use library::{
-    ClientHandle, ConnectionEvent, IncomingMessage, LibraryConnection, MalformedMessage,
-    OutgoingMessage, RequestError, SubscriptionReader,
+    ClientHandle, ConnectionEvent, IncomingMessage, LibraryConnection, OutgoingMessage,
+    RequestError, SubscriptionReader,
 };
 pub(crate) use notice::ServerNotice;
 pub(crate) use probe::probe;

@@ -351,8 +351,8 @@ fn uncaptured(name: &str, stream: &Value, subjects: &[String]) -> Option<Compone
 /// Returns the patterns of the subjects that a route publishes to.
 fn published_subjects(route: &Route) -> Vec<String> {
     let mut subjects = Vec::new();
-    let everything = route.filters.is_empty().then_some("");
-    for filter in route.filters.iter().map(String::as_str).chain(everything) {
+    let match_all = route.filters.is_empty().then_some("");
+    for filter in route.filters.iter().map(String::as_str).chain(match_all) {
         let subject = published_subject(route, filter);
         subjects.extend((!subjects.contains(&subject)).then_some(subject));
     }

@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use smart_default::SmartDefault;
 use weida_bridge::adapter::{ComponentSpec, RouteEndSpec};
-use weida_bridge::config::{Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, YEAR};
+use weida_bridge::config::{
+    Count, DAY, Diagnostics, OneOrMany, SECOND, Section, Time, YEAR, list_help,
+};
 use weida_bridge::report;
 
-use super::subject::{list_help, translate_other_wildcards, widen_partial_wildcards};
+use super::subject::{translate_other_wildcards, widen_partial_wildcards};
 use super::{check_bucket, check_name};
 use crate::NatsAdapter;
 use crate::codec::{QueueGroup, Subject, covers, overlap};

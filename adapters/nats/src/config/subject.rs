@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use weida_bridge::config::invalid;
+use weida_bridge::config::{invalid, list_help};
 
 use crate::codec::{QueueGroup, Subject, is_filter};
 
@@ -49,12 +49,6 @@ impl<'de> Deserialize<'de> for QueueGroup {
             invalid("E035", message, "write one word without spaces")
         })
     }
-}
-
-/// Returns the advice for several subjects in one text.
-pub(super) fn list_help(text: &str) -> Option<String> {
-    let list: Vec<_> = text.split(',').map(str::trim).collect();
-    (list.len() > 1 && !list.contains(&"")).then(|| format!("write a list: {list:?}"))
 }
 
 /// Replaces each token that has a wildcard among other characters with `*`, if there is one.

@@ -156,7 +156,8 @@ impl PullTracker {
                         "the consumer has too many waiting pull requests (max_waiting)",
                     ),
                     false => StatusAction::Fail(
-                        "the pull request exceeds the consumer's max_batch, max_bytes or max_expires",
+                        "the pull request exceeds the consumer's max_batch, max_bytes or \
+                         max_expires",
                     ),
                 }
             }

@@ -106,10 +106,7 @@ async fn large_info_unknown_errors_and_split_messages_are_tolerated() {
     let urls: Vec<_> = (0..50_000)
         .map(|n| format!("\"10.0.{}.{}:4222\"", n / 250, n % 250))
         .collect();
-    let info = format!(
-        r#"{{"server_id":"S","version":"2.9.10","max_payload":1048576,"headers":true,"connect_urls":[{}]}}"#,
-        urls.join(",")
-    );
+    let info = INFO.replace('}', &format!(r#","connect_urls":[{}]}}"#, urls.join(",")));
     let mut peer = server.accept(&info).await;
     let sid = peer.subscribed("a.>").await;
     peer.send(&ServerOp::Error("Something New".into())).await;
@@ -254,9 +251,7 @@ async fn disconnect_fails_pending_requests_immediately() {
     let mut peer = server.accept(INFO).await;
     let deadline = Instant::now() + Duration::from_secs(60);
     let outcome = out.request(envelope("who"), deadline);
-    while !matches!(peer.next().await, ClientOp::Publish(publish) if publish.subject.as_str() == "who")
-    {
-    }
+    while peer.published().await.subject != "who" {}
     let closed_at = Instant::now();
     drop(peer);
     assert_eq!(
@@ -296,9 +291,7 @@ async fn publish_completes_when_the_server_has_read_it() {
     let fixture = start(&server, &route_table, Vec::new(), vec![sink]);
     let mut peer = server.accept(INFO).await;
     let outcome = out.push(envelope("a"));
-    while !matches!(peer.next().await, ClientOp::Publish(publish) if publish.subject.as_str() == "a")
-    {
-    }
+    while peer.published().await.subject != "a" {}
     drop(peer);
     assert_eq!(
         timeout(TIMEOUT, outcome).await.unwrap(),
@@ -306,9 +299,7 @@ async fn publish_completes_when_the_server_has_read_it() {
     );
     let mut peer = server.accept(INFO).await;
     let outcome = out.push(envelope("a"));
-    while !matches!(peer.next().await, ClientOp::Publish(publish) if publish.subject.as_str() == "a")
-    {
-    }
+    while peer.published().await.subject != "a" {}
     let _server_task = peer.serve_in_background();
     assert_eq!(timeout(TIMEOUT, outcome).await.unwrap(), Outcome::Receipt);
     fixture.stop().await;

@@ -221,7 +221,9 @@ async fn poison_and_denied_messages_are_dead_lettered_and_order_is_kept() {
     };
     tokio::select! {
         () = serve => {}
-        is_done = eventually(is_done, TIMEOUT) => assert!(is_done, "{:?}", route_table.counters("out")),
+        is_done = eventually(is_done, TIMEOUT) => {
+            assert!(is_done, "{:?}", route_table.counters("out"));
+        }
     }
     assert_eq!(stored, ["0", "2", "4", "6"]);
     fixture.stop().await;

@@ -5,8 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
-use serde_json::json;
-use tokio::time::{Instant, sleep, timeout};
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
 use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::eventually;
@@ -58,6 +58,7 @@ async fn killing_stream_leaders_loses_no_message(version: Version) {
             }
         });
         let kills = async {
+            // Kill the leader while messages are flowing.
             sleep(Duration::from_millis(50)).await;
             let leader = leader(client, ["IN", "OUT"][round % 2]).await;
             servers[leader].kill_and_restart().await;
@@ -65,13 +66,13 @@ async fn killing_stream_leaders_loses_no_message(version: Version) {
         timeout(TIMEOUT * 2, async { tokio::join!(sends, kills) })
             .await
             .unwrap();
+        wait_until_replicated(client, "weida").await;
     }
     client.wait_for_ack_pending("IN", "weida", 0).await;
-    assert_eq!(
-        client.message_count("OUT").await,
-        (ROUNDS * MESSAGES) as u64
-    );
-    assert_eq!(client.message_count("IN").await, (ROUNDS * MESSAGES) as u64);
+    for endpoint in ["STREAM.INFO.IN", "STREAM.INFO.OUT"] {
+        let has_each_once = |info: &Value| info["state"]["messages"] == ROUNDS * MESSAGES;
+        client.wait_for(endpoint, json!({}), has_each_once).await;
+    }
     // A consumer on a server that has just restarted may lag behind the stream.
     let mut arrived = BTreeSet::new();
     while arrived.len() < ROUNDS * MESSAGES
@@ -87,20 +88,14 @@ async fn killing_stream_leaders_loses_no_message(version: Version) {
 /// The consumer's server enters lame duck mode.
 async fn consumer_moves_to_another_server(servers: &[Server]) {
     let client = &client_of(&servers[1]).await;
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let from = durable("IN", "moves")
         .with("provision = 'ensure'")
         .with("ack_wait = '2s'")
         .with("start = 'new'");
     let broker = cluster_of(servers);
-    let fixture = Fixture::start(
-        &broker,
-        route_table,
-        vec![stream_source("in", from)],
-        Vec::new(),
-    );
+    let (fixture, probe) = Fixture::with_source(&broker, stream_source("in", from));
     fixture.wait_connected("in").await;
+    wait_until_replicated(client, "moves").await;
     let sends = |numbers: Range<usize>| {
         stream::iter(numbers).for_each_concurrent(8, move |number| async move {
             client
@@ -129,30 +124,45 @@ async fn create_replicated_stream(client: &TestClient, name: &str) {
     let subject = format!("{}.>", name.to_ascii_lowercase());
     let config =
         json!({ "name": name, "subjects": [subject], "storage": "file", "num_replicas": 3 });
-    let until = Instant::now() + TIMEOUT;
-    loop {
-        let endpoint = format!("STREAM.CREATE.{name}");
-        let response = client.try_api(&endpoint, config.clone()).await;
-        if response.get("error").is_none() {
-            return;
+    let is_created = |response: &Value| response.get("error").is_none();
+    client
+        .wait_for(&format!("STREAM.CREATE.{name}"), config, is_created)
+        .await;
+}
+
+/// Waits up to 10 s until the streams and `consumer` each have a leader and two current replicas.
+///
+/// A restarted server accepts clients before it has caught up. Stopping a second server at that
+/// point would be a double failure, which three replicas do not tolerate. The wait may time out
+/// without failing the test, because the server's replica status is not what is under test.
+async fn wait_until_replicated(client: &TestClient, consumer: &str) {
+    let is_current = |replica: &Value| replica["current"] == true && replica["lag"].is_null();
+    let is_replicated = |info: &Value| {
+        let replicas = info["cluster"]["replicas"].as_array().into_iter().flatten();
+        info["cluster"]["leader"].is_string()
+            && replicas.filter(|replica| is_current(replica)).count() == 2
+    };
+    let consumer = format!("CONSUMER.INFO.IN.{consumer}");
+    let replicated = async {
+        for endpoint in ["STREAM.INFO.IN", "STREAM.INFO.OUT", &consumer] {
+            client.wait_for(endpoint, json!({}), is_replicated).await;
         }
-        assert!(Instant::now() < until, "{response}");
-        sleep(Duration::from_millis(100)).await;
-    }
+    };
+    let _: Result<(), _> = timeout(TIMEOUT / 2, replicated).await;
 }
 
 /// Returns the index of the stream's leader.
 async fn leader(client: &TestClient, stream: &str) -> usize {
-    let until = Instant::now() + TIMEOUT;
-    loop {
-        let info = client
-            .try_api(&format!("STREAM.INFO.{stream}"), json!({}))
-            .await;
-        let leader = info["cluster"]["leader"].as_str();
-        if let Some(index) = leader.and_then(|name| name.strip_prefix('s')?.parse().ok()) {
-            return index;
-        }
-        assert!(Instant::now() < until, "{info}");
-        sleep(Duration::from_millis(50)).await;
-    }
+    let index = |info: &Value| {
+        info["cluster"]["leader"]
+            .as_str()?
+            .strip_prefix('s')?
+            .parse()
+            .ok()
+    };
+    let endpoint = format!("STREAM.INFO.{stream}");
+    let info = client
+        .wait_for(&endpoint, json!({}), |info| index(info).is_some())
+        .await;
+    index(&info).unwrap()
 }

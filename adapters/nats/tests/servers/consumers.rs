@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde_json::json;
-use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome};
+use weida_bridge::{MemoryRouteTable, Outcome};
 
 use crate::fixture::{Fixture, Version, broker_of, durable, next, stream_source};
 use crate::streams::{orders, server_with_orders};
@@ -32,11 +32,13 @@ async fn mismatched_or_missing_consumer_stops_the_route(version: Version) {
     }
     let sources = ["none", "all", "missing"].map(|name| stream_source(name, passive(name)));
     let fixture = Fixture::start(&broker_of(&server), route_table, sources.into(), Vec::new());
-    let is_mismatch = |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("does not match the route"));
-    fixture.wait_for_state("none", is_mismatch).await;
-    fixture.wait_for_state("all", is_mismatch).await;
-    let missing = |state| matches!(state, ConnectionState::Reconnecting(reason) if reason.contains("consumer does not exist"));
-    fixture.wait_for_state("missing", missing).await;
+    fixture
+        .wait_failed("none", "does not match the route")
+        .await;
+    fixture.wait_failed("all", "does not match the route").await;
+    fixture
+        .wait_reconnecting("missing", "consumer does not exist")
+        .await;
     fixture.stop().await;
 }
 
@@ -47,14 +49,8 @@ async fn restart_keeps_the_consumer_and_its_position(version: Version) {
         client
             .stream_publish("orders.new", &round.to_string())
             .await;
-        let route_table = MemoryRouteTable::new();
-        let probe = route_table.add_ingress("in", Outcome::Receipt);
-        let fixture = Fixture::start(
-            &broker_of(&server),
-            route_table,
-            vec![stream_source("in", orders())],
-            Vec::new(),
-        );
+        let (fixture, probe) =
+            Fixture::with_source(&broker_of(&server), stream_source("in", orders()));
         assert_eq!(next(&probe).await.payload, round.to_string());
         client.wait_for_ack_pending("ORDERS", "weida", 0).await;
         fixture.stop().await;
@@ -68,8 +64,8 @@ async fn restart_keeps_the_consumer_and_its_position(version: Version) {
 async fn update_changes_only_the_configured_keys(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let config = json!({
-        "durable_name": "weida", "ack_policy": "explicit", "deliver_policy": "new", "max_deliver": 20,
-        "max_ack_pending": 500, "description": "ours",
+        "durable_name": "weida", "ack_policy": "explicit", "deliver_policy": "new",
+        "max_deliver": 20, "max_ack_pending": 500, "description": "ours",
     });
     let request = json!({ "stream_name": "ORDERS", "config": config });
     let create = "CONSUMER.DURABLE.CREATE.ORDERS.weida";
@@ -115,9 +111,7 @@ async fn changed_filter_keeps_the_backlog(version: Version) {
         let sources = vec![stream_source("in", from)];
         let fixture = Fixture::start(&broker_of(&server), route_table, sources, Vec::new());
         if filters == ["orders.>"] && server.version() < (2, 10) {
-            let is_refused =
-                |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("2.10"));
-            fixture.wait_for_state("in", is_refused).await;
+            fixture.wait_failed("in", "2.10").await;
         } else {
             fixture.wait_connected("in").await;
             for name in backlog {
@@ -137,19 +131,10 @@ async fn multiple_filters_need_nats_2_10() {
         for name in ["a", "b", "c"] {
             client.stream_publish(&format!("orders.{name}"), name).await;
         }
-        let route_table = MemoryRouteTable::new();
-        let probe = route_table.add_ingress("in", Outcome::Receipt);
         let from = orders().with("subject = ['orders.a', 'orders.c']");
-        let fixture = Fixture::start(
-            &broker_of(&server),
-            route_table,
-            vec![stream_source("in", from)],
-            Vec::new(),
-        );
+        let (fixture, probe) = Fixture::with_source(&broker_of(&server), stream_source("in", from));
         if server.version() < (2, 10) {
-            let is_failed =
-                |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("2.10"));
-            fixture.wait_for_state("in", is_failed).await;
+            fixture.wait_failed("in", "2.10").await;
             let names = client.api("CONSUMER.NAMES.ORDERS", json!({})).await;
             assert_eq!(names["total"], 0, "no consumer was created");
         } else {

@@ -132,19 +132,30 @@ impl TestClient {
         info["state"]["messages"].as_u64().unwrap()
     }
 
-    /// Waits until the consumer has `pending` unacknowledged messages and nothing more to deliver.
-    pub(crate) async fn wait_for_ack_pending(&self, stream: &str, consumer: &str, pending: u64) {
+    /// Repeats a JetStream API request until its response satisfies `predicate`, and returns it.
+    pub(crate) async fn wait_for(
+        &self,
+        endpoint: &str,
+        body: Value,
+        predicate: impl Fn(&Value) -> bool,
+    ) -> Value {
         let until = Instant::now() + TIMEOUT;
         loop {
-            let endpoint = format!("CONSUMER.INFO.{stream}.{consumer}");
-            let info = self.try_api(&endpoint, json!({})).await;
-            let now = (&info["num_ack_pending"], &info["num_pending"]);
-            if now == (&json!(pending), &json!(0)) {
-                return;
+            let response = self.try_api(endpoint, body.clone()).await;
+            if predicate(&response) {
+                return response;
             }
-            assert!(Instant::now() < until, "{info}");
+            assert!(Instant::now() < until, "{endpoint}: {response}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+    }
+
+    /// Waits until the consumer has `pending` unacknowledged messages and nothing more to deliver.
+    pub(crate) async fn wait_for_ack_pending(&self, stream: &str, consumer: &str, pending: u64) {
+        let endpoint = format!("CONSUMER.INFO.{stream}.{consumer}");
+        let is_reached =
+            |info: &Value| info["num_ack_pending"] == pending && info["num_pending"] == 0;
+        self.wait_for(&endpoint, json!({}), is_reached).await;
     }
 }
 
@@ -173,6 +184,26 @@ impl Fixture {
         Self::start_with(TIMEOUT * 2, broker, route_table, sources, sinks)
     }
 
+    /// Starts the adapter with one source, whose route delivers to the returned probe.
+    pub(crate) fn with_source(broker: &Table, source: RouteEnd) -> (Self, IngressProbe) {
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_ingress(source.spec.route.id.as_str(), Outcome::Receipt);
+        (
+            Self::start(broker, route_table, vec![source], Vec::new()),
+            probe,
+        )
+    }
+
+    /// Starts the adapter with one sink, whose route is fed by the returned probe.
+    pub(crate) fn with_sink(broker: &Table, sink: RouteEnd) -> (Self, EgressProbe) {
+        let route_table = MemoryRouteTable::new();
+        let probe = route_table.add_egress(sink.spec.route.id.as_str(), 64);
+        (
+            Self::start(broker, route_table, Vec::new(), vec![sink]),
+            probe,
+        )
+    }
+
     /// Starts the adapter with the given drain timeout.
     pub(crate) fn start_with(
         drain_timeout: Duration,
@@ -190,11 +221,7 @@ impl Fixture {
     }
 
     /// Waits until a route's connection state satisfies `predicate`.
-    pub(crate) async fn wait_for_state(
-        &self,
-        route: &str,
-        predicate: impl Fn(ConnectionState) -> bool,
-    ) {
+    async fn wait_for_state(&self, route: &str, predicate: impl Fn(ConnectionState) -> bool) {
         let is_reached = || self.route_table.state_of(route).is_some_and(&predicate);
         let last = || self.route_table.state_of(route);
         assert!(
@@ -207,6 +234,24 @@ impl Fixture {
     pub(crate) async fn wait_connected(&self, route: &str) {
         self.wait_for_state(route, |state| state == ConnectionState::Connected)
             .await;
+    }
+
+    /// Waits until a route has failed for a reason that contains `text`.
+    pub(crate) async fn wait_failed(&self, route: &str, text: &str) {
+        let is_failed = |state| match state {
+            ConnectionState::Failed(reason) => reason.contains(text),
+            _ => false,
+        };
+        self.wait_for_state(route, is_failed).await;
+    }
+
+    /// Waits until a route is reconnecting for a reason that contains `text`.
+    pub(crate) async fn wait_reconnecting(&self, route: &str, text: &str) {
+        let is_reconnecting = |state| match state {
+            ConnectionState::Reconnecting(reason) => reason.contains(text),
+            _ => false,
+        };
+        self.wait_for_state(route, is_reconnecting).await;
     }
 
     /// Stops the adapter without draining, as SIGKILL would.

@@ -12,7 +12,7 @@ use futures_util::future::join_all;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use weida_bridge::metrics::{BROKER_CONNECTS, BROKER_DISCONNECTS};
-use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome};
+use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_testkit::TestCa;
 
 use crate::fixture::{
@@ -53,9 +53,7 @@ async fn assert_connects(broker: Table) {
 
 async fn assert_rejected(broker: Table) {
     let (fixture, _out) = start(&broker);
-    let refused =
-        |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("credentials"));
-    fixture.wait_for_state("out", refused).await;
+    fixture.wait_failed("out", "credentials").await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     assert_eq!(
         fixture.count_with(&BROKER_DISCONNECTS, &[("reason", "refused")]),
@@ -104,14 +102,12 @@ async fn logins_work_for_jetstream() {
         for name in ["a", "b", "c"] {
             client.stream_publish(&format!("orders.{name}"), name).await;
         }
-        let route_table = MemoryRouteTable::new();
-        let probe = route_table.add_ingress("in", Outcome::Receipt);
         let from = durable("ORDERS", "weida")
             .with("provision = 'ensure'")
             .with("subject = ['orders.a', 'orders.c']");
         let broker = broker_of(&server).with(&auth);
         let source = stream_source("in", from);
-        let fixture = Fixture::start(&broker, route_table, vec![source], Vec::new());
+        let (fixture, probe) = Fixture::with_source(&broker, source);
         let arrived = [next(&probe).await.payload, next(&probe).await.payload];
         assert_eq!(arrived, ["a", "c"]);
         client.wait_for_ack_pending("ORDERS", "weida", 0).await;
@@ -170,9 +166,8 @@ async fn certificates_are_verified_on_both_sides(version: Version) {
     let broker = broker_of(&server).with(&url(&server)).with(&format!(
         "tls.ca_file = {ca_file:?}\ntls.cert_file = {cert:?}\ntls.key_file = {key:?}"
     ));
-    let failed = |state| matches!(state, ConnectionState::Reconnecting(reason) if reason.contains("host name"));
     let (fixture, _out) = start(&broker);
-    fixture.wait_for_state("out", failed).await;
+    fixture.wait_reconnecting("out", "host name").await;
     fixture.stop().await;
     // The certificate is issued for a host name, but the URL has an IP address.
     let broker = broker.with("tls.server_name = 'nats.example'");
@@ -220,7 +215,8 @@ async fn credentials_file_works_until_its_jwt_expires(version: Version) {
     );
     let operator_claims = json!({ "name": "o", "nats": { "type": "operator", "version": 2 } });
     let no_limit = json!({
-        "subs": -1, "data": -1, "payload": -1, "imports": -1, "exports": -1, "wildcards": true, "conn": -1, "leaf": -1,
+        "subs": -1, "data": -1, "payload": -1, "imports": -1, "exports": -1,
+        "wildcards": true, "conn": -1, "leaf": -1,
     });
     let account_claims =
         json!({ "name": "a", "nats": { "type": "account", "version": 2, "limits": no_limit } });
@@ -234,7 +230,10 @@ async fn credentials_file_works_until_its_jwt_expires(version: Version) {
     let credentials = |exp: u64| {
         let user_claims = json!({
             "name": "u", "exp": exp,
-            "nats": { "type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1, "pub": {}, "sub": {} },
+            "nats": {
+                "type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1,
+                "pub": {}, "sub": {},
+            },
         });
         let file = format!(
             "-----BEGIN NATS USER JWT-----\n{}\n------END NATS USER JWT------\n\n\

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use serde_json::json;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use weida_bridge::{DropCause, Envelope, MemoryRouteTable, Outcome};
 use weida_nats::metrics::{ACKED, MAX_DELIVERIES};
 use weida_testkit::eventually;
@@ -20,7 +20,7 @@ use crate::streams::server_with_orders;
 use crate::with_both;
 
 with_both! {
-    nats_19_n09_exhausted_message_is_fetched_from_the_stream;
+    exhausted_message_is_fetched_from_the_stream;
     acknowledged_messages_are_not_delivered_again;
     message_exhausted_without_a_gateway_is_delivered_first;
     unconvertible_message_is_dead_lettered;
@@ -71,7 +71,7 @@ async fn wait_for_dead_letters(fixture: &Fixture, count: usize) -> Vec<(Envelope
     dead_letters()
 }
 
-async fn nats_19_n09_exhausted_message_is_fetched_from_the_stream(version: Version) {
+async fn exhausted_message_is_fetched_from_the_stream(version: Version) {
     let (server, client) = server_with_orders(version).await;
     create_consumer(&client, 1).await;
     client.stream_publish("orders.new", "exhausted").await;
@@ -95,7 +95,7 @@ async fn acknowledged_messages_are_not_delivered_again(version: Version) {
         client.stream_publish("orders.new", name).await;
     }
     pull_without_ack(&client, "poison").await;
-    // Longer than the consumer waits.
+    // Let its `ack_wait` expire. The server shows that only at the next pull.
     sleep(Duration::from_millis(1500)).await;
     let done = pull_without_ack(&client, "good").await.reply.unwrap();
     client.0.publish(done, "+ACK".into()).await.unwrap();
@@ -155,11 +155,9 @@ async fn only_delivery_is_recovered_after_a_kill_and_after_a_lost_connection() {
         pull_without_ack(&client, "killed").await;
         client.wait_for_ack_pending("ORDERS", "weida", 0).await;
         let relay = relay(&server).await;
-        let route_table = MemoryRouteTable::new();
-        let probe = route_table.add_ingress("in", Outcome::Receipt);
         let source = stream_source("in", durable("ORDERS", "weida"));
         let broker = broker_behind(&server, &relay);
-        let fixture = Fixture::start(&broker, route_table, vec![source], Vec::new());
+        let (fixture, probe) = Fixture::with_source(&broker, source);
         assert_eq!(next(&probe).await.payload, "killed");
         client.stream_publish("orders.new", "plain").await;
         assert_eq!(next(&probe).await.payload, "plain");
@@ -189,6 +187,7 @@ async fn work_queue_delivers_all_exhausted_messages() {
         create_consumer(&client, 1).await;
         client.stream_publish("orders.new", "first").await;
         pull_without_ack(&client, "first").await;
+        // Let its `ack_wait` expire.
         sleep(Duration::from_secs(2)).await;
         client.stream_publish("orders.new", "second").await;
         pull_without_ack(&client, "second").await;
@@ -200,11 +199,10 @@ async fn work_queue_delivers_all_exhausted_messages() {
         }
         payloads.sort_unstable();
         assert_eq!(payloads, ["first", "second", "third"], "{version:?}");
-        let until = Instant::now() + TIMEOUT;
-        while client.message_count("ORDERS").await > 0 {
-            assert!(Instant::now() < until, "{version:?} keeps messages");
-            sleep(Duration::from_millis(20)).await;
-        }
+        let is_empty = |info: &serde_json::Value| info["state"]["messages"] == 0;
+        client
+            .wait_for("STREAM.INFO.ORDERS", json!({}), is_empty)
+            .await;
         fixture.stop().await;
     });
     join_all(versions).await;

@@ -20,15 +20,9 @@ async fn message_matching_several_core_subjects_is_forwarded_once(version: Versi
     let server = Server::start(version).await;
     let client = client_of(&server).await;
     for queue in ["", "queue = 'gw'"] {
-        let route_table = MemoryRouteTable::new();
-        let probe = route_table.add_ingress("in", Outcome::Receipt);
         let from = Table::new("subject = ['a.*.c', 'a.b.*', 'a.b.c']").with(queue);
-        let fixture = Fixture::start(
-            &broker_of(&server),
-            route_table,
-            vec![subject_source("in", from)],
-            Vec::new(),
-        );
+        let (fixture, probe) =
+            Fixture::with_source(&broker_of(&server), subject_source("in", from));
         fixture.wait_connected("in").await;
         warm_up(&client, "a.b.x", &probe).await;
         let subjects = ["a.b.c", "a.x.c", "a.b.x"].repeat(20);
@@ -49,16 +43,9 @@ async fn message_matching_several_stream_filters_is_forwarded_once() {
     for subject in subjects {
         client.stream_publish(subject, subject).await;
     }
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let from =
         Table::new("stream = 'ORDERS'\nsubject = ['orders.*.c', 'orders.b.*', 'orders.b.c']");
-    let fixture = Fixture::start(
-        &broker_of(&server),
-        route_table,
-        vec![stream_source("in", from)],
-        Vec::new(),
-    );
+    let (fixture, probe) = Fixture::with_source(&broker_of(&server), stream_source("in", from));
     fixture.wait_connected("in").await;
     for subject in subjects {
         assert_eq!(next(&probe).await.payload, subject);

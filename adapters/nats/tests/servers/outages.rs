@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use weida_bridge::memory::{EgressProbe, IngressProbe};
 use weida_bridge::metrics::BROKER_CONNECTS;
-use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome};
+use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::{TcpRelay, eventually, free_port};
 
@@ -145,17 +145,14 @@ async fn kills_of_server_and_gateway_lose_no_message(version: Version) {
 async fn frozen_connection_is_detected(version: Version) {
     let server = Server::start(version).await;
     let relay = relay(&server).await;
-    let route_table = MemoryRouteTable::new();
-    route_table.add_ingress("in", Outcome::Receipt);
     let broker = broker_behind(&server, &relay)
         .with("nats.ping_interval = '1s'")
         .with("connect_timeout = '1s'");
     let source = subject_source("in", core("a"));
-    let fixture = Fixture::start(&broker, route_table, vec![source], Vec::new());
+    let (fixture, _probe) = Fixture::with_source(&broker, source);
     fixture.wait_connected("in").await;
     relay.freeze();
-    let is_reconnecting = |state| matches!(state, ConnectionState::Reconnecting(_));
-    fixture.wait_for_state("in", is_reconnecting).await;
+    fixture.wait_reconnecting("in", "").await;
     relay.thaw();
     fixture.wait_connected("in").await;
     fixture.stop().await;
@@ -165,11 +162,9 @@ async fn reconnects_leak_no_connections_or_subscriptions(version: Version) {
     let monitor = free_port();
     let server = Server::start_with(version, &format!("http: 127.0.0.1:{monitor}")).await;
     let relay = relay(&server).await;
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let broker = broker_behind(&server, &relay).with("reconnect.max = '200ms'");
     let source = subject_source("in", core("a"));
-    let fixture = Fixture::start(&broker, route_table, vec![source], Vec::new());
+    let (fixture, probe) = Fixture::with_source(&broker, source);
     fixture.wait_connected("in").await;
     let before = subscriptions(monitor).await;
     for cut in 0..24 {
@@ -252,11 +247,9 @@ async fn lame_duck_server_is_left_for_another(version: Version) {
     let lame_duck_config =
         "jetstream: disabled\nlame_duck_duration: 30s\nlame_duck_grace_period: 1s";
     let servers = Server::start_cluster(version, 2, lame_duck_config).await;
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let source = subject_source("in", core("a"));
     let broker = cluster_of(&servers[..2]);
-    let fixture = Fixture::start(&broker, route_table, vec![source], Vec::new());
+    let (fixture, probe) = Fixture::with_source(&broker, source);
     fixture.wait_connected("in").await;
     let client = client_of(&servers[1]).await;
     let mut sent = 0u64;

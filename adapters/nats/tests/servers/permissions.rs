@@ -20,7 +20,8 @@ with_both! {
 fn users(denied: &[&str]) -> String {
     let denied = json!({ "deny": denied });
     format!(
-        "authorization {{ users: [{{ user: gw, password: pw, permissions: {{ publish: {denied}, subscribe: {denied} }} }}, \
+        "authorization {{ users: [{{ user: gw, password: pw, \
+         permissions: {{ publish: {denied}, subscribe: {denied} }} }}, \
          {{ user: other, password: pw }}] }}"
     )
 }
@@ -55,9 +56,7 @@ async fn revoked_permission_affects_only_its_routes(version: Version) {
 
     let denied = ["secret.>", "$JS.API.CONSUMER.MSG.NEXT.>"];
     server.reload(&users(&denied)).await;
-    let is_failed =
-        |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("subscribe"));
-    fixture.wait_for_state("taken", is_failed).await;
+    fixture.wait_failed("taken", "subscribe").await;
     assert_eq!(
         push(&out, secret()).await,
         Outcome::Dropped(DropCause::NotAuthorized)
@@ -66,8 +65,7 @@ async fn revoked_permission_affects_only_its_routes(version: Version) {
     for number in 0..300 {
         client.publish("orders.new", &number.to_string()).await;
     }
-    let is_failed = |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("pull from the consumer"));
-    fixture.wait_for_state("jobs", is_failed).await;
+    fixture.wait_failed("jobs", "pull from the consumer").await;
     assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
     assert_eq!(
         fixture.route_table.state_of("open"),
@@ -112,16 +110,12 @@ async fn denied_inbox_or_jetstream_api_is_reported(version: Version) {
     };
     let (fixture, out) = start("_INBOX");
     assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
-    let is_failed =
-        |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("inbox_prefix"));
-    fixture.wait_for_state("keep", is_failed).await;
-    fixture.wait_for_state("jobs", is_failed).await;
+    fixture.wait_failed("keep", "inbox_prefix").await;
+    fixture.wait_failed("jobs", "inbox_prefix").await;
     fixture.wait_connected("open").await;
     fixture.stop().await;
     let (fixture, _out) = start("_GW");
     fixture.wait_connected("keep").await;
-    let is_failed =
-        |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("JetStream"));
-    fixture.wait_for_state("jobs", is_failed).await;
+    fixture.wait_failed("jobs", "JetStream").await;
     fixture.stop().await;
 }

@@ -161,15 +161,8 @@ async fn late_reply_and_departed_requester_are_harmless(version: Version) {
 
 async fn multiple_replies_are_collected_into_one(version: Version) {
     let server = Server::start(version).await;
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 64);
     let to = Table::new("reply = 'many'\nmax_replies = 3\nwindow = '10s'");
-    let fixture = Fixture::start(
-        &broker_of(&server),
-        route_table,
-        Vec::new(),
-        vec![request_sink("out", to)],
-    );
+    let (fixture, out) = Fixture::with_sink(&broker_of(&server), request_sink("out", to));
     fixture.wait_connected("out").await;
     let no_responders = request(&out, envelope("who", "")).await;
     assert_eq!(no_responders, Outcome::Dropped(DropCause::NoSubscriber));

@@ -43,10 +43,8 @@ async fn shutdown_returns_messages_in_transit_immediately(version: Version) {
         .with("ack_wait = '600s'");
     let mut arrived = BTreeSet::new();
     for broker in [broker_behind(&server, &relay), broker_of(&server)] {
-        let route_table = MemoryRouteTable::new();
-        let probe = route_table.add_ingress("in", Outcome::Receipt);
         let source = stream_source("in", from.clone());
-        let fixture = Fixture::start(&broker, route_table, vec![source], Vec::new());
+        let (fixture, probe) = Fixture::with_source(&broker, source);
         let enough = match arrived.is_empty() {
             true => 200,
             false => (MESSAGES - arrived.len()) as u64,
@@ -94,11 +92,9 @@ async fn queue_group_loses_nothing_when_a_server_shuts_down(version: Version) {
     let lame_duck_config =
         "jetstream: disabled\nlame_duck_duration: 30s\nlame_duck_grace_period: 1s";
     let servers = Server::start_cluster(version, 2, lame_duck_config).await;
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let broker = cluster_of(&servers[..2]);
     let source = subject_source("in", queue_group("a"));
-    let fixture = Fixture::start(&broker, route_table, vec![source], Vec::new());
+    let (fixture, probe) = Fixture::with_source(&broker, source);
     fixture.wait_connected("in").await;
     let client = client_of(&servers[1]).await;
     warm_up(&client, "a", &probe).await;
@@ -137,10 +133,8 @@ async fn queue_group_loses_nothing_when_a_gateway_stops(version: Version) {
     let client = client_of(&server).await;
     let mut gateways = Vec::new();
     for broker in [broker_behind(&server, &relay), broker_of(&server)] {
-        let route_table = MemoryRouteTable::new();
-        let probe = route_table.add_ingress("in", Outcome::Receipt);
         let source = subject_source("in", queue_group("jobs"));
-        let fixture = Fixture::start(&broker, route_table, vec![source], Vec::new());
+        let (fixture, probe) = Fixture::with_source(&broker, source);
         fixture.wait_connected("in").await;
         gateways.push((fixture, probe));
     }

@@ -19,7 +19,7 @@ use crate::with_both;
 with_both! {
     message_is_acknowledged_after_its_route_has_finished;
     rejected_messages_are_terminated_and_the_rest_continue;
-    nats_19_n10_slow_work_is_not_delivered_twice;
+    slow_work_is_not_delivered_twice;
     shutdown_returns_unfinished_messages;
     full_stream_is_unavailable_until_it_has_space;
     malformed_header_in_a_stream_does_not_block_the_consumer;
@@ -164,7 +164,7 @@ async fn rejected_messages_are_terminated_and_the_rest_continue(version: Version
 }
 
 /// The route takes three times `ack_wait`.
-async fn nats_19_n10_slow_work_is_not_delivered_twice(version: Version) {
+async fn slow_work_is_not_delivered_twice(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
@@ -256,14 +256,7 @@ async fn malformed_header_in_a_stream_does_not_block_the_consumer(version: Versi
     )
     .await;
     client.stream_publish("orders.new", "plain").await;
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let fixture = Fixture::start(
-        &broker_of(&server),
-        route_table,
-        vec![stream_source("in", orders())],
-        Vec::new(),
-    );
+    let (fixture, probe) = Fixture::with_source(&broker_of(&server), stream_source("in", orders()));
     client.wait_for_ack_pending("ORDERS", "weida", 0).await;
     let mut payloads = BTreeSet::new();
     while let Some(message) = probe.try_next() {

@@ -19,9 +19,9 @@ use crate::fixture::{
 use crate::with_both;
 
 with_both! {
-    nats_19_n01_messages_of_a_subject_arrive_in_order;
-    nats_19_n02_a_slow_route_loses_messages_and_counts_them;
-    nats_19_n03_gateways_of_one_group_share_the_messages;
+    messages_of_a_subject_arrive_in_order;
+    slow_route_loses_messages_and_counts_them;
+    gateways_of_one_group_share_the_messages;
     denied_subject_fails_only_its_route;
     any_weida_topic_round_trips_through_the_server;
     message_above_max_payload_is_not_sent;
@@ -31,12 +31,10 @@ with_both! {
     publisher_cannot_forge_the_peer_header;
 }
 
-async fn nats_19_n01_messages_of_a_subject_arrive_in_order(version: Version) {
+async fn messages_of_a_subject_arrive_in_order(version: Version) {
     let server = Server::start(version).await;
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let source = subject_source("in", core("tele.>"));
-    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    let (fixture, probe) = Fixture::with_source(&broker_of(&server), source);
     fixture.wait_connected("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "tele.warm", &probe).await;
@@ -63,13 +61,11 @@ async fn nats_19_n01_messages_of_a_subject_arrive_in_order(version: Version) {
     fixture.stop().await;
 }
 
-async fn nats_19_n02_a_slow_route_loses_messages_and_counts_them(version: Version) {
+async fn slow_route_loses_messages_and_counts_them(version: Version) {
     let server = Server::start(version).await;
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut source = subject_source("in", core("tele.>"));
     source.spec.buffer.0 = 100;
-    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    let (fixture, probe) = Fixture::with_source(&broker_of(&server), source);
     fixture.wait_connected("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "tele.warm", &probe).await;
@@ -97,7 +93,7 @@ async fn nats_19_n02_a_slow_route_loses_messages_and_counts_them(version: Versio
     fixture.stop().await;
 }
 
-async fn nats_19_n03_gateways_of_one_group_share_the_messages(version: Version) {
+async fn gateways_of_one_group_share_the_messages(version: Version) {
     let server = Server::start(version).await;
     let mut fixtures = Vec::new();
     let mut probes = Vec::new();
@@ -173,10 +169,8 @@ async fn denied_subject_fails_only_its_route(version: Version) {
     let broker = broker_of(&server).with(&crate::logins::password("gw", "pw"));
     let fixture = Fixture::start(&broker, route_table, sources, vec![subject_sink("out")]);
     fixture.wait_connected("open").await;
-    let is_failed =
-        |state| matches!(state, ConnectionState::Failed(reason) if reason.contains("subscribe"));
-    fixture.wait_for_state("denied", is_failed).await;
-    fixture.wait_for_state("shared", is_failed).await;
+    fixture.wait_failed("denied", "subscribe").await;
+    fixture.wait_failed("shared", "subscribe").await;
     let denied = push(&out, envelope("secret.x", "1")).await;
     assert_eq!(denied, Outcome::Dropped(DropCause::NotAuthorized));
     assert_eq!(push(&out, envelope("a.x", "1")).await, Outcome::Receipt);
@@ -232,14 +226,7 @@ async fn any_weida_topic_round_trips_through_the_server(version: Version) {
 
 async fn message_above_max_payload_is_not_sent(version: Version) {
     let server = Server::start_with(version, "max_payload: 1000").await;
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let fixture = Fixture::start(
-        &broker_of(&server),
-        route_table,
-        Vec::new(),
-        vec![subject_sink("out")],
-    );
+    let (fixture, out) = Fixture::with_sink(&broker_of(&server), subject_sink("out"));
     let mut with_header = envelope("a", "x".repeat(990));
     with_header.headers.push("a", "b").unwrap();
     for (message, outcome) in [
@@ -363,10 +350,8 @@ async fn stalled_route_does_not_block_others(version: Version) {
 
 async fn publisher_cannot_forge_the_peer_header(version: Version) {
     let server = Server::start(version).await;
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let source = subject_source("in", core("a"));
-    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    let (fixture, probe) = Fixture::with_source(&broker_of(&server), source);
     fixture.wait_connected("in").await;
     let client = client_of(&server).await;
     warm_up(&client, "a", &probe).await;
@@ -391,14 +376,7 @@ async fn publisher_cannot_forge_the_peer_header(version: Version) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscriber_sees_the_headers_and_the_authenticated_peer() {
     let server = Server::start(Version::Current).await;
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let fixture = Fixture::start(
-        &broker_of(&server),
-        route_table,
-        Vec::new(),
-        vec![subject_sink("out")],
-    );
+    let (fixture, out) = Fixture::with_sink(&broker_of(&server), subject_sink("out"));
     fixture.wait_connected("out").await;
     let client = client_of(&server).await;
     let mut subscriber = client.0.subscribe("a.b").await.unwrap();

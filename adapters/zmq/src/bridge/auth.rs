@@ -8,9 +8,10 @@
 //! | PUB | Nothing. Each subscription is checked later. |
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::{info, warn};
 use weida_bridge::auth::Logins;
@@ -21,7 +22,6 @@ use super::metrics::SocketMetrics;
 use super::settings::{ListenerAuth, Side, SocketSettings};
 use super::socket_context::CURVE_KEY;
 use super::{SocketPattern, acl};
-use crate::context::lock;
 use crate::engine::SharedSocket;
 use crate::z85;
 use crate::zap::{ZapFuture, ZapHandler, ZapReply, ZapRequest};
@@ -103,11 +103,11 @@ impl Authenticator {
     fn is_at_limit(&self, address: IpAddr) -> bool {
         let limit = self.settings.limits.max_connections_per_ip.get();
         let socket = self.socket.upgrade().filter(|_| !address.is_loopback());
-        socket.is_some_and(|socket| lock(&socket.core).connected_from(address) >= limit)
+        socket.is_some_and(|socket| socket.core.lock().connected_from(address) >= limit)
     }
 
     fn warn_without_rule(&self, principal: &Principal) {
-        let mut last_warning = lock(&self.last_warning);
+        let mut last_warning = self.last_warning.lock();
         if last_warning.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
             *last_warning = Some(Instant::now());
             warn!(

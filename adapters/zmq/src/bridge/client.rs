@@ -8,7 +8,6 @@ use weida_bridge::SessionRef;
 use weida_bridge::clients::{Activity, Client, ClientLoad};
 
 use super::socket_context::PeerSession;
-use crate::context::lock;
 use crate::core::PeerKey;
 use crate::engine::SharedSocket;
 
@@ -28,7 +27,7 @@ impl Client for PeerClient {
     }
 
     fn load(&self) -> ClientLoad {
-        let stats = lock(&self.socket.core).queue_stats(self.key);
+        let stats = self.socket.core.lock().queue_stats(self.key);
         let (filters, queued, queued_bytes) = stats.unwrap_or_default();
         // ZeroMQ has no acknowledgements, so no message is ever in flight.
         ClientLoad {
@@ -40,7 +39,7 @@ impl Client for PeerClient {
     }
 
     fn disconnect(&self) {
-        let mut core = lock(&self.socket.core);
+        let mut core = self.socket.core.lock();
         let _: Result<bool, _> =
             // fails if already closed
             core.refuse(self.key, "disconnected by an operator", Duration::ZERO);

@@ -83,7 +83,9 @@ impl DealerSink {
                         sink.handle.complete([(request.delivery, Outcome::Indeterminate)]);
                     }
                 }
-                route = socket_context.recv_deliveries(&mut self.sinks, &mut batch, 1), if can_send => {
+                route = socket_context.recv_deliveries(&mut self.sinks, &mut batch, 1),
+                    if can_send =>
+                {
                     for delivery in batch.drain(..) {
                         self.send(route, &delivery);
                     }

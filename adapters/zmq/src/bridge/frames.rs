@@ -54,7 +54,8 @@ pub enum LayoutError {
     Payload,
     /// A placeholder is unknown or is mixed with other text.
     #[error(
-        "invalid frame `{frame}`: use `{{payload}}`, `{{topic}}`, `{{content_type}}`, `{{peer}}`, `{{meta.NAME}}`, or text without braces"
+        "invalid frame `{frame}`: use `{{payload}}`, `{{topic}}`, `{{content_type}}`, \
+         `{{peer}}`, `{{meta.NAME}}`, or text without braces"
     )]
     Unknown {
         /// The frame as written.
@@ -87,12 +88,6 @@ impl FrameLayout {
             1 => Ok(Self::Parts(parts)),
             _ => Err(LayoutError::Payload),
         }
-    }
-
-    /// Returns whether the layout can be used to receive messages.
-    #[must_use]
-    pub const fn can_receive(&self) -> bool {
-        !matches!(self, Self::Parts(_))
     }
 
     /// Returns whether the first frame is the topic, which subscriptions match against.
@@ -355,7 +350,7 @@ mod tests {
     fn frame_list_expands_placeholders() {
         let layout =
             FrameLayout::parts(["{topic}", "v1", "{payload}", "{meta.site}", "{peer}"]).unwrap();
-        assert!(layout.begins_with_topic() && layout.has_topic() && !layout.can_receive());
+        assert!(layout.begins_with_topic() && layout.has_topic());
         let mut message = envelope(Bytes::from_static(b"21"));
         message.headers.push("site", "7").unwrap();
         let written = layout.write(&message, Bytes::from_static(b"a.b")).unwrap();
@@ -373,7 +368,7 @@ mod tests {
     proptest! {
         #[test]
         fn cbor_frames_round_trip(
-            parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..300), 1..20),
+            parts in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..300), 1..20),
         ) {
             let parts: Vec<Bytes> = parts.into_iter().map(Bytes::from).collect();
             prop_assert_eq!(decode(&encode(&parts)), Some(parts));

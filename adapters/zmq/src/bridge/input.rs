@@ -138,7 +138,7 @@ impl RouteInput {
         let ParsedMessage {
             topic,
             payload,
-            is_cbor: is_frames,
+            is_cbor,
         } = parsed.map_err(|cause| self.frame_count_error(cause, frames.len()))?;
         if payload.len() > self.max_message_bytes {
             let (size, limit) = (payload.len(), self.max_message_bytes);
@@ -148,13 +148,13 @@ impl RouteInput {
             );
             return Err(ConversionError::new(DropCause::TooLarge, reason));
         }
-        let payload = if payload.len() < COPY_THRESHOLD_BYTES && !is_frames {
+        let payload = if payload.len() < COPY_THRESHOLD_BYTES && !is_cbor {
             Bytes::copy_from_slice(&payload)
         } else {
             payload
         };
         let mut envelope = Envelope::new(self.topic(&topic)?, payload, now);
-        if is_frames {
+        if is_cbor {
             envelope.content_type = Some(FRAMES_CONTENT_TYPE.into());
         }
         if self.config.route.add_client_headers {

@@ -1,25 +1,31 @@
 //! The metrics of one socket. Each has the label `listener` or `broker`.
 
-use std::sync::Mutex;
-
+use parking_lot::Mutex;
 use weida_bridge::adapter::ComponentContext;
 use weida_bridge::metrics::{
     self as shared, Counter, Gauge, Metric, MetricsScope, RefusedCause, RefusedOp, label,
 };
 
 use super::settings::{Side, SocketSettings};
-use crate::context::lock;
 use crate::engine::SharedSocket;
 
 weida_bridge::metrics! {
-    PEERS: Gauge "zmq_peers" [] "Connected peers.";
-    SUBSCRIPTIONS: Gauge "zmq_subscriptions" [] "Prefixes that the peers, or the gateway, subscribe to.";
-    PENDING: Gauge "zmq_pending" [] "Requests that wait for their reply.";
-    LATE_REPLY: Counter "zmq_late_reply_total" [] "Replies that arrived after their request had ended.";
-    UNANSWERED: Counter "zmq_unanswered_total" [] "Requests whose sender received no reply.";
-    DUPLICATE_IDS: Counter "zmq_duplicate_ids_total" [] "Peers rejected for a routing ID that is in use.";
-    REFUSED_PEERS: Counter "zmq_refused_peers_total" ["reason"] "Connected peers that were refused, by reason.";
-    LOST: Counter "zmq_lost_total" ["cause"] "Messages that the socket lost outside any route, by cause.";
+    PEERS: Gauge "zmq_peers" []
+        "Connected peers.";
+    SUBSCRIPTIONS: Gauge "zmq_subscriptions" []
+        "Prefixes that the peers, or the gateway, subscribe to.";
+    PENDING: Gauge "zmq_pending" []
+        "Requests that wait for their reply.";
+    LATE_REPLY: Counter "zmq_late_reply_total" []
+        "Replies that arrived after their request had ended.";
+    UNANSWERED: Counter "zmq_unanswered_total" []
+        "Requests whose sender received no reply.";
+    DUPLICATE_IDS: Counter "zmq_duplicate_ids_total" []
+        "Peers rejected for a routing ID that is in use.";
+    REFUSED_PEERS: Counter "zmq_refused_peers_total" ["reason"]
+        "Connected peers that were refused, by reason.";
+    LOST: Counter "zmq_lost_total" ["cause"]
+        "Messages that the socket lost outside any route, by cause.";
 }
 
 /// The `cause` labels of [`LOST`].
@@ -35,7 +41,10 @@ const LOSS_CAUSES: [&str; 7] = [
 
 /// Declares an enum of label values together with their strings.
 macro_rules! labels {
-    ($(#[$doc:meta])* $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal),+ $(,)? }) => {
+    (
+        $(#[$doc:meta])*
+        $name:ident { $($(#[$each:meta])* $variant:ident = $text:literal),+ $(,)? }
+    ) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum $name { $($(#[$each])* $variant),+ }
@@ -220,8 +229,8 @@ impl SocketMetrics {
 
     /// Copies the loss counters that the socket keeps itself.
     pub(super) fn refresh(&self, socket: &SharedSocket) {
-        let mut lost = lock(&self.lost);
-        let counters = lock(&socket.core).counters;
+        let mut lost = self.lost.lock();
+        let counters = socket.core.lock().counters;
         let totals = [
             counters.dropped_hwm,
             counters.dropped_unroutable,

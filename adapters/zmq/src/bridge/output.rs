@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use weida_bridge::adapter::ComponentContext;
 use weida_bridge::{
     Delivery, Envelope, Outcome, Refusal, ReservedNames, RouteId, RouteTableError, SinkHandle,
@@ -13,7 +14,6 @@ use weida_bridge::{
 };
 
 use super::settings::{SinkRoute, SocketSettings};
-use crate::context::lock;
 use crate::zmtp::Frames;
 
 /// For each route, the handle to continue with once a reload has ended the current one.
@@ -123,7 +123,7 @@ impl RouteOutputs {
                 continue;
             }
             // A socket without peers has not switched to the handle from an earlier reload yet.
-            if let Some(next) = lock(&self.next).remove(id) {
+            if let Some(next) = self.next.lock().remove(id) {
                 sink.handle = next;
             }
             let polled = sink.handle.poll_recv_many(&mut cx, &mut Vec::new(), 0);
@@ -164,7 +164,7 @@ impl RouteOutputs {
     /// Continues with a route's next handle, if a reload has provided one.
     fn switch_handle(&mut self, index: usize, cx: &Context<'_>) {
         let sink = &mut self.routes[index];
-        let Some(next) = lock(&self.next).remove(&sink.config.route.id) else {
+        let Some(next) = self.next.lock().remove(&sink.config.route.id) else {
             return;
         };
         if let Some(has_consumers) = self.has_consumers {

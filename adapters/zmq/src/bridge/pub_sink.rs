@@ -16,7 +16,6 @@ use super::metrics::RejectReason;
 use super::output::RouteOutputs;
 use super::socket_context::SocketContext;
 use super::subscriptions::SubscriptionTable;
-use crate::context::lock;
 use crate::core::{PeerKey, PublishCounts, Received};
 use crate::error::Error;
 use crate::message::PeerInfo;
@@ -45,6 +44,8 @@ impl PubSink {
         // The number of peers at their high-water mark when a message last had to wait.
         let mut full_peers = 0;
         loop {
+            let peer_drained =
+                socket_context.wait_until(move |core| core.full_peers() < full_peers);
             // Not `biased`, so that subscription events and deliveries cannot starve each other.
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -53,10 +54,12 @@ impl PubSink {
                     None => return,
                 },
                 // The event has no peer if the handshake never completed.
-                event = disconnects.next() => if let Some(peer) = event.and_then(|event| event.peer) {
-                    self.remove_connections(&[peer.connection]);
-                },
-                () = socket_context.wait_until(move |core| core.full_peers() < full_peers), if full_peers > 0 => {
+                event = disconnects.next() => {
+                    if let Some(peer) = event.and_then(|event| event.peer) {
+                        self.remove_connections(&[peer.connection]);
+                    }
+                }
+                () = peer_drained, if full_peers > 0 => {
                     full_peers = 0;
                     self.retry_now();
                 }
@@ -68,7 +71,7 @@ impl PubSink {
             if disconnects.dropped() > dropped_events {
                 dropped_events = disconnects.dropped();
                 let mut departed = self.subscriptions.connections();
-                let connected = lock(&socket_context.socket.shared.core).connections();
+                let connected = socket_context.core().connections();
                 departed.retain(|connection| !connected.contains(connection));
                 self.remove_connections(&departed);
             }
@@ -87,7 +90,7 @@ impl PubSink {
             Received::Unsubscribe { prefix, peer, key } => {
                 // Fails if the peer has disconnected, which already removed its subscriptions.
                 let _: Result<bool, _> =
-                    lock(&self.socket_context.socket.shared.core).remove_subscription(key, &prefix);
+                    self.socket_context.core().remove_subscription(key, &prefix);
                 if self.subscriptions.remove(peer.connection, &prefix) {
                     self.sync_filters();
                 }
@@ -112,7 +115,9 @@ impl PubSink {
             return Err(RejectReason::UpstreamRefused);
         }
         // Applied last, so that no message is delivered before all checks have passed.
-        if lock(&self.socket_context.socket.shared.core)
+        if self
+            .socket_context
+            .core()
             .apply_subscription(key, prefix)
             .is_err()
         {
@@ -147,7 +152,10 @@ impl PubSink {
         for (index, sink) in self.sinks.routes.iter().enumerate() {
             let filters = self.subscriptions.required_filters(index);
             let route = &sink.config.route.id;
-            accepted &= lock(&self.socket_context.component_context)
+            accepted &= self
+                .socket_context
+                .component_context
+                .lock()
                 .subscribe_on_demand(route, &filters)
                 .is_ok();
         }
@@ -170,7 +178,7 @@ impl PubSink {
         let messages: Vec<_> = prepared.collect();
         let mut results = Vec::with_capacity(messages.len());
         let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
-        let mut core = lock(&self.socket_context.socket.shared.core);
+        let mut core = self.socket_context.core();
         for (delivery, frames) in messages {
             let published = match waiting_keys.contains(&delivery.key) {
                 true => Err(Error::Again),

@@ -12,7 +12,6 @@ use weida_bridge::{DeliveryId, Outcome, Refusal};
 use super::BATCH_MESSAGES;
 use super::output::RouteOutputs;
 use super::socket_context::SocketContext;
-use crate::context::lock;
 use crate::error::Error;
 use crate::zmtp::Frames;
 
@@ -44,10 +43,12 @@ impl PushSink {
         let socket_context = &*self.socket_context;
         let (mut batch, mut unsent, mut results) = (Vec::new(), VecDeque::new(), Vec::new());
         loop {
+            let deliveries =
+                socket_context.recv_deliveries(&mut self.sinks, &mut batch, BATCH_MESSAGES);
             let index = tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                index = socket_context.recv_deliveries(&mut self.sinks, &mut batch, BATCH_MESSAGES) => index,
+                index = deliveries => index,
             };
             let (sink, count) = (&mut self.sinks.routes[index], batch.len());
             let prepared = batch.drain(..);
@@ -61,7 +62,7 @@ impl PushSink {
                 let writable =
                     socket_context.wait_until(|core| core.has_room() || core.connected() == 0);
                 if stop.run_until_cancelled(writable).await.is_none()
-                    || lock(&socket_context.socket.shared.core).connected() == 0
+                    || socket_context.core().connected() == 0
                 {
                     // The route keeps these for the next peer, or for the next sink after a reload.
                     let returned = unsent.drain(..).map(|(id, _)| (id, Outcome::Unavailable));
@@ -80,7 +81,7 @@ fn send(
     unsent: &mut VecDeque<(DeliveryId, Frames)>,
     results: &mut Vec<(DeliveryId, Outcome)>,
 ) {
-    let mut core = lock(&socket_context.socket.shared.core);
+    let mut core = socket_context.core();
     while let Some((id, frames)) = unsent.pop_front() {
         match core.send(frames) {
             Ok(()) => results.push((id, SENT)),

@@ -4,9 +4,10 @@
 //! in its connections.
 
 use std::future::ready;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use weida_bridge::adapter::{
@@ -20,7 +21,6 @@ use super::forwarder::Forwarder;
 use super::settings::{Side, SocketRoutes};
 use super::socket_context::{RouteEnds, SocketContext};
 use super::{SocketPattern, ZmqSocket};
-use crate::context::lock;
 
 /// How long a reload waits for a socket that is still busy with an earlier reload.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,14 +35,14 @@ pub(super) struct NextForwarder {
 
 impl NextForwarder {
     fn set(&self, forwarder: Forwarder) {
-        *lock(&self.forwarder) = Some(forwarder);
+        *self.forwarder.lock() = Some(forwarder);
         self.changed.notify_one();
     }
 
     /// Waits for a reload. Cancel safe.
     pub(super) async fn take(&self) -> Forwarder {
         loop {
-            if let Some(forwarder) = lock(&self.forwarder).take() {
+            if let Some(forwarder) = self.forwarder.lock().take() {
                 self.taken.notify_waiters();
                 return forwarder;
             }
@@ -160,7 +160,7 @@ impl PreparedReload for ReplaceRoutes {
 
     fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
         let this = *self;
-        *lock(&this.socket_context.component_context) = this.cx;
+        *this.socket_context.component_context.lock() = this.cx;
         this.socket_context
             .update_routes(|routes| *routes = this.ends);
         this.next_forwarder.set(this.forwarder);
@@ -212,12 +212,15 @@ impl PreparedReload for Reattach {
                 routes.sinks.insert(route.clone(), sink.completer());
             }
         });
-        lock(&self.socket_context.next_sinks).extend(self.sinks.drain(..));
+        self.socket_context
+            .next_sinks
+            .lock()
+            .extend(self.sinks.drain(..));
         Box::pin(ready(()))
     }
 
     fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
-        *lock(&self.socket_context.component_context) = self.cx;
+        *self.socket_context.component_context.lock() = self.cx;
         Box::pin(ready(()))
     }
 }

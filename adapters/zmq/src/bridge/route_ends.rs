@@ -54,7 +54,7 @@ pub(super) fn source_caps<R: SocketRole>(
     let mut losses = vec![no_acks_loss()];
     if pattern.has_requests() && source.on_error == OnError::Silent {
         let detail = "a requester receives no reply when its request fails";
-        losses.push(NamedLoss::new("L9", detail));
+        losses.push(NamedLoss::new("no-error-reply", detail));
     }
     SourceCaps {
         prefixes: source.topic.to_vec(),
@@ -109,7 +109,7 @@ pub(super) fn sink_caps<R: SocketRole>(
 
 fn no_acks_loss() -> NamedLoss {
     let detail = "ZeroMQ has no acknowledgements, so a sent message may not arrive";
-    NamedLoss::new("L10", detail)
+    NamedLoss::new("no-acks", detail)
 }
 
 /// Checks the keys that sources and sinks share, and returns the frame layout.

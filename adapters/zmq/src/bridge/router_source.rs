@@ -23,7 +23,6 @@ use super::config::OnError;
 use super::input::RouteInput;
 use super::metrics::RejectReason;
 use super::socket_context::SocketContext;
-use crate::context::lock;
 use crate::message::{Message, PeerInfo};
 use crate::zmtp::{Frames, SocketType};
 
@@ -64,7 +63,9 @@ impl RouterSource {
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,
-                Some((reply_to, outcome)) = in_flight.next(), if !in_flight.is_empty() => self.complete_request(&reply_to, outcome),
+                Some((reply_to, outcome)) = in_flight.next(), if !in_flight.is_empty() => {
+                    self.complete_request(&reply_to, outcome);
+                }
                 message = socket_context.recv(), if in_flight.len() < max_pending => match message {
                     Some(message) => in_flight.extend(self.start_request(&message)),
                     None => break,
@@ -113,7 +114,9 @@ impl RouterSource {
             self.socket_context
                 .record_rejection(peer, b"", RefusedOp::Publish, reason);
             self.input.discard(frames, &MALFORMED);
-            lock(&self.socket_context.socket.shared.core).refuse_router_peer(peer, reason.as_str());
+            self.socket_context
+                .core()
+                .refuse_router_peer(peer, reason.as_str());
             return None;
         }
         let (envelope, body) = frames.split_at(delimiter + 1);
@@ -140,7 +143,7 @@ impl RouterSource {
         self.socket_context.metrics.add_pending(1);
         self.pending.insert(peer.connection, pending + 1);
         if pending + 1 >= self.input.config.max_pending_per_peer {
-            lock(&self.socket_context.socket.shared.core).pause_peer(peer);
+            self.socket_context.core().pause_peer(peer);
         }
         // Copy the frames, because slices would keep the whole read buffer alive.
         let envelope = envelope.iter().map(|frame| Bytes::copy_from_slice(frame));
@@ -162,7 +165,7 @@ impl RouterSource {
         }
         // Resume at half the limit, so that reading does not pause and resume with every reply.
         if remaining == self.input.config.max_pending_per_peer / 2 {
-            lock(&self.socket_context.socket.shared.core).resume_peer(&reply_to.peer);
+            self.socket_context.core().resume_peer(&reply_to.peer);
         }
         match outcome {
             Some(Outcome::Reply(reply)) => {
@@ -201,7 +204,7 @@ impl RouterSource {
     fn send(&self, reply_to: &ReplyAddress, body: Vec<Bytes>) {
         let mut frames = reply_to.envelope.clone();
         frames.extend(body);
-        let mut core = lock(&self.socket_context.socket.shared.core);
+        let mut core = self.socket_context.core();
         if core
             .send_reply(&reply_to.peer, Frames::many(frames))
             .is_err()

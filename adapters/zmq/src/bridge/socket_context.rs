@@ -3,10 +3,11 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -26,7 +27,7 @@ use super::output::{NextSinks, RouteOutputs};
 use super::routing_id::RoutingId;
 use super::settings::{Side, SocketSettings};
 use super::{BATCH_MESSAGES, SocketPattern, acl};
-use crate::context::{Context, lock};
+use crate::context::Context;
 use crate::core::{PeerKey, Received, SocketCore};
 use crate::engine::EndpointState;
 use crate::error::Error;
@@ -129,7 +130,7 @@ impl SocketContext {
         let metrics = Arc::new(SocketMetrics::new(&config, &cx));
         let (context, kind) = (Context::new(), config.pattern.socket_type());
         let socket = SocketHandle::new(&context, kind, config.effective_options())?;
-        let mut core = lock(&socket.shared.core);
+        let mut core = socket.core();
         // `retry_failed_endpoints` retries refused endpoints, so a refusal must not end the
         // socket's task.
         core.owner_reconnects = true;
@@ -157,6 +158,11 @@ impl SocketContext {
             zmq_context: context,
             peers: Mutex::default(),
         })
+    }
+
+    /// Locks the socket's state.
+    pub(super) fn core(&self) -> MutexGuard<'_, SocketCore> {
+        self.socket.core()
     }
 
     /// Receives the next message from any peer. Returns `None` if the socket is closed.
@@ -203,7 +209,7 @@ impl SocketContext {
     pub(super) async fn wait_until(&self, ready: impl Fn(&SocketCore) -> bool) {
         loop {
             let changed = self.socket.shared.writable.notified();
-            if ready(&lock(&self.socket.shared.core)) {
+            if ready(&self.core()) {
                 return;
             }
             changed.await;
@@ -250,7 +256,7 @@ impl SocketContext {
     }
 
     fn register_peer(&self, peer: &PeerInfo) -> Arc<PeerSession> {
-        let mut peers = lock(&self.peers);
+        let mut peers = self.peers.lock();
         if let Some((session, _)) = peers.get(&peer.connection) {
             return Arc::clone(session);
         }
@@ -258,15 +264,15 @@ impl SocketContext {
         peers.insert(peer.connection, (Arc::clone(&session), None));
         drop(peers);
         // If the disconnect event was already handled, nothing else would remove the entry.
-        let Some(key) = lock(&self.socket.shared.core).find_connection(peer.connection) else {
+        let Some(key) = self.core().find_connection(peer.connection) else {
             self.unregister_peer(peer.connection);
             return session;
         };
         if matches!(self.config.side, Side::Listener(_))
-            && let Some((session, registration)) = lock(&self.peers).get_mut(&peer.connection)
+            && let Some((session, registration)) = self.peers.lock().get_mut(&peer.connection)
         {
             let (session, socket) = (Arc::clone(session), Arc::clone(&self.socket.shared));
-            let registry = lock(&self.component_context).client_registry();
+            let registry = self.component_context.lock().client_registry();
             *registration = Some(registry.register(Arc::new(PeerClient {
                 peer: session,
                 socket,
@@ -314,7 +320,7 @@ impl SocketContext {
     }
 
     fn unregister_peer(&self, connection: u64) {
-        let entry = lock(&self.peers).remove(&connection);
+        let entry = self.peers.lock().remove(&connection);
         if let Some((session, _)) = entry {
             session.disconnected.cancel();
         }
@@ -323,8 +329,8 @@ impl SocketContext {
     /// Removes peers whose disconnect events were dropped because the monitor queue overflowed.
     fn unregister_closed_peers(&self) {
         // Take this snapshot first, so that a peer that connects in between is not removed.
-        let registered: Vec<u64> = lock(&self.peers).keys().copied().collect();
-        let connected = lock(&self.socket.shared.core).connections();
+        let registered: Vec<u64> = self.peers.lock().keys().copied().collect();
+        let connected = self.core().connections();
         for connection in registered.iter().filter(|id| !connected.contains(id)) {
             self.unregister_peer(*connection);
         }
@@ -340,7 +346,7 @@ impl SocketContext {
     ) {
         self.record_rejection(peer, prefix, RefusedOp::Subscribe, reason);
         // Fails only if the peer has already disconnected.
-        let mut core = lock(&self.socket.shared.core);
+        let mut core = self.core();
         let _: Result<bool, _> = core.refuse_with_backoff(key, reason.as_str(), Instant::now());
     }
 
@@ -362,7 +368,7 @@ impl SocketContext {
         self.metrics.refused(op, cause).inc();
         let peer_session = self.peer_session(peer);
         let session = &peer_session.session;
-        lock(&self.component_context).record_rejection(&Rejection {
+        self.component_context.lock().record_rejection(&Rejection {
             principal: session.principal.as_ref().map(ToString::to_string),
             client_id: peer_session.routing_id.as_ref().map(RoutingId::to_hex),
             address: session.address.clone(),
@@ -374,7 +380,7 @@ impl SocketContext {
             socket = &*self.config.name,
             op = op.as_str(),
             reason = reason.as_str(),
-            topic = ?Untrusted(&topic.escape_ascii().to_string()),
+            wanted = ?Untrusted(&topic.escape_ascii().to_string()),
             principal = peer_session.session.principal.as_ref().map(tracing::field::display),
             claimed_id = ?peer_session.routing_id,
             addr = peer_session.session.address.as_deref(),
@@ -384,14 +390,14 @@ impl SocketContext {
 
     /// Handles monitor events until the socket is closed.
     pub(super) async fn watch(&self) {
-        let early = lock(&self.early_events).take();
+        let early = self.early_events.lock().take();
         let mut events = early.unwrap_or_else(|| self.socket.monitor(u32::MAX));
         let mut retry_checks = tokio::time::interval(RETRY_CHECK_INTERVAL);
         retry_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut failed: HashMap<String, Instant> = HashMap::new();
         let connects = !self.config.connect.is_empty();
         let (mut dropped_events, mut last_error) = (0, None);
-        let status = lock(&self.component_context).status.connection();
+        let status = self.component_context.lock().status.connection();
         self.register_all_peers();
         self.report_state(&status, None);
         loop {
@@ -405,7 +411,9 @@ impl SocketContext {
                     }
                     None => return,
                 },
-                now = retry_checks.tick(), if connects => self.retry_failed_endpoints(&mut failed, now),
+                now = retry_checks.tick(), if connects => {
+                    self.retry_failed_endpoints(&mut failed, now);
+                }
                 () = status.reconnect_requested(), if connects => {
                     status.clear_reconnect_request();
                     failed.clear();
@@ -425,7 +433,7 @@ impl SocketContext {
 
     /// Reports the connection state to the routes and the admin API if it has changed.
     fn report_state(&self, status: &ConnectionStatus, last_error: Option<&str>) {
-        let connected = lock(&self.socket.shared.core).connected();
+        let connected = self.core().connected();
         self.metrics.set_peers(connected);
         let accepts = !self.config.bind.is_empty();
         // PUSH and DEALER sockets cannot send without a peer. Any other bound socket counts as
@@ -454,7 +462,7 @@ impl SocketContext {
             ConnectionState::Reconnecting(reason) | ConnectionState::Failed(reason) => Some(reason),
         };
         status.set(broker_state, reason.cloned());
-        let (ends, reported) = &mut *lock(&self.routes);
+        let (ends, reported) = &mut *self.routes.lock();
         if reported.as_ref() == Some(&state) {
             return;
         }
@@ -469,7 +477,7 @@ impl SocketContext {
 
     /// Changes the routes, and reports the current state to them.
     pub(super) fn update_routes(&self, update: impl FnOnce(&mut RouteEnds)) {
-        let (ends, reported) = &mut *lock(&self.routes);
+        let (ends, reported) = &mut *self.routes.lock();
         update(ends);
         if let Some(state) = reported {
             ends.set_state(state);
@@ -552,7 +560,7 @@ impl SocketContext {
                             "peer disconnected"
                         );
                         // The topic of a CURVE frame that was too large to read is unknown.
-                        for source in &lock(&self.routes).0.sources {
+                        for source in &self.routes.lock().0.sources {
                             source.discard(0, &Outcome::Dropped(DropCause::TooLarge));
                         }
                     }
@@ -670,13 +678,13 @@ mod tests {
         let socket_context =
             SocketContext::new(Arc::new(settings), MemoryRouteTable::new().context()).unwrap();
         let shared = Arc::clone(&socket_context.socket.shared);
-        let (key, peer) = lock(&shared.core).attach(NewPeer::anonymous(None)).unwrap();
+        let (key, peer) = shared.core.lock().attach(NewPeer::anonymous(None)).unwrap();
         let session = socket_context.peer_session(&peer);
         let watching = async { socket_context.watch().await };
         let disconnecting = async {
             // Overflow the monitor queue before it is polled, so that the disconnect event is
             // dropped.
-            lock(&shared.core).detach(key, 0);
+            shared.core.lock().detach(key, 0);
             shared.emit_peer(EventKind::Disconnected, "", 0, "", Some(peer));
             for _ in 0..2000 {
                 shared.emit(EventKind::Accepted, "", 0, "");
@@ -689,6 +697,6 @@ mod tests {
             () = disconnecting => {}
             () = tokio::time::sleep(Duration::from_secs(10)) => panic!("the peer was not removed"),
         }
-        assert!(lock(&socket_context.peers).is_empty());
+        assert!(socket_context.peers.lock().is_empty());
     }
 }

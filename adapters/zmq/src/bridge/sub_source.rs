@@ -14,7 +14,6 @@ use weida_bridge::{DropCause, Outcome};
 
 use super::input::RouteInput;
 use super::socket_context::SocketContext;
-use crate::context::lock;
 use crate::message::Message;
 
 /// Interval at which routes with `subscribe_on_demand` check for subscribers.
@@ -132,8 +131,11 @@ impl SubSource {
             if !config.on_demand {
                 continue;
             }
-            let has_subscribers =
-                lock(&self.socket_context.component_context).has_demand(&config.route.id);
+            let has_subscribers = self
+                .socket_context
+                .component_context
+                .lock()
+                .has_demand(&config.route.id);
             let demand = &mut self.demand[index];
             if has_subscribers {
                 demand.idle_since = None;
@@ -152,7 +154,7 @@ impl SubSource {
     /// Subscribes to or unsubscribes from a route's prefixes. The socket reference-counts them, so
     /// a prefix that another route uses stays subscribed.
     fn set_subscribed(&mut self, index: usize, subscribed: bool) {
-        let mut core = lock(&self.socket_context.socket.shared.core);
+        let mut core = self.socket_context.core();
         for prefix in &self.inputs[index].config.prefixes {
             let prefix = Bytes::copy_from_slice(prefix);
             if subscribed {

@@ -226,10 +226,12 @@ mod tests {
         #[test]
         fn filter_matches_every_topic_that_the_prefix_matches(topic in name(), cut in 0usize..8) {
             let all = Filter::new("#").unwrap();
-            let end = (0..=cut.min(topic.len())).rev().find(|index| topic.is_char_boundary(*index)).unwrap();
+            let end = cut.min(topic.len());
             let weida = ZEROMQ.name_to(&WEIDA, &topic).unwrap();
             match cover_prefix(&all, &topic.as_bytes()[..end], false) {
-                PrefixCoverage::Filter(filter) => prop_assert!(filter.matches(&weida), "{} {weida}", filter.as_str()),
+                PrefixCoverage::Filter(filter) => {
+                    prop_assert!(filter.matches(&weida), "{} {weida}", filter.as_str());
+                }
                 other => prop_assert!(false, "{other:?}"),
             }
         }

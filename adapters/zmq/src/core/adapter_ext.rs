@@ -72,8 +72,8 @@ impl SocketCore {
     /// the same routing ID does not match.
     fn router_peer_key(&self, peer: &PeerInfo) -> Option<PeerKey> {
         let pipe = *self.routes.get(&peer.routing_id)?;
-        let link = self.pipes.get(&pipe)?.conn.as_ref()?;
-        (link.connection() == peer.connection).then_some(PeerKey {
+        let conn = self.pipes.get(&pipe)?.conn.as_ref()?;
+        (conn.connection() == peer.connection).then_some(PeerKey {
             pipe,
             connection: peer.connection,
         })
@@ -81,7 +81,7 @@ impl SocketCore {
 
     /// Queues a reply on the connection that sent the request.
     pub(crate) fn send_reply(&mut self, peer: &PeerInfo, frames: Frames) -> Result<(), Error> {
-        let (hwm, max_bytes) = (self.options.send_hwm, self.options.queue_bytes);
+        let limits = self.options.send_limits();
         let pipe = self
             .router_peer_key(peer)
             .and_then(|key| self.pipes.get_mut(&key.pipe))
@@ -95,7 +95,7 @@ impl SocketCore {
             return Err(Error::Again);
         }
         pipe.holds_replies = true;
-        pipe.push_out(frames, hwm, max_bytes, false);
+        pipe.push_out(frames, limits);
         Ok(())
     }
 
@@ -139,7 +139,7 @@ impl SocketCore {
 
     /// Returns the key of a connection if it is open.
     pub(crate) fn find_connection(&self, connection: u64) -> Option<PeerKey> {
-        let is_match = |link: &PipeConnection| link.connection() == connection;
+        let is_match = |conn: &PipeConnection| conn.connection() == connection;
         let (&pipe, _) = self
             .pipes
             .iter()
@@ -163,7 +163,7 @@ impl SocketCore {
     pub(crate) fn connected_from(&self, address: IpAddr) -> usize {
         let links = self.pipes.values().filter_map(|pipe| pipe.conn.as_ref());
         links
-            .filter_map(|link| link.info.remote_address)
+            .filter_map(|conn| conn.info.remote_address)
             .filter(|remote| remote.ip().to_canonical() == address)
             .count()
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::pipe::{CloseAction, Control, Inbound, Pipe, PipeConnection, Traffic};
@@ -97,11 +97,11 @@ impl SocketCore {
     /// Attaches a connection to its pipe, creating the pipe for an accepted connection.
     pub(crate) fn attach(&mut self, new: NewPeer) -> Result<(PeerKey, Arc<PeerInfo>), AttachError> {
         let NewPeer {
-            pipe: dialed,
+            pipe: connect_pipe,
             mut info,
             random_id,
         } = new;
-        if let Some(id) = dialed
+        if let Some(id) = connect_pipe
             && self.pipes.get(&id).is_none_or(|pipe| pipe.closed)
         {
             return Err(AttachError::PipeClosed);
@@ -114,15 +114,15 @@ impl SocketCore {
             && self
                 .pipes
                 .iter()
-                .any(|(id, pipe)| !pipe.closed && Some(*id) != dialed)
+                .any(|(id, pipe)| !pipe.closed && Some(*id) != connect_pipe)
         {
             return Err(AttachError::SecondPair);
         }
-        let id = dialed.unwrap_or(self.next_pipe);
+        let id = connect_pipe.unwrap_or(self.next_pipe);
         if self.kind.addresses_peers() {
-            self.assign_routing_id(id, dialed, &mut info, random_id)?;
+            self.assign_routing_id(id, connect_pipe, &mut info, random_id)?;
         }
-        if dialed.is_none() {
+        if connect_pipe.is_none() {
             self.next_pipe += 1;
             self.pipes.insert(id, Pipe::new(false));
             self.round_robin.push(id);
@@ -207,11 +207,12 @@ impl SocketCore {
     fn assign_routing_id(
         &mut self,
         id: u64,
-        dialed: Option<u64>,
+        connect_pipe: Option<u64>,
         info: &mut PeerInfo,
         random_id: [u8; 16],
     ) -> Result<(), AttachError> {
-        let configured_id = dialed.and_then(|id| self.pipes.get(&id)?.connect_routing_id.clone());
+        let configured_id =
+            connect_pipe.and_then(|id| self.pipes.get(&id)?.connect_routing_id.clone());
         let is_configured = configured_id.is_some();
         // Socket types with numeric routing IDs ignore the ID that the peer announced.
         let announced_id = if self.kind == SocketType::Router {
@@ -221,10 +222,7 @@ impl SocketCore {
         };
         let requested_id = configured_id.unwrap_or(announced_id);
         let routing_id = if requested_id.is_empty() {
-            let mut generated = BytesMut::with_capacity(17);
-            generated.put_u8(0);
-            generated.put_slice(&random_id);
-            generated.freeze()
+            [&[0][..], &random_id].concat().into()
         } else {
             requested_id
         };
@@ -321,11 +319,11 @@ impl SocketCore {
         let partly_written = matches!(pipe.control.front(), Some(Control::Remainder(_)));
         pipe.control.clear();
         pipe.close_action = None;
-        let dialed = pipe.is_outbound && !pipe.closed;
+        let is_outbound = pipe.is_outbound && !pipe.closed;
         // A send queue survives a reconnect only if the peer can be identified. Replies are always
         // discarded, because the next peer at the same endpoint may be a different one.
         let keeps_queue =
-            keeps_routing_ids && dialed && !pipe.holds_replies && pipe.has_announced_id();
+            keeps_routing_ids && is_outbound && !pipe.holds_replies && pipe.has_announced_id();
         let lost = if is_addressed && pipe.connect_routing_id.is_none() && !keeps_queue {
             pipe.discard_out()
         } else {
@@ -335,7 +333,7 @@ impl SocketCore {
         self.counters.lost_in_flight += u64::from(partly_written);
         self.connected = self.connected.saturating_sub(1);
         self.remove_subscriptions(key.pipe);
-        self.queue_disconnect_notice(key.pipe, dialed);
+        self.queue_disconnect_notice(key.pipe, is_outbound);
         let unsent_request = self.has_pending(key.pipe);
         if let Some(request) = &mut self.pending_request
             && request.pipe == key.pipe
@@ -343,7 +341,7 @@ impl SocketCore {
         {
             request.lost = true;
         }
-        if !dialed {
+        if !is_outbound {
             self.drop_pipe(key.pipe);
         } else if let Some(pipe) = self.pipes.get(&key.pipe)
             && pipe.connect_routing_id.is_none()
@@ -368,12 +366,7 @@ impl SocketCore {
         } else if !was_gone {
             self.closed_with_unread += 1;
         }
-        if let Some(index) = self.round_robin.iter().position(|other| *other == id) {
-            self.round_robin.remove(index);
-            if index < self.round_robin_next {
-                self.round_robin_next -= 1;
-            }
-        }
+        self.stop_sending(id);
         self.routes.retain(|_, owner| *owner != id);
         self.writable.notify_waiters();
     }
@@ -390,8 +383,8 @@ impl SocketCore {
     }
 
     /// Queues `hiccup_msg` or `disconnect_msg` for the application after a connection has closed.
-    fn queue_disconnect_notice(&mut self, id: u64, dialed: bool) {
-        let message = if dialed {
+    fn queue_disconnect_notice(&mut self, id: u64, is_outbound: bool) {
+        let message = if is_outbound {
             &self.options.hiccup_msg
         } else {
             &self.options.disconnect_msg
@@ -403,7 +396,7 @@ impl SocketCore {
         let is_duplicate = self.pipes.get(&id).is_none_or(
             |pipe| matches!(pipe.inbox.back(), Some(Inbound::Message(last)) if *last == message),
         );
-        if !is_duplicate || !dialed {
+        if !is_duplicate || !is_outbound {
             self.enqueue_inbound(id, Inbound::Message(message));
         }
     }
@@ -453,24 +446,15 @@ pub(super) fn subscription_control(
     prefix: Bytes,
     subscribe: bool,
 ) -> Control {
-    if kind == SocketType::Dish {
-        Control::Command(if subscribe {
-            Command::Join(prefix)
-        } else {
-            Command::Leave(prefix)
-        })
-    } else if info.is_zmtp_3_1 {
-        Control::Command(if subscribe {
-            Command::Subscribe(prefix)
-        } else {
-            Command::Cancel(prefix)
-        })
-    } else {
-        let mut frame = BytesMut::with_capacity(prefix.len() + 1);
-        frame.put_u8(u8::from(subscribe));
-        frame.put_slice(&prefix);
-        Control::Message(Frames::one(frame.freeze()))
-    }
+    Control::Command(match (kind, subscribe) {
+        (SocketType::Dish, true) => Command::Join(prefix),
+        (SocketType::Dish, false) => Command::Leave(prefix),
+        _ if !info.is_zmtp_3_1 => {
+            return Control::Message(Frames::subscription(subscribe, &prefix));
+        }
+        (_, true) => Command::Subscribe(prefix),
+        (_, false) => Command::Cancel(prefix),
+    })
 }
 
 #[cfg(test)]
@@ -506,8 +490,7 @@ mod tests {
     #[test]
     fn reply_is_not_sent_to_the_next_peer_at_the_endpoint() {
         for kind in [SocketType::Router, SocketType::Rep] {
-            let notify = || Arc::new(Notify::new());
-            let mut core = SocketCore::new(kind, SocketOptions::default(), notify(), notify());
+            let mut core = SocketCore::new(kind, SocketOptions::default());
             let pipe = core.add_connect_pipe(None);
             let (key, _) = core.attach(NewPeer::anonymous(pipe)).unwrap();
             let request = Frames::many(vec![Bytes::new(), Bytes::from_static(b"question")]);
@@ -544,7 +527,6 @@ mod tests {
 
     #[test]
     fn connecting_router_keeps_its_queue_for_the_same_routing_id() {
-        let notify = || Arc::new(Notify::new());
         let options = SocketOptions {
             router_mandatory: true,
             ..SocketOptions::default()
@@ -554,7 +536,7 @@ mod tests {
         for (name, peer_connects, expected) in
             [("ann", false, 2), ("bob", false, 0), ("ann", true, 0)]
         {
-            let mut core = SocketCore::new(SocketType::Router, options.clone(), notify(), notify());
+            let mut core = SocketCore::new(SocketType::Router, options.clone());
             let pipe = core.add_connect_pipe(None);
             let (key, _) = core.attach(with_routing_id(pipe, "ann")).unwrap();
             let send = |core: &mut SocketCore, name: &'static str| {

@@ -45,7 +45,7 @@ impl SocketCore {
     /// called after each `send`.
     pub(crate) fn begin_direct_write(&mut self) -> Option<DirectWrite> {
         let id = self.deferred_wake.take()?;
-        let (hwm, max_bytes) = (self.options.send_hwm, self.options.queue_bytes);
+        let limits = self.options.send_limits();
         let pipe = self.pipes.get_mut(&id)?;
         let idle = pipe.parked && pipe.close_action.is_none() && pipe.control.is_empty();
         let is_small = pipe.out.len() == 1 && pipe.out_payload_bytes <= MAX_DIRECT_WRITE_BYTES;
@@ -65,7 +65,7 @@ impl SocketCore {
         pipe.direct_write_active = true;
         pipe.traffic.sent += 1;
         pipe.traffic.sent_bytes += frames.bytes() as u64;
-        let freed = pipe.update_out_full(hwm, max_bytes);
+        let freed = pipe.update_out_full(limits);
         self.counters.sent += 1;
         if freed {
             self.writable.notify_waiters();
@@ -117,7 +117,6 @@ mod tests {
     use std::collections::VecDeque;
     use std::time::Duration;
 
-    use tokio::sync::Notify;
     use tokio::time::timeout;
 
     use super::*;
@@ -136,13 +135,7 @@ mod tests {
 
     /// Returns a REQ socket with one idle peer, and the writer that its driver would own.
     fn idle_req() -> (SocketCore, PeerKey, Arc<dyn DirectWriter>) {
-        let notify = || Arc::new(Notify::new());
-        let mut core = SocketCore::new(
-            SocketType::Req,
-            SocketOptions::default(),
-            notify(),
-            notify(),
-        );
+        let mut core = SocketCore::new(SocketType::Req, SocketOptions::default());
         let (key, _) = core.attach(NewPeer::anonymous(None)).unwrap();
         assert!(matches!(
             take_outbound(&mut core, key).0,

@@ -97,7 +97,7 @@ impl SocketCore {
 
     /// Fast path of `deliver` for sockets that accept all messages.
     fn deliver_all(&mut self, key: PeerKey, batch: &mut VecDeque<Frames>) -> bool {
-        let (hwm, max_bytes) = (self.options.recv_hwm, self.options.queue_bytes);
+        let limits = self.options.recv_limits();
         let Some(pipe) = self
             .connected_pipe(key)
             .filter(|pipe| pipe.close_action.is_none())
@@ -105,7 +105,7 @@ impl SocketCore {
             batch.clear();
             return true;
         };
-        let (count, bytes) = pipe.push_in_batch(batch, hwm, max_bytes);
+        let (count, bytes) = pipe.push_in_batch(batch, limits);
         pipe.traffic.received += count as u64;
         pipe.traffic.received_bytes += bytes as u64;
         self.counters.received += count as u64;
@@ -236,12 +236,7 @@ impl SocketCore {
         let Some(pipe) = self.pipes.get_mut(&id) else {
             return;
         };
-        pipe.push_in(
-            item,
-            self.options.recv_hwm,
-            self.options.queue_bytes,
-            self.options.conflate,
-        );
+        pipe.push_in(item, self.options.recv_limits());
         self.mark_ready(id);
     }
 
@@ -391,33 +386,25 @@ impl SocketCore {
                 pipe.in_fair_queue = false;
                 continue;
             }
-            let Some(item) = pipe.pop_in(self.options.recv_hwm, self.options.queue_bytes) else {
-                pipe.in_fair_queue = false;
-                if pipe.closed {
-                    self.pipes.remove(&id);
-                    self.closed_with_unread -= 1;
-                }
-                continue;
-            };
-            let peer = pipe.info.clone();
-            let connection = peer.as_ref().map_or(0, |peer| peer.connection);
-            if pipe.inbox.is_empty() {
-                pipe.in_fair_queue = false;
-                if pipe.closed {
-                    self.pipes.remove(&id);
-                    self.closed_with_unread -= 1;
-                }
-            } else {
+            let (item, peer) = (pipe.pop_in(self.options.recv_limits()), pipe.info.clone());
+            pipe.in_fair_queue = !pipe.inbox.is_empty();
+            if pipe.in_fair_queue {
                 self.ready.push_back(id);
+            } else if pipe.closed {
+                self.pipes.remove(&id);
+                self.closed_with_unread -= 1;
             }
-            return Some((
-                PeerKey {
-                    pipe: id,
-                    connection,
-                },
-                item,
-                peer,
-            ));
+            if let Some(item) = item {
+                let connection = peer.as_ref().map_or(0, |peer| peer.connection);
+                return Some((
+                    PeerKey {
+                        pipe: id,
+                        connection,
+                    },
+                    item,
+                    peer,
+                ));
+            }
         }
         None
     }

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use smart_default::SmartDefault;
 use tokio::sync::Notify;
 
 #[cfg(feature = "bridge")]
@@ -73,6 +74,20 @@ pub struct Counters {
     pub unknown_commands: u64,
 }
 
+/// A snapshot of one connected peer.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct PeerSnapshot {
+    /// The peer's properties.
+    pub info: Arc<PeerInfo>,
+    /// Number of messages queued for the peer.
+    pub send_queue: usize,
+    /// Number of messages from the peer that have not been read.
+    pub recv_queue: usize,
+    /// Message counters since the peer connected.
+    pub traffic: Traffic,
+}
+
 /// Identifies one connection of one pipe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct PeerKey {
@@ -96,12 +111,15 @@ pub(crate) struct ReplyEnvelope {
 }
 
 /// State of one socket.
-#[derive(Debug)]
+#[derive(Debug, SmartDefault)]
 pub(crate) struct SocketCore {
+    #[default(SocketType::Pair)]
     kind: SocketType,
     pub(crate) options: SocketOptions,
     pipes: HashMap<u64, Pipe, BuildHasherDefault<IdHasher>>,
+    #[default(1)]
     next_pipe: u64,
+    #[default(1)]
     next_connection: u64,
     /// The last numeric routing ID that was generated.
     last_numeric_id: u32,
@@ -116,10 +134,12 @@ pub(crate) struct SocketCore {
     /// This socket's own subscriptions, with reference counts.
     own_subscriptions: BTreeMap<Bytes, usize>,
     pending_request: Option<PendingRequest>,
+    #[default(1)]
     next_request: u32,
     reply_to: Option<ReplyEnvelope>,
     last_value_peer: Option<PeerKey>,
-    last_subscriber: Option<PeerKey>,
+    /// The peer of the subscription that the application received last.
+    pub(crate) last_subscriber: Option<PeerKey>,
     /// Whether this XPUB was created by `with_admission`.
     pub(crate) admission: bool,
     pub(crate) refusals: RefusalTracker,
@@ -141,63 +161,33 @@ pub(crate) struct SocketCore {
     /// The pipe from which the prefetch buffer was filled.
     prefetched_from: Option<u64>,
     /// Set when the application must take the lock before it reads from the prefetch buffer again.
-    prefetch_stale: Arc<AtomicBool>,
-    readable: Arc<Notify>,
-    writable: Arc<Notify>,
+    pub(crate) prefetch_stale: Arc<AtomicBool>,
+    /// Wakes all waiting receivers.
+    pub(crate) readable: Arc<Notify>,
+    /// Wakes all waiting senders when peers, send queues or subscriptions change.
+    pub(crate) writable: Arc<Notify>,
 }
 
 impl SocketCore {
-    pub(crate) fn new(
-        kind: SocketType,
-        options: SocketOptions,
-        readable: Arc<Notify>,
-        writable: Arc<Notify>,
-    ) -> Self {
+    pub(crate) fn new(kind: SocketType, options: SocketOptions) -> Self {
         Self {
             kind,
             options,
-            pipes: HashMap::default(),
-            next_pipe: 1,
-            next_connection: 1,
-            last_numeric_id: 0,
-            ready: VecDeque::new(),
-            round_robin: Vec::new(),
-            round_robin_next: 0,
-            routes: HashMap::new(),
-            subscriptions: PrefixTable::default(),
-            own_subscriptions: BTreeMap::new(),
-            pending_request: None,
-            next_request: 1,
-            reply_to: None,
-            last_value_peer: None,
-            last_subscriber: None,
-            admission: false,
-            refusals: RefusalTracker::default(),
-            refused: None,
-            owner_reconnects: false,
-            truncates: false,
-            counters: Counters::default(),
-            terminated: false,
-            connected: 0,
-            closed_with_unread: 0,
-            scratch: Vec::new(),
-            deferred_wake: None,
-            prefetched_from: None,
-            prefetch_stale: Arc::default(),
-            readable,
-            writable,
+            ..Self::default()
         }
     }
 
-    /// Returns each connected peer with its send queue length, receive queue length and traffic.
-    pub(crate) fn peers(&self) -> Vec<(Arc<PeerInfo>, usize, usize, Traffic)> {
-        self.pipes
-            .values()
-            .filter_map(|pipe| {
-                let info = Arc::clone(&pipe.conn.as_ref()?.info);
-                Some((info, pipe.out.len(), pipe.inbox.len(), pipe.traffic))
+    /// Returns the connected peers. Their `recv_queue` excludes prefetched messages.
+    pub(crate) fn peers(&self) -> Vec<PeerSnapshot> {
+        let snapshot = |pipe: &Pipe| {
+            Some(PeerSnapshot {
+                info: Arc::clone(&pipe.conn.as_ref()?.info),
+                send_queue: pipe.out.len(),
+                recv_queue: pipe.inbox.len(),
+                traffic: pipe.traffic,
             })
-            .collect()
+        };
+        self.pipes.values().filter_map(snapshot).collect()
     }
 
     /// Changes an option of an open socket. New high-water marks also apply to queued messages.
@@ -206,13 +196,10 @@ impl SocketCore {
         option.apply(&mut options);
         options.validate(self.kind)?;
         self.options = options;
-        if self.options.conflate {
-            return Ok(());
-        }
-        let (send, recv) = (self.options.send_hwm, self.options.recv_hwm);
+        let (send, recv) = (self.options.send_limits(), self.options.recv_limits());
         let mut became_writable = false;
         for pipe in self.pipes.values_mut() {
-            became_writable |= pipe.set_high_water_marks(send, recv, self.options.queue_bytes);
+            became_writable |= pipe.set_limits(send, recv);
         }
         if became_writable {
             self.writable.notify_waiters();
@@ -224,14 +211,9 @@ impl SocketCore {
     fn connected_pipe(&mut self, key: PeerKey) -> Option<&mut Pipe> {
         let pipe = self.pipes.get_mut(&key.pipe)?;
         match &pipe.conn {
-            Some(link) if link.connection() == key.connection => Some(pipe),
+            Some(conn) if conn.connection() == key.connection => Some(pipe),
             _ => None,
         }
-    }
-
-    /// Returns the flag that invalidates the prefetch buffer.
-    pub(crate) fn prefetch_stale(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.prefetch_stale)
     }
 
     /// Terminates the socket and wakes all waiting calls. Unread and prefetched messages are
@@ -261,16 +243,6 @@ impl SocketCore {
     pub(crate) fn refusal(&self) -> Option<Error> {
         let is_permanent = self.connected == 0 && !self.owner_reconnects;
         self.refused.as_ref().filter(|_| is_permanent).cloned()
-    }
-
-    /// Records the peer of the subscription that the application received last.
-    pub(crate) const fn set_last_subscriber(&mut self, key: PeerKey) {
-        self.last_subscriber = Some(key);
-    }
-
-    /// Returns the peer of the subscription that the application received last.
-    pub(crate) const fn last_subscriber(&self) -> Option<PeerKey> {
-        self.last_subscriber
     }
 
     /// Returns whether the peer's connection is closing or closed.

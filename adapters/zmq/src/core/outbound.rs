@@ -38,9 +38,6 @@ impl SocketCore {
             return Err((Error::Terminated, frames));
         }
         match self.kind {
-            SocketType::Push | SocketType::Dealer | SocketType::Pair => {
-                self.send_round_robin(frames).map(|_| ())
-            }
             SocketType::Pub | SocketType::XPub | SocketType::Radio => self.publish(frames),
             SocketType::XSub => {
                 self.send_to_all(&frames);
@@ -72,12 +69,7 @@ impl SocketCore {
                 if let Some(error) = pipe.check_size(|| frames.bytes()) {
                     return Err((error, frames));
                 }
-                pipe.queue_out(
-                    frames,
-                    self.options.send_hwm,
-                    self.options.queue_bytes,
-                    conflate,
-                );
+                pipe.queue_out(frames, self.options.send_limits());
                 if self.kind != SocketType::Req {
                     pipe.wake_writer();
                 }
@@ -123,7 +115,7 @@ impl SocketCore {
         let Some(envelope) = self.reply_to.take() else {
             return Err((Error::State, frames));
         };
-        let (hwm, max_bytes) = (self.options.send_hwm, self.options.queue_bytes);
+        let limits = self.options.send_limits();
         match self.connected_pipe(envelope.peer) {
             Some(pipe) if !pipe.out_full && pipe.close_action.is_none() => {
                 if let Some(error) = pipe.check_size(|| frames.bytes()) {
@@ -132,7 +124,7 @@ impl SocketCore {
                 }
                 let mut full_message = envelope.frames;
                 frames.append_to(&mut full_message);
-                pipe.queue_out(Frames::many(full_message), hwm, max_bytes, false);
+                pipe.queue_out(Frames::many(full_message), limits);
                 self.deferred_wake = Some(envelope.peer.pipe);
             }
             _ => self.counters.dropped_unroutable += 1,
@@ -169,12 +161,7 @@ impl SocketCore {
             self.counters.dropped_malformed += 1;
             return Ok(());
         }
-        pipe.push_out(
-            frames,
-            self.options.send_hwm,
-            self.options.queue_bytes,
-            false,
-        );
+        pipe.push_out(frames, self.options.send_limits());
         Ok(())
     }
 
@@ -248,12 +235,7 @@ impl SocketCore {
             pipe.traffic.dropped_hwm += 1;
             return;
         }
-        pipe.push_out(
-            frames.clone(),
-            self.options.send_hwm,
-            self.options.queue_bytes,
-            conflate,
-        );
+        pipe.push_out(frames.clone(), self.options.send_limits());
     }
 
     /// Moves pending commands and up to `max_messages` messages into the driver's empty buffers.
@@ -264,7 +246,7 @@ impl SocketCore {
         batch: &mut VecDeque<Frames>,
         max_messages: usize,
     ) -> OutboundStatus {
-        let (hwm, max_bytes) = (self.options.send_hwm, self.options.queue_bytes);
+        let limits = self.options.send_limits();
         let Some(pipe) = self.connected_pipe(key) else {
             return OutboundStatus::Stale;
         };
@@ -272,8 +254,8 @@ impl SocketCore {
             pipe.wake_after_direct_write = true;
             return OutboundStatus::DirectWrite;
         }
-        if let Some(ending) = &pipe.close_action {
-            return OutboundStatus::Close(ending.clone());
+        if let Some(action) = &pipe.close_action {
+            return OutboundStatus::Close(action.clone());
         }
         control.extend(pipe.control.drain(..));
         if pipe.pongs > 0 {
@@ -287,7 +269,7 @@ impl SocketCore {
         }
         pipe.traffic.sent += batch.len() as u64;
         pipe.traffic.sent_bytes += bytes as u64;
-        let freed = pipe.update_out_full(hwm, max_bytes);
+        let freed = pipe.update_out_full(limits);
         self.counters.sent += batch.len() as u64;
         if freed {
             self.writable.notify_waiters();

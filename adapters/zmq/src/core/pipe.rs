@@ -5,11 +5,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use smart_default::SmartDefault;
 use tokio::sync::Notify;
 
 use super::direct_write::DirectWriter;
 use crate::error::Error;
 use crate::message::PeerInfo;
+use crate::options::SocketOptions;
 use crate::zmtp::{Command, Frames};
 
 /// Maximum number of PONG commands queued for one peer.
@@ -22,6 +24,39 @@ const FRAME_COST: usize = 64;
 #[inline]
 fn cost(frames: &Frames) -> usize {
     frames.bytes() + FRAME_COST * frames.len()
+}
+
+/// The high-water marks of one queue.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct QueueLimits {
+    /// Maximum number of messages, or 0 for no limit.
+    hwm: usize,
+    max_bytes: usize,
+    /// Whether the queue keeps only its newest message, and so is never full.
+    conflate: bool,
+}
+
+impl QueueLimits {
+    const fn is_reached(self, messages: usize, bytes: usize) -> bool {
+        !self.conflate && ((self.hwm > 0 && messages >= self.hwm) || bytes >= self.max_bytes)
+    }
+}
+
+impl SocketOptions {
+    pub(super) const fn send_limits(&self) -> QueueLimits {
+        QueueLimits {
+            hwm: self.send_hwm,
+            max_bytes: self.queue_bytes,
+            conflate: self.conflate,
+        }
+    }
+
+    pub(super) const fn recv_limits(&self) -> QueueLimits {
+        QueueLimits {
+            hwm: self.recv_hwm,
+            ..self.send_limits()
+        }
+    }
 }
 
 /// An item in the receive queue.
@@ -80,7 +115,7 @@ impl PipeConnection {
 }
 
 /// The queues of one peer. The pipe of a connect endpoint outlives its connections.
-#[derive(Debug)]
+#[derive(Debug, SmartDefault)]
 pub(crate) struct Pipe {
     pub(crate) out: VecDeque<Frames>,
     pub(crate) out_cost: usize,
@@ -125,6 +160,7 @@ pub(crate) struct Pipe {
     /// The routing ID assigned to the connect endpoint (`ZMQ_CONNECT_ROUTING_ID`).
     pub(crate) connect_routing_id: Option<Bytes>,
     /// The peer's maximum message size. Only known for `inproc` peers.
+    #[default(usize::MAX)]
     pub(crate) peer_max_message_bytes: usize,
     /// Whether the send queue holds replies, which must not reach a later connection.
     pub(crate) holds_replies: bool,
@@ -150,36 +186,8 @@ pub struct Traffic {
 impl Pipe {
     pub(crate) fn new(is_outbound: bool) -> Self {
         Self {
-            out: VecDeque::new(),
-            out_cost: 0,
-            out_payload_bytes: 0,
-            out_full: false,
-            control: VecDeque::new(),
-            pongs: 0,
-            inbox: VecDeque::new(),
-            in_bytes: 0,
-            prefetched: 0,
-            prefetched_bytes: 0,
-            in_full: false,
-            paused: None,
-            in_fair_queue: false,
-            conn: None,
-            info: None,
             is_outbound,
-            closed: false,
-            parked: false,
-            direct_write_active: false,
-            wake_after_direct_write: false,
-            writer: Arc::new(Notify::new()),
-            reader: Arc::new(Notify::new()),
-            closing: Arc::new(Notify::new()),
-            prefixes: BTreeSet::new(),
-            requested_prefixes: BTreeSet::new(),
-            close_action: None,
-            connect_routing_id: None,
-            peer_max_message_bytes: usize::MAX,
-            holds_replies: false,
-            traffic: Traffic::default(),
+            ..Self::default()
         }
     }
 
@@ -217,27 +225,15 @@ impl Pipe {
     }
 
     #[inline]
-    pub(crate) fn push_out(
-        &mut self,
-        frames: Frames,
-        hwm: usize,
-        max_bytes: usize,
-        conflate: bool,
-    ) {
-        self.queue_out(frames, hwm, max_bytes, conflate);
+    pub(crate) fn push_out(&mut self, frames: Frames, limits: QueueLimits) {
+        self.queue_out(frames, limits);
         self.wake_writer();
     }
 
     /// Like `push_out`, but does not wake the driver.
     #[inline]
-    pub(crate) fn queue_out(
-        &mut self,
-        frames: Frames,
-        hwm: usize,
-        max_bytes: usize,
-        conflate: bool,
-    ) {
-        if conflate {
+    pub(crate) fn queue_out(&mut self, frames: Frames, limits: QueueLimits) {
+        if limits.conflate {
             self.out.clear();
             (self.out_cost, self.out_payload_bytes) = (0, 0);
         }
@@ -245,9 +241,7 @@ impl Pipe {
         self.out_payload_bytes += size;
         self.out_cost += size + FRAME_COST * frames.len();
         self.out.push_back(frames);
-        if !conflate && ((hwm > 0 && self.out.len() >= hwm) || self.out_cost >= max_bytes) {
-            self.out_full = true;
-        }
+        self.out_full |= limits.is_reached(self.out.len(), self.out_cost);
     }
 
     pub(crate) fn pop_out(&mut self) -> Option<Frames> {
@@ -288,7 +282,8 @@ impl Pipe {
     }
 
     /// Clears `out_full` at the low-water mark. Returns whether it was cleared.
-    pub(crate) fn update_out_full(&mut self, hwm: usize, max_bytes: usize) -> bool {
+    pub(crate) fn update_out_full(&mut self, limits: QueueLimits) -> bool {
+        let QueueLimits { hwm, max_bytes, .. } = limits;
         let low = hwm.div_ceil(2);
         let cleared =
             self.out_full && (hwm == 0 || self.out.len() <= low) && self.out_cost <= max_bytes / 2;
@@ -313,16 +308,14 @@ impl Pipe {
     }
 
     #[inline]
-    pub(crate) fn push_in(&mut self, item: Inbound, hwm: usize, max_bytes: usize, conflate: bool) {
-        if conflate {
+    pub(crate) fn push_in(&mut self, item: Inbound, limits: QueueLimits) {
+        if limits.conflate {
             self.inbox.clear();
             self.in_bytes = 0;
         }
         self.in_bytes += item.cost();
         self.inbox.push_back(item);
-        if !conflate {
-            self.update_in_full(hwm, max_bytes);
-        }
+        self.update_in_full(limits);
     }
 
     /// Moves messages from `batch` until the receive queue is full. Returns their number and size
@@ -330,29 +323,28 @@ impl Pipe {
     pub(crate) fn push_in_batch(
         &mut self,
         batch: &mut VecDeque<Frames>,
-        hwm: usize,
-        max_bytes: usize,
+        limits: QueueLimits,
     ) -> (usize, usize) {
         if self.in_full {
             return (0, 0);
         }
-        let room = match hwm {
+        let capacity = match limits.hwm {
             0 => batch.len(),
             hwm => hwm.saturating_sub(self.unread_len()).max(1),
         };
         let (mut count, mut total_bytes) = (0, 0);
-        for frames in batch.iter().take(room) {
+        for frames in batch.iter().take(capacity) {
             count += 1;
             let bytes = frames.bytes();
             total_bytes += bytes;
             self.in_bytes += bytes + FRAME_COST * frames.len();
-            if self.in_bytes >= max_bytes {
+            if self.in_bytes >= limits.max_bytes {
                 break;
             }
         }
         self.inbox
             .extend(batch.drain(..count).map(Inbound::Message));
-        self.update_in_full(hwm, max_bytes);
+        self.update_in_full(limits);
         (count, total_bytes)
     }
 
@@ -382,10 +374,8 @@ impl Pipe {
     }
 
     /// Sets `in_full` if a high-water mark is reached.
-    pub(crate) fn update_in_full(&mut self, hwm: usize, max_bytes: usize) {
-        if (hwm > 0 && self.unread_len() >= hwm) || self.in_bytes >= max_bytes {
-            self.in_full = true;
-        }
+    pub(crate) fn update_in_full(&mut self, limits: QueueLimits) {
+        self.in_full |= limits.is_reached(self.unread_len(), self.in_bytes);
     }
 
     /// Returns the number of unread messages, including prefetched ones.
@@ -394,19 +384,14 @@ impl Pipe {
     }
 
     /// Ends a prefetch, and returns the `unread` messages to the front of the queue.
-    pub(crate) fn finish_prefetch(
-        &mut self,
-        unread: &mut VecDeque<Inbound>,
-        hwm: usize,
-        max_bytes: usize,
-    ) {
+    pub(crate) fn finish_prefetch(&mut self, unread: &mut VecDeque<Inbound>, limits: QueueLimits) {
         self.in_bytes = self.in_bytes.saturating_sub(self.prefetched_bytes);
         (self.prefetched, self.prefetched_bytes) = (0, 0);
         while let Some(item) = unread.pop_back() {
             self.in_bytes += item.cost();
             self.inbox.push_front(item);
         }
-        self.resume_reading(hwm, max_bytes);
+        self.resume_reading(limits);
     }
 
     /// Discards the receive queue and returns the number of messages in it.
@@ -421,7 +406,8 @@ impl Pipe {
     }
 
     /// Clears `in_full` at the low-water mark and wakes the reader.
-    fn resume_reading(&mut self, hwm: usize, max_bytes: usize) {
+    fn resume_reading(&mut self, limits: QueueLimits) {
+        let QueueLimits { hwm, max_bytes, .. } = limits;
         if self.in_full
             && (hwm == 0 || self.unread_len() <= hwm / 2)
             && self.in_bytes <= max_bytes / 2
@@ -431,25 +417,19 @@ impl Pipe {
         }
     }
 
-    pub(crate) fn pop_in(&mut self, hwm: usize, max_bytes: usize) -> Option<Inbound> {
+    pub(crate) fn pop_in(&mut self, limits: QueueLimits) -> Option<Inbound> {
         let item = self.inbox.pop_front()?;
         self.in_bytes -= item.cost();
-        self.resume_reading(hwm, max_bytes);
+        self.resume_reading(limits);
         Some(item)
     }
 
     /// Applies new high-water marks to the queued messages. Returns whether the pipe became
     /// writable.
-    pub(crate) fn set_high_water_marks(
-        &mut self,
-        send_hwm: usize,
-        recv_hwm: usize,
-        max_bytes: usize,
-    ) -> bool {
+    pub(crate) fn set_limits(&mut self, send: QueueLimits, recv: QueueLimits) -> bool {
         let (was_out_full, was_in_full) = (self.out_full, self.in_full);
-        self.out_full = (send_hwm > 0 && self.out.len() >= send_hwm) || self.out_cost >= max_bytes;
-        self.in_full =
-            (recv_hwm > 0 && self.unread_len() >= recv_hwm) || self.in_bytes >= max_bytes;
+        self.out_full = send.is_reached(self.out.len(), self.out_cost);
+        self.in_full = recv.is_reached(self.unread_len(), self.in_bytes);
         if was_in_full && !self.in_full {
             self.reader.notify_one();
         }

@@ -100,11 +100,7 @@ impl SocketCore {
         let Some(pipe) = self.pipes.get_mut(&id) else {
             return prefetched.messages.is_empty();
         };
-        pipe.finish_prefetch(
-            &mut prefetched.messages,
-            self.options.recv_hwm,
-            self.options.queue_bytes,
-        );
+        pipe.finish_prefetch(&mut prefetched.messages, self.options.recv_limits());
         if !pipe.in_fair_queue && !pipe.inbox.is_empty() && !pipe.is_paused() {
             pipe.in_fair_queue = true;
             self.ready.push_back(id);

@@ -117,13 +117,15 @@ mod tests {
             keys in proptest::collection::btree_set(proptest::collection::vec(0u8..3, 0..6), 0..40),
             topic in proptest::collection::vec(0u8..3, 0..8),
         ) {
-            let map: BTreeMap<Bytes, Vec<u8>> = keys.iter().map(|key| (Bytes::from(key.clone()), key.clone())).collect();
+            let map: BTreeMap<Bytes, Vec<u8>> =
+                keys.iter().map(|key| (Bytes::from(key.clone()), key.clone())).collect();
             let mut found = Vec::new();
             visit_prefixes(&map, &topic, |key| {
                 found.push(key.clone());
                 true
             });
-            let mut expected: Vec<_> = keys.iter().filter(|key| topic.starts_with(key)).cloned().collect();
+            let mut expected: Vec<_> =
+                keys.iter().filter(|key| topic.starts_with(key)).cloned().collect();
             expected.reverse();
             prop_assert_eq!(found, expected);
         }

@@ -2,7 +2,7 @@
 //! immediately cannot cause a busy loop.
 
 use std::collections::{HashMap, VecDeque};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -41,6 +41,19 @@ pub(crate) struct RefusalTracker {
     tarpit: usize,
 }
 
+impl PeerOrigin {
+    /// Returns the most specific origin that is known.
+    pub(crate) fn new(
+        key: Option<[u8; 32]>,
+        user: Option<&str>,
+        remote: Option<SocketAddr>,
+    ) -> Option<Self> {
+        key.map(Self::Key)
+            .or_else(|| user.map(|user| Self::User(user.to_owned())))
+            .or_else(|| remote.map(|remote| Self::Address(remote.ip().to_canonical())))
+    }
+}
+
 impl SocketCore {
     /// Refuses a peer with ERROR, after a delay that grows with the recent refusals of its origin.
     /// Returns whether the peer can receive the reason.
@@ -51,12 +64,7 @@ impl SocketCore {
         now: Instant,
     ) -> Result<bool, RefuseError> {
         let peer = self.peer_info(key).ok_or(RefuseError::NoPeer)?;
-        let origin = match (peer.curve_key, &peer.user_id, peer.remote_address) {
-            (Some(key), ..) => Some(PeerOrigin::Key(key)),
-            (None, Some(user), _) => Some(PeerOrigin::User(user.clone())),
-            (None, None, Some(remote)) => Some(PeerOrigin::Address(remote.ip().to_canonical())),
-            (None, None, None) => None,
-        };
+        let origin = PeerOrigin::new(peer.curve_key, peer.user_id.as_deref(), peer.remote_address);
         // Do not count a peer that is already being disconnected.
         if self.is_closing(key) {
             return Err(RefuseError::NoPeer);

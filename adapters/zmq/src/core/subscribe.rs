@@ -325,7 +325,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     use proptest::prelude::*;
-    use tokio::sync::Notify;
 
     use super::*;
     use crate::core::NewPeer;
@@ -359,7 +358,7 @@ mod tests {
         #[test]
         fn publisher_tracks_subscriptions_for_arbitrary_messages(
             messages in proptest::collection::vec(
-                (0..2usize, proptest::collection::vec(proptest::collection::vec(0u8..4, 0..4), 1..3)),
+                (0..2usize, prop::collection::vec(prop::collection::vec(0u8..4, 0..4), 1..3)),
                 0..60,
             ),
         ) {
@@ -368,10 +367,10 @@ mod tests {
                 recv_hwm: 0,
                 ..SocketOptions::default()
             };
-            let notify = || Arc::new(Notify::new());
-            let mut core = SocketCore::new(SocketType::XPub, options, notify(), notify());
+            let mut core = SocketCore::new(SocketType::XPub, options);
             let peers = [attach_peer(&mut core), attach_peer(&mut core)];
-            let mut expected: [Option<BTreeSet<Vec<u8>>>; 2] = [Some(BTreeSet::new()), Some(BTreeSet::new())];
+            let mut expected: [Option<BTreeSet<Vec<u8>>>; 2] =
+                [Some(BTreeSet::new()), Some(BTreeSet::new())];
             for (index, frames) in messages {
                 for frame in &frames {
                     let Some(set) = &mut expected[index] else { continue };

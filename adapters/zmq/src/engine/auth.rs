@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::stream::Stream;
 use super::{SharedSocket, inproc};
-use crate::context::{Context, lock};
+use crate::context::Context;
 use crate::core::PeerOrigin;
 use crate::message::Message;
 use crate::options::{CurveAuth, PlainAuth, Security};
@@ -65,30 +65,16 @@ pub(crate) async fn authenticate(
                 AuthResult::Refused(400)
             }
         }
-        (
-            Security::CurveServer {
-                auth: CurveAuth::Any,
-                ..
-            },
-            Credentials::Curve(_),
-        ) => accepted(None),
-        (
-            Security::CurveServer {
-                auth: CurveAuth::Keys(keys),
-                ..
-            },
-            Credentials::Curve(key),
-        ) => {
-            if keys.contains(key) {
-                accepted(None)
-            } else {
-                AuthResult::Refused(400)
-            }
-        }
+        (Security::CurveServer { auth, .. }, Credentials::Curve(key)) => match auth {
+            CurveAuth::Any => accepted(None),
+            CurveAuth::Keys(keys) if keys.contains(key) => accepted(None),
+            CurveAuth::Keys(_) => AuthResult::Refused(400),
+            CurveAuth::Zap => call_zap_handler(shared, stream, identity, credentials).await,
+        },
         (Security::Null, Credentials::Null) if shared.options.zap_domain.is_empty() => {
             accepted(None)
         }
-        _ => call_zap_handler(shared, stream.zap_address(), identity, credentials).await,
+        _ => call_zap_handler(shared, stream, identity, credentials).await,
     };
     if let AuthResult::Accepted {
         user_id: Some(user),
@@ -103,13 +89,13 @@ pub(crate) async fn authenticate(
 
 async fn call_zap_handler(
     shared: &SharedSocket,
-    address: String,
+    stream: &Stream,
     identity: Bytes,
     credentials: Credentials,
 ) -> AuthResult {
     let request = ZapRequest {
         domain: shared.options.zap_domain.clone(),
-        address,
+        address: stream.zap_address(),
         identity,
         credentials,
     };
@@ -162,15 +148,11 @@ fn hold_down_reason(
     remote: Option<SocketAddr>,
 ) -> Option<String> {
     let hold_down = shared.options.refuse_hold_down?;
-    let origin = match (key, user, remote) {
-        (Some(key), ..) => PeerOrigin::Key(key),
-        (None, Some(user), _) => PeerOrigin::User(user.to_owned()),
-        (None, None, Some(remote)) if shared.options.refuse_hold_down_by_ip => {
-            PeerOrigin::Address(remote.ip().to_canonical())
-        }
-        _ => return None,
-    };
-    lock(&shared.core)
+    let remote = remote.filter(|_| shared.options.refuse_hold_down_by_ip);
+    let origin = PeerOrigin::new(key, user, remote)?;
+    shared
+        .core
+        .lock()
         .refusals
         .hold_down_reason(&origin, hold_down, Instant::now())
 }

@@ -13,9 +13,8 @@ use tokio::time::{sleep, timeout};
 use super::driver::{Connection, ConnectionOutcome};
 use super::stream::{Stream, apply_tcp_options};
 use super::{
-    EndpointPhase, EndpointState, SharedSocket, is_lingering, linger_expired, linger_started,
+    EndpointPhase, EndpointState, SharedSocket, is_lingering, linger_started, should_stop,
 };
-use crate::context::lock;
 use crate::endpoint::{Endpoint, IpcAddress, TcpEndpoint};
 use crate::monitor::EventKind;
 use crate::options::SocketOptions;
@@ -36,7 +35,7 @@ pub(crate) async fn run(
     let name = endpoint.to_string();
     let mut backoff = Backoff::new(&shared.options);
     loop {
-        if is_lingering(&phase) && !lock(&shared.core).has_pending(pipe) {
+        if is_lingering(&phase) && !shared.core.lock().has_pending(pipe) {
             break;
         }
         shared.set_state(pipe, EndpointState::Connecting);
@@ -47,7 +46,7 @@ pub(crate) async fn run(
         );
         let attempt = tokio::select! {
             biased;
-            () = should_stop(&shared, pipe, phase.clone()) => break,
+            () = should_stop(&shared, Some(pipe), phase.clone()) => break,
             attempt = attempt => attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
         };
         match attempt {
@@ -67,11 +66,11 @@ pub(crate) async fn run(
                         (fatal, shared.options.reconnect_stop_handshake_failed)
                     }
                     ConnectionOutcome::Disconnected {
-                        duration: after,
-                        received_any: heard,
+                        duration,
+                        received_any,
                         fatal,
                     } => {
-                        if heard || after >= STABLE_AFTER {
+                        if received_any || duration >= STABLE_AFTER {
                             backoff.reset();
                         }
                         let is_pair = matches!(shared.kind, SocketType::Pair | SocketType::Channel);
@@ -84,65 +83,40 @@ pub(crate) async fn run(
                     break;
                 }
                 if stop {
-                    let reason = "reconnect_stop".to_owned();
-                    shared.set_state(pipe, EndpointState::Failed { reason });
+                    shared.set_failed(pipe, "reconnect_stop");
                     break;
                 }
             }
             Err(error) => {
-                shared.emit(
-                    EventKind::Closed,
-                    &name,
-                    errno(&error),
-                    error.kind().to_string(),
-                );
+                shared.emit_io_error(EventKind::Closed, &name, &error);
                 let refused = error.kind() == io::ErrorKind::ConnectionRefused;
                 if refused && shared.options.reconnect_stop_conn_refused {
-                    let reason = "connection refused".to_owned();
-                    shared.set_state(pipe, EndpointState::Failed { reason });
+                    shared.set_failed(pipe, "connection refused");
                     break;
                 }
             }
         }
         let Some(delay) = backoff.next_delay() else {
-            let reason = "reconnection is disabled".to_owned();
-            shared.set_state(pipe, EndpointState::Failed { reason });
+            shared.set_failed(pipe, "reconnection is disabled");
             break;
         };
         let millis = u32::try_from(delay.as_millis()).unwrap_or(u32::MAX);
         shared.set_state(pipe, EndpointState::Connecting);
         shared.emit(EventKind::ConnectRetried, &name, millis, "");
         tokio::select! {
-            () = should_stop(&shared, pipe, phase.clone()) => break,
+            () = should_stop(&shared, Some(pipe), phase.clone()) => break,
             () = sleep(delay) => {}
         }
     }
-    let failed = lock(&shared.endpoints).iter().any(|entry| {
+    let failed = shared.endpoints.lock().iter().any(|entry| {
         entry.pipe == Some(pipe) && matches!(entry.state, EndpointState::Failed { .. })
     });
     if failed && !is_lingering(&phase) {
         // The endpoint stays listed with its reason until it is disconnected or the socket closes.
-        lock(&shared.core).drop_pipe(pipe);
+        shared.core.lock().drop_pipe(pipe);
         linger_started(&mut phase).await;
     }
-    lock(&shared.core).drop_pipe(pipe);
-}
-
-/// Resolves when the endpoint is closing and either its send queue is empty or its linger has
-/// expired.
-async fn should_stop(shared: &SharedSocket, pipe: u64, mut phase: watch::Receiver<EndpointPhase>) {
-    linger_started(&mut phase).await;
-    if lock(&shared.core).has_pending(pipe) {
-        linger_expired(phase).await;
-    }
-}
-
-/// Returns the OS error number, as libzmq's monitor events report it.
-pub(crate) fn errno(error: &io::Error) -> u32 {
-    error
-        .raw_os_error()
-        .and_then(|number| u32::try_from(number).ok())
-        .unwrap_or(0)
+    shared.core.lock().drop_pipe(pipe);
 }
 
 async fn open(endpoint: &Endpoint, options: &SocketOptions) -> io::Result<Stream> {

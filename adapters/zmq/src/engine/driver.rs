@@ -6,22 +6,21 @@ use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::handshake::{self, HandshakeSuccess};
+use super::handshake::{self, HandshakeFailure, HandshakeSuccess};
 use super::heartbeat::HeartbeatMonitor;
 use super::stream::Stream;
 use super::write::Writer;
 use super::{
     CLOSE_GRACE, EndpointPhase, SharedSocket, YieldCounter, is_lingering, linger_expired,
-    linger_started,
+    linger_started, should_stop,
 };
-use crate::context::lock;
 use crate::core::pipe::{CloseAction, Control};
 use crate::core::{AttachError, DirectWriter, NewPeer, OutboundStatus, PeerKey, PipeSignals};
 use crate::message::PeerInfo;
@@ -78,33 +77,40 @@ impl Connection {
     /// Drives the connection until it closes. `on_handshake_done` is called when the handshake
     /// succeeds or fails.
     pub(crate) async fn run(self, on_handshake_done: impl FnOnce()) -> ConnectionOutcome {
-        let remote = self.stream.remote_address();
-        let handshake_result = tokio::select! {
+        let (shared, remote) = (&self.shared, self.stream.remote_address());
+        let accepted = self.pipe.is_none();
+        let result = tokio::select! {
             biased;
-            () = should_stop(&self.shared, self.pipe, self.phase.clone()) => return ConnectionOutcome::Stopped,
-            handshake_result = handshake::run(&self.shared, &self.stream, &self.endpoint, remote, self.pipe.is_none()) => handshake_result,
-        };
-        on_handshake_done();
-        let handshake_result = match handshake_result {
-            Ok(handshake_result) => handshake_result,
-            Err(failure) => {
-                self.shared.emit(
-                    EventKind::Disconnected,
-                    &self.endpoint,
-                    0,
-                    "handshake failed",
-                );
-                return ConnectionOutcome::HandshakeFailed {
-                    fatal: failure.fatal,
-                };
+            () = should_stop(shared, self.pipe, self.phase.clone()) => {
+                return ConnectionOutcome::Stopped;
+            }
+            result = handshake::run(shared, &self.stream, &self.endpoint, remote, accepted) => {
+                result
             }
         };
-        self.run_established(handshake_result, remote).await
+        on_handshake_done();
+        match result {
+            Ok(success) => self.run_established(success, remote).await,
+            Err(HandshakeFailure { fatal }) => {
+                self.emit(EventKind::Disconnected, "handshake failed");
+                ConnectionOutcome::HandshakeFailed { fatal }
+            }
+        }
+    }
+
+    fn emit(&self, kind: EventKind, detail: &str) {
+        self.shared.emit(kind, &self.endpoint, 0, detail);
+    }
+
+    fn emit_peer(&self, kind: EventKind, value: u32, detail: &str, peer: &Arc<PeerInfo>) {
+        let peer = Some(Arc::clone(peer));
+        self.shared
+            .emit_peer(kind, &self.endpoint, value, detail, peer);
     }
 
     async fn run_established(
         &self,
-        handshake_result: HandshakeSuccess,
+        handshake: HandshakeSuccess,
         remote: Option<SocketAddr>,
     ) -> ConnectionOutcome {
         let HandshakeSuccess {
@@ -112,7 +118,7 @@ impl Connection {
             user_id,
             metadata,
             rest,
-        } = handshake_result;
+        } = handshake;
         let mut properties = established.metadata.clone();
         for (name, value) in metadata.iter() {
             // Properties from the ZAP handler that exceed the limit are omitted.
@@ -147,28 +153,21 @@ impl Connection {
             self.shared.options.write_bytes,
             &in_flight,
         );
-        let attached = lock(&self.shared.core).attach(new);
+        let attached = self.shared.core.lock().attach(new);
         let (key, info) = match attached {
             Ok(attached) => attached,
-            Err(error) => {
-                let peer = (&announced_id[..], remote);
-                return reject_unattached(&self.shared, &self.endpoint, peer, error, &mut writer)
-                    .await;
-            }
+            Err(error) => return self.reject(error, &announced_id, &mut writer).await,
         };
-        self.shared.emit_peer(
-            EventKind::HandshakeSucceeded,
-            &self.endpoint,
-            0,
-            "",
-            Some(Arc::clone(&info)),
-        );
-        let Some(signals) = lock(&self.shared.core).signals(key) else {
+        self.emit_peer(EventKind::HandshakeSucceeded, 0, "", &info);
+        let Some(signals) = self.shared.core.lock().signals(key) else {
             return ConnectionOutcome::Stopped;
         };
         if direct_writes {
             let direct_writer: Arc<dyn DirectWriter> = Arc::<Stream>::clone(&self.stream);
-            lock(&self.shared.core).enable_direct_writes(key, &direct_writer);
+            self.shared
+                .core
+                .lock()
+                .enable_direct_writes(key, &direct_writer);
         }
         let start = Instant::now();
         let heartbeat = HeartbeatMonitor::new();
@@ -178,33 +177,38 @@ impl Connection {
             key,
             signals: &signals,
             heartbeat: &heartbeat,
-            received_any: AtomicU64::new(0),
+            received_any: AtomicBool::new(false),
             yield_counter: YieldCounter::default(),
         };
-        let ping = |command| lock(&self.shared.core).push_control(key, Control::Command(command));
+        let ping = |command| {
+            self.shared
+                .core
+                .lock()
+                .push_control(key, Control::Command(command))
+        };
+        let (shared, phase) = (&self.shared, &self.phase);
         let stop_reason = tokio::select! {
             biased;
-            () = linger_expired(self.phase.clone()) => StopReason::LingerExpired,
-            stop_reason = write_loop(&self.shared, key, &signals, &mut writer, self.phase.clone()) => stop_reason,
-            stop_reason = reader.run(established.decryptor, rest) => stop_reason,
-            reason = heartbeat.run(&self.shared.options, info.is_zmtp_3_1, ping) => StopReason::HeartbeatExpired(reason),
+            () = linger_expired(phase.clone()) => StopReason::LingerExpired,
+            reason = write_loop(shared, key, &signals, &mut writer, phase.clone()) => reason,
+            reason = reader.run(established.decryptor, rest) => reason,
+            cause = heartbeat.run(&shared.options, info.is_zmtp_3_1, ping) => {
+                StopReason::HeartbeatExpired(cause)
+            }
         };
-        let received_any = reader.received_any.load(Ordering::Relaxed) > 0;
+        let received_any = reader.received_any.load(Ordering::Relaxed);
         let duration = start.elapsed();
         let outcome = self.finish(stop_reason, key, &info, &mut writer).await;
-        lock(&self.shared.core).detach(key, in_flight.load(Ordering::Relaxed));
+        self.shared
+            .core
+            .lock()
+            .detach(key, in_flight.load(Ordering::Relaxed));
         let (detail, fatal) = match &outcome {
             CloseReason::Stopped => (String::new(), None),
             CloseReason::Closed(detail) => (detail.clone(), None),
             CloseReason::Fatal(detail) => (format!("peer error: {detail}"), Some(detail.clone())),
         };
-        self.shared.emit_peer(
-            EventKind::Disconnected,
-            &self.endpoint,
-            0,
-            detail,
-            Some(info),
-        );
+        self.emit_peer(EventKind::Disconnected, 0, &detail, &info);
         match outcome {
             CloseReason::Stopped => ConnectionOutcome::Stopped,
             _ => ConnectionOutcome::Disconnected {
@@ -222,10 +226,7 @@ impl Connection {
         info: &Arc<PeerInfo>,
         writer: &mut Writer<'_>,
     ) -> CloseReason {
-        let event = |kind, value, detail: &str| {
-            self.shared
-                .emit_peer(kind, &self.endpoint, value, detail, Some(Arc::clone(info)));
-        };
+        let event = |kind, value, detail: &str| self.emit_peer(kind, value, detail, info);
         match stop_reason {
             StopReason::Eof => CloseReason::Closed("closed by the peer".to_owned()),
             StopReason::Io => CloseReason::Closed("connection lost".to_owned()),
@@ -237,19 +238,12 @@ impl Connection {
                 CloseReason::Fatal(reason)
             }
             StopReason::Violation(violation) => {
-                event(
-                    EventKind::PeerViolation,
-                    violation.code().value(),
-                    &violation.to_string(),
-                );
-                CloseReason::Closed(violation.to_string())
+                let detail = violation.to_string();
+                event(EventKind::PeerViolation, violation.code().value(), &detail);
+                CloseReason::Closed(detail)
             }
             StopReason::Drained => {
-                self.stream.shutdown_write();
-                // Closing with unread input would send a TCP reset and discard data that the peer
-                // has not read yet.
-                let closed = timeout(CLOSE_GRACE, self.stream.discard_input()).await;
-                drop(closed);
+                self.close_gracefully().await;
                 CloseReason::Stopped
             }
             StopReason::Close(CloseAction::Close) => {
@@ -258,7 +252,7 @@ impl Connection {
             StopReason::Close(CloseAction::Refuse { reason, delay }) => {
                 event(EventKind::PeerRefused, 0, &reason);
                 // Detach now, so that only the stream remains during the delay.
-                lock(&self.shared.core).detach(key, 0);
+                self.shared.core.lock().detach(key, 0);
                 self.send_error_and_close(&reason, delay, info.is_zmtp_3_1, writer)
                     .await;
                 CloseReason::Closed(format!("refused: {reason}"))
@@ -283,77 +277,57 @@ impl Connection {
                 return;
             }
         }
-        if !delay.is_zero() && lock(&self.shared.core).refusals.enter_tarpit() {
+        if !delay.is_zero() && self.shared.core.lock().refusals.enter_tarpit() {
             let mut phase = self.phase.clone();
             tokio::select! {
                 () = sleep(delay) => {}
                 () = self.stream.discard_input() => {}
                 () = linger_started(&mut phase) => {}
             }
-            lock(&self.shared.core).refusals.leave_tarpit();
+            self.shared.core.lock().refusals.leave_tarpit();
         }
+        self.close_gracefully().await;
+    }
+
+    /// Sends FIN and waits briefly for the peer to close. Closing with unread input would send a
+    /// TCP reset and discard data that the peer has not read yet.
+    async fn close_gracefully(&self) {
         self.stream.shutdown_write();
-        let closed = timeout(CLOSE_GRACE, self.stream.discard_input()).await;
-        drop(closed);
+        drop(timeout(CLOSE_GRACE, self.stream.discard_input()).await);
+    }
+
+    /// Rejects a peer that completed its handshake but could not be attached.
+    async fn reject(
+        &self,
+        error: AttachError,
+        routing_id: &[u8],
+        writer: &mut Writer<'_>,
+    ) -> ConnectionOutcome {
+        match error {
+            AttachError::DuplicateRoutingId { send_error } => {
+                let remote = self.stream.remote_address();
+                handshake::report_duplicate_id(&self.shared, &self.endpoint, routing_id, remote);
+                if send_error {
+                    let error = Command::Error("routing id in use".to_owned());
+                    drop(timeout(CLOSE_GRACE, writer.write_command(&error)).await);
+                }
+            }
+            AttachError::SecondPair => {
+                self.emit(EventKind::AcceptFailed, "PAIR socket already has a peer")
+            }
+            AttachError::TooManyPeers => self.emit(EventKind::AcceptFailed, "too many peers"),
+            AttachError::PipeClosed => return ConnectionOutcome::Stopped,
+        }
+        self.emit(EventKind::Disconnected, "rejected after the handshake");
+        ConnectionOutcome::HandshakeFailed { fatal: None }
     }
 }
 
+/// The result of closing an established connection, with the detail for its monitor event.
 enum CloseReason {
     Stopped,
     Closed(String),
     Fatal(String),
-}
-
-/// Rejects a peer that completed its handshake but could not be attached.
-async fn reject_unattached(
-    shared: &SharedSocket,
-    endpoint: &str,
-    (announced_id, remote): (&[u8], Option<SocketAddr>),
-    error: AttachError,
-    writer: &mut Writer<'_>,
-) -> ConnectionOutcome {
-    match error {
-        AttachError::DuplicateRoutingId { send_error } => {
-            handshake::report_duplicate_id(shared, endpoint, announced_id, remote);
-            if send_error {
-                let error = Command::Error("routing id in use".to_owned());
-                let sent = timeout(CLOSE_GRACE, writer.write_command(&error)).await;
-                drop(sent);
-            }
-        }
-        AttachError::SecondPair => {
-            shared.emit(
-                EventKind::AcceptFailed,
-                endpoint,
-                0,
-                "PAIR socket already has a peer",
-            );
-        }
-        AttachError::TooManyPeers => {
-            shared.emit(EventKind::AcceptFailed, endpoint, 0, "too many peers");
-        }
-        AttachError::PipeClosed => return ConnectionOutcome::Stopped,
-    }
-    shared.emit(
-        EventKind::Disconnected,
-        endpoint,
-        0,
-        "rejected after the handshake",
-    );
-    ConnectionOutcome::HandshakeFailed { fatal: None }
-}
-
-/// Resolves when the endpoint is closing and either its send queue is empty or its linger has
-/// expired.
-async fn should_stop(
-    shared: &SharedSocket,
-    pipe: Option<u64>,
-    mut phase: watch::Receiver<EndpointPhase>,
-) {
-    linger_started(&mut phase).await;
-    if pipe.is_some_and(|pipe| lock(&shared.core).has_pending(pipe)) {
-        linger_expired(phase).await;
-    }
 }
 
 async fn write_loop(
@@ -367,7 +341,10 @@ async fn write_loop(
     let mut batch = VecDeque::new();
     let yield_counter = YieldCounter::default();
     loop {
-        let status = lock(&shared.core).take_outbound(key, &mut control, &mut batch, usize::MAX);
+        let status = shared
+            .core
+            .lock()
+            .take_outbound(key, &mut control, &mut batch, usize::MAX);
         match status {
             OutboundStatus::Ready => {
                 let written = tokio::select! {
@@ -406,7 +383,7 @@ struct Reader<'a> {
     key: PeerKey,
     signals: &'a PipeSignals,
     heartbeat: &'a HeartbeatMonitor,
-    received_any: AtomicU64,
+    received_any: AtomicBool,
     yield_counter: YieldCounter,
 }
 
@@ -417,7 +394,7 @@ impl Reader<'_> {
             max_frames: self.shared.options.max_frames,
         };
         let mut decoder = TrafficDecoder::new(limits, open);
-        if lock(&self.shared.core).truncates {
+        if self.shared.core.lock().truncates {
             decoder = decoder.truncating();
         }
         let mut batch = VecDeque::new();
@@ -479,7 +456,7 @@ impl Reader<'_> {
             let incoming = decoder.decode(buffer);
             if decoder.unknown_commands() != unknown {
                 let added = u64::from(decoder.unknown_commands() - unknown);
-                lock(&self.shared.core).counters.unknown_commands += added;
+                self.shared.core.lock().counters.unknown_commands += added;
             }
             match incoming {
                 Ok(Some(Incoming::Message(frames))) => {
@@ -505,8 +482,8 @@ impl Reader<'_> {
         if batch.is_empty() {
             return Ok(());
         }
-        self.received_any.store(1, Ordering::Relaxed);
-        while !lock(&self.shared.core).deliver(self.key, batch)? {
+        self.received_any.store(true, Ordering::Relaxed);
+        while !self.shared.core.lock().deliver(self.key, batch)? {
             self.wait_for_capacity().await;
         }
         self.yield_counter.tick().await;
@@ -520,11 +497,16 @@ impl Reader<'_> {
         {
             self.heartbeat.set_peer_ttl(*ttl_deciseconds);
         }
-        while !lock(&self.shared.core).handle_command(self.key, command.clone())? {
+        while !self
+            .shared
+            .core
+            .lock()
+            .handle_command(self.key, command.clone())?
+        {
             self.wait_for_capacity().await;
         }
         // Subscription events count toward the receive high-water mark, like messages.
-        while lock(&self.shared.core).is_full(self.key) {
+        while self.shared.core.lock().is_full(self.key) {
             self.wait_for_capacity().await;
         }
         Ok(())

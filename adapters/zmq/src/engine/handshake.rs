@@ -9,15 +9,17 @@ use tokio::time::{Instant, timeout_at};
 use super::SharedSocket;
 use super::auth::{self, AuthResult};
 use super::stream::Stream;
-use crate::context::lock;
 use crate::core::AttachError;
 use crate::monitor::EventKind;
-use crate::options::{Security, SocketOptions};
+use crate::options::Security;
 use crate::zmtp::curve::CurveRandom;
 use crate::zmtp::{
     Credentials, Established, Handshake, LocalPeer, Mechanism, Metadata, Progress, ProtocolCode,
     SocketType, Violation,
 };
+
+/// The Linux error number that libzmq reports for a handshake timeout.
+const ETIMEDOUT: u32 = 110;
 
 /// The result of a successful handshake.
 #[derive(Debug)]
@@ -59,7 +61,8 @@ fn mechanism(shared: &SharedSocket) -> Mechanism {
     }
 }
 
-fn local_peer(shared: &SharedSocket, options: &SocketOptions, accepted: bool) -> LocalPeer {
+fn local_peer(shared: &SharedSocket, accepted: bool) -> LocalPeer {
+    let options = &shared.options;
     LocalPeer {
         socket_type: shared.kind,
         identity: options.routing_id.clone(),
@@ -78,45 +81,28 @@ pub(crate) async fn run(
     accepted: bool,
 ) -> Result<HandshakeSuccess, HandshakeFailure> {
     let deadline = Instant::now() + shared.options.handshake_ivl;
-    let mut handshake = Handshake::new(
-        local_peer(shared, &shared.options, accepted),
-        mechanism(shared),
-    );
+    let mut handshake = Handshake::new(local_peer(shared, accepted), mechanism(shared));
     let result = timeout_at(deadline, drive(shared, stream, remote, &mut handshake)).await;
-    let violation = match result {
+    let emit = |kind, value, detail: &str| shared.emit(kind, endpoint, value, detail);
+    let mut fatal = None;
+    match result {
         Ok(Ok(success)) => return Ok(success),
-        Ok(Err(HandshakeError::Violation(violation))) => violation,
-        Ok(Err(HandshakeError::HeldDown(reason))) => {
-            shared.emit(EventKind::PeerRefused, endpoint, 0, reason);
-            return Err(HandshakeFailure { fatal: None });
+        Ok(Err(HandshakeError::Violation(violation))) => {
+            report_violation(shared, endpoint, &violation);
+            fatal = violation.is_permanent().then(|| fatal_reason(violation));
         }
+        Ok(Err(HandshakeError::HeldDown(reason))) => emit(EventKind::PeerRefused, 0, &reason),
         Ok(Err(HandshakeError::Zap(code))) => {
             let detail = "invalid or missing reply from the authentication handler";
-            shared.emit(
-                EventKind::HandshakeFailedProtocol,
-                endpoint,
-                code.value(),
-                detail,
-            );
-            return Err(HandshakeFailure { fatal: None });
+            emit(EventKind::HandshakeFailedProtocol, code.value(), detail);
         }
         Ok(Err(HandshakeError::DuplicateRoutingId(routing_id))) => {
             report_duplicate_id(shared, endpoint, &routing_id, remote);
-            return Err(HandshakeFailure { fatal: None });
         }
-        Ok(Err(HandshakeError::Io(detail))) => {
-            shared.emit(EventKind::HandshakeFailedNoDetail, endpoint, 0, detail);
-            return Err(HandshakeFailure { fatal: None });
-        }
-        Err(_) => {
-            shared.emit(EventKind::HandshakeFailedNoDetail, endpoint, 110, "timeout");
-            return Err(HandshakeFailure { fatal: None });
-        }
-    };
-    report_violation(shared, endpoint, &violation);
-    Err(HandshakeFailure {
-        fatal: violation.is_permanent().then(|| fatal_reason(violation)),
-    })
+        Ok(Err(HandshakeError::Io(detail))) => emit(EventKind::HandshakeFailedNoDetail, 0, detail),
+        Err(_) => emit(EventKind::HandshakeFailedNoDetail, ETIMEDOUT, "timeout"),
+    }
+    Err(HandshakeFailure { fatal })
 }
 
 fn fatal_reason(violation: Violation) -> String {
@@ -130,30 +116,17 @@ fn fatal_reason(violation: Violation) -> String {
 }
 
 fn report_violation(shared: &SharedSocket, endpoint: &str, violation: &Violation) {
-    let detail = violation.to_string();
-    match violation {
+    let (kind, value) = match violation {
         Violation::AuthenticationRefused { status } => {
-            shared.emit(
-                EventKind::HandshakeFailedAuth,
-                endpoint,
-                u32::from(*status),
-                detail,
-            );
+            (EventKind::HandshakeFailedAuth, u32::from(*status))
         }
         Violation::PeerError { reason } => match reason.as_str() {
-            "300" | "400" | "500" => {
-                let status = reason.parse().unwrap_or(0);
-                shared.emit(EventKind::HandshakeFailedAuth, endpoint, status, detail);
-            }
-            _ => shared.emit(EventKind::PeerError, endpoint, 0, reason.clone()),
+            "300" | "400" | "500" => (EventKind::HandshakeFailedAuth, reason.parse().unwrap_or(0)),
+            _ => return shared.emit(EventKind::PeerError, endpoint, 0, reason),
         },
-        _ => shared.emit(
-            EventKind::HandshakeFailedProtocol,
-            endpoint,
-            violation.code().value(),
-            detail,
-        ),
-    }
+        _ => (EventKind::HandshakeFailedProtocol, violation.code().value()),
+    };
+    shared.emit(kind, endpoint, value, violation);
 }
 
 enum HandshakeError {
@@ -278,7 +251,10 @@ async fn check_identity(
     else {
         return Ok(());
     };
-    let result = lock(&shared.core).check_routing_id(&routing_id, None, key, user_id);
+    let result = shared
+        .core
+        .lock()
+        .check_routing_id(&routing_id, None, key, user_id);
     let Err(error) = result else {
         return Ok(());
     };
@@ -297,15 +273,15 @@ pub(crate) fn report_duplicate_id(
     routing_id: &[u8],
     remote: Option<SocketAddr>,
 ) {
-    let peers = lock(&shared.core).peers();
-    let owner = peers.iter().find(|peer| peer.0.routing_id == routing_id);
+    let peers = shared.core.lock().peers();
+    let owner = peers.iter().find(|peer| peer.info.routing_id == routing_id);
     let display_address = |address: Option<SocketAddr>| {
         address.map_or_else(|| "a local peer".to_owned(), |address| address.to_string())
     };
     let detail = format!(
         "duplicate routing id, claimed by {} and in use by {}: {:?}",
         display_address(remote),
-        display_address(owner.and_then(|peer| peer.0.remote_address)),
+        display_address(owner.and_then(|peer| peer.info.remote_address)),
         Bytes::copy_from_slice(routing_id),
     );
     let code = ProtocolCode::UNSPECIFIED.value();

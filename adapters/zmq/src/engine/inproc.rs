@@ -13,13 +13,13 @@ use super::{
     EndpointPhase, EndpointState, SharedSocket, YieldCounter, is_lingering, linger_expired,
     linger_started,
 };
-use crate::context::{ContextInner, lock};
+use crate::context::ContextInner;
 use crate::core::pipe::{CloseAction, Control};
 use crate::core::{AttachError, NewPeer, OutboundStatus, PeerKey};
 use crate::error::Error;
 use crate::message::PeerInfo;
 use crate::monitor::EventKind;
-use crate::zmtp::{Command, Violation};
+use crate::zmtp::Violation;
 
 /// Delay before retrying when the bound socket cannot accept another peer.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -43,7 +43,7 @@ pub(crate) fn bind(
     name: &str,
     phase: watch::Receiver<EndpointPhase>,
 ) -> Result<(), Error> {
-    let mut names = lock(&shared.context.inproc);
+    let mut names = shared.context.inproc.lock();
     if names.get(name).is_some_and(Binding::is_live) {
         return Err(Error::AddrInUse {
             endpoint: format!("inproc://{name}"),
@@ -64,14 +64,16 @@ pub(crate) fn bind(
 /// Returns whether a socket is bound to an `inproc://` endpoint.
 pub(crate) fn is_bound(context: &ContextInner, endpoint: &str) -> bool {
     let name = endpoint.strip_prefix("inproc://").unwrap_or(endpoint);
-    lock(&context.inproc)
+    context
+        .inproc
+        .lock()
         .get(name)
         .is_some_and(Binding::is_live)
 }
 
 /// Releases a name.
 pub(crate) fn unbind(shared: &Arc<SharedSocket>, name: &str) {
-    let mut names = lock(&shared.context.inproc);
+    let mut names = shared.context.inproc.lock();
     if names
         .get(name)
         .is_some_and(|binding| binding.shared.ptr_eq(&Arc::downgrade(shared)))
@@ -101,13 +103,8 @@ pub(crate) async fn run(
                 theirs: other.kind,
             }
             .to_string();
-            shared.emit(
-                EventKind::HandshakeFailedProtocol,
-                &endpoint,
-                0,
-                reason.clone(),
-            );
-            lock(&shared.core).drop_pipe(pipe);
+            shared.emit(EventKind::HandshakeFailedProtocol, &endpoint, 0, &reason);
+            shared.core.lock().drop_pipe(pipe);
             shared.set_refused(pipe, reason);
             drop(other);
             linger_started(&mut phase).await;
@@ -140,19 +137,19 @@ pub(crate) async fn run(
                     end = local.forward_to(&remote) => end.map(Refusal::Local),
                     end = remote.forward_to(&local) => end.map(Refusal::Remote),
                 };
-                lock(&shared.core).detach(local_key, 0);
-                lock(&other.core).detach(remote_key, 0);
+                shared.core.lock().detach(local_key, 0);
+                other.core.lock().detach(remote_key, 0);
                 emit_both(EventKind::Disconnected);
                 if let Some(refusal) = refused {
-                    lock(&shared.core).drop_pipe(pipe);
+                    shared.core.lock().drop_pipe(pipe);
                     match refusal {
                         Refusal::Remote(reason) => {
-                            shared.emit(EventKind::PeerError, &endpoint, 0, reason.clone());
+                            shared.emit(EventKind::PeerError, &endpoint, 0, &reason);
                             shared.set_refused(pipe, reason);
                         }
                         Refusal::Local(reason) => {
-                            other.emit(EventKind::PeerError, &endpoint, 0, reason.clone());
-                            shared.set_state(pipe, EndpointState::Failed { reason });
+                            other.emit(EventKind::PeerError, &endpoint, 0, &reason);
+                            shared.set_failed(pipe, reason);
                         }
                     }
                     drop(other);
@@ -168,11 +165,11 @@ pub(crate) async fn run(
                 }
             }
         }
-        if is_lingering(&phase) && !lock(&shared.core).has_pending(pipe) {
+        if is_lingering(&phase) && !shared.core.lock().has_pending(pipe) {
             break;
         }
     }
-    lock(&shared.core).drop_pipe(pipe);
+    shared.core.lock().drop_pipe(pipe);
 }
 
 /// Waits until the name is bound. Returns `None` if the endpoint closes first.
@@ -185,15 +182,13 @@ async fn wait_for_binding(
     let mut closing = phase.clone();
     loop {
         let changed = shared.context.inproc_changed.notified();
-        tokio::pin!(changed);
-        changed.as_mut().enable();
-        if let Some(binding) = lock(&shared.context.inproc).get(name)
+        if let Some(binding) = shared.context.inproc.lock().get(name)
             && binding.is_live()
         {
             return Some(binding.clone());
         }
         if is_lingering(phase) {
-            if !lock(&shared.core).has_pending(pipe) {
+            if !shared.core.lock().has_pending(pipe) {
                 return None;
             }
             tokio::select! {
@@ -223,18 +218,25 @@ fn attach_both(
     other: &Arc<SharedSocket>,
     endpoint: &str,
 ) -> Result<(Attached, Attached), AttachError> {
-    let remote_key = lock(&other.core).attach(new_peer(None, shared, endpoint))?;
-    let local_key = lock(&shared.core).attach(new_peer(Some(pipe), other, endpoint));
-    match local_key {
-        Ok(local_key) => {
-            lock(&shared.core)
-                .set_peer_max_message_bytes(local_key.0, other.options.max_message_bytes);
-            lock(&other.core)
-                .set_peer_max_message_bytes(remote_key.0, shared.options.max_message_bytes);
-            Ok((local_key, remote_key))
+    let remote = other.core.lock().attach(new_peer(None, shared, endpoint))?;
+    let local = shared
+        .core
+        .lock()
+        .attach(new_peer(Some(pipe), other, endpoint));
+    match local {
+        Ok(local) => {
+            shared
+                .core
+                .lock()
+                .set_peer_max_message_bytes(local.0, other.options.max_message_bytes);
+            other
+                .core
+                .lock()
+                .set_peer_max_message_bytes(remote.0, shared.options.max_message_bytes);
+            Ok((local, remote))
         }
         Err(error) => {
-            lock(&other.core).detach(remote_key.0, 0);
+            other.core.lock().detach(remote.0, 0);
             Err(error)
         }
     }
@@ -274,15 +276,15 @@ impl InprocEnd<'_> {
     /// Forwards this side's messages to the other side until the connection ends. Returns the
     /// reason if this side refused the other.
     async fn forward_to(&self, other: &Self) -> Option<String> {
-        let signals = lock(&self.shared.core).signals(self.key)?;
-        let peer_signals = lock(&other.shared.core).signals(other.key)?;
+        let signals = self.shared.core.lock().signals(self.key)?;
+        let peer_signals = other.shared.core.lock().signals(other.key)?;
         let mut control = Vec::new();
         let mut batch = VecDeque::new();
         let mut queue = VecDeque::new();
         let mut phase = self.phase.clone();
-        let turn = YieldCounter::default();
+        let yield_counter = YieldCounter::default();
         loop {
-            let capacity = lock(&other.shared.core).recv_capacity(other.key);
+            let capacity = other.shared.core.lock().recv_capacity(other.key);
             if capacity == 0 {
                 tokio::select! {
                     () = peer_signals.reader.notified() => {}
@@ -290,7 +292,10 @@ impl InprocEnd<'_> {
                 }
             }
             let status =
-                lock(&self.shared.core).take_outbound(self.key, &mut control, &mut batch, capacity);
+                self.shared
+                    .core
+                    .lock()
+                    .take_outbound(self.key, &mut control, &mut batch, capacity);
             match status {
                 OutboundStatus::Ready => {}
                 // The receiver is full. The loop waits above.
@@ -305,7 +310,7 @@ impl InprocEnd<'_> {
                 }
                 OutboundStatus::Close(CloseAction::Refuse { reason, .. }) => {
                     self.shared
-                        .emit(EventKind::PeerRefused, "inproc", 0, reason.clone());
+                        .emit(EventKind::PeerRefused, "inproc", 0, &reason);
                     return Some(reason);
                 }
                 OutboundStatus::Close(CloseAction::Close)
@@ -318,13 +323,9 @@ impl InprocEnd<'_> {
                     // `inproc` has no direct writes, so there are no partial messages.
                     Control::Remainder(_) => {}
                     Control::Command(command) => {
-                        if let Err(violation) = self.send_command(other, command) {
-                            other.shared.emit(
-                                EventKind::PeerViolation,
-                                "inproc",
-                                0,
-                                violation.to_string(),
-                            );
+                        let handled = other.shared.core.lock().handle_command(other.key, command);
+                        if let Err(violation) = handled {
+                            other.report(&violation);
                             return None;
                         }
                     }
@@ -339,16 +340,12 @@ impl InprocEnd<'_> {
                 .position(|frames| frames.bytes() as u64 > max_bytes);
             let lost = oversized.map(|index| queue.split_off(index));
             loop {
-                match lock(&other.shared.core).deliver(other.key, &mut queue) {
+                let delivered = other.shared.core.lock().deliver(other.key, &mut queue);
+                match delivered {
                     Ok(true) => break,
                     Ok(false) => {}
                     Err(violation) => {
-                        other.shared.emit(
-                            EventKind::PeerViolation,
-                            "inproc",
-                            0,
-                            violation.to_string(),
-                        );
+                        other.report(&violation);
                         return None;
                     }
                 }
@@ -359,19 +356,16 @@ impl InprocEnd<'_> {
                     got_bytes: lost.front().map_or(0, |frames| frames.bytes() as u64),
                     max_bytes,
                 };
-                let too_large = too_large.to_string();
-                let receiver = &other.shared;
-                receiver.emit(EventKind::PeerViolation, "inproc", 0, too_large);
-                lock(&self.shared.core).counters.lost_in_flight += lost.len() as u64;
+                other.report(&too_large);
+                self.shared.core.lock().counters.lost_in_flight += lost.len() as u64;
                 return None;
             }
-            turn.tick().await;
+            yield_counter.tick().await;
         }
     }
 
-    fn send_command(&self, other: &Self, command: Command) -> Result<(), Violation> {
-        lock(&other.shared.core)
-            .handle_command(other.key, command)
-            .map(|_| ())
+    fn report(&self, violation: &Violation) {
+        self.shared
+            .emit(EventKind::PeerViolation, "inproc", 0, violation);
     }
 }

@@ -1,23 +1,23 @@
 //! The task of a bind endpoint: binds, and accepts connections within the configured limits.
 
 use std::collections::HashMap;
+use std::fs::{DirBuilder, Permissions};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::unix::fs::{FileTypeExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::connect::errno;
 use super::driver::Connection;
 use super::stream::{Stream, apply_tcp_options};
 use super::{EndpointPhase, SharedSocket, no_longer_open};
-use crate::context::lock;
 use crate::endpoint::{IpcAddress, TcpEndpoint};
 use crate::error::Error;
 use crate::monitor::EventKind;
@@ -103,17 +103,13 @@ pub(crate) fn open_tcp(
     let address = listener
         .local_addr()
         .map_err(|error| Error::io(name, &error))?;
-    let host = if wildcard {
-        "0.0.0.0".to_owned()
+    let ip = if wildcard {
+        Ipv4Addr::UNSPECIFIED.into()
     } else {
-        ip.to_string()
+        ip
     };
-    let host = if host.contains(':') {
-        format!("[{host}]")
-    } else {
-        host
-    };
-    Ok((listener, format!("tcp://{host}:{}", address.port())))
+    let address = SocketAddr::new(ip, address.port());
+    Ok((listener, format!("tcp://{address}")))
 }
 
 /// Returns the first address of an interface, preferring IPv4.
@@ -161,48 +157,33 @@ pub(crate) fn bind_ipc(
     name: &str,
     options: &SocketOptions,
 ) -> Result<(Listener, String), Error> {
-    let io = |error: &io::Error| Error::io(name, error);
-    match address {
+    let io = |error: io::Error| Error::io(name, &error);
+    let (path, owns_dir) = match address {
         IpcAddress::Abstract(text) => {
-            let listener = listen_unix(format!("\0{text}"), options).map_err(|error| io(&error))?;
-            Ok((
-                Listener::Unix {
-                    listener,
-                    file: None,
-                },
-                name.to_owned(),
-            ))
+            let listener = listen_unix(format!("\0{text}"), options).map_err(io)?;
+            let file = None;
+            return Ok((Listener::Unix { listener, file }, name.to_owned()));
         }
         IpcAddress::Path(path) => {
             remove_stale(path, name)?;
-            let listener = listen_unix(path, options).map_err(|error| io(&error))?;
-            let file = Some(SocketFile {
-                path: path.clone(),
-                owns_dir: false,
-            });
-            let mode = std::fs::Permissions::from_mode(options.ipc_mode);
-            std::fs::set_permissions(path, mode).map_err(|error| io(&error))?;
-            Ok((Listener::Unix { listener, file }, name.to_owned()))
+            (path.clone(), false)
         }
         IpcAddress::Unique => {
             let dir = std::env::temp_dir().join(format!("zmq-{:016x}", rand::random::<u64>()));
-            std::fs::create_dir(&dir).map_err(|error| io(&error))?;
-            let private = std::fs::Permissions::from_mode(0o700);
-            std::fs::set_permissions(&dir, private).map_err(|error| io(&error))?;
-            let path = dir.join("socket");
-            let file = Some(SocketFile {
-                path: path.clone(),
-                owns_dir: true,
-            });
-            let listener = listen_unix(&path, options).map_err(|error| io(&error))?;
-            let mode = std::fs::Permissions::from_mode(options.ipc_mode);
-            std::fs::set_permissions(&path, mode).map_err(|error| io(&error))?;
-            Ok((
-                Listener::Unix { listener, file },
-                format!("ipc://{}", path.display()),
-            ))
+            DirBuilder::new().mode(0o700).create(&dir).map_err(io)?;
+            (dir.join("socket"), true)
         }
-    }
+    };
+    let listener = listen_unix(&path, options);
+    // After a failed bind, a path that the caller chose may belong to another process.
+    let file = (owns_dir || listener.is_ok()).then(|| SocketFile {
+        path: path.clone(),
+        owns_dir,
+    });
+    let listener = listener.map_err(io)?;
+    std::fs::set_permissions(&path, Permissions::from_mode(options.ipc_mode)).map_err(io)?;
+    let name = format!("ipc://{}", path.display());
+    Ok((Listener::Unix { listener, file }, name))
 }
 
 fn listen_unix(path: impl AsRef<Path>, options: &SocketOptions) -> io::Result<UnixListener> {
@@ -240,16 +221,10 @@ fn remove_stale(path: &Path, name: &str) -> Result<(), Error> {
 
 impl Listener {
     async fn accept(&self) -> io::Result<Stream> {
-        match self {
-            Self::Tcp(listener) => listener
-                .accept()
-                .await
-                .map(|(stream, _)| Stream::Tcp(stream)),
-            Self::Unix { listener, .. } => listener
-                .accept()
-                .await
-                .map(|(stream, _)| Stream::Unix(stream)),
-        }
+        Ok(match self {
+            Self::Tcp(listener) => Stream::Tcp(listener.accept().await?.0),
+            Self::Unix { listener, .. } => Stream::Unix(listener.accept().await?.0),
+        })
     }
 }
 
@@ -287,12 +262,7 @@ pub(crate) async fn run(
                 stream
             }
             Err(error) => {
-                shared.emit(
-                    EventKind::AcceptFailed,
-                    &name,
-                    errno(&error),
-                    error.kind().to_string(),
-                );
+                shared.emit_io_error(EventKind::AcceptFailed, &name, &error);
                 tokio::select! {
                     () = no_longer_open(&mut closing) => break,
                     () = sleep(backoff) => {}
@@ -301,33 +271,21 @@ pub(crate) async fn run(
                 continue;
             }
         };
-        let full = !lock(&shared.core).can_accept_peer();
+        if !shared.core.lock().can_accept_peer() {
+            shared.emit(EventKind::AcceptFailed, &name, 0, "too many peers");
+            continue;
+        }
         let address = stream
             .remote_address()
             .map(|address| address.ip().to_canonical());
-        let slot = if full {
-            None
-        } else {
-            slots.try_acquire(address, &shared.options)
-        };
-        let Some(slot) = slot else {
-            let reason = if full {
-                "too many peers"
-            } else {
-                "too many handshakes"
-            };
-            shared.emit(EventKind::AcceptFailed, &name, 0, reason);
+        let Some(slot) = slots.try_acquire(address, &shared.options) else {
+            shared.emit(EventKind::AcceptFailed, &name, 0, "too many handshakes");
             continue;
         };
         if let Stream::Tcp(tcp) = &stream
             && let Err(error) = apply_tcp_options(tcp, &shared.options)
         {
-            shared.emit(
-                EventKind::AcceptFailed,
-                &name,
-                errno(&error),
-                error.kind().to_string(),
-            );
+            shared.emit_io_error(EventKind::AcceptFailed, &name, &error);
             continue;
         }
         shared.emit(EventKind::Accepted, &name, 0, "");
@@ -362,7 +320,7 @@ impl HandshakeSlots {
         address: Option<IpAddr>,
         options: &SocketOptions,
     ) -> Option<HandshakeSlot> {
-        let mut in_use = lock(&self.in_use);
+        let mut in_use = self.in_use.lock();
         let from_address = address
             .and_then(|address| in_use.1.get(&address).copied())
             .unwrap_or(0);
@@ -390,7 +348,7 @@ struct HandshakeSlot {
 
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        let mut in_use = lock(&self.slots.in_use);
+        let mut in_use = self.slots.in_use.lock();
         in_use.0 -= 1;
         if let Some(address) = self.address
             && let Some(count) = in_use.1.get_mut(&address)

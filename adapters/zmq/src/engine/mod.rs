@@ -10,21 +10,23 @@ pub(crate) mod listen;
 pub(crate) mod stream;
 mod write;
 
+use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::context::{ContextInner, lock};
-use crate::core::{DirectWrite, PrefetchBuffer, Received, SocketCore};
+use crate::context::ContextInner;
+use crate::core::{DirectWrite, PeerSnapshot, PrefetchBuffer, Received, SocketCore};
 use crate::error::Error;
 use crate::message::{Message, PeerInfo};
 use crate::monitor::{EventKind, MonitorEvent, MonitorHub};
 use crate::options::SocketOptions;
-use crate::socket::PeerSnapshot;
+
 use crate::zmtp::traffic::encode_message;
 use crate::zmtp::{Frames, SocketType};
 
@@ -99,22 +101,16 @@ impl SharedSocket {
         options: SocketOptions,
         context: Arc<ContextInner>,
     ) -> Self {
-        let (readable, writable) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-        let core = SocketCore::new(
-            kind,
-            options.clone(),
-            Arc::clone(&readable),
-            Arc::clone(&writable),
-        );
+        let core = SocketCore::new(kind, options.clone());
         Self {
             kind,
             options: Arc::new(options),
             prefetched: Mutex::default(),
-            prefetch_stale: core.prefetch_stale(),
+            prefetch_stale: Arc::clone(&core.prefetch_stale),
             calls: AtomicU32::new(0),
+            readable: Arc::clone(&core.readable),
+            writable: Arc::clone(&core.writable),
             core: Mutex::new(core),
-            readable,
-            writable,
             endpoints: Mutex::default(),
             monitors: MonitorHub::default(),
             context,
@@ -153,28 +149,28 @@ impl SharedSocket {
         if self.prefetch_stale.load(Ordering::Relaxed) {
             return None;
         }
-        lock(&self.prefetched).next()
+        self.prefetched.lock().next()
     }
 
     /// Returns the next received item, if there is one.
     pub(crate) fn try_recv(&self) -> Result<Option<Received>, Error> {
         if !SocketCore::can_prefetch(self.kind) {
-            return lock(&self.core).recv();
+            return self.core.lock().recv();
         }
-        let mut prefetched = lock(&self.prefetched);
+        let mut prefetched = self.prefetched.lock();
         if !self.prefetch_stale.load(Ordering::Relaxed)
             && let Some(message) = prefetched.next()
         {
             return Ok(Some(Received::Message(message)));
         }
-        lock(&self.core).recv_into(&mut prefetched)
+        self.core.lock().recv_into(&mut prefetched)
     }
 
     /// Queues a message, or writes it directly if the connection is idle.
     #[inline]
     pub(crate) fn send(&self, frames: Frames) -> Result<(), (Error, Frames)> {
         let write = {
-            let mut core = lock(&self.core);
+            let mut core = self.core.lock();
             core.send(frames)?;
             core.begin_direct_write()
         };
@@ -191,38 +187,36 @@ impl SharedSocket {
         debug_assert!(encoded.is_ok());
         let written = write.writer.try_write(&bytes);
         bytes.advance(written);
-        lock(&self.core).finish_direct_write(write, written > 0, bytes.freeze());
+        self.core
+            .lock()
+            .finish_direct_write(write, written > 0, bytes.freeze());
     }
 
     /// Returns a snapshot of all connected peers.
     pub(crate) fn peers(&self) -> Vec<PeerSnapshot> {
-        let prefetched = lock(&self.prefetched);
-        let peers = lock(&self.core).peers();
-        let snapshot =
-            |(info, send_queue, recv_queue, traffic): (Arc<PeerInfo>, _, usize, _)| PeerSnapshot {
-                recv_queue: recv_queue + prefetched.count_from(info.connection),
-                info,
-                send_queue,
-                traffic,
-            };
-        peers.into_iter().map(snapshot).collect()
+        let prefetched = self.prefetched.lock();
+        let mut peers = self.core.lock().peers();
+        for peer in &mut peers {
+            peer.recv_queue += prefetched.count_from(peer.info.connection);
+        }
+        peers
     }
 
     /// Returns the number of received messages that have not been read.
     #[cfg(feature = "bridge")]
     pub(crate) fn unread_messages(&self) -> usize {
-        let prefetched = lock(&self.prefetched);
-        prefetched.len() + lock(&self.core).unread_messages()
+        let prefetched = self.prefetched.lock();
+        prefetched.len() + self.core.lock().unread_messages()
     }
 
     /// Starts closing the socket. It stops accepting connections, and sends queued messages until
     /// `deadline`.
     pub(crate) fn begin_close(&self, deadline: Option<Instant>) {
         {
-            let mut prefetched = lock(&self.prefetched);
-            lock(&self.core).terminate(&mut prefetched);
+            let mut prefetched = self.prefetched.lock();
+            self.core.lock().terminate(&mut prefetched);
         }
-        for entry in lock(&self.endpoints).iter_mut() {
+        for entry in self.endpoints.lock().iter_mut() {
             entry.phase.send_replace(EndpointPhase::Linger(deadline));
             entry.listed = false;
         }
@@ -231,7 +225,9 @@ impl SharedSocket {
 
     /// Waits until all tasks of the socket have exited.
     pub(crate) async fn wait_closed(&self) {
-        let phases: Vec<_> = lock(&self.endpoints)
+        let phases: Vec<_> = self
+            .endpoints
+            .lock()
             .iter()
             .map(|entry| entry.phase.clone())
             .collect();
@@ -240,14 +236,14 @@ impl SharedSocket {
         }
     }
 
-    pub(crate) fn emit(
-        &self,
-        kind: EventKind,
-        endpoint: &str,
-        value: u32,
-        detail: impl Into<String>,
-    ) {
+    pub(crate) fn emit(&self, kind: EventKind, endpoint: &str, value: u32, detail: impl ToString) {
         self.emit_peer(kind, endpoint, value, detail, None);
+    }
+
+    /// Emits an event for an I/O error. Its value is the OS error number, as in libzmq.
+    pub(crate) fn emit_io_error(&self, kind: EventKind, endpoint: &str, error: &io::Error) {
+        let errno = error.raw_os_error().map_or(0, i32::unsigned_abs);
+        self.emit(kind, endpoint, errno, error.kind());
     }
 
     pub(crate) fn emit_peer(
@@ -255,10 +251,10 @@ impl SharedSocket {
         kind: EventKind,
         endpoint: &str,
         value: u32,
-        detail: impl Into<String>,
+        detail: impl ToString,
         peer: Option<Arc<PeerInfo>>,
     ) {
-        let detail = detail.into();
+        let detail = detail.to_string();
         tracing::debug!(?kind, endpoint, value, detail, "zmq event");
         self.monitors.emit(&MonitorEvent {
             kind,
@@ -270,7 +266,9 @@ impl SharedSocket {
     }
 
     pub(crate) fn set_state(&self, pipe: u64, state: EndpointState) {
-        if let Some(entry) = lock(&self.endpoints)
+        if let Some(entry) = self
+            .endpoints
+            .lock()
             .iter_mut()
             .find(|entry| entry.pipe == Some(pipe))
         {
@@ -279,18 +277,24 @@ impl SharedSocket {
         self.update_refused();
     }
 
+    /// Marks a connect endpoint as failed permanently.
+    pub(crate) fn set_failed(&self, pipe: u64, reason: impl Into<String>) {
+        let reason = reason.into();
+        self.set_state(pipe, EndpointState::Failed { reason });
+    }
+
     /// Marks a connect endpoint as failed because its peer refused this socket.
     pub(crate) fn set_refused(&self, pipe: u64, reason: String) {
-        for entry in lock(&self.endpoints).iter_mut() {
+        for entry in self.endpoints.lock().iter_mut() {
             entry.refused |= entry.pipe == Some(pipe);
         }
-        self.set_state(pipe, EndpointState::Failed { reason });
+        self.set_failed(pipe, reason);
     }
 
     /// Records in the core whether a refusal has left the socket without a usable endpoint.
     pub(crate) fn update_refused(&self) {
         // Held while the core is updated, so that concurrent updates apply in order.
-        let entries = lock(&self.endpoints);
+        let entries = self.endpoints.lock();
         let mut refused = None;
         for entry in entries.iter().filter(|entry| entry.listed) {
             match &entry.state {
@@ -307,7 +311,7 @@ impl SharedSocket {
                 }
             }
         }
-        lock(&self.core).set_refused(refused);
+        self.core.lock().set_refused(refused);
     }
 }
 
@@ -329,6 +333,19 @@ pub(crate) async fn linger_expired(mut phase: watch::Receiver<EndpointPhase>) {
                 }
             }
         }
+    }
+}
+
+/// Resolves when the endpoint is closing and either its send queue is empty or its linger has
+/// expired.
+pub(crate) async fn should_stop(
+    shared: &SharedSocket,
+    pipe: Option<u64>,
+    mut phase: watch::Receiver<EndpointPhase>,
+) {
+    linger_started(&mut phase).await;
+    if pipe.is_some_and(|pipe| shared.core.lock().has_pending(pipe)) {
+        linger_expired(phase).await;
     }
 }
 

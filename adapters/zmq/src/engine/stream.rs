@@ -145,9 +145,6 @@ impl Stream {
         let mut scratch = BytesMut::with_capacity(4096);
         loop {
             scratch.clear();
-            if scratch.capacity() == 0 {
-                scratch.reserve(4096);
-            }
             match self.read(&mut scratch).await {
                 Ok(0) | Err(_) => return,
                 Ok(_) => {}

@@ -14,6 +14,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use smart_default::SmartDefault;
 use zeroize::Zeroizing;
 
 use crate::zmtp::Metadata;
@@ -170,27 +171,32 @@ pub struct Keepalive {
 /// options.send_hwm = 5;
 /// assert_eq!(options.recv_hwm, 1000);
 /// ```
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, SmartDefault)]
 #[non_exhaustive]
 pub struct SocketOptions {
     /// REQ, DEALER, ROUTER: the routing ID to announce. 1 to 255 bytes, not starting with a zero
     /// byte.
     pub routing_id: Option<Bytes>,
     /// Send high-water mark in messages per peer. With 0, only `queue_bytes` applies. Default 1000.
+    #[default(1000)]
     pub send_hwm: usize,
     /// Receive high-water mark in messages per peer. With 0, only `queue_bytes` applies.
     /// Default 1000.
+    #[default(1000)]
     pub recv_hwm: usize,
     /// Maximum bytes queued per peer and direction, counting 64 extra bytes per frame. Default 64
     /// MiB.
+    #[default(64 * 1024 * 1024)]
     pub queue_bytes: usize,
     /// Timeout for sending. `None` waits indefinitely.
     pub send_timeout: Option<Duration>,
     /// Timeout for receiving. `None` waits indefinitely.
     pub recv_timeout: Option<Duration>,
     /// How long a dropped socket keeps sending queued messages. Default 1 s.
+    #[default(Duration::from_secs(1))]
     pub linger: Duration,
     /// Initial delay before reconnecting. `None` disables reconnecting. Default 100 ms.
+    #[default(Some(Duration::from_millis(100)))]
     pub reconnect_ivl: Option<Duration>,
     /// Maximum reconnect delay. Zero, the default, disables exponential backoff.
     pub reconnect_ivl_max: Duration,
@@ -202,8 +208,10 @@ pub struct SocketOptions {
     /// this for PAIR and CHANNEL only.
     pub reconnect_stop_after_disconnect: Option<bool>,
     /// Timeout for establishing a connection. Default 30 s.
+    #[default(Duration::from_secs(30))]
     pub connect_timeout: Duration,
     /// Timeout for the whole handshake. Default 30 s.
+    #[default(Duration::from_secs(30))]
     pub handshake_ivl: Duration,
     /// Interval between PING commands. Zero, the default, disables heartbeats.
     pub heartbeat_ivl: Duration,
@@ -218,21 +226,28 @@ pub struct SocketOptions {
     /// Keep only the newest message per peer (PUB, SUB, PUSH, PULL, DEALER).
     pub conflate: bool,
     /// Maximum total size of a received message. Default 64 MiB.
+    #[default(64 * 1024 * 1024)]
     pub max_message_bytes: u64,
     /// Maximum number of frames in a received message. Default 1024.
+    #[default(1024)]
     pub max_frames: usize,
     /// Maximum number of connected peers. Default 4096.
+    #[default(4096)]
     pub max_peers: usize,
     /// Maximum number of concurrent handshakes per listener. Default 256.
+    #[default(256)]
     pub max_handshakes: usize,
     /// Maximum number of concurrent handshakes per listener from one IP address. Default 32.
+    #[default(32)]
     pub max_handshakes_per_address: usize,
     /// Maximum rate at which an endpoint accepts connections. Others wait in the backlog. The
     /// default, 0, is unlimited.
     pub max_accepts_per_second: u32,
     /// Maximum number of subscriptions per peer. Default 10 000.
+    #[default(10_000)]
     pub max_subscriptions: usize,
     /// Maximum length of a subscription prefix. Default 4096.
+    #[default(4096)]
     pub max_prefix_bytes: usize,
     /// Reject peers that do not announce their socket type.
     pub require_socket_type: bool,
@@ -297,8 +312,10 @@ pub struct SocketOptions {
     /// peers with the same address.
     pub refuse_hold_down_by_ip: bool,
     /// Listen backlog. Default 100.
+    #[default(100)]
     pub backlog: i32,
     /// Bind `*` to IPv6 and IPv4. Default true.
+    #[default(true)]
     pub ipv6: bool,
     /// Kernel send buffer size in bytes. `None` keeps the system default.
     pub send_buffer_bytes: Option<usize>,
@@ -311,89 +328,18 @@ pub struct SocketOptions {
     /// Network interface to listen on and connect through. Linux only, and may need privileges.
     pub bind_to_device: Option<String>,
     /// Maximum size of one read in bytes. Default 128 KiB.
+    #[default(128 * 1024)]
     pub read_bytes: usize,
     /// Number of bytes to buffer before writing. Default 64 KiB.
+    #[default(64 * 1024)]
     pub write_bytes: usize,
     /// TCP keepalive.
     pub keepalive: Keepalive,
     /// `TCP_USER_TIMEOUT`; Linux.
     pub tcp_maxrt: Option<Duration>,
     /// Mode of a Unix socket file. Default `0o600`.
+    #[default(0o600)]
     pub ipc_mode: u32,
     /// Close existing connections on `unbind`.
     pub unbind_closes_peers: bool,
-}
-
-impl Default for SocketOptions {
-    fn default() -> Self {
-        Self {
-            routing_id: None,
-            send_hwm: 1000,
-            recv_hwm: 1000,
-            queue_bytes: 64 * 1024 * 1024,
-            send_timeout: None,
-            recv_timeout: None,
-            linger: Duration::from_secs(1),
-            reconnect_ivl: Some(Duration::from_millis(100)),
-            reconnect_ivl_max: Duration::ZERO,
-            reconnect_stop_conn_refused: false,
-            reconnect_stop_handshake_failed: false,
-            reconnect_stop_after_disconnect: None,
-            connect_timeout: Duration::from_secs(30),
-            handshake_ivl: Duration::from_secs(30),
-            heartbeat_ivl: Duration::ZERO,
-            heartbeat_timeout: None,
-            heartbeat_ttl: Duration::ZERO,
-            immediate: false,
-            conflate: false,
-            max_message_bytes: 64 * 1024 * 1024,
-            max_frames: 1024,
-            max_peers: 4096,
-            max_handshakes: 256,
-            max_handshakes_per_address: 32,
-            max_accepts_per_second: 0,
-            max_subscriptions: 10_000,
-            max_prefix_bytes: 4096,
-            require_socket_type: false,
-            metadata: Metadata::new(),
-            security: Security::Null,
-            zap_domain: String::new(),
-            zap_enforce_domain: false,
-            router_mandatory: false,
-            router_duplicate: DuplicatePolicy::CloseNew,
-            probe_router: false,
-            hello_msg: None,
-            disconnect_msg: None,
-            hiccup_msg: None,
-            req_relaxed: false,
-            req_correlate: false,
-            req_fail_on_disconnect: false,
-            xpub_verbose: false,
-            xpub_verboser: false,
-            xpub_manual: false,
-            xpub_manual_last_value: false,
-            xpub_welcome_msg: None,
-            xpub_nodrop: false,
-            invert_matching: false,
-            only_first_subscribe: false,
-            xsub_verbose_unsubscribe: false,
-            subscription_model: SubscriptionModel::Set,
-            sub_overflow: SubOverflow::Backpressure,
-            refuse_hold_down: None,
-            refuse_hold_down_by_ip: false,
-            backlog: 100,
-            ipv6: true,
-            send_buffer_bytes: None,
-            recv_buffer_bytes: None,
-            tos: None,
-            priority: None,
-            bind_to_device: None,
-            read_bytes: 128 * 1024,
-            write_bytes: 64 * 1024,
-            keepalive: Keepalive::default(),
-            tcp_maxrt: None,
-            ipc_mode: 0o600,
-            unbind_closes_peers: false,
-        }
-    }
 }

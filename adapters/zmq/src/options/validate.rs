@@ -22,172 +22,121 @@ impl SocketOptions {
     /// Returns [`Error::InvalidOption`] if an option is out of range, conflicts with another one,
     /// or does not apply to the socket type.
     pub fn validate(&self, kind: SocketType) -> Result<(), Error> {
-        for (option, is_set, kinds) in self.type_specific_options() {
-            if is_set && !kinds.contains(&kind) {
-                let reason = "is not supported by this socket type";
-                return Err(Error::InvalidOption { option, reason });
-            }
-        }
-        match self.first_violation() {
-            Some((option, reason)) => Err(Error::InvalidOption { option, reason }),
-            None => Ok(()),
-        }
+        self.check_socket_type(kind)?;
+        self.check_values()
     }
 
-    /// Lists the type-specific options: name, whether it is set, and the socket types that support
-    /// it.
-    fn type_specific_options(&self) -> [(&'static str, bool, &'static [SocketType]); 23] {
+    /// Rejects options that are set but do not apply to sockets of type `kind`.
+    fn check_socket_type(&self, kind: SocketType) -> Result<(), Error> {
         const BIDIRECTIONAL: &[SocketType] = &[Dealer, Router, Client, Server, Peer, Channel];
+        const CONFLATING: &[SocketType] = &[Pub, Sub, Push, Pull, Dealer];
+        const IDENTIFIED: &[SocketType] = &[Req, Dealer, Router];
         const PUBLISHERS: &[SocketType] = &[Pub, XPub];
+        let only = |option, is_set: bool, kinds: &[SocketType]| {
+            let is_valid = !is_set || kinds.contains(&kind);
+            require(option, is_valid, "is not supported by this socket type")
+        };
+        only("conflate", self.conflate, CONFLATING)?;
+        only("router_mandatory", self.router_mandatory, &[Router])?;
+        let has_policy = self.router_duplicate != super::DuplicatePolicy::CloseNew;
+        only("router_duplicate", has_policy, &[Router])?;
+        only("probe_router", self.probe_router, IDENTIFIED)?;
+        only("hello_msg", self.hello_msg.is_some(), BIDIRECTIONAL)?;
+        only(
+            "disconnect_msg",
+            self.disconnect_msg.is_some(),
+            BIDIRECTIONAL,
+        )?;
+        only("hiccup_msg", self.hiccup_msg.is_some(), BIDIRECTIONAL)?;
+        only("req_relaxed", self.req_relaxed, &[Req])?;
+        only("req_correlate", self.req_correlate, &[Req])?;
+        only(
+            "req_fail_on_disconnect",
+            self.req_fail_on_disconnect,
+            &[Req],
+        )?;
+        only("xpub_verbose", self.xpub_verbose, &[XPub])?;
+        only("xpub_verboser", self.xpub_verboser, &[XPub])?;
+        only("xpub_manual", self.xpub_manual, &[XPub])?;
+        only(
+            "xpub_manual_last_value",
+            self.xpub_manual_last_value,
+            &[XPub],
+        )?;
+        only("xpub_welcome_msg", self.xpub_welcome_msg.is_some(), &[XPub])?;
+        only("xpub_nodrop", self.xpub_nodrop, PUBLISHERS)?;
+        only("invert_matching", self.invert_matching, &[Pub, XPub, Sub])?;
+        only(
+            "only_first_subscribe",
+            self.only_first_subscribe,
+            PUBLISHERS,
+        )?;
+        let is_verbose = self.xsub_verbose_unsubscribe;
+        only("xsub_verbose_unsubscribe", is_verbose, &[XSub])?;
+        let is_counted = self.subscription_model != SubscriptionModel::Set;
+        only("subscription_model", is_counted, PUBLISHERS)?;
+        let drops = self.sub_overflow != SubOverflow::Backpressure;
+        only("sub_overflow", drops, &[Sub, XSub])?;
         let has_hold_down = self.refuse_hold_down.is_some() || self.refuse_hold_down_by_ip;
-        [
-            (
-                "conflate",
-                self.conflate,
-                &[Pub, Sub, Push, Pull, Dealer][..],
-            ),
-            ("router_mandatory", self.router_mandatory, &[Router]),
-            (
-                "router_duplicate",
-                self.router_duplicate != super::DuplicatePolicy::CloseNew,
-                &[Router],
-            ),
-            ("probe_router", self.probe_router, &[Req, Dealer, Router]),
-            ("hello_msg", self.hello_msg.is_some(), BIDIRECTIONAL),
-            (
-                "disconnect_msg",
-                self.disconnect_msg.is_some(),
-                BIDIRECTIONAL,
-            ),
-            ("hiccup_msg", self.hiccup_msg.is_some(), BIDIRECTIONAL),
-            ("req_relaxed", self.req_relaxed, &[Req]),
-            ("req_correlate", self.req_correlate, &[Req]),
-            (
-                "req_fail_on_disconnect",
-                self.req_fail_on_disconnect,
-                &[Req],
-            ),
-            ("xpub_verbose", self.xpub_verbose, &[XPub]),
-            ("xpub_verboser", self.xpub_verboser, &[XPub]),
-            ("xpub_manual", self.xpub_manual, &[XPub]),
-            (
-                "xpub_manual_last_value",
-                self.xpub_manual_last_value,
-                &[XPub],
-            ),
-            ("xpub_welcome_msg", self.xpub_welcome_msg.is_some(), &[XPub]),
-            ("xpub_nodrop", self.xpub_nodrop, PUBLISHERS),
-            ("invert_matching", self.invert_matching, &[Pub, XPub, Sub]),
-            (
-                "only_first_subscribe",
-                self.only_first_subscribe,
-                PUBLISHERS,
-            ),
-            (
-                "xsub_verbose_unsubscribe",
-                self.xsub_verbose_unsubscribe,
-                &[XSub],
-            ),
-            (
-                "subscription_model",
-                self.subscription_model != SubscriptionModel::Set,
-                PUBLISHERS,
-            ),
-            (
-                "sub_overflow",
-                self.sub_overflow != SubOverflow::Backpressure,
-                &[Sub, XSub],
-            ),
-            ("refuse_hold_down", has_hold_down, &[XPub]),
-            (
-                "routing_id",
-                self.routing_id.is_some(),
-                &[Req, Dealer, Router],
-            ),
-        ]
+        only("refuse_hold_down", has_hold_down, &[XPub])?;
+        only("routing_id", self.routing_id.is_some(), IDENTIFIED)
     }
 
-    fn first_violation(&self) -> Option<(&'static str, &'static str)> {
-        let bad_id = |id: &[u8]| id.is_empty() || id.len() > 255 || id.first() == Some(&0);
-        let buffer = MIN_BUFFER_BYTES..=MAX_BUFFER_BYTES;
-        let too_long = matches!(&self.security, Security::PlainClient { user, password }
-            if user.len() > 255 || password.len() > 255);
-        let rules = [
-            (
-                self.routing_id.as_deref().is_some_and(bad_id),
-                "routing_id",
-                "must be 1 to 255 bytes long and not start with a zero byte",
-            ),
-            (self.queue_bytes == 0, "queue_bytes", "must not be 0"),
-            (self.max_frames == 0, "max_frames", "must not be 0"),
-            (
-                self.connect_timeout.is_zero(),
-                "connect_timeout",
-                "must not be 0",
-            ),
-            (
-                !self.reconnect_ivl_max.is_zero()
-                    && self
-                        .reconnect_ivl
-                        .is_some_and(|ivl| self.reconnect_ivl_max < ivl),
-                "reconnect_ivl_max",
-                "must not be less than reconnect_ivl",
-            ),
-            (
-                self.heartbeat_ttl > Duration::from_millis(6_553_599),
-                "heartbeat_ttl",
-                "must not exceed 6553.5 s",
-            ),
-            (
-                self.req_relaxed && !self.req_correlate,
-                "req_relaxed",
-                "needs req_correlate",
-            ),
-            (
-                self.max_peers == 0 || self.max_handshakes == 0,
-                "max_peers",
-                "max_peers and max_handshakes must be at least 1",
-            ),
-            (
-                self.metadata
-                    .iter()
-                    .any(|(name, _)| !name.starts_with("X-")),
-                "metadata",
-                "property names must start with X-",
-            ),
-            (
-                too_long,
-                "security",
-                "user name and password must be at most 255 bytes each",
-            ),
-            (
-                self.zap_enforce_domain
-                    && self.zap_domain.is_empty()
-                    && self.security.needs_handler(),
-                "zap_enforce_domain",
-                "needs zap_domain",
-            ),
-            (
-                !buffer.contains(&self.read_bytes),
-                "read_bytes",
-                "must be 1 KiB to 16 MiB",
-            ),
-            (
-                !buffer.contains(&self.write_bytes),
-                "write_bytes",
-                "must be 1 KiB to 16 MiB",
-            ),
-            (
-                self.bind_to_device
-                    .as_deref()
-                    .is_some_and(|name| !is_interface_name(name)),
-                "bind_to_device",
-                "must be an interface name of 1 to 15 bytes",
-            ),
-        ];
-        rules
-            .into_iter()
-            .find_map(|(is_violated, option, reason)| is_violated.then_some((option, reason)))
+    /// Rejects values that are out of range or conflict with another option.
+    fn check_values(&self) -> Result<(), Error> {
+        if let Some(id) = &self.routing_id {
+            let reason = "must be 1 to 255 bytes long and not start with a zero byte";
+            let is_valid = (1..=255).contains(&id.len()) && id[0] != 0;
+            require("routing_id", is_valid, reason)?;
+        }
+        require("queue_bytes", self.queue_bytes > 0, "must not be 0")?;
+        require("max_frames", self.max_frames > 0, "must not be 0")?;
+        let has_timeout = !self.connect_timeout.is_zero();
+        require("connect_timeout", has_timeout, "must not be 0")?;
+        let max = self.reconnect_ivl_max;
+        require(
+            "reconnect_ivl_max",
+            max.is_zero() || self.reconnect_ivl.is_none_or(|min| min <= max),
+            "must not be less than reconnect_ivl",
+        )?;
+        let ttl_fits = self.heartbeat_ttl <= Duration::from_millis(6_553_599);
+        require("heartbeat_ttl", ttl_fits, "must not exceed 6553.5 s")?;
+        if self.req_relaxed {
+            require("req_relaxed", self.req_correlate, "needs req_correlate")?;
+        }
+        require(
+            "max_peers",
+            self.max_peers > 0 && self.max_handshakes > 0,
+            "max_peers and max_handshakes must be at least 1",
+        )?;
+        let is_custom = self.metadata.iter().all(|(name, _)| name.starts_with("X-"));
+        require("metadata", is_custom, "property names must start with X-")?;
+        if let Security::PlainClient { user, password } = &self.security {
+            let reason = "user name and password must be at most 255 bytes each";
+            require("security", user.len().max(password.len()) <= 255, reason)?;
+        }
+        if self.zap_enforce_domain && self.security.needs_handler() {
+            let has_domain = !self.zap_domain.is_empty();
+            require("zap_enforce_domain", has_domain, "needs zap_domain")?;
+        }
+        let (sizes, reason) = (
+            MIN_BUFFER_BYTES..=MAX_BUFFER_BYTES,
+            "must be 1 KiB to 16 MiB",
+        );
+        require("read_bytes", sizes.contains(&self.read_bytes), reason)?;
+        require("write_bytes", sizes.contains(&self.write_bytes), reason)?;
+        require(
+            "bind_to_device",
+            self.bind_to_device.as_deref().is_none_or(is_interface_name),
+            "must be an interface name of 1 to 15 bytes",
+        )
+    }
+}
+
+const fn require(option: &'static str, is_valid: bool, reason: &'static str) -> Result<(), Error> {
+    match is_valid {
+        true => Ok(()),
+        false => Err(Error::InvalidOption { option, reason }),
     }
 }
 

@@ -3,8 +3,7 @@
 use bytes::Bytes;
 
 use super::handle::into_message;
-use super::macros::socket;
-use crate::context::lock;
+use super::macros::{receives, socket};
 use crate::error::{Error, TrySendError};
 use crate::message::Message;
 use crate::zmtp::is_valid_group;
@@ -71,34 +70,6 @@ macro_rules! sends_one_frame {
     )*};
 }
 
-macro_rules! receives_messages {
-    ($($name:ident)*) => {$(
-        impl $name {
-            /// Receives the next message, fair-queued across peers.
-            ///
-            /// # Errors
-            ///
-            /// Returns [`Error::Again`] after `recv_timeout`, or [`Error::Terminated`].
-            ///
-            /// # Cancel safety
-            ///
-            /// This method is cancel safe.
-            pub async fn recv(&self) -> Result<Message, Error> {
-                self.handle.recv().await.map(into_message)
-            }
-
-            /// Receives the next message without waiting.
-            ///
-            /// # Errors
-            ///
-            /// Returns [`Error::Again`] if no message is queued.
-            pub fn try_recv(&self) -> Result<Message, Error> {
-                self.handle.try_recv().map(into_message)
-            }
-        }
-    )*};
-}
-
 macro_rules! routes_by_numeric_id {
     ($($name:ident)*) => {$(
         impl $name {
@@ -150,7 +121,10 @@ fn with_routing_id(message: Message) -> (u32, Message) {
 }
 
 sends_one_frame!(ClientSocket ScatterSocket ChannelSocket);
-receives_messages!(ClientSocket GatherSocket ChannelSocket DishSocket);
+receives!(ClientSocket);
+receives!(GatherSocket);
+receives!(ChannelSocket);
+receives!(DishSocket);
 routes_by_numeric_id!(ServerSocket PeerSocket);
 
 impl PeerSocket {
@@ -160,7 +134,7 @@ impl PeerSocket {
     ///
     /// See `connect`.
     pub fn connect_peer(&self, endpoint: impl AsRef<str>) -> Result<u32, Error> {
-        let routing_id = lock(&self.handle.shared.core).next_numeric_id();
+        let routing_id = self.handle.core().next_numeric_id();
         self.handle
             .connect(endpoint.as_ref(), Some(routing_id.clone()))?;
         Ok(routing_id[..].try_into().map_or(0, u32::from_be_bytes))
@@ -216,10 +190,7 @@ impl DishSocket {
     /// Returns [`Error::InvalidGroup`] or [`Error::Terminated`].
     pub fn join(&self, name: impl AsRef<[u8]>) -> Result<(), Error> {
         let name = parse_group(name)?;
-        let mut core = lock(&self.handle.shared.core);
-        if core.terminated {
-            return Err(Error::Terminated);
-        }
+        let mut core = self.handle.open_core()?;
         core.subscribe(&name, false);
         Ok(())
     }
@@ -231,6 +202,6 @@ impl DishSocket {
     /// Returns [`Error::InvalidGroup`] for an invalid name.
     pub fn leave(&self, name: impl AsRef<[u8]>) -> Result<bool, Error> {
         let name = parse_group(name)?;
-        Ok(lock(&self.handle.shared.core).unsubscribe(&name, false))
+        Ok(self.handle.core().unsubscribe(&name, false))
     }
 }

@@ -7,17 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::MutexGuard;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::context::{Context, lock};
-use crate::core::{Counters, Received, SocketCore, Traffic};
+use crate::context::Context;
+use crate::core::{Counters, PeerSnapshot, Received, SocketCore};
 use crate::endpoint::{Endpoint, EndpointRole};
 use crate::engine::{
     EndpointEntry, EndpointPhase, EndpointState, SharedSocket, connect, inproc, listen,
 };
 use crate::error::{Error, TrySendError};
-use crate::message::{Message, PeerInfo};
+use crate::message::Message;
 use crate::monitor::{EventKind, MonitorStream};
 use crate::options::{LiveOption, SocketOptions};
 use crate::zap::ZAP_ENDPOINT;
@@ -59,20 +60,6 @@ pub struct EndpointStatus {
     pub state: EndpointState,
 }
 
-/// A snapshot of one connected peer.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct PeerSnapshot {
-    /// The peer's properties.
-    pub info: Arc<PeerInfo>,
-    /// Number of messages queued for the peer.
-    pub send_queue: usize,
-    /// Number of messages from the peer that have not been read.
-    pub recv_queue: usize,
-    /// Message counters since the peer connected.
-    pub traffic: Traffic,
-}
-
 /// The number of messages that were lost when a socket closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
@@ -83,10 +70,11 @@ pub struct CloseReport {
     pub unread: u64,
 }
 
-/// An untyped handle to a socket.
+/// An untyped handle to a socket. The socket closes when all clones are dropped.
+#[derive(Clone)]
 pub(crate) struct SocketHandle {
     pub(crate) shared: Arc<SharedSocket>,
-    close_guard: Arc<CloseGuard>,
+    _close_guard: Arc<CloseGuard>,
 }
 
 /// Closes the socket when its last handle is dropped.
@@ -102,27 +90,32 @@ impl SocketHandle {
         context.inner.acquire_socket_slot()?;
         let shared = Arc::new(SharedSocket::new(kind, options, Arc::clone(&context.inner)));
         context.inner.register(&shared);
-        let close_guard = Arc::new(CloseGuard(Arc::clone(&shared)));
         Ok(Self {
+            _close_guard: Arc::new(CloseGuard(Arc::clone(&shared))),
             shared,
-            close_guard,
         })
     }
 
-    /// Returns another handle. The socket closes when all handles are dropped.
-    pub(crate) fn share(&self) -> Self {
-        Self {
-            shared: Arc::clone(&self.shared),
-            close_guard: Arc::clone(&self.close_guard),
+    /// Locks the socket's state.
+    pub(crate) fn core(&self) -> MutexGuard<'_, SocketCore> {
+        self.shared.core.lock()
+    }
+
+    /// Locks the socket's state, or fails if the socket is closed.
+    pub(crate) fn open_core(&self) -> Result<MutexGuard<'_, SocketCore>, Error> {
+        let core = self.core();
+        match core.terminated {
+            true => Err(Error::Terminated),
+            false => Ok(core),
         }
     }
 
     pub(crate) fn set_option(&self, option: LiveOption) -> Result<(), Error> {
-        lock(&self.shared.core).set_option(option)
+        self.core().set_option(option)
     }
 
     fn linger_deadline(&self) -> Instant {
-        Instant::now() + lock(&self.shared.core).options.linger
+        Instant::now() + self.core().options.linger
     }
 
     fn add_entry(
@@ -137,7 +130,7 @@ impl SocketHandle {
         } else {
             EndpointState::Connecting
         };
-        let mut entries = lock(&self.shared.endpoints);
+        let mut entries = self.shared.endpoints.lock();
         // Remove closed endpoints whose tasks have all exited.
         entries.retain(|entry| entry.listed || entry.phase.receiver_count() > 0);
         entries.push(EndpointEntry {
@@ -155,17 +148,10 @@ impl SocketHandle {
     }
 
     pub(crate) fn bind(&self, endpoint: &str) -> Result<BoundEndpoint, Error> {
-        let result = self.try_bind(endpoint);
+        let (result, shared) = (self.try_bind(endpoint), &self.shared);
         match &result {
-            Ok(bound) => self
-                .shared
-                .emit(EventKind::Listening, bound.as_str(), 0, ""),
-            Err(error) => self.shared.emit(
-                EventKind::BindFailed,
-                endpoint,
-                error.errno(),
-                error.to_string(),
-            ),
+            Ok(bound) => shared.emit(EventKind::Listening, bound.as_str(), 0, ""),
+            Err(error) => shared.emit(EventKind::BindFailed, endpoint, error.errno(), error),
         }
         result
     }
@@ -183,16 +169,15 @@ impl SocketHandle {
 
     /// Checks that the socket is open, has a runtime, and has a ZAP handler if it needs one.
     fn check_can_bind(&self) -> Result<(), Error> {
-        if lock(&self.shared.core).terminated {
-            return Err(Error::Terminated);
-        }
+        drop(self.open_core()?);
         if self.shared.options.security.needs_handler()
             && self.shared.context.zap_handler().is_none()
             && !inproc::is_bound(&self.shared.context, ZAP_ENDPOINT)
         {
             return Err(Error::InvalidOption {
                 option: "security",
-                reason: "needs an authentication handler on the context, or a list of allowed users or keys",
+                reason: "needs an authentication handler on the context, \
+                         or a list of allowed users or keys",
             });
         }
         if tokio::runtime::Handle::try_current().is_err() {
@@ -210,7 +195,7 @@ impl SocketHandle {
             Endpoint::Inproc(name) => {
                 let phase = self.add_entry(text, true, None);
                 if let Err(error) = inproc::bind(&self.shared, name, phase) {
-                    lock(&self.shared.endpoints).pop();
+                    self.shared.endpoints.lock().pop();
                     self.shared.update_refused();
                     return Err(error);
                 }
@@ -242,24 +227,14 @@ impl SocketHandle {
             option: "connect_routing_id",
             reason: "is already in use",
         };
-        let pipe = {
-            let mut core = lock(&self.shared.core);
-            if core.terminated {
-                return Err(Error::Terminated);
-            }
-            core.add_connect_pipe(connect_routing_id).ok_or(id_in_use)?
-        };
+        let pipe = self.open_core()?.add_connect_pipe(connect_routing_id);
+        let pipe = pipe.ok_or(id_in_use)?;
         let phase = self.add_entry(text, false, Some(pipe));
         let shared = Arc::clone(&self.shared);
+        let context = &self.shared.context;
         match endpoint {
-            Endpoint::Inproc(name) => self
-                .shared
-                .context
-                .spawn(inproc::run(shared, pipe, name, phase)),
-            endpoint => self
-                .shared
-                .context
-                .spawn(connect::run(shared, pipe, endpoint, phase)),
+            Endpoint::Inproc(name) => context.spawn(inproc::run(shared, pipe, name, phase)),
+            endpoint => context.spawn(connect::run(shared, pipe, endpoint, phase)),
         }
     }
 
@@ -287,7 +262,7 @@ impl SocketHandle {
         text: &str,
         bound: bool,
     ) -> Result<watch::Sender<EndpointPhase>, Error> {
-        let mut entries = lock(&self.shared.endpoints);
+        let mut entries = self.shared.endpoints.lock();
         let entry = entries
             .iter_mut()
             .find(|entry| entry.listed && entry.bound == bound && entry.name == text)
@@ -299,13 +274,13 @@ impl SocketHandle {
         drop(entries);
         self.shared.update_refused();
         if let Some(pipe) = pipe {
-            lock(&self.shared.core).stop_sending(pipe);
+            self.core().stop_sending(pipe);
         }
         Ok(phase)
     }
 
     pub(crate) fn last_endpoint(&self) -> Option<String> {
-        let entries = lock(&self.shared.endpoints);
+        let entries = self.shared.endpoints.lock();
         entries
             .iter()
             .rev()
@@ -314,7 +289,9 @@ impl SocketHandle {
     }
 
     pub(crate) fn endpoints(&self) -> Vec<EndpointStatus> {
-        lock(&self.shared.endpoints)
+        self.shared
+            .endpoints
+            .lock()
             .iter()
             .filter(|entry| entry.listed)
             .map(|entry| EndpointStatus {
@@ -330,7 +307,7 @@ impl SocketHandle {
     }
 
     pub(crate) fn counters(&self) -> Counters {
-        lock(&self.shared.core).counters
+        self.core().counters
     }
 
     pub(crate) fn monitor(&self, mask: u32) -> MonitorStream {
@@ -354,15 +331,13 @@ impl SocketHandle {
             Err((Error::Again, frames)) => frames,
             Err((error, _)) => return Err(error),
         };
-        let duration = lock(&self.shared.core).options.send_timeout;
+        let duration = self.core().options.send_timeout;
         with_timeout(duration, self.send_when_possible(frames)).await
     }
 
     async fn send_when_possible(&self, mut frames: Frames) -> Result<(), Error> {
         loop {
             let changed = self.shared.writable.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
             frames = match self.shared.send(frames) {
                 Ok(()) => return Ok(()),
                 Err((Error::Again, frames)) => frames,
@@ -396,15 +371,13 @@ impl SocketHandle {
         if let Some(received) = self.shared.try_recv()? {
             return Ok(received);
         }
-        let duration = lock(&self.shared.core).options.recv_timeout;
+        let duration = self.core().options.recv_timeout;
         with_timeout(duration, self.recv_when_possible()).await
     }
 
     async fn recv_when_possible(&self) -> Result<Received, Error> {
         loop {
             let changed = self.shared.readable.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
             if let Some(received) = self.shared.try_recv()? {
                 return Ok(received);
             }
@@ -420,13 +393,8 @@ impl SocketHandle {
     ) -> Result<(), Error> {
         loop {
             let changed = self.shared.writable.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
             {
-                let mut core = lock(&self.shared.core);
-                if core.terminated {
-                    return Err(Error::Terminated);
-                }
+                let mut core = self.open_core()?;
                 if ready(&mut core) {
                     return Ok(());
                 }
@@ -458,7 +426,7 @@ impl SocketHandle {
             }
             None => shared.wait_closed().await,
         }
-        let after = lock(&shared.core).counters;
+        let after = shared.core.lock().counters;
         CloseReport {
             discarded: after.lost_on_disconnect - before.lost_on_disconnect,
             unread: after.lost_unread - before.lost_unread,
@@ -470,13 +438,13 @@ impl Drop for CloseGuard {
     fn drop(&mut self) {
         let shared = &self.0;
         let linger = {
-            let core = lock(&shared.core);
+            let core = shared.core.lock();
             (!core.terminated).then_some(core.options.linger)
         };
         if let Some(linger) = linger {
             shared.begin_close(Some(Instant::now() + linger));
         }
-        for entry in lock(&shared.endpoints).iter().filter(|entry| entry.bound) {
+        for entry in shared.endpoints.lock().iter().filter(|entry| entry.bound) {
             if let Some(name) = entry.name.strip_prefix("inproc://") {
                 inproc::unbind(shared, name);
             }
@@ -506,16 +474,13 @@ async fn with_timeout<T>(
 /// Converts a received item to a message. Subscription events become libzmq's `01 prefix` and
 /// `00 prefix` frames.
 pub(crate) fn into_message(received: Received) -> Message {
-    let (flag, prefix, peer) = match received {
+    let (subscribe, prefix, peer) = match received {
         Received::Message(message) => return message,
-        Received::Subscribe { prefix, peer, .. } => (1, prefix, peer),
-        Received::Unsubscribe { prefix, peer, .. } => (0, prefix, peer),
+        Received::Subscribe { prefix, peer, .. } => (true, prefix, peer),
+        Received::Unsubscribe { prefix, peer, .. } => (false, prefix, peer),
     };
-    let mut frame = Vec::with_capacity(prefix.len() + 1);
-    frame.push(flag);
-    frame.extend_from_slice(&prefix);
     Message {
-        frames: Frames::one(frame.into()),
+        frames: Frames::subscription(subscribe, &prefix),
         peer: Some(peer),
     }
 }

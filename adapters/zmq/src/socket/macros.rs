@@ -29,7 +29,8 @@ macro_rules! socket {
                 options: $crate::SocketOptions,
             ) -> Result<Self, $crate::Error> {
                 let kind = $crate::zmtp::SocketType::$kind;
-                Ok(Self { handle: $crate::socket::handle::SocketHandle::new(context, kind, options)? })
+                let handle = $crate::socket::handle::SocketHandle::new(context, kind, options)?;
+                Ok(Self { handle })
             }
 
             /// Binds to an endpoint and accepts connections. Returns the endpoint with wildcards
@@ -258,7 +259,7 @@ macro_rules! splits {
             /// are dropped.
             #[must_use]
             pub fn split(self) -> ($crate::SendHalf, $crate::RecvHalf) {
-                let other = self.handle.share();
+                let other = self.handle.clone();
                 ($crate::SendHalf(other), $crate::RecvHalf(self.handle))
             }
         }

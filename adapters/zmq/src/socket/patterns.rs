@@ -10,7 +10,8 @@ socket! {
     /// mark.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, PullSocket, PushSocket};
     ///
     /// let context = Context::new();
@@ -20,8 +21,8 @@ socket! {
     /// push.connect(&endpoint)?;
     /// push.send("work").await?;
     /// assert_eq!(pull.recv().await?.first(), "work");
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     PushSocket, Push
 }
@@ -32,7 +33,8 @@ socket! {
     /// full.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, PullSocket, PushSocket, SocketOptions};
     ///
     /// let context = Context::new();
@@ -48,8 +50,8 @@ socket! {
     /// }
     /// let (first, second) = (pull.recv().await?, pull.recv().await?);
     /// assert_ne!(first, second);
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     PullSocket, Pull
 }
@@ -61,7 +63,8 @@ socket! {
     /// Messages for a REP peer must start with an empty delimiter frame.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, DealerSocket, Message, RepSocket};
     ///
     /// let context = Context::new();
@@ -78,8 +81,8 @@ socket! {
     /// }
     /// assert_eq!(dealer.recv().await?.frames(), ["", "1"]);
     /// assert_eq!(dealer.recv().await?.frames(), ["", "2"]);
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     DealerSocket, Dealer
 }
@@ -95,7 +98,8 @@ socket! {
     /// returns [`Error::HostUnreachable`] instead.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, DealerSocket, Message, RouterSocket, SocketOptions};
     ///
     /// let context = Context::new();
@@ -109,8 +113,8 @@ socket! {
     /// assert_eq!(router.recv().await?.frames(), ["ann", "hello"]);
     /// router.send(Message::multipart(["ann", "welcome"])).await?;
     /// assert_eq!(dealer.recv().await?.first(), "welcome");
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     RouterSocket, Router
 }
@@ -149,7 +153,8 @@ socket! {
     /// `Some(false)` to reconnect.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, PairSocket};
     ///
     /// let context = Context::new();
@@ -161,8 +166,8 @@ socket! {
     /// assert_eq!(here.recv().await?.first(), "ready");
     /// here.send("go").await?;
     /// assert_eq!(there.recv().await?.first(), "go");
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     PairSocket, Pair
 }

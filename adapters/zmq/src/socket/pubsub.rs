@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::halves::SendHalf;
 use super::handle::{SocketHandle, into_message};
 use super::macros::{receives, sends, socket, splits};
-use crate::context::{Context, lock};
+use crate::context::Context;
 use crate::core::{PeerKey, Received};
 use crate::error::{Error, RefuseError};
 use crate::message::{Message, PeerInfo};
@@ -20,7 +20,8 @@ socket! {
     /// frame. Messages for peers at their high-water mark are dropped.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, PubSocket, SubSocket};
     ///
     /// let context = Context::new();
@@ -33,8 +34,8 @@ socket! {
     /// publisher.wait_for_subscribers(b"", 1).await?;
     /// publisher.send("delivered").await?;
     /// assert_eq!(sub.recv().await?.first(), "delivered");
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     PubSocket, Pub
 }
@@ -47,7 +48,8 @@ socket! {
     /// [`Error::Refused`] with the publisher's reason.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, Message, PubSocket, SubSocket};
     ///
     /// let context = Context::new();
@@ -59,8 +61,8 @@ socket! {
     /// publisher.wait_for_subscribers(b"ticks.", 1).await?;
     /// publisher.send(Message::multipart(["ticks.EUR", "1.07"])).await?;
     /// assert_eq!(sub.recv().await?.frames()[1], "1.07");
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     SubSocket, Sub
 }
@@ -75,7 +77,8 @@ socket! {
     /// subscriber to a prefix raises an event. That is the right choice for a [`crate::proxy()`].
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, SocketOptions, SubSocket, XPubEvent, XPubSocket};
     ///
     /// let context = Context::new();
@@ -94,8 +97,8 @@ socket! {
     /// }
     /// publisher.send("public.weather").await?;
     /// assert_eq!(sub.recv().await?.first(), "public.weather");
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     XPubSocket, XPub
 }
@@ -106,7 +109,8 @@ socket! {
     /// sending `00 prefix`. Other messages go to all publishers.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, PubSocket, XSubSocket};
     ///
     /// let context = Context::new();
@@ -118,8 +122,8 @@ socket! {
     /// publisher.wait_for_subscribers(b"A", 1).await?;
     /// publisher.send("A1").await?;
     /// assert_eq!(sub.recv().await?.first(), "A1");
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     XSubSocket, XSub
 }
@@ -133,10 +137,7 @@ impl SubSocket {
     ///
     /// Returns [`Error::Terminated`] if the socket is closed.
     pub fn subscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
-        let mut core = lock(&self.handle.shared.core);
-        if core.terminated {
-            return Err(Error::Terminated);
-        }
+        let mut core = self.handle.open_core()?;
         core.subscribe(&Bytes::copy_from_slice(prefix.as_ref()), false);
         Ok(())
     }
@@ -147,10 +148,7 @@ impl SubSocket {
     ///
     /// Returns [`Error::Terminated`] if the socket is closed.
     pub fn unsubscribe(&self, prefix: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let mut core = lock(&self.handle.shared.core);
-        if core.terminated {
-            return Err(Error::Terminated);
-        }
+        let mut core = self.handle.open_core()?;
         Ok(core.unsubscribe(&Bytes::copy_from_slice(prefix.as_ref()), false))
     }
 }
@@ -197,10 +195,7 @@ pub(crate) async fn forward(handle: &SocketHandle, message: Message) -> Result<(
         && let Some((&flag @ (0 | 1), _)) = frame.split_first()
     {
         let prefix = Bytes::copy_from_slice(&frame[1..]);
-        let mut core = lock(&handle.shared.core);
-        if core.terminated {
-            return Err(Error::Terminated);
-        }
+        let mut core = handle.open_core()?;
         if flag == 1 {
             core.subscribe(&prefix, true);
         } else {
@@ -241,7 +236,7 @@ macro_rules! publishes {
             /// Returns the number of distinct subscribed prefixes (`ZMQ_TOPICS_COUNT`).
             #[must_use]
             pub fn topics_count(&self) -> usize {
-                lock(&self.handle.shared.core).topic_count()
+                self.handle.core().topic_count()
             }
         }
     };
@@ -317,7 +312,7 @@ impl XPubSocket {
         }
         options.xpub_manual = true;
         let socket = Self::with_options(context, options)?;
-        lock(&socket.handle.shared.core).admission = true;
+        socket.handle.core().admission = true;
         Ok(socket)
     }
 
@@ -327,14 +322,16 @@ impl XPubSocket {
     /// disconnected or been refused, or never requested this prefix. On a socket without
     /// [admission](Self::with_admission) or `xpub_manual`, no request is ever open.
     pub fn admit(&mut self, token: EventToken, prefix: impl AsRef<[u8]>) -> bool {
-        lock(&self.handle.shared.core).accept_subscription(token.0, prefix.as_ref())
+        self.handle
+            .core()
+            .accept_subscription(token.0, prefix.as_ref())
     }
 
     /// Splits off a sending half for another task. The returned socket keeps receiving events. The
     /// socket closes when both are dropped.
     #[must_use]
     pub fn split(self) -> (SendHalf, Self) {
-        (SendHalf(self.handle.share()), self)
+        (SendHalf(self.handle.clone()), self)
     }
 
     /// Receives the next event.
@@ -373,7 +370,7 @@ impl XPubSocket {
     pub async fn recv_raw(&mut self) -> Result<Message, Error> {
         let received = self.handle.recv().await?;
         if let Received::Subscribe { key, .. } = &received {
-            lock(&self.handle.shared.core).set_last_subscriber(*key);
+            self.handle.core().last_subscriber = Some(*key);
         }
         Ok(into_message(received))
     }
@@ -382,7 +379,7 @@ impl XPubSocket {
         match received {
             Received::Message(message) => XPubEvent::Message(message),
             Received::Subscribe { prefix, peer, key } => {
-                lock(&self.handle.shared.core).set_last_subscriber(key);
+                self.handle.core().last_subscriber = Some(key);
                 XPubEvent::Subscribe {
                     prefix,
                     peer,
@@ -419,7 +416,7 @@ impl XPubSocket {
         prefix: impl AsRef<[u8]>,
     ) -> Result<(), RefuseError> {
         let prefix = Bytes::copy_from_slice(prefix.as_ref());
-        lock(&self.handle.shared.core).apply_subscription(token.0, &prefix)
+        self.handle.core().apply_subscription(token.0, &prefix)
     }
 
     /// Manual mode: removes a subscription of the peer of an event. Returns `false` if it did not
@@ -433,7 +430,9 @@ impl XPubSocket {
         token: EventToken,
         prefix: impl AsRef<[u8]>,
     ) -> Result<bool, RefuseError> {
-        lock(&self.handle.shared.core).remove_subscription(token.0, prefix.as_ref())
+        self.handle
+            .core()
+            .remove_subscription(token.0, prefix.as_ref())
     }
 
     /// Refuses the peer of the last [`XPubEvent::Subscribe`] event and closes its connection.
@@ -469,7 +468,7 @@ impl XPubSocket {
         token: EventToken,
         reason: &str,
     ) -> Result<RefuseOutcome, RefuseError> {
-        let mut core = lock(&self.handle.shared.core);
+        let mut core = self.handle.core();
         Ok(
             if core.refuse_with_backoff(token.0, reason, Instant::now())? {
                 RefuseOutcome::Refused
@@ -480,8 +479,8 @@ impl XPubSocket {
     }
 
     fn last_token(&self) -> Result<EventToken, RefuseError> {
-        let core = lock(&self.handle.shared.core);
-        core.last_subscriber()
+        let core = self.handle.core();
+        core.last_subscriber
             .map(EventToken)
             .ok_or(RefuseError::NoPeer)
     }

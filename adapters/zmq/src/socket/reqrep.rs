@@ -9,7 +9,8 @@ socket! {
     /// A REQ socket: alternates between sending a request and receiving its reply.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, RepSocket, ReqSocket};
     ///
     /// let context = Context::new();
@@ -21,8 +22,8 @@ socket! {
     /// assert_eq!(rep.recv().await?.first(), "ping");
     /// rep.send("pong").await?;
     /// assert_eq!(req.recv().await?.first(), "pong");
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     ReqSocket, Req
 }
@@ -33,7 +34,8 @@ socket! {
     /// Sending never waits. A reply for a disconnected peer is counted and dropped.
     ///
     /// ```
-    /// # tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
     /// use weida_zmq::{Context, RepSocket, ReqSocket};
     ///
     /// let context = Context::new();
@@ -46,8 +48,8 @@ socket! {
     /// let number: u32 = std::str::from_utf8(request.first()).unwrap().parse().unwrap();
     /// rep.send((number * number).to_string()).await?;
     /// assert_eq!(req.recv().await?.first(), "144");
-    /// # Ok::<(), weida_zmq::Error>(())
-    /// # }).unwrap();
+    /// # Ok(())
+    /// # }
     /// ```
     RepSocket, Rep
 }

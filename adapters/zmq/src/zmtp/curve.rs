@@ -519,8 +519,8 @@ impl CurveEncryptor {
 
 impl fmt::Debug for CurveEncryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CurveSeal")
-            .field("next", &self.next_nonce)
+        f.debug_struct("CurveEncryptor")
+            .field("next_nonce", &self.next_nonce)
             .finish_non_exhaustive()
     }
 }
@@ -567,8 +567,8 @@ impl CurveDecryptor {
 
 impl fmt::Debug for CurveDecryptor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CurveOpen")
-            .field("last", &self.last_nonce)
+        f.debug_struct("CurveDecryptor")
+            .field("last_nonce", &self.last_nonce)
             .finish_non_exhaustive()
     }
 }

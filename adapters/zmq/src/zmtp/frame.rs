@@ -191,15 +191,6 @@ impl FrameDecoder {
         let rest = header.body_bytes.saturating_sub(keep);
         Ok(Some((header.flags, buffer.split_to(keep_len), rest)))
     }
-
-    /// Returns how many bytes of the next frame are missing, if its header is complete.
-    #[must_use]
-    pub fn missing_bytes(&self, buffer: &BytesMut) -> Option<u64> {
-        let header = Header::decode(buffer).ok()??;
-        let header_bytes = u64::try_from(header.header_bytes).ok()?;
-        let total = header.body_bytes.checked_add(header_bytes)?;
-        total.checked_sub(u64::try_from(buffer.len()).ok()?)
-    }
 }
 
 #[cfg(test)]
@@ -299,7 +290,10 @@ mod tests {
     proptest! {
         #[test]
         fn decoding_is_independent_of_read_boundaries(
-            frames in proptest::collection::vec((any::<bool>(), proptest::collection::vec(any::<u8>(), 0..400)), 1..20),
+            frames in proptest::collection::vec(
+                (any::<bool>(), proptest::collection::vec(any::<u8>(), 0..400)),
+                1..20,
+            ),
             chunk_sizes in proptest::collection::vec(1usize..64, 1..40),
         ) {
             let mut wire = BytesMut::new();

@@ -30,6 +30,11 @@ impl Frames {
         }
     }
 
+    /// Creates a subscription (`01 prefix`) or cancellation (`00 prefix`) in message form.
+    pub(crate) fn subscription(subscribe: bool, prefix: &[u8]) -> Self {
+        Self::one([&[u8::from(subscribe)][..], prefix].concat().into())
+    }
+
     /// Returns the frames.
     #[must_use]
     pub fn as_slice(&self) -> &[Bytes] {

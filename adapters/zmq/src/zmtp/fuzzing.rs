@@ -6,8 +6,8 @@ use zeroize::Zeroizing;
 
 use super::curve::{CurveRandom, CurveSecret};
 use super::{
-    Command, FrameDecoder, Greeting, Handshake, Incoming, LocalPeer, Mechanism, MessageLimits,
-    Metadata, Progress, SocketType, TrafficDecoder, Violation,
+    Command, Greeting, Handshake, Incoming, LocalPeer, Mechanism, MessageLimits, Metadata,
+    Progress, SocketType, TrafficDecoder, Violation,
 };
 
 /// Checks that a greeting decodes the same at once and byte by byte.
@@ -147,5 +147,4 @@ pub fn curve_boxes(data: &[u8]) {
             }
         }
     }
-    assert!(FrameDecoder::new(1).decode(&mut BytesMut::new()).is_ok());
 }

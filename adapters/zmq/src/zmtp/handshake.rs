@@ -247,12 +247,6 @@ impl Handshake {
         self.out.split().freeze()
     }
 
-    /// Returns whether the handshake is waiting for the peer's greeting.
-    #[must_use]
-    pub const fn in_greeting(&self) -> bool {
-        matches!(self.state, State::Greeting(_))
-    }
-
     /// Consumes input from `buffer` and advances as far as possible.
     ///
     /// # Errors
@@ -308,10 +302,7 @@ impl Handshake {
     /// Returns [`Violation::KeyExchange`] if the handshake is not waiting for authentication.
     pub fn accept(&mut self) -> Result<Option<Box<Established>>, Violation> {
         match std::mem::replace(&mut self.state, State::Done) {
-            State::NullReady {
-                peer_metadata: theirs,
-                ..
-            } => {
+            State::NullReady { peer_metadata, .. } => {
                 let ready_sent = !self.local.check_identity;
                 if ready_sent {
                     self.send_ready();
@@ -319,7 +310,7 @@ impl Handshake {
                 self.state = State::NullReady {
                     ready_sent,
                     authenticate: false,
-                    peer_metadata: theirs,
+                    peer_metadata,
                 };
                 Ok(None)
             }
@@ -559,9 +550,9 @@ impl Handshake {
         match &mut self.state {
             State::NullReady {
                 ready_sent: true,
-                peer_metadata: theirs,
+                peer_metadata,
                 ..
-            } => match theirs.take() {
+            } => match peer_metadata.take() {
                 Some(metadata) => {
                     self.state = State::Done;
                     self.established(metadata).map(Some)

@@ -2,6 +2,7 @@
 //! with CURVE.
 
 use bytes::{Buf, Bytes, BytesMut};
+use smart_default::SmartDefault;
 
 use super::Violation;
 use super::command::Command;
@@ -19,21 +20,14 @@ const CURVE_MORE: u8 = 0x01;
 const CURVE_COMMAND: u8 = 0x02;
 
 /// Limits on the messages that a peer may send.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, SmartDefault)]
 pub struct MessageLimits {
     /// Maximum total size of a message. Default 64 MiB.
+    #[default(64 * 1024 * 1024)]
     pub max_message_bytes: u64,
     /// Maximum number of frames in a message. Default 1024.
+    #[default(1024)]
     pub max_frames: usize,
-}
-
-impl Default for MessageLimits {
-    fn default() -> Self {
-        Self {
-            max_message_bytes: 64 * 1024 * 1024,
-            max_frames: 1024,
-        }
-    }
 }
 
 /// A complete message or command.
@@ -90,22 +84,10 @@ impl TrafficDecoder {
         self
     }
 
-    /// Returns whether a multipart message is partly decoded.
-    #[must_use]
-    pub const fn in_message(&self) -> bool {
-        !self.partial.is_empty()
-    }
-
     /// Returns the number of unknown commands received.
     #[must_use]
     pub const fn unknown_commands(&self) -> u32 {
         self.unknown
-    }
-
-    /// Returns how many bytes of the next frame are missing, if its header is complete.
-    #[must_use]
-    pub fn missing_bytes(&self, buffer: &BytesMut) -> Option<u64> {
-        self.frames.missing_bytes(buffer)
     }
 
     /// Removes the next message or command from `buffer`. Returns `None` if more bytes are needed.
@@ -186,9 +168,9 @@ impl TrafficDecoder {
                 return Err(too_large);
             }
             total = self.limits.max_message_bytes.saturating_add(1);
-            let room = usize::try_from(total.saturating_sub(self.partial_bytes));
+            let keep = usize::try_from(total.saturating_sub(self.partial_bytes));
             // Copied, because a slice would keep the whole frame alive.
-            body = Bytes::copy_from_slice(body.get(..room.unwrap_or(0)).unwrap_or_default());
+            body = Bytes::copy_from_slice(body.get(..keep.unwrap_or(0)).unwrap_or_default());
             if body.is_empty() && flags.more {
                 return Ok(None);
             }

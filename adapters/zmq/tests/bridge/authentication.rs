@@ -14,7 +14,7 @@ use weida_zmq::{
 
 use crate::raw::wait_for_event;
 use crate::support::{
-    TestAdapter, TestConfig, eventually, listener, prefixes, principal, source_route, with_timeout,
+    TestAdapter, TestConfig, eventually, prefixes, principal, source_listener, with_timeout,
 };
 
 const SENT: Outcome = Outcome::Published {
@@ -23,11 +23,12 @@ const SENT: Outcome = Outcome::Published {
 };
 
 fn pull_listener(auth: ListenerAuth, allowed_principal: &str) -> TestConfig {
-    let mut config = listener(SocketPattern::Pull);
-    config
-        .routes
-        .sources
-        .push(source_route("in", Pattern::Push, FrameLayout::Single));
+    let mut config = source_listener(
+        SocketPattern::Pull,
+        "in",
+        Pattern::Push,
+        FrameLayout::Single,
+    );
     config.socket.side = Side::Listener(auth);
     config.socket.acl = vec![AclRule {
         principals: vec![principal(allowed_principal)],

@@ -4,7 +4,9 @@ use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{Context, DealerSocket, Message, SocketOptions};
 
-use crate::support::{TestAdapter, eventually, listener, source_route, with_timeout};
+use crate::support::{
+    TestAdapter, eventually, listener, source_listener, source_route, with_timeout,
+};
 
 const FINGERPRINT: &str = "sha256:0000000000000000000000000000000000000000000000000000000000000000";
 
@@ -51,18 +53,19 @@ async fn routing_id_is_not_treated_as_an_identity() {
 async fn peer_state_is_released_on_disconnect() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
-    let mut config = listener(SocketPattern::Router);
-    config
-        .routes
-        .sources
-        .push(source_route("ask", Pattern::Request, FrameLayout::Single));
+    let config = source_listener(
+        SocketPattern::Router,
+        "ask",
+        Pattern::Request,
+        FrameLayout::Single,
+    );
     let adapter = TestAdapter::start(config, &route_table).await;
     probe.hold();
     for round in 1..=3 {
         let dealer = dealer_with_id("again");
         dealer.connect(&adapter.endpoint).unwrap();
         dealer.send(Message::multipart(["", "q"])).await.unwrap();
-        eventually("asked", || probe.seen() == round).await;
+        eventually("the request arrives", || probe.seen() == round).await;
         drop(dealer);
         eventually("left", || adapter.metrics.peers.get() == 0).await;
     }
@@ -104,11 +107,12 @@ fn duplicate_routing_id_is_logged_with_both_addresses() {
         runtime.block_on(async {
             let route_table = MemoryRouteTable::new();
             let _probe = route_table.add_ingress("ask", Outcome::Indeterminate);
-            let mut config = listener(SocketPattern::Router);
-            config
-                .routes
-                .sources
-                .push(source_route("ask", Pattern::Request, FrameLayout::Single));
+            let config = source_listener(
+                SocketPattern::Router,
+                "ask",
+                Pattern::Request,
+                FrameLayout::Single,
+            );
             let adapter = TestAdapter::start(config, &route_table).await;
             let (first, second) = (dealer_with_id("one"), dealer_with_id("one"));
             first.connect(&adapter.endpoint).unwrap();

@@ -11,8 +11,8 @@ use weida_zmq::bridge::{FrameLayout, SocketPattern};
 use weida_zmq::{Context, Message, PullSocket, PushSocket, Security, SocketOptions, curve_keypair};
 
 use crate::support::{
-    TIMEOUT, TestAdapter, envelope, eventually, listener, principal, sink_route, source_route,
-    with_timeout,
+    TIMEOUT, TestAdapter, envelope, eventually, listener, principal, sink_listener,
+    source_listener, source_route, with_timeout,
 };
 
 const SENT: Outcome = Outcome::Published {
@@ -24,12 +24,13 @@ const SENT: Outcome = Outcome::Published {
 async fn full_route_applies_backpressure_without_loss() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", SENT);
-    let mut config = listener(SocketPattern::Pull);
+    let mut config = source_listener(
+        SocketPattern::Pull,
+        "in",
+        Pattern::Push,
+        FrameLayout::Single,
+    );
     config.socket.options.recv_hwm = 4;
-    config
-        .routes
-        .sources
-        .push(source_route("in", Pattern::Push, FrameLayout::Single));
     let adapter = TestAdapter::start(config, &route_table).await;
     probe.stall();
     let mut options = SocketOptions::default();
@@ -123,12 +124,13 @@ async fn oversized_message_is_dead_lettered_and_the_next_one_arrives() {
 async fn high_water_mark_applies_backpressure_and_keeps_the_order() {
     let route_table = MemoryRouteTable::new();
     let source = route_table.add_egress("out", 1024);
-    let mut config = listener(SocketPattern::Push);
+    let mut config = sink_listener(
+        SocketPattern::Push,
+        "out",
+        Pattern::Pull,
+        FrameLayout::Single,
+    );
     config.socket.options.send_hwm = 4;
-    config
-        .routes
-        .sinks
-        .push(sink_route("out", Pattern::Pull, FrameLayout::Single));
     let adapter = TestAdapter::start(config, &route_table).await;
     let mut options = SocketOptions::default();
     options.recv_hwm = 4;
@@ -159,22 +161,23 @@ async fn high_water_mark_applies_backpressure_and_keeps_the_order() {
 async fn shutdown_forwards_received_messages() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", SENT);
-    let mut config = listener(SocketPattern::Pull);
-    config
-        .routes
-        .sources
-        .push(source_route("in", Pattern::Push, FrameLayout::Single));
+    let config = source_listener(
+        SocketPattern::Pull,
+        "in",
+        Pattern::Push,
+        FrameLayout::Single,
+    );
     let adapter = TestAdapter::start(config, &route_table).await;
     probe.stall();
     let push = PushSocket::new(&Context::new()).unwrap();
     push.connect(&adapter.endpoint).unwrap();
-    with_timeout(push.wait_for_peers(1)).await.unwrap();
+    eventually("connected", || adapter.metrics.peers.get() == 1).await;
     for number in 0..100 {
         push.send(number.to_string()).await.unwrap();
     }
-    eventually("all of it was sent", || push.peers()[0].send_queue == 0).await;
-    // Give the socket time to read what the peer has written.
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    // The socket sees the disconnect only after it has read all messages.
+    push.close(Some(TIMEOUT)).await;
+    eventually("disconnected", || adapter.metrics.peers.get() == 0).await;
     let stopping = adapter.stop();
     probe.resume();
     stopping.await;
@@ -185,11 +188,12 @@ async fn shutdown_forwards_received_messages() {
 async fn messages_wait_for_workers_and_are_sent_round_robin() {
     let route_table = MemoryRouteTable::new();
     let source = route_table.add_egress("out", 64);
-    let mut config = listener(SocketPattern::Push);
-    config
-        .routes
-        .sinks
-        .push(sink_route("out", Pattern::Pull, FrameLayout::Single));
+    let config = sink_listener(
+        SocketPattern::Push,
+        "out",
+        Pattern::Pull,
+        FrameLayout::Single,
+    );
     let adapter = TestAdapter::start(config, &route_table).await;
     eventually("the route has no peer", || {
         matches!(
@@ -249,11 +253,12 @@ async fn messages_wait_in_order_between_one_worker_and_the_next() {
     };
     let route = route_table.add_route("out", settings);
     let mut source = route_table.source(&"out".into()).unwrap();
-    let mut config = listener(SocketPattern::Push);
-    config
-        .routes
-        .sinks
-        .push(sink_route("out", Pattern::Pull, FrameLayout::Single));
+    let config = sink_listener(
+        SocketPattern::Push,
+        "out",
+        Pattern::Pull,
+        FrameLayout::Single,
+    );
     let adapter = TestAdapter::start(config, &route_table).await;
     for numbers in [0..50, 50..100, 100..150] {
         eventually("no worker", || !route.is_connected()).await;
@@ -279,11 +284,12 @@ async fn paused_route_keeps_messages_of_a_disconnected_peer() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", SENT);
     probe.pause(true);
-    let mut config = listener(SocketPattern::Pull);
-    config
-        .routes
-        .sources
-        .push(source_route("in", Pattern::Push, FrameLayout::Single));
+    let config = source_listener(
+        SocketPattern::Pull,
+        "in",
+        Pattern::Push,
+        FrameLayout::Single,
+    );
     let adapter = TestAdapter::start(config, &route_table).await;
     let context = Context::new();
     let push = PushSocket::new(&context).unwrap();

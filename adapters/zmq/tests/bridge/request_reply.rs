@@ -14,7 +14,7 @@ use weida_zmq::{
 
 use crate::raw::RawPeer;
 use crate::support::{
-    TestAdapter, TestConfig, envelope, eventually, listener, sink_route, source_route, with_timeout,
+    TestAdapter, TestConfig, envelope, eventually, sink_listener, source_listener, with_timeout,
 };
 
 fn reply_outcome(payload: &'static str) -> Outcome {
@@ -25,21 +25,21 @@ fn reply_outcome(payload: &'static str) -> Outcome {
 }
 
 fn router() -> TestConfig {
-    let mut config = listener(SocketPattern::Router);
-    config
-        .routes
-        .sources
-        .push(source_route("ask", Pattern::Request, FrameLayout::Single));
-    config
+    source_listener(
+        SocketPattern::Router,
+        "ask",
+        Pattern::Request,
+        FrameLayout::Single,
+    )
 }
 
 fn dealer() -> TestConfig {
-    let mut config = listener(SocketPattern::Dealer);
-    config
-        .routes
-        .sinks
-        .push(sink_route("serve", Pattern::Reply, FrameLayout::Single));
-    config
+    sink_listener(
+        SocketPattern::Dealer,
+        "serve",
+        Pattern::Reply,
+        FrameLayout::Single,
+    )
 }
 
 #[tokio::test]
@@ -126,7 +126,7 @@ async fn reused_routing_id_does_not_receive_earlier_replies() {
         .send(Message::multipart(["", "first"]))
         .await
         .unwrap();
-    eventually("asked", || probe.held() == 1).await;
+    eventually("the request is pending", || probe.held() == 1).await;
     // While the victim is connected, every attempt of the impostor is rejected.
     let impostor = dealer_with_id();
     impostor.connect(&adapter.endpoint).unwrap();
@@ -145,7 +145,7 @@ async fn reused_routing_id_does_not_receive_earlier_replies() {
         .send(Message::multipart(["", "second"]))
         .await
         .unwrap();
-    eventually("asked", || probe.held() == 1).await;
+    eventually("the request is pending", || probe.held() == 1).await;
     drop(victim);
     with_timeout(impostor.wait_for_peers(1)).await.unwrap();
     eventually("the request is cancelled", || {
@@ -174,7 +174,7 @@ async fn pipelining_req_and_oversized_envelope_are_disconnected() {
     probe.hold();
     let mut raw = RawPeer::connect(&adapter.endpoint, "REQ").await;
     raw.send(b"\x01\x00\x00\x01a").await;
-    eventually("asked", || probe.held() == 1).await;
+    eventually("the request is pending", || probe.held() == 1).await;
     raw.send(b"\x01\x00\x00\x01b").await;
     assert_eq!(
         raw.read_to_end().await,
@@ -291,7 +291,8 @@ async fn late_reply_is_dropped_and_counted() {
     let adapter = TestAdapter::start(config, &route_table).await;
     let mut rep = RepSocket::new(&Context::new()).unwrap();
     rep.connect(&adapter.endpoint).unwrap();
-    let deadline = Instant::now() + Duration::from_millis(200);
+    eventually("connected", || adapter.metrics.peers.get() == 1).await;
+    let deadline = Instant::now() + Duration::from_secs(1);
     let first = requester.request(envelope("", b"1"), deadline);
     let later = Instant::now() + Duration::from_secs(10);
     let second = requester.request(envelope("", b"2"), later);
@@ -311,7 +312,7 @@ async fn late_reply_is_dropped_and_counted() {
 async fn request_without_workers_times_out() {
     let route_table = MemoryRouteTable::new();
     let requester = route_table.add_egress("serve", 16);
-    let _world = TestAdapter::start(dealer(), &route_table).await;
+    let _adapter = TestAdapter::start(dealer(), &route_table).await;
     let deadline = Instant::now() + Duration::from_millis(200);
     let outcome = requester.request(envelope("", b"1"), deadline);
     assert_eq!(
@@ -330,7 +331,7 @@ async fn shutdown_waits_for_pending_replies() {
     let dealer = DealerSocket::new(&Context::new()).unwrap();
     dealer.connect(&endpoint).unwrap();
     dealer.send(Message::multipart(["", "q"])).await.unwrap();
-    eventually("asked", || probe.held() == 1).await;
+    eventually("the request is pending", || probe.held() == 1).await;
     let mut stopping = JoinSet::new();
     stopping.spawn(adapter.stop());
     eventually("the listener is closed", || {

@@ -7,7 +7,8 @@ use weida_zmq::bridge::{FrameLayout, SocketPattern, TopicEncoding};
 use weida_zmq::{Context, Message, PubSocket, SocketOptions, XPubEvent, XPubSocket};
 
 use crate::support::{
-    TestAdapter, broker, eventually, listener, prefixes, source_route, with_timeout,
+    TestAdapter, broker, eventually, listener, prefixes, source_listener, source_route,
+    with_timeout,
 };
 
 const PUBLISHED: Outcome = Outcome::Published {
@@ -69,12 +70,12 @@ async fn each_route_receives_the_topics_of_its_prefixes() {
 async fn unconvertible_messages_are_counted_by_cause() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", PUBLISHED);
-    let mut config = listener(SocketPattern::XSub);
-    config.routes.sources.push(source_route(
+    let config = source_listener(
+        SocketPattern::XSub,
         "in",
         Pattern::Publish,
         FrameLayout::TopicPayload,
-    ));
+    );
     let adapter = TestAdapter::start(config, &route_table).await;
     let publisher = PubSocket::new(&Context::new()).unwrap();
     publisher.connect(&adapter.endpoint).unwrap();
@@ -176,12 +177,13 @@ async fn on_demand_subscription_follows_the_destination() {
 async fn denied_topic_is_dropped_in_every_frame_layout() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", PUBLISHED);
-    let mut config = listener(SocketPattern::Sub);
+    let mut config = source_listener(
+        SocketPattern::Sub,
+        "in",
+        Pattern::Publish,
+        FrameLayout::Single,
+    );
     config.socket.acl[0].deny_publish = prefixes(&["secret."]);
-    config
-        .routes
-        .sources
-        .push(source_route("in", Pattern::Publish, FrameLayout::Single));
     let adapter = TestAdapter::start(config, &route_table).await;
     let publisher = PubSocket::new(&Context::new()).unwrap();
     publisher.connect(&adapter.endpoint).unwrap();
@@ -251,7 +253,7 @@ async fn state_names_the_endpoint_and_the_connection_error() {
         Pattern::Publish,
         FrameLayout::TopicPayload,
     ));
-    let _world = TestAdapter::start(config, &route_table).await;
+    let _adapter = TestAdapter::start(config, &route_table).await;
     eventually("the reason is reported", || {
         matches!(route_table.state_of("in"), Some(ConnectionState::Reconnecting(reason))
             if reason.contains(&endpoint) && reason.contains("connection refused"))

@@ -114,6 +114,30 @@ pub(crate) fn listener(pattern: SocketPattern) -> TestConfig {
     config
 }
 
+/// Returns a listener that is the source of the route `id`.
+pub(crate) fn source_listener(
+    pattern: SocketPattern,
+    id: &str,
+    route_pattern: Pattern,
+    frames: FrameLayout,
+) -> TestConfig {
+    let mut config = listener(pattern);
+    config.routes.sources = vec![source_route(id, route_pattern, frames)];
+    config
+}
+
+/// Returns a listener that is the destination of the route `id`.
+pub(crate) fn sink_listener(
+    pattern: SocketPattern,
+    id: &str,
+    route_pattern: Pattern,
+    frames: FrameLayout,
+) -> TestConfig {
+    let mut config = listener(pattern);
+    config.routes.sinks = vec![sink_route(id, route_pattern, frames)];
+    config
+}
+
 /// Returns a socket that connects to `endpoint`.
 pub(crate) fn broker(pattern: SocketPattern, endpoint: &str) -> TestConfig {
     TestConfig {

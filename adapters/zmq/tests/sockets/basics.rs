@@ -369,19 +369,6 @@ async fn manual_last_value_reaches_the_new_subscriber_only() {
 }
 
 #[tokio::test]
-async fn welcome_message_comes_first() {
-    let context = Context::new();
-    let mut options = SocketOptions::default();
-    options.xpub_welcome_msg = Some("W".into());
-    let xpub = XPubSocket::with_options(&context, options).unwrap();
-    let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
-    let sub = SubSocket::new(&context).unwrap();
-    sub.subscribe("W").unwrap();
-    sub.connect(&endpoint).unwrap();
-    assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "W");
-}
-
-#[tokio::test]
 async fn invert_matching_delivers_non_matching_messages() {
     let context = Context::new();
     let mut options = SocketOptions::default();

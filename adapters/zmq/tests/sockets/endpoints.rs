@@ -1,21 +1,13 @@
 //! Binding, connecting and reconnecting.
 
 use std::net::TcpListener;
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use weida_testkit::free_address;
-use weida_zmq::{
-    Context, EndpointState, Error, EventKind, PairSocket, PullSocket, PushSocket, SocketOptions,
-};
+use weida_zmq::{Context, EndpointState, Error, EventKind, PairSocket, PullSocket, PushSocket};
 
-use crate::support::{RawPeer, eventually, wait_for_event, with_timeout};
-
-fn options_with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
-    let mut options = SocketOptions::default();
-    options.reconnect_ivl = Some(Duration::from_millis(5));
-    change(&mut options);
-    options
-}
+use crate::support::{RawPeer, eventually, options_with, wait_for_event, with_timeout};
 
 async fn assert_delivers(push: &PushSocket, pull: &PullSocket) {
     push.send("x").await.unwrap();
@@ -59,7 +51,7 @@ async fn ipc_wildcard_creates_a_private_directory() {
         .parent()
         .unwrap()
         .to_owned();
-    assert!(dir.exists());
+    assert_eq!(dir.metadata().unwrap().mode() & 0o777, 0o700);
     drop(pull);
     eventually(|| !dir.exists()).await;
 }
@@ -274,7 +266,7 @@ async fn connect_times_out_and_retries() {
     let address = silent.local_addr().unwrap();
     // Fill the accept queue, so that the kernel drops further connection attempts.
     let mut queue = Vec::new();
-    let limit = Duration::from_millis(50);
+    let limit = Duration::from_millis(500);
     while let Ok(queued) =
         tokio::time::timeout(limit, tokio::net::TcpStream::connect(address)).await
     {

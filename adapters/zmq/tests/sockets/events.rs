@@ -1,21 +1,12 @@
 //! Monitor events, ROUTER notifications, peer metadata, connection messages and split sockets.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use weida_zmq::{
     Context, DealerSocket, Error, EventKind, Message, PairSocket, PullSocket, PushSocket,
     RouterEvent, RouterSocket, SocketOptions, SubSocket, XPubSocket,
 };
 
-use crate::support::{RawPeer, eventually, wait_for_event, with_timeout};
-
-fn options_with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
-    let mut options = SocketOptions::default();
-    options.reconnect_ivl = Some(Duration::from_millis(5));
-    change(&mut options);
-    options
-}
+use crate::support::{RawPeer, eventually, options_with, wait_for_event, with_timeout};
 
 #[tokio::test]
 async fn monitor_reports_the_connection_lifecycle() {

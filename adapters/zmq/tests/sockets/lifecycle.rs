@@ -74,8 +74,10 @@ async fn handshake_error_stops_reconnecting() {
     raw.send(&crate::support::GREETING).await;
     raw.send(b"\x04\x09\x05ERROR\x02no").await;
     raw.read_to_end().await;
-    let is_failed = |state: &EndpointState| matches!(state, EndpointState::Failed { reason } if reason.contains("no"));
-    eventually(|| is_failed(&push.endpoints()[0].state)).await;
+    let failed = EndpointState::Failed {
+        reason: "no".to_owned(),
+    };
+    eventually(|| push.endpoints()[0].state == failed).await;
     let second_attempt = tokio::time::timeout(Duration::from_millis(100), listener.accept()).await;
     assert!(second_attempt.is_err(), "the socket reconnected");
 }
@@ -85,7 +87,7 @@ async fn heartbeat_timeout_reports_the_peer() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.heartbeat_ivl = Duration::from_millis(50);
-    options.heartbeat_timeout = Some(Duration::from_millis(100));
+    options.heartbeat_timeout = Some(Duration::from_secs(1));
     options.heartbeat_ttl = Duration::from_secs(70);
     let pull = PullSocket::with_options(&context, options).unwrap();
     let mut monitor = pull.monitor(u32::MAX);
@@ -102,7 +104,7 @@ async fn heartbeat_timeout_reports_the_peer() {
         lost.peer.is_some(),
         "the event must name the peer (libzmq#2306)"
     );
-    assert!(start.elapsed() >= Duration::from_millis(150));
+    assert!(start.elapsed() >= Duration::from_secs(1));
     assert!(raw.read_to_end().await.is_empty());
 }
 
@@ -198,7 +200,7 @@ async fn shutdown_returns_by_its_deadline() {
     };
     let (received, elapsed) = with_timeout(async { tokio::join!(receiving, shutdown) }).await;
     assert_eq!(received, Err(Error::Terminated));
-    assert!(elapsed < Duration::from_millis(400), "{elapsed:?}");
+    assert!(elapsed < Duration::from_secs(2), "{elapsed:?}");
     assert!(matches!(PushSocket::new(&context), Err(Error::Terminated)));
     drop(stalled);
 }

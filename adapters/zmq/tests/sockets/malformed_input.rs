@@ -16,8 +16,10 @@ struct Fixture {
 }
 
 fn new_fixture(context: &Context) -> Fixture {
-    let mut options = SocketOptions::default();
-    options.handshake_ivl = Duration::from_millis(500);
+    fixture_with(context, SocketOptions::default())
+}
+
+fn fixture_with(context: &Context, mut options: SocketOptions) -> Fixture {
     options.max_message_bytes = 1 << 20;
     options.max_frames = 16;
     let pull = PullSocket::with_options(context, options).unwrap();
@@ -150,15 +152,17 @@ async fn non_zmtp_3_input_is_never_delivered() {
 #[tokio::test]
 async fn slow_greeting_hits_the_handshake_timeout() {
     let context = Context::new();
-    let mut fixture = new_fixture(&context);
-    let mut raw = RawPeer::connect_tcp(&fixture.endpoint).await;
+    let mut options = SocketOptions::default();
+    options.handshake_ivl = Duration::from_secs(2);
+    let mut fixture = fixture_with(&context, options);
     let start = tokio::time::Instant::now();
+    let mut raw = RawPeer::connect_tcp(&fixture.endpoint).await;
     for byte in &GREETING[..8] {
         raw.send(&[*byte]).await;
         tokio::time::sleep(Duration::from_millis(20)).await; // slow on purpose
     }
     raw.read_to_end().await;
-    assert!(start.elapsed() >= Duration::from_millis(490));
+    assert!(start.elapsed() >= Duration::from_secs(2));
     let failed = wait_for_event(&mut fixture.monitor, EventKind::HandshakeFailedNoDetail).await;
     assert_eq!(failed.detail, "timeout");
     assert_still_serves(&fixture).await;
@@ -314,7 +318,9 @@ async fn subscription_model_selects_set_or_counted_cancels() {
         let xpub = XPubSocket::with_options(&context, options).unwrap();
         let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
         let mut raw = RawPeer::connect(endpoint.as_str(), "SUB").await;
-        raw.send(b"\x04\x0b\x09SUBSCRIBEA\x04\x0b\x09SUBSCRIBEA\x04\x08\x06CANCELA\x04\x0b\x09SUBSCRIBEZ").await;
+        raw.send(b"\x04\x0b\x09SUBSCRIBEA\x04\x0b\x09SUBSCRIBEA")
+            .await;
+        raw.send(b"\x04\x08\x06CANCELA\x04\x0b\x09SUBSCRIBEZ").await;
         with_timeout(xpub.wait_for_subscribers(b"Z", 1))
             .await
             .unwrap();

@@ -69,6 +69,7 @@ async fn slow_pull_applies_backpressure_without_loss() {
         options.send_timeout = Some(Duration::from_millis(200));
         let push = PushSocket::with_options(&context, options).unwrap();
         push.connect(&endpoint).unwrap();
+        with_timeout(push.wait_for_peers(1)).await.unwrap();
         let mut sent = 0u32;
         while push
             .send(Message::multipart([

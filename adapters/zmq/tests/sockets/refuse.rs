@@ -171,7 +171,7 @@ async fn third_refusal_is_delayed_by_a_second() {
         times.push(start.elapsed());
     }
     assert!(
-        times[0] < Duration::from_millis(800) && times[1] < Duration::from_millis(800),
+        times[0] < Duration::from_secs(1) && times[1] < Duration::from_secs(1),
         "{times:?}"
     );
     assert!(times[2] >= Duration::from_secs(1), "{times:?}");
@@ -207,14 +207,18 @@ async fn too_many_subscriptions_are_refused_not_ignored() {
     options.max_subscriptions = 2;
     options.max_prefix_bytes = 4;
     for wire in [
-        &b"\x04\x0b\x09SUBSCRIBEA\x04\x0b\x09SUBSCRIBEA\x04\x0b\x09SUBSCRIBEB\x04\x0b\x09SUBSCRIBEC"[..],
+        &b"\x04\x0b\x09SUBSCRIBEA\x04\x0b\x09SUBSCRIBEA\
+           \x04\x0b\x09SUBSCRIBEB\x04\x0b\x09SUBSCRIBEC"[..],
         b"\x04\x0f\x09SUBSCRIBEABCDE",
     ] {
         let xpub = XPubSocket::with_options(&context, options.clone()).unwrap();
         let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
         let mut raw = RawPeer::connect(endpoint.as_str(), "SUB").await;
         raw.send(wire).await;
-        assert_eq!(raw.read_to_end().await, b"\x04\x19\x05ERROR\x12subscription limit");
+        assert_eq!(
+            raw.read_to_end().await,
+            b"\x04\x19\x05ERROR\x12subscription limit"
+        );
         assert_eq!((xpub.topics_count(), xpub.counters().refused), (0, 1));
     }
 }

@@ -15,7 +15,7 @@ use crate::support::{GREETING, RawPeer, eventually, ready_command, wait_for_even
 fn heartbeats() -> SocketOptions {
     let mut options = SocketOptions::default();
     options.heartbeat_ivl = Duration::from_millis(100);
-    options.heartbeat_timeout = Some(Duration::from_millis(100));
+    options.heartbeat_timeout = Some(Duration::from_millis(700));
     options
 }
 
@@ -62,7 +62,7 @@ async fn a_slow_large_message_survives_heartbeats() {
     raw.send(b"\x02\x00\x00\x00\x00\x00\x00\x13\x88").await;
     for _ in 0..25 {
         raw.send(&[7; 200]).await;
-        sleep(Duration::from_millis(20)).await; // simulates a slow link
+        sleep(Duration::from_millis(80)).await; // simulates a slow link
     }
     assert_eq!(with_timeout(pull.recv()).await.unwrap().size_bytes(), 5000);
 }
@@ -95,7 +95,7 @@ async fn sending_continues_after_a_peer_fails() {
 #[tokio::test]
 async fn every_socket_type_reports_disconnects() {
     let context = Context::new();
-    macro_rules! left {
+    macro_rules! assert_reports_disconnect {
         ($($socket:ident of $peer:literal,)*) => {$(
             let socket = $socket::new(&context).unwrap();
             let mut monitor = socket.monitor(EventKind::Disconnected as u32);
@@ -103,13 +103,20 @@ async fn every_socket_type_reports_disconnects() {
             let raw = RawPeer::connect(endpoint.as_str(), $peer).await;
             with_timeout(socket.wait_for_peers(1)).await.unwrap();
             drop(raw);
-            let left = wait_for_event(&mut monitor, EventKind::Disconnected).await;
-            assert!(left.peer.unwrap().remote_address.is_some(), "{}", $peer);
+            let disconnected = wait_for_event(&mut monitor, EventKind::Disconnected).await;
+            assert!(disconnected.peer.unwrap().remote_address.is_some(), "{}", $peer);
         )*};
     }
-    left! {
-        PushSocket of "PULL", PullSocket of "PUSH", PubSocket of "SUB", SubSocket of "PUB", XPubSocket of "XSUB",
-        ReqSocket of "REP", RepSocket of "REQ", DealerSocket of "ROUTER", RouterSocket of "DEALER",
+    assert_reports_disconnect! {
+        PushSocket of "PULL",
+        PullSocket of "PUSH",
+        PubSocket of "SUB",
+        SubSocket of "PUB",
+        XPubSocket of "XSUB",
+        ReqSocket of "REP",
+        RepSocket of "REQ",
+        DealerSocket of "ROUTER",
+        RouterSocket of "DEALER",
     }
 }
 
@@ -308,7 +315,7 @@ async fn receiver_misses_no_wakeup_under_load() {
 
 /// zmq.rs#41, #116, #131, #293: PAIR, `inproc`, high-water marks, timeouts, linger and disconnect
 /// work together.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn inproc_pair_honors_hwm_timeouts_and_linger() {
     use weida_zmq::PairSocket;
 

@@ -5,19 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use weida_zmq::{
     Context, DealerSocket, Error, Message, PairSocket, PushSocket, RepSocket, ReqSocket,
-    RouterSocket, SocketOptions,
+    RouterSocket,
 };
 
-use crate::support::{RawPeer, eventually, with_timeout};
+use crate::support::{RawPeer, eventually, options_with, with_timeout};
 
 const ANN: &[u8] = b"\x08Identity\0\0\0\x03ann";
-
-fn options_with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
-    let mut options = SocketOptions::default();
-    options.reconnect_ivl = Some(Duration::from_millis(5));
-    change(&mut options);
-    options
-}
 
 #[tokio::test]
 async fn req_sends_round_robin_and_drops_unsolicited_replies() {

@@ -6,13 +6,7 @@ use weida_zmq::{
     XPubSocket, XSubSocket,
 };
 
-use crate::support::{RawPeer, eventually, with_timeout};
-
-fn options_with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
-    let mut options = SocketOptions::default();
-    change(&mut options);
-    options
-}
+use crate::support::{RawPeer, eventually, options_with, with_timeout};
 
 #[tokio::test]
 async fn topics_count_counts_each_prefix_once() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
-use weida_zmq::{EventKind, MonitorEvent, MonitorStream};
+use weida_zmq::{EventKind, MonitorEvent, MonitorStream, SocketOptions};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -22,6 +22,14 @@ pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
         }
     })
     .await;
+}
+
+/// Returns the default options with a short reconnect interval, modified by `change`.
+pub(crate) fn options_with(change: impl FnOnce(&mut SocketOptions)) -> SocketOptions {
+    let mut options = SocketOptions::default();
+    options.reconnect_ivl = Some(Duration::from_millis(5));
+    change(&mut options);
+    options
 }
 
 /// Waits for an event of this kind.

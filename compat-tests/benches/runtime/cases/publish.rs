@@ -10,6 +10,7 @@ use weida_testkit::load::{RunLength, RunResult, Target};
 
 use super::pair::RuntimePair;
 use super::{MAX_BODY_BYTES, imp};
+use crate::harness::{BenchResult, BoxError};
 use crate::limit::{MAX_PUBLISHES_IN_FLIGHT, load};
 use crate::plan::Transport;
 
@@ -21,23 +22,21 @@ struct PublishTarget {
 }
 
 impl Target for PublishTarget {
-    type Error = String;
+    type Error = BoxError;
 
-    async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
+    async fn op(&mut self, payload: &Bytes, _: u64) -> BenchResult {
         while self.published * self.width - self.received.load(Ordering::Relaxed)
             >= MAX_PUBLISHES_IN_FLIGHT * self.width
         {
             tokio::task::yield_now().await;
         }
         self.published += 1;
-        self.publisher
-            .publish("bench.topic", payload.clone())
-            .map_err(|error| error.to_string())?;
+        self.publisher.publish("bench.topic", payload.clone())?;
         match self.publisher.dropped() {
             0 => Ok(()),
-            dropped => Err(format!(
-                "{dropped} copies dropped although every subscriber keeps up"
-            )),
+            dropped => {
+                Err(format!("{dropped} copies dropped although every subscriber keeps up").into())
+            }
         }
     }
 }

@@ -9,6 +9,7 @@ use weida_testkit::load::{RunLength, RunResult, Target};
 
 use super::quic::{QuicListener, STREAMS, endpoint};
 use super::{MAX_PUBLISHES_IN_FLIGHT, load};
+use crate::harness::{BenchResult, BoxError};
 
 struct PublishTarget {
     connections: Vec<quinn::Connection>,
@@ -17,9 +18,9 @@ struct PublishTarget {
 }
 
 impl Target for PublishTarget {
-    type Error = String;
+    type Error = BoxError;
 
-    async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
+    async fn op(&mut self, payload: &Bytes, _: u64) -> BenchResult {
         let width = self.connections.len() as u64;
         while self.published * width - self.received.load(Ordering::Relaxed)
             >= MAX_PUBLISHES_IN_FLIGHT * width
@@ -28,11 +29,9 @@ impl Target for PublishTarget {
         }
         self.published += 1;
         for connection in &self.connections {
-            let mut send = connection.open_uni().await.map_err(|e| e.to_string())?;
-            send.write_chunk(payload.clone())
-                .await
-                .map_err(|e| e.to_string())?;
-            send.finish().map_err(|e| e.to_string())?;
+            let mut send = connection.open_uni().await?;
+            send.write_chunk(payload.clone()).await?;
+            send.finish()?;
         }
         Ok(())
     }

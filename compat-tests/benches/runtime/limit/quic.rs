@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use weida_testkit::load::{RunLength, RunResult, Target};
 
 use super::{STREAM_CHUNK_BYTES, STREAM_WRITES, load, max_in_flight, median_micros};
+use crate::harness::{BenchResult, BoxError};
 use crate::plan::Transport;
 
 /// Largest UDP payload, as in `weida`.
@@ -123,18 +124,16 @@ pub(super) fn endpoint(server: Option<quinn::ServerConfig>) -> quinn::Endpoint {
 struct RequestTarget(quinn::Connection);
 
 impl Target for RequestTarget {
-    type Error = String;
+    type Error = BoxError;
 
-    async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
-        let (mut send, mut recv) = self.0.open_bi().await.map_err(|error| error.to_string())?;
-        send.write_all(payload)
-            .await
-            .map_err(|error| error.to_string())?;
-        send.finish().map_err(|error| error.to_string())?;
+    async fn op(&mut self, payload: &Bytes, _: u64) -> BenchResult {
+        let (mut send, mut recv) = self.0.open_bi().await?;
+        send.write_all(payload).await?;
+        send.finish()?;
         recv.read_to_end(1 << 20)
             .await
             .map(drop)
-            .map_err(|error| error.to_string())
+            .map_err(Into::into)
     }
 }
 
@@ -173,22 +172,16 @@ struct PushTarget {
 }
 
 impl Target for PushTarget {
-    type Error = String;
+    type Error = BoxError;
 
-    async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
+    async fn op(&mut self, payload: &Bytes, _: u64) -> BenchResult {
         while self.sent - self.received.load(Ordering::Relaxed) >= max_in_flight(Transport::Quic) {
             tokio::task::yield_now().await;
         }
         self.sent += 1;
-        let mut send = self
-            .connection
-            .open_uni()
-            .await
-            .map_err(|error| error.to_string())?;
-        send.write_all(payload)
-            .await
-            .map_err(|error| error.to_string())?;
-        send.finish().map_err(|error| error.to_string())
+        let mut send = self.connection.open_uni().await?;
+        send.write_all(payload).await?;
+        send.finish().map_err(Into::into)
     }
 }
 
@@ -220,13 +213,10 @@ pub(super) async fn push(length: RunLength, body_bytes: usize) -> RunResult {
 struct StreamTarget(quinn::SendStream);
 
 impl Target for StreamTarget {
-    type Error = String;
+    type Error = BoxError;
 
-    async fn op(&mut self, payload: &Bytes, _: u64) -> Result<(), String> {
-        self.0
-            .write_all(payload)
-            .await
-            .map_err(|error| error.to_string())
+    async fn op(&mut self, payload: &Bytes, _: u64) -> BenchResult {
+        self.0.write_all(payload).await.map_err(Into::into)
     }
 }
 

@@ -65,20 +65,6 @@ impl Machine {
             if self.release { "release" } else { "debug" },
         )
     }
-
-    /// Converts the description to JSON for a report file.
-    #[must_use]
-    pub fn to_json(&self) -> serde_json::Value {
-        serde_json::json!({
-            "cpus": self.cpus,
-            "cpu": self.cpu,
-            "memory_bytes": self.memory_bytes,
-            "kernel": self.kernel,
-            "load": self.load,
-            "commit": self.commit,
-            "release": self.release,
-        })
-    }
 }
 
 impl fmt::Display for Machine {

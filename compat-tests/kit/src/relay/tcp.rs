@@ -209,7 +209,10 @@ async fn relay(
             biased;
             () = cut.cancelled() => RelayExit::Cut,
             () = half_open.cancelled() => RelayExit::HalfOpen,
-            (up, down) = both => if up.and(down).is_ok() { RelayExit::Done } else { RelayExit::Cut },
+            (up, down) = both => match up.and(down) {
+                Ok(()) => RelayExit::Done,
+                Err(_) => RelayExit::Cut,
+            },
         }
     };
     match exit {

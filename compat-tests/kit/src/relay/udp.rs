@@ -268,7 +268,7 @@ async fn relay_client(
     let mut down = DelayQueue::new(&shared, number, Direction::Down);
     let mut buffer = vec![0; MAX_DATAGRAM];
     loop {
-        let frozen = faults.borrow_and_update().frozen;
+        let down_frozen = faults.borrow_and_update().frozen[Direction::Down.index()];
         let (up_due, down_due) = (up.due(), down.due());
         tokio::select! {
             biased;
@@ -292,7 +292,7 @@ async fn relay_client(
                 }
                 None => return,
             },
-            received = upstream_socket.recv_from(&mut buffer), if !frozen[Direction::Down.index()] => {
+            received = upstream_socket.recv_from(&mut buffer), if !down_frozen => {
                 // An error here is an ICMP port unreachable from the server, which is ignored.
                 if let Ok((length, _)) = received {
                     down.counters.received.fetch_add(1, Relaxed);

@@ -51,13 +51,13 @@ macro_rules! peer {
             }
 
             impl Client {
-                pub(super) async fn open(id: &str, how: &Connect) -> Self {
-                    let (host, transport) = address(how);
-                    let mut options = library::MqttOptions::new(id, host, how.listener.port);
+                pub(super) async fn open(id: &str, connect: &Connect) -> Self {
+                    let (host, transport) = address(connect);
+                    let mut options = library::MqttOptions::new(id, host, connect.listener.port);
                     options.set_transport(transport);
                     options.set_keep_alive(Duration::from_secs(30));
                     let configure: fn(&mut library::MqttOptions, &Connect) = $configure;
-                    configure(&mut options, how);
+                    configure(&mut options, connect);
                     let (requests, connection) = library::AsyncClient::new(options, 10);
                     let mut client = Self {
                         requests,
@@ -114,8 +114,8 @@ macro_rules! peer {
         impl ClientDriver for $peer {
             const WEBSOCKET: bool = true;
 
-            async fn connect(&mut self, id: &str, how: &Connect) {
-                let client = $client::Client::open(id, how).await;
+            async fn connect(&mut self, id: &str, connect: &Connect) {
+                let client = $client::Client::open(id, connect).await;
                 self.clients.insert(id.to_owned(), client);
             }
 
@@ -123,15 +123,15 @@ macro_rules! peer {
                 use $codec::SubscribeReasonCode::Success;
                 use $library::{Event, Incoming};
                 let client = self.client(id);
-                let asked = client.requests.subscribe(filter, $client::qos(qos)).await;
-                asked.unwrap();
+                let result = client.requests.subscribe(filter, $client::qos(qos)).await;
+                result.unwrap();
                 let code = client.wait_for(|event| match event {
                     Event::Incoming(Incoming::SubAck(ack)) => Some(ack.return_codes[0]),
                     _ => None,
                 });
                 match code.await {
                     Success(granted) => granted as u8,
-                    refused => panic!("{refused:?}"),
+                    rejected => panic!("{rejected:?}"),
                 }
             }
 
@@ -140,8 +140,8 @@ macro_rules! peer {
                 let client = self.client(id);
                 let (qos, retain) = ($client::qos(message.qos), message.retain);
                 let (topic, payload) = (message.topic.clone(), message.payload.clone());
-                let asked = client.requests.publish(topic, qos, retain, payload).await;
-                asked.unwrap();
+                let result = client.requests.publish(topic, qos, retain, payload).await;
+                result.unwrap();
                 let done = client.wait_for(|event| {
                     let done = match event {
                         Event::Outgoing(rumqttc::Outgoing::Publish(_)) => message.qos == 0,
@@ -158,11 +158,11 @@ macro_rules! peer {
                 let client = self.client(id);
                 if client.messages.is_empty() {
                     use $library::{Event, Incoming};
-                    let came = client.wait_for(|event| match event {
+                    let received = client.wait_for(|event| match event {
                         Event::Incoming(Incoming::Publish(_)) => Some(()),
                         _ => None,
                     });
-                    came.await;
+                    received.await;
                 }
                 client.messages.pop_front().unwrap()
             }
@@ -171,11 +171,11 @@ macro_rules! peer {
                 use $library::Event;
                 let mut client = self.clients.remove(id).unwrap();
                 client.requests.disconnect().await.unwrap();
-                let said = client.wait_for(|event| match event {
+                let sent = client.wait_for(|event| match event {
                     Event::Outgoing(rumqttc::Outgoing::Disconnect) => Some(()),
                     _ => None,
                 });
-                said.await;
+                sent.await;
             }
         }
     };
@@ -194,11 +194,11 @@ mod v5_codec {
     pub(super) use rumqttc::v5::mqttbytes::{QoS, qos};
 }
 
-peer!(V4, v4, v4_library, v4_codec, |options, how| {
-    options.set_clean_session(how.clean);
+peer!(V4, v4, v4_library, v4_codec, |options, connect| {
+    options.set_clean_session(connect.clean);
 });
 
-peer!(V5, v5, v5_library, v5_codec, |options, how| {
-    options.set_clean_start(how.clean);
-    options.set_session_expiry_interval(Some(how.expiry_secs));
+peer!(V5, v5, v5_library, v5_codec, |options, connect| {
+    options.set_clean_start(connect.clean);
+    options.set_session_expiry_interval(Some(connect.expiry_secs));
 });

@@ -15,8 +15,9 @@ use super::{Incoming, Outgoing, RouteEndFixture};
 fn listener(name: &str, permission: &str) -> (String, SocketAddr) {
     let address = free_address();
     let tables = format!(
-        "[[listen]]\nname = '{name}'\nprotocol = 'amqp10'\nbind = '{address}'\nauth = ['anonymous']\n\
-         [[grant]]\nwho = ['anonymous']\nlisten = '{name}'\n{permission} = ['jobs']"
+        "[[listener]]\nname = '{name}'\nprotocol = 'amqp10'\nbind = '{address}'\n\
+         auth = ['anonymous']\n\
+         [[acl]]\nprincipals = ['anonymous']\nlisten = '{name}'\n{permission} = ['jobs']"
     );
     (tables, address)
 }
@@ -34,7 +35,7 @@ pub(crate) async fn source(mut outgoing: Outgoing) -> RouteEndFixture {
     let (tables, address) = listener("source", "publish");
     RouteEndFixture::new(
         tables,
-        "{ listen = 'source', address = 'jobs' }",
+        "{ listener = 'source', address = 'jobs' }",
         async move {
             let mut connection = connect(address).await;
             let mut session = Session::begin(&mut connection).await.unwrap();
@@ -54,7 +55,7 @@ pub(crate) async fn destination(incoming: Incoming) -> RouteEndFixture {
     let (tables, address) = listener("destination", "subscribe");
     RouteEndFixture::new(
         tables,
-        "{ listen = 'destination', address = 'jobs' }",
+        "{ listener = 'destination', address = 'jobs' }",
         async move {
             let mut connection = connect(address).await;
             let mut session = Session::begin(&mut connection).await.unwrap();

@@ -17,8 +17,8 @@ pub(crate) async fn source(mut outgoing: Outgoing) -> RouteEndFixture {
     let url = format!("weida://{}@{address}/in", gateway.fingerprint().unwrap());
     let tables = format!(
         "[identity]\nkey_file = '{}'\n\
-         [[listen]]\nname = 'source'\nprotocol = 'weida'\nbind = '{address}'\n\
-         [[grant]]\nwho = ['peer:*']\nlisten = 'source'\npublish = ['/in']",
+         [[listener]]\nname = 'source'\nprotocol = 'weida'\nbind = '{address}'\n\
+         [[acl]]\nprincipals = ['peer:*']\nlisten = 'source'\npublish = ['/in']",
         key_file.path().display()
     );
     RouteEndFixture::new(tables, "{ weida = '/in', pattern = 'pull' }", async move {

@@ -8,9 +8,9 @@ use super::{Incoming, Outgoing, RouteEndFixture};
 fn listener(name: &str, pattern: &str, permission: &str) -> (String, String) {
     let endpoint = format!("tcp://{}", free_address());
     let tables = format!(
-        "[[listen]]\nname = '{name}'\nprotocol = 'zmq'\nbind = '{endpoint}'\n\
+        "[[listener]]\nname = '{name}'\nprotocol = 'zmq'\nbind = '{endpoint}'\n\
          pattern = '{pattern}'\nauth = ['anonymous']\n\
-         [[grant]]\nwho = ['anonymous']\nlisten = '{name}'\n{permission} = ['']"
+         [[acl]]\nprincipals = ['anonymous']\nlisten = '{name}'\n{permission} = ['']"
     );
     (tables, endpoint)
 }

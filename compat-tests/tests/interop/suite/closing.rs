@@ -29,7 +29,7 @@ async fn drain_delivers_finished_pushes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_binding_outlives_its_handle_and_ends_with_its_runtime() {
+async fn binding_outlives_its_handle_and_ends_with_its_runtime() {
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
     let url = server.url("/jobs");

@@ -44,7 +44,7 @@ async fn overlapping_filters_yield_one_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_subscription_waits_for_its_publisher() {
+async fn subscription_waits_for_its_publisher() {
     let server = Server::start().await;
     let client = client_runtime();
     let subscriber = client.subscriber(client::Trust::by_address());

@@ -36,7 +36,7 @@ async fn pushes_arrive_with_their_metadata() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_small_pushes_arrive_once_each() {
+async fn thousand_small_pushes_arrive_once_each() {
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
     let client = client_runtime();

@@ -9,8 +9,8 @@ use tokio::time::{sleep, timeout};
 use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin, eventually, free_port};
 
 use super::NatsClient;
+use crate::harness::{Gateway, TIMEOUT, run_command};
 use crate::killed::mosquitto;
-use crate::world::{Gateway, TIMEOUT, run_command};
 
 /// How long a test waits for a copy that must not arrive.
 const QUIET: Duration = Duration::from_millis(500);
@@ -249,7 +249,8 @@ async fn reply_with_copied_headers_passes_a_two_way_bridge() {
                 caller.publish("app.job", "job".into()).await.unwrap();
                 if let Ok(Some(job)) = timeout(QUIET, jobs.next()).await {
                     let copied = job.headers.expect("the gateway marks the job");
-                    let published = worker.publish_with_headers("app.result", copied, "done".into());
+                    let published =
+                        worker.publish_with_headers("app.result", copied, "done".into());
                     published.await.unwrap();
                 }
                 sleep(Duration::from_millis(50)).await;
@@ -331,8 +332,8 @@ async fn ordered_at_most_once_blocks_keep_their_order_between_two_gateways() {
     let server = NatsServer::start(NatsVersion::Current).await;
     let keys = "delivery = 'at-most-once'\nordering = 'total'\n";
     let far = Gateway::run(&configuration(&[
-        "[[listen]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:0'\n".to_owned(),
-        "[[grant]]\nwho = ['peer:*']\npublish = ['/blocks']\n".to_owned(),
+        "[[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:0'\n".to_owned(),
+        "[[acl]]\nprincipals = ['peer:*']\npublish = ['/blocks']\n".to_owned(),
         broker("n", &server.url()),
         route(
             "r",

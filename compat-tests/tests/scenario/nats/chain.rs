@@ -9,9 +9,9 @@ use weida_core::TraceContext;
 use weida_testkit::{NatsServer, NatsVersion, eventually_some, free_port};
 
 use super::{NatsClient, pusher, runtime};
+use crate::harness::{Gateway, TIMEOUT, is_long, run_command};
 use crate::rabbit::Rabbit;
 use crate::sockets::LibzmqSocket;
-use crate::world::{Gateway, TIMEOUT, is_long, run_command};
 
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
@@ -21,7 +21,7 @@ async fn into_stream(server: &NatsServer) -> Gateway {
         r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -40,9 +40,9 @@ name = "up"
 from = {{ broker = "n", subject = "up.>" }}
 to = {{ weida = "/up", pattern = "publish" }}
 delivery = "at-most-once"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/chain"]
 subscribe = ["/up"]
 [admin]
@@ -74,7 +74,8 @@ pub(crate) async fn whole_chain_keeps_order_and_headers(rabbit: &Rabbit) {
     nats.stream("PLANT", &["plant.>"]).await;
     rabbit.client().await.exchange("chain", "#").await;
     let broker = format!(
-        "[gateway]\ndata_dir = \"data\"\n[[broker]]\nname = \"r\"\nprotocol = \"amqp091\"\nurl = \"{}\"\n",
+        "[gateway]\ndata_dir = \"data\"\n[[broker]]\nname = \"r\"\nprotocol = \"amqp091\"\n\
+         url = \"{}\"\n",
         rabbit.url()
     );
     let third = Gateway::run(&format!(
@@ -98,7 +99,7 @@ bind = "127.0.0.1:{}"
     .await;
     let second = Gateway::run(&format!(
         r##"{broker}
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -108,9 +109,9 @@ from = {{ weida = "/chain", pattern = "pull" }}
 to = {{ broker = "r", exchange = "chain" }}
 ack_on = "accepted"
 ordering = "per-key"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/chain"]
 [admin]
 bind = "127.0.0.1:{}"
@@ -135,7 +136,7 @@ data_dir = "data"
 name = "n"
 protocol = "nats"
 url = "{}"
-[[listen]]
+[[listener]]
 name = "out"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
@@ -147,9 +148,9 @@ from = {{ broker = "n", stream = "PLANT", consumer = "weida", provision = "ensur
 to = {{ socket = "out" }}
 delivery = "at-most-once"
 ordering = "total"
-[[grant]]
-who = ["anonymous"]
-listen = "out"
+[[acl]]
+principals = ["anonymous"]
+listener = "out"
 subscribe = [""]
 [admin]
 bind = "127.0.0.1:{}"
@@ -180,21 +181,21 @@ async fn from_mqtt(next: &Gateway) -> Gateway {
         r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
 [[route]]
 name = "chain"
-from = {{ listen = "mqtt", filter = "line/#" }}
+from = {{ listener = "mqtt", filter = "line/#" }}
 to = {{ weida = "{}/chain", pattern = "push", topic = "{{rest}}" }}
 ack_on = "accepted"
 attempt_timeout = "30s"
 ordering = "per-key"
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 publish = ["line/#"]
 [admin]
 bind = "127.0.0.1:{}"

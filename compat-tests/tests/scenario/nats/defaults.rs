@@ -10,7 +10,7 @@ use weida_testkit::{NatsServer, NatsVersion, Signal, eventually_some, free_port}
 use weida_zmq::{Context, PushSocket, SubSocket};
 
 use super::NatsClient;
-use crate::world::{Gateway, TIMEOUT, http_get, wait_for_exit};
+use crate::harness::{Gateway, TIMEOUT, http_get, wait_for_exit};
 
 /// A route's name, `from` and `to`.
 type Route<'a> = (&'a str, &'a str, &'a str);
@@ -44,16 +44,16 @@ impl Fixture {
         let (url, admin) = (self.server.url(), free_port());
         let mut config = format!(
             "broker = [{{ name = 'n', protocol = 'nats', url = '{url}' }}]
-             [[listen]]
+             [[listener]]
              name = 'pub'\nprotocol = 'zmq'\npattern = 'pub'
              bind = 'tcp://127.0.0.1:*'\nauth = ['anonymous']
-             [[listen]]
+             [[listener]]
              name = 'pull'\nprotocol = 'zmq'\npattern = 'pull'
              bind = 'tcp://127.0.0.1:*'\nauth = ['anonymous']
-             [[grant]]
-             who = ['anonymous']\nlisten = 'pub'\nsubscribe = ['']
-             [[grant]]
-             who = ['anonymous']\nlisten = 'pull'\npublish = ['']
+             [[acl]]
+             principals = ['anonymous']\nlisten = 'pub'\nsubscribe = ['']
+             [[acl]]
+             principals = ['anonymous']\nlisten = 'pull'\npublish = ['']
              [gateway]\ndata_dir = 'data'\n[store]\nmin_free_disk = '0B'\n\
              [admin]\nbind = \"127.0.0.1:{admin}\"\n"
         );

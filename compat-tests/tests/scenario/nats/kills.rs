@@ -15,7 +15,7 @@ use weida_testkit::{NatsServer, NatsVersion, eventually, free_port};
 
 use super::{NatsClient, runtime};
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, TIMEOUT, is_long, report};
+use crate::harness::{Gateway, TIMEOUT, is_long, report};
 
 /// How often the server and the gateway are each killed.
 const KILLS: u32 = 5;
@@ -30,7 +30,7 @@ data_dir = "data"
 key_file = "data/identity.key"
 [store]
 min_free_disk = "0B"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -48,9 +48,9 @@ name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
 to = {{ broker = "n", subject = "{{topic}}", expect_stream = "OUT", allow_nats_headers = ["Nats-Msg-Id"] }}
 ack_on = "accepted"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/down"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -168,7 +168,8 @@ async fn kills_lose_nothing_and_the_stream_has_no_duplicates() {
     report(
         "NATS: numbered messages each way, server and gateway killed five times each",
         &format!(
-            "{messages}: none missing, {duplicates} duplicates at the weida peer, none in the stream"
+            "{messages}: none missing, {duplicates} duplicates at the weida peer, none in the \
+             stream"
         ),
     );
 }

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use tokio::time::{Instant, sleep, timeout};
-use weida_testkit::{NatsServer, NatsVersion, Process, Ready, eventually, free_port};
+use tokio::time::{sleep, timeout};
+use weida_testkit::{
+    NatsServer, NatsVersion, Process, Ready, eventually, eventually_some, free_port,
+};
 
 use super::NatsClient;
+use crate::harness::{Gateway, TIMEOUT, run_command};
 use crate::killed::mosquitto;
-use crate::world::{Gateway, TIMEOUT, run_command};
 
 /// A message that returns has the gateway's `via` entry and is suppressed, so each side gets one
 /// copy.
@@ -86,9 +88,18 @@ bind = "127.0.0.1:{}"
     client.0.publish("x.a", "from nats".into()).await.unwrap();
     let copies = |payload: &str| {
         let line = format!("got x/a {payload}");
-        mqtt.stdout().iter().filter(|it| **it == line).count()
+        mqtt.stdout()
+            .iter()
+            .filter(|output| **output == line)
+            .count()
     };
-    assert!(eventually(|| copies("from nats") == 1, TIMEOUT).await);
+    assert!(
+        eventually(
+            || copies("from nats") == 1 && copies("from mqtt") == 1,
+            TIMEOUT
+        )
+        .await
+    );
     let mut received_payloads = Vec::new();
     while !received_payloads.contains(&"from mqtt".to_owned())
         || !received_payloads.contains(&"from nats".to_owned())
@@ -96,11 +107,8 @@ bind = "127.0.0.1:{}"
         let next = timeout(TIMEOUT, nats.next()).await.unwrap().unwrap();
         received_payloads.push(String::from_utf8(next.payload.to_vec()).unwrap());
     }
-    let until = Instant::now() + TIMEOUT;
-    while gateway.sum("loop_suppressed_total").await < 1.0 {
-        assert!(Instant::now() < until, "nothing was suppressed");
-        sleep(Duration::from_millis(20)).await;
-    }
+    let suppressed = || async { (gateway.sum("loop_suppressed_total").await >= 1.0).then_some(()) };
+    eventually_some(suppressed, TIMEOUT).await.unwrap();
     // Any looping copy would arrive before this last message.
     publish("last").await;
     loop {

@@ -9,7 +9,7 @@ use weida_testkit::{NatsServer, NatsVersion, Signal, free_port};
 use super::{NatsClient, pusher, runtime};
 use crate::broker_scenarios::{self, StoringBroker};
 use crate::counting_peer::Peer;
-use crate::world::{Gateway, TIMEOUT, is_long};
+use crate::harness::{Gateway, TIMEOUT, is_long};
 
 struct Streams(NatsServer, NatsClient);
 
@@ -132,13 +132,13 @@ async fn topic_names_are_preserved() {
     let any = "127.0.0.1:0".parse().unwrap();
     let binding = listener.bind_quic(any, identity).await.unwrap();
     let outbound = r#"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/there"]
 [[route]]
 name = "there"

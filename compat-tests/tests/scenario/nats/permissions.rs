@@ -4,7 +4,7 @@ use weida::{ClientTls, Identity, TransferMeta, Trust};
 use weida_testkit::{NatsServer, NatsVersion, bin, eventually_some, free_port};
 
 use super::runtime;
-use crate::world::{Gateway, TIMEOUT, run_command};
+use crate::harness::{Gateway, TIMEOUT, run_command};
 
 const USERS: &str = r#"authorization { users: [
     { user: gw, password: pw, permissions: { publish: { deny: ["secret.>"] }, subscribe: { deny: ["secret.>"] } } }
@@ -17,7 +17,7 @@ fn configuration(url: &str, password: &str) -> String {
 [gateway]
 data_dir = "data"
 allow_inline_secrets = true
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -43,9 +43,9 @@ from = {{ weida = "/ask", pattern = "reply" }}
 to = {{ broker = "n", subject = "{{topic}}", reply = "first" }}
 delivery = "at-most-once"
 timeout = "5s"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/ask"]
 subscribe = ["/open", "/secret"]
 [admin]

@@ -4,7 +4,7 @@ use serde_json::json;
 use weida_testkit::{NatsServer, NatsVersion, free_port};
 
 use super::NatsClient;
-use crate::world::Gateway;
+use crate::harness::Gateway;
 
 /// Starts a route from stream `IN` to `OUT`, with dead letters in `DEAD`.
 async fn gateway(server: &NatsServer, extra: &str) -> Gateway {

@@ -4,7 +4,7 @@ use weida::{ClientTls, Identity, TransferMeta, Trust};
 use weida_testkit::{NatsServer, NatsVersion, Process, Ready, bin, free_port};
 
 use super::runtime;
-use crate::world::{Gateway, TIMEOUT, python, run_command, script};
+use crate::harness::{Gateway, TIMEOUT, python, run_command, script};
 
 /// Starts a gateway from weida to the server.
 async fn outward(server: &NatsServer) -> Gateway {
@@ -12,7 +12,7 @@ async fn outward(server: &NatsServer) -> Gateway {
         r##"
 [gateway]
 data_dir = "data"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -43,9 +43,9 @@ from = {{ weida = "/price", pattern = "reply" }}
 to = {{ broker = "n", subject = "price.get", reply = "first" }}
 delivery = "at-most-once"
 timeout = "10s"
-[[grant]]
-who = ["peer:*"]
-listen = "weida"
+[[acl]]
+principals = ["peer:*"]
+listener = "weida"
 publish = ["/jobs", "/tele", "/cfg", "/price"]
 [admin]
 bind = "127.0.0.1:{}"

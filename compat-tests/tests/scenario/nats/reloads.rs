@@ -4,7 +4,7 @@ use weida::TransferMeta;
 use weida_testkit::{NatsServer, NatsVersion, free_port};
 
 use super::{NatsClient, pusher, runtime};
-use crate::world::{GENERATION, Gateway, reload};
+use crate::harness::{GENERATION, Gateway, reload};
 
 /// The connection settings, the route's limits and other routes change while messages flow into a
 /// stream. Each message arrives once.
@@ -21,7 +21,7 @@ async fn reloads_under_load_lose_and_duplicate_nothing() {
 data_dir = "data"
 [store]
 min_free_disk = "0B"
-[[listen]]
+[[listener]]
 name = "weida"
 protocol = "weida"
 bind = "127.0.0.1:0"
@@ -37,8 +37,8 @@ to = {{ broker = "n", subject = "jobs.{{topic}}", expect_stream = "JOBS", dedup 
 ack_on = "accepted"
 in_flight = {in_flight}
 {extra}
-[[grant]]
-who = ["peer:*"]
+[[acl]]
+principals = ["peer:*"]
 publish = ["/jobs"]
 [admin]
 bind = "127.0.0.1:{admin}"
@@ -52,7 +52,9 @@ bind = "127.0.0.1:{admin}"
     let runtime = runtime();
     let url = format!("{}/jobs", gateway.weida);
     let pusher = pusher(&runtime, &url).await.unwrap();
-    let extra = "[[route]]\nname = \"more\"\nfrom = { broker = \"n\", subject = \"more.>\" }\nto = { weida = \"/more\", pattern = \"publish\" }\ndelivery = \"at-most-once\"\noverflow = \"drop-newest\"";
+    let extra = "[[route]]\nname = \"more\"\nfrom = { broker = \"n\", subject = \"more.>\" }\n\
+                 to = { weida = \"/more\", pattern = \"publish\" }\ndelivery = \"at-most-once\"\n\
+                 overflow = \"drop-newest\"";
     let reloads = [
         configuration(200, 32, ""),
         configuration(200, 8, ""),

@@ -5,7 +5,7 @@ use tokio::time::timeout;
 use weida_testkit::{NatsServer, NatsVersion, free_port};
 
 use super::NatsClient;
-use crate::world::{Gateway, TIMEOUT};
+use crate::harness::{Gateway, TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_route_that_names_a_reserved_space_publishes_there() {

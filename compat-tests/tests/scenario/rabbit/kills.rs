@@ -11,8 +11,8 @@ use weida::{Runtime, RuntimeConfig};
 use weida_testkit::{Ready, eventually};
 
 use super::{Client, Harness, proton};
+use crate::harness::{TIMEOUT, is_long, report};
 use crate::killed::{push_accepted, pusher};
-use crate::world::{TIMEOUT, is_long, report};
 
 /// The number of unacknowledged messages of the pusher and of the script.
 const WINDOW: usize = 32;
@@ -118,7 +118,8 @@ async fn broker_and_gateway_kills_lose_nothing() {
     let pushed = count_duplicates(&client, "down", messages).await;
     let sent = count_duplicates(&client, "up", messages).await;
     let summary = format!(
-        "{messages} each: none missing; duplicates: {read} from a queue, {pushed} from weida, {sent} from the 1.0 client"
+        "{messages} each: none missing; duplicates: {read} from a queue, {pushed} from weida, \
+         {sent} from the 1.0 client"
     );
     assert!(read <= failures * PREFETCH + lost_acks, "{summary}");
     assert!(pushed.max(sent) <= failures * WINDOW, "{summary}");

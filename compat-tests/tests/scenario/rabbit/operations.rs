@@ -13,7 +13,7 @@ use super::{Client, Harness, broker_gateway};
 use crate::broker_scenarios::StoringBroker;
 use crate::counting_peer::Peer;
 use crate::durable_links::authenticated_push;
-use crate::world::{Gateway, TIMEOUT};
+use crate::harness::{Gateway, TIMEOUT};
 
 /// The port of a broker, and a client that is connected to it.
 pub(super) struct Queues<'a>(pub(super) u16, pub(super) &'a Client);

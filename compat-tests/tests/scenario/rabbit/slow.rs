@@ -8,7 +8,7 @@ use weida_testkit::eventually;
 
 use super::{Client, Harness, broker_gateway};
 use crate::counting_peer::Peer;
-use crate::world::{TIMEOUT, is_long, report};
+use crate::harness::{TIMEOUT, is_long, report};
 
 /// A route's default prefetch.
 const PREFETCH: usize = 128;
@@ -74,7 +74,8 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push", topic = "plant.7.cou
     client.put_numbers("fast", FAST_MESSAGES).await;
     assert!(eventually(|| fast.distinct() == FAST_MESSAGES, TIMEOUT).await);
     let summary = format!(
-        "at most {PREFETCH} unacknowledged; resident memory grew by {} KiB; {FAST_MESSAGES} of another route took {} ms",
+        "at most {PREFETCH} unacknowledged; resident memory grew by {} KiB; {FAST_MESSAGES} of \
+         another route took {} ms",
         grown >> 10,
         start.elapsed().as_millis()
     );

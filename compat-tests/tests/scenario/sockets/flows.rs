@@ -13,7 +13,7 @@ use weida::{
 use weida_testkit::free_port;
 
 use super::{CurveKeys, LibzmqSocket, base_config, endpoint_of, folder};
-use crate::world::{Gateway, TIMEOUT};
+use crate::harness::{Gateway, TIMEOUT};
 
 const MESSAGES: u64 = 10_000;
 /// The number of messages in flight. A fan-out has no backpressure, so the sender waits for the
@@ -100,15 +100,15 @@ async fn set_up(pattern: &str, kind: &str, route: &str, binds: bool, curve: bool
         };
         format!(
             r#"
-[[listen]]
+[[listener]]
 name = "socket"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
 pattern = "{pattern}"
 {auth}
-[[grant]]
-who = ["{principal}"]
-listen = "socket"
+[[acl]]
+principals = ["{principal}"]
+listener = "socket"
 publish = [""]
 subscribe = ["{prefix}"]
 "#
@@ -137,7 +137,8 @@ subscribe = ["{prefix}"]
         false => String::new(),
     };
     let table = format!(
-        "[[broker]]\nname = \"socket\"\nprotocol = \"zmq\"\nurl = \"{}\"\npattern = \"{pattern}\"\n{security}\n",
+        "[[broker]]\nname = \"socket\"\nprotocol = \"zmq\"\nurl = \"{}\"\n\
+         pattern = \"{pattern}\"\n{security}\n",
         socket.endpoint
     );
     let gateway = Gateway::run_in(folder, &format!("{head}{table}{route}")).await;
@@ -233,7 +234,7 @@ delivery = "at-most-once"
         peer.url("/quotes")
     );
     for_each_mode("pub", "SUB", &route, async |setup| {
-        setup.socket.step(&json!({ "patience": 200 })).await;
+        setup.socket.step(&json!({ "timeout_ms": 200 })).await;
         let one = json!({ "receive": 1 });
         let until = Instant::now() + TIMEOUT;
         while setup.socket.try_step(&one).await.is_err() {
@@ -244,7 +245,7 @@ delivery = "at-most-once"
             publisher.publish("t.0", "0").unwrap();
         }
         while setup.socket.try_step(&one).await.is_ok() {}
-        setup.socket.step(&json!({ "patience": 30_000 })).await;
+        setup.socket.step(&json!({ "timeout_ms": 30_000 })).await;
         for chunk in chunks() {
             for number in chunk.0..chunk.1 {
                 let copies = publisher.publish(&format!("t.{}", number % 7), number.to_string());

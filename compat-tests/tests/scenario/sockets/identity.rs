@@ -6,21 +6,21 @@ use weida::{ClientTls, Identity, Trust};
 
 use super::flows::Peer;
 use super::{LibzmqSocket, endpoint_of, gateway};
-use crate::world::TIMEOUT;
+use crate::harness::TIMEOUT;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn authenticated_peer_is_reported_to_zeromq() {
     let gateway = gateway(
         r#"
-[[listen]]
+[[listener]]
 name = "work"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
 pattern = "push"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "work"
+[[acl]]
+principals = ["anonymous"]
+listener = "work"
 subscribe = [""]
 [[route]]
 name = "work"
@@ -51,15 +51,15 @@ async fn routing_id_cannot_impersonate_a_peer() {
     let replier = peer.listener.replier("/ask").unwrap();
     let gateway = gateway(&format!(
         r#"
-[[listen]]
+[[listener]]
 name = "ask"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
 pattern = "router"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "ask"
+[[acl]]
+principals = ["anonymous"]
+listener = "ask"
 publish = [""]
 [[route]]
 name = "ask"
@@ -73,7 +73,8 @@ labels = true
     .await;
     let fake_fingerprint = Identity::generate().unwrap().fingerprint().unwrap();
     let endpoint = endpoint_of(&gateway, "ask").await;
-    let description = json!({ "type": "DEALER", "connect": [endpoint], "identity": fake_fingerprint.to_string() });
+    let identity = fake_fingerprint.to_string();
+    let description = json!({ "type": "DEALER", "connect": [endpoint], "identity": identity });
     let mut dealer = LibzmqSocket::open(&description).await;
     dealer.begin(&json!({ "ask": [0, 1] }));
     let request = tokio::time::timeout(TIMEOUT, replier.accept()).await;

@@ -6,18 +6,18 @@ use weida_testkit::{Process, Ready, free_port};
 use weida_zmq::{Context, EventKind, SubSocket};
 
 use super::{CurveKeys, LibzmqSocket, base_config, endpoint_of, folder, gateway, serve};
-use crate::world::{Gateway, TIMEOUT};
+use crate::harness::{Gateway, TIMEOUT};
 
 const QUOTES: &str = r#"
-[[listen]]
+[[listener]]
 name = "quotes"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
 pattern = "pub"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "quotes"
+[[acl]]
+principals = ["anonymous"]
+listener = "quotes"
 subscribe = ["eu."]
 [[route]]
 name = "quotes"
@@ -119,32 +119,36 @@ async fn keys_and_acl_rules_are_checked_in_the_handshake() {
     let listed = format!("# who may connect\n{}\n", keys.text("client"));
     std::fs::write(folder.join("allowed"), listed).unwrap();
     let tables = r#"
-[[listen]]
+[[listener]]
 name = "jobs"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
 pattern = "pull"
 curve = { secret_key_file = "server_secret", allowed_keys_file = "allowed" }
-[[listen]]
+[[listener]]
 name = "open"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
 pattern = "pull"
 auth = ["anonymous"]
-[[grant]]
-who = ["curve-key:*"]
-listen = "jobs"
+[[acl]]
+principals = ["curve-key:*"]
+listener = "jobs"
 publish = [""]
-[[grant]]
-who = ["anonymous"]
-listen = "open"
+[[acl]]
+principals = ["anonymous"]
+listener = "open"
 publish = ["only.some."]
 "#;
     let gateway = Gateway::run_in(folder, &(base_config(free_port()) + tables)).await;
     let mut unknown = unknown_keys.json.clone();
     unknown["server"] = keys.json["server"].clone();
     let endpoint = endpoint_of(&gateway, "jobs").await;
-    let description = |keys: &serde_json::Value| json!({ "type": "PUSH", "connect": [endpoint], "keys": keys, "side": "client" });
+    let description = |keys: &serde_json::Value| {
+        json!({
+            "type": "PUSH", "connect": [endpoint], "keys": keys, "side": "client",
+        })
+    };
     let _unknown = LibzmqSocket::open(&description(&unknown)).await;
     let refused = |listener: &str, cause: &str| {
         format!(
@@ -171,15 +175,15 @@ async fn duplicate_routing_id_gets_no_replies_of_the_first() {
     let (_peer, url) = serve(&folder(), "--echo", "weida://127.0.0.1:0/ask").await;
     let gateway = gateway(&format!(
         r#"
-[[listen]]
+[[listener]]
 name = "ask"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:0"
 pattern = "router"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "ask"
+[[acl]]
+principals = ["anonymous"]
+listener = "ask"
 publish = [""]
 [[route]]
 name = "ask"
@@ -194,7 +198,7 @@ delivery = "at-most-once"
     let mut victim = LibzmqSocket::open(&named).await;
     victim.step(&json!({ "ask": [0, 1], "prefix": "" })).await;
     let mut rogue = LibzmqSocket::open(&named).await;
-    rogue.step(&json!({ "patience": 1000 })).await;
+    rogue.step(&json!({ "timeout_ms": 1000 })).await;
     rogue.begin(&json!({ "raw": 1 }));
     let duplicates = r#"weida_gateway_zmq_duplicate_ids_total{listener="ask"}"#;
     gateway.metric_reaches(duplicates, 1.0).await;
@@ -230,19 +234,19 @@ delivery = "at-most-once"
     .await;
     let second = gateway(&format!(
         r##"
-[[listen]]
+[[listener]]
 name = "mqtt"
 protocol = "mqtt"
 bind = "127.0.0.1:0"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "mqtt"
+[[acl]]
+principals = ["anonymous"]
+listener = "mqtt"
 subscribe = ["#"]
 [[route]]
 name = "feed"
 from = {{ weida = "{}/feed", pattern = "subscribe" }}
-to = {{ listen = "mqtt" }}
+to = {{ listener = "mqtt" }}
 delivery = "at-most-once"
 "##,
         first.weida

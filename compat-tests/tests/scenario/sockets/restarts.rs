@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use weida_testkit::{Process, bin, free_port};
 
 use super::{LibzmqSocket, base_config, folder, serve};
-use crate::world::Gateway;
+use crate::harness::Gateway;
 
 /// The maximum reconnect delay plus 2 s. A killed weida peer may be detected only at its
 /// connection's idle timeout.
@@ -67,15 +67,15 @@ to = {{ weida = "{url}", pattern = "request" }}"#
         let head = base_config(free_port()).replace("bind = \"127.0.0.1:0\"", &bind);
         let configuration = format!(
             r#"{head}
-[[listen]]
+[[listener]]
 name = "s"
 protocol = "zmq"
 bind = "tcp://127.0.0.1:{zmq_port}"
 pattern = "{pattern}"
 auth = ["anonymous"]
-[[grant]]
-who = ["anonymous"]
-listen = "s"
+[[acl]]
+principals = ["anonymous"]
+listener = "s"
 publish = [""]
 subscribe = [""]
 [[route]]
@@ -218,7 +218,7 @@ async fn socket(pattern: &str, port: u16) -> LibzmqSocket {
         description["subscribe"] = json!([""]);
     }
     let mut socket = LibzmqSocket::open(&description).await;
-    socket.step(&json!({ "patience": 500 })).await;
+    socket.step(&json!({ "timeout_ms": 500 })).await;
     socket
 }
 

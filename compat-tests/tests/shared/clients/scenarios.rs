@@ -2,27 +2,28 @@
 
 use futures_util::FutureExt as _;
 
+use super::harness::TestGateway;
 use super::peer::{ClientDriver, Connect, ListenerAddress, Message, Version};
-use super::world::TestGateway;
 
 /// Runs all scenarios. A failure names its scenario and version, and does not stop the others.
 pub(crate) async fn run_all<P: ClientDriver>(peer: &mut P, versions: &[Version]) {
     let gateway = TestGateway::start().await;
     let mut failed = Vec::new();
     for &version in versions {
-        let stage = &mut Scenario {
+        let context = &mut Scenario {
             peer: &mut *peer,
             gateway: &gateway,
             version,
         };
-        macro_rules! rows {
-            ($($row:ident),* $(,)?) => {
-                $(if std::panic::AssertUnwindSafe(stage.$row()).catch_unwind().await.is_err() {
-                    failed.push(format!("{} in {version:?}", stringify!($row)));
+        macro_rules! run_scenarios {
+            ($($scenario:ident),* $(,)?) => {
+                $(let scenario = std::panic::AssertUnwindSafe(context.$scenario());
+                if scenario.catch_unwind().await.is_err() {
+                    failed.push(format!("{} in {version:?}", stringify!($scenario)));
                 })*
             };
         }
-        rows![
+        run_scenarios![
             qos_0,
             qos_1,
             qos_2,

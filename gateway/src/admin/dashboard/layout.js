@@ -81,8 +81,8 @@ export function layout(nodes, boxes, width, unit) {
   order.forEach((box, index) => put(box.key, (width - inner) / 2, middleTop + index * pitch, inner));
   for (const [column, x] of [[left, 0], [right, width - side]]) {
     const sorted = [...column].sort((a, b) => rank.get(a.key) - rank.get(b.key));
-    const centres = spreadOut(sorted.map(({ key }) => middleTop + rank.get(key) * pitch), pitch, height);
-    sorted.forEach(({ key }, index) => put(key, x, centres[index], side));
+    const centers = spreadOut(sorted.map(({ key }) => middleTop + rank.get(key) * pitch), pitch, height);
+    sorted.forEach(({ key }, index) => put(key, x, centers[index], side));
   }
 
   // Each line gets its own port on the side of a box.

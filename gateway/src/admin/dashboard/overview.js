@@ -2,7 +2,7 @@
 
 import { h, compact, bytes, count, rate, time, humanize } from "./dom.js";
 import { bar, legend, mirroredChart, chartPoints, sparkline } from "./chart.js";
-import { topologyDiagram, stateIcon } from "./picture.js";
+import { topologyDiagram, stateIcon } from "./topology.js";
 import { ratesByProtocol, store, droppedTotal, protocolName, routes, sum } from "./store.js";
 
 /** The selected time range and unit of the charts. */

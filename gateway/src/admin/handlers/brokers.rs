@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, State as Shared};
+use axum::extract::{Path, State};
 use axum::{Extension, Json};
 use serde::Serialize;
 use tokio::time::Instant;
@@ -62,21 +62,21 @@ fn broker_infos(state: &GatewayState) -> Vec<BrokerInfo> {
 }
 
 /// Lists the brokers.
-#[utoipa::path(get, path = "/api/v1/brokers", tag = "brokers", params(Paging),
-    responses((status = 200, body = Page<BrokerInfo>)))]
+#[utoipa::path(get, path = "/api/v1/brokers", tag = "brokers", operation_id = "list_brokers",
+    params(Paging), responses((status = 200, body = Page<BrokerInfo>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<BrokerInfo>> {
     Json(paging.page(broker_infos(&state), |broker| broker.name.clone()))
 }
 
 /// Returns the status of a broker.
-#[utoipa::path(get, path = "/api/v1/brokers/{name}", tag = "brokers",
+#[utoipa::path(get, path = "/api/v1/brokers/{name}", tag = "brokers", operation_id = "get_broker",
     params(("name" = String, Path, description = "broker name")),
-    responses((status = 200, body = BrokerInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
+    responses((status = 200, body = BrokerInfo), (status = 404)))]
 pub(in crate::admin) async fn get(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Path(name): Path<String>,
 ) -> Result<Json<BrokerInfo>, Problem> {
     let found = broker_infos(&state)
@@ -89,10 +89,10 @@ pub(in crate::admin) async fn get(
 
 /// Closes the broker connection and reconnects. Unacknowledged messages are resent.
 #[utoipa::path(post, path = "/api/v1/brokers/{name}:reconnect", tag = "brokers",
-    params(("name" = String, Path, description = "broker name")),
-    responses((status = 200, body = BrokerInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
+    operation_id = "reconnect_broker", params(("name" = String, Path, description = "broker name")),
+    responses((status = 200, body = BrokerInfo), (status = 404)))]
 pub(in crate::admin) async fn reconnect(
-    state: Shared<Arc<GatewayState>>,
+    state: State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(segment): Path<String>,
 ) -> Result<Json<BrokerInfo>, Problem> {

@@ -1,11 +1,11 @@
 //! Lists, replays and discards dead letters.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 
-use axum::extract::{Path, State as Shared};
+use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
+use data_encoding::HEXLOWER;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tracing::info;
@@ -68,18 +68,11 @@ impl DeadLetterView {
 
     fn new(route: &RouteHandle, dead_letter: StoredDeadLetter, with_payload: bool) -> Self {
         let route = route.id().as_str();
-        let hex = || {
-            let mut hex = String::with_capacity(dead_letter.payload.len() * 2);
-            for byte in &dead_letter.payload {
-                // Writing to a string cannot fail.
-                let _: std::fmt::Result = write!(hex, "{byte:02x}");
-            }
-            hex
-        };
+
         let (text, hex) = match std::str::from_utf8(&dead_letter.payload) {
             _ if !with_payload => (None, None),
             Ok(text) => (Some(text.to_owned()), None),
-            Err(_) => (None, Some(hex())),
+            Err(_) => (None, Some(HEXLOWER.encode(&dead_letter.payload))),
         };
         Self {
             id: format!("{route}.{}", dead_letter.number),
@@ -146,9 +139,7 @@ pub(crate) struct ReplayQuery {
 /// Resends recently delivered messages that are still within `store.replay_window`.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:replay", tag = "routes",
     params(("name" = String, Path, description = "route name"), ReplayQuery),
-    responses((status = 200, body = Done),
-        (status = 400, body = Problem, content_type = "application/problem+json"),
-        (status = 404, body = Problem, content_type = "application/problem+json")))]
+    responses((status = 200, body = Done), (status = 400), (status = 404)))]
 pub(in crate::admin) async fn replay_route(
     state: &GatewayState,
     caller: &Caller,
@@ -162,7 +153,10 @@ pub(in crate::admin) async fn replay_route(
         ));
     };
     let messages = route.replay_since(window).await;
-    info!(code = "ADM005", route = %route.id(), action = "replay", messages, by = %caller, "operator replayed delivered messages");
+    info!(
+        code = "ADM005", route = %route.id(), action = "replay", messages, by = %caller,
+        "operator replayed delivered messages"
+    );
     let details = json!({ "route": route.id().as_str(), "messages": messages });
     caller.audit(state, "route-replay", details);
     Ok(Json(Done { messages }))
@@ -186,13 +180,12 @@ fn parse_id(id: &str) -> Result<(&str, u64), Problem> {
 }
 
 /// Lists dead letters by route, oldest first.
-#[utoipa::path(get, path = "/api/v1/deadletters", tag = "deadletters", params(Paging, DeadLetterQuery),
-    responses((status = 200, body = Page<DeadLetterView>),
-        (status = 403, body = Problem, content_type = "application/problem+json"),
-        (status = 404, body = Problem, content_type = "application/problem+json"),
-        (status = 503, body = Problem, content_type = "application/problem+json")))]
+#[utoipa::path(get, path = "/api/v1/deadletters", tag = "deadletters",
+    operation_id = "list_dead_letters", params(Paging, DeadLetterQuery),
+    responses((status = 200, body = Page<DeadLetterView>), (status = 403), (status = 404),
+        (status = 503)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     ApiQuery(paging): ApiQuery<Paging>,
     ApiQuery(query): ApiQuery<DeadLetterQuery>,
@@ -239,13 +232,12 @@ pub(in crate::admin) async fn list(
 
 /// Returns a dead letter.
 #[utoipa::path(get, path = "/api/v1/deadletters/{id}", tag = "deadletters",
+    operation_id = "get_dead_letter",
     params(("id" = String, Path, description = "dead letter ID"), DeadLetterQuery),
-    responses((status = 200, body = DeadLetterView),
-        (status = 403, body = Problem, content_type = "application/problem+json"),
-        (status = 404, body = Problem, content_type = "application/problem+json"),
-        (status = 503, body = Problem, content_type = "application/problem+json")))]
+    responses((status = 200, body = DeadLetterView), (status = 403), (status = 404),
+        (status = 503)))]
 pub(in crate::admin) async fn get(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
     ApiQuery(query): ApiQuery<DeadLetterQuery>,
@@ -261,11 +253,11 @@ pub(in crate::admin) async fn get(
 
 /// Permanently deletes a dead letter.
 #[utoipa::path(delete, path = "/api/v1/deadletters/{id}", tag = "deadletters",
+    operation_id = "discard_dead_letter",
     params(("id" = String, Path, description = "dead letter ID")),
-    responses((status = 200, body = Done),
-        (status = 404, body = Problem, content_type = "application/problem+json")))]
+    responses((status = 200, body = Done), (status = 404)))]
 pub(in crate::admin) async fn discard(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
 ) -> Result<Json<Done>, Problem> {
@@ -274,11 +266,11 @@ pub(in crate::admin) async fn discard(
 
 /// Resends a dead letter.
 #[utoipa::path(post, path = "/api/v1/deadletters/{id}:replay", tag = "deadletters",
+    operation_id = "replay_dead_letter",
     params(("id" = String, Path, description = "dead letter ID")),
-    responses((status = 200, body = Done),
-        (status = 404, body = Problem, content_type = "application/problem+json")))]
+    responses((status = 200, body = Done), (status = 404)))]
 pub(in crate::admin) async fn apply_action(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(segment): Path<String>,
 ) -> Result<Json<Done>, Problem> {
@@ -307,12 +299,11 @@ async fn apply_to_one(
 
 /// Resends all dead letters of a route. A route that stopped at an undeliverable message also
 /// retries it.
-#[utoipa::path(post, path = "/api/v1/deadletters:replay", tag = "deadletters", params(DeadLetterQuery),
-    responses((status = 200, body = Done),
-        (status = 400, body = Problem, content_type = "application/problem+json"),
-        (status = 404, body = Problem, content_type = "application/problem+json")))]
+#[utoipa::path(post, path = "/api/v1/deadletters:replay", tag = "deadletters",
+    operation_id = "replay_dead_letters", params(DeadLetterQuery),
+    responses((status = 200, body = Done), (status = 400), (status = 404)))]
 pub(in crate::admin) async fn replay_all(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     ApiQuery(query): ApiQuery<DeadLetterQuery>,
 ) -> Result<Json<Done>, Problem> {
@@ -320,12 +311,11 @@ pub(in crate::admin) async fn replay_all(
 }
 
 /// Permanently deletes all dead letters of a route.
-#[utoipa::path(post, path = "/api/v1/deadletters:discard", tag = "deadletters", params(DeadLetterQuery),
-    responses((status = 200, body = Done),
-        (status = 400, body = Problem, content_type = "application/problem+json"),
-        (status = 404, body = Problem, content_type = "application/problem+json")))]
+#[utoipa::path(post, path = "/api/v1/deadletters:discard", tag = "deadletters",
+    operation_id = "discard_dead_letters", params(DeadLetterQuery),
+    responses((status = 200, body = Done), (status = 400), (status = 404)))]
 pub(in crate::admin) async fn discard_all(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     ApiQuery(query): ApiQuery<DeadLetterQuery>,
 ) -> Result<Json<Done>, Problem> {
@@ -368,7 +358,10 @@ async fn apply(
         }
         other => return Err(Problem::unknown("dead letter action", other)),
     };
-    info!(code = "ADM005", route = %route.id(), action, messages, by = %caller, "operator replayed or discarded dead letters");
+    info!(
+        code = "ADM005", route = %route.id(), action, messages, by = %caller,
+        "operator replayed or discarded dead letters"
+    );
     let event = format!("deadletter-{action}");
     let details = json!({ "route": route.id().as_str(), "messages": messages });
     caller.audit(state, &event, details);

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::{ConnectInfo, State as Shared};
+use axum::extract::{ConnectInfo, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::sse::{Event as Sent, KeepAlive, Sse};
+use axum::response::sse::{Event as SseEvent, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{Stream, unfold};
 use serde::Serialize;
@@ -30,10 +30,10 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const MAX_STREAMS: usize = 16;
 
 /// Lists rejected client operations, newest first.
-#[utoipa::path(get, path = "/api/v1/refusals", tag = "watching", params(Paging),
-    responses((status = 200, body = Page<RejectionEntry>)))]
+#[utoipa::path(get, path = "/api/v1/refusals", tag = "watching", operation_id = "list_rejections",
+    params(Paging), responses((status = 200, body = Page<RejectionEntry>)))]
 pub(in crate::admin) async fn refusals(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<RejectionEntry>> {
     let before = paging.cursor().and_then(|id| id.parse().ok());
@@ -52,23 +52,19 @@ pub(in crate::admin) async fn refusals(
 /// Streams server-sent events: `state`, `rates` (once a second), `refusal`, `alarm` and `reload`.
 /// Reconnect with `Last-Event-ID` to receive missed events; the last 4096 are kept.
 #[utoipa::path(get, path = "/api/v1/events", tag = "watching",
-    params(("Last-Event-ID" = Option<String>, Header, description = "ID of the last event received")),
-    responses((status = 200, description = "an event stream that stays open for up to an hour", body = String, content_type = "text/event-stream"),
-        (status = 503, body = Problem, content_type = "application/problem+json")))]
+    params(
+        ("Last-Event-ID" = Option<String>, Header, description = "ID of the last event received")),
+    responses(
+        (status = 200, description = "an event stream that stays open for up to an hour",
+            body = String, content_type = "text/event-stream"), (status = 503)))]
 pub(in crate::admin) async fn events(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     ConnectInfo(client): ConnectInfo<ClientInfo>,
     headers: HeaderMap,
 ) -> Response {
     let newest_id = state.events().subscribe();
     if state.events().subscriber_count() > MAX_STREAMS {
-        return Problem::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "busy",
-            "temporarily unavailable",
-        )
-        .with_detail("too many event streams are open")
-        .into_response();
+        return Problem::busy("too many event streams are open").into_response();
     }
     // Only this handler sets the extension.
     let _: Result<(), Duration> = client.extension.set(STREAM_LIFETIME);
@@ -85,7 +81,7 @@ fn stream(
     state: Arc<GatewayState>,
     newest_id: watch::Receiver<u64>,
     last_id: u64,
-) -> impl Stream<Item = Result<Sent, Infallible>> {
+) -> impl Stream<Item = Result<SseEvent, Infallible>> {
     let initial = (state, newest_id, last_id, VecDeque::<Event>::new());
     unfold(
         initial,
@@ -99,7 +95,7 @@ fn stream(
             }
             let event = ready.pop_front()?;
             last_seen = event.id;
-            let sse = Sent::default()
+            let sse = SseEvent::default()
                 .id(event.id.to_string())
                 .event(event.kind)
                 .data(event.data.to_string());
@@ -118,10 +114,10 @@ pub(crate) struct AuditTail {
 }
 
 /// Returns the most recent audit log entries.
-#[utoipa::path(get, path = "/api/v1/audit", tag = "watching", params(Paging), responses(
-    (status = 200, body = AuditTail), (status = 503, body = Problem, content_type = "application/problem+json")))]
+#[utoipa::path(get, path = "/api/v1/audit", tag = "watching", params(Paging),
+    responses((status = 200, body = AuditTail), (status = 503)))]
 pub(in crate::admin) async fn audit(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
 ) -> Result<Json<AuditTail>, Problem> {
     let read = tokio::task::spawn_blocking(move || state.audit().tail(paging.limit()));

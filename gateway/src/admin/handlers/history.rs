@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::State as Shared;
+use axum::extract::State;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -37,7 +37,7 @@ pub(crate) struct RouteHistory {
 #[utoipa::path(get, path = "/api/v1/history", tag = "watching", params(HistoryQuery),
     responses((status = 200, body = History)))]
 pub(in crate::admin) async fn history(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     ApiQuery(query): ApiQuery<HistoryQuery>,
 ) -> Json<History> {
     let range = match query.past.as_deref() {

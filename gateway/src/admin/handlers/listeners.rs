@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::{Path, State as Shared};
+use axum::extract::{Path, State};
 use serde::Serialize;
 use utoipa::ToSchema;
 use weida_bridge::metrics::{self, MetricsScope, label};
@@ -84,10 +84,10 @@ const fn to_u64(value: f64) -> u64 {
 }
 
 /// Lists the listeners.
-#[utoipa::path(get, path = "/api/v1/listeners", tag = "listeners", params(Paging),
-    responses((status = 200, body = Page<ListenerView>)))]
+#[utoipa::path(get, path = "/api/v1/listeners", tag = "listeners", operation_id = "list_listeners",
+    params(Paging), responses((status = 200, body = Page<ListenerView>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<ListenerView>> {
     Json(paging.page(listener_views(&state), |listener| listener.name.clone()))
@@ -95,10 +95,10 @@ pub(in crate::admin) async fn list(
 
 /// Returns the status of a listener.
 #[utoipa::path(get, path = "/api/v1/listeners/{name}", tag = "listeners",
-    params(("name" = String, Path, description = "listener name")),
-    responses((status = 200, body = ListenerView), (status = 404, body = Problem, content_type = "application/problem+json")))]
+    operation_id = "get_listener", params(("name" = String, Path, description = "listener name")),
+    responses((status = 200, body = ListenerView), (status = 404)))]
 pub(in crate::admin) async fn get(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Path(name): Path<String>,
 ) -> Result<Json<ListenerView>, Problem> {
     let found = listener_views(&state)

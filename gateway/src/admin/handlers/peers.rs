@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::State as Shared;
+use axum::extract::State;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -52,10 +52,10 @@ impl PeerInfo {
 }
 
 /// Lists the connected weida peers.
-#[utoipa::path(get, path = "/api/v1/peers", tag = "peers", params(Paging),
-    responses((status = 200, body = Page<PeerInfo>)))]
+#[utoipa::path(get, path = "/api/v1/peers", tag = "peers", operation_id = "list_peers",
+    params(Paging), responses((status = 200, body = Page<PeerInfo>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<PeerInfo>> {
     let mut peers: BTreeMap<String, PeerInfo> = BTreeMap::new();

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::extract::{RawQuery, State as Shared};
+use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde::Serialize;
@@ -12,11 +12,13 @@ use utoipa::ToSchema;
 use crate::topology::state::GatewayState;
 
 /// Liveness probe. Returns 200 while the main loop is responsive, regardless of brokers and peers.
-#[utoipa::path(get, path = "/livez", tag = "probes", responses(
-    (status = 200, description = "the main loop is responsive", body = String, content_type = "text/plain"),
-    (status = 503, description = "the main loop has been unresponsive for 5 s", body = String, content_type = "text/plain"),
-))]
-pub(in crate::admin) async fn livez(Shared(state): Shared<Arc<GatewayState>>) -> Response {
+#[utoipa::path(get, path = "/livez", tag = "probes",
+    responses(
+        (status = 200, description = "the main loop is responsive", body = String,
+            content_type = "text/plain"),
+        (status = 503, description = "the main loop has been unresponsive for 5 s", body = String,
+            content_type = "text/plain")))]
+pub(in crate::admin) async fn livez(State(state): State<Arc<GatewayState>>) -> Response {
     if state.is_alive() {
         (StatusCode::OK, "ok\n").into_response()
     } else {
@@ -44,12 +46,10 @@ pub(crate) struct Readiness {
 /// reasons. Requires no token.
 #[utoipa::path(get, path = "/readyz", tag = "probes",
     params(("verbose" = Option<String>, Query, description = "include the result of every check")),
-    responses(
-        (status = 200, description = "ready", body = Readiness),
-        (status = 503, description = "not ready", body = Readiness),
-    ))]
+    responses((status = 200, description = "ready", body = Readiness),
+        (status = 503, description = "not ready", body = Readiness)))]
 pub(in crate::admin) async fn readyz(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     RawQuery(query): RawQuery,
 ) -> Response {
     let verbose = query.is_some_and(|query| {
@@ -77,10 +77,11 @@ pub(in crate::admin) async fn readyz(
 }
 
 /// Returns all metrics in the OpenMetrics text format.
-#[utoipa::path(get, path = "/metrics", tag = "probes", responses(
-    (status = 200, description = "all metrics", body = String, content_type = "application/openmetrics-text"),
-))]
-pub(in crate::admin) async fn metrics(Shared(state): Shared<Arc<GatewayState>>) -> Response {
+#[utoipa::path(get, path = "/metrics", tag = "probes",
+    responses(
+        (status = 200, description = "all metrics", body = String,
+            content_type = "application/openmetrics-text")))]
+pub(in crate::admin) async fn metrics(State(state): State<Arc<GatewayState>>) -> Response {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     match state.render_metrics() {
         Ok(text) => ([(header::CONTENT_TYPE, TYPE)], text).into_response(),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Bytes;
-use axum::extract::State as Shared;
+use axum::extract::State;
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
@@ -108,8 +108,9 @@ impl Status {
 }
 
 /// Returns the status of the gateway, its listeners, brokers and routes.
-#[utoipa::path(get, path = "/api/v1/status", tag = "process", responses((status = 200, body = Status)))]
-pub(in crate::admin) async fn status(Shared(state): Shared<Arc<GatewayState>>) -> Json<Status> {
+#[utoipa::path(get, path = "/api/v1/status", tag = "process",
+    responses((status = 200, body = Status)))]
+pub(in crate::admin) async fn status(State(state): State<Arc<GatewayState>>) -> Json<Status> {
     Json(Status::new(&state))
 }
 
@@ -125,8 +126,9 @@ pub(crate) struct ConfigView {
 }
 
 /// Returns the active configuration and the origin of each value.
-#[utoipa::path(get, path = "/api/v1/config", tag = "process", responses((status = 200, body = ConfigView)))]
-pub(in crate::admin) async fn config(Shared(state): Shared<Arc<GatewayState>>) -> Json<ConfigView> {
+#[utoipa::path(get, path = "/api/v1/config", tag = "process",
+    responses((status = 200, body = ConfigView)))]
+pub(in crate::admin) async fn config(State(state): State<Arc<GatewayState>>) -> Json<ConfigView> {
     let loaded = state.reloads().loaded();
     Json(ConfigView {
         generation: state.reloads().generation(),
@@ -151,13 +153,12 @@ pub(crate) struct CheckResult {
 }
 
 /// Validates the request body as if it replaced the configuration file, without applying it.
-#[utoipa::path(post, path = "/api/v1/config:check", tag = "process",
-    request_body(content = String, content_type = "application/toml", description = "the configuration, as TOML"),
-    responses((status = 200, body = CheckResult),
-        (status = 400, body = Problem, content_type = "application/problem+json"),
-        (status = 503, body = Problem, content_type = "application/problem+json")))]
+#[utoipa::path(post, path = "/api/v1/config:check", tag = "process", operation_id = "check_config",
+    request_body(content = String, content_type = "application/toml",
+        description = "the configuration, as TOML"),
+    responses((status = 200, body = CheckResult), (status = 400), (status = 503)))]
 pub(in crate::admin) async fn check(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     document: Bytes,
 ) -> Result<Json<CheckResult>, Problem> {
     let text = String::from_utf8(document.to_vec());
@@ -165,7 +166,7 @@ pub(in crate::admin) async fn check(
     let loaded = state.reloads().loaded();
     let input = loaded.input.clone();
     let Ok(permit) = CHECK_PERMITS.try_acquire() else {
-        return Err(busy(
+        return Err(Problem::busy(
             "too many configuration checks are in progress; try again later",
         ));
     };
@@ -175,18 +176,11 @@ pub(in crate::admin) async fn check(
         load_text(&input, text)
     });
     let Ok(checked) = tokio::time::timeout(RELOAD_TIMEOUT, checked).await else {
-        return Err(busy(
+        return Err(Problem::busy(
             "timed out reading a file or directory that the configuration refers to",
         ));
     };
-    let checked = checked.map_err(|error| {
-        Problem::new(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "internal",
-            "internal error",
-        )
-        .with_detail(error.to_string())
-    })?;
+    let checked = checked.map_err(|error| Problem::internal(&error))?;
     Ok(Json(match checked {
         Ok((config, report)) => {
             // Ignore secrets: reporting whether one differs would confirm a guess.
@@ -209,26 +203,17 @@ pub(in crate::admin) async fn check(
     }))
 }
 
-fn busy(detail: impl Into<String>) -> Problem {
-    Problem::new(
-        StatusCode::SERVICE_UNAVAILABLE,
-        "busy",
-        "temporarily unavailable",
-    )
-    .with_detail(detail.into())
-}
-
 fn command_rejected(error: CommandError) -> Problem {
-    busy(error.to_string())
+    Problem::busy(error.to_string())
 }
 
 /// Reloads the configuration, like SIGHUP, and waits for the result.
-#[utoipa::path(post, path = "/api/v1/reload", tag = "process", responses(
-    (status = 200, body = ReloadResult),
-    (status = 409, description = "the configuration was rejected; nothing changed", body = Problem, content_type = "application/problem+json"),
-    (status = 503, body = Problem, content_type = "application/problem+json")))]
+#[utoipa::path(post, path = "/api/v1/reload", tag = "process",
+    responses((status = 200, body = ReloadResult),
+        (status = 409, description = "the configuration was rejected; nothing changed"),
+        (status = 503)))]
 pub(in crate::admin) async fn reload(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
 ) -> Result<Json<ReloadResult>, Problem> {
     let (reply_tx, reply_rx) = oneshot::channel();
@@ -245,12 +230,9 @@ pub(in crate::admin) async fn reload(
             Err(Problem::new(StatusCode::CONFLICT, "rejected", title).with_errors(findings))
         }
         Some(outcome) => Ok(Json(outcome)),
-        None => Err(Problem::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "busy",
-            "temporarily unavailable",
-        )
-        .with_detail("the reload is still in progress; see the log for the result")),
+        None => Err(Problem::busy(
+            "the reload is still in progress; see the log for the result",
+        )),
     }
 }
 
@@ -269,12 +251,11 @@ pub(crate) struct Accepted {
 }
 
 /// Drains in-flight messages and shuts the gateway down.
-#[utoipa::path(post, path = "/api/v1/drain", tag = "process", request_body(content = Option<DrainRequest>), responses(
-    (status = 202, body = Accepted),
-    (status = 400, body = Problem, content_type = "application/problem+json"),
-    (status = 503, body = Problem, content_type = "application/problem+json")))]
+#[utoipa::path(post, path = "/api/v1/drain", tag = "process",
+    request_body(content = Option<DrainRequest>),
+    responses((status = 202, body = Accepted), (status = 400), (status = 503)))]
 pub(in crate::admin) async fn drain(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     body: Bytes,
 ) -> Result<(StatusCode, Json<Accepted>), Problem> {
@@ -323,11 +304,10 @@ pub(crate) struct LogLevelSet {
 }
 
 /// Changes the log filter temporarily.
-#[utoipa::path(put, path = "/api/v1/loglevel", tag = "process", request_body = LogLevel, responses(
-    (status = 200, body = LogLevelSet),
-    (status = 400, body = Problem, content_type = "application/problem+json")))]
+#[utoipa::path(put, path = "/api/v1/loglevel", tag = "process", operation_id = "set_log_level",
+    request_body = LogLevel, responses((status = 200, body = LogLevelSet), (status = 400)))]
 pub(in crate::admin) async fn log_level(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     body: Result<Json<LogLevel>, axum::extract::rejection::JsonRejection>,
 ) -> Result<Json<LogLevelSet>, Problem> {
@@ -362,9 +342,10 @@ pub(crate) struct IdentityView {
 }
 
 /// Returns the gateway's weida identity.
-#[utoipa::path(get, path = "/api/v1/identity", tag = "process", responses((status = 200, body = IdentityView)))]
+#[utoipa::path(get, path = "/api/v1/identity", tag = "process",
+    responses((status = 200, body = IdentityView)))]
 pub(in crate::admin) async fn identity(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
 ) -> Json<IdentityView> {
     let (fingerprint, expiry) = (state.fingerprint(), state.identity_expiry());
     // `identity rotate` writes the next key while the process runs.

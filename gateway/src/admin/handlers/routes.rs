@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use axum::extract::{Path, State as Shared};
+use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
@@ -229,10 +229,10 @@ fn copies_dropped(route: &RouteHandle) -> Vec<TopicDrops> {
 }
 
 /// Lists the routes with their definitions and counters, including disabled routes.
-#[utoipa::path(get, path = "/api/v1/routes", tag = "routes", params(Paging),
-    responses((status = 200, body = Page<RouteView>)))]
+#[utoipa::path(get, path = "/api/v1/routes", tag = "routes", operation_id = "list_routes",
+    params(Paging), responses((status = 200, body = Page<RouteView>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
 ) -> Json<Page<RouteView>> {
     let all = RouteView::all(&state, Instant::now());
@@ -240,11 +240,11 @@ pub(in crate::admin) async fn list(
 }
 
 /// Returns the definition, status and counters of a route.
-#[utoipa::path(get, path = "/api/v1/routes/{name}", tag = "routes",
+#[utoipa::path(get, path = "/api/v1/routes/{name}", tag = "routes", operation_id = "get_route",
     params(("name" = String, Path, description = "route name")),
-    responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
+    responses((status = 200, body = RouteView), (status = 404)))]
 pub(in crate::admin) async fn get(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Path(name): Path<String>,
 ) -> Result<Json<RouteView>, Problem> {
     if let Some(disabled) = find_disabled(&state, &name) {
@@ -279,7 +279,7 @@ pub(crate) fn find(state: &GatewayState, name: &str) -> Result<Arc<RouteHandle>,
 
 /// Dispatches `POST /api/v1/routes/{name}:{action}`. Name and action share one path segment.
 pub(in crate::admin) async fn apply_action(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(segment): Path<String>,
     ApiQuery(replay_query): ApiQuery<ReplayQuery>,
@@ -312,8 +312,8 @@ pub(in crate::admin) async fn apply_action(
 /// Stops reading from the route's source. Buffered messages are still delivered. The pause survives
 /// a reload, but not a restart.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:pause", tag = "routes",
-    params(("name" = String, Path, description = "route name")),
-    responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
+    operation_id = "pause_route", params(("name" = String, Path, description = "route name")),
+    responses((status = 200, body = RouteView), (status = 404)))]
 pub(in crate::admin) fn pause(
     state: &GatewayState,
     caller: &Caller,
@@ -324,8 +324,8 @@ pub(in crate::admin) fn pause(
 
 /// Resumes a paused route.
 #[utoipa::path(post, path = "/api/v1/routes/{name}:resume", tag = "routes",
-    params(("name" = String, Path, description = "route name")),
-    responses((status = 200, body = RouteView), (status = 404, body = Problem, content_type = "application/problem+json")))]
+    operation_id = "resume_route", params(("name" = String, Path, description = "route name")),
+    responses((status = 200, body = RouteView), (status = 404)))]
 pub(in crate::admin) fn resume(
     state: &GatewayState,
     caller: &Caller,
@@ -347,7 +347,10 @@ fn set_paused(
         "route-resume"
     };
     if changed {
-        info!(code = "ADM003", route = %route.id(), paused, by = %caller, "operator paused or resumed a route");
+        info!(
+            code = "ADM003", route = %route.id(), paused, by = %caller,
+            "operator paused or resumed a route"
+        );
     }
     caller.audit(
         state,
@@ -358,11 +361,10 @@ fn set_paused(
 }
 
 /// Shows how the route would handle a message, without sending it.
-#[utoipa::path(post, path = "/api/v1/routes/{name}:test", tag = "routes", request_body = TestMessage,
+#[utoipa::path(post, path = "/api/v1/routes/{name}:test", tag = "routes",
+    operation_id = "test_route", request_body = TestMessage,
     params(("name" = String, Path, description = "route name")),
-    responses((status = 200, body = TestResult),
-        (status = 400, body = Problem, content_type = "application/problem+json"),
-        (status = 404, body = Problem, content_type = "application/problem+json")))]
+    responses((status = 200, body = TestResult), (status = 400), (status = 404)))]
 pub(in crate::admin) fn test(
     route: &RouteHandle,
     message: TestMessage,

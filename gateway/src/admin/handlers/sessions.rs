@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, RawQuery, State as Shared};
+use axum::extract::{Path, RawQuery, State};
 use axum::{Extension, Json};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -27,10 +27,10 @@ pub(crate) struct SessionQuery {
 }
 
 /// Lists client sessions, including those of disconnected clients.
-#[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", params(Paging, SessionQuery),
-    responses((status = 200, body = Page<SessionInfo>)))]
+#[utoipa::path(get, path = "/api/v1/sessions", tag = "sessions", operation_id = "list_sessions",
+    params(Paging, SessionQuery), responses((status = 200, body = Page<SessionInfo>)))]
 pub(in crate::admin) async fn list(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     ApiQuery(paging): ApiQuery<Paging>,
     ApiQuery(query): ApiQuery<SessionQuery>,
 ) -> Json<Page<SessionInfo>> {
@@ -47,11 +47,11 @@ pub(in crate::admin) async fn list(
 }
 
 /// Returns a session.
-#[utoipa::path(get, path = "/api/v1/sessions/{id}", tag = "sessions",
+#[utoipa::path(get, path = "/api/v1/sessions/{id}", tag = "sessions", operation_id = "get_session",
     params(("id" = u64, Path, description = "the session's `number`")),
-    responses((status = 200, body = SessionInfo), (status = 404, body = Problem, content_type = "application/problem+json")))]
+    responses((status = 200, body = SessionInfo), (status = 404)))]
 pub(in crate::admin) async fn get(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Path(id): Path<String>,
 ) -> Result<Json<SessionInfo>, Problem> {
     find(&state, &id).map(Json)
@@ -74,13 +74,14 @@ pub(crate) struct EndedSessions {
 }
 
 /// Disconnects a client. With `?purge`, also deletes its session and the messages queued for it.
-/// Messages that it shares with other clients go to those.
+/// Messages from a shared subscription or address go to the remaining clients.
 #[utoipa::path(delete, path = "/api/v1/sessions/{id}", tag = "sessions",
+    operation_id = "end_session",
     params(("id" = u64, Path, description = "the session's `number`"),
         ("purge" = Option<String>, Query, description = "also delete the session")),
-    responses((status = 200, body = EndedSessions), (status = 404, body = Problem, content_type = "application/problem+json")))]
+    responses((status = 200, body = EndedSessions), (status = 404)))]
 pub(in crate::admin) async fn end(
-    Shared(state): Shared<Arc<GatewayState>>,
+    State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
@@ -102,7 +103,10 @@ pub(in crate::admin) async fn end(
         by = %caller,
         "operator ended a session"
     );
-    let details = json!({ "session": number, "principal": principal, "unproved_id": unproved_id, "purge": purge, "ended": ended });
+    let details = json!({
+        "session": number, "principal": principal, "unproved_id": unproved_id,
+        "purge": purge, "ended": ended,
+    });
     caller.audit(&state, "session-end", details);
     Ok(Json(EndedSessions { ended }))
 }

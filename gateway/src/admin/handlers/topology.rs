@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
-use axum::extract::State as Shared;
+use axum::extract::State;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -61,8 +61,9 @@ pub(crate) struct Topology {
 }
 
 /// Returns the graph of sources, destinations and routes.
-#[utoipa::path(get, path = "/api/v1/topology", tag = "process", responses((status = 200, body = Topology)))]
-pub(in crate::admin) async fn topology(Shared(state): Shared<Arc<GatewayState>>) -> Json<Topology> {
+#[utoipa::path(get, path = "/api/v1/topology", tag = "process",
+    responses((status = 200, body = Topology)))]
+pub(in crate::admin) async fn topology(State(state): State<Arc<GatewayState>>) -> Json<Topology> {
     let now = Instant::now();
     let mut nodes: BTreeMap<String, Node> = BTreeMap::new();
     let mut node = |kind: &str, label: &str, protocol: &str, state: Option<&str>| {

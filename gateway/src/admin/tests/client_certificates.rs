@@ -52,7 +52,8 @@ fn tls_request_with_headers(
     let length = body.len();
     write!(
         stream,
-        "{line} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n{headers}\r\n{body}"
+        "{line} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-type: application/json\r\n\
+         content-length: {length}\r\n{headers}\r\n{body}"
     )?;
     let mut response = Vec::new();
     // The response is complete even if the server closes without `close_notify`.
@@ -129,7 +130,8 @@ fn client_certificate_replaces_the_token() {
     let mut plaintext = TcpStream::connect(address).unwrap();
     plaintext.write_all(b"GET /livez HTTP/1.1\r\n\r\n").unwrap();
     let mut response = Vec::new();
-    let _: std::io::Result<usize> = plaintext.read_to_end(&mut response); // The connection may be reset.
+    // The connection may be reset.
+    let _: std::io::Result<usize> = plaintext.read_to_end(&mut response);
     assert!(!response.starts_with(b"HTTP"));
     // Reloaded certificates apply from the next connection.
     let new_ca = TestCa::new().unwrap();

@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use serde_json::Value;
-use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use weida_bridge::engine::{DeadLetter, RouteStore};
 use weida_bridge::{DropCause, Envelope, MemoryStore, Topic, WEIDA};
 
+use super::operators::three_roles;
 use super::*;
 
 /// Returns a gateway state whose only route has these dead letters.
@@ -45,12 +45,7 @@ fn json(response: (u16, String)) -> (u16, Value) {
 /// The list is paginated, and reading payloads or discarding requires the role `operate`.
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_are_listed_shown_and_discarded() {
-    let role = |role: &str| {
-        let digest = Sha256::digest(role);
-        let hex: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("{role}:{hex}")
-    };
-    let tokens = ["view", "operate"].map(role).join("\n");
+    let tokens = three_roles();
     let state = with_dead_letters([b"text", b"\xff\x00", b"more"]).await;
     let server = AdminServer::start(&admin(Some(&tokens), false), state).unwrap();
     let view = "authorization: Bearer view\r\n";

@@ -1,5 +1,7 @@
 //! Validates live responses against the OpenAPI description.
 
+use std::collections::HashSet;
+use std::error::Error;
 use std::path::Path;
 
 use serde_json::Value;
@@ -16,7 +18,12 @@ use crate::topology::PeerConnection;
 use crate::topology::state::{Command, ReloadResult};
 
 /// Validates `value` against `schema`. The error names the path of the first mismatch.
-fn validate(document: &Value, schema: &Value, value: &Value, path: &str) -> Result<(), String> {
+fn validate(
+    document: &Value,
+    schema: &Value,
+    value: &Value,
+    path: &str,
+) -> Result<(), Box<dyn Error>> {
     if let Some(name) = schema["$ref"].as_str() {
         let found = document.pointer(name.trim_start_matches('#'));
         let found = found.ok_or_else(|| format!("{path}: unresolved reference {name}"))?;
@@ -37,7 +44,7 @@ fn validate(document: &Value, schema: &Value, value: &Value, path: &str) -> Resu
     if let Some(allowed) = schema["enum"].as_array()
         && !allowed.contains(value)
     {
-        return Err(format!("{path}: {value} is not one of {allowed:?}"));
+        return Err(format!("{path}: {value} is not one of {allowed:?}").into());
     }
     let has_type = |name: &str| match name {
         "null" => value.is_null(),
@@ -55,13 +62,13 @@ fn validate(document: &Value, schema: &Value, value: &Value, path: &str) -> Resu
         _ => Vec::new(),
     };
     if !kinds.is_empty() && !kinds.iter().any(|name| has_type(name)) {
-        return Err(format!("{path}: {value} is not of type {kinds:?}"));
+        return Err(format!("{path}: {value} is not of type {kinds:?}").into());
     }
     if let Some(fields) = value.as_object() {
         for required in schema["required"].as_array().into_iter().flatten() {
             let name = required.as_str().unwrap_or_default();
             if !fields.contains_key(name) {
-                return Err(format!("{path}: {name} is missing"));
+                return Err(format!("{path}: {name} is missing").into());
             }
         }
         for (name, value) in fields {
@@ -72,7 +79,7 @@ fn validate(document: &Value, schema: &Value, value: &Value, path: &str) -> Resu
                     validate(document, &schema["additionalProperties"], value, &path)?;
                 }
                 None if schema["properties"].is_object() => {
-                    return Err(format!("{path}: not described"));
+                    return Err(format!("{path}: not described").into());
                 }
                 None => {}
             }
@@ -147,7 +154,7 @@ async fn responses_match_the_openapi_description() {
     let (_, body) = get(server.address(), "/api/v1/openapi.json", bearer);
     let document: Value = serde_json::from_str(&body).unwrap();
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
-    let (mut seen, mut main_loops) = (0, tokio::task::JoinSet::new());
+    let (mut ids, mut main_loops) = (HashSet::new(), tokio::task::JoinSet::new());
     let paths = document["paths"].as_object().unwrap().iter();
     // The event stream never ends by itself.
     for (path, methods) in paths.filter(|(path, _)| *path != "/api/v1/events") {
@@ -187,8 +194,9 @@ async fn responses_match_the_openapi_description() {
             assert!(code < 300, "{method} {path}: {json}");
             assert_ne!(json["items"], Value::Array(Vec::new()), "{path}");
             send(&path.replace(['{', '}'], ""), "");
-            seen += 1;
+            let id = &operation["operationId"];
+            assert!(ids.insert(id), "duplicate operation ID {id}");
         }
     }
-    assert!(seen >= 30, "{seen}");
+    assert!(ids.len() >= 30, "{ids:?}");
 }

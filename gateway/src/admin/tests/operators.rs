@@ -22,7 +22,8 @@ pub(super) fn exchange(
 ) -> (u16, String, Value) {
     let length = body.len();
     let request = format!(
-        "{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n{header}\r\n{body}"
+        "{method} {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ncontent-type: \
+         application/json\r\ncontent-length: {length}\r\n{header}\r\n{body}"
     );
     stream.write_all(request.as_bytes()).unwrap();
     let mut response = String::new();
@@ -34,11 +35,10 @@ pub(super) fn exchange(
 }
 
 fn hex(token: &str) -> String {
-    let digest = Sha256::digest(token);
-    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+    format!("{:x}", Sha256::digest(token))
 }
 
-fn three_roles() -> String {
+pub(super) fn three_roles() -> String {
     let line = |role: &str| format!("{role}:{}", hex(role));
     ["view", "operate", "admin"].map(line).join("\n")
 }

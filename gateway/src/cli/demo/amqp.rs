@@ -235,8 +235,7 @@ impl Link {
                     let (performative, payload) = Performative::decode(&frame.body)?;
                     let error = match &performative {
                         Performative::Detach(detach) => &detach.error,
-                        Performative::End(end) => &end.error,
-                        Performative::Close(close) => &close.error,
+                        Performative::End(error) | Performative::Close(error) => error,
                         Performative::Flow(flow) => {
                             self.update_credit(flow);
                             return Ok((performative, payload));

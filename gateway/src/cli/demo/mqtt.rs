@@ -155,7 +155,9 @@ impl Client {
                 read = self.stream.read_buf(&mut self.input) => if read? == 0 {
                     return Err(Error::Closed);
                 },
-                () = sleep_until(self.last_sent + self.keep_alive / 2) => self.send(&Packet::Pingreq).await?,
+                () = sleep_until(self.last_sent + self.keep_alive / 2) => {
+                    self.send(&Packet::Pingreq).await?;
+                }
             }
         }
     }

@@ -3,6 +3,7 @@
 
 mod file;
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs as _, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use weida_bridge::config::Bind;
 use super::{Demo, Endpoints, Sample};
 use crate::cli::ports::{self, reachable};
 use crate::cli::run::{block_on, finish, runtime};
-use crate::cli::{FAILED, GlobalArgs, INVALID, OK, USAGE, input, terminal};
+use crate::cli::{GlobalArgs, OK, input, terminal};
 use crate::config::{Config, DEFAULT_FILE, admin_location, load};
 use crate::process::{self, ExitStatus, Started};
 
@@ -59,20 +60,13 @@ const fn loopback(port: u16) -> SocketAddr {
 }
 
 /// Parses `IP:PORT` or resolves `HOST:PORT`.
-fn parse_address(text: &str) -> Result<SocketAddr, String> {
-    if let Ok(address) = text.parse() {
-        return Ok(address);
-    }
-    let mut found = text
+fn parse_address(text: &str) -> io::Result<SocketAddr> {
+    let found = text
         .to_socket_addrs()
-        .map_err(|error| format!("expected IP:PORT or HOST:PORT: {error}"))?
-        .collect::<Vec<_>>();
+        .map_err(|error| io::Error::other(format!("expected IP:PORT or HOST:PORT: {error}")))?;
     // Prefer IPv4: not every client tries IPv6.
-    found.sort_by_key(SocketAddr::is_ipv6);
-    found
-        .first()
-        .copied()
-        .ok_or_else(|| "the host name did not resolve to an address".to_owned())
+    let address = found.min_by_key(SocketAddr::is_ipv6);
+    address.ok_or_else(|| io::Error::other("the host name did not resolve to an address"))
 }
 
 impl Arguments {
@@ -109,42 +103,31 @@ fn free_port(port: u16, purpose: &str, is_free: impl Fn(SocketAddr) -> bool) -> 
     found
 }
 
-pub(in crate::cli) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
+pub(in crate::cli) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
     if let Some(file) = global.named_file() {
         let file = file.display();
-        terminal::fail_with(format!(
-            "quickstart generates its own configuration in --data-dir; to run your file, use `weida-gateway --config {file} run`"
-        ));
-        return USAGE;
+        return Err(terminal::usage(format!(
+            "quickstart generates its own configuration in --data-dir; to run your file, use \
+             `weida-gateway --config {file} run`"
+        )));
     }
-    let signals = match catch_signals() {
-        Ok(signals) => signals,
-        Err(error) => {
-            return terminal::fail_with(format!("failed to install signal handlers: {error}"));
-        }
-    };
-    let (config, path) = match prepare(arguments) {
-        Ok(prepared) => prepared,
-        Err(code) => return code,
-    };
+    let signals = catch_signals().map_err(|error| {
+        terminal::fail_with(format!("failed to install signal handlers: {error}"))
+    })?;
+    let (config, path) = prepare(arguments)?;
     // Keep the instructions on the screen; `--log info` shows the rest.
     let mut telemetry = config.telemetry.clone();
     if !arguments.json {
         LOG_FILTER.clone_into(&mut telemetry.level);
     }
-    if let Err(code) = global.start_logging(&telemetry) {
-        return code;
-    }
-    let runtime = match runtime(&config) {
-        Ok(runtime) => runtime,
-        Err(code) => return code,
-    };
-    block_on(runtime, serve(config, &path, arguments, signals))
+    global.start_logging(&telemetry)?;
+    let runtime = runtime(&config)?;
+    Ok(block_on(runtime, serve(config, &path, arguments, signals)))
 }
 
 /// Catches SIGINT and SIGTERM from now on, so that a signal does not kill the process before the
 /// gateway handles them.
-fn catch_signals() -> std::io::Result<[Signal; 2]> {
+fn catch_signals() -> io::Result<[Signal; 2]> {
     // Signal handlers are process-wide and outlive this runtime.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
@@ -160,7 +143,7 @@ fn catch_signals() -> std::io::Result<[Signal; 2]> {
 fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
     let folder = &arguments.data_dir;
     let path = folder.join(DEFAULT_FILE);
-    let io = |error: std::io::Error| {
+    let io = |error: io::Error| {
         terminal::fail_with(format!(
             "failed to set up {}: {error}; choose another directory with --data-dir",
             path.display()
@@ -179,10 +162,7 @@ fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
     if !is_edited {
         file::write(folder, &path, &arguments.file_options()).map_err(io)?;
     }
-    let (config, report) = load(&input).map_err(|report| {
-        terminal::report(&report);
-        INVALID
-    })?;
+    let (config, report) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
     terminal::report(&report);
     if is_edited {
         check_edited(&config, arguments, &path)?;
@@ -214,11 +194,11 @@ fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(
         if address.is_some() && address != configured {
             let configured =
                 configured.map_or_else(|| "none".to_owned(), |address| address.to_string());
-            terminal::fail_with(format!(
-                "{flag} conflicts with the address in {} ({configured}); change the file or omit {flag}",
+            return Err(terminal::fail_with(format!(
+                "{flag} conflicts with the address in {} ({configured}); change the file or omit \
+                 {flag}",
                 path.display()
-            ));
-            return Err(FAILED);
+            )));
         }
     }
     if arguments.nats.is_some()
@@ -233,11 +213,11 @@ fn check_edited(config: &Config, arguments: &Arguments, path: &Path) -> Result<(
         )));
     }
     if let Some(address) = ports::in_use(config).first() {
-        terminal::fail_with(format!(
-            "{address} is already in use; stop the program that uses it, change `bind` in {}, or delete the file to regenerate it with free ports",
+        return Err(terminal::fail_with(format!(
+            "{address} is already in use; stop the program that uses it, change `bind` in {}, or \
+             delete the file to regenerate it with free ports",
             path.display()
-        ));
-        return Err(FAILED);
+        )));
     }
     Ok(())
 }
@@ -290,7 +270,8 @@ async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: 
 async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Arguments) -> u8 {
     let Some(demo) = Demo::new(&addresses.endpoints, Arc::clone(&started.state)) else {
         return terminal::fail_with(format!(
-            "{} lacks the demo's AMQP or ZeroMQ listener; delete the file to regenerate it, or omit --demo",
+            "{} lacks the demo's AMQP or ZeroMQ listener; delete the file to regenerate it, or \
+             omit --demo",
             addresses.config.display()
         ));
     };
@@ -400,7 +381,8 @@ impl Addresses {
         if let Some(samples) = samples {
             // Leaves out the demo's own messages.
             filter = "plant.7.#";
-            demo += "\nDemo messages are flowing through these routes. Open the dashboard to watch them.\n\n";
+            demo += "\nDemo messages are flowing through these routes. Open the dashboard to \
+                watch them.\n\n";
             for sample in samples {
                 demo += &format!("  {sample}\n");
             }
@@ -481,8 +463,8 @@ mod tests {
 
     #[test]
     fn host_name_is_resolved() {
-        assert_eq!(parse_address("127.0.0.1:5"), Ok(loopback(5)));
-        assert_eq!(parse_address("localhost:5"), Ok(loopback(5)));
+        assert_eq!(parse_address("127.0.0.1:5").unwrap(), loopback(5));
+        assert_eq!(parse_address("localhost:5").unwrap(), loopback(5));
         assert!(parse_address("localhost").is_err() && parse_address("1883").is_err());
     }
 }

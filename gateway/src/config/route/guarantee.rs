@@ -157,7 +157,7 @@ impl RouteDraft {
         }
         if self.sink.peer_reports && !self.is_request && self.ack_on() == AckOn::Receipt {
             let detail = "a receipt only shows that the peer's transport has the bytes";
-            add("N3", detail);
+            add("receipt", detail);
         }
         match self.overflow() {
             Overflow::DropNewest => add("drop-newest", "a full route drops new messages"),

@@ -117,7 +117,7 @@ pub struct Condition {
 pub struct HeaderChanges {
     /// Headers to add or replace.
     pub set: BTreeMap<String, String>,
-    /// Names of headers to remove. A trailing `*` matches any rest.
+    /// Names of headers to remove. A trailing `*` is a wildcard.
     pub remove: Vec<String>,
     /// Replaces the content type.
     pub content_type: Option<String>,

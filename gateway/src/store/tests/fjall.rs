@@ -13,7 +13,7 @@ use ::fjall::{Error, SingleWriterTxDatabase};
 use rand::Rng;
 use rand::rngs::StdRng;
 use weida_bridge::StoreError;
-use weida_bridge::store::contract::faults::{self, Medium};
+use weida_testkit::store_contract::faults::{self, Medium};
 
 use super::writer_config;
 use crate::store::SyncMode;

@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use weida_bridge::store::{Batch, contract};
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::store::Batch;
 use weida_bridge::{Store, StoreError};
+use weida_testkit::store_contract;
 
 use super::disk::DiskStore;
 use super::engine::Engine as _;
 use super::redb::{FileMedia, Redb};
 use super::writer::WriterConfig;
-use super::{Settings, StoreEngine, SyncMode, open};
+use super::{Settings, StoreEngine, SyncMode};
+use crate::persistence::tests::FaultyStore;
 
 mod fjall;
 mod redb;
@@ -32,8 +35,15 @@ fn settings(engine: StoreEngine, folder: &std::path::Path) -> Settings {
     }
 }
 
+fn open(settings: &Settings) -> Arc<dyn Store> {
+    super::open(settings, &MetricsScope::default()).unwrap()
+}
+
 fn writer_config() -> WriterConfig {
-    WriterConfig::new(&settings(StoreEngine::Redb, "".as_ref()))
+    WriterConfig::new(
+        &settings(StoreEngine::Redb, "".as_ref()),
+        &MetricsScope::default(),
+    )
 }
 
 /// Opens each engine from its settings, on real files.
@@ -42,54 +52,15 @@ async fn every_engine_satisfies_the_store_contract() {
     for engine in [StoreEngine::Memory, StoreEngine::Redb, StoreEngine::Fjall] {
         let folders = tempfile::tempdir().unwrap();
         let mut number = 0;
-        contract::check(|| {
+        store_contract::check(|| {
             number += 1;
             let folder = folders.path().join(number.to_string());
             let mut settings = settings(engine, &folder);
             // `max_bytes` also limits the memory engine.
             settings.max_bytes = 1 << 20;
-            OwnedStore(open(&settings).unwrap())
+            FaultyStore::wrap(open(&settings))
         })
         .await;
-    }
-}
-
-/// An owned wrapper, because the contract suite drops its stores.
-#[derive(Debug)]
-struct OwnedStore(Arc<dyn Store>);
-
-impl Store for OwnedStore {
-    fn get(&self, key: Bytes) -> weida_bridge::BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
-        self.0.get(key)
-    }
-    fn compare_and_set(
-        &self,
-        key: Bytes,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> weida_bridge::BoxFuture<'_, Result<weida_bridge::store::SwapResult, StoreError>> {
-        self.0.compare_and_set(key, expected, new)
-    }
-    fn scan(
-        &self,
-        range: weida_bridge::store::KeyRange,
-        limit: usize,
-    ) -> weida_bridge::BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
-        self.0.scan(range, limit)
-    }
-    fn batch(
-        &self,
-        batch: Batch,
-    ) -> weida_bridge::BoxFuture<'_, Result<weida_bridge::CommitToken, StoreError>> {
-        self.0.batch(batch)
-    }
-    fn commit(&self) -> weida_bridge::BoxFuture<'_, Result<weida_bridge::CommitToken, StoreError>> {
-        self.0.commit()
-    }
-    fn stats(
-        &self,
-    ) -> weida_bridge::BoxFuture<'_, Result<weida_bridge::store::StoreStats, StoreError>> {
-        self.0.stats()
     }
 }
 
@@ -105,14 +76,14 @@ async fn data_survives_a_restart_and_files_are_private() {
     for engine in [StoreEngine::Redb, StoreEngine::Fjall] {
         let folder = tempfile::tempdir().unwrap();
         let settings = settings(engine, folder.path());
-        let store = open(&settings).unwrap();
+        let store = open(&settings);
         put(&*store, "a", 10).await.unwrap();
         put(&*store, "b", 10).await.unwrap();
         put(&*store, "a", 3).await.unwrap();
         let stats = store.stats().await.unwrap();
         assert_eq!((stats.entries, stats.bytes), (2, 15), "{engine:?}");
         drop(store);
-        let store = open(&settings).unwrap();
+        let store = open(&settings);
         assert_eq!(store.stats().await.unwrap(), stats);
         assert_eq!(store.get("a".into()).await.unwrap().unwrap().len(), 3);
         let mode = |path: &std::path::Path| path.metadata().unwrap().permissions().mode() & 0o777;
@@ -130,7 +101,7 @@ async fn full_store_rejects_only_growth() {
         let folder = tempfile::tempdir().unwrap();
         let mut settings = settings(engine, folder.path());
         settings.max_bytes = 1000;
-        let store = open(&settings).unwrap();
+        let store = open(&settings);
         put(&*store, "a", 499).await.unwrap();
         put(&*store, "b", 499).await.unwrap();
         let error = put(&*store, "c", 0).await.unwrap_err();
@@ -170,11 +141,11 @@ async fn nearly_full_disk_rejects_only_growth() {
     for engine in [StoreEngine::Redb, StoreEngine::Fjall] {
         let folder = tempfile::tempdir().unwrap();
         let mut settings = settings(engine, folder.path());
-        let store = open(&settings).unwrap();
+        let store = open(&settings);
         put(&*store, "a", 100).await.unwrap();
         drop(store);
         settings.min_free_disk = u64::MAX;
-        let store = open(&settings).unwrap();
+        let store = open(&settings);
         let error = put(&*store, "b", 1).await.unwrap_err();
         assert!(matches!(error, StoreError::DiskFull { .. }), "{error:?}");
         assert_eq!(error.kind(), "full");
@@ -189,7 +160,7 @@ async fn reserve_batch_can_use_reserved_disk_space() {
     let folder = tempfile::tempdir().unwrap();
     let mut settings = settings(StoreEngine::Redb, folder.path());
     settings.min_free_disk = super::engine::free_bytes(folder.path()).unwrap() / 2 * 3;
-    let store = open(&settings).unwrap();
+    let store = open(&settings);
     assert_eq!(put(&*store, "a", 1).await.unwrap_err().kind(), "full");
     let reserved = Batch::new().with_reserve().put("a", "b");
     store.batch(reserved).await.unwrap().await.unwrap();
@@ -214,7 +185,7 @@ async fn file_modification_times_are_ignored() {
         let folder = tempfile::tempdir().unwrap();
         let settings = settings(engine, folder.path());
         for (rows, time) in [(0, now + year), (1, now - year), (2, now)] {
-            let store = open(&settings).unwrap();
+            let store = open(&settings);
             assert_eq!(store.stats().await.unwrap().entries, rows, "{engine:?}");
             store
                 .put(vec![u8::try_from(rows).unwrap()].into(), Bytes::new())

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use rand::rngs::StdRng;
-use weida_bridge::store::contract::faults::{self, BoundedMedium, FLIP_ROWS, Medium};
 use weida_bridge::{Store as _, StoreError};
+use weida_testkit::store_contract::faults::{self, BoundedMedium, FLIP_ROWS, Medium};
 
 use super::simulated_disk::SimulatedDisk;
 use super::{put, writer_config};

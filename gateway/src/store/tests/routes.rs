@@ -11,49 +11,15 @@ use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::engine::{DeadLetter, RouteStore, Rows};
-use weida_bridge::store::contract::faults::Medium;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, StoreStats, SwapResult};
-use weida_bridge::{BoxFuture, DropCause, Envelope, Store, StoreError, Topic};
+use weida_bridge::{DropCause, Envelope, Store, Topic};
+use weida_testkit::store_contract::faults::Medium;
 
 use super::{StoreEngine, open, settings};
+use crate::persistence::tests::{FaultyStore, list};
 use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage};
 
 /// Timeout for one write. Without power, a store may fail or hang.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// A shared handle, so that the test can get the store back for the power cut.
-#[derive(Debug)]
-struct SharedStore<S>(Arc<S>);
-
-impl<S: Store> Store for SharedStore<S> {
-    fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
-        self.0.get(key)
-    }
-    fn compare_and_set(
-        &self,
-        key: Bytes,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
-        self.0.compare_and_set(key, expected, new)
-    }
-    fn scan(
-        &self,
-        range: KeyRange,
-        limit: usize,
-    ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
-        self.0.scan(range, limit)
-    }
-    fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        self.0.batch(batch)
-    }
-    fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        self.0.commit()
-    }
-    fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
-        self.0.stats()
-    }
-}
 
 /// One route's spool and dead letters.
 struct TestRoute {
@@ -98,7 +64,7 @@ impl TestRoute {
         let rows = self.spool.read(all).await.unwrap().into_iter();
         let numbers = rows.map(|row| number(&row.envelope.expect("the row is intact").payload));
         let mut spooled: Vec<_> = numbers.collect();
-        let dead_letters = self.dead_letters.list(None, usize::MAX).await.unwrap();
+        let dead_letters = list(&self.dead_letters).await;
         let dead_letters = dead_letters
             .iter()
             .map(|dead_letter| number(&dead_letter.payload))
@@ -128,13 +94,8 @@ pub(super) async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
     for seed in 0..=cuts {
         let mut rng = StdRng::seed_from_u64(seed);
         let store = Arc::new(medium.open().expect("after a power cut the store opens"));
-        let route = TestRoute::open(Arc::new(SharedStore(Arc::clone(&store)))).await;
-        let before = route
-            .dead_letters
-            .list(None, usize::MAX)
-            .await
-            .unwrap()
-            .len();
+        let route = TestRoute::open(Arc::new(FaultyStore::wrap(Arc::clone(&store)))).await;
+        let before = list(&route.dead_letters).await.len();
         let recovered = route.spool.recovered().messages;
         let (spooled, dead_letters) = route.read().await;
         assert!(spooled.is_sorted(), "cut {seed}: {spooled:?}");
@@ -192,7 +153,7 @@ async fn spool_and_dead_letters_survive_a_restart() {
         let folder = tempfile::tempdir().unwrap();
         let settings = settings(engine, folder.path());
         for run in 0..3 {
-            let route = TestRoute::open(open(&settings).unwrap()).await;
+            let route = TestRoute::open(open(&settings)).await;
             assert_eq!(route.spool.recovered().messages, run * 5, "{engine:?}");
             assert_eq!(route.dead_letters.size().0 as u64, run, "{engine:?}");
             for number in 0..5 {
@@ -200,7 +161,7 @@ async fn spool_and_dead_letters_survive_a_restart() {
             }
             assert!(route.dead_letter(run).await);
         }
-        let route = TestRoute::open(open(&settings).unwrap()).await;
+        let route = TestRoute::open(open(&settings)).await;
         let (spooled, dead_letters) = route.read().await;
         assert_eq!(spooled, (7..15).collect::<Vec<_>>(), "{engine:?}");
         assert_eq!(dead_letters.len(), 3);

@@ -1,8 +1,9 @@
 //! Changes the log filter at run time: permanently on a reload, or temporarily for an operator.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::info;
 use tracing_subscriber::EnvFilter;
@@ -45,14 +46,14 @@ pub(super) fn init(
     configured: String,
     set_filter: impl Fn(EnvFilter) -> bool + Send + Sync + 'static,
 ) {
-    lock_state().configured = configured;
+    STATE.lock().configured = configured;
     // Logging is started only once.
     let _: Result<(), SetFilter> = SET_FILTER.set(Box::new(set_filter));
 }
 
 /// Keeps the initial filter, regardless of later configurations.
 pub(crate) fn pin_filter() {
-    lock_state().is_pinned = true;
+    STATE.lock().is_pinned = true;
 }
 
 /// Overrides the filter for the given time.
@@ -61,14 +62,14 @@ pub(crate) fn pin_filter() {
 /// Fails if the filter is invalid or logging has not been started.
 pub fn override_for(filter: &str, time: Duration) -> Result<(), OverrideError> {
     apply(filter)?;
-    lock_state().until = Some(Instant::now() + time);
+    STATE.lock().until = Some(Instant::now() + time);
     info!(code = "LOG002", filter, ?time, "temporary log filter set");
     Ok(())
 }
 
 /// Sets the configured filter. It takes effect when any temporary filter expires.
 pub(crate) fn set_configured_filter(filter: &str) {
-    let mut state = lock_state();
+    let mut state = STATE.lock();
     if state.is_pinned || state.configured == filter {
         return;
     }
@@ -83,7 +84,7 @@ pub(crate) fn set_configured_filter(filter: &str) {
 
 /// Restores the configured filter once the temporary one has expired.
 pub(crate) fn tick(now: Instant) {
-    let mut state = lock_state();
+    let mut state = STATE.lock();
     if state.until.take_if(|until| *until <= now).is_some() {
         let filter = state.configured.clone();
         drop(state);
@@ -101,10 +102,6 @@ fn apply(filter: &str) -> Result<(), OverrideError> {
     }
 }
 
-fn lock_state() -> MutexGuard<'static, FilterState> {
-    STATE.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -119,13 +116,13 @@ mod tests {
         let applied = Arc::new(Mutex::new(Vec::new()));
         let recorder = Arc::clone(&applied);
         init("info".to_owned(), move |filter| {
-            recorder.lock().unwrap().push(filter.to_string());
+            recorder.lock().push(filter.to_string());
             true
         });
         set_configured_filter("info");
         set_configured_filter("warn");
         pin_filter();
         set_configured_filter("error");
-        assert_eq!(*applied.lock().unwrap(), ["warn"]);
+        assert_eq!(*applied.lock(), ["warn"]);
     }
 }

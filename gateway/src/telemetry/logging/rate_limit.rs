@@ -9,8 +9,9 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::callsite::Identifier;
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -63,30 +64,24 @@ pub(super) fn admit(metadata: &Metadata<'_>) -> Option<u64> {
         (Some(module), Some(line)) => format!("{module}:{line}"),
         _ => metadata.target().to_owned(),
     };
-    let mut sites = SITES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut sites = SITES.lock();
     sites.admit(metadata.callsite(), name, Instant::now())
 }
 
 /// Sets the rate limit of every call site.
 pub(crate) fn set_rate_limit(lines_per_second: u32) {
-    let mut sites = SITES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut sites = SITES.lock();
     sites.per_second = Some(lines_per_second);
 }
 
 /// Returns the number of lines suppressed since startup.
 pub(super) fn total() -> u64 {
-    SITES
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .total_suppressed
+    SITES.lock().total_suppressed
 }
 
 /// Returns the number of suppressed lines per call site since the last call.
 pub(super) fn take_summary() -> Vec<(String, u64)> {
-    SITES
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .take_summary()
+    SITES.lock().take_summary()
 }
 
 #[derive(Debug, Default)]

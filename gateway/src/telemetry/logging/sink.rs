@@ -6,8 +6,9 @@
 //! dropped and counted.
 
 use std::io::{self, Write};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+
+use parking_lot::{Condvar, Mutex};
 
 const MAX_QUEUED_BYTES: usize = 1 << 20;
 /// How long process exit waits for the queued lines.
@@ -33,7 +34,7 @@ pub(super) struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        let mut queue = lock();
+        let mut queue = QUEUE.lock();
         if !queue.has_thread {
             io::stderr().write_all(line)?;
         } else if queue.bytes.len() + line.len() > MAX_QUEUED_BYTES {
@@ -58,7 +59,7 @@ pub(crate) struct BackgroundWriter(());
 impl BackgroundWriter {
     /// Starts the thread. If that fails, lines are still written synchronously.
     pub(crate) fn start() -> Self {
-        let mut queue = lock();
+        let mut queue = QUEUE.lock();
         let thread = std::thread::Builder::new().name("log".to_owned());
         // The thread is never joined, because it may block in a write forever.
         queue.has_thread = queue.has_thread || thread.spawn(write_loop).is_ok();
@@ -69,29 +70,25 @@ impl BackgroundWriter {
 impl Drop for BackgroundWriter {
     fn drop(&mut self) {
         let is_behind = |queue: &mut LineQueue| queue.is_writing || !queue.bytes.is_empty();
-        drop(CHANGED.wait_timeout_while(lock(), FLUSH_TIMEOUT, is_behind));
+        CHANGED.wait_while_for(&mut QUEUE.lock(), is_behind, FLUSH_TIMEOUT);
     }
 }
 
 /// Returns the number of lines dropped since startup because the queue was full.
 pub(super) fn dropped() -> u64 {
-    lock().dropped
+    QUEUE.lock().dropped
 }
 
 fn write_loop() {
     loop {
-        let queue = CHANGED.wait_while(lock(), |queue| queue.bytes.is_empty());
-        let mut queue = queue.unwrap_or_else(PoisonError::into_inner);
+        let mut queue = QUEUE.lock();
+        CHANGED.wait_while(&mut queue, |queue| queue.bytes.is_empty());
         let batch = std::mem::take(&mut queue.bytes);
         queue.is_writing = true;
         drop(queue);
         // A failure of stderr cannot be reported.
         let _: io::Result<()> = io::stderr().write_all(&batch);
-        lock().is_writing = false;
+        QUEUE.lock().is_writing = false;
         CHANGED.notify_all();
     }
-}
-
-fn lock() -> MutexGuard<'static, LineQueue> {
-    QUEUE.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -34,7 +34,7 @@ impl LoopKind {
 #[derive(Debug, Default)]
 pub struct RouteStats {
     loops: [AtomicU64; LoopKind::ALL.len()],
-    reserved_names: AtomicU64,
+
     respelled: AtomicU64,
     rejections: [AtomicU64; RefusedCause::ALL.len()],
     connects: AtomicU64,
@@ -44,11 +44,6 @@ impl RouteStats {
     /// Counts a message that was stopped as a loop.
     pub fn record_loop(&self, kind: LoopKind) {
         self.loops[kind as usize].fetch_add(1, Relaxed);
-    }
-
-    /// Counts headers that were removed because their names are reserved.
-    pub fn record_reserved_names(&self, count: usize) {
-        self.reserved_names.fetch_add(count as u64, Relaxed);
     }
 
     /// Counts a topic that does not survive a round trip through the destination's syntax.
@@ -88,11 +83,5 @@ impl RouteStats {
     #[must_use]
     pub fn reconnects(&self) -> u64 {
         self.connects.load(Relaxed).saturating_sub(1)
-    }
-
-    /// Returns the count of [`record_reserved_names`](Self::record_reserved_names).
-    #[must_use]
-    pub fn reserved_names(&self) -> u64 {
-        self.reserved_names.load(Relaxed)
     }
 }

@@ -21,7 +21,7 @@ use weida_bridge::{
 use super::RouteHandle;
 use crate::config::{ConfigInput, load_text};
 use crate::persistence::Persistence;
-use crate::persistence::tests::FaultyStore;
+use crate::persistence::tests::{FaultyStore, list};
 
 const SECOND: Duration = Duration::from_secs(1);
 const REJECTED: Outcome = Outcome::Refused(Refusal::Rejected);
@@ -165,9 +165,8 @@ impl TestRoute {
     }
 
     async fn dead_letters(&self) -> Vec<u8> {
-        let dead_letters = self.handle.dead_letters().unwrap().list(None, 100).await;
+        let dead_letters = list(self.handle.dead_letters().unwrap()).await;
         dead_letters
-            .unwrap()
             .iter()
             .map(|dead_letter| dead_letter.payload[0])
             .collect()

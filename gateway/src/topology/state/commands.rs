@@ -1,9 +1,8 @@
 //! Commands from the admin API to the event loop.
 
-use std::sync::Mutex;
-use std::sync::PoisonError;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
@@ -56,7 +55,7 @@ pub enum ReloadResult {
 /// A configuration error or warning.
 // Describes `Diagnostic`, whose crate does not depend on utoipa.
 #[derive(Debug, ToSchema)]
-#[schema(as = CheckResult)]
+#[schema(as = Diagnostic)]
 pub struct DiagnosticSchema {
     /// Stable code, such as `E003` or `W001`.
     pub code: String,
@@ -90,7 +89,10 @@ impl ReloadResult {
                     .map(|change| &*change.path)
                     .take(MAX_SUMMARY_ITEMS)
                     .collect();
-                json!({ "result": "applied", "generation": generation, "changes": changes.len(), "keys": keys })
+                json!({
+                    "result": "applied", "generation": generation,
+                    "changes": changes.len(), "keys": keys,
+                })
             }
             Self::Unchanged { generation } => {
                 json!({ "result": "unchanged", "generation": generation })
@@ -157,7 +159,6 @@ impl CommandQueue {
     /// Takes the receiving end. Only the first call returns it.
     #[must_use]
     pub fn take_receiver(&self) -> Option<mpsc::Receiver<Command>> {
-        let mut receiver = self.receiver.lock().unwrap_or_else(PoisonError::into_inner);
-        receiver.take()
+        self.receiver.lock().take()
     }
 }

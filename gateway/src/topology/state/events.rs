@@ -1,8 +1,9 @@
 //! A ring buffer of recent events, from which the admin API's event stream can resume.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -26,7 +27,7 @@ pub struct Event {
 }
 
 /// The buffer of recent events.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct EventLog {
     ring: Mutex<Ring>,
     /// The ID of the newest event.
@@ -41,20 +42,11 @@ struct Ring {
     rates: VecDeque<u64>,
 }
 
-impl Default for EventLog {
-    fn default() -> Self {
-        Self {
-            ring: Mutex::default(),
-            newest: watch::Sender::new(0),
-        }
-    }
-}
-
 impl EventLog {
     /// Adds an event, and wakes the subscribers.
     pub fn push(&self, kind: &'static str, data: impl Serialize) {
         let data = serde_json::to_value(data).unwrap_or_default();
-        let mut ring = self.ring();
+        let mut ring = self.ring.lock();
         ring.next += 1;
         let id = ring.next;
         if ring.events.len() == MAX_EVENTS {
@@ -95,7 +87,7 @@ impl EventLog {
     /// Returns up to `limit` buffered events after `id`.
     #[must_use]
     pub fn after(&self, id: u64, limit: usize) -> Vec<Event> {
-        let ring = self.ring();
+        let ring = self.ring.lock();
         let from = ring.events.partition_point(|event| event.id <= id);
         ring.events.range(from..).take(limit).cloned().collect()
     }
@@ -103,11 +95,7 @@ impl EventLog {
     /// Returns the ID of the newest event, or 0 before the first one.
     #[must_use]
     pub fn newest(&self) -> u64 {
-        self.ring().next
-    }
-
-    fn ring(&self) -> MutexGuard<'_, Ring> {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ring.lock().next
     }
 }
 

@@ -1,9 +1,10 @@
 //! Samples routes and brokers once a second, for rates, recent errors and alarms.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
@@ -83,7 +84,8 @@ impl Monitor {
     /// Returns a route's traffic in the last second.
     #[must_use]
     pub fn rate(&self, route: &RouteId) -> TrafficRate {
-        self.routes()
+        self.routes
+            .lock()
             .get(route)
             .map_or_else(TrafficRate::default, |sample| sample.rate)
     }
@@ -91,7 +93,7 @@ impl Monitor {
     /// Returns a route's traffic history, which is empty before the first sample.
     #[must_use]
     pub fn series(&self, route: &RouteId, range: HistoryRange) -> TrafficSeries {
-        let routes = self.routes();
+        let routes = self.routes.lock();
         let sample = routes.get(route);
         sample.map_or_else(TrafficSeries::default, |sample| {
             sample.history.series(range)
@@ -101,7 +103,7 @@ impl Monitor {
     /// Returns the number of messages that a route dropped in the last minute.
     #[must_use]
     pub fn dropped_last_minute(&self, route: &RouteId) -> u64 {
-        let routes = self.routes();
+        let routes = self.routes.lock();
         let sample = routes.get(route);
         sample.map_or(0, |sample| sample.history.dropped_within(60))
     }
@@ -109,13 +111,13 @@ impl Monitor {
     /// Returns the active alarms.
     #[must_use]
     pub fn alarms(&self) -> Vec<Alarm> {
-        lock(&self.alarms).active.clone()
+        self.alarms.lock().active.clone()
     }
 
     /// Returns the most recent alarms, newest first, including cleared ones.
     #[must_use]
     pub fn recent_alarms(&self) -> Vec<RaisedAlarm> {
-        lock(&self.alarms).recent.iter().cloned().collect()
+        self.alarms.lock().recent.iter().cloned().collect()
     }
 
     /// Returns the error that delays a route now, or that lost a message in the last minute.
@@ -128,21 +130,21 @@ impl Monitor {
     ) -> Option<LastError> {
         match reason {
             Some(reason) if is_stuck(state) => Some(LastError::now(reason)),
-            _ => Some(self.routes().get(route)?.last_loss.clone()?.0),
+            _ => Some(self.routes.lock().get(route)?.last_loss.clone()?.0),
         }
     }
 
     /// Returns a broker's most recent connection error.
     #[must_use]
     pub fn broker_error(&self, broker: &str) -> Option<LastError> {
-        lock(&self.brokers).get(broker)?.last_error.clone()
+        self.brokers.lock().get(broker)?.last_error.clone()
     }
 
     /// Takes one sample, and publishes an event for each change.
     pub(super) fn sample(&self, state: &GatewayState, now: Instant) {
         let all = state.routes();
         let mut rates = Vec::new();
-        let mut routes = self.routes();
+        let mut routes = self.routes.lock();
         // A reload may have removed routes.
         routes.retain(|id, _| all.iter().any(|route| route.id() == id));
         for route in all.iter() {
@@ -167,7 +169,10 @@ impl Monitor {
                 // Changes between idle and flowing are too frequent to log.
                 let is_healthy = |state| matches!(state, RouteState::Idle | RouteState::Flowing);
                 if !(is_healthy(route_state) && is_healthy(sample.state)) {
-                    info!(code = "RTE014", route = %route.id(), state = route_state.as_str(), reason = reason.as_deref(), "route state changed");
+                    info!(
+                        code = "RTE014", route = %route.id(), state = route_state.as_str(),
+                        reason = reason.as_deref(), "route state changed"
+                    );
                 }
 
                 (sample.state, sample.since) = (route_state, now);
@@ -202,12 +207,12 @@ impl Monitor {
             state.events().push("rates", entries.collect::<Vec<_>>());
         }
         self.sample_brokers(state);
-        lock(&self.alarms).evaluate(state, &stuck, now);
+        self.alarms.lock().evaluate(state, &stuck, now);
     }
 
     fn sample_brokers(&self, state: &GatewayState) {
         let all = state.brokers();
-        let mut known = lock(&self.brokers);
+        let mut known = self.brokers.lock();
         known.retain(|name, _| all.iter().any(|broker| broker.name == *name));
         for broker in all {
             let sample = known.entry(Arc::clone(&broker.name)).or_default();
@@ -224,10 +229,6 @@ impl Monitor {
             }
             (sample.connects, sample.was_running) = (broker.connects, broker.is_running());
         }
-    }
-
-    fn routes(&self) -> MutexGuard<'_, HashMap<RouteId, RouteSample>> {
-        lock(&self.routes)
     }
 }
 
@@ -249,8 +250,4 @@ fn loss(before: &Counters, now: &Counters) -> Option<String> {
         let ((cause, _), _) = causes.find(|(now, before)| now.1 > before.1)?;
         Some(format!("{end}: {}", cause.as_str()))
     })
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,9 +1,9 @@
 //! A log of recently rejected client operations. Repeats share one entry with a count.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
@@ -67,7 +67,7 @@ impl RejectionLog {
     pub fn record(&self, rejection: &Rejection, now: Instant) -> Option<RejectionEntry> {
         let client_id = rejection.client_id.as_deref().map(truncate);
         let name = rejection.name.as_deref().map(truncate);
-        let mut ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut ring = self.0.lock();
         let same = |entry: &&mut RejectionEntry| {
             entry.since.is_some_and(|since| now < since + MERGE_WINDOW)
                 && *entry.listener == *rejection.listener
@@ -112,7 +112,7 @@ impl RejectionLog {
     /// Returns the listeners that rejected an operation with this cause in the last minute.
     #[must_use]
     pub fn recent_listeners(&self, cause: &str, now: Instant) -> Vec<String> {
-        let ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.0.lock();
         let is_new =
             |entry: &&RejectionEntry| entry.since.is_some_and(|since| now < since + MERGE_WINDOW);
         let entries = ring.entries.iter().rev().take_while(is_new);
@@ -128,7 +128,7 @@ impl RejectionLog {
     /// Returns up to `limit` entries with IDs below `id`, newest first.
     #[must_use]
     pub fn before(&self, id: u64, limit: usize) -> Vec<RejectionEntry> {
-        let ring = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let ring = self.0.lock();
         let entries = ring.entries.iter().rev().filter(|entry| entry.id < id);
         entries.take(limit).cloned().collect()
     }

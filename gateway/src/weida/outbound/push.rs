@@ -544,7 +544,7 @@ impl PendingReport {
         }
         let reason = format!(
             "the peer ended its delivery report without `{:?}`; make it report that level, or set \
-             ack_on = \"receipt\" (a gateway of version 0.2 does this if it cannot deliver)",
+             ack_on = \"receipt\" (an older gateway does this if it cannot deliver)",
             self.level
         );
         Err(match self.is_resend {

@@ -17,7 +17,7 @@ use weida_bridge::{
 use super::super::dial::LinkState;
 use super::super::errors::SendFailure;
 use super::super::extension::{
-    DecodedMessage, EncodedMetadata, MetadataEncoder, max_prefix_bytes, needs_gateway,
+    EncodedMetadata, MetadataEncoder, decode, max_prefix_bytes, needs_gateway, set_payload,
 };
 use super::{BATCH, write_payload};
 use crate::topology::route::RouteHandle;
@@ -157,11 +157,9 @@ impl ExchangeContext<'_> {
                 Error::LimitExceeded(None) => too_large(),
                 other => no_reply(format!("the reply broke off: {other}")),
             })?;
-        let mut decoded = DecodedMessage::new(reply.meta(), Instant::now());
-        decoded
-            .set_payload(reply.meta(), bytes.into())
+        let mut envelope = decode(reply.meta(), Instant::now());
+        set_payload(&mut envelope, reply.meta(), bytes.into())
             .ok_or_else(|| SendFailure::dropped(DropCause::BadPayload, "the reply is malformed"))?;
-        let envelope = decoded.envelope;
         if envelope.payload.len() > self.max_reply_bytes {
             return Err(too_large());
         }

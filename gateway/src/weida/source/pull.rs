@@ -4,10 +4,11 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use parking_lot::Mutex;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use weida::{ConnectionId, IncomingTransfer, Puller, Reporter, codes};
@@ -15,7 +16,7 @@ use weida_bridge::metrics::RefusedCause;
 use weida_bridge::{Ack, AckAction, AckTag, Envelope, SourceHandle};
 
 use super::super::errors::{NOT_AUTHORIZED, TOO_LARGE, rejection_code};
-use super::super::extension::{self, DecodedMessage};
+use super::super::extension::{self};
 use super::super::fair_queue::{FairQueue, ReadPermit, SenderKey};
 use super::super::inbound::{self, PayloadReader, ReadError, ReceivedTransfer};
 use super::super::streamed;
@@ -67,10 +68,7 @@ impl PullEndpoint {
     /// Signals the current source to hand over, and returns the token that signals the caller in
     /// turn.
     fn supersede(&self) -> CancellationToken {
-        let mut current = self
-            .superseded
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.superseded.lock();
         std::mem::take(&mut *current).cancel();
         current.clone()
     }
@@ -274,11 +272,11 @@ impl PullReader<'_, '_> {
             if let Some((slot, bytes)) =
                 streamed::reserve_slot(self.route, &transfer, self.max_bytes)
             {
-                let mut decoded = DecodedMessage::new(transfer.meta(), received_at);
-                inbound::record_stats(self.route, &decoded.envelope, decoded.reserved_names);
+                let mut envelope = extension::decode(transfer.meta(), received_at);
+                inbound::record_stats(self.route, &envelope);
                 let reporter = transfer.reporter();
-                streamed::read(slot, bytes, transfer).into_envelope(&mut decoded.envelope);
-                self.offer(decoded.envelope, reporter, bytes as u64);
+                envelope.set_body(streamed::read(slot, bytes, transfer));
+                self.offer(envelope, reporter, bytes as u64);
                 continue;
             }
             let key = extension::ordering_key(transfer.meta());
@@ -293,7 +291,7 @@ impl PullReader<'_, '_> {
     fn push(&mut self, intake: &mut Intake, received: ReceivedTransfer<ReadPermit>) {
         let ReceivedTransfer {
             transfer,
-            decoded,
+            envelope,
             error,
             bytes,
             ..
@@ -312,8 +310,8 @@ impl PullReader<'_, '_> {
         }
         let reporter = transfer.reporter();
         let Some(error) = error else {
-            inbound::record_stats(self.route, &decoded.envelope, decoded.reserved_names);
-            return self.offer(decoded.envelope, reporter, bytes);
+            inbound::record_stats(self.route, &envelope);
+            return self.offer(envelope, reporter, bytes);
         };
         error.record(self.route, self.acl, &transfer);
         let code = match error {
@@ -326,7 +324,7 @@ impl PullReader<'_, '_> {
             // The sender may already have a receipt, so it cannot be informed of the rejection.
             None if code != codes::CANCELED => {
                 let handle = &mut self.handle;
-                handle.reject(None, decoded.envelope, error.cause(), error.reason());
+                handle.reject(None, envelope, error.cause(), error.reason());
             }
             None => {}
         }

@@ -72,7 +72,8 @@ impl ReplySource {
                 () = self.source.acks(&mut acks) => {
                     for ack in acks.drain(..) {
                         let request = pending.requests.remove(&ack.tag);
-                        replies.extend(request.map(|request| send_reply(&route, request, ack.outcome)));
+                        let reply = request.map(|request| send_reply(&route, request, ack.outcome));
+                        replies.extend(reply);
                     }
                 }
                 Some(received) = reader.next() => self.push(received, &mut pending).await,
@@ -112,15 +113,15 @@ impl ReplySource {
         received: ReceivedTransfer<(ReadPermit, IncomingRequest)>,
         pending: &mut PendingRequests,
     ) {
-        let ((_permit, request), decoded) = (received.context, received.decoded);
+        let ((_permit, request), envelope) = (received.context, received.envelope);
         if let Some(error) = received.error {
             error.record(&self.route, &self.acl, &received.transfer);
             return request.refuse(ErrorCode::Rejected).await;
         }
-        inbound::record_stats(&self.route, &decoded.envelope, decoded.reserved_names);
+        inbound::record_stats(&self.route, &envelope);
         pending.last_tag += 1;
         pending.requests.insert(pending.last_tag, request);
-        self.source.push(Some(pending.last_tag), decoded.envelope);
+        self.source.push(Some(pending.last_tag), envelope);
     }
 }
 

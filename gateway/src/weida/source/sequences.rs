@@ -3,24 +3,17 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 
+use smart_default::SmartDefault;
+
 /// A sequence is evicted after at least this many others were used. If it then continues, its
 /// sender has to restart it.
 const GENERATION: usize = 8192;
 
 /// The next number of each recently used sequence, or `None` if it was interrupted.
-#[derive(Debug)]
+#[derive(Debug, SmartDefault)]
 pub(super) struct Sequences<K> {
     current: HashMap<K, Option<u64>>,
     previous: HashMap<K, Option<u64>>,
-}
-
-impl<K> Default for Sequences<K> {
-    fn default() -> Self {
-        Self {
-            current: HashMap::new(),
-            previous: HashMap::new(),
-        }
-    }
 }
 
 impl<K: Copy + Eq + Hash> Sequences<K> {

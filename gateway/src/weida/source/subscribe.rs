@@ -90,7 +90,8 @@ impl SubscribeSource {
                     let Some(first) = first else { continue };
                     let queued = || self.subscriber.recv().now_or_never()?.ok();
                     let now = Instant::now();
-                    for copy in std::iter::once(first).chain(std::iter::from_fn(queued)).take(BATCH) {
+                    let copies = std::iter::once(first).chain(std::iter::from_fn(queued));
+                    for copy in copies.take(BATCH) {
                         let key = extension::ordering_key(copy.meta());
                         let key = key.unwrap_or_else(|| hasher.hash_one(&copy.meta().topic));
                         if let Some(received) = reader.start(copy, Some(key), max_bytes, now, ()) {
@@ -108,7 +109,7 @@ impl SubscribeSource {
 
     /// Pushes a copy into every route with a matching filter.
     fn push(&self, sources: &mut [SourceHandle], received: &ReceivedTransfer<()>) {
-        let envelope = &received.decoded.envelope;
+        let envelope = &received.envelope;
         for (subscribed, source) in self.routes.iter().zip(sources) {
             let topic = envelope.topic.as_str();
             if !subscribed
@@ -118,7 +119,7 @@ impl SubscribeSource {
             {
                 continue;
             }
-            inbound::record_stats(&subscribed.route, envelope, received.decoded.reserved_names);
+            inbound::record_stats(&subscribed.route, envelope);
             match received.error {
                 None => source.push(None, envelope.clone()),
                 Some(error) => source.reject(None, envelope.clone(), error.cause(), error.reason()),

@@ -104,7 +104,8 @@ pub fn encode_frame<B: EncodeBuf>(
 /// assert_eq!(decoder.feed(&mut first)?, None);
 /// let mut second = Bytes::from_static(&[1, 0xA0, b'h', b'i']);
 /// let head = decoder.feed(&mut second)?.expect("complete now");
-/// assert_eq!((head.kind, &head.header[..], &second[..]), (FrameKind::Data, &[0xA0][..], &b"hi"[..]));
+/// assert_eq!((head.kind, &head.header[..]), (FrameKind::Data, &[0xA0][..]));
+/// assert_eq!(second, "hi");
 /// # Ok::<(), weida_protocol::DecodeError>(())
 /// ```
 #[derive(Debug)]

@@ -30,18 +30,18 @@ macro_rules! golden {
 }
 
 golden! {
-    wire_g1 "G1" Hello Hello = Hello::v0(16_384, 1024);
-    wire_g2 "G2" Hello Hello = Hello::v0(16_384, 2048);
-    wire_g3 "G3" Hello Hello = Hello { capabilities: vec![1], ..Hello::v0(16_384, 2048) };
-    wire_g4 "G4" Hello Hello = Hello { capabilities: vec![1, 2], ..Hello::v0(16_384, 2048) };
-    wire_g5 "G5" Hello Hello = hello_with(detect(), 1024);
-    wire_g6 "G6" Hello Hello = hello_with(detect_dedup(), 2048);
-    wire_g7 "G7" Hello Hello = hello_with(GuaranteeSet::CORE, 1024);
-    wire_g8 "G8" Data DataHeader<'_> = DataHeader::addressed("/t");
-    wire_g9 "G9" Data DataHeader<'_> = DataHeader::reply();
-    wire_g10 "G10" Data DataHeader<'_> =
+    g1 "G1" Hello Hello = Hello::v0(16_384, 1024);
+    g2 "G2" Hello Hello = Hello::v0(16_384, 2048);
+    g3 "G3" Hello Hello = Hello { capabilities: vec![1], ..Hello::v0(16_384, 2048) };
+    g4 "G4" Hello Hello = Hello { capabilities: vec![1, 2], ..Hello::v0(16_384, 2048) };
+    g5 "G5" Hello Hello = hello_with(detect(), 1024);
+    g6 "G6" Hello Hello = hello_with(detect_dedup(), 2048);
+    g7 "G7" Hello Hello = hello_with(GuaranteeSet::CORE, 1024);
+    g8 "G8" Data DataHeader<'_> = DataHeader::addressed("/t");
+    g9 "G9" Data DataHeader<'_> = DataHeader::reply();
+    g10 "G10" Data DataHeader<'_> =
         DataHeader { achieved: Some(Acknowledgement::Accepted), ..DataHeader::reply() };
-    wire_g11 "G11" Data DataHeader<'_> = DataHeader {
+    g11 "G11" Data DataHeader<'_> = DataHeader {
         content_len: Some(5),
         content_type: Some("text/plain"),
         traceparent: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
@@ -49,63 +49,63 @@ golden! {
         topic: Some("px.eur"),
         ..DataHeader::addressed("/md")
     };
-    wire_g12 "G12" Data DataHeader<'_> =
+    g12 "G12" Data DataHeader<'_> =
         DataHeader { topic: Some("px.eur"), ..DataHeader::addressed("/md") };
-    wire_g13 "G13" Data DataHeader<'_> = DataHeader {
+    g13 "G13" Data DataHeader<'_> = DataHeader {
         content_len: Some(4),
         topic: Some("px.eur"),
         sequence: Some(300),
         ..DataHeader::addressed("/md")
     };
-    wire_g14 "G14" Data DataHeader<'_> =
+    g14 "G14" Data DataHeader<'_> =
         DataHeader { sequence: Some(1), ..DataHeader::addressed("/t") };
-    wire_g15 "G15" Data DataHeader<'_> =
+    g15 "G15" Data DataHeader<'_> =
         DataHeader { sequence: Some(u64::MAX), ..DataHeader::addressed("/t") };
-    wire_g16 "G16" Data DataHeader<'_> = DataHeader {
+    g16 "G16" Data DataHeader<'_> = DataHeader {
         sequence: Some(1),
         producer: Some(*Fingerprint::of_spki(b"test").as_bytes()),
         ..DataHeader::addressed("/t")
     };
-    wire_g17 "G17" Data DataHeader<'_> = DataHeader {
+    g17 "G17" Data DataHeader<'_> = DataHeader {
         report_id: Some(1),
         report: vec![Acknowledgement::Accepted.into()],
         ..DataHeader::addressed("/t")
     };
-    wire_g18 "G18" Data DataHeader<'_> = DataHeader {
+    g18 "G18" Data DataHeader<'_> = DataHeader {
         report_id: Some(1),
         report: vec![Acknowledgement::Stored.into(), CursorLevel::Application(17)],
         report_mode: ReportMode::FinalOnly,
         ..DataHeader::addressed("/t")
     };
-    wire_g19 "G19" Data DataHeader<'_> =
+    g19 "G19" Data DataHeader<'_> =
         DataHeader { segment: Some(5), ..DataHeader::addressed("/t") };
-    wire_g20 "G20" Data DataHeader<'_> =
+    g20 "G20" Data DataHeader<'_> =
         DataHeader { segment: Some(5), layer: 2, ..DataHeader::addressed("/t") };
-    wire_g21 "G21" Data DataHeader<'_> =
+    g21 "G21" Data DataHeader<'_> =
         DataHeader { topic: Some("dose/Ä.*"), ..DataHeader::addressed("/md") };
-    wire_g22 "G22" Error ErrorHeader<'_> = ErrorHeader::new(ErrorCode::UnknownEndpoint);
-    wire_g23 "G23" Error ErrorHeader<'_> =
+    g22 "G22" Error ErrorHeader<'_> = ErrorHeader::new(ErrorCode::UnknownEndpoint);
+    g23 "G23" Error ErrorHeader<'_> =
         ErrorHeader { message: Some("no"), ..ErrorHeader::new(ErrorCode::Rejected) };
-    wire_g24 "G24" Error ErrorHeader<'_> = ErrorHeader::new(ErrorCode::Unsupported);
-    wire_g25 "G25" Error ErrorHeader<'_> = ErrorHeader::new(ErrorCode::NoReply);
-    wire_g26 "G26" Subscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "px.eur");
-    wire_g27 "G27" Subscribe SubscriptionHeader<'_> =
+    g24 "G24" Error ErrorHeader<'_> = ErrorHeader::new(ErrorCode::Unsupported);
+    g25 "G25" Error ErrorHeader<'_> = ErrorHeader::new(ErrorCode::NoReply);
+    g26 "G26" Subscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "px.eur");
+    g27 "G27" Subscribe SubscriptionHeader<'_> =
         SubscriptionHeader::new("/md", "sensors.*.temp");
-    wire_g28 "G28" Subscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "ctl.#");
-    wire_g29 "G29" Subscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "");
-    wire_g30 "G30" Subscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "#");
-    wire_g31 "G31" Unsubscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "px.eur");
-    wire_g32 "G32" Subscribe SubscriptionHeader<'_> =
+    g28 "G28" Subscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "ctl.#");
+    g29 "G29" Subscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "");
+    g30 "G30" Subscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "#");
+    g31 "G31" Unsubscribe SubscriptionHeader<'_> = SubscriptionHeader::new("/md", "px.eur");
+    g32 "G32" Subscribe SubscriptionHeader<'_> =
         SubscriptionHeader { max_age_ms: Some(150), ..SubscriptionHeader::new("/t", "a") };
-    wire_g33 "G33" Subscribe SubscriptionHeader<'_> =
+    g33 "G33" Subscribe SubscriptionHeader<'_> =
         SubscriptionHeader { max_layer: Some(1), ..SubscriptionHeader::new("/t", "a") };
-    wire_g34 "G34" Credit CreditHeader<'_> = CreditHeader::new("/jobs", "px.eur", 5);
-    wire_g35 "G35" Credit CreditHeader<'_> = CreditHeader::new("/jobs", "", 0);
-    wire_g36 "G36" Cursor CursorHeader = CursorHeader { report_id: 1 };
-    wire_g39 "G39" Flow FlowHeader<'_> = FlowHeader::new("/v", 7);
-    wire_g40 "G40" Flow FlowHeader<'_> =
+    g34 "G34" Credit CreditHeader<'_> = CreditHeader::new("/jobs", "px.eur", 5);
+    g35 "G35" Credit CreditHeader<'_> = CreditHeader::new("/jobs", "", 0);
+    g36 "G36" Cursor CursorHeader = CursorHeader { report_id: 1 };
+    g39 "G39" Flow FlowHeader<'_> = FlowHeader::new("/v", 7);
+    g40 "G40" Flow FlowHeader<'_> =
         FlowHeader { topic: Some("cam"), ..FlowHeader::new("/v", 0) };
-    wire_g43 "G43" Report ReportHead = ReportHead;
+    g43 "G43" Report ReportHead = ReportHead;
 }
 
 #[test]

@@ -8,11 +8,11 @@
 mod accepted;
 mod datagram;
 mod encodings;
+mod headers;
 mod local;
 mod negotiation;
 mod props;
 mod rejected;
 mod replay;
-mod rules;
 mod strictness;
 mod vectors;

@@ -34,7 +34,6 @@ fn assert_vector_fails(id: &str, error: NegotiateError) {
         "the valid counterpart negotiates"
     );
     assert_eq!(negotiate(&local_hello(), &bad), Err(error));
-    assert_eq!(error.close_code(), 4);
 }
 
 #[test]

@@ -263,7 +263,8 @@ proptest! {
     #[test]
     fn subscription_round_trips(
         endpoint in text(512), filter in any_filter(),
-        max_age_ms in any::<Option<u64>>(), max_layer in option::of(0u8..16), is_subscribe in any::<bool>(),
+        max_age_ms in any::<Option<u64>>(), max_layer in option::of(0u8..16),
+        is_subscribe in any::<bool>(),
     ) {
         let header =
             SubscriptionHeader { endpoint: &endpoint, filter: &filter, max_age_ms, max_layer };
@@ -331,12 +332,14 @@ proptest! {
         let mut bytes = Vec::new();
         varint::encode_varint(value, &mut bytes).unwrap();
         prop_assert_eq!(bytes.len(), varint::varint_len(value));
-        prop_assert_eq!(varint::decode_varint(&bytes), Decoded::Value { value, consumed: bytes.len() });
+        let expected = Decoded::Value { value, consumed: bytes.len() };
+        prop_assert_eq!(varint::decode_varint(&bytes), expected);
     }
 
     #[test]
     fn head_decodes_across_read_boundaries(
-        data in any_data(), payload in vec(any::<u8>(), 0..50), chunk_lens in vec(1usize..60, 1..40),
+        data in any_data(), payload in vec(any::<u8>(), 0..50),
+        chunk_lens in vec(1usize..60, 1..40),
     ) {
         let mut stream = frame_of(FrameKind::Data, &data.header());
         let head_len = stream.len();

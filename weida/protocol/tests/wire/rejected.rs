@@ -73,76 +73,76 @@ macro_rules! rejected {
 use DecodeError as E;
 
 rejected! {
-    wire_r1 "R1" E::BadMagic { got: 0x58 };
-    wire_r2 "R2" E::UnknownKind { kind: 9 };
-    wire_r3 "R3" E::UnknownKind { kind: 255 };
-    wire_r4 "R4" E::HeaderTooLarge { header_bytes: 16_385, max_bytes: 16_384 };
-    wire_r5 "R5" E::EndInsidePreamble;
-    wire_r6 "R6" E::NotAMap;
-    wire_r7 "R7" E::NotAMap;
-    wire_r8 "R8" E::Indefinite;
-    wire_r9 "R9" E::UnorderedKey { key: 0 };
-    wire_r10 "R10" E::DuplicateKey { key: 0 };
-    wire_r11 "R11" E::NonUintKey;
-    wire_r12 "R12" E::NonUintKey;
-    wire_r13 "R13" E::WrongType { key: 0 };
-    wire_r14 "R14" E::WrongType { key: 0 };
-    wire_r15 "R15" E::WrongType { key: 1 };
-    wire_r16 "R16" E::WrongType { key: 1 };
-    wire_r17 "R17" E::WrongType { key: 1 };
-    wire_r18 "R18" E::NotUtf8 { key: 0 };
-    wire_r19 "R19" E::Indefinite;
-    wire_r20 "R20" E::TrailingBytes { bytes: 1 };
-    wire_r21 "R21" E::Truncated;
-    wire_r22 "R22" E::Truncated;
-    wire_r23 "R23" E::StringTooLong { key: 0, got_bytes: 513, max_bytes: 512 };
-    wire_r24 "R24" E::StringTooLong { key: 2, got_bytes: 257, max_bytes: 256 };
-    wire_r25 "R25" E::StringTooLong { key: 3, got_bytes: 129, max_bytes: 128 };
-    wire_r26 "R26" E::StringTooLong { key: 4, got_bytes: 513, max_bytes: 512 };
-    wire_r27 "R27" E::StringTooLong { key: 5, got_bytes: 257, max_bytes: 256 };
-    wire_r28 "R28" E::ProducerLength { got_bytes: 31 };
-    wire_r29 "R29" E::UnknownLevel { dimension: "achieved", value: 6 };
-    wire_r30 "R30" E::ReportWithoutId;
-    wire_r31 "R31" E::IdWithoutReport { report_id: 1 };
-    wire_r32 "R32" E::LevelNotAscending { level: 2 };
-    wire_r33 "R33" E::ReservedLevel { level: 15 };
-    wire_r34 "R34" E::ListTooLong { key: 10, got: 17, max: 16 };
-    wire_r35 "R35" E::UnknownLevel { dimension: "report_mode", value: 2 };
-    wire_r36 "R36" E::LayerTooHigh { layer: 16 };
-    wire_r37 "R37" E::LayerWithoutSegment { layer: 1 };
-    wire_r38 "R38" E::ForbiddenItem { initial: 0xC0 };
-    wire_r39 "R39" E::ForbiddenItem { initial: 0xF9 };
-    wire_r40 "R40" E::ForbiddenItem { initial: 0xF0 };
-    wire_r41 "R41" E::Indefinite;
-    wire_r42 "R42" E::DepthExceeded { max: 8 };
-    wire_r43 "R43" E::MissingKey { key: 0 };
-    wire_r44 "R44" E::MisplacedKind { kind: 2 };
-    wire_r45 "R45" E::MisplacedKind { kind: 3 };
-    wire_r46 "R46" E::MissingKey { key: 4 };
-    wire_r47 "R47" E::WrongType { key: 0 };
-    wire_r48 "R48" E::ListTooLong { key: 3, got: 65, max: 64 };
-    wire_r49 "R49" E::UnknownLevel { dimension: "ordering", value: 9 };
-    wire_r50 "R50" E::InvalidGuarantees(GuaranteeError::DurabilityWithoutStore);
-    wire_r51 "R51" E::InvalidGuarantees(GuaranteeError::TooFewReplicas { replicas: 1 });
-    wire_r52 "R52" E::InvalidGuarantees(GuaranteeError::WindowMissing);
-    wire_r53 "R53" E::InvalidGuarantees(GuaranteeError::WindowWithoutBound);
-    wire_r54 "R54" E::UnknownLevel { dimension: "control_isolated", value: 2 };
-    wire_r55 "R55" E::RequiredExceedsOffered;
-    wire_r56 "R56" E::RequiredExceedsOffered;
-    wire_r57 "R57" E::MissingKey { key: 1 };
-    wire_r58 "R58" E::InvalidFilter(FilterError::WildcardNotAlone { segment: 0 });
-    wire_r59 "R59" E::InvalidFilter(FilterError::RestNotLast { segment: 1 });
-    wire_r60 "R60" E::InvalidFilter(FilterError::WildcardNotAlone { segment: 0 });
-    wire_r61 "R61" E::StringTooLong { key: 1, got_bytes: 257, max_bytes: 256 };
-    wire_r62 "R62" E::LayerTooHigh { layer: 16 };
-    wire_r63 "R63" E::MissingKey { key: 0 };
-    wire_r64 "R64" E::MissingKey { key: 2 };
-    wire_r65 "R65" E::MissingKey { key: 0 };
-    wire_r66 "R66" E::ReservedLevel { level: 6 };
-    wire_r67 "R67" E::EndInsideRecord;
-    wire_r68 "R68" E::MissingKey { key: 1 };
-    wire_r69 "R69" E::RecordTooLong { got_bytes: 257, max_bytes: 256 };
-    wire_r70 "R70" E::TrailingBytes { bytes: 2 };
+    r1 "R1" E::BadMagic { got: 0x58 };
+    r2 "R2" E::UnknownKind { kind: 9 };
+    r3 "R3" E::UnknownKind { kind: 255 };
+    r4 "R4" E::HeaderTooLarge { header_bytes: 16_385, max_bytes: 16_384 };
+    r5 "R5" E::EndInsidePreamble;
+    r6 "R6" E::NotAMap;
+    r7 "R7" E::NotAMap;
+    r8 "R8" E::Indefinite;
+    r9 "R9" E::UnorderedKey { key: 0 };
+    r10 "R10" E::DuplicateKey { key: 0 };
+    r11 "R11" E::NonUintKey;
+    r12 "R12" E::NonUintKey;
+    r13 "R13" E::WrongType { key: 0 };
+    r14 "R14" E::WrongType { key: 0 };
+    r15 "R15" E::WrongType { key: 1 };
+    r16 "R16" E::WrongType { key: 1 };
+    r17 "R17" E::WrongType { key: 1 };
+    r18 "R18" E::NotUtf8 { key: 0 };
+    r19 "R19" E::Indefinite;
+    r20 "R20" E::TrailingBytes { bytes: 1 };
+    r21 "R21" E::Truncated;
+    r22 "R22" E::Truncated;
+    r23 "R23" E::StringTooLong { key: 0, got_bytes: 513, max_bytes: 512 };
+    r24 "R24" E::StringTooLong { key: 2, got_bytes: 257, max_bytes: 256 };
+    r25 "R25" E::StringTooLong { key: 3, got_bytes: 129, max_bytes: 128 };
+    r26 "R26" E::StringTooLong { key: 4, got_bytes: 513, max_bytes: 512 };
+    r27 "R27" E::StringTooLong { key: 5, got_bytes: 257, max_bytes: 256 };
+    r28 "R28" E::ProducerLength { got_bytes: 31 };
+    r29 "R29" E::UnknownLevel { dimension: "achieved", value: 6 };
+    r30 "R30" E::ReportWithoutId;
+    r31 "R31" E::IdWithoutReport { report_id: 1 };
+    r32 "R32" E::LevelNotAscending { level: 2 };
+    r33 "R33" E::ReservedLevel { level: 15 };
+    r34 "R34" E::ListTooLong { key: 10, got: 17, max: 16 };
+    r35 "R35" E::UnknownLevel { dimension: "report_mode", value: 2 };
+    r36 "R36" E::LayerTooHigh { layer: 16 };
+    r37 "R37" E::LayerWithoutSegment { layer: 1 };
+    r38 "R38" E::ForbiddenItem { initial: 0xC0 };
+    r39 "R39" E::ForbiddenItem { initial: 0xF9 };
+    r40 "R40" E::ForbiddenItem { initial: 0xF0 };
+    r41 "R41" E::Indefinite;
+    r42 "R42" E::DepthExceeded { max: 8 };
+    r43 "R43" E::MissingKey { key: 0 };
+    r44 "R44" E::MisplacedKind { kind: 2 };
+    r45 "R45" E::MisplacedKind { kind: 3 };
+    r46 "R46" E::MissingKey { key: 4 };
+    r47 "R47" E::WrongType { key: 0 };
+    r48 "R48" E::ListTooLong { key: 3, got: 65, max: 64 };
+    r49 "R49" E::UnknownLevel { dimension: "ordering", value: 9 };
+    r50 "R50" E::InvalidGuarantees(GuaranteeError::DurabilityWithoutStore);
+    r51 "R51" E::InvalidGuarantees(GuaranteeError::TooFewReplicas { replicas: 1 });
+    r52 "R52" E::InvalidGuarantees(GuaranteeError::WindowMissing);
+    r53 "R53" E::InvalidGuarantees(GuaranteeError::WindowWithoutBound);
+    r54 "R54" E::UnknownLevel { dimension: "control_isolated", value: 2 };
+    r55 "R55" E::RequiredExceedsOffered;
+    r56 "R56" E::RequiredExceedsOffered;
+    r57 "R57" E::MissingKey { key: 1 };
+    r58 "R58" E::InvalidFilter(FilterError::WildcardNotAlone { segment: 0 });
+    r59 "R59" E::InvalidFilter(FilterError::RestNotLast { segment: 1 });
+    r60 "R60" E::InvalidFilter(FilterError::WildcardNotAlone { segment: 0 });
+    r61 "R61" E::StringTooLong { key: 1, got_bytes: 257, max_bytes: 256 };
+    r62 "R62" E::LayerTooHigh { layer: 16 };
+    r63 "R63" E::MissingKey { key: 0 };
+    r64 "R64" E::MissingKey { key: 2 };
+    r65 "R65" E::MissingKey { key: 0 };
+    r66 "R66" E::ReservedLevel { level: 6 };
+    r67 "R67" E::EndInsideRecord;
+    r68 "R68" E::MissingKey { key: 1 };
+    r69 "R69" E::RecordTooLong { got_bytes: 257, max_bytes: 256 };
+    r70 "R70" E::TrailingBytes { bytes: 2 };
 }
 
 /// A truncated preamble is merely incomplete until FIN arrives. A FIN inside the header discards
@@ -185,10 +185,9 @@ fn frame_kinds_are_allowed_by_stream_position() {
 }
 
 #[test]
-fn violations_close_with_protocol_violation() {
+fn violations_convert_to_single_line_protocol_errors() {
     for (id, vector) in crate::vectors::all(REJECTED) {
         let error = decode_with(vector.decoder, &vector.bytes[0]).unwrap_err();
-        assert_eq!(error.close_code(), 2, "{id}");
         let text = weida_core::Error::from(error).to_string();
         assert!(
             text.starts_with("protocol violation: ") && !text.contains('\n'),

@@ -64,7 +64,9 @@ impl BlockingExecutor {
 
 impl fmt::Debug for BlockingExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Wait").field(&self.limit).finish()
+        f.debug_tuple("BlockingExecutor")
+            .field(&self.limit)
+            .finish()
     }
 }
 

@@ -9,8 +9,7 @@ use quinn::{ConnectionError, TransportErrorCode};
 use weida_core::{CloseReason, Error, LossCause, codes};
 
 use super::Connection;
-use super::halves::{RecvError, SendError};
-use super::link::CloseCause;
+use crate::link::{CloseCause, RecvError, SendError};
 
 /// Reason for a local close. quinn records only that the close was local.
 #[derive(Clone, Debug)]
@@ -50,12 +49,12 @@ impl Connection {
     }
 
     /// Closes the connection because the peer violated the protocol.
-    pub(crate) fn violation(&self, what: &str) {
-        tracing::debug!(connection = %self.0.id, what, "protocol violation");
+    pub(crate) fn violation(&self, reason: &str) {
+        tracing::debug!(connection = %self.0.id, what = reason, "protocol violation");
         self.close_with(
-            LocalClose::Violation(what.into()),
+            LocalClose::Violation(reason.into()),
             codes::PROTOCOL_VIOLATION,
-            what,
+            reason,
         );
     }
 

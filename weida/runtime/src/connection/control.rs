@@ -8,9 +8,10 @@ use bytes::Bytes;
 use weida_protocol::local::{ChunkDecoder, ChunkEvent, FIN, chunk_head};
 use weida_protocol::{FrameKind, HeadDecoder, Hello};
 
-use super::link::CloseCause;
-use super::{Connection, head, hello};
-use crate::local::unix::{
+use super::head::EncodedHead;
+use super::{Connection, hello};
+use crate::link::CloseCause;
+use crate::link::unix::{
     ControlSocket, GroupEvent, LazyUnixSocket, SocketGroup, wait_for_hangup, write_all,
 };
 
@@ -20,7 +21,7 @@ const DISCONNECT_GRACE: Duration = Duration::from_secs(10);
 const IGNORED_BYTES: usize = 64 << 10;
 
 /// Exchanges HELLO, then monitors the peer until the group is closed.
-pub(super) async fn run(connection: Connection, group: SocketGroup) {
+pub(crate) async fn run(connection: Connection, group: SocketGroup) {
     let Some(ControlSocket { socket, early }) = group.take_control() else {
         return group.close(CloseCause::Local);
     };
@@ -90,7 +91,7 @@ async fn exchange_hello(
     early: Bytes,
 ) -> Result<(), ControlError> {
     let config = &connection.shared().config;
-    let local_hello = head::EncodedHead::encode(
+    let local_hello = EncodedHead::encode(
         FrameKind::Hello,
         &hello::local_hello(config, connection.link()),
     );

@@ -7,9 +7,7 @@ use weida_protocol::{
     HeadDecoder, MAX_PREAMBLE_LEN, encode_frame,
 };
 
-use super::RecvHalf;
-use super::halves::RecvError;
-use super::inbound_stream::HeadError;
+use crate::link::{RecvError, RecvHalf};
 
 /// Result of feeding data to a [`HeadReader`].
 #[derive(Debug)]
@@ -39,9 +37,9 @@ impl HeadReader {
     }
 
     /// Processes the result of one read from a stream that the peer opened.
-    pub(super) fn feed(
+    pub(crate) fn feed(
         &mut self,
-        chunk: std::result::Result<Option<Bytes>, RecvError>,
+        chunk: Result<Option<Bytes>, RecvError>,
         exchange: bool,
     ) -> ParseResult {
         if let Err(error) = self.push_chunk(chunk) {
@@ -59,10 +57,7 @@ impl HeadReader {
         }
     }
 
-    fn push_chunk(
-        &mut self,
-        chunk: std::result::Result<Option<Bytes>, RecvError>,
-    ) -> std::result::Result<(), HeadError> {
+    fn push_chunk(&mut self, chunk: Result<Option<Bytes>, RecvError>) -> Result<(), HeadError> {
         match chunk {
             Ok(Some(mut chunk)) => {
                 if let Some(head) = self.decoder.feed(&mut chunk).map_err(violation)? {
@@ -86,12 +81,12 @@ impl HeadReader {
     }
 
     /// Returns whether the frame is HELLO. Valid once the preamble has been read.
-    pub(super) fn is_hello(&self) -> bool {
+    pub(crate) fn is_hello(&self) -> bool {
         self.kind() == Some(FrameKind::Hello)
     }
 
     /// Checks that an exchange starts with DATA. This is the only check made before HELLO.
-    pub(super) fn check_opening(&self, exchange: bool) -> std::result::Result<(), HeadError> {
+    pub(crate) fn check_opening(&self, exchange: bool) -> Result<(), HeadError> {
         match self.kind() {
             Some(kind) if exchange => kind
                 .check_position(FramePosition::Exchange)
@@ -101,10 +96,7 @@ impl HeadReader {
     }
 
     /// Reads and validates the preamble.
-    pub(super) async fn read_preamble(
-        &mut self,
-        stream: &mut RecvHalf,
-    ) -> std::result::Result<(), HeadError> {
+    pub(crate) async fn read_preamble(&mut self, stream: &mut RecvHalf) -> Result<(), HeadError> {
         while self.kind().is_none() {
             let chunk = stream.chunk(MAX_PREAMBLE_LEN).await;
             self.push_chunk(chunk)?;
@@ -113,10 +105,10 @@ impl HeadReader {
     }
 
     /// Reads the rest of the head.
-    pub(super) async fn read_header(
+    pub(crate) async fn read_header(
         &mut self,
         stream: &mut RecvHalf,
-    ) -> std::result::Result<(FrameHead, Bytes), HeadError> {
+    ) -> Result<(FrameHead, Bytes), HeadError> {
         loop {
             if let Some(complete) = self.complete.take() {
                 return Ok(complete);
@@ -152,7 +144,7 @@ pub(crate) enum ReplyHead {
 pub(crate) async fn read_reply(
     stream: &mut RecvHalf,
     max_header_bytes: u64,
-) -> std::result::Result<ReplyHead, HeadError> {
+) -> Result<ReplyHead, HeadError> {
     let mut reader = HeadReader::new(max_header_bytes);
     while reader.complete.is_none() {
         // The first read almost always contains the whole head.
@@ -237,4 +229,15 @@ impl EncodedHead {
     pub(crate) fn header_bytes(&self) -> usize {
         self.header_bytes
     }
+}
+
+/// Reason why a frame head could not be read.
+#[derive(Debug)]
+pub(crate) enum HeadError {
+    /// The peer violated the protocol.
+    Violation(String),
+    /// The stream ended in the middle of the header.
+    Truncated,
+    /// The stream was reset or the connection was closed.
+    Recv(RecvError),
 }

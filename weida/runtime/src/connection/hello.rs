@@ -6,13 +6,17 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use weida_protocol::{Agreed, CAPABILITY_DATAGRAM, CAPABILITY_PATH_REPORT, FrameKind, Hello};
 
-use super::{Connection, ConnectionPhase, Link, SendError, SendHalf, head, path_report};
+use super::counters::{SequenceCounters, uses_sequence_numbers};
+use super::flow_table::{self, FlowTable};
+use super::head::EncodedHead;
+use super::phase::ConnectionPhase;
+use super::{Connection, path_report};
 use crate::config::RuntimeConfig;
 use crate::exec::poll_once;
-use crate::flow::{self, FlowTable};
-use crate::sequence::Sequencer;
+use crate::link::{Link, SendError, SendHalf};
 
 /// Builds the local HELLO for `link`.
 pub(super) fn local_hello(config: &RuntimeConfig, link: &Link) -> Hello {
@@ -47,7 +51,7 @@ pub(crate) struct PendingHello {
 /// last handshake flight and saves a round trip. Returns `None` if no stream can be opened
 /// immediately.
 pub(crate) fn begin(config: &RuntimeConfig, link: &Link) -> Option<PendingHello> {
-    let frame = head::EncodedHead::encode(FrameKind::Hello, &local_hello(config, link)).ok()?;
+    let frame = EncodedHead::encode(FrameKind::Hello, &local_hello(config, link)).ok()?;
     let Poll::Ready(Ok(stream)) = poll_once(link.open_uni()) else {
         return None;
     };
@@ -71,14 +75,14 @@ impl PendingHello {
 
 /// Sends the local HELLO and waits for the peer's with a timeout. Then sends path reports, if they
 /// were negotiated.
-pub(super) async fn exchange(connection: Connection, pending: Option<PendingHello>) {
+pub(crate) async fn exchange(connection: Connection, pending: Option<PendingHello>) {
     let config = &connection.shared().config;
     let sent = async {
         let mut hello = match pending {
             Some(pending) => pending,
             None => {
                 let hello = local_hello(config, connection.link());
-                let frame = head::EncodedHead::encode(FrameKind::Hello, &hello)?;
+                let frame = EncodedHead::encode(FrameKind::Hello, &hello)?;
                 PendingHello {
                     stream: connection.open_uni().await?,
                     unsent: [frame.into_bytes()],
@@ -95,20 +99,13 @@ pub(super) async fn exchange(connection: Connection, pending: Option<PendingHell
         // still be processed.
         let _: weida_core::Result<()> = sent.await;
         on_sent(&connection);
-        let mut phase = connection.phase();
         tokio::select! {
-            _ = phase.wait_for(|phase| !matches!(phase, ConnectionPhase::Handshake)) => {}
+            () = connection.handshake_ended() => {}
             _ = connection.link().closed() => {}
         }
     };
     let limit = config.limits.hello_timeout();
-    if connection
-        .shared()
-        .exec
-        .timeout(limit, exchanged)
-        .await
-        .is_none()
-    {
+    if connection.exec().timeout(limit, exchanged).await.is_none() {
         connection.close_timed_out("timed out waiting for HELLO");
     }
     if let Some(reports) = connection.path_reports() {
@@ -126,7 +123,7 @@ pub(super) fn on_sent(connection: &Connection) {
 }
 
 /// Handles the peer's HELLO.
-pub(super) fn on_received(connection: &Connection, peer_hello: &Hello) {
+pub(crate) fn on_received(connection: &Connection, peer_hello: &Hello) {
     let config = &connection.shared().config;
     let local = local_hello(config, connection.link());
     match weida_protocol::negotiate(&local, peer_hello) {
@@ -142,18 +139,18 @@ pub(super) fn on_received(connection: &Connection, peer_hello: &Hello) {
 
 fn apply_negotiated(connection: &Connection, negotiated: Agreed) {
     // Set these first: frames are dispatched as soon as `negotiated` is set.
-    let limits = &connection.shared().config.limits;
-    let streams = connection.link().guaranteed_inbound_streams(limits);
-    if let Some(sequence) = Sequencer::negotiated(&negotiated.guarantees, limits, streams) {
+    let limits = connection.limits();
+    if uses_sequence_numbers(&negotiated.guarantees) {
         // If this is already set, the duplicate HELLO is detected below.
-        let _: Result<(), _> = connection.0.sequence.set(sequence);
+        let counters = SequenceCounters::new(limits.max_sequence_scopes);
+        let _: Result<(), _> = connection.0.counters.set(Box::new(Mutex::new(counters)));
     }
     if negotiated.path_report {
         let _: Result<(), _> = connection.0.path_reports.set(Arc::default());
     }
     let datagrams = negotiated.datagrams;
     if datagrams {
-        let flows = Box::new(FlowTable::new(&connection.shared().config.limits));
+        let flows = Box::new(FlowTable::new(limits));
         let _: Result<(), _> = connection.0.flows.set(flows);
     }
     if connection.0.negotiated.set(negotiated).is_err() {
@@ -163,7 +160,7 @@ fn apply_negotiated(connection: &Connection, negotiated: Agreed) {
         connection
             .shared()
             .tasks
-            .spawn(flow::read_datagrams(connection.clone()));
+            .spawn(flow_table::read_datagrams(connection.clone()));
     }
     connection
         .0

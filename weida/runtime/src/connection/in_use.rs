@@ -1,7 +1,6 @@
 //! Tracks whether the application has streams open on a connection.
 
 use std::ops::Deref;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use super::Connection;
@@ -41,12 +40,6 @@ impl Drop for InUseGuard {
 impl Connection {
     /// Returns whether the application holds a stream, or a finished stream is unacknowledged.
     pub(crate) fn is_in_use(&self) -> bool {
-        let receipts = || {
-            self.0
-                .receipts
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
-        self.0.in_use.load(Ordering::Relaxed) > 0 || receipts().any_pending()
+        self.0.in_use.load(Ordering::Relaxed) > 0 || self.0.receipts.lock().any_pending()
     }
 }

@@ -1,8 +1,8 @@
 //! State of one established connection.
 //!
 //! A [`Connection`] is a shared handle that opens streams and exposes the authenticated peer.
-//! `inbound.rs` accepts the peer's streams, `dispatch.rs` routes them by frame head, `phase.rs`
-//! tracks the lifecycle, and `closing.rs` maps close codes to errors.
+//! `hello.rs` negotiates it, `phase.rs` tracks its lifecycle, and `closing.rs` maps close codes to
+//! errors. The `dispatch` module handles the streams that the peer opens.
 //!
 //! ```text
 //! Handshake ──HELLO negotiated──▶ Ready ──close or loss──▶ Closed
@@ -13,58 +13,59 @@
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_util::task::TaskTracker;
-use weida_core::{Error, PeerIdentity, Result};
+use weida_core::{Error, Limits, PeerIdentity, Result};
 use weida_protocol::Agreed;
 
-use crate::cursor::ReportRequests;
-use crate::exec::poll_once;
-use crate::flow::FlowTable;
-use crate::listener::table::EndpointTable;
-use crate::radio::{LatestSegments, OutgoingSegments};
-use crate::sequence::{Sequencer, uses_sequence_numbers};
+use crate::exec::Exec;
+use crate::link::{Link, OpenError, RecvHalf, SendError, SendHalf};
 use crate::shared::RuntimeShared;
 use crate::stats::RemoteStats;
 use crate::tls::PeerChain;
-use crate::transfer::TransferMeta;
 
-mod backlog;
+mod ack_delay;
 mod chunks;
 pub(crate) mod closing;
-mod control;
-mod delivery;
-pub(crate) mod dispatch;
-mod dispatch_order;
-pub(crate) mod halves;
-pub(crate) mod head;
+pub(crate) mod control;
+mod counters;
+mod datagram_queue;
+mod flow_table;
+mod head;
 pub(crate) mod hello;
 mod in_use;
-mod inbound;
-mod inbound_stream;
-pub(crate) mod link;
+mod latest_segments;
 mod parking;
-mod path_report;
+pub(crate) mod path_report;
 mod peer_auth;
 mod phase;
 mod read_limits;
 mod receipts;
+mod report_requests;
+mod start;
 
+use ack_delay::AckDelayEstimator;
+pub(crate) use ack_delay::PathEstimate;
 pub(crate) use chunks::{shared_transfer, whole_transfer};
-pub(crate) use closing::LocalClose;
-pub(crate) use delivery::{Offer, PendingDelivery};
-pub(crate) use halves::{RecvError, RecvHalf, SendError, SendHalf};
+use closing::LocalClose;
+pub(crate) use counters::{SequenceCounters, uses_sequence_numbers};
+pub(crate) use datagram_queue::DatagramQueue;
+pub(crate) use flow_table::{FlowPermit, FlowTable, RegisterError};
+pub(crate) use head::{EncodedHead, HeadError, HeadReader, ParseResult, ReplyHead, read_reply};
+pub(crate) use hello::PendingHello;
 pub(crate) use in_use::InUseGuard;
-pub(crate) use inbound_stream::HeadError as ArrivalFailure;
-pub(crate) use link::{CloseCause, Link, OpenError};
+use latest_segments::LatestSegments;
 use path_report::PathReports;
 pub(crate) use peer_auth::PeerAuth;
-pub(crate) use phase::ConnectionPhase;
+use phase::ConnectionPhase;
 use read_limits::ReadLimits;
-pub(crate) use receipts::PendingReceipts;
+use receipts::PendingReceipts;
+pub(crate) use report_requests::ReportRequest;
+use report_requests::ReportRequests;
+pub(crate) use start::{StartError, start_stream};
 
 /// Process-wide unique identifier of a connection.
 ///
@@ -95,30 +96,20 @@ struct Inner {
     link: Link,
     auth: PeerAuth,
     shared: Arc<RuntimeShared>,
-    /// Endpoints served on this connection: the listener's, or on a dialed connection its own
-    /// table, which is empty until a subscriber registers a path.
-    table: Arc<EndpointTable>,
     established: Instant,
     negotiated: OnceLock<Agreed>,
-    /// Sequence number state for both directions. Set if an ordering guarantee was negotiated.
-    sequence: OnceLock<Box<Sequencer>>,
-    /// Keeps inbound streams in accept order while some of them cannot be dispatched yet.
-    dispatch_order: dispatch_order::DispatchOrder,
+    /// Numbers for outgoing messages, by path. Set if an ordering guarantee was negotiated.
+    counters: OnceLock<Box<Mutex<SequenceCounters>>>,
+    ack_delay: AckDelayEstimator,
     /// Datagram flows. Set if the datagram capability was negotiated.
     flows: OnceLock<Box<FlowTable>>,
     /// Latest segment numbers received. Allocated on first use.
     latest_segments: OnceLock<Box<LatestSegments>>,
-    /// Segments sent to the peer. Allocated on first use.
-    outgoing_segments: OnceLock<Box<OutgoingSegments>>,
     /// Whether the local HELLO has been written.
     hello_sent: AtomicBool,
     /// Whether both sides listed the same private capability.
     has_capability: AtomicBool,
-    /// Whether a subscription to a path without a publisher has been logged.
-    logged_missing_publisher: AtomicBool,
     phase: watch::Sender<ConnectionPhase>,
-    /// Tasks that still deliver inbound messages. Closed when the accept loop ends.
-    undelivered: TaskTracker,
     local_close: OnceLock<LocalClose>,
     read_limits: ReadLimits,
     receipts: Mutex<PendingReceipts>,
@@ -131,44 +122,22 @@ struct Inner {
 }
 
 impl Connection {
-    /// Starts serving an established link: sends HELLO and accepts streams. Does not wait for the
-    /// peer's HELLO; see [`Connection::ready`].
-    pub(crate) fn start(
-        shared: &Arc<RuntimeShared>,
-        link: Link,
-        auth: PeerAuth,
-        table: Arc<EndpointTable>,
-    ) -> Self {
-        Self::start_with_hello(shared, link, auth, table, None)
-    }
-
-    /// Like [`Connection::start`], but continues a HELLO that was already started.
-    pub(crate) fn start_with_hello(
-        shared: &Arc<RuntimeShared>,
-        link: Link,
-        auth: PeerAuth,
-        table: Arc<EndpointTable>,
-        pending_hello: Option<hello::PendingHello>,
-    ) -> Self {
+    pub(crate) fn new(shared: &Arc<RuntimeShared>, link: Link, auth: PeerAuth) -> Self {
         let limits = &shared.config.limits;
-        let connection = Self(Arc::new(Inner {
+        Self(Arc::new(Inner {
             id: ConnectionId::next(),
             link,
             auth,
             shared: Arc::clone(shared),
-            table,
             established: shared.exec.now(),
             negotiated: OnceLock::new(),
-            sequence: OnceLock::new(),
+            counters: OnceLock::new(),
+            ack_delay: AckDelayEstimator::default(),
             flows: OnceLock::new(),
             latest_segments: OnceLock::new(),
-            outgoing_segments: OnceLock::new(),
-            dispatch_order: dispatch_order::DispatchOrder::default(),
             hello_sent: AtomicBool::new(false),
             has_capability: AtomicBool::new(false),
-            logged_missing_publisher: AtomicBool::new(false),
             phase: watch::Sender::new(ConnectionPhase::Handshake),
-            undelivered: TaskTracker::new(),
             local_close: OnceLock::new(),
             read_limits: ReadLimits::new(limits),
             receipts: Mutex::new(PendingReceipts::new(
@@ -178,15 +147,7 @@ impl Connection {
             in_use: AtomicUsize::new(0),
             report_requests: ReportRequests::default(),
             path_reports: OnceLock::new(),
-        }));
-        shared.track(&connection);
-        let on_quic = matches!(connection.0.link, Link::Quic(_));
-        let mut serving = Box::pin(inbound::serve(connection.clone(), pending_hello));
-        // The peer's HELLO has often arrived already, so polling once here avoids a task wakeup.
-        if !on_quic || poll_once(serving.as_mut()).is_pending() {
-            shared.tasks.spawn(serving);
-        }
-        connection
+        }))
     }
 
     pub(crate) fn id(&self) -> ConnectionId {
@@ -207,9 +168,12 @@ impl Connection {
         &self.0.shared
     }
 
-    /// Returns the endpoints served on this connection.
-    pub(crate) fn table(&self) -> &Arc<EndpointTable> {
-        &self.0.table
+    pub(crate) fn limits(&self) -> &Limits {
+        &self.0.shared.config.limits
+    }
+
+    pub(crate) fn exec(&self) -> &Exec {
+        &self.0.shared.exec
     }
 
     pub(crate) fn established(&self) -> Instant {
@@ -221,18 +185,8 @@ impl Connection {
         &self.0.link
     }
 
-    fn read_limits(&self) -> &ReadLimits {
+    pub(crate) fn read_limits(&self) -> &ReadLimits {
         &self.0.read_limits
-    }
-
-    /// Records payload bytes that were read together with a frame head.
-    pub(crate) fn read_ahead(&self, bytes: usize) {
-        self.0.read_limits.read_ahead(bytes);
-    }
-
-    /// Records that read-ahead bytes were consumed or dropped.
-    pub(crate) fn consumed_ahead(&self, bytes: usize) {
-        self.0.read_limits.consumed_ahead(bytes);
     }
 
     /// Returns the negotiated parameters, or `None` before the peer's HELLO.
@@ -240,15 +194,14 @@ impl Connection {
         self.0.negotiated.get()
     }
 
-    /// Returns the sequence number state, if an ordering guarantee was negotiated.
-    pub(crate) fn sequence(&self) -> Option<&Sequencer> {
-        self.0.sequence.get().map(|sequence| &**sequence)
+    /// Returns whether outgoing one-way messages get a sequence number.
+    pub(crate) fn numbers_messages(&self) -> bool {
+        self.0.counters.get().is_some()
     }
 
-    /// Returns whether inbound messages are numbered. This is valid before HELLO too, because
-    /// negotiation either yields the configured guarantees or fails.
-    fn is_sequenced(&self) -> bool {
-        uses_sequence_numbers(&self.0.shared.config.guarantees)
+    /// Returns the estimator for the time that the peer takes to acknowledge a finished segment.
+    pub(crate) fn ack_delay(&self) -> &AckDelayEstimator {
+        &self.0.ack_delay
     }
 
     /// Returns whether both sides listed the same private capability in their HELLO.
@@ -256,9 +209,9 @@ impl Connection {
         self.0.has_capability.load(Ordering::Acquire)
     }
 
-    /// Fails with [`Error::Unsupported`] if `meta` needs a capability that the peer lacks.
-    pub(crate) fn check_capability(&self, meta: &TransferMeta) -> Result<()> {
-        if meta.needs_capability && !self.has_capability() {
+    /// Fails with [`Error::Unsupported`] if the private capability is `needed` but not shared.
+    pub(crate) fn check_capability(&self, needed: bool) -> Result<()> {
+        if needed && !self.has_capability() {
             return Err(Error::Unsupported);
         }
         Ok(())
@@ -275,14 +228,6 @@ impl Connection {
         self.0
             .latest_segments
             .get_or_init(|| Box::new(LatestSegments::new(max)))
-    }
-
-    /// Returns the segments sent on this connection.
-    pub(crate) fn outgoing_segments(&self) -> &OutgoingSegments {
-        let max = self.0.shared.config.limits.max_sequence_scopes;
-        self.0
-            .outgoing_segments
-            .get_or_init(|| Box::new(OutgoingSegments::new(max)))
     }
 
     /// Checks a header size against the peer's limit.
@@ -321,7 +266,7 @@ impl Connection {
 
     fn open_error(&self, error: OpenError) -> Error {
         match error {
-            OpenError::Closed(gone) => self.send_error(SendError::Lost(gone)),
+            OpenError::Closed(cause) => self.send_error(SendError::Lost(cause)),
             OpenError::NoParkedConnection => Error::NoParkedConnection,
         }
     }
@@ -333,7 +278,7 @@ impl Connection {
     ///
     /// Returns [`Error::LimitExceeded`] if the header exceeds the peer's limit, or the connection
     /// error.
-    pub(crate) async fn send_frame(&self, frame: head::EncodedHead) -> Result<SendHalf> {
+    pub(crate) async fn send_frame(&self, frame: EncodedHead) -> Result<SendHalf> {
         self.check_header(frame.header_bytes())?;
         let mut stream = self.open_uni().await?;
         let written = stream.write_last(&mut [frame.into_bytes()]).await;
@@ -343,20 +288,12 @@ impl Connection {
 
     /// Stores a finished stream so that a drain can wait for its receipt.
     pub(crate) fn track_receipt(&self, stream: SendHalf) {
-        self.0
-            .receipts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(stream);
+        self.0.receipts.lock().push(stream);
     }
 
     /// Removes and returns the unacknowledged streams, and the number evicted earlier.
     pub(crate) fn take_receipts(&self) -> (Vec<SendHalf>, u64) {
-        self.0
-            .receipts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
+        self.0.receipts.lock().take()
     }
 
     /// Returns the reports requested on this connection.
@@ -405,11 +342,5 @@ pub(crate) struct WeakConnection(std::sync::Weak<Inner>);
 impl WeakConnection {
     pub(crate) fn upgrade(&self) -> Option<Connection> {
         self.0.upgrade().map(Connection)
-    }
-}
-
-impl fmt::Debug for WeakConnection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WeakConnection").finish_non_exhaustive()
     }
 }

@@ -7,12 +7,11 @@
 use std::io;
 use std::time::Duration;
 
-use weida_core::{Error, Result};
+use weida_core::{CursorLevel, Error, Result};
 
 use super::Connection;
-use super::link::Link;
-use crate::local::unix::{GroupEvent, LazyUnixSocket, SocketGroup};
-use crate::transfer::TransferMeta;
+use crate::link::Link;
+use crate::link::unix::{GroupEvent, LazyUnixSocket, SocketGroup};
 
 /// Initial backoff before replacing a parked connection that was closed unused.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
@@ -66,9 +65,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Ensures, on a best-effort basis, that the reports requested in `meta` can reach this side.
-    pub(crate) async fn enable_reports(&self, meta: &TransferMeta) {
-        if !meta.report.is_empty()
+    /// Ensures, on a best-effort basis, that the reports for `levels` can reach this side.
+    pub(crate) async fn enable_reports(&self, levels: &[CursorLevel]) {
+        if !levels.is_empty()
             && let Err(error) = Box::pin(self.enable_reverse_streams()).await
         {
             tracing::debug!(%error, "failed to open a spare connection for reports");

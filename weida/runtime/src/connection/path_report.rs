@@ -4,15 +4,18 @@
 //! Used only on QUIC, and only if both sides list the capability. If a report stream fails, the
 //! connection is unaffected and the last record remains available.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_protocol::{DecodeError, Decoded, FrameKind, PathRecord, ReportHead};
 
-use super::{Connection, RecvHalf, head};
+use super::Connection;
+use super::head::EncodedHead;
+use crate::link::RecvHalf;
 use crate::stats::{RemoteStats, TransportStats};
 
 /// Interval between records.
@@ -37,7 +40,7 @@ pub(super) struct PathReports {
 impl PathReports {
     /// Returns the peer's statistics, or `None` before its first record.
     pub(super) fn remote(&self, now: Instant) -> Option<RemoteStats> {
-        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest = self.latest.lock();
         let (record, received_at) = latest.as_ref()?;
         Some(RemoteStats::from_record(record, now - *received_at))
     }
@@ -61,7 +64,7 @@ pub(super) async fn send(connection: &Connection, reports: &PathReports) {
     let Ok(mut stream) = connection.open_uni().await else {
         return;
     };
-    let Ok(head) = head::EncodedHead::encode(FrameKind::Report, &ReportHead) else {
+    let Ok(head) = EncodedHead::encode(FrameKind::Report, &ReportHead) else {
         return;
     };
     let mut head = Some(head.into_bytes());
@@ -79,7 +82,7 @@ pub(super) async fn send(connection: &Connection, reports: &PathReports) {
         tokio::select! {
             biased;
             () = connection.link().closed() => return,
-            () = connection.shared().exec.sleep(INTERVAL) => {}
+            () = connection.exec().sleep(INTERVAL) => {}
         }
     }
 }
@@ -107,7 +110,7 @@ fn to_record(stats: &TransportStats) -> PathRecord {
 }
 
 /// Handles a REPORT stream whose head has been read.
-pub(super) fn handle_stream(connection: &Connection, recv: RecvHalf, first: Bytes) {
+pub(crate) fn handle_stream(connection: &Connection, recv: RecvHalf, first: Bytes) {
     let Some(reports) = connection.path_reports() else {
         connection.violation("REPORT without the path-report capability");
         return;
@@ -159,11 +162,8 @@ fn consume_records(
         latest = Some(value);
     }
     if let Some(record) = latest {
-        let now = connection.shared().exec.now();
-        let mut stored = reports
-            .latest
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let now = connection.exec().now();
+        let mut stored = reports.latest.lock();
         *stored = Some((record, now));
     }
     Ok(())

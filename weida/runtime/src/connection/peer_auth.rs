@@ -15,6 +15,12 @@ pub(crate) struct PeerAuth {
 }
 
 impl PeerAuth {
+    /// The identity of an in-process peer.
+    pub(crate) const ANONYMOUS: Self = Self {
+        peer: None,
+        chain: None,
+    };
+
     /// Creates the identity of a Unix socket peer from its kernel-provided credentials.
     #[expect(
         clippy::disallowed_methods,

@@ -1,13 +1,12 @@
 //! Lifecycle phases of a connection.
 
-use tokio::sync::watch;
 use weida_core::{LossCause, Result};
 
 use super::Connection;
 
 /// Lifecycle phase of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ConnectionPhase {
+pub(super) enum ConnectionPhase {
     /// Waiting for the peer's HELLO.
     Handshake,
     /// HELLO has been negotiated and frames can be processed.
@@ -17,14 +16,39 @@ pub(crate) enum ConnectionPhase {
 }
 
 impl Connection {
-    /// Subscribes to phase changes.
-    pub(crate) fn phase(&self) -> watch::Receiver<ConnectionPhase> {
-        self.0.phase.subscribe()
+    /// Returns whether HELLO is still being negotiated.
+    pub(crate) fn in_handshake(&self) -> bool {
+        matches!(*self.0.phase.borrow(), ConnectionPhase::Handshake)
+    }
+
+    /// Returns whether HELLO is negotiated and the accept loop is still running.
+    pub(crate) fn is_ready(&self) -> bool {
+        matches!(*self.0.phase.borrow(), ConnectionPhase::Ready)
+    }
+
+    /// Waits until HELLO is negotiated or the connection is closed.
+    pub(crate) async fn handshake_ended(&self) {
+        let mut phase = self.0.phase.subscribe();
+        // The sender lives as long as `self`.
+        drop(
+            phase
+                .wait_for(|phase| *phase != ConnectionPhase::Handshake)
+                .await,
+        );
+    }
+
+    /// Records the close after all received streams were dispatched, and ends reports and flows.
+    pub(crate) fn set_closed(&self, cause: LossCause) {
+        self.0.phase.send_replace(ConnectionPhase::Closed(cause));
+        self.report_requests().close();
+        if let Some(flows) = self.flows() {
+            self.shared().count_strays(flows.close());
+        }
     }
 
     /// Returns whether the connection is negotiated and still open.
     pub(crate) fn is_live(&self) -> bool {
-        matches!(*self.0.phase.borrow(), ConnectionPhase::Ready) && !self.0.link.is_closed()
+        self.is_ready() && !self.0.link.is_closed()
     }
 
     /// Returns whether the connection or its transport is closed.
@@ -38,23 +62,17 @@ impl Connection {
     ///
     /// Fails if the connection closes first.
     pub(crate) async fn ready(&self) -> Result<()> {
-        let mut phase = self.phase();
-        let reached = phase
-            .wait_for(|phase| !matches!(phase, ConnectionPhase::Handshake))
-            .await
-            .map(|phase| phase.clone());
-        match reached {
-            Ok(ConnectionPhase::Ready) if !self.0.link.is_closed() => Ok(()),
-            Ok(
-                ConnectionPhase::Handshake | ConnectionPhase::Ready | ConnectionPhase::Closed(_),
-            )
-            | Err(_) => Err(self.loss_error()),
+        self.handshake_ended().await;
+        if self.is_live() {
+            Ok(())
+        } else {
+            Err(self.loss_error())
         }
     }
 
     /// Waits until the connection is closed and returns the cause.
     pub(crate) async fn closed(&self) -> LossCause {
-        let mut phase = self.phase();
+        let mut phase = self.0.phase.subscribe();
         let reached = phase
             .wait_for(|phase| matches!(phase, ConnectionPhase::Closed(_)))
             .await
@@ -65,11 +83,5 @@ impl Connection {
                 LossCause::LocallyClosed
             }
         }
-    }
-
-    /// Waits until the connection is closed and all its messages are delivered or discarded. The
-    /// connection holds its slot at the binding until then.
-    pub(crate) async fn fully_delivered(&self) {
-        self.0.undelivered.wait().await;
     }
 }

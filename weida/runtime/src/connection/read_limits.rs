@@ -12,7 +12,7 @@ const READ_AHEAD_DIVISOR: u64 = 64;
 
 /// Read limits of one connection and their current usage.
 #[derive(Debug)]
-pub(super) struct ReadLimits {
+pub(crate) struct ReadLimits {
     /// Limits the number of streams that read a head concurrently.
     head_slots: Arc<Semaphore>,
     /// Payload bytes read together with heads and not consumed yet.
@@ -22,7 +22,7 @@ pub(super) struct ReadLimits {
 }
 
 impl ReadLimits {
-    pub(super) fn new(limits: &Limits) -> Self {
+    pub(crate) fn new(limits: &Limits) -> Self {
         Self {
             head_slots: Arc::new(Semaphore::new(limits.header_slots())),
             ahead: AtomicUsize::new(0),
@@ -30,23 +30,23 @@ impl ReadLimits {
         }
     }
 
-    pub(super) fn head_slots(&self) -> &Arc<Semaphore> {
+    pub(crate) fn head_slots(&self) -> &Arc<Semaphore> {
         &self.head_slots
     }
 
     /// Returns whether payload may be read together with a head. Such bytes no longer count against
     /// the flow-control window, so they need their own limit.
-    pub(super) fn may_read_ahead(&self) -> bool {
+    pub(crate) fn may_read_ahead(&self) -> bool {
         (self.ahead.load(Ordering::Relaxed) as u64) < self.max_ahead_bytes
     }
 
-    pub(super) fn read_ahead(&self, bytes: usize) {
+    pub(crate) fn read_ahead(&self, bytes: usize) {
         if bytes > 0 {
             self.ahead.fetch_add(bytes, Ordering::Relaxed);
         }
     }
 
-    pub(super) fn consumed_ahead(&self, bytes: usize) {
+    pub(crate) fn consumed_ahead(&self, bytes: usize) {
         if bytes > 0 {
             self.ahead.fetch_sub(bytes, Ordering::Relaxed);
         }

@@ -4,14 +4,13 @@
 use std::collections::VecDeque;
 use std::task::Poll;
 
-use super::SendHalf;
 use crate::exec::poll_once;
+use crate::link::SendHalf;
 
 /// Finished streams whose `Delivery` was dropped.
 ///
 /// The capacity equals the connection's stream limits. An unacknowledged stream counts against the
 /// peer's limit, so the capacity is exceeded only while acknowledgements are in flight.
-#[derive(Debug)]
 pub(crate) struct PendingReceipts {
     streams: VecDeque<SendHalf>,
     /// Queue length at which the next sweep runs.
@@ -81,7 +80,7 @@ mod tests {
     use weida_core::Limits;
 
     use super::*;
-    use crate::local::inproc::{InprocLink, LinkLimits};
+    use crate::link::inproc::{InprocLink, LinkLimits};
 
     fn link() -> (InprocLink, InprocLink) {
         let allowance = LinkLimits::from_limits(&Limits::default());

@@ -5,8 +5,8 @@ use std::fmt;
 use tokio::sync::watch;
 use weida_core::CursorLevel;
 
-use super::CursorSet;
 use crate::connection::WeakConnection;
+use crate::cursor_set::CursorSet;
 
 /// Receives the progress report for one outgoing transfer.
 ///
@@ -80,7 +80,7 @@ impl Cursors {
 impl Drop for Cursors {
     fn drop(&mut self) {
         if let Some(connection) = self.connection.upgrade() {
-            connection.report_requests().release(self.id);
+            connection.report_requests().remove(self.id);
         }
     }
 }

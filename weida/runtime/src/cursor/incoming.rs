@@ -6,10 +6,10 @@ use bytes::Bytes;
 use weida_core::codes;
 use weida_protocol::{DecodeError, Decoded, MAX_CURSOR_RECORD_LEN, decode_cursor_record};
 
-use super::CursorSet;
-use super::requests::ReportRequest;
-use crate::connection::{Connection, RecvHalf};
-use crate::exec::poll_once;
+use crate::connection::{Connection, ReportRequest};
+use crate::cursor_set::CursorSet;
+use crate::exec::{YieldEvery, poll_once};
+use crate::link::RecvHalf;
 
 /// Number of reads attempted on the accept task before spawning a task. A short report usually
 /// arrives together with its head.
@@ -31,7 +31,7 @@ pub(crate) fn handle_stream(
     report_id: u64,
     first: &Bytes,
 ) {
-    let Some(request) = connection.report_requests().claim(report_id) else {
+    let Some(request) = connection.report_requests().remove(report_id) else {
         recv.stop(codes::CANCELED);
         return;
     };
@@ -58,7 +58,6 @@ pub(crate) fn handle_stream(
 
 /// Reader for one report. Dropping it ends the report for the corresponding
 /// [`Cursors`](super::Cursors).
-#[derive(Debug)]
 struct ReportReader {
     recv: RecvHalf,
     request: ReportRequest,
@@ -72,7 +71,7 @@ struct ReportEnded;
 impl ReportReader {
     /// Reads until the report ends, its handle is dropped, or the connection closes.
     async fn read(mut self, connection: Connection) {
-        let mut reads = 0;
+        let mut batch = YieldEvery::new(BATCH);
         loop {
             let chunk = tokio::select! {
                 biased;
@@ -86,11 +85,7 @@ impl ReportReader {
             if self.handle_read(&connection, chunk).is_err() {
                 return;
             }
-            reads += 1;
-            if reads == BATCH {
-                reads = 0;
-                tokio::task::yield_now().await;
-            }
+            batch.tick().await;
         }
     }
 

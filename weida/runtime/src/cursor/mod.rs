@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! sender                                    receiver
-//! TransferMeta::with_report ──DATA 9,10,11──▶ IncomingTransfer::reporter
+//! TransferMeta::with_report ──DATA header───▶ IncomingTransfer::reporter
 //! Cursors ◀──CURSOR stream: (level, offset)…── Reporter
 //! ```
 //!
 //! The sender requests a report per transfer. Reports are best effort: no transfer waits for one,
-//! and a failed CURSOR stream affects only its report. `requests.rs` tracks requested reports,
+//! and a failed CURSOR stream affects only its report. `requests.rs` requests a report,
 //! `incoming.rs` reads CURSOR streams, and `outgoing.rs` writes them through `report_stream.rs`.
 //! See `docs/wire-protocol.md#cursors`.
 
@@ -16,7 +16,6 @@ mod incoming;
 mod outgoing;
 mod report_stream;
 mod requests;
-mod set;
 
 #[cfg(test)]
 mod tests;
@@ -24,8 +23,7 @@ mod tests;
 pub use cursors::Cursors;
 pub(crate) use incoming::handle_stream;
 pub use outgoing::Reporter;
-pub(crate) use requests::{ReportRequests, RequestedReport};
-pub use set::CursorSet;
+pub(crate) use requests::RequestedReport;
 
 /// The report level at which a receiver reports why it rejected a transfer.
 ///

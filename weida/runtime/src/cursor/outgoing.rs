@@ -12,7 +12,6 @@ use weida_protocol::{CursorRecord, varint};
 use super::REFUSED_LEVEL;
 use super::report_stream::ReportStream;
 use crate::connection::Connection;
-use crate::transfer::IncomingMeta;
 
 /// Reports progress on an incoming transfer to its sender.
 ///
@@ -52,19 +51,22 @@ impl Reporter {
     /// Default time after which any advance of a level is written.
     pub const DEFAULT_INTERVAL: Duration = Duration::from_millis(100);
 
-    /// Creates a reporter if `meta` requests a report.
-    pub(crate) fn for_transfer(connection: &Connection, meta: &IncomingMeta) -> Option<Self> {
-        let report_id = meta.report_id.filter(|_| !meta.report.is_empty())?;
-        let levels: Box<[CursorLevel]> = meta.report.clone().into();
-        Some(Self {
+    /// Creates the reporter for the report `report_id` that the peer requested.
+    pub(crate) fn new(
+        connection: &Connection,
+        report_id: u64,
+        levels: &[CursorLevel],
+        mode: ReportMode,
+    ) -> Self {
+        Self {
             connection: connection.clone(),
-            mode: meta.report_mode,
+            mode,
             bytes: Self::DEFAULT_BYTES,
             interval: Self::DEFAULT_INTERVAL,
             progress: vec![LevelProgress::default(); levels.len()].into(),
-            levels,
+            levels: levels.into(),
             stream: ReportStream::new(report_id),
-        })
+        }
     }
 
     /// Sets how often progress is written: after `bytes` or after `interval`, whichever comes
@@ -115,7 +117,7 @@ impl Reporter {
         if self.mode == ReportMode::FinalOnly || self.stream.is_closed() {
             return Ok(());
         }
-        let now = self.connection.shared().exec.now();
+        let now = self.connection.exec().now();
         if self.progress[index].is_due(now, self.bytes, self.interval) {
             self.write_due(now);
         }
@@ -136,7 +138,7 @@ impl Reporter {
     ///
     /// Dropping the future abandons the report.
     pub async fn finish(mut self) -> Result<()> {
-        let now = self.connection.shared().exec.now();
+        let now = self.connection.exec().now();
         self.push_records(now, LevelProgress::has_advanced);
         let Self {
             connection,
@@ -144,8 +146,8 @@ impl Reporter {
             levels,
             ..
         } = &mut self;
-        let exec = &connection.shared().exec;
-        let limit = connection.shared().config.limits.header_timeout();
+        let exec = connection.exec();
+        let limit = connection.limits().header_timeout();
         let mut guard = CloseOnAbandon(levels.contains(&REFUSED_LEVEL).then_some(&*connection));
         let flushed = exec
             .timeout(limit, poll_fn(|cx| stream.poll_flush(cx, connection)))
@@ -174,7 +176,7 @@ impl Reporter {
             self.push_records(now, |entry| entry.is_due(now, bytes, interval));
             flush = self.stream.poll_flush(&mut cx, &self.connection);
         }
-        let limit = self.connection.shared().config.limits.header_timeout();
+        let limit = self.connection.limits().header_timeout();
         let failed = match flush {
             Poll::Ready(flushed) => flushed.is_err(),
             Poll::Pending => now - self.stream.stalled_since(now) >= limit,

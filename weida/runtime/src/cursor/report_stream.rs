@@ -2,18 +2,18 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_core::{Error, Result};
 use weida_protocol::{CursorHeader, CursorRecord, EncodeError, FrameKind, encode_cursor_record};
 
-use crate::connection::head::EncodedHead;
-use crate::connection::{Connection, SendHalf};
+use crate::connection::{Connection, EncodedHead};
 use crate::exec::poll_once;
+use crate::link::SendHalf;
 
 /// The stream of one report and its unsent bytes.
 ///
@@ -86,8 +86,7 @@ impl ReportStream {
         if !self.is_closed() {
             // A header can request a level that a record cannot encode. Such a level is never
             // reported.
-            let _: std::result::Result<(), EncodeError> =
-                encode_cursor_record(record, &mut self.unsent);
+            let _: Result<(), EncodeError> = encode_cursor_record(record, &mut self.unsent);
         }
     }
 
@@ -111,7 +110,7 @@ impl ReportStream {
                     };
                 }
                 State::Opening(open) => {
-                    let open = open.get_mut().unwrap_or_else(PoisonError::into_inner);
+                    let open = open.get_mut();
                     self.state = match ready!(open.as_mut().poll(cx)) {
                         Ok(stream) => State::Open(stream),
                         Err(_) => State::Closed,
@@ -169,7 +168,7 @@ async fn open(connection: Connection) -> Result<SendHalf> {
         match connection.open_uni().await {
             Err(Error::NoParkedConnection) if tries > 0 => {
                 tries -= 1;
-                connection.shared().exec.sleep(PARKED_RETRY_INTERVAL).await;
+                connection.exec().sleep(PARKED_RETRY_INTERVAL).await;
             }
             opened => return opened,
         }

@@ -6,8 +6,8 @@ use weida_core::{Acknowledgement, CursorLevel};
 use weida_protocol::caps::MAX_REPORT_LEVELS;
 use weida_protocol::{CursorRecord, DecodeError, encode_cursor_record};
 
-use super::CursorSet;
 use super::incoming::apply;
+use crate::cursor_set::CursorSet;
 
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 

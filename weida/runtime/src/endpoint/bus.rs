@@ -8,49 +8,32 @@
 //! A member sends only on the connections that it dialed, so it does not receive its own messages.
 //! There is no membership protocol: a member joins by connecting and leaves by disconnecting.
 
-use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use weida_core::{Error, Result, codes};
+use parking_lot::Mutex;
+use weida_core::{Error, Result};
 
 use super::BusMember;
 use crate::connection::{Connection, shared_transfer};
 use crate::cursor::RequestedReport;
-use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::dispatch::{
+    EndpointHandler, EndpointReceiver, EndpointTable, PathRegistration, ServedConnection,
+};
+use crate::guard::RuntimeGuard;
 use crate::pubsub::{ByteBudget, CopyWriter, DropCause, MessageCopy, UnnumberedHead};
-use crate::queue::EndpointQueue;
-use crate::shared::RuntimeGuard;
 use crate::slot::{ConnectionHook, Dialer, InstallFuture, dialing};
-use crate::stream;
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, TransferMeta};
 
 /// Internal state of a [`BusMember`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct BusState {
+    receiver: EndpointReceiver<IncomingTransfer>,
     registration: PathRegistration,
-    queue: Arc<EndpointQueue<IncomingTransfer>>,
     dialer: Dialer,
     members: Arc<Members>,
-    runtime: Arc<RuntimeGuard>,
-}
-
-impl fmt::Debug for BusState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BusState")
-            .field("path", &self.registration.path())
-            .finish_non_exhaustive()
-    }
-}
-
-impl Drop for BusState {
-    fn drop(&mut self) {
-        for transfer in self.queue.close() {
-            transfer.refuse(codes::UNKNOWN_ENDPOINT);
-        }
-    }
+    _runtime: Arc<RuntimeGuard>,
 }
 
 /// Numbers of messages that a bus member failed to send to another member, by cause.
@@ -73,6 +56,16 @@ impl BusDrops {
     pub fn total(&self) -> u64 {
         self.member_queue + self.member_budget + self.too_large + self.lost
     }
+
+    fn count(&mut self, cause: DropCause) {
+        match cause {
+            DropCause::Queue => self.member_queue += 1,
+            DropCause::Budget => self.member_budget += 1,
+            DropCause::TooLarge => self.too_large += 1,
+            // The other causes do not occur for complete messages on dialed connections.
+            _ => self.lost += 1,
+        }
+    }
 }
 
 impl BusMember {
@@ -83,22 +76,24 @@ impl BusMember {
         tls: ClientTls,
     ) -> Result<Self> {
         let config = &runtime.shared.config;
-        let queue = Arc::new(EndpointQueue::new(config.endpoint_queue));
-        let registration = table.register(path, EndpointHandler::Puller(Arc::clone(&queue)))?;
+        let receiver = EndpointReceiver::new(&runtime.shared);
+        let registration =
+            table.register(path, EndpointHandler::Puller(Arc::clone(&receiver.queue)))?;
         let members = Arc::new(Members {
             list: Mutex::default(),
             budget_bytes: config.limits.subscriber_buffer_bytes,
-            counts: DropCounters::default(),
+            drops: Mutex::default(),
+            lost: Arc::default(),
         });
         let hook = Arc::clone(&members) as Arc<dyn ConnectionHook>;
-        let dialer = Dialer::new(&runtime.shared, tls, Some(hook));
+        let dialer = Dialer::new(&runtime.pool, tls, Some(hook));
         Ok(Self {
             state: BusState {
                 registration,
-                queue,
+                receiver,
                 dialer,
                 members,
-                runtime,
+                _runtime: runtime,
             },
         })
     }
@@ -131,7 +126,7 @@ impl BusMember {
 
     /// Returns the number of connected members.
     pub fn peer_count(&self) -> usize {
-        let members = self.state.members.lock();
+        let members = self.state.members.list.lock();
         members.iter().filter(|member| member.is_live()).count()
     }
 
@@ -189,7 +184,7 @@ impl BusMember {
     ///
     /// This method is cancel safe.
     pub async fn recv(&self) -> Result<IncomingTransfer> {
-        stream::recv_from(&self.state.queue, &self.state.runtime).await
+        self.state.receiver.recv().await
     }
 
     /// Returns the total number of dropped copies.
@@ -199,18 +194,9 @@ impl BusMember {
 
     /// Returns the number of dropped copies by cause.
     pub fn drops(&self) -> BusDrops {
-        let DropCounters {
-            queue,
-            budget,
-            too_large,
-            lost,
-        } = &self.state.members.counts;
-        BusDrops {
-            member_queue: queue.load(Ordering::Relaxed),
-            member_budget: budget.load(Ordering::Relaxed),
-            too_large: too_large.load(Ordering::Relaxed),
-            lost: lost.load(Ordering::Relaxed),
-        }
+        let mut drops = *self.state.members.drops.lock();
+        drops.lost += self.state.members.lost.load(Ordering::Relaxed);
+        drops
     }
 }
 
@@ -218,15 +204,8 @@ impl BusMember {
 struct Members {
     list: Mutex<Vec<Member>>,
     budget_bytes: usize,
-    counts: DropCounters,
-}
-
-#[derive(Default)]
-struct DropCounters {
-    queue: AtomicU64,
-    budget: AtomicU64,
-    too_large: AtomicU64,
-    /// Shared with the writers.
+    drops: Mutex<BusDrops>,
+    /// Copies that the writers lost after they were queued.
     lost: Arc<AtomicU64>,
 }
 
@@ -253,17 +232,13 @@ impl Member {
 }
 
 impl Members {
-    fn lock(&self) -> MutexGuard<'_, Vec<Member>> {
-        self.list.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a copy for each connected member and returns the number of copies.
     fn fan_out(&self, meta: &TransferMeta, body: &Bytes) -> Result<usize> {
         let mut copies = 0;
         // Members usually use the same path, so reuse the encoded frame.
         let mut encoded: Option<(Arc<str>, bool, usize, MessageCopy)> = None;
-        for member in self.lock().iter().filter(|member| member.is_live()) {
-            let sequenced = member.connection().sequence().is_some();
+        for member in self.list.lock().iter().filter(|member| member.is_live()) {
+            let sequenced = member.connection().numbers_messages();
             let (_, _, header_bytes, copy) = match &mut encoded {
                 Some(same) if *same.0 == *member.path && same.1 == sequenced => &*same,
                 other => {
@@ -284,34 +259,16 @@ impl Members {
             };
             match sent {
                 Ok(()) => copies += 1,
-                Err(cause) => self.counts.add(cause),
+                Err(cause) => self.drops.lock().count(cause),
             }
         }
         Ok(copies)
     }
 }
 
-impl DropCounters {
-    fn add(&self, cause: DropCause) {
-        let count = match cause {
-            DropCause::Queue => &self.queue,
-            DropCause::Budget => &self.budget,
-            DropCause::TooLarge => &self.too_large,
-            // These causes do not occur for complete messages on dialed connections.
-            DropCause::NoParkedConnection
-            | DropCause::Declined
-            | DropCause::Superseded
-            | DropCause::Expired
-            | DropCause::NoDatagrams
-            | DropCause::LayersCut => &*self.lost,
-        };
-        count.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
 impl ConnectionHook for Members {
-    fn install<'a>(&'a self, connection: &'a Connection, path: &'a str) -> InstallFuture<'a> {
-        let mut members = self.lock();
+    fn install<'a>(&'a self, connection: &'a ServedConnection, path: &'a str) -> InstallFuture<'a> {
+        let mut members = self.list.lock();
         match members
             .iter_mut()
             .find(|member| member.matches(connection, path))
@@ -319,7 +276,7 @@ impl ConnectionHook for Members {
             Some(known) => known.ref_count += 1,
             None => {
                 let budget = Arc::new(ByteBudget::new(self.budget_bytes));
-                let lost = Arc::clone(&self.counts.lost);
+                let lost = Arc::clone(&self.lost);
                 members.push(Member {
                     path: path.into(),
                     writer: CopyWriter::with_loss_counter(connection, &budget, lost),
@@ -331,7 +288,7 @@ impl ConnectionHook for Members {
     }
 
     fn uninstall(&self, connection: &Connection, path: &str, live: bool) {
-        let mut members = self.lock();
+        let mut members = self.list.lock();
         let Some(index) = members
             .iter()
             .position(|member| member.matches(connection, path))
@@ -363,16 +320,8 @@ impl ConnectionHook for Members {
 impl Drop for Members {
     fn drop(&mut self) {
         // Let the writer tasks exit once their queues are empty, even if the connections stay open.
-        for member in self.lock().drain(..) {
+        for member in self.list.lock().drain(..) {
             member.writer.close();
         }
-    }
-}
-
-impl fmt::Debug for Members {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Members")
-            .field("members", &self.lock().len())
-            .finish_non_exhaustive()
     }
 }

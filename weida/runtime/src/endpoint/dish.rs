@@ -1,31 +1,23 @@
 //! Receiving side of RADIO/DISH: joins topics and receives the latest segment of each.
 
-use std::fmt;
 use std::sync::Arc;
 
-use weida_core::{Error, LossCause, Result};
+use weida_core::Result;
 
 use super::Dish;
-use crate::listener::table::EndpointHandler;
-use crate::pubsub::FilterSet;
+use super::filters::FilterClient;
+use crate::dispatch::EndpointHandler;
+use crate::guard::RuntimeGuard;
 use crate::radio::{DishInbox, JoinTerms, Received};
-use crate::shared::RuntimeGuard;
-use crate::slot::{ConnectionHook, Dialer, dialing};
+use crate::slot::{Dialer, dialing};
 use crate::tls::ClientTls;
 
 /// Internal state of a [`Dish`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct DishState {
-    dialer: Dialer,
+    client: FilterClient,
     inbox: Arc<DishInbox>,
-    filters: Arc<FilterSet>,
-    runtime: Arc<RuntimeGuard>,
-}
 
-impl fmt::Debug for DishState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("TuneState").finish_non_exhaustive()
-    }
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl Drop for DishState {
@@ -38,21 +30,18 @@ impl Dish {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
         let inbox = Arc::new(DishInbox::new(runtime.shared.config.endpoint_queue));
         let target = EndpointHandler::Dish(Arc::clone(&inbox));
-        let filters = Arc::new(FilterSet::new(target, &runtime.shared.config.limits));
-        let hook = Arc::clone(&filters) as Arc<dyn ConnectionHook>;
-        let dialer = Dialer::new(&runtime.shared, tls, Some(hook));
+        let client = FilterClient::new(&runtime, tls, target);
         Self {
             state: DishState {
-                dialer,
+                client,
                 inbox,
-                filters,
-                runtime,
+                _runtime: runtime,
             },
         }
     }
 
     fn dialer(&self) -> &Dialer {
-        &self.state.dialer
+        &self.state.client.dialer
     }
 
     dialing! {
@@ -85,12 +74,11 @@ impl Dish {
     /// # Cancel safety
     ///
     /// This method is cancel safe. It takes effect completely or not at all.
+    ///
+    /// [`Error::LimitExceeded`]: crate::Error::LimitExceeded
+    /// [`Error::Protocol`]: crate::Error::Protocol
     pub async fn join(&self, filter: &str, terms: JoinTerms) -> Result<()> {
-        let terms = terms.validate()?;
-        self.check_filter_limit()?;
-        let has_unix_peer = self.state.dialer.has_unix_address();
-        let filters = &self.state.filters;
-        filters.subscribe(filter, terms, has_unix_peer).await
+        self.state.client.subscribe(filter, terms.validate()?).await
     }
 
     /// Leaves `filter` at all radios. Does nothing if it is not joined. Segments in flight may
@@ -103,8 +91,10 @@ impl Dish {
     /// # Cancel safety
     ///
     /// Same as [`Dish::join`].
+    ///
+    /// [`Error::Protocol`]: crate::Error::Protocol
     pub async fn leave(&self, filter: &str) -> Result<()> {
-        self.state.filters.unsubscribe(filter).await
+        self.state.client.filters.unsubscribe(filter).await
     }
 
     /// Receives the next segment.
@@ -122,27 +112,15 @@ impl Dish {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
+    ///
+    /// [`Error::ConnectionLost`]: crate::Error::ConnectionLost
+    /// [`Error::LimitExceeded`]: crate::Error::LimitExceeded
     pub async fn recv(&self) -> Result<Received> {
         let inbox = &self.state.inbox;
-        if let Some(received) = inbox.try_next() {
-            return Ok(received);
-        }
-        let mut changes = self.state.dialer.changes();
-        loop {
-            changes.borrow_and_update();
-            if let Err(error) = self.check_filter_limit() {
-                // Deliver segments that arrived before the close.
-                return inbox.try_next().ok_or(error);
-            }
-            tokio::select! {
-                biased;
-                received = inbox.next() => return received.ok_or(Error::NotConnected),
-                () = self.state.runtime.shared.stop.cancelled() => {
-                    return Err(Error::ConnectionLost(LossCause::LocallyClosed));
-                }
-                Ok(()) = changes.changed() => {}
-            }
-        }
+        self.state
+            .client
+            .recv(|| inbox.try_next(), || inbox.next())
+            .await
     }
 
     /// Returns the number of segments discarded because the same or a newer one had already arrived
@@ -156,13 +134,5 @@ impl Dish {
     /// [`Limits::flow_queue_bytes`](crate::Limits::flow_queue_bytes) for datagrams.
     pub fn overflow(&self) -> u64 {
         self.state.inbox.overflow()
-    }
-
-    /// Fails if the last remaining radio closed the connection because of too many filters.
-    fn check_filter_limit(&self) -> Result<()> {
-        match self.state.dialer.terminal_error() {
-            Some(error @ Error::LimitExceeded(_)) => Err(error),
-            Some(_) | None => Ok(()),
-        }
     }
 }

@@ -1,10 +1,17 @@
 //! Typed endpoints for the messaging patterns. Each combines a path, a queue and a peer selection
 //! policy on top of the stream layer. Patterns add no delivery guarantees.
 
+#![expect(
+    unnameable_types,
+    missing_debug_implementations,
+    reason = "the state types and the sealing trait are reachable only through `Pattern`"
+)]
+
 use std::fmt;
 
 mod bus;
 mod dish;
+mod filters;
 mod pair;
 mod publish;
 mod pull;
@@ -39,7 +46,6 @@ pub trait Pattern: sealed::Sealed {
 }
 
 mod sealed {
-    #[expect(unnameable_types, reason = "seals `Pattern`")]
     pub trait Sealed {}
 }
 

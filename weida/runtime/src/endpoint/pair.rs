@@ -4,23 +4,23 @@
 //! the first transfer it receives. PAIR has no frames of its own: on the wire, each end is a puller
 //! that also pushes.
 
-use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
-use weida_core::{Address, Error, LossCause, Result, codes};
+use parking_lot::Mutex;
+use weida_core::{Address, Error, LossCause, Result};
 
 use super::Paired;
-use crate::connection::head::EncodedHead;
-use crate::connection::{Connection, SendHalf};
+use crate::connection::{Connection, EncodedHead, StartError, start_stream};
 use crate::cursor::RequestedReport;
-use crate::listener::pair_slot::PairSlot;
-use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::dispatch::{
+    EndpointHandler, EndpointReceiver, EndpointTable, PairSlot, PathRegistration, ServedConnection,
+};
+use crate::guard::RuntimeGuard;
+use crate::link::SendHalf;
 use crate::outbox::Outbox;
 use crate::queue::EndpointQueue;
 use crate::reconnect::PeerEvents;
-use crate::sequence::{self, StartError};
-use crate::shared::RuntimeGuard;
 use crate::slot::{ConnectionHook, Dialer, InstallFuture};
 use crate::stats::ConnectionStats;
 use crate::stream;
@@ -28,10 +28,9 @@ use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, OutgoingTransfer, TransferMeta};
 
 /// Internal state of a [`Paired`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct PairState {
+    receiver: EndpointReceiver<IncomingTransfer>,
     end: PairSide,
-    queue: Arc<EndpointQueue<IncomingTransfer>>,
     runtime: Arc<RuntimeGuard>,
 }
 
@@ -50,28 +49,14 @@ enum PairSide {
     },
 }
 
-impl fmt::Debug for PairState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PairState").finish_non_exhaustive()
-    }
-}
-
-impl Drop for PairState {
-    fn drop(&mut self) {
-        for transfer in self.queue.close() {
-            transfer.refuse(codes::UNKNOWN_ENDPOINT);
-        }
-    }
-}
-
 impl Paired {
     pub(crate) fn dialing(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
-        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
+        let receiver = EndpointReceiver::new(&runtime.shared);
         let inbox = PairInbox {
-            queue: Arc::clone(&queue),
+            queue: Arc::clone(&receiver.queue),
             registration: Mutex::default(),
         };
-        let dialer = Dialer::new(&runtime.shared, tls, Some(Arc::new(inbox)));
+        let dialer = Dialer::new(&runtime.pool, tls, Some(Arc::new(inbox)));
         Self {
             state: PairState {
                 end: PairSide::Dialing {
@@ -79,7 +64,7 @@ impl Paired {
                     dialed: AtomicBool::new(false),
                     path: OnceLock::new(),
                 },
-                queue,
+                receiver,
                 runtime,
             },
         }
@@ -90,12 +75,13 @@ impl Paired {
         table: &Arc<EndpointTable>,
         path: &str,
     ) -> Result<Self> {
-        let slot = Arc::new(PairSlot::new(runtime.shared.config.endpoint_queue));
+        let receiver = EndpointReceiver::new(&runtime.shared);
+        let slot = Arc::new(PairSlot::new(Arc::clone(&receiver.queue)));
         let registration = table.register(path, EndpointHandler::Pair(Arc::clone(&slot)))?;
         let plain_head = TransferMeta::default().frame(path, &RequestedReport::None)?;
         Ok(Self {
             state: PairState {
-                queue: Arc::clone(&slot.queue),
+                receiver,
                 end: PairSide::Bound {
                     registration,
                     slot,
@@ -229,7 +215,7 @@ impl Paired {
         };
         loop {
             let peer = self.peer(slot).await?;
-            let report = RequestedReport::tracked(&peer, &meta)?;
+            let report = RequestedReport::tracked(&peer, &meta.report)?;
             let head = meta.frame(registration.path(), &report)?;
             if let Some(stream) = start_transfer(&peer, registration.path(), head, None).await? {
                 return Ok(OutgoingTransfer::new(stream, peer, meta.trace, report));
@@ -281,7 +267,7 @@ impl Paired {
             } else {
                 meta.frame(
                     registration.path(),
-                    &RequestedReport::untracked(&peer, &meta),
+                    &RequestedReport::untracked(&peer, &meta.report),
                 )?
             };
             if let Some(stream) =
@@ -303,7 +289,7 @@ impl Paired {
     ///
     /// This method is cancel safe.
     pub async fn recv(&self) -> Result<IncomingTransfer> {
-        stream::recv_from(&self.state.queue, &self.state.runtime).await
+        self.state.receiver.recv().await
     }
 
     /// Waits until the bound end has a peer.
@@ -329,16 +315,16 @@ async fn start_transfer(
     head: EncodedHead,
     body: Option<&[u8]>,
 ) -> Result<Option<SendHalf>> {
-    let exec = &peer.shared().exec;
+    let exec = peer.exec();
     let mut deadline = None;
     loop {
-        match sequence::start(peer, path, head.clone(), body).await {
+        match start_stream(peer, path, head.clone(), body).await {
             Ok(stream) => return Ok(Some(stream)),
             Err(StartError::ConnectionLost) => return Ok(None),
             Err(StartError::Failed(Error::NoParkedConnection)) => {
                 // The peer parks a new connection whenever one is used.
                 let now = exec.now();
-                let limit = peer.shared().config.limits.header_timeout();
+                let limit = peer.limits().header_timeout();
                 let remaining = deadline
                     .get_or_insert(now + limit)
                     .saturating_duration_since(now);
@@ -377,15 +363,12 @@ struct PairInbox {
 
 impl PairInbox {
     fn set_registration(&self, registration: Option<PathRegistration>) {
-        *self
-            .registration
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = registration;
+        *self.registration.lock() = registration;
     }
 }
 
 impl ConnectionHook for PairInbox {
-    fn install<'a>(&'a self, connection: &'a Connection, path: &'a str) -> InstallFuture<'a> {
+    fn install<'a>(&'a self, connection: &'a ServedConnection, path: &'a str) -> InstallFuture<'a> {
         Box::pin(async move {
             connection.enable_reverse_streams().await?;
             let target = EndpointHandler::Puller(Arc::clone(&self.queue));
@@ -401,11 +384,5 @@ impl ConnectionHook for PairInbox {
 
     fn carries_filters(&self) -> bool {
         false
-    }
-}
-
-impl fmt::Debug for PairInbox {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Inbox").finish_non_exhaustive()
     }
 }

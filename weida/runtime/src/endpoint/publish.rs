@@ -1,22 +1,20 @@
 //! Sending side of PUB/SUB.
 
-use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use weida_core::{Error, Result, TraceContext};
 
 use super::Publisher;
-use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::dispatch::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::guard::RuntimeGuard;
 use crate::pubsub::{
     Admission, DropTable, FanOut, PathAttachment, PublishMeta, Published, SubscriptionRequest,
     TopicDrops,
 };
-use crate::shared::RuntimeGuard;
 use crate::transfer::TransferMeta;
 
 /// Internal state of a [`Publisher`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct PubState {
     // Dropped before `registration`, so that the next publisher at this path does not inherit the
     // admission callback.
@@ -24,14 +22,6 @@ pub struct PubState {
     registration: PathRegistration,
     drops: Arc<DropTable>,
     runtime: Arc<RuntimeGuard>,
-}
-
-impl fmt::Debug for PubState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PubState")
-            .field("path", &self.registration.path())
-            .finish_non_exhaustive()
-    }
 }
 
 impl Publisher {
@@ -74,7 +64,8 @@ impl Publisher {
     /// `docs/decisions/0007-subscription-verdicts.md`.
     ///
     /// ```no_run
-    /// # async fn example(listener: weida::Listener, operator: weida::Fingerprint) -> weida::Result<()> {
+    /// # use weida::{Fingerprint, Listener};
+    /// # async fn example(listener: Listener, operator: Fingerprint) -> weida::Result<()> {
     /// use weida::Admission;
     ///
     /// let publisher = listener.publisher("/readings")?.with_admission(move |request| {

@@ -1,39 +1,19 @@
 //! Receiving side of PUSH/PULL.
 
-use std::fmt;
 use std::sync::Arc;
 
-use weida_core::{Result, codes};
+use weida_core::Result;
 
 use super::Puller;
-use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
-use crate::queue::EndpointQueue;
-use crate::shared::RuntimeGuard;
-use crate::stream;
+use crate::dispatch::{EndpointHandler, EndpointReceiver, EndpointTable, PathRegistration};
+use crate::guard::RuntimeGuard;
 use crate::transfer::IncomingTransfer;
 
 /// Internal state of a [`Puller`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct PullState {
+    receiver: EndpointReceiver<IncomingTransfer>,
     registration: PathRegistration,
-    queue: Arc<EndpointQueue<IncomingTransfer>>,
-    runtime: Arc<RuntimeGuard>,
-}
-
-impl fmt::Debug for PullState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PullState")
-            .field("path", &self.registration.path())
-            .finish_non_exhaustive()
-    }
-}
-
-impl Drop for PullState {
-    fn drop(&mut self) {
-        for transfer in self.queue.close() {
-            transfer.refuse(codes::UNKNOWN_ENDPOINT);
-        }
-    }
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl Puller {
@@ -42,13 +22,14 @@ impl Puller {
         table: &Arc<EndpointTable>,
         path: &str,
     ) -> Result<Self> {
-        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
-        let registration = table.register(path, EndpointHandler::Puller(Arc::clone(&queue)))?;
+        let receiver = EndpointReceiver::new(&runtime.shared);
+        let registration =
+            table.register(path, EndpointHandler::Puller(Arc::clone(&receiver.queue)))?;
         Ok(Self {
             state: PullState {
                 registration,
-                queue,
-                runtime,
+                receiver,
+                _runtime: runtime,
             },
         })
     }
@@ -69,6 +50,6 @@ impl Puller {
     ///
     /// This method is cancel safe.
     pub async fn recv(&self) -> Result<IncomingTransfer> {
-        stream::recv_from(&self.state.queue, &self.state.runtime).await
+        self.state.receiver.recv().await
     }
 }

@@ -1,34 +1,26 @@
 //! Sending side of PUSH/PULL: sends each message to one connected peer, round-robin.
 
-use std::fmt;
 use std::sync::Arc;
 
 use weida_core::Result;
 
 use super::Pusher;
+use crate::guard::RuntimeGuard;
 use crate::outbox::Outbox;
-use crate::shared::RuntimeGuard;
 use crate::slot::{Dialer, dialing};
 use crate::stream;
 use crate::tls::ClientTls;
 use crate::transfer::{OutgoingTransfer, TransferMeta};
 
 /// Internal state of a [`Pusher`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct PushState {
     outbox: Outbox,
     _runtime: Arc<RuntimeGuard>,
 }
 
-impl fmt::Debug for PushState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PushState").finish_non_exhaustive()
-    }
-}
-
 impl Pusher {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
-        let dialer = Dialer::new(&runtime.shared, tls, None);
+        let dialer = Dialer::new(&runtime.pool, tls, None);
         Self {
             state: PushState {
                 outbox: Outbox::new(dialer),

@@ -1,34 +1,23 @@
 //! Sending side of RADIO/DISH: sends the latest segment of each topic to all joined dishes.
 
-use std::fmt;
 use std::sync::Arc;
 
 use weida_core::{Error, PeerIdentity, Result};
 
 use super::Radio;
-use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
-use crate::pubsub::{PathAttachment, TopicDrops};
-use crate::radio::{DishDrops, Join, Segment, SegmentTerms, Transmitter};
-use crate::shared::RuntimeGuard;
+use crate::dispatch::{EndpointHandler, EndpointTable, PathRegistration};
+use crate::guard::RuntimeGuard;
+use crate::pubsub::{Join, PathAttachment, TopicDrops};
+use crate::radio::{DishDrops, Segment, SegmentTerms, Transmitter};
 
 /// Internal state of a [`Radio`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct RadioState {
     // Dropped before `registration`, so that the next radio at this path does not inherit the
     // admission callback.
     attachment: PathAttachment,
     transmitter: Transmitter,
     registration: PathRegistration,
-    runtime: Arc<RuntimeGuard>,
-}
-
-impl fmt::Debug for RadioState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CastState")
-            .field("path", &self.registration.path())
-            .field("life", &Arc::strong_count(&self.runtime))
-            .finish_non_exhaustive()
-    }
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl Radio {
@@ -47,7 +36,7 @@ impl Radio {
                 transmitter: Transmitter::new(attachment.path(), max_topics),
                 attachment,
                 registration,
-                runtime,
+                _runtime: runtime,
             },
         })
     }

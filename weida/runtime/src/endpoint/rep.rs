@@ -1,38 +1,19 @@
 //! Replying side of REQ/REP.
 
-use std::fmt;
 use std::sync::Arc;
 
 use weida_core::Result;
 
 use super::Replier;
-use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
-use crate::queue::EndpointQueue;
-use crate::shared::RuntimeGuard;
-use crate::stream;
+use crate::dispatch::{EndpointHandler, EndpointReceiver, EndpointTable, PathRegistration};
+use crate::guard::RuntimeGuard;
 use crate::transfer::IncomingRequest;
 
 /// Internal state of a [`Replier`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct RepState {
+    receiver: EndpointReceiver<IncomingRequest>,
     registration: PathRegistration,
-    queue: Arc<EndpointQueue<IncomingRequest>>,
-    runtime: Arc<RuntimeGuard>,
-}
-
-impl fmt::Debug for RepState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RepState")
-            .field("path", &self.registration.path())
-            .finish_non_exhaustive()
-    }
-}
-
-impl Drop for RepState {
-    fn drop(&mut self) {
-        // Dropping the queued requests sends NO_REPLY for each.
-        drop(self.queue.close());
-    }
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl Replier {
@@ -41,13 +22,14 @@ impl Replier {
         table: &Arc<EndpointTable>,
         path: &str,
     ) -> Result<Self> {
-        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
-        let registration = table.register(path, EndpointHandler::Replier(Arc::clone(&queue)))?;
+        let receiver = EndpointReceiver::new(&runtime.shared);
+        let registration =
+            table.register(path, EndpointHandler::Replier(Arc::clone(&receiver.queue)))?;
         Ok(Self {
             state: RepState {
                 registration,
-                queue,
-                runtime,
+                receiver,
+                _runtime: runtime,
             },
         })
     }
@@ -68,6 +50,6 @@ impl Replier {
     ///
     /// This method is cancel safe.
     pub async fn accept(&self) -> Result<IncomingRequest> {
-        stream::recv_from(&self.state.queue, &self.state.runtime).await
+        self.state.receiver.recv().await
     }
 }

@@ -1,33 +1,25 @@
 //! Requesting side of REQ/REP: sends each request to one connected peer, round-robin.
 
-use std::fmt;
 use std::sync::Arc;
 
 use weida_core::Result;
 
 use super::Requester;
-use crate::shared::RuntimeGuard;
+use crate::guard::RuntimeGuard;
 use crate::slot::{Dialer, dialing};
 use crate::stream;
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, OutgoingTransfer, ReplyStream, TransferMeta};
 
 /// Internal state of a [`Requester`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct ReqState {
     dialer: Dialer,
     _runtime: Arc<RuntimeGuard>,
 }
 
-impl fmt::Debug for ReqState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReqState").finish_non_exhaustive()
-    }
-}
-
 impl Requester {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
-        let dialer = Dialer::new(&runtime.shared, tls, None);
+        let dialer = Dialer::new(&runtime.pool, tls, None);
         Self {
             state: ReqState {
                 dialer,

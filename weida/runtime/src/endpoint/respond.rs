@@ -3,27 +3,17 @@
 //! A survey is an ordinary exchange on the wire, so a respondent is a replier under another name.
 //! Both can serve requesters and surveyors.
 
-use std::fmt;
 use std::sync::Arc;
 
 use weida_core::Result;
 
 use super::{Replier, Respondent};
-use crate::listener::table::EndpointTable;
-use crate::shared::RuntimeGuard;
+use crate::dispatch::EndpointTable;
+use crate::guard::RuntimeGuard;
 use crate::transfer::IncomingRequest;
 
 /// Internal state of a [`Respondent`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct RespondState(Replier);
-
-impl fmt::Debug for RespondState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RespondState")
-            .field("path", &self.0.path())
-            .finish_non_exhaustive()
-    }
-}
 
 impl Respondent {
     pub(crate) fn register(

@@ -1,61 +1,42 @@
-//! Receiving side of PUB/SUB. The set of filters is managed in `pubsub/subscriptions.rs`.
+//! Receiving side of PUB/SUB. The set of filters is managed in `filters.rs`.
 
-use std::fmt;
 use std::sync::Arc;
 
-use weida_core::{Error, LossCause, Result, codes};
+use weida_core::Result;
 
 use super::Subscriber;
-use crate::listener::table::EndpointHandler;
-use crate::pubsub::{FilterOptions, FilterSet};
-use crate::queue::EndpointQueue;
-use crate::shared::RuntimeGuard;
-use crate::slot::{ConnectionHook, Dialer, dialing};
+use super::filters::FilterClient;
+use crate::dispatch::{EndpointHandler, EndpointReceiver};
+use crate::guard::RuntimeGuard;
+use crate::pubsub::FilterOptions;
+use crate::slot::{Dialer, dialing};
 use crate::tls::ClientTls;
 use crate::transfer::IncomingTransfer;
 
 /// Internal state of a [`Subscriber`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct SubState {
-    dialer: Dialer,
-    queue: Arc<EndpointQueue<IncomingTransfer>>,
-    filters: Arc<FilterSet>,
-    runtime: Arc<RuntimeGuard>,
-}
+    receiver: EndpointReceiver<IncomingTransfer>,
+    client: FilterClient,
 
-impl fmt::Debug for SubState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SubState").finish_non_exhaustive()
-    }
-}
-
-impl Drop for SubState {
-    fn drop(&mut self) {
-        for transfer in self.queue.close() {
-            transfer.refuse(codes::UNKNOWN_ENDPOINT);
-        }
-    }
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl Subscriber {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
-        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
-        let target = EndpointHandler::Puller(Arc::clone(&queue));
-        let filters = Arc::new(FilterSet::new(target, &runtime.shared.config.limits));
-        let hook = Arc::clone(&filters) as Arc<dyn ConnectionHook>;
-        let dialer = Dialer::new(&runtime.shared, tls, Some(hook));
+        let receiver = EndpointReceiver::new(&runtime.shared);
+        let target = EndpointHandler::Puller(Arc::clone(&receiver.queue));
+        let client = FilterClient::new(&runtime, tls, target);
         Self {
             state: SubState {
-                dialer,
-                queue,
-                filters,
-                runtime,
+                client,
+                receiver,
+                _runtime: runtime,
             },
         }
     }
 
     fn dialer(&self) -> &Dialer {
-        &self.state.dialer
+        &self.state.client.dialer
     }
 
     dialing! {
@@ -76,6 +57,9 @@ impl Subscriber {
         /// - [`Error::LimitExceeded`] if `url` is a Unix socket and there are more filters than
         ///   [`Subscriber::subscribe`] allows for one.
         /// - Otherwise the same as [`Peer::connect`](crate::Peer::connect).
+        ///
+        /// [`Error::AlreadyRegistered`]: crate::Error::AlreadyRegistered
+        /// [`Error::LimitExceeded`]: crate::Error::LimitExceeded
         connect;
         /// Unsubscribes from all filters at `url` and removes the address. Returns whether it was
         /// known.
@@ -107,12 +91,14 @@ impl Subscriber {
     /// # Cancel safety
     ///
     /// This method is cancel safe. It takes effect completely or not at all.
+    ///
+    /// [`Error::LimitExceeded`]: crate::Error::LimitExceeded
+    /// [`Error::Protocol`]: crate::Error::Protocol
     pub async fn subscribe(&self, filter: &str) -> Result<()> {
-        self.check_filter_limit()?;
-        let has_unix_peer = self.state.dialer.has_unix_address();
-        let options = FilterOptions::default();
-        let filters = &self.state.filters;
-        filters.subscribe(filter, options, has_unix_peer).await
+        self.state
+            .client
+            .subscribe(filter, FilterOptions::default())
+            .await
     }
 
     /// Unsubscribes from `filter` at all publishers. Does nothing if it is not subscribed. Messages
@@ -125,13 +111,15 @@ impl Subscriber {
     /// # Cancel safety
     ///
     /// Same as [`Subscriber::subscribe`].
+    ///
+    /// [`Error::Protocol`]: crate::Error::Protocol
     pub async fn unsubscribe(&self, filter: &str) -> Result<()> {
-        self.state.filters.unsubscribe(filter).await
+        self.state.client.filters.unsubscribe(filter).await
     }
 
     /// Returns the number of subscribed filters.
     pub fn filter_count(&self) -> usize {
-        self.state.filters.filter_count()
+        self.state.client.filters.filter_count()
     }
 
     /// Receives the next message. Its topic is in
@@ -149,27 +137,15 @@ impl Subscriber {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
+    ///
+    /// [`Error::ConnectionLost`]: crate::Error::ConnectionLost
+    /// [`Error::LimitExceeded`]: crate::Error::LimitExceeded
     pub async fn recv(&self) -> Result<IncomingTransfer> {
-        let queue = &self.state.queue;
-        if let Some(item) = queue.try_pop() {
-            return Ok(item);
-        }
-        let mut changes = self.state.dialer.changes();
-        loop {
-            changes.borrow_and_update();
-            if let Err(error) = self.check_filter_limit() {
-                // Deliver messages that arrived before the close.
-                return queue.try_pop().ok_or(error);
-            }
-            tokio::select! {
-                biased;
-                item = queue.pop() => return item.ok_or(Error::NotConnected),
-                () = self.state.runtime.shared.stop.cancelled() => {
-                    return Err(Error::ConnectionLost(LossCause::LocallyClosed));
-                }
-                Ok(()) = changes.changed() => {}
-            }
-        }
+        let queue = &self.state.receiver.queue;
+        self.state
+            .client
+            .recv(|| queue.try_pop(), || queue.pop())
+            .await
     }
 
     /// Grants credit on all open connections: the peer may send a total of `limit` messages for
@@ -186,15 +162,9 @@ impl Subscriber {
     /// # Cancel safety
     ///
     /// This method is cancel safe. It takes effect completely or not at all.
+    ///
+    /// [`Error::Protocol`]: crate::Error::Protocol
     pub async fn grant(&self, filter: &str, limit: u64) -> Result<()> {
-        self.state.filters.grant(filter, limit).await
-    }
-
-    /// Fails if the last remaining publisher closed the connection because of too many filters.
-    fn check_filter_limit(&self) -> Result<()> {
-        match self.state.dialer.terminal_error() {
-            Some(error @ Error::LimitExceeded(_)) => Err(error),
-            Some(_) | None => Ok(()),
-        }
+        self.state.client.filters.grant(filter, limit).await
     }
 }

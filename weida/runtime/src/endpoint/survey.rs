@@ -1,6 +1,5 @@
 //! Requesting side of SURVEY: sends one request to all peers and collects replies until a deadline.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +8,7 @@ use weida_core::Result;
 
 use super::Surveyor;
 use crate::cursor::RequestedReport;
-use crate::shared::RuntimeGuard;
+use crate::guard::RuntimeGuard;
 use crate::slot::{Dialer, dialing};
 use crate::tls::ClientTls;
 use crate::transfer::TransferMeta;
@@ -20,21 +19,14 @@ mod run;
 pub use run::SurveyRun;
 
 /// Internal state of a [`Surveyor`].
-#[expect(unnameable_types, reason = "sealed: only a type alias names it")]
 pub struct SurveyState {
     dialer: Dialer,
     _runtime: Arc<RuntimeGuard>,
 }
 
-impl fmt::Debug for SurveyState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SurveyState").finish_non_exhaustive()
-    }
-}
-
 impl Surveyor {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
-        let dialer = Dialer::new(&runtime.shared, tls, None);
+        let dialer = Dialer::new(&runtime.pool, tls, None);
         Self {
             state: SurveyState {
                 dialer,
@@ -73,7 +65,7 @@ impl Surveyor {
     /// # use std::time::Duration;
     /// # async fn example(surveyor: weida::Surveyor) -> weida::Result<()> {
     /// let mut run = surveyor.survey(b"load?", Duration::from_secs(1)).await?;
-    /// while let Active(reply) = run.next(1024).await {
+    /// while let Some(reply) = run.next(1024).await {
     ///     match reply {
     ///         Ok(load) => println!("{}", String::from_utf8_lossy(&load)),
     ///         Err(error) => println!("one of {}: {error}", run.respondents()),
@@ -116,7 +108,7 @@ impl Surveyor {
         body: &[u8],
         deadline: Duration,
     ) -> Result<SurveyRun> {
-        drop(meta.frame("/", &RequestedReport::placeholder(&meta))?);
+        drop(meta.frame("/", &RequestedReport::placeholder(&meta.report))?);
         let body = Bytes::copy_from_slice(body);
         let respondents = self.state.dialer.distinct();
         let exec = &self.state.dialer.shared().exec;

@@ -7,10 +7,8 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use weida_core::codes;
 
-use super::buffer::DatagramQueue;
-use super::table::FlowPermit;
-use super::{FlowInfo, FlowStats};
-use crate::connection::Connection;
+use super::meta::{FlowInfo, FlowStats};
+use crate::connection::{Connection, DatagramQueue, FlowPermit};
 use crate::stats::PathStats;
 
 /// The receiving half of a datagram flow.
@@ -31,7 +29,7 @@ pub struct IncomingFlow {
 }
 
 impl IncomingFlow {
-    pub(super) fn new(
+    pub(crate) fn new(
         info: FlowInfo,
         buffer: Arc<DatagramQueue>,
         connection: Connection,

@@ -3,8 +3,7 @@
 use weida_core::{PeerIdentity, Result, TraceContext};
 use weida_protocol::{FlowHeader, FrameKind};
 
-use crate::connection::Connection;
-use crate::connection::head::EncodedHead;
+use crate::connection::{Connection, EncodedHead};
 use crate::tls::PeerChain;
 
 /// Metadata that a sender attaches to a flow when opening it.
@@ -43,7 +42,7 @@ impl FlowMeta {
     ///
     /// Returns [`Error::LimitExceeded`](weida_core::Error::LimitExceeded) if a field exceeds its
     /// size limit.
-    pub(super) fn frame(&self, path: &str, id: u64) -> Result<EncodedHead> {
+    pub(crate) fn frame(&self, path: &str, id: u64) -> Result<EncodedHead> {
         let trace = self.trace.map(|trace| trace.to_traceparent());
         EncodedHead::encode(
             FrameKind::Flow,
@@ -78,7 +77,7 @@ pub struct FlowInfo {
 }
 
 impl FlowInfo {
-    pub(super) fn from_header(header: &FlowHeader<'_>, connection: &Connection) -> Self {
+    pub(crate) fn from_header(header: &FlowHeader<'_>, connection: &Connection) -> Self {
         Self {
             endpoint: header.endpoint.to_owned(),
             topic: header.topic.map(str::to_owned),

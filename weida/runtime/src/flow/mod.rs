@@ -9,21 +9,12 @@
 //! stream carries them as records. Each side drops its oldest datagrams when its buffer is full.
 //! Flows require the datagram capability. See `docs/wire-protocol.md#flows-and-datagrams`.
 
-mod accept;
-mod buffer;
 mod incoming;
 mod meta;
-mod outgoing;
 mod sender;
-mod table;
-mod task;
+mod stream;
 
 pub use incoming::IncomingFlow;
 pub use meta::{FlowInfo, FlowMeta, FlowStats};
-pub use outgoing::Flow;
-
-pub(crate) use accept::{handle_stream, read_datagrams};
-pub(crate) use outgoing::CloseMode;
 pub(crate) use sender::{DatagramError, DatagramSender};
-pub(crate) use table::FlowTable;
-pub(crate) use task::{end, open, open_stream, serve};
+pub(crate) use stream::{CloseMode, end, open_stream, serve};

@@ -6,12 +6,11 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use quinn::SendDatagramError;
 use weida_protocol::{LOCAL_MAX_DATAGRAM, flow_prefix};
 
-use super::buffer::DatagramQueue;
-use crate::connection::Connection;
-use crate::connection::link::Link;
+use crate::connection::{Connection, DatagramQueue};
+use crate::link::Link;
 
 /// A cloneable sender for one flow on one connection.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct DatagramSender {
     connection: Connection,
     id: u64,
@@ -35,7 +34,7 @@ impl DatagramSender {
     /// Allocates a flow ID on `connection`. Returns `None` if datagrams were not negotiated.
     pub(crate) fn new(connection: &Connection) -> Option<Self> {
         let id = connection.flows()?.next_id();
-        let max_bytes = connection.shared().config.limits.datagram_send_bytes;
+        let max_bytes = connection.limits().datagram_send_bytes;
         let records = match connection.link() {
             Link::Quic(_) => None,
             Link::Inproc(_) | Link::Unix(_) => Some(Arc::new(DatagramQueue::new(max_bytes))),
@@ -55,7 +54,7 @@ impl DatagramSender {
         self.id
     }
 
-    pub(super) fn records(&self) -> Option<&Arc<DatagramQueue>> {
+    pub(crate) fn records(&self) -> Option<&Arc<DatagramQueue>> {
         self.records.as_ref()
     }
 

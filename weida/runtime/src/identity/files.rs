@@ -1,9 +1,9 @@
 //! Loads an identity from a directory and reloads it when the files change.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError, TryLockError};
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_core::{Error, Result};
 
@@ -89,10 +89,8 @@ impl FilesWatch {
 
     /// Checks the files if the poll interval has elapsed and no other thread is checking them.
     pub(super) fn check_if_due(&self) -> CheckResult {
-        let mut state = match self.state.try_lock() {
-            Ok(state) => state,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return CheckResult::Unchanged,
+        let Some(mut state) = self.state.try_lock() else {
+            return CheckResult::Unchanged;
         };
         if Instant::now() < state.due {
             return CheckResult::Unchanged;
@@ -101,7 +99,7 @@ impl FilesWatch {
     }
 
     pub(super) fn check_now(&self) -> CheckResult {
-        self.check(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+        self.check(&mut self.state.lock())
     }
 
     fn check(&self, state: &mut State) -> CheckResult {

@@ -2,7 +2,6 @@
 
 /// Number of characters per PEM line.
 const LINE: usize = 64;
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 /// Appends `der` as one PEM section named `label`.
 pub(super) fn encode_into(out: &mut String, label: &str, der: &[u8]) {
@@ -10,29 +9,8 @@ pub(super) fn encode_into(out: &mut String, label: &str, der: &[u8]) {
     for part in ["-----BEGIN ", label, "-----\n"] {
         out.push_str(part);
     }
-    let mut column = 0;
-    for group in der.chunks(3) {
-        let bits = group
-            .iter()
-            .chain(&[0, 0])
-            .take(3)
-            .fold(0u32, |bits, byte| bits << 8 | u32::from(*byte));
-        for position in 0..4 {
-            // n bytes fill n + 1 characters; the rest of the four is padding.
-            if position <= group.len() {
-                let index = (bits >> (18 - 6 * position)) & 0x3f;
-                out.push(char::from(ALPHABET[index as usize]));
-            } else {
-                out.push('=');
-            }
-        }
-        column += 4;
-        if column == LINE {
-            out.push('\n');
-            column = 0;
-        }
-    }
-    if column > 0 {
+    for line in der.chunks(LINE / 4 * 3) {
+        data_encoding::BASE64.encode_append(line, out);
         out.push('\n');
     }
     for part in ["-----END ", label, "-----\n"] {
@@ -69,7 +47,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoded_sections_round_trip_within_the_length_bound(der in prop::collection::vec(any::<u8>(), 1..400)) {
+        fn encoded_sections_round_trip(der in prop::collection::vec(any::<u8>(), 1..400)) {
             let mut out = String::new();
             encode_into(&mut out, "CERTIFICATE", &der);
             prop_assert!(out.len() <= encoded_len("CERTIFICATE", der.len()));

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::RwLock;
 use weida_core::{Error, Fingerprint, Result};
 
 use super::files::{FilesOptions, FilesWatch};
@@ -261,13 +262,11 @@ impl IdentitySource {
     }
 
     fn read<T>(&self, f: impl FnOnce(&Current) -> T) -> T {
-        let current = self.inner.current.read();
-        f(&current.unwrap_or_else(PoisonError::into_inner))
+        f(&self.inner.current.read())
     }
 
     fn write<T>(&self, f: impl FnOnce(&mut Current) -> T) -> T {
-        let current = self.inner.current.write();
-        f(&mut current.unwrap_or_else(PoisonError::into_inner))
+        f(&mut self.inner.current.write())
     }
 }
 

@@ -75,7 +75,7 @@ fn debug_and_error_output_omit_the_private_key() {
     assert!(pem.contains(secret) && secret.len() > 20);
     let source = IdentitySource::external(identity.clone()).unwrap();
     let material = source.material().unwrap();
-    let shown = [
+    let outputs = [
         format!("{identity:?}"),
         format!("{source:?}"),
         format!("{material:?}"),
@@ -98,7 +98,7 @@ fn debug_and_error_output_omit_the_private_key() {
             Identity::from_pem(pem.clone(), pem.replace(secret, "")).load()
         ),
     ];
-    for text in shown {
+    for text in outputs {
         assert!(
             !text.contains(secret) && !text.contains("PRIVATE"),
             "{text}"

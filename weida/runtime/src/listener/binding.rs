@@ -3,23 +3,26 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use quinn::{Connecting, ConnectionError, Endpoint, Incoming};
 use tokio_util::sync::CancellationToken;
-use weida_core::{Error, Fingerprint, PeerIdentity, Result, codes};
+use weida_core::{Fingerprint, PeerIdentity, Result, codes};
 
 use super::limiter::{ConnectionLimiter, ConnectionPermit, HandshakeSlot};
-use super::table::EndpointTable;
-use super::{BindingControl, BoxedWait};
-use crate::connection::{Connection, ConnectionId, Link, PeerAuth, WeakConnection, halves, hello};
+use crate::connection::{Connection, ConnectionId, PeerAuth, PendingHello, WeakConnection, hello};
+use crate::dispatch::{ConnectionRegistry, EndpointTable};
 use crate::drain::HANDSHAKE_GRACE;
+use crate::guard::RuntimeGuard;
+use crate::link::{Link, varint};
 use crate::network::NetworkSocket;
-use crate::shared::{RuntimeGuard, RuntimeShared};
+use crate::quic_config;
+use crate::shared::{BindingControl, RuntimeShared};
 use crate::tls::{self, ServerTls};
-use crate::totals::{BindingCounters, BindingStats};
-use crate::transport::{self, ConnectionSide};
+use crate::totals::BindingStats;
 
 /// A QUIC socket on which a [`Listener`](crate::Listener) accepts connections.
 ///
@@ -40,12 +43,9 @@ impl Binding {
         origin: SocketOrigin,
     ) -> Result<Self> {
         let shared = &runtime.shared;
-        shared.config.check_guarantees()?;
-        if shared.is_draining() {
-            return Err(Error::ConnectionLost(weida_core::LossCause::LocallyClosed));
-        }
+        shared.check_open()?;
         let mut config = quinn::ServerConfig::with_crypto(tls::server_crypto(tls)?);
-        config.transport_config(transport::config(&shared.config, ConnectionSide::Server));
+        config.transport_config(quic_config::server(&shared.config.limits));
         let local_addr = socket.local_addr()?;
         let reset = tls.identity.material()?.reset_key(local_addr);
         let suppress_resets = reset.suppression();
@@ -79,8 +79,9 @@ impl Binding {
             stop: shared.stop.child_token(),
             limiter: Arc::default(),
             requires_client_auth: tls.client_trust.is_some(),
-            counts: BindingCounters::default(),
+            stats: Mutex::default(),
             shared: Arc::clone(shared),
+            connections: Arc::clone(&runtime.connections),
             table: Arc::clone(table),
             live: Mutex::default(),
         });
@@ -141,7 +142,7 @@ impl Binding {
 
     /// Returns cumulative connection counters and handshake durations.
     pub fn stats(&self) -> BindingStats {
-        self.inner.counts.snapshot()
+        self.inner.stats.lock().clone()
     }
 
     /// Closes all connections of `peer` on this binding with REJECTED and returns their number.
@@ -198,20 +199,18 @@ pub(crate) struct BindingInner {
     limiter: Arc<ConnectionLimiter>,
     /// Whether clients must present a certificate.
     requires_client_auth: bool,
-    counts: BindingCounters,
+    stats: Mutex<BindingStats>,
     shared: Arc<RuntimeShared>,
+    connections: Arc<ConnectionRegistry>,
     table: Arc<EndpointTable>,
     /// Open connections, bounded by `max_connections`.
     live: Mutex<HashMap<ConnectionId, WeakConnection>>,
 }
 
 impl BindingInner {
-    fn live(&self) -> MutexGuard<'_, HashMap<ConnectionId, WeakConnection>> {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn connections(&self) -> Vec<Connection> {
-        self.live()
+        self.live
+            .lock()
             .values()
             .filter_map(WeakConnection::upgrade)
             .collect()
@@ -242,14 +241,14 @@ impl BindingControl for BindingInner {
     fn close_now(&self) {
         self.stop.cancel();
         self.endpoint
-            .close(halves::varint(codes::SHUTDOWN), b"binding closed");
+            .close(varint(codes::SHUTDOWN), b"binding closed");
     }
 
-    fn handshakes_done(&self) -> BoxedWait<'_> {
+    fn handshakes_done(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.limiter.handshakes_done())
     }
 
-    fn wait_idle(&self) -> BoxedWait<'_> {
+    fn wait_idle(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.endpoint.wait_idle())
     }
 
@@ -307,8 +306,11 @@ impl BindingInner {
             Some((permit, handshake_permit))
         });
         let Some((permit, handshake_permit)) = admitted else {
-            tracing::debug!(binding = %self.local_addr, "connection refused: connection or handshake limit reached");
-            self.counts.refused();
+            tracing::debug!(
+                binding = %self.local_addr,
+                "connection refused: connection or handshake limit reached"
+            );
+            self.stats.lock().refused_at_limit += 1;
             incoming.refuse();
             return None;
         };
@@ -325,8 +327,7 @@ impl BindingInner {
     async fn handshake(
         &self,
         connecting: Connecting,
-    ) -> std::result::Result<(quinn::Connection, Option<hello::PendingHello>), ConnectionError>
-    {
+    ) -> Result<(quinn::Connection, Option<PendingHello>), ConnectionError> {
         if self.requires_client_auth {
             return Ok((connecting.await?, None));
         }
@@ -375,7 +376,7 @@ async fn serve(
     let (quic, hello) = match result {
         Ok(result) => result,
         Err(error) => {
-            binding.counts.failed();
+            binding.stats.lock().handshakes_failed += 1;
             tracing::debug!(binding = %binding.local_addr, %error, "handshake failed");
             return;
         }
@@ -388,9 +389,9 @@ async fn serve(
         Some(key) => {
             let max = shared.config.max_connections_per_peer;
             let Some(acquired) = binding.limiter.admit_peer(key, max) else {
-                binding.counts.refused();
+                binding.stats.lock().refused_at_limit += 1;
                 let reason = format!("more than {max} connections from one peer");
-                quic.close(halves::varint(codes::LIMIT_EXCEEDED), reason.as_bytes());
+                quic.close(varint(codes::LIMIT_EXCEEDED), reason.as_bytes());
                 return;
             };
             Some(acquired)
@@ -398,19 +399,19 @@ async fn serve(
     };
     let table = Arc::clone(&binding.table);
     let (link, auth) = (Link::Quic(quic), PeerAuth { peer, chain });
-    let connection = Connection::start_with_hello(shared, link, auth, table, hello);
+    let connection = binding.connections.start(link, auth, table, hello);
     binding
-        .live()
+        .live
+        .lock()
         .insert(connection.id(), connection.downgrade());
-    binding.counts.accepted();
+    binding.stats.lock().accepted += 1;
     if connection.ready().await.is_ok() {
-        binding
-            .counts
-            .record_handshake(binding.shared.exec.now() - start);
+        let elapsed = shared.exec.now() - start;
+        binding.stats.lock().record_handshake(elapsed);
     }
     let cause = connection.closed().await;
-    binding.counts.closed(&cause);
-    binding.live().remove(&connection.id());
+    binding.stats.lock().record_close(&cause);
+    binding.live.lock().remove(&connection.id());
     // Keep the permits until the connection's messages have been queued.
     connection.fully_delivered().await;
     drop((permit, peer_permit));

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use weida_core::{Error, Result, codes};
 
-use super::BindingControl as _;
 use super::binding::Binding;
-use crate::connection::halves;
 use crate::drain::HANDSHAKE_GRACE;
 use crate::handoff::{self, Handoff};
+use crate::link::varint;
+use crate::shared::BindingControl as _;
 use crate::socket::ClosableUdpSocket;
 
 impl Binding {
@@ -56,7 +56,7 @@ impl Binding {
         let guard = HandoffGuard(socket);
         let connections = binding.connections();
         let reason = b"server restarting";
-        binding.close_with(halves::varint(codes::RESTARTING), reason);
+        binding.close_with(varint(codes::RESTARTING), reason);
         let closed = async {
             for connection in &connections {
                 // quinn reports the close after it has built the close packet.

@@ -1,10 +1,11 @@
 //! Limits on the connections, handshakes and per-peer connections of a binding.
 
 use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -69,7 +70,7 @@ impl ConnectionLimiter {
         max: usize,
         now: Instant,
     ) -> Option<HandshakeSlot> {
-        let mut handshakes = self.lock_handshakes();
+        let mut handshakes = self.handshakes.lock();
         if handshakes.running.len() >= max {
             let oldest = handshakes.running.first_entry()?;
             if now.saturating_duration_since(oldest.get().0) < MIN_EVICTION_AGE {
@@ -90,13 +91,7 @@ impl ConnectionLimiter {
     }
 
     pub(super) fn handshakes(&self) -> usize {
-        self.lock_handshakes().running.len()
-    }
-
-    fn lock_handshakes(&self) -> MutexGuard<'_, Handshakes> {
-        self.handshakes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.handshakes.lock().running.len()
     }
 
     /// Waits until no handshake is in progress.
@@ -116,7 +111,7 @@ impl ConnectionLimiter {
         peer: Fingerprint,
         max: usize,
     ) -> Option<PeerPermit> {
-        let mut counts = self.per_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.per_peer.lock();
         // Do not insert an entry for a rejected key, because clients can generate keys freely.
         let count = counts.get(&peer).copied().unwrap_or(0);
         if count >= max {
@@ -146,7 +141,7 @@ impl Drop for ConnectionPermit {
 
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
-        let mut handshakes = self.limiter.lock_handshakes();
+        let mut handshakes = self.limiter.handshakes.lock();
         handshakes.running.remove(&self.id);
         let is_last = handshakes.running.is_empty();
         drop(handshakes);
@@ -158,11 +153,7 @@ impl Drop for HandshakeSlot {
 
 impl Drop for PeerPermit {
     fn drop(&mut self) {
-        let mut counts = self
-            .limiter
-            .per_peer
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.limiter.per_peer.lock();
         if let Some(count) = counts.get_mut(&self.peer) {
             *count -= 1;
             if *count == 0 {
@@ -185,7 +176,7 @@ mod tests {
         assert!(limiter.admit_peer(peer, 1).is_none());
         drop(first);
         assert!(limiter.admit_peer(peer, 0).is_none());
-        assert!(limiter.per_peer.lock().unwrap().is_empty());
+        assert!(limiter.per_peer.lock().is_empty());
     }
 
     #[test]

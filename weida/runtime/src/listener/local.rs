@@ -1,16 +1,18 @@
 //! The in-process binding of a listener.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use weida_core::{CloseReason, Error, InprocAddr, LossCause, Result, codes};
 
 use super::limiter::ConnectionLimiter;
-use super::table::EndpointTable;
-use super::{BindingControl, BoxedWait};
-use crate::connection::{Connection, Link, PeerAuth};
-use crate::local::inproc::{self, BusListener, BusRegistration, InprocLink, LinkLimits};
-use crate::shared::{RuntimeGuard, RuntimeShared};
+use crate::connection::PeerAuth;
+use crate::dispatch::{ConnectionRegistry, EndpointTable};
+use crate::guard::RuntimeGuard;
+use crate::link::Link;
+use crate::link::inproc::{self, BusListener, BusRegistration, InprocLink, LinkLimits};
+use crate::shared::{BindingControl, RuntimeShared};
 
 /// An in-process binding, identified by a bus name. It has no socket and uses no TLS.
 ///
@@ -30,10 +32,7 @@ impl LocalBinding {
         bus: &str,
     ) -> Result<Self> {
         let shared = &runtime.shared;
-        shared.config.check_guarantees()?;
-        if shared.is_draining() {
-            return Err(Error::ConnectionLost(LossCause::LocallyClosed));
-        }
+        shared.check_open()?;
         // The name must be usable in an address.
         InprocAddr::parse(&format!("weida+inproc://{bus}/"))
             .ok()
@@ -41,12 +40,13 @@ impl LocalBinding {
             .ok_or_else(|| Error::InvalidAddress(format!("invalid bus name: {bus:?}")))?;
         let inner = Arc::new(InprocListener {
             shared: Arc::clone(shared),
+            connections: Arc::clone(&runtime.connections),
             table: Arc::clone(table),
             limiter: Arc::default(),
             name: Mutex::new(None),
         });
         let name = inproc::register(bus, inner.clone())?;
-        *inner.name.lock().unwrap_or_else(PoisonError::into_inner) = Some(name);
+        *inner.name.lock() = Some(name);
         let weak: Weak<InprocListener> = Arc::downgrade(&inner);
         shared.track_binding(weak);
         Ok(Self {
@@ -78,6 +78,7 @@ impl fmt::Debug for LocalBinding {
 
 struct InprocListener {
     shared: Arc<RuntimeShared>,
+    connections: Arc<ConnectionRegistry>,
     table: Arc<EndpointTable>,
     limiter: Arc<ConnectionLimiter>,
     /// The name registration. `None` after the binding is closed.
@@ -96,13 +97,11 @@ impl BusListener for InprocListener {
             let reason = CloseReason::new(codes::LIMIT_EXCEEDED, reason.as_bytes());
             return Err(Error::LimitExceeded(Some(reason)));
         };
-        // In-process peers are anonymous.
-        let anonymous = PeerAuth {
-            peer: None,
-            chain: None,
-        };
+
         let table = Arc::clone(&self.table);
-        let connection = Connection::start(&self.shared, Link::Inproc(end), anonymous, table);
+        let connection =
+            self.connections
+                .start(Link::Inproc(end), PeerAuth::ANONYMOUS, table, None);
         self.shared.tasks.spawn(async move {
             connection.fully_delivered().await;
             drop(permit);
@@ -117,23 +116,7 @@ impl BusListener for InprocListener {
 
 impl BindingControl for InprocListener {
     fn close_now(&self) {
-        let name = self
-            .name
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let name = self.name.lock().take();
         drop(name);
-    }
-
-    fn handshakes_done(&self) -> BoxedWait<'_> {
-        Box::pin(std::future::ready(()))
-    }
-
-    fn wait_idle(&self) -> BoxedWait<'_> {
-        Box::pin(std::future::ready(()))
-    }
-
-    fn release_address(&self) {
-        self.close_now();
     }
 }

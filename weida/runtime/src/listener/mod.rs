@@ -2,48 +2,30 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use weida_core::Result;
 
+use crate::dispatch::EndpointTable;
 use crate::endpoint::{BusMember, Paired, Publisher, Puller, Radio, Replier, Respondent};
+use crate::guard::RuntimeGuard;
 use crate::network::NetworkSocket;
 use crate::pubsub::SubscriptionRegistry;
-use crate::shared::RuntimeGuard;
 use crate::socket::ClosableUdpSocket;
 use crate::stream::Acceptor;
 use crate::tls::{ClientTls, ServerTls};
 
 mod accept_backoff;
-pub(crate) mod binding;
+mod binding;
 mod hand_over;
 mod limiter;
 mod local;
-pub(crate) mod pair_slot;
-pub(crate) mod table;
 mod unix;
 
 pub use binding::Binding;
 use binding::SocketOrigin;
 pub use local::LocalBinding;
-use table::EndpointTable;
 pub use unix::UnixBinding;
-
-/// A boxed future returned by [`Bound`].
-type BoxedWait<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
-
-/// Shutdown interface of a binding. The runtime closes the connections separately.
-pub(crate) trait BindingControl: Send + Sync + 'static {
-    /// Stops accepting connections without waiting.
-    fn close_now(&self);
-    /// Waits until no handshake is in progress.
-    fn handshakes_done(&self) -> BoxedWait<'_>;
-    /// Waits until the transport has no connections left.
-    fn wait_idle(&self) -> BoxedWait<'_>;
-    /// Releases the address, even if handles to the binding still exist.
-    fn release_address(&self);
-}
 
 /// A set of server endpoints, addressed by path.
 ///

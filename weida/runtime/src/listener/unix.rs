@@ -3,16 +3,17 @@
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
-use weida_core::{Error, LossCause, Result};
+use weida_core::{Error, Result};
 
-use super::table::EndpointTable;
-use super::{BindingControl, BoxedWait};
-use crate::local::unix::{FlushRequest, GroupTable, SocketFile, UnixAcceptor};
-use crate::shared::{RuntimeGuard, RuntimeShared};
+use crate::dispatch::{ConnectionRegistry, EndpointTable};
+use crate::guard::RuntimeGuard;
+use crate::link::unix::{FlushRequest, GroupTable, SocketFile, UnixAcceptor};
+use crate::shared::{BindingControl, RuntimeShared};
 
 mod accept;
 
@@ -34,10 +35,7 @@ impl UnixBinding {
         path: &Path,
     ) -> Result<Self> {
         let shared = &runtime.shared;
-        shared.config.check_guarantees()?;
-        if shared.is_draining() {
-            return Err(Error::ConnectionLost(LossCause::LocallyClosed));
-        }
+        shared.check_open()?;
         let (listener, socket_file) =
             SocketFile::bind(path).map_err(|error| match error.kind() {
                 io::ErrorKind::InvalidInput => Error::InvalidAddress(error.to_string()),
@@ -50,6 +48,7 @@ impl UnixBinding {
         let (flush_requests, flush_receiver) = mpsc::channel(1);
         let inner = Arc::new(UnixBindingInner {
             shared: Arc::clone(shared),
+            connections: Arc::clone(&runtime.connections),
             table: Arc::clone(table),
             groups: Arc::default(),
             connection_permits: Arc::new(Semaphore::new(max.min(Semaphore::MAX_PERMITS))),
@@ -92,6 +91,7 @@ impl fmt::Debug for UnixBinding {
 
 struct UnixBindingInner {
     shared: Arc<RuntimeShared>,
+    connections: Arc<ConnectionRegistry>,
     table: Arc<EndpointTable>,
     groups: Arc<GroupTable>,
     /// Limits the number of groups to `max_connections`.
@@ -107,23 +107,7 @@ struct UnixBindingInner {
 impl BindingControl for UnixBindingInner {
     fn close_now(&self) {
         self.stop.cancel();
-        let socket_file = self
-            .socket_file
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let socket_file = self.socket_file.lock().take();
         drop(socket_file);
-    }
-
-    fn handshakes_done(&self) -> BoxedWait<'_> {
-        Box::pin(std::future::ready(()))
-    }
-
-    fn wait_idle(&self) -> BoxedWait<'_> {
-        Box::pin(std::future::ready(()))
-    }
-
-    fn release_address(&self) {
-        self.close_now();
     }
 }

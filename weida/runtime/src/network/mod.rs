@@ -10,9 +10,9 @@ use std::sync::Arc;
 use quinn::AsyncUdpSocket;
 
 use crate::exec::Exec;
+use crate::quic_config;
 use crate::reset::ResetKey;
 use crate::socket::ClosableUdpSocket;
-use crate::transport;
 
 #[cfg(feature = "test-util")]
 mod sim;
@@ -103,7 +103,7 @@ impl NetworkSocket {
     /// Returns the endpoint configuration for this socket. On a simulated network it also seeds
     /// quinn's random number generator, which makes runs reproducible.
     pub(crate) fn endpoint_config(&self, reset: Option<ResetKey>) -> quinn::EndpointConfig {
-        let config = transport::endpoint_config(reset);
+        let config = quic_config::endpoint_config(reset);
         match self {
             Self::Os(_) => config,
             #[cfg(feature = "test-util")]

@@ -4,13 +4,11 @@
 //! publisher declines is still recorded and counts against `max_subscriptions`. A join that a radio
 //! rejects is not recorded. See `docs/decisions/0007-subscription-verdicts.md`.
 
-use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use weida_core::PeerIdentity;
 
-use crate::radio::Join;
 use crate::tls::PeerChain;
 
 /// A subscription passed to an admission callback. `peer` and `peer_chain` are authenticated by the
@@ -26,6 +24,19 @@ pub struct SubscriptionRequest<'a> {
     /// The publisher's path.
     pub path: &'a str,
     /// The requested filter. It is syntactically valid, but chosen by the subscriber.
+    pub filter: &'a str,
+}
+
+/// A join passed to the callback of [`Radio::with_admission`](crate::Radio::with_admission). `peer`
+/// and `peer_chain` are authenticated by the transport.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Join<'a> {
+    /// The authenticated dish, or `None` if it is anonymous. Anonymous dishes cannot be told apart.
+    pub peer: Option<&'a PeerIdentity>,
+    /// The dish's certificate chain, unless it exceeds the size limit.
+    pub peer_chain: Option<&'a PeerChain>,
+    /// The requested filter. It is syntactically valid, but chosen by the dish.
     pub filter: &'a str,
 }
 
@@ -75,7 +86,7 @@ impl AdmissionHook {
 
     /// Calls the callback. A panic denies the request.
     pub(super) fn decide(&self, request: &SubscriptionRequest<'_>) -> AdmissionDecision {
-        let decide = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let decide = self.0.lock();
         let (admitted, denial) = match &*decide {
             Callback::Publisher(decide) => {
                 let call = || decide(request) == Admission::Record;
@@ -85,7 +96,11 @@ impl AdmissionHook {
                 )
             }
             Callback::Radio(decide) => {
-                let join = Join::from_request(request);
+                let join = Join {
+                    peer: request.peer,
+                    peer_chain: request.peer_chain,
+                    filter: request.filter,
+                };
                 let call = || decide(&join);
                 (
                     catch_unwind(AssertUnwindSafe(call)),
@@ -104,11 +119,5 @@ impl AdmissionHook {
                 denial
             }
         }
-    }
-}
-
-impl fmt::Debug for AdmissionHook {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hook").finish_non_exhaustive()
     }
 }

@@ -1,8 +1,9 @@
 //! Limits the payload bytes queued for one subscriber connection.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::task::Waker;
+
+use parking_lot::Mutex;
 
 /// The byte budget of one connection, shared by all its paths.
 ///
@@ -46,7 +47,7 @@ impl ByteBudget {
     /// Wakes all tasks that wait for capacity in this budget or in a queue.
     pub(super) fn wake_waiters(&self) {
         if self.has_waiters.swap(false, Ordering::AcqRel) {
-            let waiters = std::mem::take(&mut *self.lock());
+            let waiters = std::mem::take(&mut *self.waiters.lock());
             waiters.into_iter().for_each(Waker::wake);
         }
     }
@@ -54,16 +55,12 @@ impl ByteBudget {
     /// Registers `waker` for the next [`ByteBudget::release`]. Register before trying to charge, to
     /// avoid a lost wakeup.
     pub(super) fn register_waker(&self, waker: &Waker) {
-        let mut waiters = self.lock();
+        let mut waiters = self.waiters.lock();
         if !waiters.iter().any(|known| known.will_wake(waker)) {
             waiters.push(waker.clone());
         }
         drop(waiters);
         self.has_waiters.store(true, Ordering::Release);
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Waker>> {
-        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cfg(test)]
@@ -72,6 +69,14 @@ impl ByteBudget {
     }
 }
 
+/// Releases a chunk's bytes from the budget on drop.
+pub(crate) struct BudgetGuard<'a>(pub(crate) &'a ByteBudget, pub(crate) usize);
+
+impl Drop for BudgetGuard<'_> {
+    fn drop(&mut self) {
+        self.0.release(self.1);
+    }
+}
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,11 +1,13 @@
 //! Counts a publisher's dropped copies per topic and cause.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Numbers of copies that a publisher dropped on one topic, by cause.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicDrops {
     /// The topic of the dropped copies.
@@ -32,21 +34,6 @@ pub struct TopicDrops {
 }
 
 impl TopicDrops {
-    fn new(topic: Arc<str>) -> Self {
-        Self {
-            topic,
-            subscriber_budget: 0,
-            subscriber_queue: 0,
-            no_parked_connection: 0,
-            declined: 0,
-            too_large: 0,
-            superseded: 0,
-            expired: 0,
-            no_datagrams: 0,
-            layers_cut: 0,
-        }
-    }
-
     /// Returns the sum over all causes.
     pub fn total(&self) -> u64 {
         self.subscriber_budget
@@ -103,10 +90,16 @@ impl DropTable {
 
     pub(crate) fn count(&self, topic: &str, cause: DropCause) {
         self.total.fetch_add(1, Ordering::Relaxed);
-        let mut topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut topics = self.topics.lock();
         if !topics.contains_key(topic) && topics.len() < self.max_topics {
             let topic: Arc<str> = topic.into();
-            topics.insert(Arc::clone(&topic), TopicDrops::new(topic));
+            topics.insert(
+                Arc::clone(&topic),
+                TopicDrops {
+                    topic,
+                    ..TopicDrops::default()
+                },
+            );
         }
         let Some(drops) = topics.get_mut(topic) else {
             return;
@@ -129,12 +122,12 @@ impl DropTable {
     }
 
     pub(crate) fn for_topic(&self, topic: &str) -> Option<TopicDrops> {
-        let topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
+        let topics = self.topics.lock();
         topics.get(topic).cloned()
     }
 
     pub(crate) fn all(&self) -> Vec<TopicDrops> {
-        let topics = self.topics.lock().unwrap_or_else(PoisonError::into_inner);
+        let topics = self.topics.lock();
         topics.values().cloned().collect()
     }
 }

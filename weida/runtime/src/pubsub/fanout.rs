@@ -3,19 +3,21 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::future::poll_fn;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use weida_core::{Error, Result, TraceContext};
 
-use super::budget::ByteBudget;
-use super::path::Recipient;
-use super::{DropCause, DropTable, PathSubscriptions};
-use crate::connection::{Connection, SendHalf};
-use crate::exec::Exec;
+use super::budget::{BudgetGuard, ByteBudget};
+use super::drops::{DropCause, DropTable};
+use super::path::{PathSubscriptions, Recipient};
+use crate::connection::Connection;
+use crate::exec::{Exec, unlock_and_wake};
+use crate::link::SendHalf;
 
 /// Maximum number of queued chunks per copy.
 const MAX_QUEUED_CHUNKS: usize = 1024;
@@ -252,7 +254,7 @@ impl StreamedCopy {
 
     /// Queues `chunk`. A copy that has ended discards it.
     fn push(&self, chunk: &Bytes) -> Result<(), DropCause> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.phase != Phase::Open || chunk.is_empty() {
             return Ok(());
         }
@@ -263,7 +265,7 @@ impl StreamedCopy {
             return Err(DropCause::Budget);
         }
         state.chunks.push_back(chunk.clone());
-        wake(state);
+        unlock_and_wake(state, |state| &mut state.waker);
         Ok(())
     }
 
@@ -275,19 +277,19 @@ impl StreamedCopy {
 
     /// Queues the FIN. Returns `false` if the copy has already ended.
     fn finish(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.phase != Phase::Open {
             return false;
         }
         state.phase = Phase::Finished;
         self.connection.shared().pending_writes.add();
-        wake(state);
+        unlock_and_wake(state, |state| &mut state.waker);
         true
     }
 
     /// Aborts the copy. Returns `false` if it was no longer open.
     fn abort(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let open = state.phase == Phase::Open;
         if open {
             state.phase = Phase::Ended;
@@ -297,12 +299,12 @@ impl StreamedCopy {
     }
 
     fn has_ended(&self) -> bool {
-        self.lock().phase == Phase::Ended
+        self.state.lock().phase == Phase::Ended
     }
 
     /// Releases the budget of all unwritten chunks.
     fn end(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let before = std::mem::replace(&mut state.phase, Phase::Ended);
         let unwritten: usize = state.chunks.drain(..).map(|chunk| chunk.len()).sum();
         drop(state);
@@ -338,7 +340,7 @@ impl StreamedCopy {
     /// Waits for the next chunk. Returns `None` at the FIN.
     async fn next(&self) -> Option<Bytes> {
         poll_fn(|cx| {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             match state.chunks.pop_front() {
                 Some(chunk) => Poll::Ready(Some(chunk)),
                 None if state.phase == Phase::Finished => Poll::Ready(None),
@@ -349,26 +351,5 @@ impl StreamedCopy {
             }
         })
         .await
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CopyState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// Releases a chunk's bytes from the budget on drop.
-struct BudgetGuard<'a>(&'a ByteBudget, usize);
-
-impl Drop for BudgetGuard<'_> {
-    fn drop(&mut self) {
-        self.0.release(self.1);
-    }
-}
-
-fn wake(mut state: MutexGuard<'_, CopyState>) {
-    let waker = state.waker.take();
-    drop(state);
-    if let Some(waker) = waker {
-        waker.wake();
     }
 }

@@ -28,7 +28,7 @@ type Entries = Vec<FilterEntry>;
 type Patterns = HashMap<Filter, Entries>;
 
 /// Maps topics to the subscribers with matching filters.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct FilterIndex {
     /// Filters without wildcards.
     exact: HashMap<Filter, Entries>,

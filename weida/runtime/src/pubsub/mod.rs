@@ -10,15 +10,14 @@
 //! acknowledged, and ends with its connection. See `docs/decisions/0007-subscription-verdicts.md`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use weida_core::{Filter, PeerIdentity};
 use weida_protocol::SubscriptionHeader;
 
 use crate::config::RuntimeConfig;
 use crate::connection::{Connection, ConnectionId};
-use crate::listener::table::SubscribeOutcome;
-use crate::radio::Join;
 
 mod admission;
 mod budget;
@@ -27,43 +26,53 @@ mod fanout;
 mod index;
 mod options;
 mod path;
-mod pending;
-mod sender;
-mod subscriptions;
 mod writer;
 
-pub use admission::{Admission, SubscriptionRequest};
+pub use admission::{Admission, Join, SubscriptionRequest};
 pub use drops::TopicDrops;
 pub use fanout::FanOut;
 pub use path::Published;
 
-pub(crate) use budget::ByteBudget;
+pub(crate) use budget::{BudgetGuard, ByteBudget};
 pub(crate) use drops::{DropCause, DropTable};
 pub(crate) use options::FilterOptions;
 pub(crate) use path::{PathSubscriptions, PublishMeta, SegmentRecipient, check_topic};
-pub(crate) use pending::PendingWrites;
-pub(crate) use subscriptions::FilterSet;
 pub(crate) use writer::{CopyWriter, MessageCopy, UnnumberedHead, reserve};
 
 use admission::{AdmissionDecision, AdmissionHook};
 use path::RecordResult;
 
+/// The local outcome of a SUBSCRIBE. It is never sent to the peer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SubscribeOutcome {
+    /// The filter was recorded.
+    New,
+    /// The connection already had this filter.
+    Repeated,
+    /// This side does not publish.
+    Ignored,
+    /// The connection exceeded its subscription limit and must be closed.
+    OverLimit {
+        /// The value of `max_subscriptions`.
+        max: usize,
+    },
+}
+
 /// The subscriptions of one listener.
 ///
 /// The lock is taken only when subscriptions change. Publishing locks only its own path.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct SubscriptionRegistry {
     state: Mutex<State>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct State {
     paths: HashMap<Box<str>, Arc<PathSubscriptions>>,
     connections: HashMap<ConnectionId, ConnectionSubscriptions>,
 }
 
 /// The subscriptions of one connection across all paths.
-#[derive(Debug)]
 struct ConnectionSubscriptions {
     /// Paths on which the connection has a filter or an unwritten copy, without duplicates.
     paths: Vec<Arc<PathSubscriptions>>,
@@ -83,7 +92,7 @@ struct NewFilter<'a> {
 impl SubscriptionRegistry {
     /// Returns the number of filters that `connection` has across all paths.
     pub(crate) fn filters_of(&self, connection: ConnectionId) -> usize {
-        let state = self.lock();
+        let state = self.state.lock();
         state
             .connections
             .get(&connection)
@@ -101,12 +110,12 @@ impl SubscriptionRegistry {
             return SubscribeOutcome::Ignored; // unreachable: the decoder validates filters
         };
         let options = FilterOptions::from_header(header);
-        let max = connection.shared().config.limits.max_subscriptions;
+        let max = connection.limits().max_subscriptions;
         // If the filter is removed while the callback runs, report it as new even after a retry.
         let mut is_new = false;
         loop {
             let (existing, repeated) = {
-                let state = self.lock();
+                let state = self.state.lock();
                 let known = state.paths.get(path);
                 let repeated = known.is_some_and(|path| path.has_filter(connection.id(), filter));
                 let subscriptions = state.connections.get(&connection.id());
@@ -155,7 +164,7 @@ impl SubscriptionRegistry {
         max: usize,
     ) -> Option<SubscribeOutcome> {
         let config = &connection.shared().config;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         // The frame may be dispatched after its connection was removed from the registry.
         if !connection.is_live() {
             return Some(SubscribeOutcome::Ignored);
@@ -197,7 +206,7 @@ impl SubscriptionRegistry {
 
     /// Removes a filter and returns whether the connection had it.
     pub(crate) fn unsubscribe(&self, connection: &Connection, path: &str, filter: &str) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let State { paths, connections } = &mut *state;
         let (Some(path), Some(subscriptions)) =
             (paths.get(path), connections.get_mut(&connection.id()))
@@ -223,7 +232,7 @@ impl SubscriptionRegistry {
 
     /// Removes all subscriptions of a closed connection and returns the affected paths.
     pub(crate) fn connection_closed(&self, connection: &Connection) -> Vec<Box<str>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(subscriptions) = state.connections.remove(&connection.id()) else {
             return Vec::new();
         };
@@ -238,17 +247,13 @@ impl SubscriptionRegistry {
 
     /// Attaches a publisher to `path`, keeping any subscriptions recorded earlier.
     pub(crate) fn attach(self: &Arc<Self>, path: &str, config: &RuntimeConfig) -> PathAttachment {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let path = state.path(path, config);
         path.attach();
         PathAttachment {
             registry: Arc::clone(self),
             path,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -270,7 +275,6 @@ impl State {
 }
 
 /// A publisher's attachment to its path. Subscriptions outlive it and apply to the next publisher.
-#[derive(Debug)]
 pub(crate) struct PathAttachment {
     registry: Arc<SubscriptionRegistry>,
     path: Arc<PathSubscriptions>,
@@ -314,7 +318,7 @@ impl PathAttachment {
 impl Drop for PathAttachment {
     fn drop(&mut self) {
         self.path.detach();
-        self.registry.lock().remove_if_idle(&self.path);
+        self.registry.state.lock().remove_if_idle(&self.path);
     }
 }
 
@@ -334,7 +338,7 @@ mod tests {
         peer.connect("weida+inproc://no-path-is-left/x")
             .await
             .unwrap();
-        let connections = runtime.shared().connections();
+        let connections = runtime.guard.connections.all();
         let connection = connections
             .iter()
             .find(|connection| connection.is_live())
@@ -350,7 +354,7 @@ mod tests {
             outcome,
             Some(SubscribeOutcome::OverLimit { max: 0 })
         ));
-        assert!(registry.lock().paths.is_empty());
+        assert!(registry.state.lock().paths.is_empty());
         let outcome = registry.record(connection, "/new", &new_filter, 0, 1);
         assert!(matches!(outcome, Some(SubscribeOutcome::New)));
     }

@@ -14,7 +14,7 @@ pub(crate) struct FilterOptions {
 }
 
 impl FilterOptions {
-    pub(super) fn from_header(header: &SubscriptionHeader<'_>) -> Self {
+    pub(crate) fn from_header(header: &SubscriptionHeader<'_>) -> Self {
         Self {
             max_age: header.max_age_ms.map(Duration::from_millis),
             max_layer: header.max_layer,
@@ -22,7 +22,7 @@ impl FilterOptions {
     }
 
     /// Builds the SUBSCRIBE header for `filter` at `path` with these options.
-    pub(super) fn header<'a>(&self, path: &'a str, filter: &'a str) -> SubscriptionHeader<'a> {
+    pub(crate) fn header<'a>(&self, path: &'a str, filter: &'a str) -> SubscriptionHeader<'a> {
         SubscriptionHeader {
             max_age_ms: self.max_age.map(whole_millis),
             max_layer: self.max_layer,
@@ -32,7 +32,7 @@ impl FilterOptions {
 
     /// Combines the options of two filters that match the same topic: the shorter age and the
     /// higher layer.
-    pub(super) fn merge(self, other: Self) -> Self {
+    pub(crate) fn merge(self, other: Self) -> Self {
         let ages = [self.max_age, other.max_age];
         Self {
             max_age: ages.into_iter().flatten().min(),

@@ -1,19 +1,23 @@
 //! The subscriptions at one path, and the fan-out of published messages.
 
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use weida_core::{Error, Filter, Result, TraceContext};
 use weida_protocol::{DataHeader, Extensions, FrameKind, encode_frame};
 
+use super::NewFilter;
 use super::admission::{AdmissionDecision, AdmissionHook, SubscriptionRequest};
 use super::budget::ByteBudget;
+use super::drops::{DropCause, DropTable};
 use super::index::FilterEntry;
+use super::options::FilterOptions;
 use super::writer::{MessageCopy, reserve};
-use super::{DropCause, DropTable, FilterOptions, NewFilter};
 use crate::config::RuntimeConfig;
-use crate::connection::{Connection, ConnectionId, SendHalf};
+use crate::connection::{Connection, ConnectionId};
+use crate::link::SendHalf;
 
 mod state;
 
@@ -101,15 +105,15 @@ impl PathSubscriptions {
     }
 
     pub(crate) fn subscriber_count(&self) -> usize {
-        self.lock().by_connection.len()
+        self.state.lock().by_connection.len()
     }
 
     pub(crate) fn filter_count(&self) -> usize {
-        self.lock().filters
+        self.state.lock().filters
     }
 
     pub(super) fn has_filter(&self, connection: ConnectionId, filter: &str) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         let member = state.by_connection.get(&connection);
         member
             .and_then(|index| state.members[*index as usize].as_ref())
@@ -118,7 +122,7 @@ impl PathSubscriptions {
 
     /// Returns the admission callback and its epoch.
     pub(super) fn hook(&self) -> (Option<Arc<AdmissionHook>>, u64) {
-        let state = self.lock();
+        let state = self.state.lock();
         (state.hook.clone(), state.hook_epoch)
     }
 
@@ -136,7 +140,7 @@ impl PathSubscriptions {
             declined,
         } = *new_filter;
         let subscription = Subscription { declined, options };
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.hook_epoch != epoch {
             return RecordResult::Stale;
         }
@@ -162,7 +166,7 @@ impl PathSubscriptions {
 
     /// Removes a filter and returns whether the connection had it.
     pub(super) fn unsubscribe(&self, connection: ConnectionId, filter: &str) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(index) = state.by_connection.get(&connection).copied() else {
             return false;
         };
@@ -186,7 +190,7 @@ impl PathSubscriptions {
 
     /// Returns whether `connection` has a filter or an unwritten copy at this path.
     pub(super) fn is_used_by(&self, connection: ConnectionId) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.by_connection.contains_key(&connection) || {
             state.draining.retain(|_, writer| !writer.has_ended());
             state.draining.contains_key(&connection)
@@ -195,7 +199,7 @@ impl PathSubscriptions {
 
     /// Removes the filters and queued copies of a closed connection.
     pub(super) fn drop_connection(&self, connection: ConnectionId) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if let Some(writer) = state.draining.remove(&connection) {
             writer.abandon();
         }
@@ -215,18 +219,18 @@ impl PathSubscriptions {
 
     /// Returns whether the path has no publisher, subscriber or queued copy.
     pub(super) fn is_idle(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.by_connection.is_empty() && state.draining.is_empty() && state.publishers == 0
     }
 
     /// Records that a publisher serves this path.
     pub(super) fn attach(&self) {
-        self.lock().publishers += 1;
+        self.state.lock().publishers += 1;
     }
 
     /// Records that a publisher has left, and removes its admission callback.
     pub(super) fn detach(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.publishers = state.publishers.saturating_sub(1);
         if state.publishers == 0 {
             state.install(None, false);
@@ -239,14 +243,14 @@ impl PathSubscriptions {
         let mut refused = Vec::new();
         let hook = Arc::new(hook);
         let (epoch, existing) = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.install(Some(Arc::clone(&hook)), true);
             (state.hook_epoch, state.subscriptions())
         };
         for (connection, filter) in existing {
             let decision = call_hook(&hook, &connection, &self.name, &filter);
             let declined = decision != AdmissionDecision::Record;
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if state.hook_epoch != epoch {
                 return Vec::new(); // a later hook replaced this one
             }
@@ -270,7 +274,7 @@ impl PathSubscriptions {
 
     /// Returns the subscribed connections.
     pub(crate) fn connections(&self) -> Vec<Connection> {
-        let state = self.lock();
+        let state = self.state.lock();
         let members = state.members.iter().flatten();
         members
             .map(|member| member.writer.connection().clone())
@@ -279,7 +283,7 @@ impl PathSubscriptions {
 
     /// Returns the dishes with a filter that matches `topic`.
     pub(crate) fn segment_recipients(&self, topic: &str) -> Vec<SegmentRecipient> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.find_matches(topic);
         let recipients = state.hits.iter().filter_map(|index| {
             let member = state.members[*index as usize].as_ref()?;
@@ -319,7 +323,7 @@ impl PathSubscriptions {
         if payload.len() > self.max_payload_bytes {
             return Err(Error::LimitExceeded(None));
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.find_matches(topic);
         let sequence = state.take_number(topic);
         let mut published = Published::default();
@@ -366,7 +370,7 @@ impl PathSubscriptions {
         drops: &DropTable,
     ) -> Result<(Bytes, Vec<Recipient>)> {
         check_topic(topic)?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.find_matches(topic);
         let sequence = state.take_number(topic);
         let meta = PublishMeta {
@@ -434,18 +438,6 @@ impl PathSubscriptions {
             return Ok((header_bytes, [frame.freeze(), Bytes::new()]));
         }
         Ok((header_bytes, [frame.freeze(), payload]))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PathState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl std::fmt::Debug for PathSubscriptions {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Path")
-            .field("name", &self.name)
-            .finish_non_exhaustive()
     }
 }
 

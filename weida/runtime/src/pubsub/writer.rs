@@ -5,19 +5,20 @@
 //! reading one path does not block its other paths.
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::budget::ByteBudget;
-use super::{DropCause, PendingWrites};
-use crate::connection::head::EncodedHead;
-use crate::connection::{Connection, OpenError, SendError, SendHalf};
-use crate::sequence::{self, StartError};
+use super::drops::DropCause;
+use crate::connection::{Connection, EncodedHead, StartError, start_stream};
+use crate::exec::{YieldEvery, unlock_and_wake};
+use crate::link::{OpenError, SendError, SendHalf};
+use crate::pending_writes::PendingWrites;
 
 /// Maximum number of queued copies per connection and path.
 pub(super) const MAX_QUEUED_COPIES: usize = 1024;
@@ -146,7 +147,7 @@ impl CopyWriter {
     pub(crate) fn push(&self, copy: &MessageCopy) -> Result<(), DropCause> {
         // If a limit is hit below, the reserved socket is closed and the peer parks a new one.
         let reserved = reserve(&self.connection)?;
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if queue.copies.len() >= MAX_QUEUED_COPIES || queue.phase != Phase::Open {
             return Err(DropCause::Queue);
         }
@@ -155,34 +156,26 @@ impl CopyWriter {
         }
         self.pending().add();
         queue.copies.push_back((copy.clone(), reserved));
-        let waker = queue.waker.take();
-        drop(queue);
         // A busy task has no waker registered and finds the copy by itself.
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        unlock_and_wake(queue, |queue| &mut queue.waker);
         Ok(())
     }
 
     /// Stops accepting copies but still writes the queued ones. Returns `true` if there are none.
     pub(crate) fn close(&self) -> bool {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if queue.phase == Phase::Open {
             queue.phase = Phase::Draining;
         }
         let idle = queue.copies.is_empty() && !queue.writing;
-        let waker = queue.waker.take();
-        drop(queue);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+        unlock_and_wake(queue, |queue| &mut queue.waker);
         idle
     }
 
     /// Resumes accepting copies and returns `true`, unless the task has ended. Reusing the writer
     /// keeps a subscriber that resubscribes from accumulating queues.
     pub(super) fn reopen(&self) -> bool {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if queue.phase == Phase::Draining {
             queue.phase = Phase::Open;
         }
@@ -191,12 +184,12 @@ impl CopyWriter {
 
     /// Returns whether the task has ended.
     pub(super) fn has_ended(&self) -> bool {
-        self.lock().phase == Phase::Ended
+        self.queue.lock().phase == Phase::Ended
     }
 
     /// Discards all queued copies after the connection closed.
     pub(crate) fn abandon(&self) {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         queue.phase = Phase::Ended;
         let discarded = std::mem::take(&mut queue.copies);
         let waker = queue.waker.take();
@@ -212,7 +205,7 @@ impl CopyWriter {
     }
 
     async fn run(&self) {
-        let mut batch = 0;
+        let mut batch = YieldEvery::new(BATCH);
         while let Some((mut copy, reserved)) = self.next().await {
             let written = self.write(&mut copy, reserved).await;
             self.budget.release(copy.payload_bytes);
@@ -226,18 +219,14 @@ impl CopyWriter {
                     return;
                 }
             }
-            batch += 1;
-            if batch == BATCH {
-                batch = 0;
-                tokio::task::yield_now().await;
-            }
+            batch.tick().await;
         }
     }
 
     /// Waits for the next copy. Returns `None` once the writer is closed and empty.
     async fn next(&self) -> Option<(MessageCopy, Option<SendHalf>)> {
         poll_fn(|cx| {
-            let mut queue = self.lock();
+            let mut queue = self.queue.lock();
             let copy = queue.copies.pop_front();
             queue.writing = copy.is_some();
             match queue.phase {
@@ -260,7 +249,7 @@ impl CopyWriter {
         if let Some(UnnumberedHead { head, path }) = copy.numbered.as_deref() {
             let head = head.clone();
             let payload = Some(&*copy.chunks[1]);
-            return match sequence::start(&self.connection, path, head, payload).await {
+            return match start_stream(&self.connection, path, head, payload).await {
                 Ok(stream) => self.sent(stream),
                 Err(StartError::ConnectionLost) => WriteResult::ConnectionLost,
                 Err(StartError::Failed(_)) if self.connection.link().is_closed() => {
@@ -298,10 +287,6 @@ impl CopyWriter {
     fn pending(&self) -> &PendingWrites {
         &self.connection.shared().pending_writes
     }
-
-    fn lock(&self) -> MutexGuard<'_, WriterState> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Reserves a stream for one copy, on transports that require it.
@@ -322,12 +307,4 @@ enum WriteResult {
     /// The peer stopped the stream.
     Stopped,
     ConnectionLost,
-}
-
-impl fmt::Debug for CopyWriter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Writer")
-            .field("connection", &self.connection)
-            .finish_non_exhaustive()
-    }
 }

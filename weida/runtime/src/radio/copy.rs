@@ -11,21 +11,21 @@
 //! layers. Cutting layer 0 loses the copy, and cutting a higher layer only degrades it. Each of
 //! these is counted once per copy.
 
-use std::fmt;
 use std::future::{Future as _, poll_fn};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_core::codes;
 
 use super::drops::DropRecorder;
-use super::grace::{AckDelayEstimator, PathEstimate};
 use super::layer::{Layer, LayerPhase};
-use crate::connection::{Connection, SendError, SendHalf};
-use crate::pubsub::{ByteBudget, DropCause, reserve};
+use crate::connection::{Connection, PathEstimate};
+use crate::link::{SendError, SendHalf};
+use crate::pubsub::{BudgetGuard, ByteBudget, DropCause, reserve};
 
 /// Maximum number of queued chunks per layer.
 const MAX_QUEUED_CHUNKS: usize = 64;
@@ -38,7 +38,6 @@ const LAYER_STEP: i32 = 65_536;
 pub(super) struct CopyParams {
     pub(super) connection: Connection,
     pub(super) budget: Arc<ByteBudget>,
-    pub(super) ack_delay: Arc<AckDelayEstimator>,
     /// Counters for this copy's drops.
     pub(super) drops: DropRecorder,
     /// The time at which the copy expires.
@@ -89,14 +88,14 @@ impl SegmentCopy {
 
     /// Returns whether no layer is in flight.
     pub(super) fn is_complete(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         !state.layers.iter().any(|layer| layer.phase.is_in_flight())
     }
 
     /// Queues `chunk` on `layer`, opening it if necessary. Returns `false` if the layer is cut or
     /// the receiver did not request it.
     pub(super) fn write(self: &Arc<Self>, layer: u8, head: &LayerHead, chunk: &Bytes) -> bool {
-        if layer > self.params.max_layer || layer >= self.lock().cut {
+        if layer > self.params.max_layer || layer >= self.state.lock().cut {
             return false;
         }
         if let Err(cause) = self.open(layer, head) {
@@ -112,12 +111,12 @@ impl SegmentCopy {
         if let Err(cause) = pushed {
             self.cut_from(layer, Some(cause));
         }
-        layer < self.lock().cut
+        layer < self.state.lock().cut
     }
 
     fn open(self: &Arc<Self>, layer: u8, head: &LayerHead) -> Result<(), DropCause> {
         {
-            let state = self.lock();
+            let state = self.state.lock();
             if state.phase(layer) != LayerPhase::Unopened {
                 return Ok(());
             }
@@ -129,7 +128,7 @@ impl SegmentCopy {
             return Err(DropCause::TooLarge);
         }
         let reserved = reserve(&self.params.connection)?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if layer >= state.cut {
             return Ok(());
         }
@@ -142,7 +141,7 @@ impl SegmentCopy {
     }
 
     fn push(&self, layer: u8, chunk: &Bytes) -> Result<(), DropCause> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let open = state.layer(layer);
         if open.phase != LayerPhase::Open || chunk.is_empty() {
             return Ok(());
@@ -162,7 +161,7 @@ impl SegmentCopy {
 
     /// Finishes `layer` after its queued chunks, if it is open.
     pub(super) fn finish(&self, layer: u8) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.phase(layer) == LayerPhase::Open {
             let open = state.layer(layer);
             open.phase = LayerPhase::Finished;
@@ -177,7 +176,7 @@ impl SegmentCopy {
     /// 0 is intact.
     pub(super) fn finish_all(self: &Arc<Self>, head: &LayerHead) -> bool {
         let empty = {
-            let state = self.lock();
+            let state = self.state.lock();
             let unopened = |layer: &Layer| layer.phase == LayerPhase::Unopened;
             state.cut > 0 && state.layers.iter().all(unopened)
         };
@@ -187,14 +186,14 @@ impl SegmentCopy {
         for layer in 0..LAYERS {
             self.finish(layer);
         }
-        let state = self.lock();
+        let state = self.state.lock();
         state.cut > 0 && state.phase(0) != LayerPhase::Unopened
     }
 
     /// Resets the layers that the application did not finish.
     pub(super) fn abandon(&self) {
         let open = {
-            let state = self.lock();
+            let state = self.state.lock();
             let open = |layer: &Layer| layer.phase == LayerPhase::Open;
             state.layers.iter().position(open)
         };
@@ -206,7 +205,7 @@ impl SegmentCopy {
     /// Handles the start of a newer segment. Unfinished layers are cut immediately. Finished layers
     /// are cut if their write blocks, and get a grace period if they only await acknowledgement.
     pub(super) fn supersede(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.superseded = true;
         let keep_open = self.params.follows_upstream;
         let open = |layer: &Layer| layer.phase == LayerPhase::Open && !keep_open;
@@ -225,7 +224,7 @@ impl SegmentCopy {
 
     /// Cuts layer `from` and all higher ones. `cause` is the drop cause to count, if any.
     fn cut_from(&self, from: u8, cause: Option<DropCause>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if from >= state.cut {
             return;
         }
@@ -259,7 +258,7 @@ impl SegmentCopy {
     /// Writes one layer until it is acknowledged, cut or lost.
     async fn run(&self, layer: u8, head: Bytes, reserved: Option<SendHalf>) {
         let mut stream = reserved;
-        let exec = &self.params.connection.shared().exec;
+        let exec = self.params.connection.exec();
         let result = {
             let mut writing = pin!(self.write_out(layer, head, &mut stream));
             let mut deadline = self
@@ -268,7 +267,7 @@ impl SegmentCopy {
                 .map(|deadline| Box::pin(exec.sleep_until(deadline)));
             let mut grace = None;
             poll_fn(|cx| {
-                if self.lock().phase(layer) == LayerPhase::Aborted {
+                if self.state.lock().phase(layer) == LayerPhase::Aborted {
                     return Poll::Ready(Err(None));
                 }
                 if let Poll::Ready(written) = writing.as_mut().poll(cx) {
@@ -278,7 +277,7 @@ impl SegmentCopy {
                 if expired.is_some_and(|expired| expired.is_ready()) {
                     return Poll::Ready(Err(Some(DropCause::Expired)));
                 }
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 let superseded = state.superseded;
                 let layer = state.layer(layer);
                 if layer.phase == LayerPhase::Aborted {
@@ -338,18 +337,18 @@ impl SegmentCopy {
             drop(guard);
         }
         stream.finish()?;
-        let finished = self.params.connection.shared().exec.now();
-        self.lock().layer(layer).sent = Some(sent);
+        let finished = self.params.connection.exec().now();
+        self.state.lock().layer(layer).sent = Some(sent);
         stream.acknowledged().await?;
-        let elapsed = self.params.connection.shared().exec.now() - finished;
-        self.params.ack_delay.record(elapsed);
+        let elapsed = self.params.connection.exec().now() - finished;
+        self.params.connection.ack_delay().record(elapsed);
         Ok(())
     }
 
     /// Waits for the next chunk. Returns `None` at the FIN.
     async fn next(&self, layer: u8) -> Option<Bytes> {
         poll_fn(|cx| {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let layer = state.layer(layer);
             let next = layer.chunks.pop_front();
             layer.writing = next.is_some();
@@ -372,20 +371,16 @@ impl SegmentCopy {
             rtt: stats.path.rtt,
             cwnd: stats.path.cwnd,
         });
-        self.params.ack_delay.grace(path, bytes)
+        self.params.connection.ack_delay().grace(path, bytes)
     }
 
     fn mark_acknowledged(&self, layer: u8) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let layer = state.layer(layer);
         if layer.phase == LayerPhase::Finished {
             layer.phase = LayerPhase::Acknowledged;
             self.params.connection.shared().pending_writes.complete(1);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -404,15 +399,6 @@ impl State {
     }
 }
 
-/// Releases a chunk's bytes from the budget on drop.
-struct BudgetGuard<'a>(&'a ByteBudget, usize);
-
-impl Drop for BudgetGuard<'_> {
-    fn drop(&mut self) {
-        self.0.release(self.1);
-    }
-}
-
 fn wake(waker: Option<Waker>) {
     if let Some(waker) = waker {
         waker.wake();
@@ -422,14 +408,6 @@ fn wake(waker: Option<Waker>) {
 /// Returns the stream priority for a layer. Lower layers always take precedence.
 fn priority(layer: u8, topic_priority: i16) -> i32 {
     i32::from(LAYERS - 1 - layer.min(LAYERS - 1)) * LAYER_STEP + i32::from(topic_priority)
-}
-
-impl fmt::Debug for SegmentCopy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SegmentCopy")
-            .field("connection", &self.params.connection)
-            .finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

@@ -9,18 +9,19 @@
 //! The first datagram opens the flow on the dish's connection. While the flow is opening, only the
 //! latest datagram is kept. During the backoff after a rejection, datagrams are dropped.
 
-use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_core::Error;
 
 use super::drops::DropRecorder;
-use crate::connection::{Connection, SendError};
+use crate::connection::Connection;
 use crate::flow::{self, CloseMode, DatagramError, DatagramSender, FlowMeta};
+use crate::link::SendError;
 use crate::pubsub::DropCause;
 
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -77,7 +78,7 @@ impl DishFlow {
     /// Sends `datagram` without waiting, or returns the reason for dropping it. `connection` must
     /// be the same on every call.
     pub(super) fn send(&self, connection: &Connection, datagram: Bytes) -> Result<(), DropCause> {
-        let mut state = self.flow.lock();
+        let mut state = self.flow.state.lock();
         match &mut state.phase {
             Phase::Opening(pending) => {
                 if pending.replace(datagram).is_some() {
@@ -86,7 +87,7 @@ impl DishFlow {
                 return Ok(());
             }
             Phase::Live(sender) => return sender.send(datagram).map_err(drop_cause),
-            Phase::Refused(until, cause) if connection.shared().exec.now() < *until => {
+            Phase::Refused(until, cause) if connection.exec().now() < *until => {
                 return Err(*cause);
             }
             Phase::Closed => return Err(DropCause::NoDatagrams),
@@ -115,7 +116,7 @@ impl Drop for DishFlow {
 impl DishFlowShared {
     /// Opens the flow and drives it until it is closed, rejected or lost.
     async fn run(self: Arc<Self>, sender: DatagramSender, stop: CancellationToken) {
-        let exec = sender.connection().shared().exec.clone();
+        let exec = sender.connection().exec().clone();
         let result = tokio::select! {
             biased;
             () = stop.cancelled() => return,
@@ -143,7 +144,7 @@ impl DishFlowShared {
                 let now = exec.now();
                 if now.saturating_duration_since(opened) > MAX_BACKOFF {
                     // The flow was accepted for a long time, so reset the backoff.
-                    self.lock().backoff = INITIAL_BACKOFF;
+                    self.state.lock().backoff = INITIAL_BACKOFF;
                 }
                 self.back_off(now, DropCause::NoDatagrams);
             }
@@ -153,7 +154,7 @@ impl DishFlowShared {
 
     /// Starts the backoff after a rejection.
     fn back_off(&self, now: Instant, cause: DropCause) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let until = now + state.backoff;
         state.backoff = (state.backoff * 2).min(MAX_BACKOFF);
         drop(state);
@@ -162,7 +163,7 @@ impl DishFlowShared {
 
     /// Switches to the inactive phase `next` and counts a pending datagram as dropped.
     fn deactivate(&self, next: Phase, cause: DropCause) {
-        let before = std::mem::replace(&mut self.lock().phase, next);
+        let before = std::mem::replace(&mut self.state.lock().phase, next);
         if matches!(before, Phase::Opening(Some(_))) {
             self.drops.count(cause);
         }
@@ -170,7 +171,7 @@ impl DishFlowShared {
 
     /// Marks the flow as open and sends the pending datagram.
     fn activate(&self, sender: &DatagramSender) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let before = std::mem::replace(&mut state.phase, Phase::Live(sender.clone()));
         // Send under the lock, so that a newer datagram cannot overtake this one.
         if let Phase::Opening(Some(pending)) = before
@@ -180,23 +181,11 @@ impl DishFlowShared {
             self.drops.count(drop_cause(error));
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 fn drop_cause(error: DatagramError) -> DropCause {
     match error {
         DatagramError::TooLarge { .. } => DropCause::TooLarge,
         DatagramError::Unavailable | DatagramError::Closed => DropCause::NoDatagrams,
-    }
-}
-
-impl fmt::Debug for DishFlow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cast")
-            .field("path", &self.flow.path)
-            .finish_non_exhaustive()
     }
 }

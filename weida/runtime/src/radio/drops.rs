@@ -1,8 +1,8 @@
 //! Counts dropped segment copies per topic and per dish.
 
-use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use weida_core::PeerIdentity;
 
 use crate::pubsub::{DropCause, DropTable};
@@ -10,7 +10,7 @@ use crate::pubsub::{DropCause, DropTable};
 /// Numbers of copies that a radio dropped for one dish connection, summed over all topics.
 ///
 /// Drops caused by a missing parked connection are counted only per topic.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DishDrops {
     /// The authenticated dish, or `None` if it is anonymous.
@@ -38,25 +38,16 @@ impl DishCounters {
     pub(super) fn new(peer: Option<PeerIdentity>) -> Self {
         Self(Mutex::new(DishDrops {
             peer,
-            subscriber_budget: 0,
-            subscriber_queue: 0,
-            superseded: 0,
-            expired: 0,
-            too_large: 0,
-            no_datagrams: 0,
-            layers_cut: 0,
+            ..DishDrops::default()
         }))
     }
 
     pub(super) fn counts(&self) -> DishDrops {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.lock().clone()
     }
 
     fn count(&self, cause: DropCause) {
-        let mut drops = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut drops = self.0.lock();
         match cause {
             DropCause::Budget => drops.subscriber_budget += 1,
             DropCause::Queue => drops.subscriber_queue += 1,
@@ -70,14 +61,8 @@ impl DishCounters {
     }
 }
 
-impl fmt::Debug for DishCounters {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DishTally").finish_non_exhaustive()
-    }
-}
-
 /// Records drops for one topic and receiver.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(super) struct DropRecorder {
     pub(super) topic: Arc<str>,
     pub(super) drops: Arc<DropTable>,

@@ -1,11 +1,11 @@
 //! The receive buffers of a dish: a queue for streamed segments, and flows for datagrams.
 
-use std::fmt;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use weida_core::codes;
 use weida_protocol::split_segment_datagram;
@@ -95,7 +95,7 @@ impl DishInbox {
     /// Adds a flow, which must have a topic.
     pub(crate) fn add_flow(&self, mut flow: IncomingFlow) {
         flow.release_permit();
-        let mut flows = self.lock();
+        let mut flows = self.flows.lock();
         if flows.closed {
             return flow.stop(codes::UNKNOWN_ENDPOINT);
         }
@@ -130,7 +130,7 @@ impl DishInbox {
 
     /// Returns the number of streams and datagrams dropped because a buffer was full.
     pub(crate) fn overflow(&self) -> u64 {
-        let flows = self.lock();
+        let flows = self.flows.lock();
         let dropped = flows.open.iter().map(|entry| entry.flow.stats().overflow);
         self.overflow.load(Ordering::Relaxed) + dropped.sum::<u64>()
     }
@@ -166,7 +166,7 @@ impl DishInbox {
     }
 
     fn try_datagram(&self) -> Option<Received> {
-        let mut flows = self.lock();
+        let mut flows = self.flows.lock();
         for _ in 0..flows.open.len() {
             let index = flows.next_index.checked_rem(flows.open.len())?;
             let entry = &flows.open[index];
@@ -218,22 +218,12 @@ impl DishInbox {
             transfer.refuse(codes::UNKNOWN_ENDPOINT);
         }
         let open = {
-            let mut flows = self.lock();
+            let mut flows = self.flows.lock();
             flows.closed = true;
             std::mem::take(&mut flows.open)
         };
         for entry in open {
             entry.flow.stop(codes::UNKNOWN_ENDPOINT);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, OpenFlows> {
-        self.flows.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl fmt::Debug for DishInbox {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tuned").finish_non_exhaustive()
     }
 }

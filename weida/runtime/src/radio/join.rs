@@ -1,34 +1,10 @@
-//! Join options of a dish, and the join as a radio's admission callback sees it.
+//! Join options of a dish.
 
 use std::time::Duration;
 
-use weida_core::{Error, PeerIdentity, Result};
+use weida_core::{Error, Result};
 
-use crate::pubsub::{FilterOptions, SubscriptionRequest};
-use crate::tls::PeerChain;
-
-/// A join passed to the callback of [`Radio::with_admission`](crate::Radio::with_admission). `peer`
-/// and `peer_chain` are authenticated by the transport.
-#[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
-pub struct Join<'a> {
-    /// The authenticated dish, or `None` if it is anonymous. Anonymous dishes cannot be told apart.
-    pub peer: Option<&'a PeerIdentity>,
-    /// The dish's certificate chain, unless it exceeds the size limit.
-    pub peer_chain: Option<&'a PeerChain>,
-    /// The requested filter. It is syntactically valid, but chosen by the dish.
-    pub filter: &'a str,
-}
-
-impl<'a> Join<'a> {
-    pub(crate) fn from_request(request: &SubscriptionRequest<'a>) -> Self {
-        Self {
-            peer: request.peer,
-            peer_chain: request.peer_chain,
-            filter: request.filter,
-        }
-    }
-}
+use crate::pubsub::FilterOptions;
 
 /// Options for joining a filter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

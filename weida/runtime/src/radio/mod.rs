@@ -13,18 +13,15 @@
 //!
 //! - `segment.rs` is the application's handle for writing a segment.
 //! - `copy.rs` sends one segment to one receiver.
-//! - `grace.rs` computes how long a finished copy may continue after it is superseded.
 //! - `topics.rs` numbers segments and tracks the latest copies.
 //! - `dish_flow.rs` sends datagram segments to one dish.
-//! - `latest.rs` and `inbox.rs` are the receiving side.
+//! - `inbox.rs` is the receiving side.
 
 mod copy;
 mod dish_flow;
 mod drops;
-mod grace;
 mod inbox;
 mod join;
-mod latest;
 mod layer;
 mod peer_segments;
 mod segment;
@@ -33,11 +30,10 @@ mod transmitter;
 
 pub use drops::DishDrops;
 pub use inbox::Received;
-pub use join::{Join, JoinTerms};
+pub use join::JoinTerms;
 pub use segment::{MAX_SEGMENT_LAYERS, Segment, SegmentTerms};
 
 pub(crate) use inbox::DishInbox;
-pub(crate) use latest::LatestSegments;
 pub(crate) use peer_segments::PeerSegments;
-pub(crate) use topics::OutgoingSegments;
+pub(crate) use topics::TopicTable;
 pub(crate) use transmitter::Transmitter;

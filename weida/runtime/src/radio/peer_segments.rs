@@ -1,21 +1,21 @@
 //! Segments sent by a dialing `Peer`. Each goes to one connection, round-robin.
 
-use std::fmt;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use weida_core::Result;
 
 use super::copy::{CopyParams, LAYERS, SegmentCopy};
 use super::drops::DropRecorder;
-use super::topics::SenderId;
-use super::{Segment, SegmentTerms};
+use super::segment::{Segment, SegmentTerms};
+use super::topics::{SenderId, TopicTable};
 use crate::config::RuntimeConfig;
-use crate::pubsub::{ByteBudget, DropTable, check_topic};
-use crate::slot::Dialer;
+use crate::connection::Connection;
+use crate::pubsub::{ByteBudget, DropTable};
 
 /// Segment state of one dialing peer.
 pub(crate) struct PeerSegments {
-    owner: SenderId,
+    sender: SenderId,
     drops: Arc<DropTable>,
     /// Byte budget shared by all its segments.
     budget: Arc<ByteBudget>,
@@ -25,7 +25,7 @@ impl PeerSegments {
     pub(crate) fn new(config: &RuntimeConfig) -> Self {
         let limits = &config.limits;
         Self {
-            owner: SenderId::next(),
+            sender: SenderId::next(),
             drops: Arc::new(DropTable::new(limits.max_sequence_scopes)),
             budget: Arc::new(ByteBudget::new(limits.subscriber_buffer_bytes)),
         }
@@ -35,35 +35,27 @@ impl PeerSegments {
         &self.drops
     }
 
-    /// Opens the next segment of `topic` on the next open connection.
-    pub(crate) async fn segment(
+    /// Opens the next segment of `topic` at `path`. `topics` is the table of `connection`, which
+    /// all peers that use the connection share.
+    pub(crate) fn segment(
         &self,
-        dialer: &Dialer,
+        connection: &Connection,
+        path: &str,
+        topics: &Mutex<TopicTable>,
         topic: &str,
         terms: SegmentTerms,
     ) -> Result<Segment> {
-        check_topic(topic)?;
-        let mut selector = dialer.selector();
-        let (connection, slot) = loop {
-            let (connection, slot) = selector.next().await?;
-            if connection.is_live() {
-                break (connection, slot);
-            }
-            selector.wait_for_loss(&connection, &slot).await?;
-        };
-        let path: Arc<str> = slot.path().into();
+        let path: Arc<str> = path.into();
         let name: Arc<str> = topic.into();
-        let outgoing = connection.outgoing_segments();
         // Paths cannot contain NUL, so this key is unambiguous.
         let scope = format!("{path}\0{topic}");
-        let mut topics = outgoing.topics();
+        let mut topics = topics.lock();
         let topic = topics.get_or_insert(&scope)?;
-        let number = topic.next_segment(self.owner);
-        let now = connection.shared().exec.now();
+        let number = topic.next_segment(self.sender);
+        let now = connection.exec().now();
         let negotiated = connection.negotiated();
         let copy = SegmentCopy::new(CopyParams {
             budget: Arc::clone(&self.budget),
-            ack_delay: Arc::clone(outgoing.ack_delay()),
             drops: DropRecorder {
                 topic: Arc::clone(&name),
                 drops: Arc::clone(&self.drops),
@@ -76,14 +68,8 @@ impl PeerSegments {
             follows_upstream: terms.follows_upstream,
             connection: connection.clone(),
         });
-        topic.track(self.owner, std::slice::from_ref(&copy));
+        topic.track(self.sender, std::slice::from_ref(&copy));
         drop(topics);
         Ok(Segment::new(&path, &name, number, vec![copy]))
-    }
-}
-
-impl fmt::Debug for PeerSegments {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DialledSegments").finish_non_exhaustive()
     }
 }

@@ -9,7 +9,7 @@ use weida_core::{Error, Result};
 use weida_protocol::{DataHeader, FrameKind};
 
 use super::copy::{LAYERS, LayerHead, SegmentCopy};
-use crate::connection::head::EncodedHead;
+use crate::connection::EncodedHead;
 
 /// The number of layers that a segment can have. They are numbered from 0.
 pub const MAX_SEGMENT_LAYERS: u8 = LAYERS;

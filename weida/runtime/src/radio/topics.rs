@@ -1,15 +1,13 @@
 //! A sender's per-topic state: segment numbers and the copies of the latest segment.
 
 use std::collections::HashMap;
-use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use weida_core::{Error, Result};
 
 use super::copy::SegmentCopy;
 use super::dish_flow::DishFlow;
-use super::grace::AckDelayEstimator;
 use crate::connection::ConnectionId;
 
 /// Identifies a radio or dialing peer. A segment supersedes only copies from the same sender.
@@ -23,33 +21,8 @@ impl SenderId {
     }
 }
 
-/// State of the segments sent on one connection.
-#[derive(Debug)]
-pub(crate) struct OutgoingSegments {
-    topics: Mutex<TopicTable>,
-    ack_delay: Arc<AckDelayEstimator>,
-}
-
-impl OutgoingSegments {
-    /// Creates the state for at most `max` combinations of path and topic.
-    pub(crate) fn new(max: usize) -> Self {
-        Self {
-            topics: Mutex::new(TopicTable::new(max)),
-            ack_delay: Arc::default(),
-        }
-    }
-
-    pub(super) fn topics(&self) -> MutexGuard<'_, TopicTable> {
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn ack_delay(&self) -> &Arc<AckDelayEstimator> {
-        &self.ack_delay
-    }
-}
-
 /// A table of at most `max` topics. When it is full, the least recently used idle topic is evicted.
-pub(super) struct TopicTable {
+pub(crate) struct TopicTable {
     by_name: HashMap<Arc<str>, TopicState>,
     max: usize,
     /// Logical clock for the LRU order.
@@ -70,7 +43,7 @@ pub(super) struct TopicState {
 }
 
 impl TopicTable {
-    pub(super) fn new(max: usize) -> Self {
+    pub(crate) fn new(max: usize) -> Self {
         Self {
             by_name: HashMap::new(),
             max,
@@ -151,14 +124,6 @@ impl TopicState {
     fn is_idle(&self) -> bool {
         let mut copies = self.last.iter().filter_map(|(_, copy)| copy.upgrade());
         copies.all(|copy| copy.is_complete())
-    }
-}
-
-impl fmt::Debug for TopicTable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Topics")
-            .field("topics", &self.by_name.len())
-            .finish_non_exhaustive()
     }
 }
 

@@ -1,17 +1,17 @@
 //! Sends a radio's segments and datagrams to the joined dishes.
 
 use std::collections::HashMap;
-use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use weida_core::{Error, Result};
 use weida_protocol::segment_datagram;
 
 use super::copy::{CopyParams, LAYERS, SegmentCopy};
 use super::dish_flow::DishFlow;
 use super::drops::{DishCounters, DishDrops, DropRecorder};
+use super::segment::{Segment, SegmentTerms};
 use super::topics::{SenderId, TopicTable};
-use super::{Segment, SegmentTerms};
 use crate::connection::{Connection, ConnectionId, WeakConnection};
 use crate::pubsub::{DropCause, DropTable, PathSubscriptions, SegmentRecipient, check_topic};
 
@@ -54,7 +54,7 @@ impl Transmitter {
     /// Opens the next segment of `topic` for all joined dishes and supersedes the previous one.
     pub(crate) fn segment(&self, topic: &str, terms: SegmentTerms) -> Result<Segment> {
         check_topic(topic)?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let State { topics, dishes } = &mut *state;
         let topic = topics.get_or_insert(topic)?;
         let number = topic.next_segment(self.sender);
@@ -87,11 +87,10 @@ impl Transmitter {
         if connection.link().is_closed() {
             return None;
         }
-        let now = connection.shared().exec.now();
+        let now = connection.exec().now();
         let max_age = [terms.max_age, options.max_age].into_iter().flatten().min();
         Some(SegmentCopy::new(CopyParams {
             budget,
-            ack_delay: Arc::clone(connection.outgoing_segments().ack_delay()),
             drops,
             // An expiry time that overflows means no expiry.
             expires: max_age.and_then(|max_age| now.checked_add(max_age)),
@@ -106,7 +105,7 @@ impl Transmitter {
     /// Sends a single-datagram segment to all joined dishes and returns the number of copies.
     pub(crate) fn datagram(&self, topic: &str, payload: &[u8]) -> Result<usize> {
         check_topic(topic)?;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let State { topics, dishes } = &mut *state;
         let topic = topics.get_or_insert(topic)?;
         let number = topic.next_segment(self.sender);
@@ -141,7 +140,7 @@ impl Transmitter {
 
     /// Returns the drop counters of each joined connection.
     pub(crate) fn dish_drops(&self) -> Vec<DishDrops> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let joined = self.path.connections();
         let dishes = &mut state.dishes;
         let counts = joined.iter().map(|connection| {
@@ -180,10 +179,6 @@ impl Transmitter {
             dishes.retain(|_, dish| live(dish));
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl DishEntry {
@@ -192,13 +187,5 @@ impl DishEntry {
             connection: connection.downgrade(),
             counters: Arc::new(DishCounters::new(connection.peer())),
         }
-    }
-}
-
-impl fmt::Debug for Transmitter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Transmitter")
-            .field("path", &self.path.name())
-            .finish_non_exhaustive()
     }
 }

@@ -8,8 +8,7 @@ use tempfile::TempDir;
 use weida_core::{Congestion, Limits};
 
 use super::*;
-use crate::connection::Connection;
-use crate::connection::link::Link;
+use crate::link::Link;
 use crate::{Identity, Trust, UnixAddr};
 
 /// Two runtimes connected over QUIC, in process and over a Unix socket.
@@ -56,11 +55,11 @@ impl RuntimePair {
     }
 
     /// Returns all six connection ends after HELLO has been negotiated.
-    async fn ends(&self) -> Vec<Connection> {
+    async fn ends(&self) -> Vec<ServedConnection> {
         let ends = async {
             loop {
-                let mut ends = self.client.shared().connections();
-                ends.extend(self.server.shared().connections());
+                let mut ends = self.client.guard.connections.all();
+                ends.extend(self.server.guard.connections.all());
                 if ends.len() == 6 && ends.iter().all(|end| end.negotiated().is_some()) {
                     return ends;
                 }
@@ -82,7 +81,7 @@ async fn flow_state_exists_only_if_both_sides_enable_datagrams() {
         let pair = RuntimePair::connect(limits(server), limits(client), "flows-or-none").await;
         for end in pair.ends().await {
             let has_any = end.flows().is_some();
-            assert_eq!(has_any, server > 0 && client > 0, "{end:?}");
+            assert_eq!(has_any, server > 0 && client > 0, "{:?}", end.id());
         }
     }
 }
@@ -121,7 +120,7 @@ async fn second_close_keeps_the_first_reason() {
     let mut ends = pair.ends().await;
     ends.retain(|end| matches!(end.link(), Link::Quic(_)));
     let [client, server] = &ends[..] else {
-        panic!("{ends:?}");
+        panic!("{} QUIC ends", ends.len());
     };
     server.close(crate::codes::NEGOTIATION_FAILED, "first");
     client.closed().await;

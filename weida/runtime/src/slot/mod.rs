@@ -13,21 +13,22 @@
 //! connection is pinned for all later ones.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weida_core::{Address, CloseReason, Error, Fingerprint, LossCause, PeerIdentity, Result};
 
-use crate::connection::Connection;
-use crate::connection::head::EncodedHead;
+use crate::connection::{Connection, EncodedHead};
 use crate::cursor::RequestedReport;
 use crate::dial::DialTarget;
+use crate::dispatch::ServedConnection;
 use crate::pool::{ConnectionPool, Lease};
+use crate::radio::TopicTable;
 use crate::reconnect::{GiveUp, PeerEvent, PeerEventSender, PeerEvents};
 use crate::shared::RuntimeShared;
 use crate::stats::ConnectionStats;
@@ -48,10 +49,10 @@ pub(crate) type InstallFuture<'a> = Pin<Box<dyn Future<Output = Result<()>> + Se
 
 /// Per-connection setup of a dialing endpoint, such as registering a subscriber's path and sending
 /// its filters.
-pub(crate) trait ConnectionHook: fmt::Debug + Send + Sync + 'static {
+pub(crate) trait ConnectionHook: Send + Sync + 'static {
     /// Sets up a new connection before its slot becomes live. `path` is the dialed path. An error
     /// fails `connect`, or ends the reconnect attempts.
-    fn install<'a>(&'a self, connection: &'a Connection, path: &'a str) -> InstallFuture<'a>;
+    fn install<'a>(&'a self, connection: &'a ServedConnection, path: &'a str) -> InstallFuture<'a>;
 
     /// Tears down a connection that the slot no longer uses. If `live` is true, the connection is
     /// still open and the setup must be undone on it.
@@ -68,11 +69,11 @@ pub(crate) trait ConnectionHook: fmt::Debug + Send + Sync + 'static {
 }
 
 /// The dialed addresses of one endpoint, with round-robin selection. Dropping it removes them all.
-#[derive(Debug)]
 pub(crate) struct Dialer(Arc<SlotSet>);
 
 struct SlotSet {
     shared: Arc<RuntimeShared>,
+    pool: Arc<ConnectionPool>,
     tls: ClientTls,
     slots: RwLock<Vec<Arc<AddressSlot>>>,
     /// Round-robin position.
@@ -97,7 +98,6 @@ pub(crate) struct AddressSlot {
     stop: CancellationToken,
 }
 
-#[derive(Debug)]
 enum SlotState {
     Live(Lease),
     /// Reconnecting after a loss with this cause.
@@ -138,12 +138,13 @@ pub(crate) enum Selection {
 
 impl Dialer {
     pub(crate) fn new(
-        shared: &Arc<RuntimeShared>,
+        pool: &Arc<ConnectionPool>,
         tls: ClientTls,
         hook: Option<Arc<dyn ConnectionHook>>,
     ) -> Self {
         Self(Arc::new(SlotSet {
-            shared: Arc::clone(shared),
+            shared: Arc::clone(pool.connector.shared()),
+            pool: Arc::clone(pool),
             tls,
             slots: RwLock::default(),
             next_index: AtomicUsize::new(0),
@@ -177,7 +178,7 @@ impl Dialer {
             addr,
             tls: set.tls.clone(),
         };
-        let lease = ConnectionPool::lease(&set.shared, &target, None).await?;
+        let lease = set.pool.lease(&target, None).await?;
         set.install(&lease).await?;
         let pinned = peer_key(&lease);
         let slot = Arc::new(AddressSlot {
@@ -190,10 +191,7 @@ impl Dialer {
         });
         // Connecting to the same address again adds a second slot, which doubles its round-robin
         // share.
-        set.slots
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(Arc::clone(&slot));
+        set.slots.write().push(Arc::clone(&slot));
         if set.set_live(&slot, lease) {
             let task = reconnect::run(Arc::clone(set), slot, pinned);
             set.shared.tasks.spawn(task);
@@ -204,17 +202,8 @@ impl Dialer {
     /// Removes all slots for `url` and returns whether there were any.
     pub(crate) fn disconnect(&self, url: &str) -> bool {
         let set = &self.0;
-        let mut removed = Vec::new();
-        set.slots
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .retain(|slot| {
-                let keep = *slot.url != *url;
-                if !keep {
-                    removed.push(Arc::clone(slot));
-                }
-                keep
-            });
+        let matches = |slot: &mut Arc<AddressSlot>| *slot.url == *url;
+        let removed: Vec<_> = set.slots.write().extract_if(.., matches).collect();
         for slot in &removed {
             set.retire(slot);
         }
@@ -224,7 +213,7 @@ impl Dialer {
 
     /// Returns whether any address is a Unix socket.
     pub(crate) fn has_unix_address(&self) -> bool {
-        let slots = self.0.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.0.slots.read();
         let mut addresses = slots.iter().map(|slot| &slot.target.addr);
         addresses.any(|addr| matches!(addr, Address::Unix(_)))
     }
@@ -236,7 +225,7 @@ impl Dialer {
 
     /// Returns all open connections with their dialed paths.
     pub(crate) fn live(&self) -> Vec<(Connection, Arc<str>)> {
-        let slots = self.0.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.0.slots.read();
         slots
             .iter()
             .filter_map(|slot| {
@@ -257,7 +246,7 @@ impl Dialer {
     }
 
     pub(crate) fn stats(&self) -> Vec<ConnectionStats> {
-        let slots = self.0.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.0.slots.read();
         let now = self.0.shared.exec.now();
         slots
             .iter()
@@ -305,8 +294,8 @@ impl Dialer {
     /// Returns the last slot's error if all slots have given up.
     pub(crate) fn terminal_error(&self) -> Option<Error> {
         match self.0.summary() {
-            SlotSummary::GaveUp(error) => Some(error),
-            SlotSummary::Active | SlotSummary::Empty => None,
+            Selection::GaveUp(error) => Some(error),
+            Selection::Live(..) | Selection::Reconnecting | Selection::Empty => None,
         }
     }
 
@@ -319,8 +308,7 @@ impl Dialer {
 impl Drop for Dialer {
     fn drop(&mut self) {
         self.0.stop.cancel();
-        let slots =
-            std::mem::take(&mut *self.0.slots.write().unwrap_or_else(PoisonError::into_inner));
+        let slots = std::mem::take(&mut *self.0.slots.write());
         for slot in slots {
             self.0.retire(&slot);
         }
@@ -328,16 +316,9 @@ impl Drop for Dialer {
     }
 }
 
-/// Summary of the states of all slots.
-enum SlotSummary {
-    Active,
-    GaveUp(Error),
-    Empty,
-}
-
 impl SlotSet {
     fn pick(&self) -> Selection {
-        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.slots.read();
         let count = slots.len();
         if count == 0 {
             return Selection::Empty;
@@ -354,20 +335,17 @@ impl SlotSet {
             }
         }
         drop(slots);
-        match self.summary() {
-            SlotSummary::Active => Selection::Reconnecting,
-            SlotSummary::GaveUp(error) => Selection::GaveUp(error),
-            SlotSummary::Empty => Selection::Empty,
-        }
+        self.summary()
     }
 
-    fn summary(&self) -> SlotSummary {
-        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
-        let mut last = SlotSummary::Empty;
+    /// Returns the outcome of a selection that finds no open connection.
+    fn summary(&self) -> Selection {
+        let slots = self.slots.read();
+        let mut last = Selection::Empty;
         for slot in slots.iter() {
-            match &*slot.lock() {
-                SlotState::Live(_) | SlotState::Reconnecting(_) => return SlotSummary::Active,
-                SlotState::GaveUp(failure) => last = SlotSummary::GaveUp(failure.error()),
+            match &*slot.state.lock() {
+                SlotState::Live(_) | SlotState::Reconnecting(_) => return Selection::Reconnecting,
+                SlotState::GaveUp(failure) => last = Selection::GaveUp(failure.error()),
             }
         }
         last
@@ -375,10 +353,10 @@ impl SlotSet {
 
     /// Returns the loss cause of a slot that is reconnecting.
     fn loss_cause(&self) -> LossCause {
-        let slots = self.slots.read().unwrap_or_else(PoisonError::into_inner);
+        let slots = self.slots.read();
         slots
             .iter()
-            .find_map(|slot| match &*slot.lock() {
+            .find_map(|slot| match &*slot.state.lock() {
                 SlotState::Reconnecting(cause) => Some(cause.clone()),
                 SlotState::Live(_) | SlotState::GaveUp(_) => None,
             })
@@ -406,7 +384,7 @@ impl SlotSet {
     fn set_live(&self, slot: &AddressSlot, lease: Lease) -> bool {
         let peer = lease.connection().peer();
         {
-            let mut state = slot.lock();
+            let mut state = slot.state.lock();
             // `retire` cancels before it locks the state, so either it sees the lease or this sees
             // the cancellation.
             if slot.stop.is_cancelled() {
@@ -425,7 +403,7 @@ impl SlotSet {
     }
 
     fn give_up(&self, slot: &AddressSlot, failure: SlotFailure, reason: GiveUp) {
-        *slot.lock() = SlotState::GaveUp(failure);
+        *slot.state.lock() = SlotState::GaveUp(failure);
         self.notify_changed();
         tracing::info!(url = %slot.url, reason = ?reason, "stopped reconnecting");
         self.events.emit(PeerEvent::GaveUp {
@@ -438,7 +416,7 @@ impl SlotSet {
     fn retire(&self, slot: &AddressSlot) {
         slot.stop.cancel();
         let before = std::mem::replace(
-            &mut *slot.lock(),
+            &mut *slot.state.lock(),
             SlotState::Reconnecting(LossCause::LocallyClosed),
         );
         if let SlotState::Live(lease) = before {
@@ -452,21 +430,21 @@ impl SlotSet {
     }
 }
 
-impl fmt::Debug for SlotSet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Set").finish_non_exhaustive()
-    }
-}
-
 impl AddressSlot {
-    fn lock(&self) -> MutexGuard<'_, SlotState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    fn live(&self) -> Option<Connection> {
+        match &*self.state.lock() {
+            SlotState::Live(lease) => Some(Connection::clone(lease.connection())),
+            SlotState::Reconnecting(_) | SlotState::GaveUp(_) => None,
+        }
     }
 
-    fn live(&self) -> Option<Connection> {
-        match &*self.lock() {
-            SlotState::Live(lease) => Some(lease.connection().clone()),
-            SlotState::Reconnecting(_) | SlotState::GaveUp(_) => None,
+    /// Returns the segment numbers of `connection`, if this slot still uses it.
+    pub(crate) fn segment_topics(&self, connection: &Connection) -> Option<Arc<Mutex<TopicTable>>> {
+        match &*self.state.lock() {
+            SlotState::Live(lease) if lease.connection().is_same(connection) => {
+                Some(Arc::clone(lease.segment_topics()))
+            }
+            SlotState::Live(_) | SlotState::Reconnecting(_) | SlotState::GaveUp(_) => None,
         }
     }
 

@@ -8,7 +8,6 @@ use weida_core::{Error, Fingerprint, LossCause, codes};
 
 use super::{AddressSlot, SlotFailure, SlotSet, SlotState, peer_key};
 use crate::dial::DialFailure;
-use crate::pool::ConnectionPool;
 use crate::reconnect::{GiveUp, PeerEvent, ReconnectPolicy};
 
 /// Waits for the slot's connection to close and reconnects, until the slot gives up or is removed.
@@ -23,7 +22,10 @@ pub(super) async fn run(set: Arc<SlotSet>, slot: Arc<AddressSlot>, pinned: Optio
             () = slot.stop.cancelled() => return,
             cause = connection.closed() => cause,
         };
-        let before = std::mem::replace(&mut *slot.lock(), SlotState::Reconnecting(cause.clone()));
+        let before = std::mem::replace(
+            &mut *slot.state.lock(),
+            SlotState::Reconnecting(cause.clone()),
+        );
         if let SlotState::Live(lease) = before {
             // The party that removes the lease calls the hook: either this task or `retire`.
             set.uninstall(&connection, slot.path(), false);
@@ -125,7 +127,7 @@ async fn reconnect(
         let dial = async {
             set.shared.exec.sleep(delay).await;
             slot.target.wait_for_listener().await;
-            let lease = ConnectionPool::lease(&set.shared, &slot.target, pinned).await?;
+            let lease = set.pool.lease(&slot.target, pinned).await?;
             if peer_key(&lease) != pinned {
                 return Err(ReconnectError::PeerChanged(peer_key(&lease)));
             }
@@ -147,14 +149,11 @@ async fn reconnect(
                 slot.redials.fetch_add(1, Ordering::Relaxed);
                 return set.set_live(slot, lease);
             }
-            Err(
-                ReconnectError::PeerChanged(presented)
-                | ReconnectError::Dial(DialError::Untrusted(presented)),
-            ) => (
+            Err(ReconnectError::PeerChanged(presented)) => (
                 SlotFailure::PeerChanged(presented),
                 GiveUp::PeerChanged { presented },
             ),
-            Err(ReconnectError::Dial(DialError::Permanent(error))) => (
+            Err(ReconnectError::Permanent(error)) => (
                 SlotFailure::Lost(cause.clone()),
                 GiveUp::Failed(error.to_string()),
             ),
@@ -170,7 +169,7 @@ async fn reconnect(
                     GiveUp::Failed(error.to_string()),
                 ),
             },
-            Err(ReconnectError::Dial(DialError::Transient(error))) => {
+            Err(ReconnectError::Transient(error)) => {
                 tracing::debug!(url = %slot.url, %error, "reconnect failed");
                 continue;
             }
@@ -184,12 +183,6 @@ async fn reconnect(
 enum ReconnectError {
     PeerChanged(Option<Fingerprint>),
     Install(Error),
-    Dial(DialError),
-}
-
-enum DialError {
-    Untrusted(Option<Fingerprint>),
-    /// A permanent error.
     Permanent(Error),
     Transient(Error),
 }
@@ -198,16 +191,16 @@ impl From<DialFailure> for ReconnectError {
     fn from(failure: DialFailure) -> Self {
         let error = match failure {
             DialFailure::CredentialsUnavailable(error) => {
-                return Self::Dial(DialError::Transient(error));
+                return Self::Transient(error);
             }
             DialFailure::Failed(error) => error,
         };
-        Self::Dial(match error {
-            Error::Untrusted(presented) => DialError::Untrusted(Some(presented)),
+        match error {
+            Error::Untrusted(presented) => Self::PeerChanged(Some(presented)),
             Error::Tls(_) | Error::Negotiation(_) | Error::Unsupported | Error::Protocol(_) => {
-                DialError::Permanent(error)
+                Self::Permanent(error)
             }
-            error => DialError::Transient(error),
-        })
+            error => Self::Transient(error),
+        }
     }
 }

@@ -11,7 +11,7 @@ struct CountingHook {
 }
 
 impl ConnectionHook for CountingHook {
-    fn install<'a>(&'a self, _: &'a Connection, _: &'a str) -> InstallFuture<'a> {
+    fn install<'a>(&'a self, _: &'a ServedConnection, _: &'a str) -> InstallFuture<'a> {
         self.installed.fetch_add(1, Ordering::Relaxed);
         Box::pin(std::future::ready(Ok(())))
     }
@@ -34,14 +34,12 @@ async fn slot_removed_during_a_reconnect_stays_removed() {
     let _bus = listener.bind_inproc("a-forgotten-slot").unwrap();
     let counts = Arc::new(CountingHook::default());
     let hook = Arc::clone(&counts) as Arc<dyn ConnectionHook>;
-    let dialer = Dialer::new(runtime.shared(), Trust::by_address().into(), Some(hook));
+    let dialer = Dialer::new(&runtime.guard.pool, Trust::by_address().into(), Some(hook));
     let url = "weida+inproc://a-forgotten-slot/x";
     dialer.connect(url).await.unwrap();
     let set = &dialer.0;
-    let slot = Arc::clone(&set.slots.read().unwrap()[0]);
-    let lease = ConnectionPool::lease(&set.shared, &slot.target, None)
-        .await
-        .unwrap();
+    let slot = Arc::clone(&set.slots.read()[0]);
+    let lease = set.pool.lease(&slot.target, None).await.unwrap();
     set.install(&lease).await.unwrap();
     assert!(dialer.disconnect(url));
     assert!(!set.set_live(&slot, lease));

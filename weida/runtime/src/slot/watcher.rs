@@ -54,9 +54,9 @@ impl SlotWatcher {
     }
 
     fn replacement(&self, connection: &Connection) -> Result<Option<Connection>> {
-        match &*self.slot.lock() {
+        match &*self.slot.state.lock() {
             SlotState::Live(lease) if !lease.connection().is_same(connection) => {
-                Ok(Some(lease.connection().clone()))
+                Ok(Some(Connection::clone(lease.connection())))
             }
             SlotState::Live(_) | SlotState::Reconnecting(_) => Ok(None),
             SlotState::GaveUp(failure) => Err(failure.error()),

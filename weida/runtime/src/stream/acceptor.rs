@@ -3,18 +3,18 @@
 use std::fmt;
 use std::sync::Arc;
 
-use weida_core::{Error, LossCause, Result};
+use weida_core::Result;
 
-use super::Incoming;
-use crate::listener::table::{EndpointHandler, EndpointTable, PathRegistration};
-use crate::queue::EndpointQueue;
-use crate::shared::RuntimeGuard;
+use crate::dispatch::{
+    EndpointHandler, EndpointReceiver, EndpointTable, Incoming, PathRegistration,
+};
+use crate::guard::RuntimeGuard;
 
 /// Receives streams, flows and subscription events at one path, without imposing a pattern.
 pub struct Acceptor {
+    receiver: EndpointReceiver<Incoming>,
     registration: PathRegistration,
-    queue: Arc<EndpointQueue<Incoming>>,
-    runtime: Arc<RuntimeGuard>,
+    _runtime: Arc<RuntimeGuard>,
 }
 
 impl Acceptor {
@@ -23,12 +23,13 @@ impl Acceptor {
         table: &Arc<EndpointTable>,
         path: &str,
     ) -> Result<Self> {
-        let queue = Arc::new(EndpointQueue::new(runtime.shared.config.endpoint_queue));
-        let registration = table.register(path, EndpointHandler::Raw(Arc::clone(&queue)))?;
+        let receiver = EndpointReceiver::new(&runtime.shared);
+        let registration =
+            table.register(path, EndpointHandler::Raw(Arc::clone(&receiver.queue)))?;
         Ok(Self {
             registration,
-            queue,
-            runtime,
+            receiver,
+            _runtime: runtime,
         })
     }
 
@@ -46,8 +47,10 @@ impl Acceptor {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
+    ///
+    /// [`Error::ConnectionLost`]: crate::Error::ConnectionLost
     pub async fn accept(&self) -> Result<Incoming> {
-        let mut incoming = recv_from(&self.queue, &self.runtime).await?;
+        let mut incoming = self.receiver.recv().await?;
         if let Incoming::Flow(flow) = &mut incoming {
             flow.release_permit();
         }
@@ -60,27 +63,5 @@ impl fmt::Debug for Acceptor {
         f.debug_struct("Acceptor")
             .field("path", &self.path())
             .finish_non_exhaustive()
-    }
-}
-
-impl Drop for Acceptor {
-    fn drop(&mut self) {
-        for incoming in self.queue.close() {
-            incoming.refuse();
-        }
-    }
-}
-
-/// Waits for the next item of an endpoint's queue. Fails when the runtime shuts down.
-pub(crate) async fn recv_from<T>(queue: &EndpointQueue<T>, runtime: &RuntimeGuard) -> Result<T> {
-    if let Some(item) = queue.try_pop() {
-        return Ok(item);
-    }
-    tokio::select! {
-        biased;
-        item = queue.pop() => item.ok_or(Error::NotConnected),
-        () = runtime.shared.stop.cancelled() => {
-            Err(Error::ConnectionLost(LossCause::LocallyClosed))
-        }
     }
 }

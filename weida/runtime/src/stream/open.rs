@@ -8,10 +8,10 @@ use std::task::Poll;
 use bytes::Bytes;
 use weida_core::{Error, Result, codes};
 
-use crate::connection::{Connection, InUseGuard, SendError, SendHalf, whole_transfer};
+use crate::connection::{Connection, InUseGuard, StartError, start_stream, whole_transfer};
 use crate::cursor::RequestedReport;
 use crate::exec::poll_once;
-use crate::sequence::{self, StartError};
+use crate::link::{SendError, SendHalf};
 use crate::slot::Dialer;
 use crate::transfer::{IncomingTransfer, OutgoingTransfer, ReplyStream, TransferMeta};
 
@@ -20,11 +20,11 @@ pub(crate) async fn open_uni(dialer: &Dialer, meta: &TransferMeta) -> Result<Out
     let mut selector = dialer.selector();
     loop {
         let (connection, slot) = selector.next().await?;
-        connection.check_capability(meta)?;
-        connection.enable_reports(meta).await;
-        let report = RequestedReport::tracked(&connection, meta)?;
+        connection.check_capability(meta.needs_capability)?;
+        connection.enable_reports(&meta.report).await;
+        let report = RequestedReport::tracked(&connection, &meta.report)?;
         let head = slot.head(meta, &report)?;
-        match sequence::start(&connection, slot.path(), head, None).await {
+        match start_stream(&connection, slot.path(), head, None).await {
             Ok(stream) => {
                 return Ok(OutgoingTransfer::new(
                     stream, connection, meta.trace, report,
@@ -45,9 +45,9 @@ pub(crate) async fn open_bi(
     let mut selector = dialer.selector();
     loop {
         let (connection, slot) = selector.next().await?;
-        connection.check_capability(meta)?;
-        connection.enable_reports(meta).await;
-        let report = RequestedReport::tracked(&connection, meta)?;
+        connection.check_capability(meta.needs_capability)?;
+        connection.enable_reports(&meta.report).await;
+        let report = RequestedReport::tracked(&connection, &meta.report)?;
         let head = slot.head(meta, &report)?;
         connection.check_header(head.header_bytes())?;
         let Ok((mut stream, recv)) = connection.open_bi().await else {
@@ -71,9 +71,9 @@ pub(crate) async fn request(
     let mut selector = dialer.selector();
     loop {
         let (connection, slot) = selector.next().await?;
-        connection.check_capability(meta)?;
+        connection.check_capability(meta.needs_capability)?;
         // The caller gets no handle with which to read a report.
-        let head = slot.head(meta, &RequestedReport::untracked(&connection, meta))?;
+        let head = slot.head(meta, &RequestedReport::untracked(&connection, &meta.report))?;
         connection.check_header(head.header_bytes())?;
         match send_request(&connection, whole_transfer(head.as_bytes(), body)).await {
             Ok(sent) => return sent.reply().await,

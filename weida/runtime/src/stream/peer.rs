@@ -6,11 +6,12 @@ use std::sync::{Arc, OnceLock};
 use weida_core::Result;
 
 use super::open;
-use crate::flow::{self, Flow, FlowMeta};
+use super::outgoing_flow::{self, Flow};
+use crate::flow::FlowMeta;
+use crate::guard::RuntimeGuard;
 use crate::outbox::Outbox;
-use crate::pubsub::TopicDrops;
+use crate::pubsub::{TopicDrops, check_topic};
 use crate::radio::{PeerSegments, Segment, SegmentTerms};
-use crate::shared::RuntimeGuard;
 use crate::slot::{Dialer, dialing};
 use crate::tls::ClientTls;
 use crate::transfer::{OutgoingTransfer, ReplyStream, TransferMeta};
@@ -28,7 +29,7 @@ pub struct Peer {
 
 impl Peer {
     pub(crate) fn new(runtime: Arc<RuntimeGuard>, tls: ClientTls) -> Self {
-        let dialer = Dialer::new(&runtime.shared, tls, None);
+        let dialer = Dialer::new(&runtime.pool, tls, None);
         Self {
             outbox: Outbox::new(dialer),
             segments: OnceLock::new(),
@@ -122,7 +123,7 @@ impl Peer {
     ///
     /// This method is cancel safe.
     pub async fn open_flow(&self, meta: FlowMeta) -> Result<Flow> {
-        flow::open(self.dialer(), meta).await
+        outgoing_flow::open(self.dialer(), meta).await
     }
 
     /// Starts the next segment of `topic` to the next peer, and supersedes the previous one like
@@ -150,7 +151,17 @@ impl Peer {
         let segments = self
             .segments
             .get_or_init(|| Box::new(PeerSegments::new(config)));
-        segments.segment(self.dialer(), topic, terms).await
+        check_topic(topic)?;
+        let mut selector = self.dialer().selector();
+        loop {
+            let (connection, slot) = selector.next().await?;
+            if connection.is_live()
+                && let Some(topics) = slot.segment_topics(&connection)
+            {
+                return segments.segment(&connection, slot.path(), &topics, topic, terms);
+            }
+            selector.wait_for_loss(&connection, &slot).await?;
+        }
     }
 
     /// Returns the drop counts of [`Peer::segment`] for `topic`, or `None` if there were no drops.
@@ -188,8 +199,6 @@ impl Peer {
 
 impl fmt::Debug for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Peer")
-            .field("life", &Arc::strong_count(&self.runtime))
-            .finish_non_exhaustive()
+        f.debug_struct("Peer").finish_non_exhaustive()
     }
 }

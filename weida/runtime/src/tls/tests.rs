@@ -331,7 +331,7 @@ async fn reconnect_rejects_a_different_key_even_if_trusted() {
 }
 
 #[tokio::test]
-async fn a_renewed_certificate_keeps_the_fingerprint() {
+async fn renewed_certificate_keeps_the_fingerprint() {
     let ca = Authority::new();
     let key_pair = KeyPair::generate().unwrap();
     let (old, new) = (
@@ -412,7 +412,7 @@ async fn server_must_be_pinned_or_certified_for_the_host() {
 }
 
 #[tokio::test]
-async fn a_fingerprint_in_the_address_overrides_pins_and_anchors() {
+async fn address_fingerprint_overrides_pins_and_anchors() {
     let ca = Authority::new();
     let alice = ca.sign(&KeyPair::generate().unwrap(), &["localhost"]);
     let alice_key = alice.fingerprint().unwrap();
@@ -577,7 +577,7 @@ async fn oversized_chain_fails_with_any_key_and_is_omitted_with_a_pin() {
 }
 
 #[tokio::test]
-async fn the_chain_arrives_leaf_first() {
+async fn peer_chain_is_leaf_first() {
     let ca = Authority::new();
     let alice = ca.sign(&KeyPair::generate().unwrap(), &["localhost"]);
     let chain = alice.certificate_pem().unwrap() + &ca.pem;
@@ -617,7 +617,7 @@ async fn alpn_mismatch_fails_both_ways() {
 }
 
 #[tokio::test]
-async fn a_dns_name_is_sent_as_sni_and_an_ip_is_not() {
+async fn only_dns_names_are_sent_as_sni() {
     let alice = Identity::generate().unwrap();
     let server = Server::bind(&alice.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::pin(alice.fingerprint().unwrap()));

@@ -3,9 +3,9 @@
 //! The verifiers decide whether a certificate is trusted. In every mode they also check the
 //! handshake signature, which proves that the peer holds the private key.
 
-use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::server::WebPkiClientVerifier;
@@ -23,6 +23,7 @@ use crate::identity::{Pem, leaf_fingerprint};
 use crate::trust::{ClientTrust, TrustSnapshot, TrustSource};
 
 /// Verifies the server certificate of one connection attempt.
+#[derive(Debug)]
 pub(super) struct ServerVerifier {
     address_key: Option<Fingerprint>,
     previous_key: Option<Fingerprint>,
@@ -137,18 +138,8 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-impl fmt::Debug for ServerVerifier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JudgeServer")
-            .field("named", &self.address_key)
-            .field("proved_before", &self.previous_key)
-            .field("pins", &self.pins.len())
-            .field("anchors", &self.anchors.is_some())
-            .finish_non_exhaustive()
-    }
-}
-
 /// Verifies the client certificates of a binding.
+#[derive(Debug)]
 pub(super) struct ClientVerifier {
     trust: ClientTrust,
     /// The loaded form of the most recently used trust.
@@ -156,6 +147,7 @@ pub(super) struct ClientVerifier {
 }
 
 /// A trust with its anchors loaded.
+#[derive(Debug)]
 struct LoadedTrust {
     version: u64,
     pins: Vec<Fingerprint>,
@@ -187,7 +179,7 @@ impl ClientVerifier {
     /// back to the previous trust could readmit a revoked key.
     fn current_trust(&self, source: &TrustSource) -> Result<Arc<LoadedTrust>> {
         let snapshot = source.snapshot();
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         match &*cached {
             Some(loaded) if loaded.version == snapshot.version => Ok(Arc::clone(loaded)),
             _ => {
@@ -280,14 +272,6 @@ impl ClientCertVerifier for ClientVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         supported_schemes()
-    }
-}
-
-impl fmt::Debug for ClientVerifier {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("JudgeClients")
-            .field("trust", &self.trust)
-            .finish_non_exhaustive()
     }
 }
 

@@ -6,7 +6,8 @@ use tokio::time::Instant;
 use weida_core::{Error, Result};
 
 use super::failure::{TransferFailure, stop_reason_of};
-use crate::connection::{Connection, InUseGuard, SendError, SendHalf, closing};
+use crate::connection::{Connection, InUseGuard, closing};
+use crate::link::{SendError, SendHalf};
 use crate::shared::RuntimeShared;
 
 /// The transport receipt of a finished transfer.

@@ -6,13 +6,16 @@ use std::future::Future;
 use weida_core::{Error, ErrorCode, Result, StopReason, codes};
 use weida_protocol::DataHeader;
 
-use super::{IncomingMeta, IncomingTransfer, OutgoingTransfer, TransferFailure, TransferMeta};
-use crate::connection::head::{EncodedHead, ReplyHead, read_reply};
+use super::failure::TransferFailure;
+use super::incoming::IncomingTransfer;
+use super::meta::{IncomingMeta, TransferMeta};
+use super::outgoing::OutgoingTransfer;
 use crate::connection::{
-    ArrivalFailure, Connection, ConnectionId, InUseGuard, RecvError, RecvHalf, SendHalf,
+    Connection, ConnectionId, EncodedHead, HeadError, InUseGuard, ReplyHead, read_reply,
 };
 use crate::cursor::RequestedReport;
 use crate::exec::poll_once;
+use crate::link::{RecvError, RecvHalf, SendHalf};
 
 /// A request that expects a reply.
 ///
@@ -122,8 +125,8 @@ impl IncomingRequest {
             Some(trace) => (Some(trace), meta.tracestate()),
             None => (self.meta().trace, self.meta().tracestate.as_deref()),
         };
-        self.connection.check_capability(&meta)?;
-        let report = RequestedReport::tracked(&self.connection, &meta)?;
+        self.connection.check_capability(meta.needs_capability)?;
+        let report = RequestedReport::tracked(&self.connection, &meta.report)?;
         let frame = meta.reply_frame(trace, state, &report)?;
         self.connection.check_header(frame.header_bytes())?;
         let mut stream = self.reply.take().ok_or(Error::Canceled)?;
@@ -246,7 +249,7 @@ impl ReplyStream {
     ///
     /// Same as [`ReplyStream::recv`].
     pub async fn recv_detailed(mut self) -> Result<IncomingTransfer, TransferFailure> {
-        let max = self.connection.shared().config.limits.max_header_bytes;
+        let max = self.connection.limits().max_header_bytes;
         let stream = self.stream.as_mut().expect("taken only below and on drop");
         let head = match read_reply(stream, max).await {
             Ok(head) => head,
@@ -271,17 +274,15 @@ impl ReplyStream {
         }
     }
 
-    fn to_failure(&mut self, failure: ArrivalFailure) -> TransferFailure {
+    fn to_failure(&mut self, failure: HeadError) -> TransferFailure {
         let stop = match &failure {
-            ArrivalFailure::Recv(RecvError::Reset(code)) => Some(codes::stop_reason(*code)),
+            HeadError::Recv(RecvError::Reset(code)) => Some(codes::stop_reason(*code)),
             _ => None,
         };
         let error = match failure {
-            ArrivalFailure::Violation(reason) => Error::Protocol(reason),
-            ArrivalFailure::Truncated => {
-                Error::Protocol("the reply ended inside its header".into())
-            }
-            ArrivalFailure::Recv(error) => {
+            HeadError::Violation(reason) => Error::Protocol(reason),
+            HeadError::Truncated => Error::Protocol("the reply ended inside its header".into()),
+            HeadError::Recv(error) => {
                 self.stream = None;
                 match (self.connection.recv_error(error), stop) {
                     // A draining peer rejects the stream without reading it.

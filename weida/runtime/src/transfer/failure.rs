@@ -4,7 +4,7 @@ use std::fmt;
 
 use weida_core::{Error, StopReason, codes};
 
-use crate::connection::SendError;
+use crate::link::SendError;
 
 /// The error of a failed transfer and the peer's stop reason, if any.
 ///

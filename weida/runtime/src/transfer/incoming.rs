@@ -12,10 +12,10 @@ use bytes::Bytes;
 use tokio::io::ReadBuf;
 use weida_core::{Error, Result, codes};
 
-use super::{Gap, IncomingMeta};
-use crate::connection::halves::RecvError;
-use crate::connection::{Connection, ConnectionId, InUseGuard, RecvHalf};
+use super::meta::{Gap, IncomingMeta};
+use crate::connection::{Connection, ConnectionId, InUseGuard};
 use crate::cursor::{REFUSED_LEVEL, Reporter};
+use crate::link::{RecvError, RecvHalf};
 
 /// An incoming message: its metadata and the stream with its payload.
 ///
@@ -44,7 +44,7 @@ impl IncomingTransfer {
         first: Bytes,
         meta: IncomingMeta,
     ) -> Self {
-        connection.read_ahead(first.len());
+        connection.read_limits().read_ahead(first.len());
         Self {
             meta: Box::new(meta),
             connection,
@@ -97,7 +97,14 @@ impl IncomingTransfer {
     /// request ([`IncomingRequest::body`](crate::IncomingRequest::body)) and the reply each have
     /// their own reporter.
     pub fn reporter(&self) -> Option<Reporter> {
-        Reporter::for_transfer(&self.connection, &self.meta)
+        let meta = &self.meta;
+        let id = meta.report_id.filter(|_| !meta.report.is_empty())?;
+        Some(Reporter::new(
+            &self.connection,
+            id,
+            &meta.report,
+            meta.report_mode,
+        ))
     }
 
     /// Sets the sequence number and the gap before it.
@@ -215,7 +222,9 @@ impl IncomingTransfer {
     }
 
     pub(super) fn stop(&mut self, code: u64) {
-        self.connection.consumed_ahead(self.first.len());
+        self.connection
+            .read_limits()
+            .consumed_ahead(self.first.len());
         self.first = Bytes::new();
         if let Some(mut stream) = self.stream.take() {
             stream.stop(code);
@@ -226,7 +235,7 @@ impl IncomingTransfer {
     fn poll_chunk(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Option<Bytes>>> {
         if !self.first.is_empty() {
             let take = self.first.len().min(max.max(1));
-            self.connection.consumed_ahead(take);
+            self.connection.read_limits().consumed_ahead(take);
             return Poll::Ready(Ok(Some(self.first.split_to(take))));
         }
         let Some(stream) = &mut self.stream else {

@@ -6,8 +6,7 @@ use weida_core::{
 };
 use weida_protocol::{DataHeader, ExtensionValue, ExtensionsBuf};
 
-use crate::connection::Connection;
-use crate::connection::head::EncodedHead;
+use crate::connection::{Connection, EncodedHead};
 use crate::cursor::RequestedReport;
 use crate::tls::PeerChain;
 
@@ -59,13 +58,6 @@ impl TransferMeta {
     #[must_use]
     pub fn with_trace(mut self, trace: TraceContext) -> Self {
         self.trace = Some(trace);
-        self
-    }
-
-    /// Sets the `tracestate`, which is sent only together with [`TransferMeta::with_trace`].
-    #[must_use]
-    pub fn with_tracestate(mut self, tracestate: impl Into<String>) -> Self {
-        self.tracestate = Some(tracestate.into());
         self
     }
 

@@ -10,10 +10,11 @@ use bytes::Bytes;
 use tokio::time::{Instant, Sleep};
 use weida_core::{Error, Result, StopReason, TraceContext, codes};
 
-use super::Delivery;
+use super::delivery::Delivery;
 use super::failure::stop_reason_of;
-use crate::connection::{Connection, InUseGuard, SendError, SendHalf};
+use crate::connection::{Connection, InUseGuard};
 use crate::cursor::{Cursors, RequestedReport};
+use crate::link::{SendError, SendHalf};
 
 /// An outgoing message, which owns its send stream.
 ///
@@ -95,7 +96,7 @@ impl OutgoingTransfer {
     /// [`Error::Canceled`].
     pub fn expire_at(&mut self, deadline: std::time::Instant) {
         let at = Instant::from_std(deadline);
-        let timer = Box::pin(self.connection.shared().exec.sleep_until(at));
+        let timer = Box::pin(self.connection.exec().sleep_until(at));
         self.deadline = Some(Deadline { at, timer });
     }
 
@@ -159,18 +160,7 @@ impl OutgoingTransfer {
     /// Fails if the stream or connection is already closed, or with [`Error::Expired`] if the
     /// deadline has passed.
     pub fn finish(mut self) -> Result<Delivery> {
-        let at = self.deadline.as_ref().map(|deadline| deadline.at);
-        if at.is_some_and(|at| at <= self.connection.shared().exec.now()) {
-            return Err(self.expire());
-        }
-        let mut stream = self.stream.take().ok_or(Error::Canceled)?;
-        if self.connection.link().is_closed() {
-            return Err(self.connection.loss_error());
-        }
-        match stream.finish() {
-            Ok(()) => Ok(Delivery::new(stream, self.connection.clone(), at)),
-            Err(error) => Err(self.connection.send_error(error)),
-        }
+        self.finish_stream()
     }
 
     /// Resets the stream. The peer may still read data that it has already received.
@@ -208,29 +198,27 @@ impl OutgoingTransfer {
         Error::Expired
     }
 
+    fn finish_stream(&mut self) -> Result<Delivery> {
+        let at = self.deadline.as_ref().map(|deadline| deadline.at);
+        if at.is_some_and(|at| at <= self.connection.exec().now()) {
+            return Err(self.expire());
+        }
+        let mut stream = self.stream.take().ok_or(Error::Canceled)?;
+        if self.connection.link().is_closed() {
+            return Err(self.connection.loss_error());
+        }
+        match stream.finish() {
+            Ok(()) => Ok(Delivery::new(stream, self.connection.clone(), at)),
+            Err(error) => Err(self.connection.send_error(error)),
+        }
+    }
+
     /// Finishes the stream and discards the receipt, for the `AsyncWrite` traits.
     fn finish_without_receipt(&mut self) -> io::Result<()> {
-        if self.stream.is_none() {
-            return Ok(());
+        if self.stream.is_some() {
+            drop(self.finish_stream()?);
         }
-        let at = self.deadline.as_ref().map(|deadline| deadline.at);
-        if at.is_some_and(|at| at <= self.connection.shared().exec.now()) {
-            return Err(self.expire().into());
-        }
-        if self.connection.link().is_closed() {
-            self.stream = None;
-            return Err(self.connection.loss_error().into());
-        }
-        let Some(mut stream) = self.stream.take() else {
-            return Ok(());
-        };
-        match stream.finish() {
-            Ok(()) => {
-                drop(Delivery::new(stream, self.connection.clone(), at));
-                Ok(())
-            }
-            Err(error) => Err(self.connection.send_error(error).into()),
-        }
+        Ok(())
     }
 }
 

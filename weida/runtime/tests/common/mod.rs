@@ -1,5 +1,4 @@
 //! Shared test fixtures: a loopback server, a client runtime and timeout helpers.
-#![expect(dead_code, reason = "each test binary uses only some of the helpers")]
 
 pub(crate) mod raw;
 pub(crate) mod relay;
@@ -8,7 +7,10 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use weida::{Binding, Fingerprint, Identity, Listener, Runtime, RuntimeConfig};
+use weida::{
+    Binding, Error, Fingerprint, Identity, Listener, OutgoingTransfer, Puller, Pusher, Runtime,
+    RuntimeConfig, Trust,
+};
 
 /// Timeout for operations that are expected to succeed.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -54,6 +56,14 @@ impl Server {
         )
     }
 
+    /// Creates a puller at `path` and connects a pusher of `client` to it.
+    pub(crate) async fn push_pull(&self, client: &Runtime, path: &str) -> (Pusher, Puller) {
+        let puller = self.listener.puller(path).unwrap();
+        let pusher = client.pusher(Trust::by_address());
+        with_timeout(pusher.connect(&self.url(path))).await.unwrap();
+        (pusher, puller)
+    }
+
     /// Like [`Self::url`], but routed through the relay at `via`.
     pub(crate) fn url_via(&self, via: SocketAddr, path: &str) -> String {
         format!("weida://{}@{via}{path}", self.fingerprint)
@@ -68,7 +78,7 @@ pub(crate) fn client() -> Runtime {
     Runtime::new(RuntimeConfig::default()).unwrap()
 }
 
-/// Awaits `what`, and panics if it exceeds the test timeout.
+/// Awaits `future`, and panics if it exceeds the test timeout.
 pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
     tokio::time::timeout(TEST_TIMEOUT, future)
         .await
@@ -92,4 +102,17 @@ pub(crate) async fn stays_pending<F: Future>(future: F) -> bool {
     tokio::time::timeout(Duration::from_millis(200), future)
         .await
         .is_err()
+}
+
+/// Writes to `transfer` until a write fails, and returns the error.
+pub(crate) async fn write_until_error(transfer: &mut OutgoingTransfer) -> Error {
+    with_timeout(async {
+        loop {
+            if let Err(error) = transfer.write_all(&[0; 1024]).await {
+                break error;
+            }
+            tokio::task::yield_now().await;
+        }
+    })
+    .await
 }

@@ -12,10 +12,18 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{DigitallySignedStruct, SignatureScheme};
 use weida::Identity;
 
+use super::{loopback, with_timeout};
+
 /// The HELLO frame of the published release (test vector G2).
 pub(crate) const HELLO: &[u8] = &[
     0x57, 0x00, 0x10, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
     0x80, 0x04, 0x80,
+];
+
+/// A HELLO with the datagram capability (test vector G3).
+pub(crate) const DATAGRAM_HELLO: &[u8] = &[
+    0x57, 0x00, 0x11, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
+    0x81, 0x01, 0x04, 0x80,
 ];
 
 fn provider() -> Arc<CryptoProvider> {
@@ -71,7 +79,6 @@ impl ServerCertVerifier for AcceptAnyCert {
 /// A raw client connection.
 pub(crate) struct RawClient {
     pub(crate) connection: Connection,
-    _endpoint: Endpoint,
 }
 
 impl RawClient {
@@ -91,10 +98,10 @@ impl RawClient {
         let mut transport = quinn::TransportConfig::default();
         transport.max_concurrent_uni_streams(streams.into());
         let dialed = Self::dial_with_config(addr, b"weida/0", transport);
-        super::with_timeout(dialed).await.unwrap()
+        with_timeout(dialed).await.unwrap()
     }
 
-    async fn dial_with_config(
+    pub(crate) async fn dial_with_config(
         addr: SocketAddr,
         alpn: &[u8],
         transport: quinn::TransportConfig,
@@ -107,20 +114,17 @@ impl RawClient {
             .with_no_client_auth();
         tls.alpn_protocols = vec![alpn.to_vec()];
         let config = QuicClientConfig::try_from(tls).unwrap();
-        let mut endpoint = Endpoint::client(super::loopback()).unwrap();
+        let mut endpoint = Endpoint::client(loopback()).unwrap();
         let mut config = quinn::ClientConfig::new(Arc::new(config));
         config.transport_config(Arc::new(transport));
         endpoint.set_default_client_config(config);
         let connection = endpoint.connect(addr, "localhost").unwrap().await?;
-        Ok(Self {
-            connection,
-            _endpoint: endpoint,
-        })
+        Ok(Self { connection })
     }
 
     /// Connects and exchanges HELLOs.
     pub(crate) async fn handshake(addr: SocketAddr) -> Self {
-        let raw = super::with_timeout(Self::dial(addr)).await.unwrap();
+        let raw = with_timeout(Self::dial(addr)).await.unwrap();
         exchange_hello(&raw.connection).await;
         raw
     }
@@ -129,9 +133,20 @@ impl RawClient {
 /// Sends a HELLO and reads the peer's.
 pub(crate) async fn exchange_hello(connection: &Connection) {
     send_uni(connection, HELLO).await;
-    let mut theirs = super::with_timeout(connection.accept_uni()).await.unwrap();
-    let hello = super::with_timeout(theirs.read_to_end(1024)).await.unwrap();
+    let hello = next_frame(connection).await;
     assert_eq!(&hello[..2], &[0x57, 0x00]);
+}
+
+/// Exchanges HELLOs that carry the datagram capability.
+pub(crate) async fn exchange_datagram_hello(connection: &Connection) {
+    send_uni(connection, DATAGRAM_HELLO).await;
+    assert_eq!(next_frame(connection).await, DATAGRAM_HELLO);
+}
+
+/// Reads the next unidirectional stream to its end.
+pub(crate) async fn next_frame(connection: &Connection) -> Vec<u8> {
+    let mut stream = with_timeout(connection.accept_uni()).await.unwrap();
+    with_timeout(stream.read_to_end(64 << 20)).await.unwrap()
 }
 
 /// Sends `bytes` and a FIN on a new unidirectional stream.
@@ -144,14 +159,14 @@ pub(crate) async fn send_uni(connection: &Connection, bytes: &[u8]) -> SendStrea
 
 /// Sends `bytes` on a new unidirectional stream and leaves it open.
 pub(crate) async fn open_uni(connection: &Connection, bytes: &[u8]) -> SendStream {
-    let mut stream = super::with_timeout(connection.open_uni()).await.unwrap();
+    let mut stream = with_timeout(connection.open_uni()).await.unwrap();
     drop(stream.write_all(bytes).await);
     stream
 }
 
 /// Sends `bytes` and a FIN on a new bidirectional stream.
 pub(crate) async fn send_bi(connection: &Connection, bytes: &[u8]) -> (SendStream, RecvStream) {
-    let (mut send, recv) = super::with_timeout(connection.open_bi()).await.unwrap();
+    let (mut send, recv) = with_timeout(connection.open_bi()).await.unwrap();
     drop(send.write_all(bytes).await);
     drop(send.finish());
     (send, recv)
@@ -159,7 +174,7 @@ pub(crate) async fn send_bi(connection: &Connection, bytes: &[u8]) -> (SendStrea
 
 /// Waits for the connection to close and returns the application error code.
 pub(crate) async fn close_code(connection: &Connection) -> u64 {
-    match super::with_timeout(connection.closed()).await {
+    match with_timeout(connection.closed()).await {
         ConnectionError::ApplicationClosed(close) => close.error_code.into_inner(),
         other => panic!("not an application close: {other}"),
     }
@@ -167,7 +182,7 @@ pub(crate) async fn close_code(connection: &Connection) -> u64 {
 
 /// Returns the STOP_SENDING code, or `None` if the stream was received completely.
 pub(crate) async fn stop_code(stream: &SendStream) -> Option<u64> {
-    super::with_timeout(stream.stopped())
+    with_timeout(stream.stopped())
         .await
         .unwrap()
         .map(quinn::VarInt::into_inner)
@@ -180,7 +195,7 @@ pub(crate) async fn is_alive(connection: &Connection, echo_path: &str) -> bool {
     request.extend_from_slice(echo_path.as_bytes());
     request.extend_from_slice(b"ping");
     let (_send, mut recv) = send_bi(connection, &request).await;
-    super::with_timeout(recv.read_to_end(1024)).await.is_ok()
+    with_timeout(recv.read_to_end(1024)).await.is_ok()
 }
 
 /// A raw server endpoint with a fresh identity.
@@ -210,7 +225,7 @@ impl RawServer {
         tls.alpn_protocols = vec![b"weida/0".to_vec()];
         let config = QuicServerConfig::try_from(tls).unwrap();
         let config = quinn::ServerConfig::with_crypto(Arc::new(config));
-        let socket = std::net::UdpSocket::bind(super::loopback()).unwrap();
+        let socket = std::net::UdpSocket::bind(loopback()).unwrap();
         let runtime = quinn::default_runtime().unwrap();
         let endpoint = Endpoint::new(quic, Some(config), socket, runtime).unwrap();
         let addr = endpoint.local_addr().unwrap();
@@ -229,10 +244,8 @@ impl RawServer {
 
     /// Accepts a connection without exchanging HELLOs.
     pub(crate) async fn accept(&self) -> Connection {
-        let incoming = super::with_timeout(self.endpoint.accept()).await.unwrap();
-        super::with_timeout(incoming.accept().unwrap())
-            .await
-            .unwrap()
+        let incoming = with_timeout(self.endpoint.accept()).await.unwrap();
+        with_timeout(incoming.accept().unwrap()).await.unwrap()
     }
 
     /// Accepts a connection and exchanges HELLOs.

@@ -35,13 +35,13 @@ impl Relay {
                         let Ok((len, from)) = result else { continue };
                         client = Some(from);
                         if forwarding.0.load(Ordering::SeqCst) {
-                            let _: std::io::Result<usize> = back.send(&client_buf[..len]).await;
+                            drop(back.send(&client_buf[..len]).await);
                         }
                     }
                     result = back.recv(&mut server_buf) => {
                         let (Ok(len), Some(to)) = (result, client) else { continue };
                         if forwarding.1.load(Ordering::SeqCst) {
-                            let _: std::io::Result<usize> = front.send_to(&server_buf[..len], to).await;
+                            drop(front.send_to(&server_buf[..len], to).await);
                         }
                     }
                 }

@@ -123,7 +123,7 @@ pub(crate) fn unreliable_link() -> SimLink {
     }
 }
 
-/// Awaits `what`, and panics if it exceeds the test timeout.
+/// Awaits `future`, and panics if it exceeds the test timeout.
 pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
     let result = tokio::time::timeout(TEST_TIMEOUT, future).await;
     result.expect("took too long")

@@ -1,6 +1,5 @@
-//! Fixtures: a server on any transport, client runtimes and timeout helpers.
+//! Fixtures: a server on any transport and client runtimes.
 
-use std::future::Future;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -10,8 +9,7 @@ use tempfile::TempDir;
 use weida::{Identity, Listener, ReconnectPolicy, Runtime, RuntimeConfig, Trust, UnixAddr};
 use weida_testkit::free_address;
 
-/// Timeout for operations that are expected to succeed.
-pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+use crate::common::TEST_TIMEOUT;
 
 /// Generates one test per transport for each listed function.
 macro_rules! on_every_transport {
@@ -72,13 +70,13 @@ impl Fixture {
         Self::start_at(address, config).await
     }
 
-    /// Starts a server at `place`.
+    /// Starts a server at `address`.
     pub(crate) async fn start_at(address: BindAddress, config: RuntimeConfig) -> Self {
         let runtime = Runtime::new(config).unwrap();
         Self::start_with_endpoints(runtime, address, |_| ()).await.0
     }
 
-    /// Starts a server at `place`, calling `register` before binding so that reconnecting clients
+    /// Starts a server at `address`, calling `register` before binding so that reconnecting clients
     /// find the endpoints.
     pub(crate) async fn start_with_endpoints<T>(
         runtime: Runtime,
@@ -155,10 +153,6 @@ pub(crate) fn unique_bus_name() -> String {
     format!("bus-{}", SERIAL.fetch_add(1, Ordering::Relaxed))
 }
 
-pub(crate) fn client() -> Runtime {
-    Runtime::new(RuntimeConfig::default()).unwrap()
-}
-
 /// Creates a client runtime with a short reconnect delay.
 pub(crate) fn fast_reconnect_client() -> Runtime {
     let config = RuntimeConfig {
@@ -175,30 +169,4 @@ pub(crate) fn fast_reconnect_client() -> Runtime {
 /// Returns the clients' trust: the key in the address for QUIC. Local transports ignore it.
 pub(crate) fn trust() -> Trust {
     Trust::by_address()
-}
-
-/// Awaits `what`, and panics if it exceeds the test timeout.
-pub(crate) async fn with_timeout<F: Future>(future: F) -> F::Output {
-    tokio::time::timeout(TEST_TIMEOUT, future)
-        .await
-        .expect("took too long")
-}
-
-/// Waits until `condition` holds.
-pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
-    let deadline = tokio::time::Instant::now() + TEST_TIMEOUT;
-    while !condition() {
-        assert!(
-            tokio::time::Instant::now() < deadline,
-            "the condition never held"
-        );
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
-/// Returns `true` if `future` is still pending after 200 ms.
-pub(crate) async fn stays_pending<F: Future>(future: F) -> bool {
-    tokio::time::timeout(Duration::from_millis(200), future)
-        .await
-        .is_err()
 }

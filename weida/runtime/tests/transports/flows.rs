@@ -7,9 +7,8 @@ use weida::{
     ReconnectPolicy, Runtime, RuntimeConfig, TransferMeta,
 };
 
-use super::fixture::{
-    Fixture, Transport, client, eventually, on_every_transport, stays_pending, trust, with_timeout,
-};
+use crate::common::{client, eventually, stays_pending, with_timeout};
+use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
     flow_carries_datagrams_until_closed,

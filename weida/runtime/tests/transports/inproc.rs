@@ -7,7 +7,8 @@ use weida::{
     Runtime, RuntimeConfig,
 };
 
-use super::fixture::{client, eventually, stays_pending, trust, unique_bus_name, with_timeout};
+use crate::common::{client, eventually, stays_pending, with_timeout};
+use crate::fixture::{trust, unique_bus_name};
 
 #[tokio::test]
 async fn bus_name_is_exclusive_until_unbound() {
@@ -116,7 +117,7 @@ async fn bus_enforces_max_connections() {
     with_timeout(runtime.shutdown()).await;
     let runtime = client();
     let pusher = runtime.pusher(trust());
-    let deadline = tokio::time::Instant::now() + super::fixture::TEST_TIMEOUT;
+    let deadline = tokio::time::Instant::now() + crate::common::TEST_TIMEOUT;
     while pusher.connect(&url("/b")).await.is_err() {
         assert!(
             tokio::time::Instant::now() < deadline,

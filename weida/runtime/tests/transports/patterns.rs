@@ -8,10 +8,8 @@ use weida::{
     RuntimeConfig, Surveyor, TransferMeta,
 };
 
-use super::fixture::{
-    Fixture, Transport, client, eventually, fast_reconnect_client, on_every_transport,
-    stays_pending, trust, with_timeout,
-};
+use crate::common::{client, eventually, stays_pending, with_timeout};
+use crate::fixture::{Fixture, Transport, fast_reconnect_client, on_every_transport, trust};
 
 on_every_transport! {
     pair_is_bidirectional_after_the_first_message,
@@ -240,7 +238,7 @@ async fn surveyor(runtime: &Runtime, servers: &[(Fixture, Respondent)]) -> Surve
     surveyor
 }
 
-/// Accepts one request and asserts that its body is `question`.
+/// Accepts one request and asserts that its body is `payload`.
 async fn accept_request(respondent: &Respondent, payload: &[u8]) -> IncomingRequest {
     let mut request = with_timeout(respondent.accept()).await.unwrap();
     let body = with_timeout(request.body().read_capped(1 << 20))

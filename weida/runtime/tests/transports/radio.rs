@@ -7,10 +7,8 @@ use weida::{
     RuntimeConfig, SegmentTerms, TopicDrops,
 };
 
-use super::fixture::{
-    Fixture, TEST_TIMEOUT, Transport, client, eventually, on_every_transport, stays_pending, trust,
-    with_timeout,
-};
+use crate::common::{TEST_TIMEOUT, client, eventually, stays_pending, with_timeout};
+use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
     radio_sends_one_copy_to_each_matching_dish,
@@ -282,7 +280,7 @@ async fn copies_expire_after_max_age(transport: Transport) {
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     let runtimes = [datagram_runtime(), datagram_runtime()];
-    let short_age = JoinTerms::default().with_max_age(Duration::from_millis(40));
+    let short_age = JoinTerms::default().with_max_age(Duration::from_millis(500));
     let long_age = JoinTerms::default().with_max_age(TEST_TIMEOUT * 10);
     let quick = connect_dish(&fixture, &runtimes[0], &[("#", short_age), ("v", long_age)]).await;
     let slow = connect_dish(&fixture, &runtimes[1], &[("v", long_age)]).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use super::fixture::with_timeout;
+use crate::common::with_timeout;
 
 /// The published release's HELLO, in one chunk.
 pub(crate) const HELLO: &str = "00 13000000 57 00 10 A5008100011940000219080003800480";

@@ -4,7 +4,8 @@
 use tokio::task::JoinSet;
 use weida::{Acknowledgement, CursorLevel, Limits, ReportMode, RuntimeConfig, TransferMeta};
 
-use super::fixture::{Fixture, Transport, client, trust, with_timeout};
+use crate::common::{client, with_timeout};
+use crate::fixture::{Fixture, Transport, trust};
 
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 
@@ -18,17 +19,17 @@ fn with_report() -> TransferMeta {
 }
 
 #[tokio::test]
-async fn a_push_is_reported_over_quic() {
+async fn push_is_reported_over_quic() {
     assert_push_is_reported(Transport::Quic).await;
 }
 
 #[tokio::test]
-async fn a_push_is_reported_in_process() {
+async fn push_is_reported_in_process() {
     assert_push_is_reported(Transport::Inproc).await;
 }
 
 #[tokio::test]
-async fn a_push_is_reported_over_a_socket() {
+async fn push_is_reported_over_a_socket() {
     assert_push_is_reported(Transport::Unix).await;
 }
 

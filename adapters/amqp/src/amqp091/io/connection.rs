@@ -87,8 +87,10 @@ pub(super) fn map_error(error: &lapin::Error) -> ClientError {
     }
 }
 
-fn into_client_error(error: lapin::Error) -> ClientError {
-    map_error(&error)
+impl From<lapin::Error> for ClientError {
+    fn from(error: lapin::Error) -> Self {
+        map_error(&error)
+    }
 }
 
 /// One connection to a broker.
@@ -114,12 +116,7 @@ impl Connection {
 
     /// Opens a channel.
     pub(crate) async fn channel(&self) -> Result<Channel, ClientError> {
-        let inner = Arc::new(
-            self.inner
-                .create_channel()
-                .await
-                .map_err(into_client_error)?,
-        );
+        let inner = Arc::new(self.inner.create_channel().await?);
         let returns = self.returns.clone();
         let frame_max = self.inner.configuration().frame_max() as usize;
         Ok(Channel {
@@ -239,7 +236,8 @@ impl Channel {
         let checked = self
             .inner
             .queue_declare(short_string(name)?, options, FieldTable::default());
-        checked.await.map(|_queue| ()).map_err(into_client_error)
+        checked.await?;
+        Ok(())
     }
 
     pub(crate) async fn check_exchange(&self, name: &str) -> Result<(), ClientError> {
@@ -253,7 +251,7 @@ impl Channel {
             options,
             FieldTable::default(),
         );
-        checked.await.map_err(into_client_error)
+        Ok(checked.await?)
     }
 
     pub(crate) async fn declare_exchange(
@@ -261,13 +259,7 @@ impl Channel {
         exchange: &Exchange,
         arguments: Table,
     ) -> Result<(), ClientError> {
-        let kind = match exchange.kind() {
-            "direct" => ExchangeKind::Direct,
-            "fanout" => ExchangeKind::Fanout,
-            "headers" => ExchangeKind::Headers,
-            "topic" => ExchangeKind::Topic,
-            other => ExchangeKind::Custom(short_string(other)?.as_str().to_owned()),
-        };
+        let kind = ExchangeKind::Custom(short_string(exchange.kind())?.as_str().to_owned());
         let options = ExchangeDeclareOptions {
             passive: false,
             durable: exchange.durable,
@@ -279,7 +271,7 @@ impl Channel {
         let declared = self
             .inner
             .exchange_declare(name, kind, options, table(arguments)?);
-        declared.await.map_err(into_client_error)
+        Ok(declared.await?)
     }
 
     /// Declares a queue and returns its name, which the broker may have chosen.
@@ -297,7 +289,7 @@ impl Channel {
         };
         let name = short_string(&queue.name)?;
         let declared = self.inner.queue_declare(name, options, table(arguments)?);
-        let declared = declared.await.map_err(into_client_error)?;
+        let declared = declared.await?;
         Ok(declared.name().as_str().into())
     }
 
@@ -308,24 +300,20 @@ impl Channel {
         let bound = self
             .inner
             .queue_bind(queue, source, key, options, FieldTable::default());
-        bound.await.map_err(into_client_error)
+        Ok(bound.await?)
     }
 
     /// Limits the unacknowledged deliveries per consumer. Applies only to consumers created
     /// afterwards.
     pub(crate) async fn prefetch(&self, deliveries: u16) -> Result<(), ClientError> {
         let options = BasicQosOptions { global: false };
-        let set = self.inner.basic_qos(deliveries, options);
-        set.await.map_err(into_client_error)
+        Ok(self.inner.basic_qos(deliveries, options).await?)
     }
 
     /// Enables publisher confirms.
     pub(crate) async fn confirm(&self) -> Result<(), ClientError> {
         let options = ConfirmSelectOptions::default();
-        self.inner
-            .confirm_select(options)
-            .await
-            .map_err(into_client_error)
+        Ok(self.inner.confirm_select(options).await?)
     }
 
     pub(crate) async fn consume(
@@ -345,7 +333,7 @@ impl Channel {
             options,
             table(consume_options.arguments)?,
         );
-        let inner = consumer.await.map_err(into_client_error)?;
+        let inner = consumer.await?;
         Ok(Consumer { inner })
     }
 
@@ -353,13 +341,13 @@ impl Channel {
     pub(crate) async fn cancel(&self, consumer: &Consumer) -> Result<(), ClientError> {
         let tag = consumer.inner.tag();
         let cancelled = self.inner.basic_cancel(tag, BasicCancelOptions::default());
-        cancelled.await.map_err(into_client_error)
+        Ok(cancelled.await?)
     }
 
     /// Acknowledges a delivery and, with `multiple`, all earlier ones.
     pub(crate) async fn ack(&self, tag: u64, multiple: bool) -> Result<(), ClientError> {
-        let sent = self.inner.basic_ack(tag, BasicAckOptions { multiple });
-        sent.await.map_err(into_client_error)
+        let options = BasicAckOptions { multiple };
+        Ok(self.inner.basic_ack(tag, options).await?)
     }
 
     /// Rejects a delivery. The broker requeues it or dead-letters it.
@@ -368,10 +356,7 @@ impl Channel {
             multiple: false,
             requeue,
         };
-        self.inner
-            .basic_nack(tag, options)
-            .await
-            .map_err(into_client_error)
+        Ok(self.inner.basic_nack(tag, options).await?)
     }
 
     /// Returns whether the properties fit into one frame. A larger content header would close the
@@ -410,11 +395,11 @@ impl Channel {
         let written = Box::pin(async move {
             let ((exchange, key), properties) = (names?, to_properties(properties)?);
             let written = writer.basic_publish(exchange, key, options, &payload, properties);
-            written.await.map_err(into_client_error)
+            written.await.map_err(ClientError::from)
         });
         Box::pin(async move {
             let confirm = written.await?;
-            let confirmed = confirm.await.map_err(into_client_error)?;
+            let confirmed = confirm.await?;
             // The broker also acknowledges a message that it returned.
             if returns.take(channel.id(), &key, id.as_deref().unwrap_or_default()) {
                 return Ok(PublishResult::Unroutable);
@@ -472,11 +457,7 @@ impl Consumer {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<ChannelDelivery, ClientError>>> {
         let delivery = ready!(self.inner.poll_next_unpin(cx));
-        Poll::Ready(delivery.map(|delivery| {
-            delivery
-                .map(ChannelDelivery::new)
-                .map_err(into_client_error)
-        }))
+        Poll::Ready(delivery.map(|delivery| Ok(ChannelDelivery::new(delivery?))))
     }
 }
 

@@ -488,7 +488,8 @@ mod tests {
             let (out, length) = runtime.block_on(async {
                 let mut builder = Vec::new();
                 let trickle = ChunkedReader { rest: &clean, chunk };
-                let mut stream = SanitizedStream::new(trickle, 4096, ReturnTracker::default(), heartbeat());
+                let returns = ReturnTracker::default();
+                let mut stream = SanitizedStream::new(trickle, 4096, returns, heartbeat());
                 stream.read_to_end(&mut builder).await.unwrap();
                 (builder, sanitize(&noisy, 4096).await.len())
             });

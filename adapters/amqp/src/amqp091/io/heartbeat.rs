@@ -2,10 +2,11 @@
 //! heartbeat, which can be up to half an interval late.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// The time of the last read from the broker. The stream updates it and the connection task watches
@@ -36,10 +37,6 @@ impl HeartbeatMonitor {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records and returns the result of a read, or returns an error once the monitor has
     /// [expired](Self::expired).
     pub(super) fn record_read<T>(
@@ -47,7 +44,7 @@ impl HeartbeatMonitor {
         read: Poll<io::Result<T>>,
         cx: &Context<'_>,
     ) -> Poll<io::Result<T>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match read {
             _ if state.has_expired => return Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Poll::Ready(_) => state.last_read = Instant::now(),
@@ -63,9 +60,9 @@ impl HeartbeatMonitor {
     /// This method is cancel safe.
     pub(super) async fn expired(&self) {
         loop {
-            let last_read = self.state().last_read;
+            let last_read = self.state.lock().last_read;
             sleep_until(last_read + self.timeout).await;
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if state.last_read == last_read {
                 state.has_expired = true;
                 return state.reader.wake_by_ref();

@@ -3,7 +3,6 @@
 use std::future::{Future, ready};
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use async_rs::traits::Reactor;
@@ -16,6 +15,7 @@ use lapin::tcp::AsyncTcpStream;
 use lapin::types::{LongString, ShortString};
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo};
 use lapin::{ConnectionProperties, ErrorKind};
+use parking_lot::Mutex;
 use tokio_util::compat::{Compat, TokioAsyncReadCompatExt};
 use weida_bridge::config::{Count, Secret};
 use weida_net::{BrokerUrl, Disconnect, dial, with_timeout};
@@ -99,7 +99,7 @@ async fn handshake(
     let stream = Mutex::new(Some(stream));
     // Called only once, because `lapin`'s automatic recovery is disabled.
     let connect = async move |_: AMQPUri, _: Runtime<_>| {
-        let stream = stream.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let stream = stream.lock().take();
         match stream {
             Some(stream) => Ok(AsyncTcpStream::Plain(stream)),
             None => Err(io::Error::from(io::ErrorKind::NotConnected).into()),

@@ -6,7 +6,9 @@
 //! before its confirm, and the publisher looks it up by message ID and routing key.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// The returned messages of one connection, shared by its stream and its channels.
 #[derive(Debug, Clone, Default)]
@@ -30,14 +32,15 @@ struct ReturnedMessage {
 impl ReturnTracker {
     /// Records a `basic.return` method. Its content header follows on the same channel.
     pub(super) fn begin(&self, channel: u16, routing_key: &[u8]) {
-        self.lock()
+        self.0
+            .lock()
             .awaiting_header
             .insert(channel, routing_key.into());
     }
 
     /// Records a content header, which completes a pending `basic.return` on its channel.
     pub(super) fn header(&self, channel: u16, message_id: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if let Some(routing_key) = state.awaiting_header.remove(&channel) {
             let returned = ReturnedMessage {
                 channel,
@@ -53,7 +56,7 @@ impl ReturnTracker {
 
     /// Returns whether the given message was returned, and removes its record.
     pub(super) fn take(&self, channel: u16, routing_key: &str, message_id: &str) -> bool {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let Some(entries) = state.returned.get_mut(message_id.as_bytes()) else {
             return false;
         };
@@ -71,16 +74,12 @@ impl ReturnTracker {
 
     /// Removes all records of a closed channel.
     pub(super) fn clear_channel(&self, channel: u16) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.awaiting_header.remove(&channel);
         state.returned.retain(|_, entries| {
             entries.retain(|entry| entry.channel != channel);
             !entries.is_empty()
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ReturnState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -105,6 +104,6 @@ mod tests {
         assert!(!returns.take(1, "us.new", "b"), "once");
         returns.clear_channel(2);
         assert!(!returns.take(2, "us.new", "a"));
-        assert!(returns.lock().returned.is_empty());
+        assert!(returns.0.lock().returned.is_empty());
     }
 }

@@ -13,13 +13,12 @@ use weida_bridge::engine::DeadLetterTarget;
 use weida_bridge::{Adapter, ComponentContext, Level, report};
 
 use super::config::{
-    Broker, BrokerOptions, Mechanism, NodeSink, NodeSource, ReplyVia, SUBJECT, SinkConfig,
-    SourceConfig,
+    Broker, BrokerOptions, NodeSink, NodeSource, ReplyVia, SUBJECT, SinkConfig, SourceConfig,
 };
 use super::connector::{Connector, ConnectorConfig};
+use super::routes::rabbitmq_queue_address;
 use crate::amqp10::config::{default_topic, removed_headers};
-use crate::bridge::rabbitmq_queue_address;
-use crate::broker::{self, BrokerHandle};
+use crate::broker::{self, BrokerHandle, Mechanism};
 use crate::check;
 
 const MAX_ADDRESS: usize = 512;

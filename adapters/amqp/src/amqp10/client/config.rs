@@ -8,6 +8,7 @@ use weida_bridge::{HeaderNames, Route};
 
 use crate::Durability;
 use crate::amqp10::config::{Body, SettleMode};
+use crate::broker::Mechanism;
 
 /// The placeholder in a destination address for a message's percent-encoded subject.
 pub const SUBJECT: &str = "{subject}";
@@ -36,7 +37,7 @@ pub struct AmqpOptions {
     /// The SASL mechanism. The default is `PLAIN` with `username`, and otherwise `ANONYMOUS`.
     pub mechanism: Option<Mechanism>,
     /// The container ID. Gateways with the same one take over each other's links. The default is
-    /// `gateway.name` followed by the ID of the gateway's key.
+    /// `gateway.name` followed by the gateway's ID.
     pub container_id: Option<String>,
     /// The silence after which the connection is closed.
     #[default(Time::new(30 * SECOND))]
@@ -56,18 +57,6 @@ impl AmqpOptions {
             false => Mechanism::Anonymous,
         })
     }
-}
-
-/// A SASL mechanism of AMQP 1.0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "UPPERCASE")]
-pub enum Mechanism {
-    /// A user name and password.
-    Plain,
-    /// The client certificate in `tls`.
-    External,
-    /// No login.
-    Anonymous,
 }
 
 /// `from` at an AMQP 1.0 broker.

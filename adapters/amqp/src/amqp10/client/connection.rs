@@ -3,22 +3,21 @@
 use std::fmt;
 use std::time::Duration;
 
-use bytes::BytesMut;
-use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, dial, with_timeout};
 use zeroize::Zeroizing;
 
-use super::config::{Broker, Mechanism};
+use super::config::Broker;
+use super::routes::rabbitmq_queue_address;
 use crate::amqp10::codec::{Attach, Condition, ErrorBody};
 use crate::amqp10::config::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
-use crate::amqp10::io::ReadBuffer;
+use crate::amqp10::io::{ReadBuffer, write_or_flush};
 use crate::amqp10::state::{
     ClientLogin, Connection, ConnectionLimits, Event, LinkId, ProtocolViolation,
 };
-use crate::bridge::rabbitmq_queue_address;
-use crate::broker::{tls_failure, vhost};
+use crate::broker::{Mechanism, tls_failure, vhost};
 
 /// How long to wait for the broker while ending sessions or closing.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -290,11 +289,12 @@ impl BrokerConnection {
         let pending_bytes = self.machine.output().len();
         let deadline = self.machine.next_deadline();
         let deadline = deadline.unwrap_or_else(|| Instant::now() + CLOSE_TIMEOUT);
+        let can_write = pending_bytes > 0 || self.unflushed;
         self.input.reserve();
         tokio::select! {
             biased;
             Ok(()) = self.reconnect.changed() => return Err(ClientError::Lost),
-            written = write_or_flush(&mut self.write, self.machine.output()), if pending_bytes > 0 || self.unflushed => {
+            written = write_or_flush(&mut self.write, self.machine.output()), if can_write => {
                 match written {
                     Ok(1..) => {
                         self.unflushed = true;
@@ -318,21 +318,6 @@ impl BrokerConnection {
             }
         }
         Ok(())
-    }
-}
-
-/// Writes part of `out`, or flushes if `out` is empty.
-///
-/// # Cancel safety
-///
-/// This function is cancel safe.
-async fn write_or_flush<W: AsyncWrite + Unpin>(
-    write: &mut W,
-    out: &mut BytesMut,
-) -> std::io::Result<usize> {
-    match out.is_empty() {
-        true => write.flush().await.map(|()| 0),
-        false => write.write_buf(out).await,
     }
 }
 

@@ -10,9 +10,9 @@ use weida_net::{Disconnect, keep_connected};
 
 use super::config::{Broker, NodeSink, NodeSource};
 use super::dialer::{Dialer, RouteEndpoint};
-use crate::bridge::{NodeReader, NodeWriter};
+use super::routes::{NodeReader, NodeWriter};
 use crate::broker::NOT_CONNECTED;
-use crate::error::RunError;
+use crate::error::{RunError, task_panicked};
 use crate::metrics::BrokerMetrics;
 
 /// How long closing a connection may take.
@@ -117,17 +117,10 @@ impl Connector {
             };
             routes.spawn(task.instrument(span));
         }
-        let mut panicked = false;
-        while !stop.is_cancelled() && !panicked {
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => {}
-                Some(ended) = routes.join_next(), if routes.running() > 0 => {
-                    panicked |= ended.is_err();
-                }
-                else => stop.cancelled().await,
-            }
-        }
+        let mut panicked = stop
+            .run_until_cancelled(task_panicked(&mut routes))
+            .await
+            .is_some();
         panicked |= routes.finish().await.panicked > 0;
         match panicked {
             true => Err(RunError::Panicked),

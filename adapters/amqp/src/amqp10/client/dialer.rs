@@ -10,7 +10,7 @@ use weida_net::{BrokerUrl, Disconnect, DisconnectKind, OpenConnection, Retry};
 
 use super::config::Broker;
 use super::connection::{BrokerConnection, ClientError};
-use crate::bridge::{NodeReader, NodeWriter, ServeEnd};
+use super::routes::{NodeReader, NodeWriter, ServeEnd};
 
 /// The route end that uses a connection.
 pub(super) enum RouteEndpoint {

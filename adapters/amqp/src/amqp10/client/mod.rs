@@ -7,6 +7,7 @@
 //! | `adapter`, `probe` | validation, and the interface to the gateway |
 //! | `connector` | starts and stops the routes |
 //! | `dialer` | keeps one route connected |
+//! | `routes` | the source and the sink of a route |
 //! | `connection` | the socket and protocol state of one connection |
 
 mod adapter;
@@ -15,11 +16,13 @@ mod connection;
 mod connector;
 mod dialer;
 mod probe;
+mod routes;
 
+pub use crate::broker::Mechanism;
 pub use adapter::Amqp10Broker;
 pub use config::{
-    AmqpOptions, Broker, BrokerOptions, Mechanism, NodeSink, NodeSource, ReplyVia, SUBJECT,
-    SinkConfig, SourceConfig,
+    AmqpOptions, Broker, BrokerOptions, NodeSink, NodeSource, ReplyVia, SUBJECT, SinkConfig,
+    SourceConfig,
 };
 pub use connector::{Connector, ConnectorConfig};
 

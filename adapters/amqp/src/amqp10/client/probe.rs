@@ -11,42 +11,30 @@ use crate::amqp10::codec::{Attach, Condition, Role, Source, Target};
 impl ConnectorConfig {
     /// Logs in and verifies each route's address.
     pub async fn probe(&self) -> Vec<ProbeResult> {
-        let mut results = Vec::new();
-        match connect(&self.broker).await {
-            Ok(connection) => connection.close().await,
-            Err(error) => {
-                let result = Err(error);
-                return vec![ProbeResult {
-                    route: None,
-                    result,
-                }];
+        let result = match connect(&self.broker).await {
+            Ok(connection) => {
+                connection.close().await;
+                Ok("connected, AMQP 1.0".to_owned())
             }
-        }
-        let result = Ok("connected, AMQP 1.0".to_owned());
-        results.push(ProbeResult {
+            Err(error) => Err(error),
+        };
+        let mut results = vec![ProbeResult {
             route: None,
             result,
-        });
+        }];
+        if results[0].result.is_err() {
+            return results;
+        }
         let mut endpoints = Vec::new();
-        for source in &self.sources {
-            endpoints.push((
-                &source.route.id,
-                &source.address,
-                &source.table.queue,
-                Role::Receiver,
-            ));
+        for end in &self.sources {
+            endpoints.push((&end.route, &end.address, &end.table.queue, Role::Receiver));
         }
-        for sink in &self.sinks {
-            endpoints.push((
-                &sink.route.id,
-                &sink.address,
-                &sink.table.queue,
-                Role::Sender,
-            ));
+        for end in &self.sinks {
+            endpoints.push((&end.route, &end.address, &end.table.queue, Role::Sender));
         }
-        for (id, address, queue, role) in endpoints {
+        for (route, address, queue, role) in endpoints {
             results.push(ProbeResult {
-                route: Some(id.clone()),
+                route: Some(route.id.clone()),
                 result: verify(&self.broker, address, queue.as_deref(), role).await,
             });
         }

@@ -1,6 +1,6 @@
 //! The standard error conditions, and decode errors. [AMQP10 2.8.15]
 
-use super::reader::{Fields, Reader};
+use super::reader::Fields;
 use super::writer::Writer;
 
 /// Defines [`Condition`] and its symbols.
@@ -48,16 +48,12 @@ conditions! {
     ResourceDeleted = "amqp:resource-deleted",
     /// The frame is not permitted in the current state.
     IllegalState = "amqp:illegal-state",
-    /// The smallest encoding of a performative does not fit into a frame.
-    FrameSizeTooSmall = "amqp:frame-size-too-small",
     /// An operator or a shutdown closed the connection.
     ConnectionForced = "amqp:connection:forced",
     /// A frame header is invalid.
     FramingError = "amqp:connection:framing-error",
     /// More transfers than the session window allows.
     WindowViolation = "amqp:session:window-violation",
-    /// The peer used a link that was detached with an error.
-    ErrantLink = "amqp:session:errant-link",
     /// An attach on a handle that is attached.
     HandleInUse = "amqp:session:handle-in-use",
     /// A frame for a handle that is not attached.
@@ -178,17 +174,11 @@ impl ErrorBody {
 
     /// Reads an optional `error` field.
     pub(super) fn read(fields: &mut Fields<'_>) -> Result<Option<Self>, DecodeError> {
-        fields.described(|code, reader| match code {
-            Self::CODE => Self::read_fields(reader),
-            code => Err(DecodeError::Descriptor { code }),
-        })
-    }
-
-    fn read_fields(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let mut fields = reader.list()?;
-        Ok(Self {
-            condition: fields.required_symbol("condition")?,
-            description: fields.string()?,
+        fields.composite(Self::CODE, |mut fields| {
+            Ok(Self {
+                condition: fields.required_symbol("condition")?,
+                description: fields.string()?,
+            })
         })
     }
 

@@ -16,6 +16,15 @@ pub enum Role {
 }
 
 impl Role {
+    /// Returns the role of the link's other endpoint.
+    #[must_use]
+    pub const fn opposite(self) -> Self {
+        match self {
+            Self::Sender => Self::Receiver,
+            Self::Receiver => Self::Sender,
+        }
+    }
+
     pub(super) const fn from_flag(receiver: bool) -> Self {
         if receiver {
             Self::Receiver

@@ -2,7 +2,7 @@
 //! are bounded by the size of its input.
 //!
 //! ```text
-//!  bytes --frame--> type, channel, body --performative--> performative, payload --message--> sections
+//!  bytes --frame--> body --performative--> performative, payload --message--> sections
 //! ```
 //!
 //! | Module | Contents |
@@ -51,11 +51,11 @@ pub use frame::{
 };
 pub use link::{Attach, Detach, ReceiverSettleMode, Role, SenderSettleMode};
 pub use message::{Message, MessageHeader, MessageProperties, Section};
-pub use open::{Close, Open};
+pub use open::Open;
 pub use outcome::DeliveryState;
 pub use performative::Performative;
 pub use sasl::{SaslCode, SaslFrame};
-pub use session::{Begin, End, Flow};
+pub use session::{Begin, Flow};
 pub use terminus::{ExpiryPolicy, Source, Target};
 pub use transfer::{Disposition, Transfer};
 pub use value::Value;

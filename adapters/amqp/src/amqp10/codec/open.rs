@@ -1,6 +1,6 @@
-//! `open` and `close`. [AMQP10 2.7.1] [AMQP10 2.7.9]
+//! The `open` performative. [AMQP10 2.7.1]
 
-use super::error::{DecodeError, ErrorBody};
+use super::error::DecodeError;
 use super::reader::{Fields, Reader};
 use super::writer::Writer;
 
@@ -66,26 +66,4 @@ fn product(fields: &mut Fields<'_>) -> Option<Box<str>> {
         fields.value().ok()?;
     }
     Some(fields.value().ok()?.get("product")?.as_text()?.into())
-}
-
-/// The `close` performative, which closes the connection.
-#[derive(Debug, Clone, PartialEq, Default)]
-pub struct Close {
-    /// The error that caused the close.
-    pub error: Option<ErrorBody>,
-}
-
-impl Close {
-    pub(super) const CODE: u64 = 0x18;
-
-    pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let error = ErrorBody::read(&mut reader.list()?)?;
-        Ok(Self { error })
-    }
-
-    pub(super) fn write(&self, writer: &mut Writer<'_>) {
-        writer.described(Self::CODE, |list| {
-            list.field(self.error.as_ref(), |writer, error| error.write(writer));
-        });
-    }
 }

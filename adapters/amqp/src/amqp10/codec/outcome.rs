@@ -33,6 +33,14 @@ pub enum DeliveryState {
 }
 
 impl DeliveryState {
+    /// The symbolic descriptors of the outcomes.
+    pub const OUTCOMES: [&str; 4] = [
+        "amqp:accepted:list",
+        "amqp:rejected:list",
+        "amqp:released:list",
+        "amqp:modified:list",
+    ];
+
     pub(super) fn read(fields: &mut Fields<'_>) -> Result<Option<Self>, DecodeError> {
         fields.described(Self::read_fields)
     }

@@ -2,14 +2,17 @@
 
 use bytes::{Bytes, BytesMut};
 
-use super::error::DecodeError;
+use super::error::{DecodeError, ErrorBody};
 use super::frame::{FrameKind, encode_frame};
 use super::link::{Attach, Detach};
-use super::open::{Close, Open};
+use super::open::Open;
 use super::reader::Reader;
-use super::session::{Begin, End, Flow};
+use super::session::{Begin, Flow};
 use super::transfer::{Disposition, Transfer};
 use super::writer::Writer;
+
+const END: u64 = 0x17;
+const CLOSE: u64 = 0x18;
 
 /// One of the nine AMQP performatives.
 #[derive(Debug, Clone, PartialEq)]
@@ -28,10 +31,10 @@ pub enum Performative {
     Disposition(Disposition),
     /// Detaches a link.
     Detach(Detach),
-    /// Ends a session.
-    End(End),
-    /// Closes the connection.
-    Close(Close),
+    /// Ends a session, with an error or without one.
+    End(Option<ErrorBody>),
+    /// Closes the connection, with an error or without one.
+    Close(Option<ErrorBody>),
 }
 
 impl Performative {
@@ -51,8 +54,8 @@ impl Performative {
             Transfer::CODE => Self::Transfer(Transfer::read(&mut reader)?),
             Disposition::CODE => Self::Disposition(Disposition::read(&mut reader)?),
             Detach::CODE => Self::Detach(Detach::read(&mut reader)?),
-            End::CODE => Self::End(End::read(&mut reader)?),
-            Close::CODE => Self::Close(Close::read(&mut reader)?),
+            END => Self::End(ErrorBody::read(&mut reader.list()?)?),
+            CLOSE => Self::Close(ErrorBody::read(&mut reader.list()?)?),
             code => return Err(DecodeError::Descriptor { code }),
         };
         Ok((performative, reader.remainder()))
@@ -70,10 +73,17 @@ impl Performative {
                 Self::Transfer(body) => body.write(&mut writer),
                 Self::Disposition(body) => body.write(&mut writer),
                 Self::Detach(body) => body.write(&mut writer),
-                Self::End(body) => body.write(&mut writer),
-                Self::Close(body) => body.write(&mut writer),
+                Self::End(error) => write_error(END, error.as_ref(), &mut writer),
+                Self::Close(error) => write_error(CLOSE, error.as_ref(), &mut writer),
             }
             writer.octets(payload);
         });
     }
+}
+
+/// Writes a performative whose only field is an error.
+fn write_error(code: u64, error: Option<&ErrorBody>, writer: &mut Writer<'_>) {
+    writer.described(code, |list| {
+        list.field(error, |writer, error| error.write(writer))
+    });
 }

@@ -71,7 +71,10 @@ impl<'a> Reader<'a> {
         Ok(taken)
     }
 
-    fn array<const N: usize>(&mut self, item: &'static str) -> Result<[u8; N], DecodeError> {
+    pub(super) fn array<const N: usize>(
+        &mut self,
+        item: &'static str,
+    ) -> Result<[u8; N], DecodeError> {
         let taken = self.take(N, item)?;
         taken
             .try_into()
@@ -119,10 +122,7 @@ impl<'a> Reader<'a> {
             0x90..=0x9f => 16,
             0xa0..=0xaf | 0xc0..=0xcf | 0xe0..=0xef => self.size(false, item)?,
             0xb0..=0xbf | 0xd0..=0xdf | 0xf0..=0xff => self.size(true, item)?,
-            _ => {
-                let expected = "value";
-                return Err(DecodeError::Constructor { got, expected });
-            }
+            _ => return Err(unexpected(got, "value")),
         })
     }
 
@@ -140,12 +140,7 @@ impl<'a> Reader<'a> {
     pub(super) fn descriptor(&mut self) -> Result<u64, DecodeError> {
         match self.octet("a descriptor")? {
             0x00 => {}
-            got => {
-                return Err(DecodeError::Constructor {
-                    got,
-                    expected: "described type",
-                });
-            }
+            got => return Err(unexpected(got, "described type")),
         }
         match self.octet("a descriptor")? {
             code @ (0x44 | 0x53 | 0x80) => self.ulong(code),
@@ -154,10 +149,7 @@ impl<'a> Reader<'a> {
                 let name = self.take(size, "a descriptor")?;
                 Ok(descriptor_code(name))
             }
-            got => Err(DecodeError::Constructor {
-                got,
-                expected: "descriptor",
-            }),
+            got => Err(unexpected(got, "descriptor")),
         }
     }
 
@@ -173,12 +165,7 @@ impl<'a> Reader<'a> {
                 let count = elements.size(wide, item)?;
                 return Fields::new(elements, count);
             }
-            got => {
-                return Err(DecodeError::Constructor {
-                    got,
-                    expected: "list",
-                });
-            }
+            got => return Err(unexpected(got, "list")),
         };
         Fields::new(self.sub_reader(size, item)?, count)
     }
@@ -204,7 +191,7 @@ impl<'a> Reader<'a> {
             0x60 => self.array(expected).map(u16::from_be_bytes).map(u64::from),
             0x70 => self.array(expected).map(u32::from_be_bytes).map(u64::from),
             0x80 => self.array(expected).map(u64::from_be_bytes),
-            got => Err(DecodeError::Constructor { got, expected }),
+            got => Err(unexpected(got, expected)),
         }
     }
 
@@ -215,7 +202,7 @@ impl<'a> Reader<'a> {
             0x61 => self.array(expected).map(i16::from_be_bytes).map(i64::from),
             0x71 => self.array(expected).map(i32::from_be_bytes).map(i64::from),
             0x81 | 0x83 => self.array(expected).map(i64::from_be_bytes),
-            got => Err(DecodeError::Constructor { got, expected }),
+            got => Err(unexpected(got, expected)),
         }
     }
 
@@ -224,10 +211,7 @@ impl<'a> Reader<'a> {
             0x41 => Ok(true),
             0x42 => Ok(false),
             0x56 => self.octet("a boolean").map(|octet| octet != 0),
-            got => Err(DecodeError::Constructor {
-                got,
-                expected: "boolean",
-            }),
+            got => Err(unexpected(got, "boolean")),
         }
     }
 
@@ -239,10 +223,7 @@ impl<'a> Reader<'a> {
                 let taken = self.take(size, item)?;
                 Ok(self.buffer.slice_ref(taken))
             }
-            got => Err(DecodeError::Constructor {
-                got,
-                expected: "binary",
-            }),
+            got => Err(unexpected(got, "binary")),
         }
     }
 
@@ -252,19 +233,12 @@ impl<'a> Reader<'a> {
             (true, 0xa3 | 0xb3) => ("symbol", code == 0xb3),
             (_, got) => {
                 let expected = if symbol { "symbol" } else { "string" };
-                return Err(DecodeError::Constructor { got, expected });
+                return Err(unexpected(got, expected));
             }
         };
         let size = self.size(wide, item)?;
         let text = std::str::from_utf8(self.take(size, item)?);
         text.map_err(|_| DecodeError::Text { item })
-    }
-
-    pub(super) fn fixed<const N: usize>(
-        &mut self,
-        item: &'static str,
-    ) -> Result<[u8; N], DecodeError> {
-        self.array(item)
     }
 }
 
@@ -321,17 +295,12 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn timestamp(&mut self) -> Result<Option<i64>, DecodeError> {
-        let Some(code) = self.code()? else {
-            return Ok(None);
-        };
-        self.reader.long(code).map(Some)
+        self.code()?.map(|code| self.reader.long(code)).transpose()
     }
 
     pub(super) fn string(&mut self) -> Result<Option<Box<str>>, DecodeError> {
-        let Some(code) = self.code()? else {
-            return Ok(None);
-        };
-        self.reader.text(code, false).map(|text| Some(text.into()))
+        let text = self.code()?.map(|code| self.reader.text(code, false));
+        Ok(text.transpose()?.map(Box::from))
     }
 
     pub(super) fn required_string(&mut self, name: &'static str) -> Result<Box<str>, DecodeError> {
@@ -339,10 +308,8 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn symbol(&mut self) -> Result<Option<Box<str>>, DecodeError> {
-        let Some(code) = self.code()? else {
-            return Ok(None);
-        };
-        self.reader.text(code, true).map(|text| Some(text.into()))
+        let text = self.code()?.map(|code| self.reader.text(code, true));
+        Ok(text.transpose()?.map(Box::from))
     }
 
     pub(super) fn required_symbol(&mut self, name: &'static str) -> Result<Box<str>, DecodeError> {
@@ -350,10 +317,9 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn binary(&mut self) -> Result<Option<Bytes>, DecodeError> {
-        let Some(code) = self.code()? else {
-            return Ok(None);
-        };
-        self.reader.binary(code).map(Some)
+        self.code()?
+            .map(|code| self.reader.binary(code))
+            .transpose()
     }
 
     /// Reads one symbol or an array of symbols.
@@ -382,6 +348,18 @@ impl<'a> Fields<'a> {
         Value::read(&mut self.reader, 0)
     }
 
+    /// Reads a field of the composite type with descriptor `code`.
+    pub(super) fn composite<T>(
+        &mut self,
+        code: u64,
+        read: impl FnOnce(Self) -> Result<T, DecodeError>,
+    ) -> Result<Option<T>, DecodeError> {
+        self.described(|got, reader| match got == code {
+            true => read(reader.list()?),
+            false => Err(DecodeError::Descriptor { code: got }),
+        })
+    }
+
     /// Reads a field of a described type. `read` receives the descriptor code.
     pub(super) fn described<T>(
         &mut self,
@@ -397,8 +375,12 @@ impl<'a> Fields<'a> {
     }
 }
 
+const fn unexpected(got: u8, expected: &'static str) -> DecodeError {
+    DecodeError::Constructor { got, expected }
+}
+
 /// Returns the code of a symbolic descriptor, or `u64::MAX` if it is unknown.
-fn descriptor_code(name: &[u8]) -> u64 {
+pub(super) fn descriptor_code(name: &[u8]) -> u64 {
     const NAMES: [(&[u8], u64); 39] = [
         (b"amqp:open:list", 0x10),
         (b"amqp:begin:list", 0x11),

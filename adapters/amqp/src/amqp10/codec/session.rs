@@ -1,6 +1,6 @@
-//! `begin`, `flow` and `end`. [AMQP10 2.7.2] [AMQP10 2.7.4] [AMQP10 2.7.8]
+//! `begin` and `flow`. [AMQP10 2.7.2] [AMQP10 2.7.4]
 
-use super::error::{DecodeError, ErrorBody};
+use super::error::DecodeError;
 use super::reader::Reader;
 use super::writer::Writer;
 
@@ -100,28 +100,6 @@ impl Flow {
             list.uint(self.available);
             list.flag(self.drain);
             list.flag(self.echo);
-        });
-    }
-}
-
-/// The `end` performative, which ends a session.
-#[derive(Debug, Clone, PartialEq, Default)]
-pub struct End {
-    /// The error that ended the session.
-    pub error: Option<ErrorBody>,
-}
-
-impl End {
-    pub(super) const CODE: u64 = 0x17;
-
-    pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let error = ErrorBody::read(&mut reader.list()?)?;
-        Ok(Self { error })
-    }
-
-    pub(super) fn write(&self, writer: &mut Writer<'_>) {
-        writer.described(Self::CODE, |list| {
-            list.field(self.error.as_ref(), |writer, error| error.write(writer));
         });
     }
 }

@@ -97,14 +97,10 @@ impl Source {
     const CODE: u64 = 0x28;
 
     pub(super) fn read(fields: &mut Fields<'_>) -> Result<Option<Self>, DecodeError> {
-        fields.described(|code, reader| match code {
-            Self::CODE => Self::read_fields(reader),
-            code => Err(DecodeError::Descriptor { code }),
-        })
+        fields.composite(Self::CODE, Self::read_fields)
     }
 
-    fn read_fields(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let mut fields = reader.list()?;
+    fn read_fields(mut fields: Fields<'_>) -> Result<Self, DecodeError> {
         let address = fields.string()?;
         let durable = fields.number("durable")?.unwrap_or(0);
         let expiry = ExpiryPolicy::read(&mut fields)?;

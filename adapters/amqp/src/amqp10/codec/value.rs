@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::error::DecodeError;
-use super::reader::{MAX_DEPTH, Reader};
+use super::reader::{MAX_DEPTH, Reader, descriptor_code};
 use super::writer::Writer;
 
 /// A value of any AMQP type. Numbers keep their width.
@@ -59,6 +59,15 @@ pub enum Value {
 }
 
 impl Value {
+    /// Returns the numeric code of a descriptor.
+    pub(crate) fn as_descriptor(&self) -> Option<u64> {
+        match self {
+            Self::Ulong(code) => Some(*code),
+            Self::Symbol(name) => Some(descriptor_code(name.as_bytes())),
+            _ => None,
+        }
+    }
+
     /// Returns the entry with the given string or symbol key, if this is a map.
     #[must_use]
     pub fn get(&self, name: &str) -> Option<&Self> {
@@ -107,26 +116,26 @@ impl Value {
             0x40 => Self::Null,
             0x41 | 0x42 | 0x56 => Self::Boolean(reader.boolean(code)?),
             0x50 => Self::Ubyte(reader.octet("a ubyte")?),
-            0x60 => Self::Ushort(u16::from_be_bytes(reader.fixed("a ushort")?)),
+            0x60 => Self::Ushort(u16::from_be_bytes(reader.array("a ushort")?)),
             0x43 | 0x52 | 0x70 => Self::Uint(narrow(reader.ulong(code)?)),
             0x44 | 0x53 | 0x80 => Self::Ulong(reader.ulong(code)?),
-            0x51 => Self::Byte(i8::from_be_bytes(reader.fixed("a byte")?)),
-            0x61 => Self::Short(i16::from_be_bytes(reader.fixed("a short")?)),
-            0x54 => Self::Int(i8::from_be_bytes(reader.fixed("an int")?).into()),
-            0x71 => Self::Int(i32::from_be_bytes(reader.fixed("an int")?)),
+            0x51 => Self::Byte(i8::from_be_bytes(reader.array("a byte")?)),
+            0x61 => Self::Short(i16::from_be_bytes(reader.array("a short")?)),
+            0x54 => Self::Int(i8::from_be_bytes(reader.array("an int")?).into()),
+            0x71 => Self::Int(i32::from_be_bytes(reader.array("an int")?)),
             0x55 | 0x81 => Self::Long(reader.long(code)?),
-            0x72 => Self::Float(f32::from_be_bytes(reader.fixed("a float")?)),
-            0x82 => Self::Double(f64::from_be_bytes(reader.fixed("a double")?)),
+            0x72 => Self::Float(f32::from_be_bytes(reader.array("a float")?)),
+            0x82 => Self::Double(f64::from_be_bytes(reader.array("a double")?)),
             0x74 => Self::Decimal(Bytes::copy_from_slice(reader.take(4, "a decimal")?)),
             0x84 => Self::Decimal(Bytes::copy_from_slice(reader.take(8, "a decimal")?)),
             0x94 => Self::Decimal(Bytes::copy_from_slice(reader.take(16, "a decimal")?)),
             0x73 => {
-                let scalar = u32::from_be_bytes(reader.fixed("a char")?);
+                let scalar = u32::from_be_bytes(reader.array("a char")?);
                 let item = "char";
                 Self::Char(char::from_u32(scalar).ok_or(DecodeError::Text { item })?)
             }
             0x83 => Self::Timestamp(reader.long(code)?),
-            0x98 => Self::Uuid(reader.fixed("a uuid")?),
+            0x98 => Self::Uuid(reader.array("a uuid")?),
             0xa0 | 0xb0 => Self::Binary(reader.binary(code)?),
             0xa1 | 0xb1 => Self::String(reader.text(code, false)?.into()),
             0xa3 | 0xb3 => Self::Symbol(reader.text(code, true)?.into()),

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use rand::Rng;
+use weida_bridge::metrics::RefusedCause;
 
 use super::shared::ListenerShared;
 use crate::amqp10::ClientIdentity;
+use crate::amqp10::addresses::{IncomingAddress, OutgoingAddress};
 use crate::amqp10::codec::{
-    Attach, Condition, ErrorBody, ExpiryPolicy, ReceiverSettleMode, Role, SenderSettleMode, Source,
-    Target, Value,
+    Attach, Condition, DeliveryState, ErrorBody, ExpiryPolicy, ReceiverSettleMode, Role,
+    SenderSettleMode, Source, Target, Value,
 };
 use crate::amqp10::config::strip_slash;
-use crate::amqp10::metrics::{RejectedOp, RejectionCause};
 use crate::amqp10::state::LinkParams;
-use crate::bridge::{IncomingAddress, OutgoingAddress};
+use crate::text::random_id;
 
 /// The maximum length of a link name.
 const MAX_NAME: usize = 1024;
@@ -23,20 +23,34 @@ const DEFAULT_CREDIT: u32 = 128;
 /// The numeric descriptor of the topic filter.
 const TOPIC_FILTER_CODE: u64 = 0x0000_468C_0000_0001;
 const TOPIC_FILTER_NAME: &str = "apache.org:legacy-amqp-topic-binding:string";
-/// The outcomes that a receiving client may use.
-const OUTCOMES: [&str; 4] = [
-    "amqp:accepted:list",
-    "amqp:rejected:list",
-    "amqp:released:list",
-    "amqp:modified:list",
-];
 
-/// The rejection of an `attach`: the error for the client, and the metric labels.
+/// The rejection of an `attach`: the error for the client, and the cause for the metrics.
 #[derive(Debug)]
 pub(super) struct AttachRejection {
-    pub(super) op: RejectedOp,
-    pub(super) cause: RejectionCause,
+    pub(super) cause: RefusedCause,
     pub(super) error: ErrorBody,
+}
+
+impl AttachRejection {
+    pub(super) fn new(cause: RefusedCause, condition: Condition, description: &str) -> Self {
+        let error = ErrorBody::new(condition, description);
+        Self { cause, error }
+    }
+
+    /// Creates the rejection for an `attach` that exceeds a limit.
+    pub(super) fn over_limit(description: &str) -> Self {
+        Self::new(
+            RefusedCause::Limit,
+            Condition::ResourceLimitExceeded,
+            description,
+        )
+    }
+
+    /// Creates the rejection for an attempt to resume a link that is not stored.
+    pub(super) fn no_terminus() -> Self {
+        let description = "cannot resume the link: no stored terminus exists";
+        Self::new(RefusedCause::Unsupported, Condition::NotFound, description)
+    }
 }
 
 /// The kind of link that an accepted `attach` creates.
@@ -85,198 +99,178 @@ pub(super) fn authorize_attach(
     identity: &ClientIdentity,
     attach: &Attach,
 ) -> Result<LinkGrant, AttachRejection> {
-    let reject = |op, cause, condition, text: &str| -> Result<LinkGrant, AttachRejection> {
-        let error = ErrorBody::new(condition, text);
-        Err(AttachRejection { op, cause, error })
-    };
-    let op = match attach.role {
-        Role::Sender => RejectedOp::Publish,
-        Role::Receiver => RejectedOp::Subscribe,
-    };
-    let unsupported = |text| {
-        reject(
-            op,
-            RejectionCause::Unsupported,
-            Condition::NotImplemented,
-            text,
-        )
-    };
     if attach.name.len() > MAX_NAME {
-        let text = "link name is too long";
-        return reject(
-            op,
-            RejectionCause::Limit,
-            Condition::ResourceLimitExceeded,
-            text,
-        );
+        return Err(AttachRejection::over_limit("link name is too long"));
     }
+    match attach.role {
+        Role::Sender => authorize_sender(shared, identity, attach),
+        Role::Receiver => authorize_receiver(shared, identity, attach),
+    }
+}
+
+fn unsupported(description: &str) -> Result<LinkGrant, AttachRejection> {
+    let (cause, condition) = (RefusedCause::Unsupported, Condition::NotImplemented);
+    Err(AttachRejection::new(cause, condition, description))
+}
+
+/// Authorizes a link on which the client sends.
+fn authorize_sender(
+    shared: &ListenerShared,
+    identity: &ClientIdentity,
+    attach: &Attach,
+) -> Result<LinkGrant, AttachRejection> {
     // Even an empty `unsettled` map requests resumption.
     let is_resuming = attach.unsettled.is_some();
-    let no_terminus = || {
-        let text = "cannot resume the link: no stored terminus exists";
-        reject(op, RejectionCause::Unsupported, Condition::NotFound, text)
-    };
-    match attach.role {
-        Role::Sender => {
-            let requested_durability = attach.target.as_ref().map_or(0, durability);
-            let target_address = attach.target.as_ref().and_then(Target::address);
-            // A durable target needs no storage: the route's address outlives every link, and a
-            // receiver that settles first has no unsettled deliveries.
-            let is_durable = requested_durability > 0
-                && shared.allows_durable_links(identity.principal.as_str())
-                && target_address.is_some_and(|address| *address != *shared.requests.address());
-            if is_resuming && !is_durable {
-                return no_terminus();
-            }
-            if requested_durability > u32::from(is_durable)
-                && shared.config.options.amqp.strict_terminus
-            {
-                return unsupported(
-                    "the requested terminus durability is not supported for senders",
-                );
-            }
-            let has_request_routes = shared.outgoing.iter().any(|outgoing| outgoing.is_request());
-            let accepted = |target| LinkParams {
-                source: attach.source.clone().map(non_durable),
-                target: Some(target),
-                max_message_bytes: shared.config.max_encoded_bytes(),
-                credit: DEFAULT_CREDIT,
-                snd_settle_mode: attach.snd_settle_mode,
-            };
-            let address = match &attach.target {
-                Some(Target::Coordinator) => return unsupported("transactions are not supported"),
-                Some(Target::Node { dynamic: true, .. }) => {
-                    return unsupported("dynamic targets are not supported");
-                }
-                // Replies may arrive here too, because many clients send everything over one
-                // anonymous link.
-                Some(Target::Node { address: None, .. })
-                    if shared.config.options.amqp.anonymous_relay || has_request_routes =>
-                {
-                    return Ok(LinkGrant::Relay(accepted(Target::node(None))));
-                }
-                Some(Target::Node { address, .. }) => address.as_deref(),
-                None => None,
-            };
-            let Some(address) = address else {
-                return unsupported("anonymous relay is disabled; set a target address");
-            };
-            if has_request_routes && *address == *shared.requests.address() {
-                let accepted = accepted(Target::node(Some(address)));
-                return Ok(LinkGrant::IncomingReplies(accepted));
-            }
-            let mut candidates = shared.incoming.iter();
-            let found = candidates.find(|incoming| {
-                strip_slash(&incoming.config.table.address) == strip_slash(address)
-            });
-            let found = found.filter(|_| address.len() <= MAX_ADDRESS);
-            let incoming = check_access(shared, identity, address, attach.role, found)?;
-            let mut target = Target::node(Some(address));
-            if is_durable
-                && let Target::Node {
-                    durable, expiry, ..
-                } = &mut target
-            {
-                (*durable, *expiry) = (1, ExpiryPolicy::Never);
-            }
-            let accepted = LinkParams {
-                credit: incoming.config.table.credit.as_u32(),
-                ..accepted(target)
-            };
-            Ok(LinkGrant::Incoming(Arc::clone(incoming), accepted))
-        }
-        Role::Receiver => {
-            let Some(source) = &attach.source else {
-                return unsupported("a receiving link requires a source");
-            };
-            if attach.rcv_settle_mode == ReceiverSettleMode::Second
-                && shared.config.options.amqp.strict_terminus
-            {
-                return unsupported("rcv-settle-mode second is not supported; use first");
-            }
-            let requests_durability = source.durable > 0 || source.expiry == ExpiryPolicy::Never;
-            let requires_durability =
-                requests_durability && shared.config.options.amqp.strict_terminus;
-            let accepted = |source| LinkParams {
-                source: Some(source),
-                target: attach.target.clone(),
-                max_message_bytes: 0,
-                credit: 0,
-                snd_settle_mode: SenderSettleMode::Mixed,
-            };
-            if source.dynamic {
-                if is_resuming {
-                    return no_terminus();
-                }
-                if requires_durability {
-                    return unsupported("a dynamic source cannot be durable or outlive its link");
-                }
-                // The address is unguessable, and is removed with the link.
-                let address: Box<str> =
-                    format!("reply/{:032x}", rand::rng().random::<u128>()).into();
-                let source = Source {
-                    address: Some(address.clone()),
-                    dynamic: true,
-                    ..Source::default()
-                };
-                return Ok(LinkGrant::OutgoingReplies(address, accepted(source)));
-            }
-            let address = source.address.as_deref().unwrap_or_default();
-            let mut candidates = shared.outgoing.iter();
-            let found = candidates
-                .find(|outgoing| strip_slash(&outgoing.config.address) == strip_slash(address));
-            let found = found.filter(|_| address.len() <= MAX_ADDRESS);
-            let outgoing = check_access(shared, identity, address, attach.role, found)?;
-            let mode = if outgoing.is_queue() { "move" } else { "copy" };
-            if source
-                .distribution_mode
-                .as_deref()
-                .is_some_and(|requested| requested != mode)
-            {
-                return unsupported(
-                    "this address does not support the requested distribution-mode",
-                );
-            }
-            // A queue-like address sends each message to the next free receiver, so it has no
-            // filters.
-            let (topics, filter) = match outgoing.is_queue() {
-                true => (None, Value::Null),
-                false => topic_filter(&source.filter),
-            };
-            if filter != source.filter && shared.config.options.amqp.require_filters {
-                return unsupported("a requested filter is not supported on this address");
-            }
-            let supports_durability = shared.allows_durable_links(identity.principal.as_str())
-                && outgoing.supports_durable();
-            let lifetime = requested_lifetime(source).filter(|_| supports_durability);
-            if is_resuming && lifetime.is_none() {
-                return no_terminus();
-            }
-            if requires_durability && lifetime.is_none() {
-                return unsupported(
-                    "durable sources are not available for this client and address",
-                );
-            }
-            let mut response = Source {
-                distribution_mode: Some(mode.into()),
-                outcomes: OUTCOMES.map(Box::from).into(),
-                filter,
-                ..non_durable(source.clone())
-            };
-            if let Some(Lifetime(secs)) = lifetime {
-                // The unsettled state is durable too, and the expiry timer starts at detach.
-                response.durable = 2;
-                response.timeout_secs = secs.unwrap_or(0);
-                response.expiry = secs.map_or(ExpiryPolicy::Never, |_| ExpiryPolicy::LinkDetach);
-            }
-            let spec = ReceiverSpec {
-                outgoing: Arc::clone(outgoing),
-                topics,
-                lifetime,
-            };
-            Ok(LinkGrant::Outgoing(spec, accepted(response)))
-        }
+    let requested_durability = attach.target.as_ref().map_or(0, durability);
+    let target_address = attach.target.as_ref().and_then(Target::address);
+    // A durable target needs no storage: the route's address outlives every link, and a
+    // receiver that settles first has no unsettled deliveries.
+    let is_durable = requested_durability > 0
+        && shared.allows_durable_links(identity.principal.as_str())
+        && target_address.is_some_and(|address| *address != *shared.requests.address());
+    if is_resuming && !is_durable {
+        return Err(AttachRejection::no_terminus());
     }
+    if requested_durability > u32::from(is_durable) && shared.config.options.amqp.strict_terminus {
+        return unsupported("the requested terminus durability is not supported for senders");
+    }
+    let has_request_routes = shared.outgoing.iter().any(|outgoing| outgoing.is_request());
+    let params = |target| LinkParams {
+        source: attach.source.clone().map(non_durable),
+        target: Some(target),
+        max_message_bytes: shared.config.max_encoded_bytes(),
+        credit: DEFAULT_CREDIT,
+        snd_settle_mode: attach.snd_settle_mode,
+    };
+    let address = match &attach.target {
+        Some(Target::Coordinator) => return unsupported("transactions are not supported"),
+        Some(Target::Node { dynamic: true, .. }) => {
+            return unsupported("dynamic targets are not supported");
+        }
+        // Replies may arrive here too, because many clients send everything over one
+        // anonymous link.
+        Some(Target::Node { address: None, .. })
+            if shared.config.options.amqp.anonymous_relay || has_request_routes =>
+        {
+            return Ok(LinkGrant::Relay(params(Target::node(None))));
+        }
+        Some(Target::Node { address, .. }) => address.as_deref(),
+        None => None,
+    };
+    let Some(address) = address else {
+        return unsupported("anonymous relay is disabled; set a target address");
+    };
+    if has_request_routes && *address == *shared.requests.address() {
+        let target = Target::node(Some(address));
+        return Ok(LinkGrant::IncomingReplies(params(target)));
+    }
+    let found = shared.find_incoming(address).map(|(_, incoming)| incoming);
+    let incoming = check_access(shared, identity, address, attach.role, found)?;
+    let mut target = Target::node(Some(address));
+    if is_durable
+        && let Target::Node {
+            durable, expiry, ..
+        } = &mut target
+    {
+        (*durable, *expiry) = (1, ExpiryPolicy::Never);
+    }
+    let params = LinkParams {
+        credit: incoming.config.table.credit.as_u32(),
+        ..params(target)
+    };
+    Ok(LinkGrant::Incoming(Arc::clone(incoming), params))
+}
+
+/// Authorizes a link on which the client receives.
+fn authorize_receiver(
+    shared: &ListenerShared,
+    identity: &ClientIdentity,
+    attach: &Attach,
+) -> Result<LinkGrant, AttachRejection> {
+    let is_resuming = attach.unsettled.is_some();
+    let Some(source) = &attach.source else {
+        return unsupported("a receiving link requires a source");
+    };
+    if attach.rcv_settle_mode == ReceiverSettleMode::Second
+        && shared.config.options.amqp.strict_terminus
+    {
+        return unsupported("rcv-settle-mode second is not supported; use first");
+    }
+    let requests_durability = source.durable > 0 || source.expiry == ExpiryPolicy::Never;
+    let requires_durability = requests_durability && shared.config.options.amqp.strict_terminus;
+    let params = |source| LinkParams {
+        source: Some(source),
+        target: attach.target.clone(),
+        max_message_bytes: 0,
+        credit: 0,
+        snd_settle_mode: SenderSettleMode::Mixed,
+    };
+    if source.dynamic {
+        if is_resuming {
+            return Err(AttachRejection::no_terminus());
+        }
+        if requires_durability {
+            return unsupported("a dynamic source cannot be durable or outlive its link");
+        }
+        // The address is unguessable, and is removed with the link.
+        let address: Box<str> = format!("reply/{}", random_id()).into();
+        let source = Source {
+            address: Some(address.clone()),
+            dynamic: true,
+            ..Source::default()
+        };
+        return Ok(LinkGrant::OutgoingReplies(address, params(source)));
+    }
+    let address = source.address.as_deref().unwrap_or_default();
+    let mut candidates = shared.outgoing.iter();
+    let found =
+        candidates.find(|outgoing| strip_slash(&outgoing.config.address) == strip_slash(address));
+
+    let outgoing = check_access(shared, identity, address, attach.role, found)?;
+    let mode = if outgoing.is_queue() { "move" } else { "copy" };
+    if source
+        .distribution_mode
+        .as_deref()
+        .is_some_and(|requested| requested != mode)
+    {
+        return unsupported("this address does not support the requested distribution-mode");
+    }
+    // A queue-like address sends each message to the next free receiver, so it has no
+    // filters.
+    let (topics, filter) = match outgoing.is_queue() {
+        true => (None, Value::Null),
+        false => topic_filter(&source.filter),
+    };
+    if filter != source.filter && shared.config.options.amqp.require_filters {
+        return unsupported("a requested filter is not supported on this address");
+    }
+    let supports_durability =
+        shared.allows_durable_links(identity.principal.as_str()) && outgoing.supports_durable();
+    let lifetime = requested_lifetime(source).filter(|_| supports_durability);
+    if is_resuming && lifetime.is_none() {
+        return Err(AttachRejection::no_terminus());
+    }
+    if requires_durability && lifetime.is_none() {
+        return unsupported("durable sources are not available for this client and address");
+    }
+    let mut response = Source {
+        distribution_mode: Some(mode.into()),
+        outcomes: DeliveryState::OUTCOMES.map(Box::from).into(),
+        filter,
+        ..non_durable(source.clone())
+    };
+    if let Some(Lifetime(secs)) = lifetime {
+        // The unsettled state is durable too, and the expiry timer starts at detach.
+        response.durable = 2;
+        response.timeout_secs = secs.unwrap_or(0);
+        response.expiry = secs.map_or(ExpiryPolicy::Never, |_| ExpiryPolicy::LinkDetach);
+    }
+    let spec = ReceiverSpec {
+        outgoing: Arc::clone(outgoing),
+        topics,
+        lifetime,
+    };
+    Ok(LinkGrant::Outgoing(spec, params(response)))
 }
 
 /// Returns `found` if the address exists and the client may use it. The two errors are identical
@@ -288,14 +282,12 @@ fn check_access<'a, T>(
     role: Role,
     found: Option<&'a T>,
 ) -> Result<&'a T, AttachRejection> {
+    let found = found.filter(|_| address.len() <= MAX_ADDRESS);
     let is_allowed = shared.acl.allows(identity, address, role);
     if let Some(found) = found.filter(|_| is_allowed) {
         return Ok(found);
     }
-    let op = match role {
-        Role::Sender => RejectedOp::Publish,
-        Role::Receiver => RejectedOp::Subscribe,
-    };
+
     let (condition, text) = match found {
         Some(_) if shared.config.options.amqp.reveal_auth_errors => (
             Condition::UnauthorizedAccess,
@@ -303,11 +295,11 @@ fn check_access<'a, T>(
         ),
         _ => (Condition::NotFound, "no such address"),
     };
-    Err(AttachRejection {
-        op,
-        cause: RejectionCause::NotAuthorized,
-        error: ErrorBody::new(condition, text),
-    })
+    Err(AttachRejection::new(
+        RefusedCause::NotAuthorized,
+        condition,
+        text,
+    ))
 }
 
 /// Returns the subject pattern of a supported filter, and the filter set for the response.

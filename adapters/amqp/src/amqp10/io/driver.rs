@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use futures_util::FutureExt;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::task::coop::unconstrained;
@@ -19,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_bridge::config::AuthMethod;
 use weida_bridge::handshake::HandshakePermit;
+use weida_bridge::metrics::RefusedCause;
 use weida_bridge::{BoxFuture, Principal};
 
 use self::unrouted::UnroutedLink;
@@ -29,12 +29,13 @@ use super::pending_attach::AttachTracker;
 use super::read_buffer::ReadBuffer;
 use super::registration::Registration;
 use super::shared::ListenerShared;
+use super::socket::write_or_flush;
 use crate::amqp10::ClientIdentity;
+use crate::amqp10::addresses::{DeliveryResult, IncomingLinks};
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody};
 use crate::amqp10::config::{CREDIT_PAUSE_BYTES, MAX_BUFFERED_BYTES, MAX_OUTPUT_BYTES};
-use crate::amqp10::metrics::{CloseReason, RejectionCause};
+use crate::amqp10::metrics::CloseReason;
 use crate::amqp10::state::{Connection, ConnectionLimits, Event, LinkId};
-use crate::bridge::{DeliveryResult, IncomingLinks, Settlement};
 use crate::metrics::add;
 
 /// The maximum number of unparsed bytes to read ahead, unless a frame is larger.
@@ -91,14 +92,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let links =
             u16::try_from(shared.incoming.len() + shared.outgoing.len()).unwrap_or(u16::MAX);
         let anonymous = config.common.auth.contains(&AuthMethod::Anonymous);
+        let container_id = config.options.amqp.container_id.as_deref();
         let limits = ConnectionLimits {
-            container_id: config
-                .options
-                .amqp
-                .container_id
-                .as_deref()
-                .unwrap_or("weida-gateway")
-                .into(),
+            container_id: container_id.unwrap_or("weida-gateway").into(),
             mechanisms: login::mechanisms(&config.common.auth, tls_identity.is_some()),
             anonymous,
             max_frame_bytes: config.options.amqp.max_frame_size.as_u32(),
@@ -127,7 +123,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             incoming: None,
             outgoing: OutgoingLinks::new(),
             registration: Registration::default(),
-            attaches: AttachTracker::new(),
+            attaches: AttachTracker::default(),
             unrouted: BTreeMap::new(),
             close_reason: None,
             is_reading: true,
@@ -172,10 +168,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 // Send the available messages before draining the remaining credit.
                 let next = match drain_deadline {
                     // An exhausted cooperative budget must not look like an empty route.
-                    None => unconstrained(poll_fn(|cx| {
-                        self.outgoing.poll_next(SendMode::Anything, cx)
-                    }))
-                    .now_or_never(),
+                    None => unconstrained(poll_fn(|cx| self.outgoing.poll_next(SendMode::All, cx)))
+                        .now_or_never(),
                     Some(_) => None,
                 };
                 match next {
@@ -195,10 +189,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 && self.buffered_bytes() < MAX_BUFFERED_BYTES
                 && !self.connection.is_closed();
             let mode = match drain_deadline {
-                _ if pending_bytes >= MAX_OUTPUT_BYTES => SendMode::Nothing,
+                _ if pending_bytes >= MAX_OUTPUT_BYTES => SendMode::Blocked,
                 Some(_) => SendMode::StreamsOnly,
-                None => SendMode::Anything,
+                None => SendMode::All,
             };
+            let can_write = pending_bytes > 0 || unflushed;
             self.input.reserve();
             self.registration.set_load(self.outgoing.load());
             tokio::select! {
@@ -207,9 +202,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     drain_deadline = Some(Instant::now() + drain);
                     self.stop();
                 }
-                () = self.registration.disconnect_requested() => self.close_forced("connection closed by an administrator", CloseReason::Admin),
+                () = self.registration.disconnect_requested() => {
+                    self.close_forced("connection closed by an administrator", CloseReason::Admin);
+                }
                 () = evicted(&mut handshake_permit), if handshake_permit.is_some() => {
-                    self.record_rejection(RejectionCause::Limit);
+                    self.record_rejection(RefusedCause::Limit);
                     break CloseReason::Handshake;
                 }
                 identity = poll_login(&mut self.login), if self.login.is_some() => {
@@ -217,7 +214,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     self.finish_login(identity);
                 }
                 () = poll_incoming(&mut self.incoming) => self.settle_all(),
-                written = write_or_flush(&mut self.write, self.connection.output()), if pending_bytes > 0 || unflushed => {
+                written = write_or_flush(&mut self.write, self.connection.output()),
+                    if can_write =>
+                {
                     match written {
                         Ok(1..) => {
                             (unflushed, self.stalled_since) = (true, None);
@@ -234,7 +233,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 next = poll_fn(|cx| self.outgoing.poll_next(mode, cx)) => {
                     self.outgoing.send(next, &mut self.connection, &self.shared);
                     while self.connection.output().len() < MAX_OUTPUT_BYTES
-                        && let Some(next) = poll_fn(|cx| self.outgoing.poll_next(mode, cx)).now_or_never()
+                        && let Some(next) =
+                            poll_fn(|cx| self.outgoing.poll_next(mode, cx)).now_or_never()
                     {
                         self.outgoing.send(next, &mut self.connection, &self.shared);
                     }
@@ -259,36 +259,28 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             self.shared.metrics.sessions.dec();
         }
         // Only a connection that failed can point to a poison message.
-        self.outgoing.detach_all(
-            match close_reason {
-                CloseReason::Client | CloseReason::Shutdown | CloseReason::Admin => {
-                    &DeliveryResult::Detached
-                }
-                CloseReason::Lost | CloseReason::Violation | CloseReason::Handshake => {
-                    &DeliveryResult::Lost
-                }
-            },
-            &self.shared,
-        );
+        let result = match close_reason {
+            CloseReason::Client | CloseReason::Shutdown | CloseReason::Admin => {
+                DeliveryResult::Detached
+            }
+            CloseReason::Lost | CloseReason::Violation | CloseReason::Handshake => {
+                DeliveryResult::Lost
+            }
+        };
+        self.outgoing.detach_all(&result, &self.shared);
         // Other connections may now take over its links, once their pending writes complete.
         self.attaches.release_all();
-        let Self {
-            write,
-            incoming,
-            outgoing,
-            shared,
-            ..
-        } = &mut self;
+
         // Bounded, so that a client that does not read cannot delay the task.
-        let shutdown = timeout(CLOSE_TIMEOUT, write.shutdown());
+        let shutdown = timeout(CLOSE_TIMEOUT, self.write.shutdown());
         let admitted = async {
-            if let Some(incoming) = incoming {
+            if let Some(incoming) = &mut self.incoming {
                 incoming.finish(CLOSE_TIMEOUT).await;
             }
         };
-        let stored = outgoing.finish(CLOSE_TIMEOUT, shared);
+        let stored = self.outgoing.finish(CLOSE_TIMEOUT);
         let _: (Result<std::io::Result<()>, _>, (), ()) = tokio::join!(shutdown, admitted, stored);
-        debug!(close_reason = close_reason.as_str(), "connection closed");
+        debug!(closed = close_reason.as_str(), "connection closed");
         close_reason
     }
 
@@ -353,7 +345,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     fn check_time(&mut self, drain_deadline: Option<Instant>) -> Option<CloseReason> {
         let now = Instant::now();
         if self.open_deadline.is_some_and(|until| until <= now) {
-            self.record_rejection(RejectionCause::NotAuthenticated);
+            self.record_rejection(RefusedCause::NotAuthenticated);
             return Some(CloseReason::Handshake);
         }
         if self.close_deadline.is_some_and(|until| until <= now) {
@@ -384,11 +376,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 Ok(Some(event)) => self.on_event(event, now),
                 Ok(None) => return,
                 Err(violation) => {
-                    info!(%violation, peer_addr = %self.peer_addr, "client violated the AMQP protocol");
+                    info!(%violation, from = %self.peer_addr, "client violated the AMQP protocol");
                     self.shared
                         .limiter
                         .record_violation(self.peer_addr.ip(), now);
-                    self.record_rejection(RejectionCause::Malformed);
+                    self.record_rejection(RefusedCause::Malformed);
                     self.close_reason.get_or_insert(CloseReason::Violation);
                     return;
                 }
@@ -431,7 +423,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Event::Credit(_) | Event::SessionEnded => {}
             Event::Settled(link, id, state) => {
                 self.outgoing
-                    .settled(link, id, &DeliveryResult::Settled(state), &self.shared);
+                    .settled(link, id, &DeliveryResult::Settled(state));
             }
             Event::Detached(link) => {
                 let is_closed = self.connection.is_link_closed(link);
@@ -452,29 +444,21 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     }
 
     fn settle_all(&mut self) {
-        while let Some(settled) = self.incoming.as_mut().and_then(IncomingLinks::next_settled) {
-            self.settle(settled);
-        }
-        if let Some(incoming) = &mut self.incoming {
-            incoming.update_credit(&mut self.connection);
-        }
-    }
-
-    fn settle(&mut self, settled: Settlement) {
-        let Settlement {
-            link,
-            delivery,
-            state,
-            reply,
-        } = settled;
+        let Some(incoming) = &mut self.incoming else {
+            return;
+        };
         let metrics = &self.shared.metrics;
-        if let Some((address, message)) = reply
-            && !self.outgoing.reply(&address, message)
-        {
-            metrics.reply_undeliverable.inc();
+        while let Some(settled) = incoming.next_settled() {
+            if let Some((address, message)) = settled.reply
+                && !self.outgoing.reply(&address, message)
+            {
+                metrics.reply_undeliverable.inc();
+            }
+            add(&metrics.released, settled.state == DeliveryState::Released);
+            self.connection
+                .settle(settled.link, &settled.delivery, settled.state);
         }
-        add(&metrics.released, state == DeliveryState::Released);
-        self.connection.settle(link, &delivery, state);
+        incoming.update_credit(&mut self.connection);
     }
 }
 
@@ -487,21 +471,6 @@ async fn evicted(handshake_permit: &mut Option<HandshakePermit>) {
     match handshake_permit {
         Some(handshake_permit) => handshake_permit.evicted().await,
         None => pending().await,
-    }
-}
-
-/// Writes part of `out`, or flushes if `out` is empty.
-///
-/// # Cancel safety
-///
-/// This function is cancel safe.
-async fn write_or_flush<W: AsyncWrite + Unpin>(
-    write: &mut W,
-    out: &mut BytesMut,
-) -> std::io::Result<usize> {
-    match out.is_empty() {
-        true => write.flush().await.map(|()| 0),
-        false => write.write_buf(out).await,
     }
 }
 

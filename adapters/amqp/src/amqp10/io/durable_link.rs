@@ -7,10 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use weida_bridge::{BoxFuture, StoreError};
 
+use crate::amqp10::addresses::{DeliveryResult, OutgoingAddress, UnsettledDelivery};
 use crate::amqp10::codec::{DeliveryState, ErrorBody, Value};
 use crate::amqp10::state::{DeliveryTag, LinkId};
 use crate::amqp10::termini::{Attachment, LinkLease, StoredMessage, StoredRow};
-use crate::bridge::{DeliveryResult, OutgoingAddress, UnsettledDelivery};
 
 /// The maximum number of messages per link that are being stored or wait for credit.
 const MAX_AHEAD: usize = 128;
@@ -210,23 +210,13 @@ fn parse_outcome(state: &Value) -> Option<DeliveryResult> {
         Value::List(fields) => fields.get(index) == Some(&Value::Boolean(true)),
         _ => false,
     };
-    let state = match &described.0 {
-        Value::Ulong(0x24) => DeliveryState::Accepted,
-        Value::Ulong(0x25) => DeliveryState::Rejected(None),
-        Value::Ulong(0x26) => DeliveryState::Released,
-        Value::Ulong(0x27) => DeliveryState::Modified {
+    let state = match described.0.as_descriptor()? {
+        0x24 => DeliveryState::Accepted,
+        0x25 => DeliveryState::Rejected(None),
+        0x26 => DeliveryState::Released,
+        0x27 => DeliveryState::Modified {
             delivery_failed: flag(0),
             undeliverable_here: flag(1),
-        },
-        Value::Symbol(name) => match &**name {
-            "amqp:accepted:list" => DeliveryState::Accepted,
-            "amqp:rejected:list" => DeliveryState::Rejected(None),
-            "amqp:released:list" => DeliveryState::Released,
-            "amqp:modified:list" => DeliveryState::Modified {
-                delivery_failed: flag(0),
-                undeliverable_here: flag(1),
-            },
-            _ => return None,
         },
         _ => return None,
     };

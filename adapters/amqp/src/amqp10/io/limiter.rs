@@ -3,9 +3,10 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_bridge::Principal;
 use weida_bridge::handshake::{HandshakeLimiter, HandshakePermit};
@@ -71,20 +72,20 @@ impl ConnectionLimiter {
 
     /// Returns whether a login attempt from `ip` may be checked.
     pub(super) fn may_log_in(&self, ip: IpAddr, now: Instant) -> bool {
-        let failures = lock(&self.failures);
+        let failures = self.failures.lock();
         let window = failures.get(&limit_key(ip));
         !window.is_some_and(|window| window.count >= MAX_FAILURES && window.is_current(now))
     }
 
     pub(super) fn login_failed(&self, ip: IpAddr, now: Instant) {
-        record_failure(&mut lock(&self.failures), ip, now);
+        record_failure(&mut self.failures.lock(), ip, now);
     }
 
     /// Records a protocol violation. Loopback is never banned, because all clients of a local proxy
     /// share that address.
     pub(super) fn record_violation(&self, ip: IpAddr, now: Instant) {
         if !ip.to_canonical().is_loopback()
-            && let Some(window) = record_failure(&mut lock(&self.violations), ip, now)
+            && let Some(window) = record_failure(&mut self.violations.lock(), ip, now)
             && window.count == MAX_VIOLATIONS
         {
             // Restart the window, so that the ban lasts a full minute.
@@ -93,7 +94,7 @@ impl ConnectionLimiter {
     }
 
     pub(super) fn is_banned(&self, ip: IpAddr, now: Instant) -> bool {
-        let violations = lock(&self.violations);
+        let violations = self.violations.lock();
         let window = violations.get(&limit_key(ip));
         window.is_some_and(|window| window.count >= MAX_VIOLATIONS && window.is_current(now))
     }
@@ -168,7 +169,7 @@ impl<K: Eq + Hash + Clone> KeyedLimiter<K> {
     }
 
     fn try_acquire(self: &Arc<Self>, key: K) -> Option<ConnectionPermit<K>> {
-        let mut counts = lock(&self.counts);
+        let mut counts = self.counts.lock();
         let count = counts.entry(key.clone()).or_default();
         if *count >= self.limit {
             return None;
@@ -181,7 +182,7 @@ impl<K: Eq + Hash + Clone> KeyedLimiter<K> {
 
 impl<K: Eq + Hash> Drop for ConnectionPermit<K> {
     fn drop(&mut self) {
-        let mut counts = lock(&self.limiter.counts);
+        let mut counts = self.limiter.counts.lock();
         if let Some(count) = counts.get_mut(&self.key) {
             *count -= 1;
             if *count == 0 {
@@ -189,10 +190,6 @@ impl<K: Eq + Hash> Drop for ConnectionPermit<K> {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

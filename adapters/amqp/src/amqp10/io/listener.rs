@@ -12,6 +12,7 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, error, info, info_span, warn};
 use weida_bridge::handshake::HandshakePermit;
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_net::ServerTls;
 
 use super::driver::Driver;
@@ -19,7 +20,7 @@ use super::limiter::accept_delay;
 use super::shared::ListenerShared;
 use super::socket::{Socket, without_delays};
 use crate::amqp10::ClientIdentity;
-use crate::amqp10::metrics::{CloseReason, RejectedOp, RejectionCause};
+use crate::amqp10::metrics::CloseReason;
 use crate::error::RunError;
 
 /// The pause after an accept failed for lack of file descriptors or memory.
@@ -41,6 +42,7 @@ pub(crate) async fn accept(
     let mut connections = JoinSet::new();
     let mut due = Instant::now();
     let result = loop {
+        let has_capacity = connections.len() < shared.config.max_sessions();
         let accepted = tokio::select! {
             biased;
             () = stop.cancelled() => break Ok(()),
@@ -48,21 +50,20 @@ pub(crate) async fn accept(
                 log_panic(&joined);
                 continue;
             }
-            accepted = socket.accept(), if connections.len() < shared.config.max_sessions() => accepted,
+            accepted = socket.accept(), if has_capacity => accepted,
         };
         match accepted {
             Ok((socket, peer_addr)) => {
                 shared.metrics.accepted.inc();
                 let now = Instant::now();
                 if shared.limiter.is_banned(peer_addr.ip(), now) {
-                    shared.reject_banned(peer_addr);
+                    shared.reject_connection(peer_addr, RefusedCause::Banned);
                     continue;
                 }
                 let Some(permit) = shared.limiter.acquire_for_address(peer_addr.ip()) else {
-                    let refused = shared
+                    shared
                         .metrics
-                        .refused(RejectedOp::Connect, RejectionCause::Limit);
-                    refused.inc();
+                        .count_rejection(RefusedOp::Connect, RefusedCause::Limit);
                     continue;
                 };
                 let connection = drive(
@@ -104,8 +105,9 @@ pub(crate) async fn accept(
     let aborted = match timeout_at(deadline, ended).await {
         Ok(()) => 0,
         Err(_) => {
-            warn!(listener = %shared.config.name, remaining = connections.len(), "drain timed out, closing remaining connections");
-            connections.len()
+            let (listener, remaining) = (&shared.config.name, connections.len());
+            warn!(%listener, remaining, "drain timed out, closing remaining connections");
+            remaining
         }
     };
     connections.shutdown().await;

@@ -1,7 +1,7 @@
 //! The listener's I/O: accepting, TLS, authentication, and the event loop of one connection.
 //!
 //! ```text
-//! in:   Driver::receive -> IncomingLinks::offer -> route -> IncomingLinks::poll -> Driver::settle
+//! in:   Driver::receive -> IncomingLinks::offer -> route -> Driver::settle_all
 //! out:  route -> OutgoingAddress -> OutgoingLinks::poll_next -> client -> OutgoingLinks::settled
 //! ```
 //!
@@ -14,7 +14,7 @@
 //! | `attach`, `pending_attach` | validates `attach` and acquires the link |
 //! | `outgoing`, `durable_link` | links on which the client receives |
 //!
-//! Links on which the client sends are in `bridge/clients/incoming.rs`.
+//! Links on which the client sends are in `addresses/incoming.rs`.
 
 mod attach;
 mod driver;
@@ -33,3 +33,4 @@ pub(crate) use limiter::ConnectionLimiter;
 pub(crate) use listener::accept;
 pub(crate) use read_buffer::ReadBuffer;
 pub(crate) use shared::ListenerShared;
+pub(crate) use socket::write_or_flush;

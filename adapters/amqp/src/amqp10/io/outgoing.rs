@@ -22,9 +22,11 @@ use super::durable_link::{
 };
 use super::pending_attach::AcquiredLink;
 use super::shared::ListenerShared;
+use crate::amqp10::addresses::{
+    ByteBudget, CopyReceiver, DeliveryResult, OutgoingAddress, UnsettledDelivery,
+};
 use crate::amqp10::config::MAX_BUFFERED_BYTES;
 use crate::amqp10::state::{Connection, LinkId};
-use crate::bridge::{ByteBudget, CopyReceiver, DeliveryResult, OutgoingAddress, UnsettledDelivery};
 
 /// The maximum number of replies per link that wait for credit.
 const MAX_REPLIES: usize = 1024;
@@ -39,10 +41,10 @@ const PRESETTLED_OUTCOME: Outcome = Outcome::Published {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SendMode {
     /// None, because the output buffer is full.
-    Nothing,
+    Blocked,
     /// Only the remainder of streamed messages, because the listener is shutting down.
     StreamsOnly,
-    Anything,
+    All,
 }
 
 /// The source of a link's messages.
@@ -61,6 +63,7 @@ enum LinkFeed {
 type InFlight = BTreeMap<(LinkId, u32), (Arc<OutgoingAddress>, UnsettledDelivery)>;
 
 /// The links on which one client receives.
+#[derive(Default)]
 pub(super) struct OutgoingLinks {
     /// The ID by which addresses identify this connection.
     client: u64,
@@ -154,7 +157,8 @@ impl OutgoingLink {
 
     fn holds_stored(&self, link: LinkId, in_flight: &InFlight) -> bool {
         let mut unsettled = in_flight.range((link, 0)..=(link, u32::MAX));
-        matches!(&self.feed, LinkFeed::Durable(durable) if durable.writing + durable.ready.len() > 0)
+        matches!(&self.feed, LinkFeed::Durable(durable) if !durable.ready.is_empty())
+            || self.is_writing()
             || unsettled.any(|(_, (_, delivery))| delivery.is_stored())
     }
 
@@ -182,16 +186,7 @@ impl OutgoingLinks {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         Self {
             client: NEXT.fetch_add(1, Relaxed),
-            links: BTreeMap::new(),
-            replies: HashMap::new(),
-            in_flight: BTreeMap::new(),
-            stored_bytes: 0,
-            last: None,
-            budget: Arc::default(),
-            writes: FuturesOrdered::new(),
-            detached: Vec::new(),
-            last_generation: 0,
-            streams: OutgoingStreams::default(),
+            ..Self::default()
         }
     }
 
@@ -219,7 +214,6 @@ impl OutgoingLinks {
         (source, topics): (Arc<OutgoingAddress>, Option<Box<str>>),
         acquired: AcquiredLink,
         remote: RemoteUnsettled<'_>,
-        shared: &ListenerShared,
     ) -> LocalUnsettled {
         let copies = source.attach(self.client, topics, &self.budget);
         let AcquiredLink {
@@ -236,9 +230,8 @@ impl OutgoingLinks {
         };
         self.last_generation += 1;
         let (client, ownership) = (self.client, (lease, attachment));
-        let settled = |delivery, disposition: &DeliveryResult| {
-            source.settled(delivery, disposition, client, &shared.metrics)
-        };
+        let settled =
+            |delivery, disposition: &DeliveryResult| source.settled(delivery, disposition, client);
         let (durable, unsettled) = DurableLink::new(
             Arc::clone(&source),
             ownership,
@@ -280,7 +273,7 @@ impl OutgoingLinks {
         for key in keys {
             let entry = self.remove_in_flight(key);
             if let Some((source, delivery)) = entry.filter(|_| !is_retained) {
-                source.settled(delivery, disposition, self.client, &shared.metrics);
+                source.settled(delivery, disposition, self.client);
             }
         }
         match state.feed {
@@ -292,12 +285,7 @@ impl OutgoingLinks {
                         && is_closed
                     {
                         let source = &durable.address;
-                        source.settled(
-                            *delivery,
-                            &DeliveryResult::Unsent,
-                            self.client,
-                            &shared.metrics,
-                        );
+                        source.settled(*delivery, &DeliveryResult::Unsent, self.client);
                     }
                 }
                 durable.address.detach(self.client);
@@ -325,11 +313,11 @@ impl OutgoingLinks {
         }
     }
 
-    /// Waits for the pending store writes. Call this after [`detach_all`](Self::end).
-    pub(super) async fn finish(&mut self, limit: Duration, shared: &ListenerShared) {
+    /// Waits for the pending store writes. Call this after [`detach_all`](Self::detach_all).
+    pub(super) async fn finish(&mut self, limit: Duration) {
         let written = async {
             while let Some(written) = self.writes.next().await {
-                self.on_stored(written, shared);
+                self.on_stored(written);
             }
         };
         // A message that is not stored in time goes back to its source.
@@ -369,12 +357,12 @@ impl OutgoingLinks {
         }
         // Poll streams first, so that new messages cannot starve them. Each advances by one chunk
         // only.
-        if mode != SendMode::Nothing
+        if mode != SendMode::Blocked
             && let Some(steps) = self.streams.poll(cx)
         {
             return Poll::Ready(OutgoingWork::Streams(steps));
         }
-        if mode != SendMode::Anything {
+        if mode != SendMode::All {
             return Poll::Pending;
         }
         let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
@@ -404,7 +392,7 @@ impl OutgoingLinks {
             OutgoingWork::Streams(steps) => return self.advance_streams(steps, connection, shared),
             OutgoingWork::Written(written) => {
                 let link = written.link;
-                if let Some(error) = self.on_stored(*written, shared) {
+                if let Some(error) = self.on_stored(*written) {
                     connection.detach(link, Some(error));
                 }
                 link
@@ -477,12 +465,7 @@ impl OutgoingLinks {
             return source.reject_too_large(delivery, message.len());
         }
         let Some(id) = connection.send(link, message, source.is_presettled()) else {
-            return source.settled(
-                delivery,
-                &DeliveryResult::Unsent,
-                self.client,
-                &shared.metrics,
-            );
+            return source.settled(delivery, &DeliveryResult::Unsent, self.client);
         };
         shared.metrics.sent.inc();
         if source.is_presettled() {
@@ -493,16 +476,10 @@ impl OutgoingLinks {
     }
 
     /// Handles the client's disposition of a delivery.
-    pub(super) fn settled(
-        &mut self,
-        link: LinkId,
-        id: u32,
-        disposition: &DeliveryResult,
-        shared: &ListenerShared,
-    ) {
+    pub(super) fn settled(&mut self, link: LinkId, id: u32, disposition: &DeliveryResult) {
         self.streams.settled(link, id, disposition);
         if let Some((source, delivery)) = self.remove_in_flight((link, id)) {
-            source.settled(delivery, disposition, self.client, &shared.metrics);
+            source.settled(delivery, disposition, self.client);
         }
     }
 
@@ -518,28 +495,24 @@ impl OutgoingLinks {
     /// Returns the number of messages that wait for an outcome or a store write. Stored messages
     /// are not counted, because they survive a shutdown.
     pub(super) fn unsettled(&self) -> usize {
-        let delivery = self
-            .in_flight
-            .values()
-            .filter(|(_, delivery)| !delivery.is_stored());
-        delivery.count() + self.writes.len() + self.streams.len()
+        self.unstored().count() + self.writes.len() + self.streams.len()
+    }
+
+    /// Returns the unsettled messages that their route still holds.
+    fn unstored(&self) -> impl Iterator<Item = &UnsettledDelivery> {
+        let deliveries = self.in_flight.values().map(|(_, delivery)| delivery);
+        deliveries.filter(|delivery| !delivery.is_stored())
     }
 
     /// Returns the load for the admin API. Messages queue at their address, not per client.
     pub(super) fn load(&self) -> ClientLoad {
         let unsettled = self.unsettled();
-        let from_routes = self
-            .in_flight
-            .values()
-            .filter(|(_, delivery)| !delivery.is_stored());
+        let unstored_bytes: usize = self.unstored().map(UnsettledDelivery::bytes).sum();
         ClientLoad {
             filters: self.links.len(),
             in_flight: unsettled,
             queued: unsettled,
-            queued_bytes: self.stored_bytes
-                + from_routes
-                    .map(|(_, delivery)| delivery.bytes())
-                    .sum::<usize>(),
+            queued_bytes: self.stored_bytes + unstored_bytes,
         }
     }
 

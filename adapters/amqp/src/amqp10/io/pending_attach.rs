@@ -10,14 +10,14 @@ use futures_util::FutureExt;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Notify;
 use tokio::time::timeout;
+use weida_bridge::metrics::RefusedCause;
 use weida_bridge::{BoxFuture, Principal};
 
 use super::attach::{AttachRejection, LinkGrant};
 use super::durable_link::LocalUnsettled;
 use super::shared::ListenerShared;
-use crate::amqp10::codec::{Attach, Condition, ErrorBody, Role};
+use crate::amqp10::codec::{Attach, Condition, Role};
 use crate::amqp10::config::strip_slash;
-use crate::amqp10::metrics::{RejectedOp, RejectionCause};
 use crate::amqp10::state::LinkId;
 use crate::amqp10::termini::{
     Attachment, LinkKey, LinkLease, OpenError, OpenRequest, StoredMessage, TerminusRegistry,
@@ -64,6 +64,7 @@ impl TerminusRef {
 }
 
 /// The links of one connection that are being acquired or have been acquired.
+#[derive(Default)]
 pub(super) struct AttachTracker {
     /// Notified when another connection requests one of the links.
     takeover: Arc<Notify>,
@@ -77,17 +78,6 @@ pub(super) struct AttachTracker {
 }
 
 impl AttachTracker {
-    pub(super) fn new() -> Self {
-        Self {
-            takeover: Arc::new(Notify::new()),
-            in_progress: FuturesUnordered::new(),
-            pending: BTreeMap::new(),
-            closed: BTreeMap::new(),
-            next: 0,
-            attachments: BTreeMap::new(),
-        }
-    }
-
     /// Starts to acquire an authorized link. Returns the result if it is available immediately;
     /// otherwise [`next`](Self::next) returns it.
     pub(super) fn acquire(
@@ -114,45 +104,30 @@ impl AttachTracker {
             peer_addr,
         };
         let terminus = request.terminus();
-        let mut acquired = Box::pin(async move {
+        let mut acquiring = Box::pin(async move {
             let acquired = timeout(ACQUIRE_TIMEOUT, request.acquire()).await;
-            acquired.unwrap_or_else(|_elapsed| {
-                Err(busy("timed out attaching the link; try again later"))
-            })
+            let text = "timed out attaching the link; try again later";
+            acquired.unwrap_or_else(|_elapsed| Err(AttachRejection::over_limit(text)))
         });
+        let complete = move |acquired| CompletedAttach {
+            link,
+            attach,
+            grant,
+            acquired,
+        };
         // Usually there is nothing to wait for.
-        if let Some(acquired) = (&mut acquired).now_or_never() {
-            return Some(self.register(CompletedAttach {
-                link,
-                attach,
-                grant,
-                acquired,
-            }));
+        if let Some(acquired) = (&mut acquiring).now_or_never() {
+            return Some(self.register(complete(acquired)));
         }
         if self.in_progress.len() >= MAX_PENDING_ATTACHES {
-            let acquired = Err(busy(
-                "too many attach requests in progress; try again later",
-            ));
-            return Some(CompletedAttach {
-                link,
-                attach,
-                grant,
-                acquired,
-            });
+            let text = "too many attach requests in progress; try again later";
+            return Some(complete(Err(AttachRejection::over_limit(text))));
         }
         self.next += 1;
         let number = self.next;
         self.pending.insert(link, (number, terminus));
-        self.in_progress.push(Box::pin(async move {
-            let acquired = acquired.await;
-            let completed = CompletedAttach {
-                link,
-                attach,
-                grant,
-                acquired,
-            };
-            (number, completed)
-        }));
+        let completed = async move { (number, complete(acquiring.await)) };
+        self.in_progress.push(Box::pin(completed));
         None
     }
 
@@ -180,24 +155,28 @@ impl AttachTracker {
     /// This method is cancel safe.
     pub(super) async fn next(&mut self) -> Option<CompletedAttach> {
         loop {
-            tokio::select! {
+            let (number, completed) = tokio::select! {
                 () = self.takeover.notified() => return None,
-                Some((number, completed)) = self.in_progress.next(), if !self.in_progress.is_empty() => {
-                    // The client may have detached the link and reused its handle.
-                    if self.pending.get(&completed.link).is_some_and(|(latest, _)| *latest == number) {
-                        self.pending.remove(&completed.link);
-                        return Some(self.register(completed));
-                    }
-                    let Some(terminus) = self.closed.remove(&number) else {
-                        continue;
-                    };
-                    if let Ok(AcquiredLink { durable: Some((lease, stored)), .. }) = completed.acquired {
-                        drop(stored);
-                        lease.close();
-                    } else if let Some(terminus) = terminus {
-                        terminus.delete();
-                    }
-                }
+                Some(next) = self.in_progress.next() => next,
+            };
+            // The client may have detached the link and reused its handle.
+            let latest = self.pending.get(&completed.link);
+            if latest.is_some_and(|(latest, _)| *latest == number) {
+                self.pending.remove(&completed.link);
+                return Some(self.register(completed));
+            }
+            let Some(terminus) = self.closed.remove(&number) else {
+                continue;
+            };
+            if let Ok(AcquiredLink {
+                durable: Some((lease, stored)),
+                ..
+            }) = completed.acquired
+            {
+                drop(stored);
+                lease.close();
+            } else if let Some(terminus) = terminus {
+                terminus.delete();
             }
         }
     }
@@ -316,38 +295,18 @@ impl AcquireRequest {
     }
 }
 
-/// Returns the rejection for an attach that the client may retry later.
-fn busy(text: &str) -> AttachRejection {
-    AttachRejection {
-        op: RejectedOp::Subscribe,
-        cause: RejectionCause::Limit,
-        error: ErrorBody::new(Condition::ResourceLimitExceeded, text),
-    }
-}
-
 /// Converts a failure to open a durable link into a rejection.
 fn to_rejection(error: OpenError) -> AttachRejection {
-    let (cause, error) = match error {
-        OpenError::Unknown => {
-            let text = "cannot resume the link: no stored terminus exists";
-            let error = ErrorBody::new(Condition::NotFound, text);
-            (RejectionCause::Unsupported, error)
-        }
+    match error {
+        OpenError::Unknown => AttachRejection::no_terminus(),
         OpenError::Corrupt => {
             let text = "the stored state of this link is unreadable";
-            let error = ErrorBody::new(Condition::InternalError, text);
-            (RejectionCause::Unsupported, error)
+            AttachRejection::new(RefusedCause::Unsupported, Condition::InternalError, text)
         }
-        OpenError::TooMany => {
-            let text = "too many durable links for this user";
-            let error = ErrorBody::new(Condition::ResourceLimitExceeded, text);
-            (RejectionCause::Limit, error)
-        }
-        OpenError::Store(error) => (RejectionCause::Limit, LocalUnsettled::store_error(&error)),
-    };
-    AttachRejection {
-        op: RejectedOp::Subscribe,
-        cause,
-        error,
+        OpenError::TooMany => AttachRejection::over_limit("too many durable links for this user"),
+        OpenError::Store(error) => AttachRejection {
+            cause: RefusedCause::Limit,
+            error: LocalUnsettled::store_error(&error),
+        },
     }
 }

@@ -1,8 +1,9 @@
 //! Registers an open connection, so that the admin API can list and disconnect it.
 
 use std::future::pending;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use weida_bridge::SessionRef;
@@ -39,7 +40,7 @@ impl Registration {
 
     pub(super) fn set_load(&self, load: ClientLoad) {
         if let Some((entry, _)) = &self.0 {
-            *entry.load.lock().unwrap_or_else(PoisonError::into_inner) = load;
+            *entry.load.lock() = load;
         }
     }
 
@@ -62,7 +63,7 @@ impl Client for ClientEntry {
     }
 
     fn load(&self) -> ClientLoad {
-        *self.load.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.load.lock()
     }
 
     fn disconnect(&self) {

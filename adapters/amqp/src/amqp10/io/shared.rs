@@ -3,15 +3,16 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use weida_bridge::{ComponentContext, Rejection, metrics as general};
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::{ComponentContext, Rejection};
 
 use super::limiter::ConnectionLimiter;
+use crate::amqp10::addresses::{IncomingAddress, OutgoingAddress, PendingRequests};
 use crate::amqp10::codec::Role;
-use crate::amqp10::config::ListenerSettings;
-use crate::amqp10::metrics::{ListenerMetrics, RejectedOp, RejectionCause};
+use crate::amqp10::config::{ListenerSettings, strip_slash};
+use crate::amqp10::metrics::ListenerMetrics;
 use crate::amqp10::termini::{Attachments, TerminusRegistry};
 use crate::amqp10::{Acl, ClientIdentity};
-use crate::bridge::{IncomingAddress, OutgoingAddress, PendingRequests};
 
 /// The principal of an unauthenticated client.
 const ANONYMOUS: &str = "anonymous";
@@ -35,13 +36,20 @@ pub(crate) struct ListenerShared {
 }
 
 impl ListenerShared {
-    pub(super) fn reject_banned(&self, from: SocketAddr) {
-        let (op, cause) = (general::RefusedOp::Connect, RejectionCause::Banned);
-        self.metrics.refused(RejectedOp::Connect, cause).inc();
+    /// Records a rejected connection in the metrics and the admin API.
+    pub(super) fn reject_connection(&self, peer_addr: SocketAddr, cause: RefusedCause) {
+        self.metrics.count_rejection(RefusedOp::Connect, cause);
         self.cx.record_rejection(&Rejection {
-            address: Some(from.to_string()),
-            ..Rejection::new(&self.config.name, op, cause.as_str())
+            address: Some(peer_addr.to_string()),
+            ..Rejection::new(&self.config.name, RefusedOp::Connect, cause.as_str())
         });
+    }
+
+    /// Returns the incoming address with this name, and its index.
+    pub(super) fn find_incoming(&self, name: &str) -> Option<(usize, &Arc<IncomingAddress>)> {
+        let mut addresses = self.incoming.iter().enumerate();
+        addresses
+            .find(|(_, address)| strip_slash(&address.config.table.address) == strip_slash(name))
     }
 
     /// Returns whether `principal` identifies a client well enough to own links across connections.

@@ -8,7 +8,9 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use bytes::BytesMut;
 use tokio::io::{AsyncRead, Join, ReadBuf, join};
+use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
@@ -59,5 +61,20 @@ mod tests {
             socket.read_u8().await.unwrap();
             assert!(socket.reader().0.as_ref().quickack().unwrap());
         }
+    }
+}
+
+/// Writes part of `out`, or flushes if `out` is empty.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe.
+pub(crate) async fn write_or_flush<W: AsyncWrite + Unpin>(
+    write: &mut W,
+    out: &mut BytesMut,
+) -> io::Result<usize> {
+    match out.is_empty() {
+        true => write.flush().await.map(|()| 0),
+        false => write.write_buf(out).await,
     }
 }

@@ -19,7 +19,7 @@ use super::limits::ConnectionLimits;
 use super::link::{Delivery, Link, MessagePart};
 use super::session::Session;
 use crate::amqp10::codec::{
-    Attach, Close, Condition, DecodeError, Decoded, DeliveryState, End, ErrorBody, FrameKind, Open,
+    Attach, Condition, DecodeError, Decoded, DeliveryState, ErrorBody, FrameKind, Open,
     Performative, SaslCode, SaslFrame, decode_frame, encode_empty,
 };
 
@@ -82,6 +82,20 @@ pub struct ProtocolViolation {
     /// A human-readable description.
     pub description: &'static str,
 }
+
+impl ProtocolViolation {
+    const fn new(condition: Condition, description: &'static str) -> Self {
+        Self {
+            condition,
+            description,
+        }
+    }
+}
+
+const NO_SESSION: ProtocolViolation = ProtocolViolation::new(
+    Condition::NotAllowed,
+    "received a frame on a channel that has no session",
+);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -170,7 +184,7 @@ impl Connection {
             }
             let step = match self.phase {
                 Phase::Authenticating | Phase::Closed => return Ok(None),
-                Phase::AwaitingHeader | Phase::Authenticated => self.read_header(input),
+                Phase::AwaitingHeader | Phase::Authenticated => Ok(self.read_header(input)),
                 Phase::AwaitingSaslHeader | Phase::AwaitingAmqpHeader => {
                     self.read_broker_header(input)
                 }
@@ -268,8 +282,7 @@ impl Connection {
                 }
             }
             for handle in stopped {
-                let flow = session.link_flow(handle);
-                session.write(&Performative::Flow(flow), &mut self.out);
+                session.write_link_flow(handle, &mut self.out);
             }
         }
     }
@@ -310,10 +323,8 @@ impl Connection {
             return Ok(());
         }
         if now >= self.last_read + self.limits.idle_timeout {
-            let violation = ProtocolViolation {
-                condition: Condition::ResourceLimitExceeded,
-                description: "idle timeout expired",
-            };
+            let violation =
+                ProtocolViolation::new(Condition::ResourceLimitExceeded, "idle timeout expired");
             self.fail(violation);
             return Err(violation);
         }
@@ -329,7 +340,7 @@ impl Connection {
             for session in self.sessions.values_mut() {
                 session.flush(&mut self.out);
             }
-            Performative::Close(Close { error }).encode(0, &[], &mut self.out);
+            Performative::Close(error).encode(0, &[], &mut self.out);
         }
         self.phase = Phase::Closed;
     }
@@ -364,10 +375,8 @@ impl Connection {
                 return Ok(self.fail_login(SaslCode::Sys));
             }
             Err(_) => {
-                return Err(ProtocolViolation {
-                    condition: Condition::FramingError,
-                    description: "frame is malformed or exceeds max-frame-size",
-                });
+                let description = "frame is malformed or exceeds max-frame-size";
+                return Err(ProtocolViolation::new(Condition::FramingError, description));
             }
         };
         self.last_read = now;
@@ -419,44 +428,32 @@ impl Connection {
         performative: Performative,
         payload: Bytes,
     ) -> Result<(), ProtocolViolation> {
-        if self.client.is_some() {
-            return self.on_broker_performative(channel, performative, payload);
-        }
-        if self.phase == Phase::AwaitingOpen {
-            let Performative::Open(open) = performative else {
-                return Err(ProtocolViolation {
-                    condition: Condition::IllegalState,
-                    description: "the first frame must be open",
-                });
-            };
-            return self.on_open(open);
-        }
+        let illegal_state = |text| Err(ProtocolViolation::new(Condition::IllegalState, text));
+        let is_open = self.phase == Phase::Open;
         match performative {
-            Performative::Open(_) => Err(ProtocolViolation {
-                condition: Condition::IllegalState,
-                description: "duplicate open frame",
-            }),
-            Performative::Close(Close { error }) => {
+            // A broker may refuse a connection without sending `open`.
+            Performative::Close(error) if self.phase != Phase::AwaitingOpen => {
                 self.close(None);
                 self.events.push_back(Event::Closed(error));
                 Ok(())
             }
+            Performative::Open(_) if is_open => illegal_state("duplicate open frame"),
+            Performative::Open(open) => self.on_open(open),
+            _ if !is_open => illegal_state("the first frame must be open"),
+            other if self.client.is_some() => self.on_broker_performative(channel, other, payload),
             Performative::Begin(begin) => {
                 if channel > self.limits.channel_max {
-                    return Err(ProtocolViolation {
-                        condition: Condition::FramingError,
-                        description: "channel number exceeds channel-max",
-                    });
+                    let description = "channel number exceeds channel-max";
+                    return Err(ProtocolViolation::new(Condition::FramingError, description));
                 }
                 if self.sessions.contains_key(&channel) || begin.remote_channel.is_some() {
-                    return Err(ProtocolViolation {
-                        condition: Condition::NotAllowed,
-                        description: "unexpected begin: the channel is in use or remote-channel is set",
-                    });
+                    let description =
+                        "unexpected begin: the channel is in use or remote-channel is set";
+                    return Err(ProtocolViolation::new(Condition::NotAllowed, description));
                 }
                 let mut session = Session::new(channel, &begin, &self.limits);
                 session.init_window(self.window_bytes(None));
-                session.write(&session.begin(self.limits.handle_max), &mut self.out);
+                session.write_begin(Some(channel), self.limits.handle_max, &mut self.out);
                 self.sessions.insert(channel, session);
                 Ok(())
             }
@@ -467,10 +464,7 @@ impl Connection {
     fn on_open(&mut self, open: Open) -> Result<(), ProtocolViolation> {
         let idle = open.idle_timeout_millis.filter(|millis| *millis > 0);
         let idle = idle.map(|millis| Duration::from_millis(millis.into()));
-        let invalid = |description| ProtocolViolation {
-            condition: Condition::InvalidField,
-            description,
-        };
+        let invalid = |description| ProtocolViolation::new(Condition::InvalidField, description);
         if idle.is_some_and(|idle| idle < MIN_IDLE_TIMEOUT) {
             return Err(invalid("idle-time-out must be at least 100 ms"));
         }
@@ -501,10 +495,7 @@ impl Connection {
         payload: Bytes,
     ) -> Result<(), ProtocolViolation> {
         let Some(session) = self.sessions.get_mut(&channel) else {
-            return Err(ProtocolViolation {
-                condition: Condition::NotAllowed,
-                description: "received a frame on a channel that has no session",
-            });
+            return Err(NO_SESSION);
         };
         if session.ending {
             if let Performative::End(_) = performative {
@@ -522,8 +513,7 @@ impl Connection {
             Performative::Disposition(disposition) => self.on_disposition(channel, disposition),
             Performative::Detach(detach) => self.on_detach(channel, detach),
             Performative::End(_) => {
-                session.flush(&mut self.out);
-                session.write(&Performative::End(End::default()), &mut self.out);
+                session.end(None, &mut self.out);
                 self.remove_links(channel);
                 self.sessions.remove(&channel);
             }
@@ -537,11 +527,15 @@ impl Connection {
         let error = Some(ErrorBody::new(condition, description));
         self.record_error(error.as_ref());
         if let Some(session) = self.sessions.get_mut(&channel) {
-            session.flush(&mut self.out);
-            session.write(&Performative::End(End { error }), &mut self.out);
-            session.ending = true;
+            session.end(error, &mut self.out);
         }
         self.remove_links(channel);
+    }
+
+    /// Ends a session on which the peer used a handle that is not attached.
+    fn end_unattached(&mut self, channel: u16) {
+        let description = "no link is attached to this handle";
+        self.end_session(channel, Condition::UnattachedHandle, description);
     }
 
     /// Removes all links of a session, and reports them as detached.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 
 use crate::amqp10::codec::{
-    Condition, DeliveryState, Role, SenderSettleMode, Source, Target, Transfer,
+    Condition, DeliveryState, Flow, Role, SenderSettleMode, Source, Target, Transfer,
 };
 
 /// The message size from which the read buffer is shared instead of copied.
@@ -165,10 +165,10 @@ pub(super) enum TransferResult {
 pub(super) struct LinkError(pub(super) Condition, pub(super) &'static str);
 
 impl ReceiverLink {
-    pub(super) fn new(name: Box<str>, params: &LinkParams) -> Self {
+    pub(super) fn new(name: Box<str>, count: u32, params: &LinkParams) -> Self {
         Self {
             name,
-            count: 0,
+            count,
             credit: params.credit,
             unsettled: 0,
             window: params.credit,
@@ -418,15 +418,16 @@ impl SenderLink {
     }
 
     /// Applies the receiver's credit, which is relative to its `delivery-count`.
-    pub(super) fn grant(&mut self, count: Option<u32>, credit: u32, drain: bool) {
+    pub(super) fn grant(&mut self, flow: &Flow) {
         // Deliveries that the receiver has not seen yet have already used some of the credit.
-        let behind = self.count.wrapping_sub(count.unwrap_or(0));
-        self.credit = match i32::try_from(behind) {
-            Ok(_) => credit.saturating_sub(behind),
+        let in_flight = self.count.wrapping_sub(flow.delivery_count.unwrap_or(0));
+        let credit = flow.link_credit.unwrap_or(0);
+        self.credit = match i32::try_from(in_flight) {
+            Ok(_) => credit.saturating_sub(in_flight),
             // A count that is ahead of the local one is invalid, so ignore the difference.
             Err(_) => credit,
         };
-        self.drain = drain;
+        self.drain = flow.drain;
     }
 }
 

@@ -6,7 +6,9 @@ use bytes::{Bytes, BytesMut};
 
 use super::limits::ConnectionLimits;
 use super::link::{Continuation, DeliveryTag, Link, PendingTransfer, SenderLink};
-use crate::amqp10::codec::{Begin, DeliveryState, Disposition, Flow, Performative, Role, Transfer};
+use crate::amqp10::codec::{
+    Begin, DeliveryState, Detach, Disposition, ErrorBody, Flow, Performative, Role, Transfer,
+};
 
 /// The allowance in a transfer frame for the frame header, the performative and the tag.
 const TRANSFER_OVERHEAD: usize = 64;
@@ -82,15 +84,47 @@ impl Session {
         self.peer_handle_max = begin.handle_max;
     }
 
-    /// Returns the local `begin`.
-    pub(super) fn begin(&self, handle_max: u32) -> Performative {
-        Performative::Begin(Begin {
-            remote_channel: Some(self.channel),
+    /// Sends `begin`. `remote_channel` is set if it responds to the peer's.
+    pub(super) fn write_begin(
+        &self,
+        remote_channel: Option<u16>,
+        handle_max: u32,
+        out: &mut BytesMut,
+    ) {
+        let begin = Begin {
+            remote_channel,
             next_outgoing_id: self.next_outgoing,
             incoming_window: self.incoming_window,
             outgoing_window: self.window,
             handle_max,
-        })
+        };
+        self.write(&Performative::Begin(begin), out);
+    }
+
+    /// Sends `end`, after the batched disposition.
+    pub(super) fn end(&mut self, error: Option<ErrorBody>, out: &mut BytesMut) {
+        self.flush(out);
+        self.write(&Performative::End(error), out);
+        self.ending = true;
+    }
+
+    /// Sends `detach`, after the batched disposition, and forgets the link's unsettled deliveries.
+    pub(super) fn detach(
+        &mut self,
+        handle: u32,
+        closed: bool,
+        error: Option<ErrorBody>,
+        out: &mut BytesMut,
+    ) {
+        self.flush(out);
+        let detach = Detach {
+            handle,
+            closed,
+            error,
+        };
+        self.write(&Performative::Detach(detach), out);
+        self.unsettled
+            .retain(|_, link_handle| *link_handle != handle);
     }
 
     /// Counts a received transfer. Returns `false` if it exceeds the incoming window.
@@ -143,20 +177,21 @@ impl Session {
         }
     }
 
-    /// Returns the flow state of the session and one link.
-    pub(super) fn link_flow(&self, handle: u32) -> Flow {
+    /// Sends the flow state of the session and one link.
+    pub(super) fn write_link_flow(&self, handle: u32, out: &mut BytesMut) {
         let (count, credit, drain) = match self.links.get(&handle) {
             Some(Link::Receiver(link)) => (link.count, link.granted(), false),
             Some(Link::Sender(link)) => (link.count, link.credit, link.drain),
-            _ => return self.flow(),
+            _ => return self.write(&Performative::Flow(self.flow()), out),
         };
-        Flow {
+        let flow = Flow {
             handle: Some(handle),
             delivery_count: Some(count),
             link_credit: Some(credit),
             drain,
             ..self.flow()
-        }
+        };
+        self.write(&Performative::Flow(flow), out);
     }
 
     /// Returns whether the peer's window allows a transfer.

@@ -4,8 +4,9 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -49,7 +50,7 @@ impl Attachments {
         peer_addr: SocketAddr,
     ) -> Attachment {
         loop {
-            let older = match self.lock().entry(key) {
+            let older = match self.0.lock().entry(key) {
                 Entry::Occupied(older) => Arc::clone(older.get()),
                 Entry::Vacant(vacant) => {
                     let state = vacant.insert(Arc::new(AttachmentState {
@@ -70,10 +71,6 @@ impl Attachments {
             older.released.cancelled().await;
         }
     }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<LinkKey, Arc<AttachmentState>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Attachment {
@@ -85,7 +82,7 @@ impl Attachment {
 
 impl Drop for Attachment {
     fn drop(&mut self) {
-        self.attachments.lock().remove(&self.key);
+        self.attachments.0.lock().remove(&self.key);
         self.state.released.cancel();
     }
 }
@@ -117,6 +114,6 @@ mod tests {
         let newer = newer.await;
         assert_eq!(newer.takeover_by(), None);
         drop(newer);
-        assert!(attachments.lock().is_empty());
+        assert!(attachments.0.lock().is_empty());
     }
 }

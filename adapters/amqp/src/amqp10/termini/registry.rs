@@ -9,10 +9,11 @@
 //! The messages of a deleted link are orphaned, and go to the other receivers of its address.
 
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -167,20 +168,20 @@ impl TerminusRegistry {
                             let lifetime = Duration::from_secs(secs.into());
                             now + lifetime.saturating_sub(Duration::from_millis(detached_millis))
                         });
-                        let mut state = registry.lock();
+                        let mut state = registry.state.lock();
                         state.insert(link, row, expires_at, false);
                         state.expiries.extend(expires_at.map(|at| (at, link)));
                     }
                     Err(StoreError::Corrupt { .. }) => {
                         registry.quarantine(key, value);
-                        registry.lock().corrupt.insert(link);
+                        registry.state.lock().corrupt.insert(link);
                     }
                     Err(error) => return Err(error),
                 }
             }
         }
         registry.find_orphans().await?;
-        let links = registry.lock().links.len();
+        let links = registry.state.lock().links.len();
         if links > 0 {
             info!(links, "restored durable AMQP links from the store");
         }
@@ -200,9 +201,12 @@ impl TerminusRegistry {
                 let Some(id) = TerminusId::from_row(&key) else {
                     continue;
                 };
-                if !self.lock().ids.contains(&id) {
+                if !self.state.lock().ids.contains(&id) {
                     match rows::open::<MessageRow>(&key, &value) {
-                        Ok(row) => self.lock().add_orphans((row.listener, row.address), id),
+                        Ok(row) => self
+                            .state
+                            .lock()
+                            .add_orphans((row.listener, row.address), id),
                         Err(StoreError::Corrupt { .. }) => {
                             self.quarantine(key, value);
                             continue;
@@ -213,10 +217,6 @@ impl TerminusRegistry {
                 self.storage.add_to_totals(&key, value.len() as u64);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RegistryState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn quarantine(&self, key: Bytes, value: Bytes) {
@@ -236,7 +236,7 @@ impl TerminusRegistry {
         self: &Arc<Self>,
         request: OpenRequest<'_>,
     ) -> Result<(LinkLease, Vec<StoredMessage>), OpenError> {
-        let (row, is_new) = self.lock().attach(&request)?;
+        let (row, is_new) = self.state.lock().attach(&request)?;
         if is_new {
             // This may have replaced a link with the same name.
             self.orphaned.send_replace(());
@@ -340,7 +340,7 @@ impl TerminusRegistry {
         let mut orphaned = self.orphaned.subscribe();
         loop {
             let next = {
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 let ids = state.orphans.get_mut(&location);
                 ids.and_then(VecDeque::pop_front)
             };
@@ -376,7 +376,7 @@ impl TerminusRegistry {
     /// Returns all durable links.
     #[must_use]
     pub fn links(&self) -> Vec<DurableLinkInfo> {
-        let state = self.lock();
+        let state = self.state.lock();
         let links = state.links.values().map(|terminus| {
             let (messages, bytes) = self.storage.totals(terminus.row.id);
             DurableLinkInfo {
@@ -394,14 +394,6 @@ impl TerminusRegistry {
         links.collect()
     }
 
-    /// Deletes the detached links of a container, and returns their number. Their messages go to
-    /// other receivers.
-    pub fn delete_container(&self, container_id: &str) -> usize {
-        self.delete_where(|terminus| {
-            !terminus.is_attached && *terminus.row.container_id == *container_id
-        })
-    }
-
     /// Deletes the link that [`links`](Self::links) lists with this number, if it is detached.
     /// Returns the number of deleted links.
     pub fn delete_by_number(&self, number: u64) -> usize {
@@ -410,32 +402,27 @@ impl TerminusRegistry {
 
     /// Deletes a link unless it is attached.
     pub(crate) fn delete_link(&self, key: &LinkKey) {
-        let mut state = self.lock();
-        let is_detached = state
-            .links
-            .get(key)
-            .is_some_and(|terminus| !terminus.is_attached);
-        if is_detached {
-            state.remove(key);
-            self.storage.enqueue(key.row(), None);
-        }
-        drop(state);
-        if is_detached {
-            self.orphaned.send_replace(());
+        let mut state = self.state.lock();
+        if state.links.get(key).is_some_and(|link| !link.is_attached) {
+            self.delete(&mut state, key);
         }
     }
 
+    /// Deletes a link, whose messages become orphans.
+    fn delete(&self, state: &mut RegistryState, key: &LinkKey) {
+        state.remove(key);
+        self.storage.enqueue(key.row(), None);
+        self.orphaned.send_replace(());
+    }
+
     fn delete_where(&self, predicate: impl Fn(&Terminus) -> bool) -> usize {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let links = state.links.iter();
         let keys = links.filter(|(_, terminus)| predicate(terminus));
         let keys: Vec<LinkKey> = keys.map(|(key, _)| *key).collect();
         for key in &keys {
-            state.remove(key);
-            self.storage.enqueue(key.row(), None);
+            self.delete(&mut state, key);
         }
-        drop(state);
-        self.orphaned.send_replace(());
         keys.len()
     }
 
@@ -480,7 +467,7 @@ impl TerminusRegistry {
         if released.is_empty() {
             return;
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for (key, location) in released {
             if let Some(id) = TerminusId::from_row(&key)
                 && !state.ids.contains(&id)
@@ -494,15 +481,13 @@ impl TerminusRegistry {
 
     /// Deletes expired links, and returns the time of the next check.
     fn expire_links(&self, now: Instant) -> Instant {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         while let Some((at, key)) = state.expiries.first().copied() {
             if at > now {
                 return at;
             }
             state.expiries.remove(&(at, key));
-            state.remove(&key);
-            self.storage.enqueue(key.row(), None);
-            self.orphaned.send_replace(());
+            self.delete(&mut state, &key);
         }
         now + IDLE_INTERVAL
     }
@@ -605,7 +590,7 @@ impl Drop for OrphanCursor {
     /// Requeues the terminus if the cursor did not reach the end.
     fn drop(&mut self) {
         if !self.is_exhausted {
-            let mut state = self.registry.lock();
+            let mut state = self.registry.state.lock();
             state.add_orphans(self.location.clone(), self.id);
             drop(state);
             self.registry.orphaned.send_replace(());
@@ -651,13 +636,10 @@ impl LinkLease {
 impl Drop for LinkLease {
     fn drop(&mut self) {
         let registry = &self.registry;
-        let mut state = registry.lock();
+        let mut state = registry.state.lock();
         let key = self.key.row();
         if self.is_closed {
-            state.remove(&self.key);
-            registry.storage.enqueue(key, None);
-            drop(state);
-            registry.orphaned.send_replace(());
+            registry.delete(&mut state, &self.key);
         } else if let Some(terminus) = state.links.get_mut(&self.key) {
             terminus.is_attached = false;
             let Some(secs) = terminus.row.life_secs else {

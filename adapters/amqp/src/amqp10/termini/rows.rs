@@ -159,7 +159,7 @@ pub(crate) struct MessageRow {
     /// The topic in weida syntax.
     #[serde(rename = "t")]
     topic: String,
-    /// The subject to send it with. Version 0.2 did not store one.
+    /// The subject to send it with. Earlier builds did not store one.
     #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
     pub(super) subject: Option<String>,
     #[serde(rename = "p")]
@@ -173,7 +173,7 @@ pub(crate) struct MessageRow {
     expires_at: Option<u64>,
     #[serde(rename = "m", default, skip_serializing_if = "Vec::is_empty")]
     meta: Vec<(Box<str>, Box<str>)>,
-    /// The type code of each header. Version 0.2 stored types as headers.
+    /// The type code of each header. Earlier builds stored types as headers.
     #[serde(rename = "y", default, skip_serializing_if = "Vec::is_empty")]
     meta_types: Vec<u8>,
     #[serde(rename = "v", default, skip_serializing_if = "Vec::is_empty")]

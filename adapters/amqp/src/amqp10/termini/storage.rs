@@ -1,9 +1,10 @@
 //! Stores the messages of durable links, tracks which are checked out, and batches writes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tracing::warn;
 use weida_bridge::store::{Batch, Write};
@@ -72,7 +73,7 @@ impl StoredRow {
 impl Drop for StoredRow {
     fn drop(&mut self) {
         if !self.is_deleted {
-            let mut state = self.storage.lock();
+            let mut state = self.storage.state.lock();
             state.checked_out.remove(&self.key);
             state
                 .released
@@ -91,10 +92,6 @@ impl TerminusStore {
             changed: Notify::new(),
             writing: tokio::sync::Mutex::default(),
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, StoreState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Stores a message. It is durable once the future resolves.
@@ -129,7 +126,7 @@ impl TerminusStore {
         location: Arc<AddressKey>,
         bytes: u64,
     ) -> StoredRow {
-        self.lock().checked_out.insert(key.clone());
+        self.state.lock().checked_out.insert(key.clone());
         StoredRow {
             storage: Arc::clone(self),
             key,
@@ -142,7 +139,7 @@ impl TerminusStore {
     /// Returns the checked-out keys from `first` on that start with `prefix`. Call this before
     /// scanning the store, so that rows that are deleted meanwhile are skipped.
     pub(super) fn checked_out(&self, first: &Bytes, prefix: &[u8]) -> BTreeSet<Bytes> {
-        let state = self.lock();
+        let state = self.state.lock();
         let checked_out = state.checked_out.range::<Bytes, _>(first..);
         let checked_out = checked_out.take_while(|key| key.starts_with(prefix));
         checked_out.cloned().collect()
@@ -151,7 +148,7 @@ impl TerminusStore {
     /// Adds a message of `bytes` to the totals of its terminus.
     pub(super) fn add_to_totals(&self, key: &[u8], bytes: u64) {
         if let Some(id) = TerminusId::from_row(key) {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             let (messages, total_bytes) = state.counts.entry(id).or_default();
             (*messages, *total_bytes) = (*messages + 1, *total_bytes + bytes);
         }
@@ -159,13 +156,18 @@ impl TerminusStore {
 
     /// Returns the number of messages and bytes of a terminus.
     pub(super) fn totals(&self, id: TerminusId) -> (u64, u64) {
-        self.lock().counts.get(&id).copied().unwrap_or_default()
+        self.state
+            .lock()
+            .counts
+            .get(&id)
+            .copied()
+            .unwrap_or_default()
     }
 
     /// Queues the deletion of a message.
     pub(super) fn delete(&self, key: &Bytes, bytes: u64) {
         if let Some(id) = TerminusId::from_row(key) {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if let Some((messages, total_bytes)) = state.counts.get_mut(&id) {
                 (*messages, *total_bytes) = (
                     messages.saturating_sub(1),
@@ -181,12 +183,12 @@ impl TerminusStore {
 
     /// Takes the messages that were released since the last call.
     pub(super) fn take_released(&self) -> Vec<(Bytes, Arc<AddressKey>)> {
-        std::mem::take(&mut self.lock().released)
+        std::mem::take(&mut self.state.lock().released)
     }
 
     /// Queues a write, or a deletion if `value` is `None`.
     pub(super) fn enqueue(&self, key: Bytes, value: Option<Bytes>) {
-        self.lock().writes.insert(key, value);
+        self.state.lock().writes.insert(key, value);
         self.changed.notify_one();
     }
 
@@ -194,7 +196,7 @@ impl TerminusStore {
     pub(super) async fn write(&self, key: Bytes, value: Bytes) -> Result<(), StoreError> {
         let (done, written) = oneshot::channel();
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.writes.insert(key.clone(), Some(value));
             state.waiting.push((key, done));
         }
@@ -206,7 +208,7 @@ impl TerminusStore {
     pub(super) async fn flush(&self) -> FlushResult {
         let _one_at_a_time = self.writing.lock().await;
         let (writes, waiting) = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             (
                 std::mem::take(&mut state.writes),
                 std::mem::take(&mut state.waiting),
@@ -230,7 +232,7 @@ impl TerminusStore {
         }
         let result = self.commit(batch).await;
         {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             for key in removed {
                 if result.is_ok() {
                     state.checked_out.remove(&key);

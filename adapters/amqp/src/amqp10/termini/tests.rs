@@ -227,13 +227,10 @@ async fn only_detached_links_can_be_deleted() {
     drop(detached.put(message("a")).1.await.unwrap());
     drop(detached);
     let (attached, _) = harness.open("here", None).await;
-    assert_eq!(
-        (
-            harness.termini.delete_container("other"),
-            harness.termini.delete_container("c")
-        ),
-        (0, 1)
-    );
+    for link in harness.termini.links() {
+        let deleted = harness.termini.delete_by_number(link.number);
+        assert_eq!(deleted, usize::from(&*link.name == "away"));
+    }
     assert_eq!(payloads([&harness.next_orphan().await]), ["a"]);
     let remaining = harness.termini.links();
     assert_eq!((remaining.len(), &*remaining[0].name), (1, "here"));

@@ -9,9 +9,9 @@ use super::{
     Source, SourceId, SourceOptions, State,
 };
 use crate::engine::settings::Overflow;
+use crate::engine::source::{Ack, AckAction};
 use crate::metrics::RetryCause;
 use crate::outcome::{DropCause, Outcome, Refusal};
-use crate::source::{Ack, AckAction};
 
 /// The admission decision for the first message of a backlog.
 enum Admission {
@@ -200,8 +200,8 @@ impl RouteCore {
     ) -> VecDeque<PendingMessage> {
         let source = &mut self.sources[id];
         let backlog = std::mem::take(&mut source.backlog).into_iter();
-        let (removed, kept): (VecDeque<_>, _) = backlog.partition(|offer| remove(offer));
-        source.backlog = kept;
+        let (removed, remaining): (VecDeque<_>, _) = backlog.partition(|offer| remove(offer));
+        source.backlog = remaining;
         source.backlog_bytes -= removed.iter().map(|offer| offer.size).sum::<usize>();
         if source.backlog.is_empty() {
             self.blocked.retain(|other| *other != id);

@@ -9,11 +9,11 @@ use tracing::{error, warn};
 use super::keys::{KeyState, Keys, Queue, RetryWait, WaitCause};
 use super::{DeadLetterStep, Entry, PendingDeadLetter, Phase, RouteCore, Row, State};
 use crate::engine::settings::{DeadLetterTarget, Unroutable};
+use crate::engine::sink::DeliveryId;
+use crate::engine::source::{Ack, AckAction};
 use crate::engine::store::{DeadLetter, StoreUnavailable};
 use crate::metrics::RetryCause;
 use crate::outcome::{DropCause, Outcome, Reason, Refusal};
-use crate::sink::DeliveryId;
-use crate::source::{Ack, AckAction};
 
 /// A message that was in flight at this many connection losses is sent alone.
 pub(super) const SUSPECT_AFTER: u32 = 2;
@@ -50,9 +50,8 @@ pub(crate) const fn classify(outcome: &Outcome) -> OutcomeClass {
         Outcome::Unavailable
         | Outcome::Published { dropped: 1.., .. }
         | Outcome::Dropped(DropCause::Shutdown)
-        | Outcome::Refused(Refusal::QueueFull | Refusal::LimitExceeded(_) | Refusal::RateLimited) => {
-            OutcomeClass::Unavailable
-        }
+        | Outcome::Refused(Refusal::QueueFull | Refusal::LimitExceeded(_))
+        | Outcome::Refused(Refusal::RateLimited) => OutcomeClass::Unavailable,
         Outcome::Published { .. }
         | Outcome::Dropped(DropCause::NoSubscriber | DropCause::Unroutable)
         | Outcome::Refused(Refusal::UnknownEndpoint) => OutcomeClass::NoSubscriber,
@@ -442,7 +441,8 @@ impl RouteCore {
             }
             DeadLetterTarget::Stop => {
                 if !std::mem::replace(&mut self.halted, true) {
-                    error!(code = "RTE009", route = %self.id, %cause, %reason, "route stopped at an undeliverable message");
+                    error!(code = "RTE009", route = %self.id, %cause, %reason,
+                        "route stopped at an undeliverable message");
                 }
                 if entry.sent_at.is_some() || cause == DropCause::Expired {
                     let entry = &mut self.entries[index];

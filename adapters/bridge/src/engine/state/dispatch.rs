@@ -7,8 +7,8 @@ use tokio::time::Instant;
 use super::complete::SUSPECT_AFTER;
 use super::{Phase, RouteCore, State};
 use crate::engine::breaker::CircuitBreaker;
+use crate::engine::sink::{Delivery, DeliveryId};
 use crate::outcome::Outcome;
-use crate::sink::{Delivery, DeliveryId};
 
 /// The next message's reservations at the route's rate limiter, and then at its tenant's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

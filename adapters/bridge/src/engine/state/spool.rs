@@ -19,12 +19,12 @@ use tokio::time::Instant;
 use super::keys::{Queue, RetryWait, WaitCause};
 use super::{DeadLetterStep, ENTRY_OVERHEAD, Entry, PendingMessage, Phase, RouteCore, Row, State};
 use crate::engine::settings::{DeadLetterTarget, Overflow};
+use crate::engine::source::AckAction;
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
 };
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome};
-use crate::source::AckAction;
 
 /// How long a message may be undelivered before it is written to the spool.
 const SPOOL_AFTER: Duration = Duration::from_secs(1);

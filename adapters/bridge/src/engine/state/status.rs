@@ -135,10 +135,6 @@ impl RouteCore {
             .min()
     }
 
-    pub(crate) const fn last_delivery(&self) -> Option<Instant> {
-        self.last_delivery
-    }
-
     pub(crate) fn blocked_sources(&self) -> usize {
         self.blocked.len()
     }

@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::task::Context;
 
-use bytes::Bytes;
 use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_bridge::{
@@ -17,12 +16,13 @@ use weida_bridge::{
 };
 
 use super::super::headers::{HeaderCache, MappedProperties};
-use super::super::{replies, settle};
+use super::super::replies::Requester;
+use super::super::settle;
 use super::{IngressRoutes, RouteSource};
-use crate::codec::{Publish, QoS, TopicName};
+use crate::codec::{Publish, QoS};
 use crate::io::PublishVerdict;
 use crate::metrics::{Operation, RejectionCause};
-use crate::router::{Message, PublishContext, Router};
+use crate::router::{Message, PublishContext};
 use crate::session::ConnectionHandle;
 
 /// How many QoS 0 messages may wait for a full route before the connection is no longer read.
@@ -39,32 +39,6 @@ pub(super) struct ClientMessage<'a> {
     /// `None` at QoS 0 and for a will.
     pub(super) serial: Option<u64>,
     pub(super) now: Instant,
-}
-
-/// The destination of the reply to a request.
-pub(super) struct Requester {
-    topic: TopicName,
-    correlation: Option<Bytes>,
-    qos: QoS,
-}
-
-impl Requester {
-    pub(super) fn new(response_topic: &TopicName, request: &Publish) -> Self {
-        let correlation = request.properties.message.correlation_data.as_deref();
-        Self {
-            topic: response_topic.detached(),
-            correlation: correlation.map(Bytes::copy_from_slice),
-            qos: request.qos,
-        }
-    }
-
-    /// Publishes the reply, or an error reply.
-    fn reply(self, outcome: &Outcome, router: &Router, now: Instant) {
-        let topic = self.topic.clone();
-        let publish = replies::reply_publish(outcome, self.topic, self.correlation, self.qos);
-        let make_message = move || Arc::new(Message::new(publish, now));
-        router.publish(topic.as_bytes(), PublishContext::default(), make_message);
-    }
 }
 
 /// The handling of QoS 0 messages while the route is full.
@@ -254,7 +228,12 @@ impl RouteLink {
             if ack.tag >= FIRST_REQUEST_TAG
                 && let Some((requester, unacknowledged)) = self.requests.remove(&ack.tag)
             {
-                requester.reply(&ack.outcome, &routes.router, now);
+                let reply = requester.into_reply(&ack.outcome);
+                let topic = reply.topic.clone();
+                let message = move || Arc::new(Message::new(reply, now));
+                routes
+                    .router
+                    .publish(topic.as_bytes(), PublishContext::default(), message);
                 serial = unacknowledged;
             }
             if let Some(serial) = serial {

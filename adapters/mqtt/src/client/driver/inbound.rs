@@ -73,7 +73,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         let session = &mut *self.session;
         if !publish.retain
             && self.granted.version.is_v5()
-            && session.broker.options.mqtt.retain_as_published
+            && session.broker.mqtt().retain_as_published
         {
             return false;
         }
@@ -179,7 +179,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         &mut self,
         removed_topics: Vec<(Option<SubscriptionId>, TopicName)>,
     ) {
-        if !self.session.broker.options.mqtt.retain_sync {
+        if !self.session.broker.mqtt().retain_sync {
             return;
         }
         for (subscription, topic) in removed_topics {

@@ -41,7 +41,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 None if self.closing.is_some() => break,
                 None => {
                     // Messages that arrive while the next one waits for the store join its commit.
-                    let (capacity, max_qos) = (self.session.outbox.room(), self.granted.max_qos);
+                    let (capacity, max_qos) =
+                        (self.session.outbox.free_slots(), self.granted.max_qos);
                     match self.session.endpoints.next(cx, capacity, max_qos, self.now) {
                         Some((publish, pending)) if publish.qos == QoS::AtMostOnce => {
                             self.send_qos0(publish, pending);
@@ -272,9 +273,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 self.on_progress();
                 let sent = self.session.outbox.item(ack.packet_id);
                 let stored = sent.and_then(|sent| sent.stored.as_mut());
-                let token = stored.map_or(JournalToken::COMMITTED, |kept| {
-                    self.session.record.record_pubrec(kept);
-                    kept.token()
+                let token = stored.map_or(JournalToken::COMMITTED, |stored| {
+                    self.session.record.record_pubrec(stored);
+                    stored.token()
                 });
                 let pubrel = Packet::PubRel(Ack::new(ack.packet_id, ReasonCode::Success));
                 self.send_after_commit(token, pubrel)

@@ -26,7 +26,8 @@ const BACKPRESSURE_AFTER: Duration = Duration::from_secs(5);
 /// The number of unacknowledged messages at which a broker may stop sending, whatever our Receive
 /// Maximum is. It is Mosquitto's default `max_inflight_messages`.
 const SMALLEST_WINDOW: u16 = 20;
-const BACKPRESSURE_STATUS: &str = "a route is applying backpressure, so the gateway has stopped receiving; the broker may discard messages beyond its queue limit";
+const BACKPRESSURE_STATUS: &str = "a route is applying backpressure, so the gateway has stopped \
+     receiving; the broker may discard messages beyond its queue limit";
 /// Polling interval while reading is paused.
 const PAUSED_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -83,10 +84,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
 
     /// Stops taking messages from the routes, and ends the connection once the broker has
     /// acknowledged those in flight. This avoids duplicates.
-    pub(in crate::client) fn close_after_acks(&mut self, end: CloseReason) {
-        let end = end.with_send_code(ReasonCode::Success);
+    pub(in crate::client) fn close_after_acks(&mut self, close_reason: CloseReason) {
+        let close_reason = close_reason.with_send_code(ReasonCode::Success);
         self.closing
-            .get_or_insert_with(|| (Instant::now() + CLOSE_TIMEOUT, end));
+            .get_or_insert_with(|| (Instant::now() + CLOSE_TIMEOUT, close_reason));
     }
 
     /// Returns when a publish or subscription that the broker has not acknowledged is overdue.
@@ -144,12 +145,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             endpoints,
             ..
         } = &*self.session;
-        let window = broker
-            .options
-            .mqtt
-            .receive_maximum
-            .as_u16()
-            .min(SMALLEST_WINDOW);
+        let window = broker.mqtt().receive_maximum.as_u16().min(SMALLEST_WINDOW);
         let is_full =
             inbox.len() >= window.into() || (inbox.len() > 0 && endpoints.sources.is_full());
         is_full.then(|| self.acked_at + BACKPRESSURE_AFTER)
@@ -163,8 +159,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         }
         let session = &mut *self.session;
         let reason = is_blocked.then(|| {
-            let (broker, routes) = (&session.broker.name, session.endpoints.sources.waiting_routes());
-            warn!(routes, "stopped receiving from the broker, which may discard messages beyond its queue limit");
+            let (broker, routes) = (
+                &session.broker.name,
+                session.endpoints.sources.waiting_routes(),
+            );
+            warn!(
+                routes,
+                "stopped receiving from the broker, which may discard messages beyond its queue \
+                 limit"
+            );
             Reason::from(format!(
                 "broker {broker:?} sends nothing more until these routes acknowledge: {routes}"
             ))

@@ -132,9 +132,7 @@ async fn poison_message_does_not_affect_other_routes() {
 
 #[tokio::test(start_paused = true)]
 async fn slow_broker_gets_no_duplicate() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 1)]);
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
     let mut peer = fixture.connected(false).await;
     let outcome = out.push(envelope("a", "1"));
     let publish = peer.expect_publish().await;
@@ -324,9 +322,7 @@ async fn denied_messages_are_dead_lettered_and_do_not_block_others() {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_topic_and_many_headers_reach_the_broker() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 1)]);
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
     let mut peer = fixture.connected(false).await;
     let topic = "x".repeat(60_000);
     let mut message = envelope(&topic, "");
@@ -387,15 +383,8 @@ async fn qos_0_for_a_stalled_route_blocks_the_connection_only_briefly() {
 
 #[tokio::test(start_paused = true)]
 async fn a_redelivery_after_a_reconnect_is_not_routed_again() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 1));
     probe.hold();
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "#", 1)],
-        Vec::new(),
-    );
     let mut peer = fixture.connected(false).await;
     peer.publish("a", "1", QoS::AtLeastOnce, 1).await;
     peer.publish("a", "2", QoS::AtLeastOnce, 2).await;
@@ -568,7 +557,7 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
     let mut stored = stored(&store).await;
     let (rows, _) = stored.session("b", "gw");
     rows.save_session("b", "gw");
-    // As version 0.2 wrote it.
+    // As earlier builds wrote it.
     rows.put_filter(&FilterRow::new("a/#", SubscribeOptions::default(), None));
     let stop = CancellationToken::new();
     let writing = stored.writer.run(BodyRefCounts::default(), stop);

@@ -46,15 +46,17 @@ async fn route_above_the_maximum_qos_fails_or_is_lowered() {
     for (cap, state) in [
         (
             QosCap::Refuse,
-            ConnectionState::Failed("the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \"lower\"".into()),
+            ConnectionState::Failed(
+                "the broker does not support the route's QoS; lower to.qos or set mqtt.qos_cap = \
+                 \"lower\""
+                    .into(),
+            ),
         ),
         (QosCap::Lower, ConnectionState::Connected),
     ] {
-        let route_table = MemoryRouteTable::new();
-        let out = route_table.add_egress("out", 8);
         let mut broker = broker();
         broker.options.mqtt.qos_cap = cap;
-        let mut fixture = Fixture::start(broker, route_table, Vec::new(), vec![sink("out", 2)]);
+        let (mut fixture, out) = Fixture::with_sink(broker, sink("out", 2));
         let (_, mut peer) = fixture.next_dial().await;
         peer.accept_with(|connack| connack.properties.maximum_qos = Some(QoS::AtLeastOnce))
             .await;
@@ -98,9 +100,7 @@ async fn retaining_route_needs_retain_available() {
 
 #[tokio::test(start_paused = true)]
 async fn server_keep_alive_and_topic_alias_maximum_apply() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 0)]);
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 0));
     let (_, mut peer) = fixture.next_dial().await;
     peer.accept_with(|connack| {
         connack.properties.server_keep_alive_secs = Some(12);
@@ -124,12 +124,10 @@ async fn server_keep_alive_and_topic_alias_maximum_apply() {
 /// Mosquitto 2.0.11 does this under load. Disconnecting would only make it resend the same excess.
 #[tokio::test(start_paused = true)]
 async fn broker_that_exceeds_our_receive_maximum_is_tolerated() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
-    probe.hold();
     let mut broker = broker();
     broker.options.mqtt.receive_maximum = Count::new(2);
-    let mut fixture = Fixture::start(broker, route_table, vec![source("in", "#", 1)], Vec::new());
+    let (mut fixture, probe) = Fixture::with_source(broker, source("in", "#", 1));
+    probe.hold();
     let mut peer = fixture.connected(false).await;
     for packet_id in 1..=5 {
         peer.publish("a", "x", QoS::AtLeastOnce, packet_id).await;

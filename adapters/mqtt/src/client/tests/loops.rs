@@ -74,11 +74,9 @@ async fn v311_echo_gets_its_markers_back_once() {
 /// Unchanged values are not forwarded again, and a deleted one is cleared.
 #[tokio::test(start_paused = true)]
 async fn retained_set_is_synchronized_after_an_outage() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut broker = broker();
     broker.options.mqtt.retain_sync = true;
-    let mut fixture = Fixture::start(broker, route_table, vec![source("in", "#", 1)], Vec::new());
+    let (mut fixture, probe) = Fixture::with_source(broker, source("in", "#", 1));
     let sets: [&[(&str, &str)]; 2] = [
         &[("a", "1"), ("b", "1"), ("c", "1")],
         &[("a", "1"), ("b", "2")],

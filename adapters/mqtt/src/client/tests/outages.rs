@@ -92,9 +92,7 @@ async fn lost_session_with_a_full_window_resends_everything_as_new() {
 
 #[tokio::test(start_paused = true)]
 async fn reconnects_without_progress_back_off() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 1)]);
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
     let mut waits = Vec::new();
     for _ in 0..7 {
         let (start, outcome) = (Instant::now(), out.push(envelope("a", "1")));
@@ -190,9 +188,7 @@ async fn unresponsive_broker_triggers_a_reconnect() {
 /// A broker that acknowledges a later message has lost the earlier one.
 #[tokio::test(start_paused = true)]
 async fn skipped_acknowledgement_is_a_stall_after_20_s() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 1)]);
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
     let mut peer = fixture.connected(false).await;
     let (skipped, _next) = (out.push(envelope("a", "1")), out.push(envelope("a", "2")));
     peer.expect_publish().await;
@@ -212,15 +208,8 @@ async fn skipped_acknowledgement_is_a_stall_after_20_s() {
 /// Only a new connection makes the broker redeliver a message.
 #[tokio::test(start_paused = true)]
 async fn requeued_message_triggers_a_reconnect() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "a", 1));
     probe.then(Outcome::Indeterminate);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "a", 1)],
-        Vec::new(),
-    );
     let mut peer = fixture.connected(false).await;
     let start = Instant::now();
     peer.publish("a", "1", QoS::AtLeastOnce, 1).await;
@@ -236,14 +225,7 @@ async fn requeued_message_triggers_a_reconnect() {
 
 #[tokio::test(start_paused = true)]
 async fn unacknowledged_subscribe_is_a_stall() {
-    let route_table = MemoryRouteTable::new();
-    route_table.add_ingress("in", Outcome::Receipt);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "a", 1)],
-        Vec::new(),
-    );
+    let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", 1));
     let (_, mut peer) = fixture.next_dial().await;
     peer.accept(false).await;
     peer.expect_subscribe().await;
@@ -258,14 +240,7 @@ async fn unacknowledged_subscribe_is_a_stall() {
 
 #[tokio::test(start_paused = true)]
 async fn zero_session_expiry_counts_a_lost_session_on_each_reconnect() {
-    let route_table = MemoryRouteTable::new();
-    route_table.add_ingress("in", Outcome::Receipt);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "a", 1)],
-        Vec::new(),
-    );
+    let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", 1));
     for lost in 0..3 {
         let (_, mut peer) = fixture.next_dial().await;
         peer.accept_with(|connack| connack.properties.session_expiry_secs = Some(0))
@@ -278,14 +253,7 @@ async fn zero_session_expiry_counts_a_lost_session_on_each_reconnect() {
 
 #[tokio::test(start_paused = true)]
 async fn repeated_takeovers_pause_reconnecting_for_five_minutes() {
-    let route_table = MemoryRouteTable::new();
-    route_table.add_ingress("in", Outcome::Receipt);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "a", 1)],
-        Vec::new(),
-    );
+    let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", 1));
     for _ in 0..3 {
         let mut peer = fixture.connected(true).await;
         peer.expect_idle().await;
@@ -313,15 +281,8 @@ async fn repeated_takeovers_pause_reconnecting_for_five_minutes() {
 /// Messages that arrive after the shutdown began stay at the broker.
 #[tokio::test(start_paused = true)]
 async fn shutdown_drains_in_flight_messages_and_sends_disconnect() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "a", 1));
     probe.hold();
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "a", 1)],
-        Vec::new(),
-    );
     let mut peer = fixture.connected(false).await;
     peer.publish("a", "taken", QoS::AtLeastOnce, 1).await;
     probe.next().await;

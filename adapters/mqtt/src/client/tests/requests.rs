@@ -140,14 +140,7 @@ async fn requests_beyond_max_pending_replies_are_rejected() {
 /// request times out.
 #[tokio::test(start_paused = true)]
 async fn weida_peer_gets_the_reply_of_a_broker_client() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("devices", 8);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        Vec::new(),
-        vec![request_sink("devices")],
-    );
+    let (mut fixture, out) = Fixture::with_sink(broker(), request_sink("devices"));
     let mut peer = fixture.connected(false).await;
     peer.expect_idle().await;
     let deadline = Instant::now() + Duration::from_secs(5);
@@ -183,14 +176,7 @@ async fn weida_peer_gets_the_reply_of_a_broker_client() {
 
 #[tokio::test(start_paused = true)]
 async fn request_without_subscribers_fails_immediately() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("devices", 8);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        Vec::new(),
-        vec![request_sink("devices")],
-    );
+    let (mut fixture, out) = Fixture::with_sink(broker(), request_sink("devices"));
     let mut peer = fixture.connected(false).await;
     let deadline = Instant::now() + Duration::from_secs(5);
     let forwarded = envelope("press.7", "state?");

@@ -9,15 +9,8 @@ use crate::codec::{Ack, Packet, QoS, ReasonCode};
 /// [MQTT5 4.6]
 #[tokio::test(start_paused = true)]
 async fn acks_wait_for_the_route_and_leave_in_receipt_order() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "a/#", 1));
     probe.hold();
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "a/#", 1)],
-        Vec::new(),
-    );
     let mut peer = fixture.connected(false).await;
     peer.expect_idle().await;
     assert_eq!(fixture.route_table.state_of("in"), CONNECTED);
@@ -39,14 +32,7 @@ async fn acks_wait_for_the_route_and_leave_in_receipt_order() {
 
 #[tokio::test(start_paused = true)]
 async fn qos_2_is_routed_once() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "#", 2)],
-        Vec::new(),
-    );
+    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 2));
     let mut peer = fixture.connected(false).await;
     let pubrec = Packet::PubRec(Ack::new(id(5), ReasonCode::Success));
     peer.publish("a", "x", QoS::ExactlyOnce, 5).await;
@@ -72,15 +58,8 @@ async fn qos_2_is_routed_once() {
 
 #[tokio::test(start_paused = true)]
 async fn qos_2_redelivery_waits_for_the_result_of_the_first_copy() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
+    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 2));
     probe.hold();
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "#", 2)],
-        Vec::new(),
-    );
     let mut peer = fixture.connected(false).await;
     peer.publish("a", "x", QoS::ExactlyOnce, 5).await;
     probe.next().await;
@@ -176,9 +155,7 @@ async fn source_is_settled_by_the_broker_acknowledgement() {
 /// connect.
 #[tokio::test(start_paused = true)]
 async fn unknown_pubrec_is_released_without_disconnecting() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 2)]);
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 2));
     let mut peer = fixture.connected(false).await;
     let ack = |reason| Ack::new(id(77), reason);
     peer.write(&Packet::PubRec(ack(ReasonCode::Success))).await;
@@ -228,9 +205,7 @@ async fn an_inherited_identifier_is_released_before_it_is_used() {
 
 #[tokio::test(start_paused = true)]
 async fn message_above_the_broker_maximum_packet_size_is_not_sent() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 1)]);
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
     let (_, mut peer) = fixture.next_dial().await;
     peer.accept_with(|connack| {
         connack.properties.maximum_packet_bytes = std::num::NonZeroU32::new(64);
@@ -250,9 +225,7 @@ async fn message_above_the_broker_maximum_packet_size_is_not_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_message_that_expired_during_an_outage_is_not_sent() {
-    let route_table = MemoryRouteTable::new();
-    let out = route_table.add_egress("out", 8);
-    let mut fixture = Fixture::start(broker(), route_table, Vec::new(), vec![sink("out", 1)]);
+    let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
     let mut short = envelope("a", "short");
     short.expires_at = Some(Instant::now() + Duration::from_secs(1));
     let short = out.push(short);
@@ -267,14 +240,7 @@ async fn a_message_that_expired_during_an_outage_is_not_sent() {
 
 #[tokio::test(start_paused = true)]
 async fn a_long_topic_and_many_properties_reach_the_route() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "#", 1)],
-        Vec::new(),
-    );
+    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 1));
     let mut peer = fixture.connected(false).await;
     let long = "x".repeat(60_000);
     let mut publish = peer::publish(&long, "", QoS::AtMostOnce, 0);
@@ -299,14 +265,7 @@ async fn a_long_topic_and_many_properties_reach_the_route() {
 /// message again.
 #[tokio::test(start_paused = true)]
 async fn invalid_properties_are_dropped_and_the_message_is_forwarded() {
-    let route_table = MemoryRouteTable::new();
-    let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "#", 1)],
-        Vec::new(),
-    );
+    let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 1));
     let mut peer = fixture.connected(false).await;
     // Payload Format Indicator 2, Response Topic `#`, an empty one, and a Content Type that is
     // fine.

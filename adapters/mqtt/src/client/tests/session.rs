@@ -89,14 +89,7 @@ async fn connections_share_the_routes_and_have_distinct_client_ids() {
 #[tokio::test(start_paused = true)]
 async fn session_is_persistent_only_if_a_route_needs_it() {
     for (qos, clean, expiry) in [(1, false, Some(3600)), (0, true, None)] {
-        let route_table = MemoryRouteTable::new();
-        route_table.add_ingress("in", Outcome::Receipt);
-        let mut fixture = Fixture::start(
-            broker(),
-            route_table,
-            vec![source("in", "a", qos)],
-            Vec::new(),
-        );
+        let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", qos));
         let connect = fixture.connected(false).await.connect.unwrap();
         assert_eq!(connect.client_id.as_str(), "gw");
         assert_eq!(connect.clean_start, clean, "QoS {qos}");
@@ -107,14 +100,7 @@ async fn session_is_persistent_only_if_a_route_needs_it() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_session_is_resubscribed_and_counted() {
-    let route_table = MemoryRouteTable::new();
-    route_table.add_ingress("in", Outcome::Receipt);
-    let mut fixture = Fixture::start(
-        broker(),
-        route_table,
-        vec![source("in", "a", 1)],
-        Vec::new(),
-    );
+    let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", 1));
     let mut handling = Vec::new();
     for present in [false, true, false] {
         let mut peer = fixture.connected(present).await;

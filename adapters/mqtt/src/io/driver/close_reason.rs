@@ -43,7 +43,11 @@ impl CloseReason {
         // An MQTT 3.1.1 client gets no reason code, so the log is the only record.
         match reason {
             ReasonCode::QosNotSupported | ReasonCode::RetainNotSupported => {
-                info!(rule = violation.rule(), %violation, "closing connection: unsupported QoS or retain flag");
+                info!(
+                    rule = violation.rule(),
+                    %violation,
+                    "closing connection: unsupported QoS or retain flag"
+                );
             }
             // Clients that vanish are common.
             ReasonCode::KeepAliveTimeout => {

@@ -152,7 +152,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if !access.is_reserved(&publish.topic) && !is_allowed {
             return Err(not_authorized());
         }
-        if self.server.config.options.mqtt.validate_payload_utf8
+        if self.server.mqtt().validate_payload_utf8
             && publish.properties.message.payload_is_utf8 == Some(true)
             && std::str::from_utf8(&publish.payload).is_err()
         {
@@ -186,7 +186,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 DispatchResult::default(),
             );
         }
-        let retains = publish.retain && is_first && !self.server.config.options.mqtt.routes_only;
+        let retains = publish.retain && is_first && !self.server.mqtt().routes_only;
         if is_first && self.is_store_full_for(&publish, retains) {
             let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
                 .with_reason("the store is full");
@@ -240,7 +240,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if !is_first {
             return (PublishVerdict::Accepted, offered);
         }
-        if self.server.config.options.mqtt.routes_only {
+        if self.server.mqtt().routes_only {
             return (PublishVerdict::NoSubscribers, offered);
         }
         let (origin, now) = (self.session.number(), self.now);
@@ -276,7 +276,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             && self.is_v5()
             && self.session.journal().health() == StoreHealth::Full
             && ((retains && !publish.payload.is_empty())
-                || (!self.server.config.options.mqtt.routes_only
+                || (!self.server.mqtt().routes_only
                     && self.server.router.would_persist(publish.topic.as_bytes())))
     }
 
@@ -290,8 +290,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             PublishVerdict::Refused(rejection) => {
                 self.count_refused(rejection, qos);
                 let denied = rejection.code == ReasonCode::NotAuthorized;
-                if denied && self.server.config.options.mqtt.qos0_refusal == Qos0Refusal::Disconnect
-                {
+                if denied && self.server.mqtt().qos0_refusal == Qos0Refusal::Disconnect {
                     return Err(CloseReason::with_code(
                         CloseCause::NotAuthorized,
                         ReasonCode::NotAuthorized,
@@ -392,7 +391,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 }
                 info!(
                     cause = rejection.cause.as_str(),
-                    reason = rejection.reason,
+                    why = rejection.reason,
                     "closing connection: MQTT 3.1.1 publish refused"
                 );
                 Err(CloseReason::silent(CloseCause::Refused))
@@ -431,7 +430,14 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let topic = topic.map(|topic| tracing::field::debug(Untrusted(topic.as_str())));
         if self.logged_causes & bit == 0 {
             let principal = &self.session.key().principal;
-            info!(%principal, topic, cause, %code, reason = reason, "publish refused; repeats from this client are logged at debug level");
+            info!(
+                %principal,
+                topic,
+                cause,
+                %code,
+                reason,
+                "publish refused; repeats from this client are logged at debug level"
+            );
         } else {
             debug!(topic, cause, %code, reason = reason, "publish refused");
         }

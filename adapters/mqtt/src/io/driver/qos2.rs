@@ -26,7 +26,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         publish: &Publish,
     ) -> Result<Qos2Arrival, CloseReason> {
         let max = if self.is_v5() {
-            self.server.config.options.mqtt.receive_maximum.get()
+            self.server.mqtt().receive_maximum.get()
         } else {
             // MQTT 3.1.1 has no Receive Maximum. Open exchanges are charged to the memory budget
             // instead.

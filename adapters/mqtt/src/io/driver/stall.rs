@@ -48,17 +48,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let mut in_flight = self.outgoing.in_flight.iter();
         let unread = self.is_paused() && in_flight.any(|row| row.copy.ticket.is_some());
         let since = self.progress.unacknowledged_since.filter(|_| unread)?;
-        Some(
-            since
-                + self
-                    .server
-                    .config
-                    .options
-                    .mqtt
-                    .write_stall
-                    .get()
-                    .max(STALL_TIMEOUT),
-        )
+        Some(since + self.server.mqtt().write_stall.get().max(STALL_TIMEOUT))
     }
 
     fn waiting_since(&self) -> Option<Instant> {

@@ -89,12 +89,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         commit: &mut JournalToken,
     ) -> Result<ReasonCode, (ReasonCode, RejectionCause)> {
         let limits = self.connection.limits();
-        if let Some(code) = limits.subscription_error(subscription, properties) {
-            let cause = match code {
-                ReasonCode::TopicFilterInvalid => RejectionCause::BadName,
-                _ => RejectionCause::Unsupported,
-            };
-            return Err((code, cause));
+        if let Some(code) = limits.subscription_error(subscription) {
+            return Err((code, RejectionCause::BadName));
         }
         let Ok(filter) = &subscription.filter else {
             return Err((ReasonCode::TopicFilterInvalid, RejectionCause::BadName));
@@ -147,7 +143,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             RetainHandling::SendIfNew => is_new,
             RetainHandling::DoNotSend => false,
         };
-        if replay && self.server.config.options.mqtt.retain && !filter.is_shared() {
+        if replay && self.server.mqtt().retain && !filter.is_shared() {
             self.outgoing.replays.begin(filter, entry);
         }
         Ok(match granted {

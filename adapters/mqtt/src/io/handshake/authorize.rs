@@ -54,22 +54,19 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 .as_ref()
                 .is_some_and(|password| password.expose().len() > 512)
         {
-            return Err(reject(
-                ReasonCode::BadUserNameOrPassword,
-                RejectionCause::NotAuthenticated,
-            ));
+            return Err(Some(ConnectRejection::BAD_CREDENTIALS));
         }
         let requested_id = connect.client_id.as_str();
         let now = Instant::now();
         if !server.limiter.may_log_in(remote.ip(), user, now)
             || server.limiter.is_key_banned(remote.ip(), requested_id, now)
         {
-            return Err(reject(ReasonCode::Banned, RejectionCause::Banned));
+            return Err(Some(ConnectRejection::BANNED));
         }
         let accepted = self
             .authenticate(stream, remote, connect, user, slot)
             .await?;
-        if requested_id.len() > server.config.options.mqtt.max_client_id_bytes.get() {
+        if requested_id.len() > server.mqtt().max_client_id_bytes.get() {
             return Err(reject(
                 ReasonCode::ClientIdentifierNotValid,
                 RejectionCause::NameTooLong,
@@ -80,9 +77,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let tenant = server.config.tenant();
         let access = Permissions::resolve(&server.acl, &server.name, tenant, &accepted, &client_id)
             .map_err(|denied| match denied {
-                AccessDenied::NoRule => {
-                    reject(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
-                }
+                AccessDenied::NoRule => Some(ConnectRejection::NOT_AUTHORIZED),
                 AccessDenied::ClientId => reject(
                     ReasonCode::ClientIdentifierNotValid,
                     RejectionCause::NotAuthorized,
@@ -93,14 +88,11 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 || !access.may_set_will(&will.topic)
                 || (will.retain && !access.may_retain(&will.topic)))
         {
-            return Err(reject(
-                ReasonCode::NotAuthorized,
-                RejectionCause::NotAuthorized,
-            ));
+            return Err(Some(ConnectRejection::NOT_AUTHORIZED));
         }
         let key = server.table_key(&accepted.principal, &client_id);
         if !server.sessions.contains(&key) && server.is_full() {
-            return Err(reject(ReasonCode::QuotaExceeded, RejectionCause::Limit));
+            return Err(Some(ConnectRejection::LIMIT));
         }
         let expiry_secs =
             server.session_expiry(server.requested_expiry(connect), &accepted.principal);
@@ -109,13 +101,10 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             // may still resume and drain their messages.
             match server.sessions.journal().health() {
                 StoreHealth::Failing => {
-                    return Err(reject(
-                        ReasonCode::ServerUnavailable,
-                        RejectionCause::Internal,
-                    ));
+                    return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
                 }
                 StoreHealth::Full if !server.sessions.contains(&key) => {
-                    return Err(reject(ReasonCode::QuotaExceeded, RejectionCause::Limit));
+                    return Err(Some(ConnectRejection::LIMIT));
                 }
                 StoreHealth::Full | StoreHealth::Healthy => {}
             }
@@ -147,10 +136,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let committed = poll_fn(|cx| waiter.poll(token, cx));
         if token != JournalToken::COMMITTED && timeout_at(self.deadline, committed).await.is_err() {
             // The client is rejected, so dropping the claim undoes this attempt.
-            return Err(reject(
-                ReasonCode::ServerUnavailable,
-                RejectionCause::Internal,
-            ));
+            return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
         }
         claim.confirm();
         Ok(Admitted { claim, assigned })
@@ -203,10 +189,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 self.server
                     .limiter
                     .login_failed(remote.ip(), user, Instant::now());
-                Some(ConnectRejection {
-                    reason: ReasonCode::BadUserNameOrPassword,
-                    cause: RejectionCause::NotAuthenticated,
-                })
+                Some(ConnectRejection::BAD_CREDENTIALS)
             }
         })
     }
@@ -229,19 +212,13 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 self.server
                     .limiter
                     .ban_key(remote.ip(), requested_id, Instant::now());
-                ConnectRejection {
-                    reason: ReasonCode::Banned,
-                    cause: RejectionCause::Banned,
-                }
+                ConnectRejection::BANNED
             }
             AcquireError::Busy => ConnectRejection {
                 reason: ReasonCode::ServerBusy,
                 cause: RejectionCause::Internal,
             },
-            AcquireError::Limit => ConnectRejection {
-                reason: ReasonCode::QuotaExceeded,
-                cause: RejectionCause::Limit,
-            },
+            AcquireError::Limit => ConnectRejection::LIMIT,
         }
     }
 }

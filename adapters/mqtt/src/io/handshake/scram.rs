@@ -15,7 +15,7 @@ use super::Handshake;
 use super::transport::HandshakeSlot;
 use crate::auth::{ClientAddr, ClientIdentity};
 use crate::codec::{Connect, Packet, ReasonCode};
-use crate::metrics::{Operation, RejectionCause};
+use crate::metrics::RejectionCause;
 use crate::state::Event;
 
 impl<I: PublishHandlerFactory> Handshake<'_, I> {
@@ -28,11 +28,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         slot: &mut HandshakeSlot,
     ) -> Result<ClientIdentity, Option<ConnectRejection>> {
         let server = self.server;
-        let reject = |reason, cause| Some(ConnectRejection { reason, cause });
-        let bad_credentials = reject(
-            ReasonCode::BadUserNameOrPassword,
-            RejectionCause::NotAuthenticated,
-        );
+        let bad_credentials = Some(ConnectRejection::BAD_CREDENTIALS);
         let client_first = connect.properties.authentication_data.as_deref();
         let passwords = server.passwords.as_ref();
         let started =
@@ -48,7 +44,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             .limiter
             .may_log_in(remote.ip(), Some(&user), Instant::now())
         {
-            return Err(reject(ReasonCode::Banned, RejectionCause::Banned));
+            return Err(Some(ConnectRejection::BANNED));
         }
         let auth = self
             .connection
@@ -61,10 +57,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         };
         let Ok(client_final) = response else {
             // Counted like any other handshake timeout.
-            server
-                .metrics
-                .refused(Operation::Connect, RejectionCause::Malformed)
-                .add(1);
+            server.count_rejected_connect(RejectionCause::Malformed);
             return Err(None);
         };
         let verified = challenge.finish(&client_final?);

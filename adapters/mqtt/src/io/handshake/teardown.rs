@@ -69,9 +69,9 @@ pub(super) async fn run<I: PublishHandlerFactory>(
         // The shutdown may have been broadcast before this session was registered.
         connected.claim.attached.close(DisconnectRequest::Shutdown);
     }
-    let end = driver.serve().await;
+    let close_reason = driver.serve().await;
     // Boxed, because the cleanup needs more memory than an idle session should hold.
-    Box::pin(clean_up(server, connected, driver, stop, end)).await;
+    Box::pin(clean_up(server, connected, driver, stop, close_reason)).await;
 }
 
 async fn clean_up<I: PublishHandlerFactory>(
@@ -79,32 +79,32 @@ async fn clean_up<I: PublishHandlerFactory>(
     mut connected: AdmittedClient,
     driver: Box<ConnectionDriver<I>>,
     stop: CancellationToken,
-    end: CloseReason,
+    close_reason: CloseReason,
 ) {
-    connected.gauge.record_close(end.closed);
+    connected.gauge.record_close(close_reason.closed);
     if matches!(
-        end.closed,
+        close_reason.closed,
         CloseCause::Malformed | CloseCause::ProtocolError
     ) {
         connected.permit.record_violation();
     }
-    debug!(reason = end.closed.as_str(), "connection ended");
+    debug!(reason = close_reason.closed.as_str(), "connection ended");
     let session = Arc::clone(connected.claim.attached.session());
     let pending_will = &mut connected.claim.on_disconnect;
-    if !end.publish_will {
+    if !close_reason.publish_will {
         pending_will.will = None;
     }
-    if let Some(secs) = end.expiry_secs {
+    if let Some(secs) = close_reason.expiry_secs {
         pending_will.expiry_secs = server.session_expiry(secs, &session.key().principal);
     }
-    if end.closed == CloseCause::QueueFull {
+    if close_reason.closed == CloseCause::QueueFull {
         pending_will.expiry_secs = 0;
     }
     pending_will.keep_will_stored = stop.is_cancelled()
-        && end.closed == CloseCause::Shutdown
+        && close_reason.closed == CloseCause::Shutdown
         && pending_will.expiry_secs > 0
         && session.persister().is_durable()
-        && server.config.options.mqtt.will_on_shutdown == WillOnShutdown::Keep;
+        && server.mqtt().will_on_shutdown == WillOnShutdown::Keep;
     let will = pending_will.take_immediate_will();
     let ReleasedConnection {
         stream,
@@ -121,7 +121,7 @@ async fn clean_up<I: PublishHandlerFactory>(
     if let Some(acks) = acks {
         Box::pin(finish(&server.finisher, handler, acks)).await;
     }
-    send_disconnect(stream, write, connection, end).await;
+    send_disconnect(stream, write, connection, close_reason).await;
 }
 
 /// Passes publishes that are still in their routes to the finisher, or waits for them here if it is
@@ -142,21 +142,10 @@ async fn finish<N: PublishHandler>(
     if handler.is_idle() {
         return;
     }
-    let abort = finisher.abort.clone();
+    let finished = handler.finish(move |serial, verdict| acks.settle(serial, verdict));
     match permit {
-        Some(permit) => {
-            finisher.tasks.spawn(async move {
-                let _permit = permit;
-                tokio::select! {
-                    () = abort.cancelled() => {}
-                    () = handler.finish(|serial, verdict| acks.settle(serial, verdict)) => {}
-                }
-            });
-        }
-        None => tokio::select! {
-            () = abort.cancelled() => {}
-            () = handler.finish(|serial, verdict| acks.settle(serial, verdict)) => {}
-        },
+        Some(permit) => finisher.spawn(permit, finished),
+        None => drop(finisher.abort.run_until_cancelled(finished).await),
     }
 }
 
@@ -164,16 +153,22 @@ async fn send_disconnect(
     stream: Stream,
     mut write: WriteBuffer,
     mut connection: Connection,
-    end: CloseReason,
+    close_reason: CloseReason,
 ) {
-    if end.closed == CloseCause::Lost {
+    if close_reason.closed == CloseCause::Lost {
         return;
     }
-    if let Some(disconnect) = end.reason.and_then(|reason| connection.close(reason)) {
+    if let Some(disconnect) = close_reason
+        .reason
+        .and_then(|reason| connection.close(reason))
+    {
         // A DISCONNECT that exceeds the client's Maximum Packet Size is omitted.
         let _: Result<usize, _> = connection.write(&disconnect, write.control());
     }
-    let client_disconnected = matches!(end.closed, CloseCause::Client | CloseCause::ClientWithWill);
+    let client_disconnected = matches!(
+        close_reason.closed,
+        CloseCause::Client | CloseCause::ClientWithWill
+    );
     if client_disconnected && write.pending_bytes() == 0 && stream.is_raw_socket() {
         // The client has disconnected and nothing is left to write, so lingering is unnecessary.
         return;

@@ -14,12 +14,12 @@ use super::super::handler::PublishHandlerFactory;
 use super::super::limiter::{ConnectionPermit, LimitError};
 use super::super::proxy;
 use super::super::rejection::ConnectRejection;
-use super::super::stream::{PrefixedStream, Stream};
+use super::super::stream::{Stream, with_prefix};
 use super::super::upgrade::upgrade;
 use super::Handshake;
 use crate::auth::ClientAddr;
 use crate::codec::{Connect, ReasonCode};
-use crate::metrics::{Operation, RejectionCause};
+use crate::metrics::RejectionCause;
 use crate::state::Event;
 
 /// An established transport that is waiting for CONNECT.
@@ -82,16 +82,13 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 match rejection_slot {
                     Ok(_permit) if server.tls.is_none() => HandshakeSlot::Rejected { _permit },
                     _ => {
-                        server
-                            .metrics
-                            .refused(Operation::Connect, ConnectRejection::from(*error).cause)
-                            .add(1);
+                        server.count_rejected_connect(ConnectRejection::from(*error).cause);
                         return None;
                     }
                 }
             }
         };
-        if server.tls.is_some() || server.config.options.mqtt.websocket.is_some() {
+        if server.tls.is_some() || server.mqtt().websocket.is_some() {
             stream.enable_quickack();
             stream = tokio::select! {
                 biased;
@@ -110,10 +107,8 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
 
     /// Counts a connection that was evicted because its handshake was the oldest.
     pub(super) fn count_eviction<T>(&self) -> Option<T> {
-        let metrics = &self.server.metrics;
-        metrics
-            .refused(Operation::Connect, RejectionCause::RateLimited)
-            .add(1);
+        self.server
+            .count_rejected_connect(RejectionCause::RateLimited);
         None
     }
 
@@ -123,12 +118,12 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         if let Some(tls) = &server.tls {
             stream = self.accept_tls(tls, stream).await?;
         }
-        if let Some(rules) = &server.config.options.mqtt.websocket {
+        if let Some(rules) = &server.mqtt().websocket {
             let max = server.config.max_packet_bytes();
             match upgrade(stream, &mut self.read, rules, max).await {
                 Ok(upgraded) => stream = upgraded,
                 Err(cause) => {
-                    server.metrics.refused(Operation::Connect, cause).add(1);
+                    server.count_rejected_connect(cause);
                     return None;
                 }
             }
@@ -147,9 +142,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 proxy::ProxyHeader::Local => return Some(remote),
                 proxy::ProxyHeader::Malformed => {
                     self.server
-                        .metrics
-                        .refused(Operation::Connect, RejectionCause::Malformed)
-                        .add(1);
+                        .count_rejected_connect(RejectionCause::Malformed);
                     return None;
                 }
                 proxy::ProxyHeader::NeedMore(_) => {
@@ -168,14 +161,12 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         };
         // Buffered bytes after the PROXY header are the start of the TLS handshake.
         let early = self.read.bytes.split().freeze();
-        match tls.accept(PrefixedStream::new(early, socket)).await {
+        match tls.accept(with_prefix(early, socket)).await {
             Ok(tls) => Some(Stream::Tls(Box::new(tls))),
             Err(error) => {
                 info!(%error, "TLS handshake failed");
                 self.server
-                    .metrics
-                    .refused(Operation::Connect, RejectionCause::NotAuthenticated)
-                    .add(1);
+                    .count_rejected_connect(RejectionCause::NotAuthenticated);
                 None
             }
         }
@@ -229,9 +220,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 }
                 Ok(0) | Err(_) => {
                     self.server
-                        .metrics
-                        .refused(Operation::Connect, RejectionCause::Malformed)
-                        .add(1);
+                        .count_rejected_connect(RejectionCause::Malformed);
                     return Err(None);
                 }
                 Ok(_) => {}

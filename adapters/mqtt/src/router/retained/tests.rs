@@ -63,7 +63,7 @@ fn repeated_updates_of_one_topic_use_constant_memory() {
     }
     assert_eq!((retained.len(), metrics.retained_messages.get()), (1, 1));
     assert_eq!(metrics.retained_bytes.get(), 73);
-    assert_eq!(retained.lock().expiries.len(), 1);
+    assert_eq!(retained.index.lock().expiries.len(), 1);
 }
 
 #[test]

@@ -1,8 +1,10 @@
 //! Member selection and dispatch for one shared subscription.
 
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::member::{Readiness, is_connected, is_too_large, offer};
 use super::{ShareQueue, ShareSettings};
@@ -104,12 +106,12 @@ impl ShareGroup {
 
     /// Returns whether the group's queue is persisted.
     pub(in crate::router) fn is_durable(&self) -> bool {
-        has_durable_member(&self.lock())
+        has_durable_member(&self.state.lock())
     }
 
     /// Appends messages from the store to the queue.
     pub(super) fn restore(self: &Arc<Self>, messages: Vec<(u64, Arc<Message>)>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for (number, message) in messages {
             let qos = message.publish().qos;
             state.queue.restore(MessageCopy {
@@ -124,7 +126,7 @@ impl ShareGroup {
 
     /// Updates a member's subscription. Returns `false` if the session is not a member.
     pub(super) fn replace(&self, subscription: &Subscription) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let number = subscription.session.number();
         let mut members = state.members.iter_mut();
         let existing = members.find(|member| member.session.number() == number);
@@ -134,12 +136,12 @@ impl ShareGroup {
     }
 
     pub(super) fn join(&self, subscription: Subscription) {
-        self.lock().members.push(subscription);
+        self.state.lock().members.push(subscription);
     }
 
     /// Removes a member and returns how many remain, or `None` if the session was not a member.
     pub(super) fn leave(&self, number: u64) -> Option<usize> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let index = state
             .members
             .iter()
@@ -166,7 +168,7 @@ impl ShareGroup {
         message: &Arc<Message>,
         context: &PublishContext<'_>,
     ) -> (Dispatch, JournalToken) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         match context.tracker {
             Some(tracker) => self.dispatch_routed(&mut state, message, context, tracker),
             None => self.assign_or_queue(&mut state, message, context, None),
@@ -219,7 +221,7 @@ impl ShareGroup {
 
     /// Stops routes from waiting for the queue if no member is responsive.
     pub(super) fn release_routes(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if !state.queue.is_empty() && !has_responsive_member(&state) {
             state.queue.mark_overdue();
         }
@@ -300,7 +302,7 @@ impl ShareGroup {
         if !self.has_queued.load(Ordering::Acquire) {
             return false;
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let number = session.number();
         let found = state
             .members
@@ -336,7 +338,7 @@ impl ShareGroup {
 
     /// Puts a member's unacknowledged copies back at the front of the queue, in order.
     pub(crate) fn requeue(&self, copies: Vec<MessageCopy>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let durable = has_durable_member(&state);
         for copy in copies.into_iter().rev() {
             state.queue.push_front(copy, durable);
@@ -353,7 +355,7 @@ impl ShareGroup {
 
     /// Counts a copy that cannot be reassigned as dropped.
     pub(crate) fn count_lost(&self) {
-        self.lock().queue.count_lost();
+        self.state.lock().queue.count_lost();
     }
 
     /// Assigns queued messages to members that have space.
@@ -406,10 +408,6 @@ impl ShareGroup {
     fn update_has_queued(&self, state: &State) {
         self.has_queued
             .store(!state.queue.is_empty(), Ordering::Release);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

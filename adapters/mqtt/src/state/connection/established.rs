@@ -2,14 +2,11 @@
 
 use std::time::Instant;
 
-use bytes::BytesMut;
-
 use super::super::inflight::{AckEffect, InboundQuota, OutboundWindow, QuotaCheck};
 use super::super::{ClientParams, InboundAliases, KeepAlive, OutboundAliases, ServerLimits};
 use super::{Event, encoder_for};
 use crate::codec::{
-    Ack, EncodeError, Encoder, Packet, PacketId, PacketType, Publish, PublishRef, QoS, ReasonCode,
-    Violation,
+    Ack, Encoder, Packet, PacketId, PacketType, Publish, QoS, ReasonCode, Violation,
 };
 
 /// State of an established connection.
@@ -19,10 +16,9 @@ pub(super) struct Established {
     pub(super) encoder: Encoder,
     pub(super) keep_alive: KeepAlive,
     inbound_aliases: InboundAliases,
-    outbound_aliases: OutboundAliases,
+    pub(super) outbound_aliases: OutboundAliases,
     pub(super) quota: InboundQuota,
     pub(super) window: OutboundWindow,
-    pub(super) next_seq: u64,
 }
 
 impl Established {
@@ -41,7 +37,6 @@ impl Established {
             outbound_aliases: OutboundAliases::new(peer.topic_alias_maximum),
             quota: InboundQuota::new(receive_maximum),
             window: OutboundWindow::new(peer.send_window),
-            next_seq: 0,
         }
     }
 
@@ -153,14 +148,6 @@ impl Established {
             ReasonCode::PacketIdentifierNotFound
         }
     }
-
-    pub(super) fn write_publish(
-        &mut self,
-        publish: PublishRef<'_>,
-        dst: &mut BytesMut,
-    ) -> Result<usize, EncodeError> {
-        self.outbound_aliases.write(&self.encoder, publish, dst)
-    }
 }
 
 /// Turns a message-scoped violation into an event. Any other violation is returned as an error.
@@ -169,7 +156,7 @@ fn reject(violation: Violation, packet_id: Option<PacketId>, qos: QoS) -> Result
         crate::codec::ViolationScope::Message => Ok(Event::PublishRejected {
             packet_id,
             qos,
-            violation: violation.with_packet_id(packet_id),
+            violation,
         }),
         crate::codec::ViolationScope::Subscription | crate::codec::ViolationScope::Connection => {
             Err(violation)

@@ -6,8 +6,9 @@ use weida_bridge::store::KeyRange;
 
 use super::tests::{Fault, FaultyStore, is_committed, writer_on};
 use super::*;
-use crate::router::test_message;
-use crate::session::Journal;
+use crate::codec::QoS;
+use crate::router::{Message, test_message};
+use crate::session::{ContentRef, CopyKey, Journal, MessageCopy};
 use crate::store::keys::{QueueId, StoredKey, Table, number_of, queued};
 use crate::store::rows::{MessageRow, QueueBody, QueueRow, open};
 
@@ -190,7 +191,7 @@ async fn committed_changes_survive_random_store_failures() {
         BatchFilter::Metadata,
         BatchFilter::Sessions,
         BatchFilter::Deletions,
-        BatchFilter::Nothing,
+        BatchFilter::Probe,
     ];
     let failures = [
         None,
@@ -256,6 +257,6 @@ async fn committed_changes_survive_random_store_failures() {
             disk.is_empty() && left.is_empty(),
             "seed {seed}: {bodies:?}"
         );
-        assert_eq!(model.writer.state().pending.size(), 0, "seed {seed}");
+        assert_eq!(model.writer.state.lock().pending.size(), 0, "seed {seed}");
     }
 }

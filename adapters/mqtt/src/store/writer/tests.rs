@@ -1,13 +1,14 @@
 //! Tests of which changes the writer stores and when their tokens commit.
 
-use std::task::Waker;
+use std::task::{Context, Waker};
 
 use weida_bridge::store::KeyRange;
 use weida_bridge::{BoxFuture, CommitToken, MemoryStore};
 
 use super::*;
-use crate::router::test_message;
-use crate::session::{CommitWaiter, Journal};
+use crate::codec::QoS;
+use crate::router::{Message, test_message};
+use crate::session::{CommitWaiter, ContentRef, Journal, MessageCopy, StoreHealth};
 use crate::store::keys::{QueueId, StoredKey, Table};
 
 const SESSION_A: QueueId = QueueId::Session(StoredKey([1; 16]));
@@ -223,22 +224,13 @@ impl FaultyStore {
     }
 
     pub(super) fn fail(&self, fault: impl Into<Option<Fault>>) {
-        *self.fault.lock().unwrap() = fault.into();
+        *self.fault.lock() = fault.into();
     }
 }
 
 impl Store for FaultyStore {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
         self.rows.get(key)
-    }
-
-    fn compare_and_set(
-        &self,
-        key: Bytes,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<weida_bridge::store::SwapResult, StoreError>> {
-        self.rows.compare_and_set(key, expected, new)
     }
 
     fn scan(
@@ -250,7 +242,7 @@ impl Store for FaultyStore {
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        let fault = *self.fault.lock().unwrap();
+        let fault = *self.fault.lock();
         Box::pin(async move {
             // Let other tasks run during the write.
             tokio::task::yield_now().await;
@@ -267,10 +259,6 @@ impl Store for FaultyStore {
                 Some(Fault::Closed) => Err(StoreError::Closed),
             }
         })
-    }
-
-    fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        self.rows.commit()
     }
 
     fn stats(&self) -> BoxFuture<'_, Result<weida_bridge::store::StoreStats, StoreError>> {
@@ -301,7 +289,7 @@ async fn failing_store_does_not_accumulate_completed_copies() {
                     sleep(RETRY_DELAY).await;
                 }
             }
-            let size = writer.state().pending.size();
+            let size = writer.state.lock().pending.size();
             assert!(size < 10, "{size}");
             finish(&writer, SESSION_A, 0, &message);
             store.fail(None);

@@ -148,6 +148,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         };
     }
 
+    pub(crate) fn session_present(&self) -> bool {
+        self.connack.as_ref().unwrap().session_present
+    }
+
     pub(crate) fn connack_reason(&self) -> Option<ReasonCode> {
         self.connack.as_ref().map(|connack| connack.reason)
     }

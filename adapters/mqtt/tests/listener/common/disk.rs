@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use weida_bridge::store::{Batch, KeyRange, StoreStats, SwapResult};
+use weida_bridge::store::{Batch, KeyRange, StoreStats};
 use weida_bridge::{BoxFuture, CommitToken, MemoryStore, Store, StoreError};
 
 /// Storage shared by successive runs of a test server.
@@ -58,15 +58,6 @@ impl Store for DiskHandle {
         Box::pin(async move { self.alive()?.get(key).await })
     }
 
-    fn compare_and_set(
-        &self,
-        key: Bytes,
-        expected: Option<Bytes>,
-        new: Option<Bytes>,
-    ) -> BoxFuture<'_, Result<SwapResult, StoreError>> {
-        Box::pin(async move { self.alive()?.compare_and_set(key, expected, new).await })
-    }
-
     fn scan(
         &self,
         range: KeyRange,
@@ -77,10 +68,6 @@ impl Store for DiskHandle {
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
         Box::pin(async move { self.alive()?.batch(batch).await })
-    }
-
-    fn commit(&self) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        Box::pin(async move { self.alive()?.commit().await })
     }
 
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {

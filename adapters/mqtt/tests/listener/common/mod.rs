@@ -19,13 +19,16 @@ use weida_bridge::{
     Route, RouteId, RouteTable, Store, Template, Topic, WEIDA,
 };
 use weida_mqtt::config::{
-    AclFilter, AuthMethod, Config, EgressRoute, IngressRoute, Listener, ParsedAclRule, TopicFilter,
+    AclFilter, AuthMethod, Config, EgressRoute, IngressRoute, Listener, ParsedAclRule,
+    SessionExpiry, TopicFilter,
 };
 use weida_mqtt::metrics::ListenerMetrics;
 use weida_mqtt::{DrainReport, MQTT, MqttServer, RunError};
 
 pub(crate) use client::{Client, ConnectOptions};
 pub(crate) use disk::Disk;
+
+pub(crate) const HOUR: u32 = 3600;
 
 /// A running MQTT server, stopped on drop.
 pub(crate) struct TestServer {
@@ -46,6 +49,20 @@ pub(crate) fn config() -> Config {
         drain_timeout: Duration::from_secs(5),
         ..Config::default()
     }
+}
+
+/// Like [`config`], but sessions may outlive their connections by an hour.
+pub(crate) fn persistent_config() -> Config {
+    let mut config = config();
+    let options = &mut config.listeners[0].options;
+    options.session_expiry_max = Some(SessionExpiry::After(Duration::from_secs(HOUR.into())));
+    options.anonymous_sessions = true;
+    config
+}
+
+/// Returns the options of a 5.0 client whose session expires after an hour.
+pub(crate) fn persistent(id: &str) -> ConnectOptions {
+    ConnectOptions::v5(id).not_clean().expiry(HOUR)
 }
 
 pub(crate) fn listener(name: &str, bind: &str) -> Listener {
@@ -134,7 +151,7 @@ pub(crate) fn envelope(topic: &str, payload: &[u8]) -> Envelope {
 impl TestServer {
     /// Starts a server without routes.
     pub(crate) async fn local() -> Self {
-        Self::start(config(), MemoryRouteTable::new()).await
+        Self::with_config(config()).await
     }
 
     pub(crate) async fn start(config: Config, route_table: MemoryRouteTable) -> Self {
@@ -145,6 +162,17 @@ impl TestServer {
 
     pub(crate) async fn with_route_table(config: Config, route_table: Arc<dyn RouteTable>) -> Self {
         Self::serve(&config, &context(route_table, None), None).await
+    }
+
+    /// Starts a server with `config` and no routes.
+    pub(crate) async fn with_config(config: Config) -> Self {
+        Self::start(config, MemoryRouteTable::new()).await
+    }
+
+    /// Waits until exactly `count` sessions are offline.
+    pub(crate) async fn wait_offline(&self, count: u64) {
+        let is_reached = || self.metrics.sessions_offline.get() == count;
+        eventually("the number of offline sessions", is_reached).await;
     }
 
     /// Starts a server that restores from and persists to `disk`.

@@ -39,7 +39,10 @@ fn encoder(destination: Destination, allowed: &[&str]) -> HeaderEncoder {
     HeaderEncoder::new(destination, allowed.iter().copied().collect())
 }
 
-fn lines(encoder: &mut HeaderEncoder, envelope: &Envelope) -> Result<Vec<String>, String> {
+fn lines(
+    encoder: &mut HeaderEncoder,
+    envelope: &Envelope,
+) -> Result<Vec<String>, EncodeHeaderError> {
     encoder.encode(envelope)?;
     let headers = encoder.headers.iter();
     Ok(headers
@@ -47,7 +50,7 @@ fn lines(encoder: &mut HeaderEncoder, envelope: &Envelope) -> Result<Vec<String>
         .collect())
 }
 
-fn encode_lines(envelope: &Envelope) -> Result<Vec<String>, String> {
+fn encode_lines(envelope: &Envelope) -> Result<Vec<String>, EncodeHeaderError> {
     lines(&mut encoder(Destination::Subject, &[]), envelope)
 }
 
@@ -150,7 +153,10 @@ fn invalid_or_disallowed_header_rejects_the_message() {
         let mut envelope = envelope();
         envelope.headers.push(name, value).unwrap();
         assert!(
-            encode_lines(&envelope).unwrap_err().contains(name),
+            encode_lines(&envelope)
+                .unwrap_err()
+                .to_string()
+                .contains(name),
             "{name:?}"
         );
     }

@@ -4,7 +4,7 @@ use sha2::{Digest, Sha256};
 use weida_bridge::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, Topic};
 
 use super::BrokerSink;
-use crate::bridge::headers::{Destination, HeaderEncoder, MSG_ID, push};
+use crate::bridge::headers::{Destination, EncodeHeaderError, HeaderEncoder, MSG_ID, push};
 use crate::bridge::names::reserved_subjects;
 use crate::codec::{HeaderList, Subject};
 use crate::config::Target;
@@ -51,7 +51,7 @@ impl MessageEncoder {
         }
         let subject = self.subject(envelope)?;
         let encoded = self.encode_headers(envelope, &subject);
-        encoded.map_err(|reason| (Outcome::Dropped(DropCause::BadPayload), reason))?;
+        encoded.map_err(|error| (Outcome::Dropped(DropCause::BadPayload), error.to_string()))?;
         Ok((subject, &self.headers.headers))
     }
 
@@ -64,7 +64,10 @@ impl MessageEncoder {
         let name = self.route.destination_name(envelope, &self.reserved);
         let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
         let subject = match &self.target {
-            Target::Put { bucket } | Target::Get { bucket } => key_subject(bucket, &name),
+            Target::Put { bucket } | Target::Get { bucket } => key_subject(bucket, &name)
+                .ok_or_else(|| {
+                    format!("{name:?} is not a valid key: use letters, digits and - / _ = . only")
+                }),
             Target::Subject | Target::Request(_) | Target::Stream { .. } => {
                 Subject::parse(&name).map_err(|error| format!("invalid subject {name:?}: {error}"))
             }
@@ -76,7 +79,11 @@ impl MessageEncoder {
         Ok(subject)
     }
 
-    fn encode_headers(&mut self, envelope: &Envelope, subject: &Subject) -> Result<(), String> {
+    fn encode_headers(
+        &mut self,
+        envelope: &Envelope,
+        subject: &Subject,
+    ) -> Result<(), EncodeHeaderError> {
         self.headers.encode(envelope)?;
         let Target::Stream { stream, dedup } = &self.target else {
             return Ok(());
@@ -94,17 +101,15 @@ impl MessageEncoder {
     }
 }
 
-/// Returns the subject under which a bucket stores `key`.
-fn key_subject(bucket: &str, key: &str) -> Result<Subject, String> {
+/// Returns the subject under which a bucket stores `key`, or `None` if the key is invalid.
+fn key_subject(bucket: &str, key: &str) -> Option<Subject> {
     let is_valid = key
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-/_=.".contains(&byte))
         && !key.starts_with('.')
         && !key.ends_with('.');
     let subject = Subject::parse(&format!("$KV.{bucket}.{key}")).ok();
-    subject.filter(|_| is_valid).ok_or_else(|| {
-        format!("{key:?} is not a valid key: use letters, digits and - / _ = . only")
-    })
+    subject.filter(|_| is_valid)
 }
 
 /// Returns the gateway's `Nats-Msg-Id` for a message, as hex digits.
@@ -179,7 +184,7 @@ mod tests {
             "$KV.cfg.a.b/c=1_-"
         );
         for key in ["a%20b", ".a", "a.", "\u{e4}"] {
-            assert!(key_subject("cfg", key).is_err(), "{key}");
+            assert!(key_subject("cfg", key).is_none(), "{key}");
         }
     }
 

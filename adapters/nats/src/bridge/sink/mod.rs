@@ -20,10 +20,9 @@ use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{HeaderNames, Route, RouteTableError};
 
-pub(super) use self::publisher::Publisher;
-pub(super) use self::requester::Requester;
-use super::RouteHandler;
-use crate::client::Broker;
+use self::publisher::Publisher;
+use self::requester::Requester;
+use crate::client::{Broker, RouteHandler};
 use crate::config::{SinkConfig, Target};
 
 /// The settings of a sink, derived from its `to` table and its route.
@@ -43,7 +42,7 @@ pub(crate) fn sink(
     cx: &ComponentContext,
     broker: &Broker,
     endpoint: &RouteEndSpec<SinkConfig>,
-) -> Result<RouteHandler, RouteTableError> {
+) -> Result<Box<dyn RouteHandler>, RouteTableError> {
     let (spec, headers) = (&endpoint.spec, &endpoint.config.allow_nats_headers);
     let config = &BrokerSink {
         route: spec.sink_route(),
@@ -58,10 +57,8 @@ pub(crate) fn sink(
     let sink = cx.sink(&config.route.id)?;
     Ok(match &config.to {
         Target::Subject | Target::Stream { .. } | Target::Put { .. } => {
-            RouteHandler::Publish(Box::new(Publisher::new(broker, config, sink)))
+            Box::new(Publisher::new(broker, config, sink))
         }
-        Target::Request(_) | Target::Get { .. } => {
-            RouteHandler::Request(Box::new(Requester::new(broker, config, sink)))
-        }
+        Target::Request(_) | Target::Get { .. } => Box::new(Requester::new(broker, config, sink)),
     })
 }

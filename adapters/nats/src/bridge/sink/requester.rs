@@ -96,7 +96,9 @@ impl Requester {
                     Ok(ConnectionEvent::Notice(ServerNotice::SubscribeDenied { subject, .. }))
                         if client.is_inbox(&subject) => return Err(reason::NO_INBOX),
                     Ok(_) => {}
-                    Err(disconnect) if disconnect.kind == DisconnectKind::LameDuck && draining.is_none() => {
+                    Err(disconnect)
+                        if disconnect.kind == DisconnectKind::LameDuck && draining.is_none() =>
+                    {
                         draining = Some((disconnect, Instant::now() + client.response_timeout()));
                     }
                     Err(disconnect) => return Err(disconnect),

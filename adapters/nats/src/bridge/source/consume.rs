@@ -25,7 +25,7 @@ use self::session::ConsumerSession;
 use super::convert::{ConvertedMessage, Converter};
 use crate::client::{
     BoundConsumer, ConnectionContext, ConnectionHandler, ConsumerSpec, IncomingMessage,
-    LibraryConnection, MalformedMessage,
+    LibraryConnection,
 };
 use crate::metrics::BrokerMetrics;
 use crate::state::{AckKind, AckSubject, PendingAcks};
@@ -91,14 +91,11 @@ impl StreamSource {
     /// Records a delivery. Returns its address, and whether the message is new to this source.
     fn receive(
         &mut self,
-        message: Result<IncomingMessage, MalformedMessage>,
+        message: IncomingMessage,
         now: Instant,
         metrics: &BrokerMetrics,
     ) -> Option<(AckSubject, bool)> {
-        let reply = message
-            .as_ref()
-            .map_or_else(|malformed| &malformed.reply, |message| &message.reply);
-        let Ok(address) = AckSubject::parse(reply.as_deref().unwrap_or_default()) else {
+        let Ok(address) = AckSubject::parse(message.reply.as_deref().unwrap_or_default()) else {
             metrics.no_ack_subject.inc();
             return None;
         };

@@ -9,7 +9,7 @@ use weida_bridge::{AckTag, DropCause, Envelope, Headers, Route, SessionRef, Sour
 
 use crate::bridge::headers::MappedProperties;
 use crate::bridge::names::NATS;
-use crate::client::{Broker, IncomingMessage, MalformedMessage};
+use crate::client::{Broker, IncomingMessage};
 use crate::codec::{HeaderBlock, HeaderError, HeaderList, MessageRef, QueueGroup};
 use crate::metrics::BrokerMetrics;
 use crate::state::AckSubject;
@@ -109,25 +109,22 @@ impl Converter {
     /// Converts a message that a consumer delivered.
     pub(super) fn delivery(
         &mut self,
-        message: Result<IncomingMessage, MalformedMessage>,
+        message: IncomingMessage,
         address: &AckSubject,
         now: Instant,
         metrics: &BrokerMetrics,
     ) -> ConvertedMessage {
-        let (subject, payload, headers, error) = match message {
-            Ok(message) => (message.subject, message.payload, message.headers, None),
-            Err(message) => (
-                message.subject,
-                message.payload,
-                HeaderList::new(),
-                Some(malformed(message.error)),
-            ),
-        };
-        if self.last_topic.as_str() != subject.as_str() {
-            self.last_topic = Topic::new(&NATS, subject.as_str());
+        if self.last_topic.as_str() != message.subject.as_str() {
+            self.last_topic = Topic::new(&NATS, message.subject.as_str());
         }
-        let mut converted = self.start(payload, error, now);
-        self.add_headers(&mut converted, &headers, true, Some(address), metrics);
+        let mut converted = self.start(message.payload, message.header_error.map(malformed), now);
+        self.add_headers(
+            &mut converted,
+            &message.headers,
+            true,
+            Some(address),
+            metrics,
+        );
         converted
     }
 

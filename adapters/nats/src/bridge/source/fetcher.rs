@@ -68,7 +68,8 @@ impl Fetcher {
                 if *subject == *self.next.as_str() =>
             {
                 misconfigured(
-                    "no permission to pull from the consumer; allow publishing to its CONSUMER.MSG.NEXT subject",
+                    "no permission to pull from the consumer; allow publishing to its \
+                     CONSUMER.MSG.NEXT subject",
                 )
             }
             ConnectionEvent::Notice(ServerNotice::PublishDenied(subject))

@@ -17,12 +17,11 @@ mod watch;
 use weida_bridge::RouteTableError;
 use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
 
-pub(super) use self::consume::StreamSource;
+use self::consume::StreamSource;
 use self::convert::Converter;
-pub(super) use self::subscribe::SubjectSource;
-pub(super) use self::watch::BucketSource;
-use super::RouteHandler;
-use crate::client::{Broker, ConsumerSpec};
+use self::subscribe::SubjectSource;
+use self::watch::BucketSource;
+use crate::client::{Broker, ConsumerSpec, RouteHandler};
 use crate::config::SourceConfig;
 
 /// Attaches a source to its route.
@@ -30,21 +29,17 @@ pub(crate) fn source(
     cx: &ComponentContext,
     broker: &Broker,
     endpoint: &RouteEndSpec<SourceConfig>,
-) -> Result<RouteHandler, RouteTableError> {
+) -> Result<Box<dyn RouteHandler>, RouteTableError> {
     let (config, route) = (&endpoint.config, endpoint.spec.source_route());
     let source = cx.source(&route.id)?;
     let converter = Converter::new(broker, &route, config.queue.as_ref());
     let domain = broker.nats.jetstream_domain.as_deref().map(Box::from);
     Ok(if let Some(bucket) = &config.bucket {
         let keys = config.watched_keys();
-        RouteHandler::Watch(Box::new(BucketSource::new(
-            bucket, keys, domain, converter, source,
-        )))
-    } else if let Some(origin) = ConsumerSpec::new(endpoint, cx.process.gateway_id) {
-        RouteHandler::Consume(Box::new(StreamSource::new(
-            &route, origin, domain, converter, source,
-        )))
+        Box::new(BucketSource::new(bucket, keys, domain, converter, source))
+    } else if let Some(spec) = ConsumerSpec::new(endpoint, cx.process.gateway_id) {
+        Box::new(StreamSource::new(&route, spec, domain, converter, source))
     } else {
-        RouteHandler::Subscribe(Box::new(SubjectSource::new(endpoint, converter, source)))
+        Box::new(SubjectSource::new(endpoint, converter, source))
     })
 }

@@ -323,7 +323,10 @@ fn reply_subject(message: MessageRef<'_>) -> Option<Subject> {
     if reply.starts_with('$') && !reply.starts_with("$SYS._INBOX.") {
         // Every message from a stream has such a subject, and a reply would acknowledge it.
         if !reply.starts_with("$JS.ACK.") {
-            warn!(reply = ?Untrusted(reply), "request ignored: its reply subject is a system subject");
+            warn!(
+                reply = ?Untrusted(reply),
+                "request ignored: its reply subject is a system subject"
+            );
         }
         return None;
     }

@@ -16,7 +16,7 @@ use super::fetcher::{Fetcher, on_status};
 use crate::bridge::into_disconnect;
 use crate::client::{
     ConnectionContext, ConnectionHandler, IncomingMessage, JetStreamApi, LibraryConnection,
-    MalformedMessage, create_watch_consumer, reason,
+    create_watch_consumer, reason,
 };
 use crate::codec::Subject;
 use crate::metrics::BrokerMetrics;
@@ -97,22 +97,23 @@ impl BucketSource {
                     .map_err(|_closed| reason::LOST)?;
             }
             let silent_at = pull.watchdog();
+            let watchdog = sleep_until(silent_at.unwrap_or_else(Instant::now));
             tokio::select! {
                 () = context.stop.cancelled() => return Err(Disconnect::SHUTDOWN),
-                event = connection.events.next() => fetcher.check_permissions(context.handle_event(&client, event)?)?,
+                event = connection.events.next() => {
+                    fetcher.check_permissions(context.handle_event(&client, event)?)?;
+                }
                 () = self.source.acks(&mut self.acks) => self.acks.clear(),
                 message = reader.next() => {
                     let message = message.ok_or(reason::LOST)?;
-                    if let Ok(message) = &message
-                        && let Some((code, text)) = &message.status
-                    {
-                        on_status(&mut pull, message, *code, text)?;
+                    if let Some((code, text)) = &message.status {
+                        on_status(&mut pull, &message, *code, text)?;
                         continue;
                     }
                     pull.on_message(Instant::now());
                     self.on_message(message, &mut expected, &context.metrics)?;
                 }
-                () = sleep_until(silent_at.unwrap_or_else(Instant::now)), if silent_at.is_some() => {
+                () = watchdog, if silent_at.is_some() => {
                     if pull.is_silent(Instant::now()) {
                         return Err(reason::silent("the bucket watch stopped responding"));
                     }
@@ -123,16 +124,11 @@ impl BucketSource {
 
     fn on_message(
         &mut self,
-        mut message: Result<IncomingMessage, MalformedMessage>,
+        mut message: IncomingMessage,
         expected: &mut u64,
         metrics: &BrokerMetrics,
     ) -> Result<(), Disconnect> {
-        let (subject, reply) = match &mut message {
-            Ok(message) => (&mut message.subject, &message.reply),
-            Err(message) => (&mut message.subject, &message.reply),
-        };
-        let address = AckSubject::parse(reply.as_deref().unwrap_or_default());
-        let Ok(address) = address else {
+        let Ok(address) = AckSubject::parse(message.reply.as_deref().unwrap_or_default()) else {
             metrics.no_ack_subject.inc();
             return Ok(());
         };
@@ -147,8 +143,8 @@ impl BucketSource {
             ));
         }
         *expected += 1;
-        if let Some(key) = subject.strip_prefix(&*self.prefix) {
-            *subject = key.into();
+        if let Some(key) = message.subject.strip_prefix(&*self.prefix) {
+            message.subject = key.into();
         }
         let mut converted = self
             .converter

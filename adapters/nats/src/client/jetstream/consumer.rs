@@ -159,7 +159,12 @@ pub(crate) async fn bind_consumer(
         // Delete the consumer that was just created, so that nothing uses its wrong configuration.
         let endpoint = format!("CONSUMER.DELETE.{stream}.{consumer}");
         if let Err(error) = api.request(&endpoint, &json!({})).await {
-            warn!(%error, stream, consumer, "failed to delete consumer that was created with the wrong configuration");
+            warn!(
+                %error,
+                stream,
+                consumer,
+                "failed to delete consumer that was created with the wrong configuration"
+            );
         }
     } else if spec.config.manages_consumer() {
         let had_wildcard = filter_subjects(config(&existing))
@@ -559,7 +564,8 @@ mod tests {
             to_bound(&max_deliver, "weida", &actual).unwrap().ack_wait,
             Duration::from_secs(30)
         );
-        let waits = json!({ "ack_wait": 5_000_000_000u64, "backoff": [5_000_000_000u64, 2_000_000_000u64] });
+        let backoff = [5_000_000_000u64, 2_000_000_000];
+        let waits = json!({ "ack_wait": backoff[0], "backoff": backoff });
         assert_eq!(
             to_bound(&max_deliver, "weida", &waits).unwrap().ack_wait,
             Duration::from_secs(2)

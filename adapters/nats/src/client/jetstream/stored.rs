@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde_json::{Value as Json, json};
 
 use super::api::{ApiError, JetStreamApi, code};
-use crate::client::library::{IncomingMessage, MalformedMessage};
+use crate::client::library::IncomingMessage;
 use crate::codec::{HeaderBlock, HeaderError, HeaderList, Subject};
 
 /// A message stored in a stream.
@@ -26,22 +26,14 @@ pub(crate) struct StoredMessage {
 
 impl StoredMessage {
     /// Converts the message into a delivery that is acknowledged at `reply`.
-    pub(crate) fn into_delivery(self, reply: String) -> Result<IncomingMessage, MalformedMessage> {
-        let (subject, reply, payload) = ((&*self.subject).into(), Some(reply.into()), self.payload);
-        match self.headers {
-            Ok(headers) => Ok(IncomingMessage {
-                subject,
-                reply,
-                headers,
-                status: None,
-                payload,
-            }),
-            Err(error) => Err(MalformedMessage {
-                subject,
-                reply,
-                payload,
-                error,
-            }),
+    pub(crate) fn into_delivery(self, reply: String) -> IncomingMessage {
+        IncomingMessage {
+            subject: (&*self.subject).into(),
+            reply: Some(reply.into()),
+            header_error: self.headers.as_ref().err().copied(),
+            headers: self.headers.unwrap_or_default(),
+            status: None,
+            payload: self.payload,
         }
     }
 }

@@ -1,15 +1,16 @@
 //! The sending side of an async-nats connection: publishes, requests, subscriptions and round
 //! trips.
 
+use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use async_nats::client::{PublishErrorKind, RequestErrorKind};
 use async_nats::{Client, Request};
 use bytes::Bytes;
 use futures_util::StreamExt;
-use tokio::sync::Notify;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -179,21 +180,24 @@ impl ClientHandle {
         }
         let subject = message.subject.as_str();
         let response = inner.client.send_request(subject.to_owned(), request);
-        tokio::select! {
+        let result = tokio::select! {
             biased;
-            result = response => match result {
-                Ok(message) => IncomingMessage::new(message).map_err(|_malformed| RequestError::Closed),
-                Err(error) => Err(match error.kind() {
-                    RequestErrorKind::TimedOut => {
-                        inner.timeouts.fetch_add(1, Ordering::Relaxed);
-                        RequestError::TimedOut
-                    }
-                    RequestErrorKind::NoResponders => RequestError::NoResponders,
-                    RequestErrorKind::MaxPayloadExceeded => RequestError::TooLarge,
-                    RequestErrorKind::InvalidSubject | RequestErrorKind::Other => RequestError::Closed,
-                }),
-            },
-            () = inner.denials.wait_for(subject, since) => Err(RequestError::Denied),
+            result = response => result,
+            () = inner.denials.wait_for(subject, since) => return Err(RequestError::Denied),
+        };
+        let reply = result.map_err(|error| match error.kind() {
+            RequestErrorKind::TimedOut => {
+                inner.timeouts.fetch_add(1, Ordering::Relaxed);
+                RequestError::TimedOut
+            }
+            RequestErrorKind::NoResponders => RequestError::NoResponders,
+            RequestErrorKind::MaxPayloadExceeded => RequestError::TooLarge,
+            RequestErrorKind::InvalidSubject | RequestErrorKind::Other => RequestError::Closed,
+        })?;
+        let reply = IncomingMessage::new(reply);
+        match reply.header_error {
+            None => Ok(reply),
+            Some(_) => Err(RequestError::Closed),
         }
     }
 
@@ -202,7 +206,7 @@ impl ClientHandle {
         self.0.denials.add(subject);
     }
 
-    /// Subscribes. A denial is reported through the [`Watch`](super::Watch).
+    /// Subscribes. A denial is reported through the [`EventReceiver`](super::EventReceiver).
     pub(crate) async fn subscribe(
         &self,
         subject: &str,
@@ -234,49 +238,33 @@ fn publish_error(error: async_nats::PublishError) -> RequestError {
     }
 }
 
-/// A denied subject with its sequence number.
-type Denial = (u64, Box<str>);
-
-/// The subjects that the server has denied recently.
+/// The subjects that the server has denied recently, each with a sequence number.
 #[derive(Debug, Default)]
-struct Denials {
-    state: Mutex<(u64, Vec<Denial>)>,
-    added: Notify,
-}
+struct Denials(watch::Sender<VecDeque<(u64, Box<str>)>>);
 
 impl Denials {
+    /// Returns the sequence number of the latest denial.
     fn sequence(&self) -> u64 {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).0
+        self.0.borrow().back().map_or(0, |(sequence, _)| *sequence)
     }
 
     fn add(&self, subject: &str) {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let (count, recent) = &mut *state;
-        *count += 1;
-        if recent.len() >= MAX_DENIALS {
-            recent.remove(0);
-        }
-        recent.push((*count, subject.into()));
-        drop(state);
-        self.added.notify_waiters();
+        self.0.send_modify(|recent| {
+            let last = recent.back().map_or(0, |(sequence, _)| *sequence);
+            if recent.len() >= MAX_DENIALS {
+                recent.pop_front();
+            }
+            recent.push_back((last + 1, subject.into()));
+        });
     }
 
     /// Waits until `subject` is denied after the sequence number `since`.
     async fn wait_for(&self, subject: &str, since: u64) {
-        loop {
-            let notified = self.added.notified();
-            tokio::pin!(notified);
-            notified.as_mut().enable();
-            let denied = {
-                let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-                let mut recent = state.1.iter();
-                recent.any(|(sequence, denied)| *sequence > since && **denied == *subject)
-            };
-            if denied {
-                return;
-            }
-            notified.await;
-        }
+        let is_new =
+            |(sequence, denied): &(u64, Box<str>)| *sequence > since && **denied == *subject;
+        let mut recent = self.0.subscribe();
+        // This cannot fail, because `self` holds the sender.
+        drop(recent.wait_for(|recent| recent.iter().any(is_new)).await);
     }
 }
 

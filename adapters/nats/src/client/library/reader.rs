@@ -57,7 +57,7 @@ impl SubscriptionReader {
     /// Returns the next message, or `None` once the connection or subscription has ended.
     ///
     /// Cancel safe.
-    pub(crate) async fn next(&mut self) -> Option<Result<IncomingMessage, MalformedMessage>> {
+    pub(crate) async fn next(&mut self) -> Option<IncomingMessage> {
         loop {
             match &mut self.state {
                 UnsubscribeState::Subscribed | UnsubscribeState::Done => {
@@ -92,7 +92,7 @@ impl SubscriptionReader {
     }
 
     /// Returns the next message if it is already buffered, ignoring tokio's cooperative budget.
-    pub(crate) fn try_next(&mut self) -> Option<Result<IncomingMessage, MalformedMessage>> {
+    pub(crate) fn try_next(&mut self) -> Option<IncomingMessage> {
         let next = unconstrained(self.messages.next()).now_or_never();
         let message = next.flatten()?;
         if let UnsubscribeState::Waiting { received, .. } = &mut self.state {
@@ -125,23 +125,17 @@ fn quiet_period(client: &ClientHandle) -> BoxFuture<'static, ()> {
 pub(crate) struct IncomingMessage {
     pub(crate) subject: Name,
     pub(crate) reply: Option<Name>,
+    /// Empty if `header_error` is set.
     pub(crate) headers: HeaderList,
+    /// Set if the headers are invalid or too large.
+    pub(crate) header_error: Option<HeaderError>,
     /// The code and description, if this is a status message.
     pub(crate) status: Option<(u16, String)>,
     pub(crate) payload: Bytes,
 }
 
-/// A message whose headers are invalid or too large.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct MalformedMessage {
-    pub(crate) subject: Name,
-    pub(crate) reply: Option<Name>,
-    pub(crate) payload: Bytes,
-    pub(crate) error: HeaderError,
-}
-
 impl IncomingMessage {
-    pub(super) fn new(message: async_nats::Message) -> Result<Self, MalformedMessage> {
+    pub(super) fn new(message: async_nats::Message) -> Self {
         let headers = message
             .headers
             .as_ref()
@@ -150,23 +144,14 @@ impl IncomingMessage {
             1..DETACH_BELOW => Bytes::copy_from_slice(&message.payload),
             _ => message.payload,
         };
-        let (subject, reply) = (message.subject, message.reply);
-        match headers {
-            Ok(headers) => Ok(Self {
-                subject,
-                reply,
-                headers,
-                status: message
-                    .status
-                    .map(|status| (status.as_u16(), message.description.unwrap_or_default())),
-                payload,
-            }),
-            Err(error) => Err(MalformedMessage {
-                subject,
-                reply,
-                payload,
-                error,
-            }),
+        let status = message.status.map(|status| status.as_u16());
+        Self {
+            subject: message.subject,
+            reply: message.reply,
+            header_error: headers.as_ref().err().copied(),
+            headers: headers.unwrap_or_default(),
+            status: status.map(|code| (code, message.description.unwrap_or_default())),
+            payload,
         }
     }
 }

@@ -204,14 +204,14 @@ impl Simulation {
         }
     }
 
-    fn receive_and_pull(&mut self) -> Result<(), String> {
+    fn receive_and_pull(&mut self, seed: u64) {
         let (source, now) = (&mut self.source, self.now);
         let pull = source.pull.as_mut().unwrap();
         for address in take_some(&mut self.link.deliveries, &mut self.rng) {
             if source.pending.conflicts_with(&address) {
                 self.disconnect();
                 self.source = Source::default();
-                return Ok(());
+                return;
             }
             pull.on_message(now);
             let (seq, timestamp) = (address.stream_seq, address.timestamp);
@@ -233,7 +233,7 @@ impl Simulation {
                     .iter()
                     .take_while(|other| **other < timestamp);
                 if let Some(skipped) = earlier.find(|other| !self.offered.contains(other)) {
-                    return Err(format!("message {timestamp} overtook {skipped}"));
+                    panic!("seed {seed}: message {timestamp} overtook {skipped}");
                 }
                 self.offered.insert(timestamp);
                 source.routed.push(seq);
@@ -247,11 +247,10 @@ impl Simulation {
         while let Some(request) = pull.next_request(capacity, now) {
             self.server.credit += request.messages;
         }
-        Ok(())
     }
 }
 
-fn simulate(seed: u64) -> Result<(), String> {
+fn simulate(seed: u64) {
     let (mut rng, now) = (StdRng::seed_from_u64(seed), Instant::now());
     let mut simulation = Simulation {
         in_flight: rng.random_range(1..16),
@@ -283,7 +282,7 @@ fn simulate(seed: u64) -> Result<(), String> {
             simulation.connect();
         }
         simulation.exchange_acks();
-        simulation.receive_and_pull()?;
+        simulation.receive_and_pull(seed);
         let Simulation {
             server,
             link,
@@ -300,15 +299,15 @@ fn simulate(seed: u64) -> Result<(), String> {
                 .iter()
                 .all(|message| offered.contains(message))
         {
-            return Ok(());
+            return;
         }
     }
-    Err("messages were lost, or the source has stalled".to_owned())
+    panic!("seed {seed}: messages were lost, or the source has stalled");
 }
 
 #[test]
 fn first_copies_keep_the_stream_order_under_faults() {
     for seed in 0..SEEDS {
-        assert_eq!(simulate(seed), Ok(()), "seed {seed}");
+        simulate(seed);
     }
 }

@@ -23,19 +23,19 @@ impl MessageCipher {
     /// Encrypts `sealed[TAG_BYTES..]` in place, and writes the tag to `sealed[..TAG_BYTES]`.
     pub(in super::super) fn seal(&self, counter: u64, sealed: &mut [u8]) {
         if let Some(text) = sealed.get(TAG_BYTES..) {
-            let made = seal(text, &self.nonce(counter), &self.key);
-            sealed.copy_from_slice(&made);
+            let ciphertext = seal(text, &self.nonce(counter), &self.key);
+            sealed.copy_from_slice(&ciphertext);
         }
     }
 
     /// Verifies the tag and decrypts in place. Returns `false` if the tag is invalid.
     pub(in super::super) fn open(&self, counter: u64, sealed: &mut [u8]) -> bool {
         let opened = open(sealed, &self.nonce(counter), &self.key);
-        let place = sealed.get_mut(TAG_BYTES..);
-        let (Ok(text), Some(place)) = (opened, place) else {
+        let target = sealed.get_mut(TAG_BYTES..);
+        let (Ok(text), Some(target)) = (opened, target) else {
             return false;
         };
-        place.copy_from_slice(&text);
+        target.copy_from_slice(&text);
         true
     }
 

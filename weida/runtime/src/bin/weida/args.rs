@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use clap::builder::{RangedU64ValueParser, TypedValueParser};
 use clap::{ArgGroup, Parser, Subcommand, ValueEnum};
 use weida::{Acknowledgement, CursorLevel};
 use weida_core::topic::MAX_TOPIC_BYTES;
@@ -105,7 +106,7 @@ pub(crate) struct DialArgs {
     #[arg(long, value_name = "PEM")]
     pub(crate) identity: Option<PathBuf>,
     /// Connection timeout in seconds.
-    #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, value_name = "S", default_value_t = 10, value_parser = up_to(3600))]
     pub(crate) connect_timeout: u64,
     /// Print results as JSON lines: to stdout for `sub`, `ping` and `bench`, otherwise to stderr.
     #[arg(long)]
@@ -120,13 +121,13 @@ pub(crate) struct SendArgs {
     #[arg(long, value_enum, value_name = "LEVEL")]
     pub(crate) wait: Option<AckLevel>,
     /// Timeout for `--wait` in seconds. Exits with 1; the message may still be delivered.
-    #[arg(long, value_name = "S", default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, value_name = "S", default_value_t = 30, value_parser = up_to(3600))]
     pub(crate) wait_timeout: u64,
     /// Topic of the message.
-    #[arg(long, value_parser = parse_topic)]
+    #[arg(long, value_parser = max_len(MAX_TOPIC_BYTES))]
     pub(crate) topic: Option<String>,
     /// Content type of the message.
-    #[arg(long, value_name = "TYPE", value_parser = parse_content_type)]
+    #[arg(long, value_name = "TYPE", value_parser = max_len(MAX_CONTENT_TYPE_BYTES))]
     pub(crate) content_type: Option<String>,
     /// Address of the puller.
     pub(crate) url: String,
@@ -139,10 +140,10 @@ pub(crate) struct RequestArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
     /// Topic of the request.
-    #[arg(long, value_parser = parse_topic)]
+    #[arg(long, value_parser = max_len(MAX_TOPIC_BYTES))]
     pub(crate) topic: Option<String>,
     /// Content type of the request.
-    #[arg(long, value_name = "TYPE", value_parser = parse_content_type)]
+    #[arg(long, value_name = "TYPE", value_parser = max_len(MAX_CONTENT_TYPE_BYTES))]
     pub(crate) content_type: Option<String>,
     /// Address of the replier.
     pub(crate) url: String,
@@ -222,7 +223,7 @@ pub(crate) struct SurveyArgs {
     #[command(flatten)]
     pub(crate) dial: DialArgs,
     /// How long to wait for replies, in milliseconds.
-    #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
+    #[arg(long, value_name = "MS", default_value_t = 1000, value_parser = up_to(3_600_000))]
     pub(crate) deadline: u64,
     /// File to send as the request. Reads stdin if omitted or `-`.
     #[arg(long)]
@@ -252,7 +253,7 @@ pub(crate) struct PingArgs {
     #[arg(long, value_name = "N", default_value_t = 64, value_parser = parse_size)]
     pub(crate) size: usize,
     /// Timeout per request in seconds.
-    #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, value_name = "S", default_value_t = 10, value_parser = up_to(3600))]
     pub(crate) timeout: u64,
     /// Address of the replier.
     pub(crate) url: String,
@@ -272,10 +273,10 @@ pub(crate) struct BenchArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub(crate) in_flight: Option<u16>,
     /// Duration of the benchmark in seconds.
-    #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    #[arg(long, value_name = "S", default_value_t = 10, value_parser = up_to(86_400))]
     pub(crate) seconds: u64,
     /// Timeout per operation in seconds.
-    #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    #[arg(long, value_name = "S", default_value_t = 10, value_parser = up_to(3600))]
     pub(crate) timeout: u64,
     /// Address of the replier or puller.
     pub(crate) url: String,
@@ -386,7 +387,9 @@ pub(crate) enum Framing {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(group = ArgGroup::new("role").required(true).args(["echo", "sink", "publish", "radio", "survey", "pair", "bus"]))]
+#[command(group = ArgGroup::new("role")
+    .required(true)
+    .args(["echo", "sink", "publish", "radio", "survey", "pair", "bus"]))]
 pub(crate) struct ServeArgs {
     /// Reply to each request with its payload.
     #[arg(long)]
@@ -436,40 +439,47 @@ pub(crate) struct ServeArgs {
 /// Maximum payload size for `ping` and `bench`.
 const MAX_PAYLOAD_BYTES: usize = 64 * 1024 * 1024;
 
+/// Error for an invalid option value.
+#[derive(Debug, thiserror::Error)]
+enum ValueError {
+    #[error("expected a number of bytes")]
+    NotASize,
+    #[error("the maximum is {MAX_PAYLOAD_BYTES} bytes")]
+    SizeTooLarge,
+    #[error("expected a number of seconds from 0 to 86400")]
+    NotAnInterval,
+    #[error("{len} bytes; at most {max} are allowed")]
+    TooLong { len: usize, max: usize },
+}
+
 /// Parses a payload size in bytes.
-fn parse_size(text: &str) -> Result<usize, String> {
-    let bytes: usize = text
-        .parse()
-        .map_err(|_| "expected a number of bytes".to_owned())?;
-    if bytes > MAX_PAYLOAD_BYTES {
-        return Err(format!("the maximum is {MAX_PAYLOAD_BYTES} bytes"));
+fn parse_size(text: &str) -> Result<usize, ValueError> {
+    match text.parse() {
+        Ok(bytes @ ..=MAX_PAYLOAD_BYTES) => Ok(bytes),
+        Ok(_) => Err(ValueError::SizeTooLarge),
+        Err(_) => Err(ValueError::NotASize),
     }
-    Ok(bytes)
 }
 
 /// Parses a fractional number of seconds.
-fn parse_interval(text: &str) -> Result<f64, String> {
+fn parse_interval(text: &str) -> Result<f64, ValueError> {
     match text.parse::<f64>() {
         Ok(seconds) if (0.0..=86_400.0).contains(&seconds) => Ok(seconds),
-        _ => Err("expected a number of seconds from 0 to 86400".to_owned()),
+        _ => Err(ValueError::NotAnInterval),
     }
 }
 
-/// Validates the length of a topic.
-fn parse_topic(text: &str) -> Result<String, String> {
-    check_len(text, MAX_TOPIC_BYTES)
+/// Returns a parser for an integer from 1 to `max`.
+fn up_to(max: u64) -> RangedU64ValueParser {
+    RangedU64ValueParser::new().range(1..=max)
 }
 
-/// Validates the length of a content type.
-fn parse_content_type(text: &str) -> Result<String, String> {
-    check_len(text, MAX_CONTENT_TYPE_BYTES)
-}
-
-fn check_len(text: &str, max: usize) -> Result<String, String> {
-    if text.len() > max {
-        return Err(format!("{} bytes; at most {max} are allowed", text.len()));
+/// Returns a parser for a string of at most `max` bytes.
+fn max_len(max: usize) -> impl TypedValueParser<Value = String> {
+    move |text: &str| match text.len() {
+        len if len > max => Err(ValueError::TooLong { len, max }),
+        _ => Ok(text.to_owned()),
     }
-    Ok(text.to_owned())
 }
 
 #[cfg(test)]

@@ -15,8 +15,8 @@ use tokio::time::{Instant, interval, timeout};
 use crate::args::{BenchArgs, BenchPattern};
 use crate::client;
 use crate::exit::CliError;
-use crate::measure::{ByteRate, ErrorCounts, Latencies};
-use crate::sub::shutdown_signal;
+use crate::measure::ByteRate;
+use crate::signal::shutdown_signal;
 use crate::text::to_stdout;
 use worker::{BenchProgress, WorkerStats, Workload};
 
@@ -50,16 +50,16 @@ pub(crate) async fn run(args: &BenchArgs) -> Result<(), CliError> {
         }
     };
 
+    let stop = shutdown_signal();
+    tokio::pin!(stop);
     let mut workers = JoinSet::new();
     let start = Instant::now();
     let progress = BenchProgress::new(start + Duration::from_secs(args.seconds));
     for _ in 0..args.in_flight() {
         workers.spawn(workload.clone().run(Arc::clone(&progress)));
     }
-    let mut total = MergedStats::default();
+    let mut total = WorkerStats::default();
     let mut interrupted = false;
-    let stop = shutdown_signal();
-    tokio::pin!(stop);
     {
         // Dropped before the result is printed, which clears the progress line.
         let progress_line = show_progress(args, &progress, start);
@@ -105,12 +105,11 @@ async fn show_progress(args: &BenchArgs, progress: &BenchProgress, start: Instan
     if args.dial.json {
         return std::future::pending().await;
     }
-    // Hidden if stderr is not a terminal.
+    // The bar is hidden if stderr is not a terminal, and clears its line when it is dropped.
     let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
     if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}") {
         bar.set_style(style);
     }
-    let _clear_on_drop = ClearOnDrop(&bar);
     let mut ticks = interval(PROGRESS_INTERVAL);
     let (mut last, mut last_tick) = ((0, 0), start);
     loop {
@@ -130,36 +129,6 @@ async fn show_progress(args: &BenchArgs, progress: &BenchProgress, start: Instan
     }
 }
 
-struct ClearOnDrop<'a>(&'a ProgressBar);
-
-impl Drop for ClearOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.finish_and_clear();
-    }
-}
-
-/// Results merged from all workers.
-struct MergedStats {
-    latencies: Latencies,
-    errors: ErrorCounts,
-}
-
-impl Default for MergedStats {
-    fn default() -> Self {
-        Self {
-            latencies: Latencies::new(),
-            errors: ErrorCounts::default(),
-        }
-    }
-}
-
-impl MergedStats {
-    fn add(&mut self, result: WorkerStats) {
-        self.latencies.add(&result.latencies);
-        self.errors.add(result.errors);
-    }
-}
-
 /// The final result of a benchmark.
 struct BenchReport {
     messages: u64,
@@ -169,7 +138,7 @@ struct BenchReport {
     interrupted: bool,
     /// Transfers that had no receipt at shutdown.
     unconfirmed: u64,
-    total: MergedStats,
+    total: WorkerStats,
 }
 
 impl BenchReport {

@@ -56,19 +56,11 @@ impl PayloadSource {
     /// # Errors
     ///
     /// Fails on a read error or if the payload exceeds `max_bytes`.
-    pub(crate) async fn read_all(self, max_bytes: usize) -> Result<Vec<u8>, CliError> {
-        let mut payload = Vec::new();
-        let mut limited = self.reader.take(max_bytes as u64 + 1);
-        limited
-            .read_to_end(&mut payload)
+    pub(crate) async fn read_all(mut self, max_bytes: usize) -> Result<Vec<u8>, CliError> {
+        read_bounded(&mut self.reader, max_bytes)
             .await
-            .map_err(|error| CliError::io("read the payload", error))?;
-        if payload.len() > max_bytes {
-            return Err(CliError::usage(format!(
-                "the payload is longer than {max_bytes} bytes"
-            )));
-        }
-        Ok(payload)
+            .map_err(|error| CliError::io("read the payload", error))?
+            .ok_or_else(|| CliError::usage(format!("the payload is longer than {max_bytes} bytes")))
     }
 
     /// Copies the payload into `transfer`, without finishing it, and returns the number of bytes.
@@ -110,6 +102,28 @@ impl PayloadSource {
     }
 }
 
+/// Reads the whole payload. Returns `None` if it is longer than `max_bytes`.
+pub(crate) async fn read_bounded(
+    payload: &mut (impl AsyncRead + Unpin),
+    max_bytes: usize,
+) -> std::io::Result<Option<Vec<u8>>> {
+    let limit = u64::try_from(max_bytes)
+        .unwrap_or(u64::MAX)
+        .saturating_add(1);
+    let mut buffer = Vec::new();
+    payload.take(limit).read_to_end(&mut buffer).await?;
+    Ok((buffer.len() <= max_bytes).then_some(buffer))
+}
+
+/// Copies `from` to `to` in chunks of `chunk_bytes` and returns the number of bytes.
+pub(crate) async fn copy(
+    from: &mut (impl AsyncRead + Unpin),
+    to: &mut (impl AsyncWrite + Unpin),
+    chunk_bytes: usize,
+) -> std::io::Result<u64> {
+    copy_with_timeouts(from, to, chunk_bytes, Duration::MAX, Duration::MAX).await
+}
+
 /// Like [`copy`], but fails with `TimedOut` if a read or write makes no progress within its
 /// timeout.
 pub(crate) async fn copy_with_timeouts(
@@ -128,6 +142,7 @@ pub(crate) async fn copy_with_timeouts(
         }
         with_timeout(write_timeout, to.write_all(&buffer[..read])).await?;
         if read < buffer.len() {
+            // No more input is ready, so flush to keep the latency low.
             with_timeout(write_timeout, to.flush()).await?;
         }
         total += read as u64;
@@ -144,28 +159,6 @@ async fn with_timeout<T>(
             std::io::ErrorKind::TimedOut,
             format!("transfer stalled for {} s", timeout.as_secs()),
         )),
-    }
-}
-
-/// Copies `from` to `to` in chunks of `chunk_bytes` and returns the number of bytes.
-pub(crate) async fn copy(
-    from: &mut (impl AsyncRead + Unpin),
-    to: &mut (impl AsyncWrite + Unpin),
-    chunk_bytes: usize,
-) -> std::io::Result<u64> {
-    let mut buffer = vec![0; chunk_bytes];
-    let mut total = 0u64;
-    loop {
-        let read = from.read(&mut buffer).await?;
-        if read == 0 {
-            return Ok(total);
-        }
-        to.write_all(&buffer[..read]).await?;
-        if read < buffer.len() {
-            // No more input is ready, so flush to keep the latency low.
-            to.flush().await?;
-        }
-        total += read as u64;
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
-use weida::{ClientTls, Drained, Identity, Runtime, RuntimeConfig, Trust};
+use weida::{ClientTls, Drained, Identity, PeerEvent, PeerEvents, Runtime, RuntimeConfig, Trust};
 
 use crate::args::DialArgs;
 use crate::exit::CliError;
@@ -20,8 +20,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates a weida runtime on the current tokio runtime.
 pub(crate) fn runtime() -> Result<Runtime, CliError> {
-    Runtime::new(RuntimeConfig::default())
-        .map_err(|error| CliError::usage(format!("cannot start: {error}")))
+    runtime_with(RuntimeConfig::default())
+}
+
+/// Like [`runtime`], with a custom configuration.
+pub(crate) fn runtime_with(config: RuntimeConfig) -> Result<Runtime, CliError> {
+    Runtime::new(config).map_err(|error| CliError::usage(format!("cannot start: {error}")))
 }
 
 /// Awaits `connect`, subject to `--connect-timeout`.
@@ -51,6 +55,35 @@ pub(crate) fn require_fingerprint(url: &str) -> Result<(), CliError> {
         )));
     }
     Ok(())
+}
+
+/// Prints connection events, appending `consequence` to a connection loss. Returns when the
+/// endpoint stops reconnecting.
+pub(crate) async fn watch_connection(
+    events: &mut PeerEvents,
+    url: &str,
+    consequence: &str,
+) -> CliError {
+    let mut lost = false;
+    loop {
+        match events.recv().await {
+            Some(PeerEvent::Lost { cause, .. }) => {
+                lost = true;
+                status!("lost: {cause}; {consequence}");
+            }
+            Some(PeerEvent::Connected { .. }) if lost => {
+                lost = false;
+                status!("reconnected");
+            }
+            Some(PeerEvent::Connected { .. }) => tracing::debug!("connected"),
+            Some(PeerEvent::Retrying { attempt, delay, .. }) => {
+                tracing::debug!(attempt, ?delay, "reconnecting");
+            }
+            Some(PeerEvent::GaveUp { why, .. }) => return CliError::disconnected(url, &why),
+            Some(_) => {}
+            None => std::future::pending().await,
+        }
+    }
 }
 
 /// Waits for finished transfers to be delivered, then shuts down.

@@ -3,23 +3,25 @@
 
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
-use weida::{DEFAULT_DATAGRAM_RECEIVE_BYTES, JoinTerms, Received, Runtime, RuntimeConfig};
+use weida::{DEFAULT_DATAGRAM_RECEIVE_BYTES, JoinTerms, Received, RuntimeConfig};
 
 use crate::args::DishArgs;
+use crate::body::read_bounded;
 use crate::client;
 use crate::exit::CliError;
 use crate::framing::{self, PrintOutcome};
-use crate::sub::{shutdown_signal, watch_connection};
+use crate::signal::shutdown_signal;
 use crate::text::{Escaped, print_topic_hint, status};
+
+/// Message printed when the connection is lost.
+const ON_LOSS: &str = "reconnecting; messages sent in the meantime will be missed";
 
 /// Runs the command.
 pub(crate) async fn run(args: &DishArgs) -> Result<(), CliError> {
     let mut config = RuntimeConfig::default();
     // A radio may send datagrams as well as streams.
     config.limits.datagram_receive_bytes = DEFAULT_DATAGRAM_RECEIVE_BYTES;
-    let runtime =
-        Runtime::new(config).map_err(|error| CliError::usage(format!("cannot start: {error}")))?;
+    let runtime = client::runtime_with(config)?;
     let dish = runtime.dish(client::tls_config(&args.dial)?);
     let failed = |error| CliError::weida(&args.url, &error);
     let mut events = dish.events();
@@ -40,7 +42,9 @@ pub(crate) async fn run(args: &DishArgs) -> Result<(), CliError> {
         let received = tokio::select! {
             biased;
             () = &mut stop => break,
-            failure = watch_connection(&mut events, &args.url, "reconnecting; messages sent in the meantime will be missed") => return Err(failure),
+            failure = client::watch_connection(&mut events, &args.url, ON_LOSS) => {
+                return Err(failure);
+            }
             received = dish.recv() => received.map_err(failed)?,
         };
         tokio::select! {
@@ -83,7 +87,7 @@ async fn print(
                 Some(layer) if layer > 0 => format!("{} {number}.{layer}", Escaped(topic)),
                 _ => format!("{} {number}", Escaped(topic)),
             };
-            match framing::read_bounded(&mut transfer, max_bytes).await {
+            match read_bounded(&mut transfer, max_bytes).await {
                 Ok(Some(payload)) => (name, payload),
                 Ok(None) => {
                     status!("skipped: {name} is longer than {max_bytes} bytes (--max-bytes)");
@@ -99,9 +103,7 @@ async fn print(
     };
     status!("{name}");
     let framed = framing::write(args.print.framing, &mut &payload[..], out, max_bytes).await;
-    let framed = framed.map_err(|error| CliError::io("write to stdout", error))?;
-    out.flush()
-        .await
-        .map_err(|error| CliError::io("write to stdout", error))?;
+    let framed = framed.map_err(CliError::stdout)?;
+
     Ok(matches!(framed, PrintOutcome::Complete(_)))
 }

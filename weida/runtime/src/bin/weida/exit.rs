@@ -35,6 +35,11 @@ impl CliError {
         }
     }
 
+    /// Creates an error for a failed write to stdout.
+    pub(crate) fn stdout(error: std::io::Error) -> Self {
+        Self::io("write to stdout", error)
+    }
+
     /// Creates an error for a failed operation on a local file.
     pub(crate) fn file(action: &str, path: &Path, error: std::io::Error) -> Self {
         Self {
@@ -64,7 +69,7 @@ impl CliError {
         };
         Self {
             code: 7,
-            message: format!("{}: no answer within {seconds} s{hint}", Escaped(url)),
+            message: format!("{}: no response within {seconds} s{hint}", Escaped(url)),
         }
     }
 
@@ -72,7 +77,7 @@ impl CliError {
     pub(crate) fn no_replies(deadline_ms: u64) -> Self {
         Self {
             code: 5,
-            message: format!("no answer within {deadline_ms} ms"),
+            message: format!("no response within {deadline_ms} ms"),
         }
     }
 
@@ -137,6 +142,11 @@ fn exit_code(error: &Error) -> u8 {
         Error::ConnectionLost(..) | Error::NotConnected => 7,
         _ => 1,
     }
+}
+
+/// Returns the weida error inside `error`, if reading or writing a transfer caused it.
+pub(crate) fn transfer_error(error: &std::io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
 }
 
 /// Formats an error, followed by a hint if there is one.

@@ -1,9 +1,9 @@
 //! Delimiting of payloads on stdout.
 
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::args::Framing;
-use crate::body::copy;
+use crate::body::{copy, read_bounded};
 
 /// Size of the copy buffer.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -30,44 +30,26 @@ pub(crate) async fn write(
     out: &mut (impl AsyncWrite + Unpin),
     max_bytes: usize,
 ) -> std::io::Result<PrintOutcome> {
-    let bytes = match framing {
-        Framing::Line => copy(payload, out, CHUNK_BYTES)
-            .await
-            .map(|bytes| (bytes, &b"\n"[..])),
-        Framing::Raw => copy(payload, out, CHUNK_BYTES)
-            .await
-            .map(|bytes| (bytes, &b""[..])),
-        Framing::Nul => copy(payload, out, CHUNK_BYTES)
-            .await
-            .map(|bytes| (bytes, &b"\0"[..])),
-        Framing::Length => {
-            let Some(buffer) = read_bounded(payload, max_bytes).await? else {
-                return Ok(PrintOutcome::TooLong);
-            };
-            // Eight bytes, big-endian, as the published `weida` command writes it.
-            let len = buffer.len() as u64;
-            out.write_all(&len.to_be_bytes()).await?;
-            out.write_all(&buffer).await?;
-            Ok((len, &b""[..]))
-        }
+    let bytes = if framing == Framing::Length {
+        let Some(buffer) = read_bounded(payload, max_bytes).await? else {
+            return Ok(PrintOutcome::TooLong);
+        };
+        // Eight bytes, big-endian, as the published `weida` command writes it.
+        let len = buffer.len() as u64;
+        out.write_all(&len.to_be_bytes()).await?;
+        out.write_all(&buffer).await?;
+        len
+    } else {
+        copy(payload, out, CHUNK_BYTES).await?
     };
-    let (bytes, delimiter) = bytes?;
+    let delimiter: &[u8] = match framing {
+        Framing::Line => b"\n",
+        Framing::Nul => b"\0",
+        Framing::Raw | Framing::Length => b"",
+    };
     out.write_all(delimiter).await?;
     out.flush().await?;
     Ok(PrintOutcome::Complete(bytes))
-}
-
-/// Reads the whole payload. Returns `None` if it is longer than `max_bytes`.
-pub(crate) async fn read_bounded(
-    payload: &mut (impl AsyncRead + Unpin),
-    max_bytes: usize,
-) -> std::io::Result<Option<Vec<u8>>> {
-    let limit = u64::try_from(max_bytes)
-        .unwrap_or(u64::MAX)
-        .saturating_add(1);
-    let mut buffer = Vec::new();
-    payload.take(limit).read_to_end(&mut buffer).await?;
-    Ok((buffer.len() <= max_bytes).then_some(buffer))
 }
 
 #[cfg(test)]

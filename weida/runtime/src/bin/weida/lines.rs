@@ -4,7 +4,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Stdin};
 use weida::IncomingTransfer;
 
 use crate::args::PrintArgs;
-use crate::exit::CliError;
+use crate::exit::{CliError, transfer_error};
 use crate::framing::{self, PrintOutcome};
 use crate::text::{Escaped, status};
 
@@ -96,14 +96,10 @@ async fn print(transfer: &mut IncomingTransfer, args: &PrintArgs) -> Result<bool
             );
             Ok(false)
         }
-        Err(error)
-            if error
-                .get_ref()
-                .is_some_and(|inner| inner.is::<weida::Error>()) =>
-        {
+        Err(error) if transfer_error(&error).is_some() => {
             status!("lost: incomplete message: {error}");
             Ok(false)
         }
-        Err(error) => Err(CliError::io("write to stdout", error)),
+        Err(error) => Err(CliError::stdout(error)),
     }
 }

@@ -16,6 +16,7 @@ mod ping;
 mod request;
 mod send;
 mod serve;
+mod signal;
 mod sub;
 mod survey;
 mod text;

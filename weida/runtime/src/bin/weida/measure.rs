@@ -21,14 +21,16 @@ pub(crate) struct Latencies {
     histogram: Histogram<u64>,
 }
 
-impl Latencies {
-    pub(crate) fn new() -> Self {
+impl Default for Latencies {
+    fn default() -> Self {
         let histogram = Histogram::new_with_bounds(1, MAX_NANOS, DIGITS);
         Self {
             histogram: histogram.expect("the histogram bounds are valid"),
         }
     }
+}
 
+impl Latencies {
     pub(crate) fn record(&mut self, latency: Duration) {
         let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
         self.histogram.saturating_record(nanos.clamp(1, MAX_NANOS));
@@ -194,12 +196,12 @@ mod tests {
 
     #[test]
     fn merged_histograms_yield_correct_percentiles() {
-        let mut all = Latencies::new();
+        let mut all = Latencies::default();
         assert!(all.summary().is_none());
         for ms in 1..=50 {
             all.record(Duration::from_millis(ms));
         }
-        let mut more = Latencies::new();
+        let mut more = Latencies::default();
         for ms in 51..=100 {
             more.record(Duration::from_millis(ms));
         }

@@ -4,7 +4,7 @@ use crate::args::PairArgs;
 use crate::client;
 use crate::exit::CliError;
 use crate::lines::send_and_print;
-use crate::sub::{shutdown_signal, watch_connection};
+use crate::signal::shutdown_signal;
 
 /// Runs the command.
 pub(crate) async fn run(args: &PairArgs) -> Result<(), CliError> {
@@ -16,7 +16,7 @@ pub(crate) async fn run(args: &PairArgs) -> Result<(), CliError> {
     let disconnected = async {
         match &mut events {
             Some(events) => {
-                watch_connection(
+                client::watch_connection(
                     events,
                     &args.url,
                     "reconnecting; outgoing messages are queued in the meantime",

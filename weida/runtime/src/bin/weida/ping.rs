@@ -10,7 +10,7 @@ use crate::args::PingArgs;
 use crate::client;
 use crate::exit::CliError;
 use crate::measure::{ErrorCounts, Latencies, ShortDuration};
-use crate::sub::shutdown_signal;
+use crate::signal::shutdown_signal;
 use crate::text::{Escaped, status, to_stdout};
 
 /// Maximum size of a reply. A longer reply counts as an error.
@@ -41,20 +41,11 @@ pub(crate) async fn run(args: &PingArgs) -> Result<(), CliError> {
 }
 
 /// Results of the requests sent so far.
+#[derive(Default)]
 struct PingStats {
     sent: u64,
     latencies: Latencies,
     errors: ErrorCounts,
-}
-
-impl Default for PingStats {
-    fn default() -> Self {
-        Self {
-            sent: 0,
-            latencies: Latencies::new(),
-            errors: ErrorCounts::default(),
-        }
-    }
 }
 
 impl PingStats {
@@ -104,7 +95,7 @@ impl PingStats {
             }
             Err(_) => {
                 self.errors.timed_out(&args.url, args.timeout);
-                status!("{number}: no answer within {} s", args.timeout);
+                status!("{number}: no response within {} s", args.timeout);
             }
         }
     }

@@ -9,7 +9,7 @@ use weida::Error;
 use crate::args::RequestArgs;
 use crate::body::{PayloadSource, copy};
 use crate::client;
-use crate::exit::CliError;
+use crate::exit::{CliError, transfer_error};
 use crate::send::transfer_meta;
 use crate::text::{print_topic_hint, status};
 
@@ -81,10 +81,7 @@ pub(crate) async fn run(args: &RequestArgs) -> Result<(), CliError> {
 
 /// Converts a copy error, unwrapping the weida error if there is one.
 fn copy_error(url: &str, error: std::io::Error) -> CliError {
-    match error
-        .get_ref()
-        .and_then(|inner| inner.downcast_ref::<Error>())
-    {
+    match transfer_error(&error) {
         Some(outcome) => CliError::weida(url, outcome),
         None => CliError::io("copy the reply", error),
     }

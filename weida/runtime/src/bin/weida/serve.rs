@@ -14,10 +14,10 @@ use weida_core::topic::MAX_TOPIC_BYTES;
 use crate::args::{Framing, PrintArgs, ServeArgs};
 use crate::body::{PayloadSource, copy_with_timeouts};
 use crate::client;
-use crate::exit::CliError;
+use crate::exit::{CliError, transfer_error};
 use crate::lines::{StdinLines, send_and_print};
 use crate::listen_addr::ListenAddr;
-use crate::sub::shutdown_signal;
+use crate::signal::shutdown_signal;
 use crate::text::{Escaped, status, to_stdout};
 
 /// A transfer that makes no progress for this long is abandoned. Its size and total duration are
@@ -60,21 +60,18 @@ pub(crate) async fn run(args: &ServeArgs) -> Result<(), CliError> {
     let runtime = client::runtime()?;
     let listener = runtime.listener();
     let failed = |error| CliError::weida(&args.url, &error);
-    let identity = match &listen_addr {
-        ListenAddr::Quic { .. } => Some(identity(args)?),
-        ListenAddr::Unix(_) => None,
-    };
-    let mut tls = ClientTls::new(Trust::by_address());
-    if let Some(identity) = &identity {
-        tls = tls.with_identity(identity.clone());
-    }
-    let service = Service::register(args, &listener, listen_addr.path(), tls).map_err(failed)?;
-    let bound = match (&listen_addr, identity) {
-        (ListenAddr::Quic { bind, path }, Some(identity)) => {
-            bind_quic(args, &listener, *bind, path, identity).await?
+    // Register the endpoint before binding, so that no client finds the path empty.
+    let register =
+        |tls| Service::register(args, &listener, listen_addr.path(), tls).map_err(failed);
+    let tls = ClientTls::new(Trust::by_address());
+    let (service, bound) = match &listen_addr {
+        ListenAddr::Quic { bind, path } => {
+            let identity = identity(args)?;
+            let service = register(tls.with_identity(identity.clone()))?;
+            let bound = bind_quic(args, &listener, *bind, path, identity).await?;
+            (service, bound)
         }
-        (ListenAddr::Quic { .. }, None) => return Err(CliError::usage("an identity is missing")),
-        (ListenAddr::Unix(addr), _) => bind_unix(args, &listener, addr)?,
+        ListenAddr::Unix(addr) => (register(tls)?, bind_unix(args, &listener, addr)?),
     };
     let line = if args.json {
         let mut line = serde_json::json!({ "schema": 1, "address": bound.address });
@@ -490,22 +487,18 @@ fn check_copy(copied: std::io::Result<u64>) -> Result<(), CliError> {
     match copied {
         Ok(_) => Ok(()),
         Err(error)
-            if error
-                .get_ref()
-                .is_some_and(|inner| inner.is::<weida::Error>())
-                || error.kind() == std::io::ErrorKind::TimedOut =>
+            if transfer_error(&error).is_some() || error.kind() == std::io::ErrorKind::TimedOut =>
         {
             status!("abandoned: {error}");
             Ok(())
         }
-        Err(error) => Err(CliError::io("write to stdout", error)),
+        Err(error) => Err(CliError::stdout(error)),
     }
 }
 
 async fn end_line(out: &mut tokio::io::Stdout) -> Result<(), CliError> {
-    let failed = |error| CliError::io("write to stdout", error);
-    out.write_all(b"\n").await.map_err(failed)?;
-    out.flush().await.map_err(failed)
+    out.write_all(b"\n").await.map_err(CliError::stdout)?;
+    out.flush().await.map_err(CliError::stdout)
 }
 
 /// Publishes lines until stdin ends. The drain at exit delivers the remaining messages.

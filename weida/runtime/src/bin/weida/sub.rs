@@ -5,16 +5,21 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
-use weida::{IncomingTransfer, PeerEvent, PeerEvents, PeerIdentity, Subscriber};
+use weida::{IncomingTransfer, PeerIdentity, Subscriber};
 
 use crate::args::SubArgs;
+use crate::body::read_bounded;
 use crate::client;
-use crate::exit::CliError;
+use crate::exit::{CliError, transfer_error};
 use crate::framing::{self, PrintOutcome};
+use crate::signal::shutdown_signal;
 use crate::text::{Escaped, print_topic_hint, status};
 
 /// Time without a first message after which a hint is printed.
 const HINT_DELAY: Duration = Duration::from_secs(3);
+
+/// Message printed when the connection is lost.
+const ON_LOSS: &str = "reconnecting; messages published in the meantime will be missed";
 
 /// Runs the command.
 pub(crate) async fn run(args: &SubArgs) -> Result<(), CliError> {
@@ -29,7 +34,7 @@ pub(crate) async fn run(args: &SubArgs) -> Result<(), CliError> {
     // With no connection and no other subscription, only an invalid filter can fail.
     subscribed.map_err(|error| {
         let reason = match &error {
-            weida::Error::Protocol(why) => why.clone(),
+            weida::Error::Protocol(reason) => reason.clone(),
             other => other.to_string(),
         };
         CliError::usage(format!("--filter: {reason}"))
@@ -52,11 +57,13 @@ pub(crate) async fn run(args: &SubArgs) -> Result<(), CliError> {
             tokio::select! {
                 biased;
                 () = &mut stop => break,
-                error = watch_connection(&mut events, &args.url, "reconnecting; messages published in the meantime will be missed") => {
+                error = client::watch_connection(&mut events, &args.url, ON_LOSS) => {
                     failure = Some(error);
                     continue;
                 }
-                transfer = next_message(&subscriber, &mut hint_at) => Some(transfer.map_err(failed)?),
+                transfer = next_message(&subscriber, &mut hint_at) => {
+                    Some(transfer.map_err(failed)?)
+                }
             }
         } else {
             // Print the messages that arrived before the disconnect.
@@ -114,19 +121,16 @@ async fn print(
         .unwrap_or_default()
         .to_owned();
     let lost = |error: std::io::Error| {
-        if error
-            .get_ref()
-            .is_some_and(|inner| inner.is::<weida::Error>())
-        {
+        if transfer_error(&error).is_some() {
             status!("lost: incomplete message on '{}': {error}", Escaped(&topic));
             Ok(false)
         } else {
-            Err(CliError::io("write to stdout", error))
+            Err(CliError::stdout(error))
         }
     };
     if args.dial.json {
         let meta = transfer.meta().clone();
-        let payload = match framing::read_bounded(&mut transfer, args.max_bytes).await {
+        let payload = match read_bounded(&mut transfer, args.max_bytes).await {
             Ok(Some(payload)) => payload,
             Ok(None) => return Ok(too_long(&topic, args.max_bytes)),
             Err(error) => return lost(error),
@@ -145,10 +149,8 @@ async fn print(
         let line = format!("{line}\n");
         out.write_all(line.as_bytes())
             .await
-            .map_err(|error| CliError::io("write to stdout", error))?;
-        out.flush()
-            .await
-            .map_err(|error| CliError::io("write to stdout", error))?;
+            .map_err(CliError::stdout)?;
+        out.flush().await.map_err(CliError::stdout)?;
         return Ok(true);
     }
     status!("{}", Escaped(&topic));
@@ -167,37 +169,6 @@ fn too_long(topic: &str, max_bytes: usize) -> bool {
     false
 }
 
-/// Prints connection events, appending `meaning` to a connection loss. Returns when the endpoint
-/// stops reconnecting.
-pub(crate) async fn watch_connection(
-    events: &mut PeerEvents,
-    url: &str,
-    consequence: &str,
-) -> CliError {
-    let mut lost = false;
-    loop {
-        match events.recv().await {
-            Some(PeerEvent::Lost { cause, .. }) => {
-                lost = true;
-                status!("lost: {cause}; {consequence}");
-            }
-            Some(PeerEvent::Connected { .. }) if lost => {
-                lost = false;
-                status!("reconnected");
-            }
-            Some(PeerEvent::Connected { .. }) => tracing::debug!("connected"),
-            Some(PeerEvent::Retrying { attempt, delay, .. }) => {
-                tracing::debug!(attempt, ?delay, "reconnecting");
-            }
-            Some(PeerEvent::GaveUp { why, .. }) => {
-                return CliError::disconnected(url, &why);
-            }
-            Some(_) => {}
-            None => std::future::pending().await,
-        }
-    }
-}
-
 fn peer_text(peer: &PeerIdentity) -> String {
     match peer {
         PeerIdentity::Key(fingerprint) => fingerprint.to_string(),
@@ -206,32 +177,7 @@ fn peer_text(peer: &PeerIdentity) -> String {
 }
 
 fn hex(bytes: &[u8]) -> String {
-    use std::fmt::Write;
-    bytes
-        .iter()
-        .fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
-            let _: std::fmt::Result = write!(text, "{byte:02x}");
-            text
-        })
-}
-
-/// Returns a future that completes on SIGINT or SIGTERM. The handlers are installed immediately,
-/// not on the first poll.
-pub(crate) fn shutdown_signal() -> impl Future<Output = ()> {
-    use tokio::signal::unix::{Signal, SignalKind, signal};
-    async fn received(signal: std::io::Result<Signal>) {
-        match signal {
-            Ok(mut signal) => drop(signal.recv().await),
-            // Without a handler, the signal's default action terminates the process.
-            Err(_) => std::future::pending().await,
-        }
-    }
-    let interrupted = signal(SignalKind::interrupt());
-    let terminated = signal(SignalKind::terminate());
-    async {
-        tokio::select! {
-            () = received(interrupted) => {}
-            () = received(terminated) => {}
-        }
-    }
+    let digit = |value: u8| char::from(b"0123456789abcdef"[usize::from(value)]);
+    let digits = |byte: &u8| [digit(byte >> 4), digit(byte & 15)];
+    bytes.iter().flat_map(digits).collect()
 }

@@ -9,7 +9,7 @@ use crate::body::PayloadSource;
 use crate::client;
 use crate::exit::CliError;
 use crate::framing;
-use crate::sub::shutdown_signal;
+use crate::signal::shutdown_signal;
 use crate::text::{Escaped, status};
 
 /// Maximum size of the request, which is buffered because it is sent to every respondent.
@@ -39,7 +39,7 @@ pub(crate) async fn run(args: &SurveyArgs) -> Result<(), CliError> {
                     replies += 1;
                     framing::write(args.framing, &mut &reply[..], &mut out, args.max_bytes)
                         .await
-                        .map_err(|error| CliError::io("write to stdout", error))?;
+                        .map_err(CliError::stdout)?;
                 }
                 Err(error) => {
                     errors += 1;
@@ -47,9 +47,7 @@ pub(crate) async fn run(args: &SurveyArgs) -> Result<(), CliError> {
                 }
             }
         }
-        out.flush()
-            .await
-            .map_err(|error| CliError::io("write to stdout", error))
+        out.flush().await.map_err(CliError::stdout)
     };
     tokio::select! {
         biased;

@@ -11,7 +11,7 @@ pub(crate) fn to_stdout(bytes: &[u8]) -> Result<(), CliError> {
     let mut out = std::io::stdout().lock();
     out.write_all(bytes)
         .and_then(|()| out.flush())
-        .map_err(|error| CliError::io("write to stdout", error))
+        .map_err(CliError::stdout)
 }
 
 /// Prints a line to stderr. Unlike `eprintln!`, it does not panic if stderr is closed.
@@ -37,7 +37,10 @@ impl fmt::Display for Escaped<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for c in self.0.chars() {
             // Bidirectional controls reorder what follows them on screen.
-            let reorders = matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+            let reorders = matches!(
+                c,
+                '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}'
+            );
             if c.is_control() || reorders {
                 write!(f, "{}", c.escape_unicode())?;
             } else {

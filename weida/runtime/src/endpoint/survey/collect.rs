@@ -1,22 +1,22 @@
 //! Sends a survey's requests and buffers the replies for its `SurveyRun`.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use weida_core::{Result, codes};
 
 use crate::connection::Connection;
-use crate::sequence::StartError;
 use crate::stream;
 use crate::transfer::IncomingTransfer;
 
 /// The replies to one survey; at most one per respondent.
 pub(super) struct SurveyReplies {
-    state: Mutex<State>,
+    pub(super) state: Mutex<State>,
     deadline: Option<Instant>,
     late: AtomicU64,
 }
@@ -42,10 +42,6 @@ impl SurveyReplies {
         })
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn late(&self) -> u64 {
         self.late.load(Ordering::Relaxed)
     }
@@ -63,7 +59,7 @@ impl SurveyReplies {
     /// Records the outcome for one respondent. `None` means that the request was not sent in time.
     fn complete(&self, now: Instant, outcome: Option<Result<IncomingTransfer>>) {
         let mut late = None;
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.waiting -= 1;
         match outcome {
             Some(Ok(reply)) if self.is_expired(now) => late = Some(reply),
@@ -88,13 +84,10 @@ pub(super) async fn survey_one(
     request: Result<[Bytes; 2]>,
     replies: Arc<SurveyReplies>,
 ) {
-    let exec = connection.shared().exec.clone();
+    let exec = connection.exec().clone();
     let send = async {
         let sent = stream::send_request(&connection, request?).await;
-        sent.map_err(|error| match error {
-            StartError::ConnectionLost => connection.loss_error(),
-            StartError::Failed(error) => error,
-        })
+        sent.map_err(|error| error.into_error(&connection))
     };
     let sent = match replies.deadline {
         None => Some(send.await),

@@ -85,7 +85,7 @@ impl SurveyRun {
         if !self.replies.is_expired(self.exec.now()) {
             return counted;
         }
-        let ready = self.replies.lock().ready.iter().flatten().count();
+        let ready = self.replies.state.lock().ready.iter().flatten().count();
         counted + (ready + self.reading.len()) as u64
     }
 
@@ -106,7 +106,7 @@ impl SurveyRun {
             return Poll::Ready(None);
         }
         let all_replied = {
-            let mut state = self.replies.lock();
+            let mut state = self.replies.state.lock();
             while let Some(outcome) = state.ready.pop_front() {
                 match outcome {
                     Ok(reply) => self.reading.push((reply, Vec::new())),
@@ -131,7 +131,7 @@ impl SurveyRun {
 
     /// Discards all buffered replies as late.
     fn discard_buffered(&mut self) {
-        let ready = std::mem::take(&mut self.replies.lock().ready);
+        let ready = std::mem::take(&mut self.replies.state.lock().ready);
         let reading = self.reading.drain(..).map(|(reply, _)| reply);
         for reply in ready.into_iter().flatten().chain(reading) {
             self.replies.discard_late(reply);
@@ -146,7 +146,7 @@ fn encode_request(
     meta: &TransferMeta,
     body: &Bytes,
 ) -> Result<[Bytes; 2]> {
-    let head = meta.frame(path, &RequestedReport::untracked(connection, meta))?;
+    let head = meta.frame(path, &RequestedReport::untracked(connection, &meta.report))?;
     connection.check_header(head.header_bytes())?;
     Ok(shared_transfer(head, body))
 }
@@ -154,7 +154,7 @@ fn encode_request(
 impl Drop for SurveyRun {
     fn drop(&mut self) {
         // Streams owned by the collector tasks are stopped when the scope is dropped.
-        let ready = std::mem::take(&mut self.replies.lock().ready);
+        let ready = std::mem::take(&mut self.replies.state.lock().ready);
         let reading = self.reading.drain(..).map(|(reply, _)| reply);
         for reply in ready.into_iter().flatten().chain(reading) {
             reply.refuse(codes::CANCELED);

@@ -3,24 +3,26 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rand::Rng as _;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use weida_core::LocalPrincipal;
 use weida_protocol::local::{ConnectionPreface, GroupToken, TOKEN_LEN};
 
-use super::super::accept_backoff::AcceptBackoff;
 use super::UnixBindingInner;
-use crate::connection::{Connection, Link, PeerAuth};
+use crate::connection::PeerAuth;
 use crate::exec::{TaskScope, poll_once};
-use crate::local::unix::{
+use crate::link::Link;
+use crate::link::unix::{
     BACKLOG, ControlSocket, FIRST_READ_BYTES, FlushRequest, GroupEvent, GroupRole, LazyUnixSocket,
     SocketGroup, UnixAcceptor, read_opening, wait_for_opening,
 };
+use crate::listener::accept_backoff::AcceptBackoff;
 
 /// Maximum number of sockets per group that wait for its full inbox, and of additional waiting
 /// sockets across all groups. Beyond that, sockets stay in the kernel's backlog.
@@ -299,7 +301,9 @@ async fn accept_peer(
     inner.groups.insert(&group);
     let auth = PeerAuth::from_peer_credentials(peer);
     let table = Arc::clone(&inner.table);
-    let connection = Connection::start(shared, Link::Unix(group), auth, table);
+    let connection = inner
+        .connections
+        .start(Link::Unix(group), auth, table, None);
     shared.tasks.spawn(async move {
         connection.fully_delivered().await;
         drop(permit);

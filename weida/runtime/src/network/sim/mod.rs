@@ -9,9 +9,10 @@ use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quinn::udp::EcnCodepoint;
 use tokio::time::Instant;
 
@@ -86,44 +87,39 @@ impl SimNet {
         }))
     }
 
-    /// Sets the link for all paths that have no specific one. Applies to datagrams sent from now
+    /// Sets the link for all paths. Applies to datagrams sent from now
     /// on.
     pub fn set_link(&self, link: SimLink) {
-        self.0.state().link = link;
-    }
-
-    /// Sets the link between two hosts.
-    pub fn set_link_between(&self, one: IpAddr, other: IpAddr, link: SimLink) {
-        self.0.state().links.insert(pair(one, other), link);
+        self.0.state.lock().link = link;
     }
 
     /// Drops all future datagrams between two hosts. Datagrams in flight still arrive.
     pub fn partition(&self, one: IpAddr, other: IpAddr) {
-        self.0.state().partitions.insert(pair(one, other));
+        self.0.state.lock().partitions.insert(pair(one, other));
     }
 
     /// Undoes [`SimNet::partition`].
     pub fn heal(&self, one: IpAddr, other: IpAddr) {
-        self.0.state().partitions.remove(&pair(one, other));
+        self.0.state.lock().partitions.remove(&pair(one, other));
     }
 
     /// Drops all future datagrams to and from `host`.
     pub fn isolate(&self, host: IpAddr) {
-        self.0.state().isolated.insert(host);
+        self.0.state.lock().isolated.insert(host);
     }
 
     /// Undoes [`SimNet::isolate`].
     pub fn rejoin(&self, host: IpAddr) {
-        self.0.state().isolated.remove(&host);
+        self.0.state.lock().isolated.remove(&host);
     }
 
     /// Returns the datagram counters.
     pub fn stats(&self) -> SimStats {
-        self.0.state().stats
+        self.0.state.lock().stats
     }
 
     pub(super) fn new_host(&self) -> SimHost {
-        let mut state = self.0.state();
+        let mut state = self.0.state.lock();
         state.hosts += 1;
         // 10.0.0.1, 10.0.0.2 and so on.
         let ip = Ipv4Addr::from_bits(Ipv4Addr::new(10, 0, 0, 0).to_bits() + state.hosts);
@@ -190,7 +186,6 @@ struct State {
     sockets: HashMap<SocketAddr, Weak<SimSocket>>,
     directions: HashMap<(IpAddr, IpAddr), LinkDirection>,
     link: SimLink,
-    links: HashMap<(IpAddr, IpAddr), SimLink>,
     partitions: HashSet<(IpAddr, IpAddr)>,
     isolated: HashSet<IpAddr>,
     stats: SimStats,
@@ -205,12 +200,8 @@ fn pair(one: IpAddr, other: IpAddr) -> (IpAddr, IpAddr) {
 const FIRST_PORT: u16 = 49152;
 
 impl Inner {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn bind(self: &Arc<Self>, exec: &Exec, addr: SocketAddr) -> io::Result<Arc<SimSocket>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let free = |port: &u16| {
             !state
                 .sockets
@@ -241,7 +232,7 @@ impl Inner {
     }
 
     fn unbind(&self, addr: SocketAddr, socket: &SimSocket) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let is_same = |known: &Weak<SimSocket>| std::ptr::eq(known.as_ptr(), socket);
         if state.sockets.get(&addr).is_some_and(is_same) {
             state.sockets.remove(&addr);
@@ -256,18 +247,18 @@ impl Inner {
         bytes: &[u8],
         now: Instant,
     ) {
-        let mut guard = self.state();
+        let mut guard = self.state.lock();
         let state = &mut *guard;
         state.stats.sent += 1;
         let path = pair(from.ip(), to.ip());
-        let link = state.links.get(&path).unwrap_or(&state.link);
+
         let direction = state
             .directions
             .entry((from.ip(), to.ip()))
             .or_insert_with_key(|(from, to)| {
                 LinkDirection::new(direction_seed(self.seed, *from, *to))
             });
-        let outcome = direction.transmit(link, bytes.len(), now);
+        let outcome = direction.transmit(&state.link, bytes.len(), now);
         let is_isolated = |host: &IpAddr| state.isolated.contains(host);
         if is_isolated(&from.ip()) || is_isolated(&to.ip()) || state.partitions.contains(&path) {
             state.stats.partitioned += 1;
@@ -299,18 +290,16 @@ impl Inner {
         let serial = state.serial;
         state.serial += 2;
         drop(guard);
-        let bytes = Bytes::copy_from_slice(bytes);
-        let datagram = |due, serial| Datagram {
-            due,
-            serial,
+
+        let datagram = Datagram {
             from,
             ecn,
-            bytes: bytes.clone(),
+            bytes: Bytes::copy_from_slice(bytes),
         };
-        let queued = socket.push(datagram(at, serial));
+        let queued = socket.push(at, serial, &datagram);
         let duplicated = duplicate_at
-            .is_some_and(|duplicate_at| queued && socket.push(datagram(duplicate_at, serial + 1)));
-        let stats = &mut self.state().stats;
+            .is_some_and(|duplicate_at| queued && socket.push(duplicate_at, serial + 1, &datagram));
+        let stats = &mut self.state.lock().stats;
         if queued {
             stats.carried += 1;
             stats.reordered += u64::from(reordered);

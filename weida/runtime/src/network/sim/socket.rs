@@ -1,16 +1,16 @@
 //! A simulated UDP socket for quinn.
 
-use std::cmp::{Ordering, Reverse};
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future as _;
 use std::io::{self, IoSliceMut};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
 use quinn::{AsyncUdpSocket, UdpPoller};
 use tokio::time::{Instant, Sleep};
@@ -22,36 +22,13 @@ use crate::exec::Exec;
 /// are dropped.
 const INBOX_DATAGRAMS: usize = 1 << 16;
 
-/// A datagram in flight, ordered by arrival time.
-#[derive(Debug)]
+/// A datagram in flight.
+#[derive(Clone)]
 pub(super) struct Datagram {
-    pub(super) due: Instant,
-    /// Breaks ties in send order.
-    pub(super) serial: u64,
     pub(super) from: SocketAddr,
     pub(super) ecn: Option<EcnCodepoint>,
     pub(super) bytes: Bytes,
 }
-
-impl Ord for Datagram {
-    fn cmp(&self, other: &Self) -> Ordering {
-        (self.due, self.serial).cmp(&(other.due, other.serial))
-    }
-}
-
-impl PartialOrd for Datagram {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Datagram {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other) == Ordering::Equal
-    }
-}
-
-impl Eq for Datagram {}
 
 /// A bound simulated socket. After `close`, it sends and receives nothing.
 pub(crate) struct SimSocket {
@@ -63,7 +40,8 @@ pub(crate) struct SimSocket {
 
 #[derive(Default)]
 struct Inbox {
-    queue: BinaryHeap<Reverse<Datagram>>,
+    /// Datagrams by arrival time, then in send order.
+    queue: BTreeMap<(Instant, u64), Datagram>,
     reader: Option<Waker>,
     /// Fires when the first queued datagram is due.
     timer: Option<Pin<Box<Sleep>>>,
@@ -87,7 +65,7 @@ impl SimSocket {
 
     pub(crate) fn close(&self) {
         self.net.unbind(self.local_addr, self);
-        let mut inbox = self.inbox();
+        let mut inbox = self.inbox.lock();
         *inbox = Inbox {
             closed: true,
             ..Inbox::default()
@@ -96,21 +74,17 @@ impl SimSocket {
 
     /// Schedules a datagram for delivery. Returns `false` if the socket is closed or its buffer is
     /// full.
-    pub(super) fn push(&self, datagram: Datagram) -> bool {
-        let mut inbox = self.inbox();
+    pub(super) fn push(&self, due: Instant, serial: u64, datagram: &Datagram) -> bool {
+        let mut inbox = self.inbox.lock();
         if inbox.closed || inbox.queue.len() >= INBOX_DATAGRAMS {
             return false;
         }
-        inbox.queue.push(Reverse(datagram));
+        inbox.queue.insert((due, serial), datagram.clone());
         if let Some(reader) = inbox.reader.take() {
             drop(inbox);
             reader.wake();
         }
         true
-    }
-
-    fn inbox(&self) -> MutexGuard<'_, Inbox> {
-        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -120,7 +94,7 @@ impl AsyncUdpSocket for SimSocket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
-        if self.inbox().closed {
+        if self.inbox.lock().closed {
             return Ok(());
         }
         let size = transmit.segment_size.unwrap_or(transmit.contents.len());
@@ -138,20 +112,16 @@ impl AsyncUdpSocket for SimSocket {
         bufs: &mut [IoSliceMut<'_>],
         meta: &mut [RecvMeta],
     ) -> Poll<io::Result<usize>> {
-        let mut inbox = self.inbox();
+        let mut inbox = self.inbox.lock();
         loop {
             let now = self.exec.now();
             let mut count = 0;
             for (buf, meta) in bufs.iter_mut().zip(meta.iter_mut()) {
-                let Some(Reverse(next)) = inbox.queue.peek() else {
+                let Some(next) = inbox.queue.first_entry().filter(|next| next.key().0 <= now)
+                else {
                     break;
                 };
-                if next.due > now {
-                    break;
-                }
-                let Some(Reverse(datagram)) = inbox.queue.pop() else {
-                    break;
-                };
+                let datagram = next.remove();
                 // Truncate oversized datagrams, as the kernel does.
                 let len = datagram.bytes.len().min(buf.len());
                 buf[..len].copy_from_slice(&datagram.bytes[..len]);
@@ -168,7 +138,7 @@ impl AsyncUdpSocket for SimSocket {
                 return Poll::Ready(Ok(count));
             }
             inbox.reader = Some(cx.waker().clone());
-            let Some(due) = inbox.queue.peek().map(|Reverse(next)| next.due) else {
+            let Some(&(due, _)) = inbox.queue.keys().next() else {
                 return Poll::Pending;
             };
             let timer = match &mut inbox.timer {

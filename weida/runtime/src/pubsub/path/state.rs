@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use weida_core::{Filter, GuaranteeSet, Limits};
 
-use crate::connection::{Connection, ConnectionId};
+use crate::connection::{Connection, ConnectionId, SequenceCounters, uses_sequence_numbers};
 use crate::pubsub::admission::AdmissionHook;
 use crate::pubsub::budget::ByteBudget;
+use crate::pubsub::drops::DropCause;
 use crate::pubsub::index::FilterIndex;
+use crate::pubsub::options::FilterOptions;
 use crate::pubsub::writer::CopyWriter;
-use crate::pubsub::{DropCause, FilterOptions};
-use crate::sequence::{SequenceCounters, uses_sequence_numbers};
 
 pub(super) struct PathState {
     pub(super) index: FilterIndex,

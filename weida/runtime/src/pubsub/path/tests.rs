@@ -3,7 +3,7 @@
 use weida_core::{GuaranteeSet, OrderingMode};
 
 use super::*;
-use crate::sequence::SequenceCounters;
+use crate::connection::SequenceCounters;
 
 fn path(ordering: OrderingMode, max_sequence_scopes: usize) -> Arc<PathSubscriptions> {
     let mut config = RuntimeConfig {
@@ -16,7 +16,7 @@ fn path(ordering: OrderingMode, max_sequence_scopes: usize) -> Arc<PathSubscript
     config.limits.max_sequence_scopes = max_sequence_scopes;
     let path = PathSubscriptions::new("/p", &config);
     // Numbering begins with the first subscriber.
-    let mut state = path.lock();
+    let mut state = path.state.lock();
     state.by_connection.insert(ConnectionId::next(), 0);
     drop(state);
     path
@@ -26,11 +26,11 @@ fn path(ordering: OrderingMode, max_sequence_scopes: usize) -> Arc<PathSubscript
 fn numbers_are_tracked_only_with_an_ordering_guarantee() {
     let core = path(OrderingMode::None, 1024);
     for topic in ["a", "b", "a"] {
-        assert_eq!(core.lock().take_number(topic), None);
+        assert_eq!(core.state.lock().take_number(topic), None);
     }
-    assert!(core.lock().numbers.is_none());
+    assert!(core.state.lock().numbers.is_none());
     let ordered = path(OrderingMode::PerProducerDetect, 1024);
-    let numbers = ["a", "b", "a"].map(|topic| ordered.lock().take_number(topic));
+    let numbers = ["a", "b", "a"].map(|topic| ordered.state.lock().take_number(topic));
     assert_eq!(numbers, [Some(0), Some(0), Some(1)]);
 }
 
@@ -38,10 +38,10 @@ fn numbers_are_tracked_only_with_an_ordering_guarantee() {
 fn topics_beyond_the_limit_are_not_numbered() {
     let ordered = path(OrderingMode::PerProducerDetect, 16);
     for n in 0..10_000_u32 {
-        let number = ordered.lock().take_number(&n.to_string());
+        let number = ordered.state.lock().take_number(&n.to_string());
         assert_eq!(number, (n < 16).then_some(0), "{n}");
     }
-    let mut state = ordered.lock();
+    let mut state = ordered.state.lock();
     assert_eq!(state.take_number("15"), Some(1));
     assert_eq!(state.numbers.as_ref().map(SequenceCounters::len), Some(16));
 }

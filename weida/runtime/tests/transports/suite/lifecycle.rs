@@ -5,10 +5,8 @@ use std::time::Duration;
 use weida::{Error, LossCause, PeerEvent, ReconnectPolicy, Runtime, RuntimeConfig, TransferMeta};
 
 use super::{publish_one, pusher, requester};
-use crate::fixture::{
-    Fixture, Transport, client, eventually, fast_reconnect_client, on_every_transport, trust,
-    with_timeout,
-};
+use crate::common::{client, eventually, with_timeout};
+use crate::fixture::{Fixture, Transport, fast_reconnect_client, on_every_transport, trust};
 
 on_every_transport! {
     subscriber_reconnects_and_resubscribes,
@@ -30,10 +28,14 @@ async fn subscriber_reconnects_and_resubscribes(transport: Transport) {
     drop(publisher);
     let address = with_timeout(fixture.stop()).await;
     let lost = with_timeout(events.recv()).await.unwrap();
-    assert!(
-        matches!(&lost, PeerEvent::Lost { url: lost_url, cause: LossCause::PeerClosed(_) } if **lost_url == *url.as_str()),
-        "{lost:?}"
-    );
+    let PeerEvent::Lost {
+        url: lost_url,
+        cause: LossCause::PeerClosed(_),
+    } = &lost
+    else {
+        panic!("{lost:?}");
+    };
+    assert_eq!(**lost_url, *url.as_str());
     eventually(|| subscriber.peer_count() == 0).await;
     let fixture = Fixture::start_at(address, RuntimeConfig::default()).await;
     let publisher = fixture.listener.publisher("/md").unwrap();

@@ -2,7 +2,8 @@
 
 use weida::{Publisher, Puller, Pusher, Runtime};
 
-use crate::fixture::{Fixture, Transport, eventually, trust, with_timeout};
+use crate::common::{eventually, with_timeout};
+use crate::fixture::{Fixture, Transport, trust};
 
 mod lifecycle;
 mod ordering;

@@ -3,7 +3,8 @@
 use weida::{Admission, GuaranteeSet, Limits, OrderingMode, Runtime, RuntimeConfig, TransferMeta};
 
 use super::pusher;
-use crate::fixture::{Fixture, Transport, eventually, on_every_transport, trust, with_timeout};
+use crate::common::{eventually, with_timeout};
+use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
     messages_are_numbered_in_order_and_gaps_reported,

@@ -5,9 +5,8 @@ use std::time::Duration;
 use weida::Error;
 
 use super::publish_one;
-use crate::fixture::{
-    Fixture, Transport, client, eventually, on_every_transport, stays_pending, trust, with_timeout,
-};
+use crate::common::{client, eventually, stays_pending, with_timeout};
+use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
     messages_are_delivered_by_filter,

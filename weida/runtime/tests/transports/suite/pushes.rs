@@ -5,9 +5,8 @@ use std::time::Duration;
 use weida::{Error, Incoming, Limits, OutgoingTransfer, Runtime, RuntimeConfig, TransferMeta};
 
 use super::{pusher, requester};
-use crate::fixture::{
-    Fixture, Transport, client, on_every_transport, stays_pending, trust, with_timeout,
-};
+use crate::common::{client, stays_pending, with_timeout};
+use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
 on_every_transport! {
     pushes_arrive_once_with_their_metadata,

@@ -6,12 +6,13 @@ use tokio::task::JoinSet;
 use weida::{Error, ErrorCode, PeerIdentity, Replier, TransferMeta};
 
 use super::requester;
-use crate::fixture::{Fixture, Transport, client, on_every_transport, stays_pending, with_timeout};
+use crate::common::{client, stays_pending, with_timeout};
+use crate::fixture::{Fixture, Transport, on_every_transport};
 
 on_every_transport! {
     requests_are_echoed,
     peer_identity_depends_on_the_transport,
-    tr_1_concurrent_exchanges_do_not_interleave,
+    concurrent_exchanges_do_not_interleave,
     refuse_sends_the_given_code,
     reply_rejects_an_unread_request_body,
     taken_body_is_readable_after_the_reply,
@@ -125,7 +126,7 @@ fn assert_is_this_process(peer: Option<PeerIdentity>) {
     assert_eq!(principal.uid, std::os::unix::fs::MetadataExt::uid(&own));
 }
 
-async fn tr_1_concurrent_exchanges_do_not_interleave(transport: Transport) {
+async fn concurrent_exchanges_do_not_interleave(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let _echo_task = JoinSet::from_iter([echo(fixture.listener.replier("/echo").unwrap())]);
     let runtime = client();

@@ -8,7 +8,7 @@ use tokio::net::UnixStream;
 use weida::{Limits, RuntimeConfig};
 
 use super::Server;
-use crate::fixture::{eventually, with_timeout};
+use crate::common::{eventually, with_timeout};
 use crate::raw::{RawPeer, chunk, data, frame, is_idle, open, read_remaining};
 
 /// Streams above the limit wait and are not lost, and other peers are still served.

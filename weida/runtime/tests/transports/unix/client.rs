@@ -7,7 +7,8 @@ use tokio::io::AsyncWriteExt as _;
 use weida::{Error, JoinTerms, Limits, ReconnectPolicy, Runtime, RuntimeConfig};
 
 use super::{Server, short_timeouts};
-use crate::fixture::{client, eventually, trust, unix_base, with_timeout};
+use crate::common::{client, eventually, with_timeout};
+use crate::fixture::{trust, unix_base};
 use crate::raw::{chunk, frame, read_remaining};
 
 #[tokio::test]

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use weida::{Error, Limits};
 
 use super::Server;
-use crate::fixture::{client, trust, unix_base, with_timeout};
+use crate::common::{client, with_timeout};
+use crate::fixture::{trust, unix_base};
 
 #[tokio::test]
 async fn socket_file_is_private_and_removed_on_shutdown() {

@@ -4,13 +4,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use weida::{Error, Limits, TransferMeta};
 
 use super::{RESET_CANCELED, Server};
-use crate::fixture::{eventually, with_timeout};
+use crate::common::{eventually, with_timeout};
 use crate::raw::{RawPeer, chunk, data, frame, hex, read_remaining};
 
 /// The bytes were captured from the published release, except for the RESET responses, which it
 /// does not send.
 #[tokio::test]
-async fn a_raw_client_is_served() {
+async fn raw_client_is_served() {
     let server = Server::start(Limits::default());
     let replier = server.listener.replier("/echo").unwrap();
     let puller = server.listener.puller("/pull").unwrap();

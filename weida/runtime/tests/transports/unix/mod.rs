@@ -4,12 +4,15 @@ use std::path::Path;
 
 use weida::{Limits, Listener, Runtime, RuntimeConfig, TransferMeta, UnixBinding};
 
-use crate::fixture::{client, trust, unix_base, with_timeout};
+use crate::common::{client, with_timeout};
+use crate::fixture::{trust, unix_base};
 
 mod bounds;
 mod client;
 mod file;
 mod framing;
+mod hostile;
+mod hostile_client;
 mod parked;
 mod preface;
 

@@ -5,7 +5,8 @@ use tokio::net::{UnixSocket, UnixStream};
 use weida::{Error, Limits, Runtime, RuntimeConfig};
 
 use super::Server;
-use crate::fixture::{eventually, stays_pending, trust, unix_base, with_timeout};
+use crate::common::{eventually, stays_pending, with_timeout};
+use crate::fixture::{trust, unix_base};
 use crate::raw::{HELLO, RawPeer, hex, read_remaining};
 
 /// The subscription is kept.

@@ -10,7 +10,7 @@ use tokio::net::UnixStream;
 use weida::{Limits, RuntimeConfig};
 
 use super::{RESET_CANCELED, Server, short_timeouts};
-use crate::fixture::{stays_pending, with_timeout};
+use crate::common::{stays_pending, with_timeout};
 use crate::raw::{HELLO, RawPeer, chunk, data, frame, hex, is_idle, open, read_remaining};
 
 #[tokio::test]
@@ -147,7 +147,7 @@ async fn idle_connections_do_not_block_new_clients() {
 }
 
 #[tokio::test]
-async fn a_control_connection_without_hello_is_closed() {
+async fn control_connection_without_hello_is_closed() {
     let server = Server::start(short_timeouts());
     let mut idle = RawPeer::connect_without_hello(server.socket()).await;
     // Streams that arrive before HELLO wait for it.

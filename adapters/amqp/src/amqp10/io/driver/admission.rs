@@ -6,21 +6,21 @@ use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tracing::{debug, info};
-use weida_bridge::metrics as general;
-use weida_bridge::{Rejection, SessionRef, Untrusted};
+use weida_bridge::metrics::RefusedCause;
+use weida_bridge::{SessionRef, Untrusted};
 
 use super::Driver;
 use crate::amqp10::ClientIdentity;
+use crate::amqp10::addresses::{IncomingLinks, SenderInfo};
 use crate::amqp10::codec::{Condition, ErrorBody, Open, SaslCode};
 use crate::amqp10::io::login;
 use crate::amqp10::io::registration::Registration;
-use crate::amqp10::metrics::{CloseReason, RejectedOp, RejectionCause};
-use crate::bridge::{IncomingLinks, SenderInfo};
+use crate::amqp10::metrics::CloseReason;
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn on_login(&mut self, mechanism: Box<str>, response: Bytes, now: Instant) {
         if !self.shared.limiter.may_log_in(self.peer_addr.ip(), now) {
-            self.record_rejection(RejectionCause::Limit);
+            self.record_rejection(RefusedCause::Limit);
             return self.connection.finish_login(SaslCode::SysTemp);
         }
         let (shared, tls_identity) = (Arc::clone(&self.shared), self.tls_identity.clone());
@@ -36,8 +36,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let code = match &identity {
             Some(_) => SaslCode::Ok,
             None => {
-                info!(peer_addr = %self.peer_addr, "authentication failed");
-                self.record_rejection(RejectionCause::NotAuthenticated);
+                info!(from = %self.peer_addr, "authentication failed");
+                self.record_rejection(RefusedCause::NotAuthenticated);
                 let ip = self.peer_addr.ip();
                 self.shared.limiter.login_failed(ip, Instant::now());
                 SaslCode::Auth
@@ -66,7 +66,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 return self.reject_over_limit("too many connections for this user");
             }
         }
-        debug!(principal = %identity.principal, claimed_id = ?Untrusted(&open.container_id), "open");
+        let claimed_id = Untrusted(&open.container_id);
+        debug!(principal = %identity.principal, ?claimed_id, "open");
         let session = SessionRef {
             adapter: "amqp",
             listener: (*self.shared.config.name).into(),
@@ -81,20 +82,13 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         }));
     }
 
-    pub(super) fn record_rejection(&self, cause: RejectionCause) {
-        let op = general::RefusedOp::Connect;
-        self.shared.cx.record_rejection(&Rejection {
-            address: Some(self.peer_addr.to_string()),
-            ..Rejection::new(&self.shared.config.name, op, cause.as_str())
-        });
-        let metrics = &self.shared.metrics;
-        metrics.refused(RejectedOp::Connect, cause).inc();
+    pub(super) fn record_rejection(&self, cause: RefusedCause) {
+        self.shared.reject_connection(self.peer_addr, cause);
     }
 
     /// Closes the connection with `resource-limit-exceeded`, so that the client may retry later.
     fn reject_over_limit(&mut self, description: &'static str) {
-        self.record_rejection(RejectionCause::Limit);
-
+        self.record_rejection(RefusedCause::Limit);
         let error = ErrorBody::new(Condition::ResourceLimitExceeded, description);
         self.connection.close(Some(error));
         self.close_reason.get_or_insert(CloseReason::Handshake);

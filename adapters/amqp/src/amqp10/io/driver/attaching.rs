@@ -3,7 +3,7 @@
 use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::{debug, info};
 use weida_bridge::Rejection;
-use weida_bridge::metrics as general;
+use weida_bridge::metrics::RefusedOp;
 
 use super::Driver;
 use super::unrouted::UnroutedLink;
@@ -11,7 +11,6 @@ use crate::amqp10::codec::{Attach, Condition, ErrorBody, Role, Target, Value};
 use crate::amqp10::io::attach::{AttachRejection, LinkGrant, authorize_attach};
 use crate::amqp10::io::durable_link::RemoteUnsettled;
 use crate::amqp10::io::pending_attach::CompletedAttach;
-use crate::amqp10::metrics::RejectedOp;
 use crate::amqp10::state::LinkId;
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
@@ -53,7 +52,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Err(rejection) => return self.deny(link, &attach, rejection),
         };
         match grant {
-            LinkGrant::Incoming(address, accepted) => {
+            LinkGrant::Incoming(address, params) => {
                 if let Some(incoming) = &mut self.incoming {
                     incoming.attach(link, &address);
                 }
@@ -61,36 +60,34 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 // [AMQP10 2.6.13]
                 let unsettled = attach.unsettled.map(|_| Value::Map(Vec::new()));
                 self.connection
-                    .accept_resumed(link, accepted, unsettled, false);
+                    .accept_resumed(link, params, unsettled, false);
                 if let Some(streaming) = address.streaming() {
                     self.connection.stream_above(link, streaming.above_bytes());
                 }
             }
-            LinkGrant::IncomingReplies(accepted) => {
+            LinkGrant::IncomingReplies(params) => {
                 self.unrouted.insert(link, UnroutedLink::Replies);
-                self.connection.accept(link, accepted);
+                self.connection.accept(link, params);
             }
-            LinkGrant::Relay(accepted) => {
+            LinkGrant::Relay(params) => {
                 self.unrouted.insert(link, UnroutedLink::Relay);
-                self.connection.accept(link, accepted);
+                self.connection.accept(link, params);
             }
-            LinkGrant::OutgoingReplies(address, accepted) => {
+            LinkGrant::OutgoingReplies(address, params) => {
                 self.outgoing.attach_replies(link, address);
-                self.connection.accept(link, accepted);
+                self.connection.accept(link, params);
             }
-            LinkGrant::Outgoing(spec, accepted) => {
+            LinkGrant::Outgoing(spec, params) => {
                 let remote = RemoteUnsettled {
                     unsettled: attach.unsettled.as_ref(),
                     is_incomplete: attach.incomplete_unsettled,
                     frame_bytes: self.connection.peer_frame_bytes(),
                 };
                 let subscription = (spec.outgoing, spec.topics);
-                let unsettled =
-                    self.outgoing
-                        .attach(link, subscription, acquired, remote, &self.shared);
+                let unsettled = self.outgoing.attach(link, subscription, acquired, remote);
                 self.connection.accept_resumed(
                     link,
-                    accepted,
+                    params,
                     unsettled.map,
                     unsettled.is_incomplete,
                 );
@@ -102,37 +99,30 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn detach_stolen_links(&mut self) {
         for (link, by) in self.attaches.takeover_requests() {
             // Log both addresses: this is either a reconnect or someone with the same credentials.
-            info!(peer_addr = %self.peer_addr, %by, "link taken over by another connection");
+            info!(from = %self.peer_addr, %by, "link taken over by another connection");
             let description = "link was taken over by another connection";
             let error = ErrorBody::new(Condition::Stolen, description);
             self.connection.detach(link, Some(error));
         }
     }
 
+    /// Refuses a link, and records that in the metrics and the admin API.
     fn deny(&mut self, link: LinkId, attach: &Attach, rejection: AttachRejection) {
         debug!(condition = %rejection.error.condition, "link refused");
-        let address = match attach.role {
-            Role::Sender => attach.target.as_ref().and_then(Target::address),
+        let (op, address) = match attach.role {
+            Role::Sender => (
+                RefusedOp::Publish,
+                attach.target.as_ref().and_then(Target::address),
+            ),
             Role::Receiver => {
                 let source = attach.source.as_ref();
-                source.and_then(|source| source.address.as_deref())
+                (
+                    RefusedOp::Subscribe,
+                    source.and_then(|source| source.address.as_deref()),
+                )
             }
         };
-        self.record_link_rejection(&rejection, address);
-        self.connection.refuse(link, rejection.error);
-    }
-
-    /// Records a rejected link in the metrics and the admin API.
-    pub(super) fn record_link_rejection(&self, rejection: &AttachRejection, address: Option<&str>) {
-        self.shared
-            .metrics
-            .refused(rejection.op, rejection.cause)
-            .inc();
-        let op = match rejection.op {
-            RejectedOp::Connect => general::RefusedOp::Connect,
-            RejectedOp::Publish => general::RefusedOp::Publish,
-            RejectedOp::Subscribe => general::RefusedOp::Subscribe,
-        };
+        self.shared.metrics.count_rejection(op, rejection.cause);
         let identity = self.identity.as_ref();
         self.shared.cx.record_rejection(&Rejection {
             principal: identity.map(|identity| identity.principal.to_string()),
@@ -142,5 +132,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             response: Some(rejection.error.condition.to_string()),
             ..Rejection::new(&self.shared.config.name, op, rejection.cause.as_str())
         });
+        self.connection.refuse(link, rejection.error);
     }
 }

@@ -2,13 +2,14 @@
 
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
-use weida_bridge::{DropCause, Rejection, metrics as general};
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::{DropCause, Rejection};
 
 use super::Driver;
 use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, Role};
-use crate::amqp10::config::strip_slash;
-use crate::amqp10::metrics::{RejectedOp, RejectionCause};
+
 use crate::amqp10::state::{Delivery, LinkId};
+use crate::metrics::add;
 
 /// The kind of an incoming link without a route of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,10 +42,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let requests = &self.shared.requests;
         if kind == UnroutedLink::Replies || *to == *requests.address() {
             let is_orphan = !requests.complete(message);
-            self.shared
-                .metrics
-                .reply_orphan
-                .inc_by(u64::from(is_orphan));
+            add(&self.shared.metrics.reply_orphan, is_orphan);
             let state = DeliveryState::Accepted;
             return self.connection.settle(link, &delivery, state);
         }
@@ -53,28 +51,20 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             shared.config.options.amqp.anonymous_relay
                 && identity.is_some_and(|identity| shared.acl.allows(identity, to, Role::Sender))
         };
-        let mut addresses = shared.incoming.iter().enumerate();
-        let found = addresses
-            .find(|(_, address)| strip_slash(&address.config.table.address) == strip_slash(&to));
+        let found = shared.find_incoming(&to);
         match (found.filter(|_| is_allowed(&to)), &mut self.incoming) {
             (Some((index, address)), Some(incoming)) => {
                 incoming.offer_to(link, (index, address), delivery, Instant::now());
             }
             _ => {
-                let counter = shared
-                    .metrics
-                    .refused(RejectedOp::Publish, RejectionCause::NotAuthorized);
-                counter.inc();
+                let (op, cause) = (RefusedOp::Publish, RefusedCause::NotAuthorized);
+                shared.metrics.count_rejection(op, cause);
                 shared.cx.record_rejection(&Rejection {
                     principal: identity.map(|identity| identity.principal.to_string()),
                     address: Some(self.peer_addr.to_string()),
                     name: Some(to.into()),
                     response: Some(Condition::NotFound.as_str().to_owned()),
-                    ..Rejection::new(
-                        &shared.config.name,
-                        general::RefusedOp::Publish,
-                        RejectionCause::NotAuthorized.as_str(),
-                    )
+                    ..Rejection::new(&shared.config.name, op, cause.as_str())
                 });
                 let error = ErrorBody::new(Condition::NotFound, "no such address");
                 let state = DeliveryState::Rejected(Some(error));

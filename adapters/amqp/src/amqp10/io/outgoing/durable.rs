@@ -7,11 +7,11 @@ use tokio::time::Instant;
 use weida_bridge::Outcome;
 
 use super::{LinkFeed, OutgoingLinks};
+use crate::amqp10::addresses::{DeliveryResult, OutgoingAddress};
 use crate::amqp10::codec::ErrorBody;
 use crate::amqp10::io::durable_link::{LocalUnsettled, ReadyTransfer, StoreWrite};
 use crate::amqp10::io::shared::ListenerShared;
 use crate::amqp10::state::{Connection, LinkId};
-use crate::bridge::{DeliveryResult, OutgoingAddress};
 
 impl OutgoingLinks {
     /// Sends the next ready transfer of a durable link.
@@ -59,11 +59,7 @@ impl OutgoingLinks {
     }
 
     /// Handles a completed store write. If it failed, returns the error to detach the link with.
-    pub(super) fn on_stored(
-        &mut self,
-        written: StoreWrite,
-        shared: &ListenerShared,
-    ) -> Option<ErrorBody> {
+    pub(super) fn on_stored(&mut self, written: StoreWrite) -> Option<ErrorBody> {
         let StoreWrite {
             link,
             generation,
@@ -87,12 +83,7 @@ impl OutgoingLinks {
                 Err(error) => {
                     self.stored_bytes -= delivery.bytes();
                     let address = &durable.address;
-                    address.settled(
-                        delivery,
-                        &DeliveryResult::Unsent,
-                        self.client,
-                        &shared.metrics,
-                    );
+                    address.settled(delivery, &DeliveryResult::Unsent, self.client);
                     return Some(LocalUnsettled::store_error(&error));
                 }
             }
@@ -108,12 +99,7 @@ impl OutgoingLinks {
         }
         if !is_retained {
             let address = &durable.address;
-            address.settled(
-                delivery,
-                &DeliveryResult::Unsent,
-                self.client,
-                &shared.metrics,
-            );
+            address.settled(delivery, &DeliveryResult::Unsent, self.client);
         }
         if durable.writing == 0 {
             let (durable, is_closed) = self.detached.swap_remove(index);

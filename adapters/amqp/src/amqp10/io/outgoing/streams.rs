@@ -14,10 +14,10 @@ use weida_bridge::body::{Body, Chunks};
 use weida_bridge::{Outcome, Refusal};
 
 use super::{OutgoingLinks, PRESETTLED_OUTCOME};
+use crate::amqp10::addresses::{DeliveryResult, OutgoingAddress, UnsettledDelivery};
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::io::shared::ListenerShared;
 use crate::amqp10::state::{Connection, Continuation, LinkId, MessagePart};
-use crate::bridge::{DeliveryResult, OutgoingAddress, UnsettledDelivery};
 
 const ABORTED: &str = "the transfer of a streamed body was aborted";
 
@@ -119,12 +119,7 @@ impl OutgoingLinks {
         };
         let Some(id) = connection.start_sending_stream(link, head, address.is_presettled()) else {
             // The client has withdrawn its credit, so another one gets the message.
-            return address.settled(
-                delivery,
-                &DeliveryResult::Unsent,
-                self.client,
-                &shared.metrics,
-            );
+            return address.settled(delivery, &DeliveryResult::Unsent, self.client);
         };
         let Some(chunks) = body.take() else {
             connection.send_part(link, MessagePart::empty(Continuation::Abort));

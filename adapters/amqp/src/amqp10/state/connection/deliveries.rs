@@ -24,20 +24,9 @@ impl Connection {
             return;
         };
         match session.links.get_mut(&handle) {
-            None => {
-                self.end_session(
-                    channel,
-                    Condition::UnattachedHandle,
-                    "no link is attached to this handle",
-                );
-                return;
-            }
+            None => return self.end_unattached(channel),
             Some(Link::Sender(link)) => {
-                link.grant(
-                    flow.delivery_count,
-                    flow.link_credit.unwrap_or(0),
-                    flow.drain,
-                );
+                link.grant(flow);
                 let link = LinkId { channel, handle };
                 self.events.push_back(Event::Credit(link));
             }
@@ -49,8 +38,7 @@ impl Connection {
         }
         if flow.echo {
             // The response has no `echo` flag, which would cause a loop.
-            let flow = session.link_flow(handle);
-            session.write(&Performative::Flow(flow), &mut self.out);
+            session.write_link_flow(handle, &mut self.out);
         }
     }
 
@@ -70,10 +58,7 @@ impl Connection {
         let handle = transfer.handle;
         let link = LinkId { channel, handle };
         let result = match session.links.get_mut(&handle) {
-            None => {
-                let description = "no link is attached to this handle";
-                return self.end_session(channel, Condition::UnattachedHandle, description);
-            }
+            None => return self.end_unattached(channel),
             Some(other @ (Link::Detaching | Link::Attaching { .. } | Link::Sender(_))) => {
                 // Discarded transfers still advance the delivery ID.
                 let next = transfer.delivery_id.map(|id| id.wrapping_add(1));
@@ -111,8 +96,7 @@ impl Connection {
                     && let Some(Link::Receiver(incoming)) = session.links.get_mut(&handle)
                     && incoming.replenish()
                 {
-                    let flow = session.link_flow(handle);
-                    session.write(&Performative::Flow(flow), &mut self.out);
+                    session.write_link_flow(handle, &mut self.out);
                 }
             }
             Ok(TransferResult::Pending) => {}
@@ -127,12 +111,13 @@ impl Connection {
                 self.events.push_back(Event::Delivered(link, delivery));
             }
             Err(LinkError(condition, description)) => {
-                self.detach(link, Some(ErrorBody::new(condition, description)));
-                // A link whose attach is pending must be refused instead.
-                if let Some(session) = self.sessions.get_mut(&channel)
-                    && matches!(session.links.get(&handle), Some(Link::Attaching { .. }))
-                {
-                    self.refuse(link, ErrorBody::new(condition, description));
+                let error = ErrorBody::new(condition, description);
+                if matches!(self.link(link), Some(Link::Attaching { .. })) {
+                    self.record_error(Some(&error));
+                    self.refuse(link, error);
+                    self.events.push_back(Event::Detached(link));
+                } else {
+                    self.detach(link, Some(error));
                 }
             }
         }
@@ -201,8 +186,7 @@ impl Connection {
             session.settle(id, state, &mut self.out);
         }
         if needs_flow {
-            let flow = session.link_flow(link.handle);
-            session.write(&Performative::Flow(flow), &mut self.out);
+            session.write_link_flow(link.handle, &mut self.out);
         }
     }
 
@@ -223,23 +207,19 @@ impl Connection {
             && std::mem::replace(&mut incoming.paused, paused) != paused
         {
             incoming.replenish();
-            let flow = session.link_flow(link.handle);
-            session.write(&Performative::Flow(flow), &mut self.out);
+            session.write_link_flow(link.handle, &mut self.out);
         }
     }
 
     /// Returns the number of messages that can be sent on a link now.
     #[must_use]
     pub fn credit(&self, link: LinkId) -> u32 {
-        match self.link(link) {
-            Some(Link::Sender(outgoing))
-                if outgoing.unsettled < self.limits.max_unsettled
-                    && outgoing.sending.is_empty() =>
-            {
-                outgoing.credit
-            }
-            _ => 0,
-        }
+        let is_ready = |sender: &&SenderLink| {
+            sender.unsettled < self.limits.max_unsettled && sender.sending.is_empty()
+        };
+        self.sender(link)
+            .filter(is_ready)
+            .map_or(0, |sender| sender.credit)
     }
 
     /// Sends a message and returns its delivery ID. Returns `None` if the link has no credit, or if
@@ -268,12 +248,8 @@ impl Connection {
     /// Returns whether a message of `bytes` is within the link's `max-message-size`.
     #[must_use]
     pub fn fits(&self, link: LinkId, bytes: usize) -> bool {
-        match self.link(link) {
-            Some(Link::Sender(outgoing)) => {
-                outgoing.max_message_bytes == 0 || bytes as u64 <= outgoing.max_message_bytes
-            }
-            _ => false,
-        }
+        let max_bytes = self.sender(link).map(|sender| sender.max_message_bytes);
+        max_bytes.is_some_and(|max_bytes| max_bytes == 0 || bytes as u64 <= max_bytes)
     }
 
     /// Returns whether the peer has requested a drain that can be completed now.
@@ -282,7 +258,8 @@ impl Connection {
         // Transfers that wait for the session window must be sent first.
         let is_flushed =
             |outgoing: &SenderLink| outgoing.sending.is_empty() && self.has_window(link);
-        matches!(self.link(link), Some(Link::Sender(outgoing)) if outgoing.drain && outgoing.credit > 0 && is_flushed(outgoing))
+        self.sender(link)
+            .is_some_and(|sender| sender.drain && sender.credit > 0 && is_flushed(sender))
     }
 
     /// Returns whether the link's session window allows a transfer.
@@ -303,11 +280,17 @@ impl Connection {
         };
         outgoing.count = outgoing.count.wrapping_add(outgoing.credit);
         outgoing.credit = 0;
-        let flow = session.link_flow(link.handle);
-        session.write(&Performative::Flow(flow), &mut self.out);
+        session.write_link_flow(link.handle, &mut self.out);
     }
 
-    pub(super) fn link(&self, link: LinkId) -> Option<&Link> {
+    pub(super) fn sender(&self, link: LinkId) -> Option<&SenderLink> {
+        match self.link(link)? {
+            Link::Sender(sender) => Some(sender),
+            _ => None,
+        }
+    }
+
+    fn link(&self, link: LinkId) -> Option<&Link> {
         self.sessions.get(&link.channel)?.links.get(&link.handle)
     }
 }

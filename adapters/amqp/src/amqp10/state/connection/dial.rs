@@ -15,9 +15,9 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::{Connection, Event, LinkId, Phase, ProtocolViolation};
+use super::{Connection, Event, LinkId, NO_SESSION, Phase, ProtocolViolation};
 use crate::amqp10::codec::{
-    Attach, Begin, Condition, End, ErrorBody, Frame, Open, Performative, ProtocolHeader,
+    Attach, Begin, Condition, ErrorBody, Frame, Open, Performative, ProtocolHeader,
     ReceiverSettleMode, Role, SaslCode, SaslFrame,
 };
 use crate::amqp10::state::ConnectionLimits;
@@ -36,7 +36,7 @@ pub struct ClientLogin {
 
 impl fmt::Debug for ClientLogin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Calling")
+        f.debug_struct("ClientLogin")
             .field("mechanism", &self.mechanism)
             .field("hostname", &self.hostname)
             .finish_non_exhaustive()
@@ -140,11 +140,7 @@ impl Connection {
         let other_bytes = self.window_bytes(None);
         let mut session = Session::new(channel, &placeholder, &self.limits);
         session.init_window(other_bytes);
-        let mut begin = session.begin(self.limits.handle_max);
-        if let Performative::Begin(begin) = &mut begin {
-            begin.remote_channel = None;
-        }
-        session.write(&begin, &mut self.out);
+        session.write_begin(None, self.limits.handle_max, &mut self.out);
         self.sessions.insert(channel, session);
         if let Some(client) = &mut self.client {
             client.next_channel = channel.saturating_add(1);
@@ -154,8 +150,8 @@ impl Connection {
     }
 
     /// Attaches a link with a free handle. The result is [`Event::Attached`], or
-    /// [`Event::Detached`] with an [error](Self::reason). Returns `None` if the session does not
-    /// exist or has no free handle.
+    /// [`Event::Detached`] with an [error](Self::take_error). Returns `None` if the session does
+    /// not exist or has no free handle.
     pub fn attach(&mut self, channel: u16, mut attach: Attach, credit: u32) -> Option<LinkId> {
         let remote = self.client.as_mut()?.sessions.get_mut(&channel)?;
         let session = self
@@ -178,7 +174,7 @@ impl Connection {
         remote.pending.insert(handle, params);
         let pending = Link::Attaching {
             name: attach.name.clone(),
-            role: opposite(attach.role),
+            role: attach.role.opposite(),
             max_message_bytes: 0,
             count: 0,
         };
@@ -204,9 +200,7 @@ impl Connection {
     pub fn close_session(&mut self, channel: u16) {
         let session = self.sessions.get_mut(&channel);
         if let Some(session) = session.filter(|session| !session.ending) {
-            session.flush(&mut self.out);
-            session.write(&Performative::End(End::default()), &mut self.out);
-            session.ending = true;
+            session.end(None, &mut self.out);
         }
     }
 
@@ -235,10 +229,8 @@ impl Connection {
             Ok(None) => return Ok(false),
             Ok(Some(header)) if header == expected => {}
             Ok(Some(_)) | Err(_) => {
-                return Err(ProtocolViolation {
-                    condition: Condition::FramingError,
-                    description: "the broker does not support AMQP 1.0 with SASL",
-                });
+                let description = "the broker does not support AMQP 1.0 with SASL";
+                return Err(ProtocolViolation::new(Condition::FramingError, description));
             }
         }
         self.phase = next;
@@ -295,49 +287,33 @@ impl Connection {
         Ok(true)
     }
 
-    /// Handles a performative from the broker.
+    /// Handles a performative from the broker on an open connection.
     pub(super) fn on_broker_performative(
         &mut self,
         channel: u16,
         performative: Performative,
         payload: Bytes,
     ) -> Result<(), ProtocolViolation> {
-        let illegal_state = |description| ProtocolViolation {
-            condition: Condition::IllegalState,
-            description,
-        };
-        match (self.phase, performative) {
-            (_, Performative::Close(close)) => {
-                self.close(None);
-                self.events.push_back(Event::Closed(close.error));
-                Ok(())
-            }
-            (Phase::AwaitingBrokerOpen, Performative::Open(open)) => self.on_open(open),
-            (Phase::AwaitingBrokerOpen, _) => Err(illegal_state("the first frame must be open")),
-            (_, Performative::Open(_)) => Err(illegal_state("duplicate open frame")),
-            (_, Performative::Begin(begin)) => {
+        match performative {
+            Performative::Begin(begin) => {
                 let local_channel = begin.remote_channel.unwrap_or(u16::MAX);
                 let client = self.client.as_mut();
                 let remote = client.and_then(|client| client.sessions.get_mut(&local_channel));
                 let remote = remote.filter(|remote| remote.channel.is_none());
                 let (Some(remote), Some(session)) = (remote, self.sessions.get_mut(&local_channel))
                 else {
-                    return Err(illegal_state(
-                        "received begin for a session that was not requested",
-                    ));
+                    let description = "received begin for a session that was not requested";
+                    return Err(ProtocolViolation::new(Condition::IllegalState, description));
                 };
                 remote.channel = Some(channel);
                 session.on_begin(&begin);
                 Ok(())
             }
-            (_, other) => {
+            other => {
                 let mut remote = self.client.iter().flat_map(|client| &client.sessions);
                 let remote = remote.find(|(_, remote)| remote.channel == Some(channel));
                 let Some(local_channel) = remote.map(|(channel, _)| *channel) else {
-                    return Err(ProtocolViolation {
-                        condition: Condition::NotAllowed,
-                        description: "received a frame on a channel that has no session",
-                    });
+                    return Err(NO_SESSION);
                 };
                 self.on_client_session(local_channel, other, payload)
             }
@@ -380,8 +356,8 @@ impl Connection {
                 client.last_error = detach.error.clone();
                 detach.handle = handle;
             }
-            Performative::End(end) => {
-                client.last_error = end.error.clone();
+            Performative::End(error) => {
+                client.last_error = error.clone();
                 unanswered.extend(std::mem::take(&mut remote.pending).into_keys());
                 client.sessions.remove(&channel);
             }
@@ -429,9 +405,8 @@ impl Connection {
         };
         let link = match attach.role {
             Role::Sender => {
-                let mut link = ReceiverLink::new(attach.name.clone(), &params);
-                link.count = attach.initial_delivery_count.unwrap_or(0);
-                Link::Receiver(link)
+                let count = attach.initial_delivery_count.unwrap_or(0);
+                Link::Receiver(ReceiverLink::new(attach.name.clone(), count, &params))
             }
             Role::Receiver => Link::Sender(SenderLink::new(
                 attach.name.clone(),
@@ -440,8 +415,7 @@ impl Connection {
         };
         session.links.insert(handle, link);
         if attach.role == Role::Sender {
-            let flow = session.link_flow(handle);
-            session.write(&Performative::Flow(flow), &mut self.out);
+            session.write_link_flow(handle, &mut self.out);
         }
         let link = LinkId { channel, handle };
         self.events.push_back(Event::Attached(link, attach));
@@ -452,12 +426,5 @@ impl Connection {
         if let (Some(client), Some(error)) = (&mut self.client, error) {
             client.last_error = Some(error.clone());
         }
-    }
-}
-
-const fn opposite(role: Role) -> Role {
-    match role {
-        Role::Sender => Role::Receiver,
-        Role::Receiver => Role::Sender,
     }
 }

@@ -15,10 +15,8 @@ impl Connection {
         let handle = attach.handle;
         let link = LinkId { channel, handle };
         if handle > self.limits.handle_max {
-            return Err(ProtocolViolation {
-                condition: Condition::FramingError,
-                description: "handle exceeds handle-max",
-            });
+            let description = "handle exceeds handle-max";
+            return Err(ProtocolViolation::new(Condition::FramingError, description));
         }
         let Some(session) = self.sessions.get_mut(&channel) else {
             return Ok(());
@@ -60,8 +58,8 @@ impl Connection {
     }
 
     /// Accepts a pending attach.
-    pub fn accept(&mut self, link: LinkId, accepted: LinkParams) {
-        self.accept_resumed(link, accepted, None, false);
+    pub fn accept(&mut self, link: LinkId, params: LinkParams) {
+        self.accept_resumed(link, params, None, false);
     }
 
     /// Accepts a pending attach with resumption state. `unsettled` is the local `unsettled` map,
@@ -69,57 +67,49 @@ impl Connection {
     pub fn accept_resumed(
         &mut self,
         link: LinkId,
-        accepted: LinkParams,
+        params: LinkParams,
         unsettled: Option<Value>,
         incomplete: bool,
     ) {
         let Some(session) = self.sessions.get_mut(&link.channel) else {
             return;
         };
-        let Some(Link::Attaching {
-            name,
+        let Some(&Link::Attaching {
+            ref name,
             role,
             max_message_bytes,
             count,
-        }) = session.links.remove(&link.handle)
+        }) = session.links.get(&link.handle)
         else {
             return;
         };
-        let own_role = match role {
-            Role::Sender => Role::Receiver,
-            Role::Receiver => Role::Sender,
-        };
-        let max_bytes = u64::try_from(accepted.max_message_bytes).unwrap_or(u64::MAX);
+        let name = name.clone();
+
+        let max_bytes = u64::try_from(params.max_message_bytes).unwrap_or(u64::MAX);
         let attach = Attach {
-            snd_settle_mode: accepted.snd_settle_mode,
+            snd_settle_mode: params.snd_settle_mode,
             rcv_settle_mode: ReceiverSettleMode::First,
-            source: accepted.source.clone(),
-            target: accepted.target.clone(),
+            source: params.source.clone(),
+            target: params.target.clone(),
             max_message_size: Some(max_bytes).filter(|bytes| *bytes > 0),
             unsettled,
             incomplete_unsettled: incomplete,
-            ..Attach::new(&name, link.handle, own_role)
+            ..Attach::new(&name, link.handle, role.opposite())
         };
         session.write(&Performative::Attach(Box::new(attach)), &mut self.out);
         let attached = match role {
-            Role::Sender => {
-                let mut link = ReceiverLink::new(name, &accepted);
-                link.count = count;
-                Link::Receiver(link)
-            }
+            Role::Sender => Link::Receiver(ReceiverLink::new(name, count, &params)),
             Role::Receiver => Link::Sender(SenderLink::new(name, max_message_bytes)),
         };
         session.links.insert(link.handle, attached);
         if role == Role::Sender {
-            let flow = session.link_flow(link.handle);
-            session.write(&Performative::Flow(flow), &mut self.out);
+            session.write_link_flow(link.handle, &mut self.out);
         }
         let early_flow = session.early_flows.remove(&link.handle);
-        if let (Some(flow), Some(Link::Sender(out))) =
+        if let (Some(flow), Some(Link::Sender(sender))) =
             (early_flow, session.links.get_mut(&link.handle))
         {
-            let credit = flow.link_credit.unwrap_or(0);
-            out.grant(flow.delivery_count, credit, flow.drain);
+            sender.grant(&flow);
             self.events.push_back(Event::Credit(link));
         }
     }
@@ -140,18 +130,10 @@ impl Connection {
         let Some(Link::Attaching { name, role, .. }) = session.links.get(&link.handle) else {
             return;
         };
-        let own_role = match role {
-            Role::Sender => Role::Receiver,
-            Role::Receiver => Role::Sender,
-        };
-        let attach = Attach::new(name, link.handle, own_role);
+
+        let attach = Attach::new(name, link.handle, role.opposite());
         session.write(&Performative::Attach(Box::new(attach)), &mut self.out);
-        let detach = Detach {
-            handle: link.handle,
-            closed: true,
-            error: Some(error),
-        };
-        session.write(&Performative::Detach(detach), &mut self.out);
+        session.detach(link.handle, true, Some(error), &mut self.out);
         session.links.insert(link.handle, Link::Detaching);
     }
 
@@ -168,15 +150,8 @@ impl Connection {
         if !live {
             return;
         }
-        session.flush(&mut self.out);
-        let detach = Detach {
-            handle: link.handle,
-            closed: true,
-            error,
-        };
-        session.write(&Performative::Detach(detach), &mut self.out);
+        session.detach(link.handle, true, error, &mut self.out);
         session.links.insert(link.handle, Link::Detaching);
-        session.unsettled.retain(|_, handle| *handle != link.handle);
         self.events.push_back(Event::Detached(link));
     }
 
@@ -186,23 +161,10 @@ impl Connection {
         };
         let handle = detach.handle;
         match session.links.remove(&handle) {
-            None => self.end_session(
-                channel,
-                Condition::UnattachedHandle,
-                "no link is attached to this handle",
-            ),
+            None => self.end_unattached(channel),
             Some(Link::Detaching) => {}
             Some(_) => {
-                session.flush(&mut self.out);
-                let response = Detach {
-                    handle,
-                    closed: detach.closed,
-                    error: None,
-                };
-                session.write(&Performative::Detach(response), &mut self.out);
-                session
-                    .unsettled
-                    .retain(|_, link_handle| *link_handle != handle);
+                session.detach(handle, detach.closed, None, &mut self.out);
                 let link = LinkId { channel, handle };
                 if detach.closed {
                     self.closed_links.insert(link);

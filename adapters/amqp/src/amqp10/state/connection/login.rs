@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use super::{Connection, Event, Phase, ProtocolViolation};
+use super::{Connection, Event, Phase};
 use crate::amqp10::codec::{Frame, ProtocolHeader, SaslCode, SaslFrame};
 
 impl Connection {
@@ -17,13 +17,23 @@ impl Connection {
         }
     }
 
-    pub(super) fn read_header(&mut self, input: &mut BytesMut) -> Result<bool, ProtocolViolation> {
+    pub(super) fn read_header(&mut self, input: &mut BytesMut) -> bool {
         let expects_sasl =
             !self.limits.mechanisms.is_empty() && self.phase == Phase::AwaitingHeader;
-        let header = match ProtocolHeader::take(input) {
-            Ok(None) => return Ok(false),
-            Ok(Some(header)) => header,
-            Err(_) => {
+        let accepts_amqp = self.phase == Phase::Authenticated || self.limits.anonymous;
+        match ProtocolHeader::take(input) {
+            Ok(None) => return false,
+            Ok(Some(ProtocolHeader::Sasl)) if expects_sasl => {
+                self.out.extend_from_slice(ProtocolHeader::Sasl.as_bytes());
+                let offered = self.limits.mechanisms.clone();
+                SaslFrame::Mechanisms(offered).encode(&mut self.out);
+                self.phase = Phase::AwaitingSaslInit;
+            }
+            Ok(Some(ProtocolHeader::Amqp)) if accepts_amqp => {
+                self.out.extend_from_slice(ProtocolHeader::Amqp.as_bytes());
+                self.phase = Phase::AwaitingOpen;
+            }
+            _ => {
                 // Respond to an unsupported header with a supported one. [AMQP10 2.2]
                 let supported = if expects_sasl {
                     ProtocolHeader::Sasl
@@ -32,32 +42,10 @@ impl Connection {
                 };
                 self.out.extend_from_slice(supported.as_bytes());
                 self.phase = Phase::Closed;
-                return Ok(false);
-            }
-        };
-        match header {
-            ProtocolHeader::Sasl if expects_sasl => {
-                self.out.extend_from_slice(ProtocolHeader::Sasl.as_bytes());
-                let offered = self.limits.mechanisms.clone();
-                SaslFrame::Mechanisms(offered).encode(&mut self.out);
-                self.phase = Phase::AwaitingSaslInit;
-            }
-            ProtocolHeader::Amqp if self.phase == Phase::Authenticated || self.limits.anonymous => {
-                self.out.extend_from_slice(ProtocolHeader::Amqp.as_bytes());
-                self.phase = Phase::AwaitingOpen;
-            }
-            _ => {
-                let supported = if expects_sasl {
-                    ProtocolHeader::Sasl
-                } else {
-                    ProtocolHeader::Amqp
-                };
-                self.out.extend_from_slice(supported.as_bytes());
-                self.phase = Phase::Closed;
-                return Ok(false);
+                return false;
             }
         }
-        Ok(true)
+        true
     }
 
     pub(super) fn on_sasl_frame(&mut self, frame: &Frame) -> bool {

@@ -62,7 +62,8 @@ impl Connection {
         let is_flushed = |transfer: &PendingTransfer| {
             transfer.continuation == Continuation::More && transfer.remaining.is_empty()
         };
-        matches!(self.link(link), Some(Link::Sender(outgoing)) if outgoing.sending.front().is_some_and(is_flushed))
+        let transfer = self.sender(link).and_then(|sender| sender.sending.front());
+        transfer.is_some_and(is_flushed)
     }
 
     /// Continues a streamed message. Call this only if it [needs a part](Self::needs_part), or to

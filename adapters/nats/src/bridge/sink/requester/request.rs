@@ -58,20 +58,13 @@ async fn collect_replies(
         let Ok(reply) = timeout_at(deadline, reader.next()).await else {
             break;
         };
-        match reply.ok_or(RequestError::Closed)? {
-            Ok(reply)
-                if reply
-                    .status
-                    .as_ref()
-                    .is_some_and(|(code, _)| *code == NO_RESPONDERS) =>
-            {
-                return Err(RequestError::NoResponders);
-            }
-            Ok(reply) if service_error_outcome(&reply.headers).is_none() => {
-                replies.push(reply.payload);
-            }
-            // Service errors and malformed replies are skipped.
-            Ok(_) | Err(_) => {}
+        let reply = reply.ok_or(RequestError::Closed)?;
+        if matches!(reply.status, Some((NO_RESPONDERS, _))) {
+            return Err(RequestError::NoResponders);
+        }
+        // Service errors and malformed replies are skipped.
+        if reply.header_error.is_none() && service_error_outcome(&reply.headers).is_none() {
+            replies.push(reply.payload);
         }
     }
     if replies.is_empty() {
@@ -98,32 +91,16 @@ fn cbor_array(items: &[Bytes]) -> Bytes {
 
 /// Writes the major type and length of a CBOR item in the shortest form.
 fn cbor_head(out: &mut BytesMut, major_type: u8, length: usize) {
-    let major_type = major_type << 5;
-    match length {
-        0..=23 => out.put_u8(major_type | u8::try_from(length).unwrap_or(0)),
-        _ => match (
-            u8::try_from(length),
-            u16::try_from(length),
-            u32::try_from(length),
-        ) {
-            (Ok(length), _, _) => {
-                out.put_u8(major_type | 24);
-                out.put_u8(length);
-            }
-            (_, Ok(length), _) => {
-                out.put_u8(major_type | 25);
-                out.put_u16(length);
-            }
-            (_, _, Ok(length)) => {
-                out.put_u8(major_type | 26);
-                out.put_u32(length);
-            }
-            _ => {
-                out.put_u8(major_type | 27);
-                out.put_u64(length as u64);
-            }
-        },
-    }
+    let length = (length as u64).to_be_bytes();
+    let (info, argument): (u8, &[u8]) = match &length {
+        [0, 0, 0, 0, 0, 0, 0, small @ ..24] => (*small, &[]),
+        [0, 0, 0, 0, 0, 0, 0, rest @ ..] => (24, rest),
+        [0, 0, 0, 0, 0, 0, rest @ ..] => (25, rest),
+        [0, 0, 0, 0, rest @ ..] => (26, rest),
+        all => (27, all),
+    };
+    out.put_u8(major_type << 5 | info);
+    out.put_slice(argument);
 }
 
 #[cfg(test)]

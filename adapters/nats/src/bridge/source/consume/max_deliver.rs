@@ -11,8 +11,8 @@ use serde_json::{Value as Json, json};
 use tracing::{error, warn};
 
 use crate::client::{
-    ApiError, BoundConsumer, ClientHandle, IncomingMessage, JetStreamApi, MalformedMessage,
-    RequestError, SubscriptionReader, consumer_state, get_message, next_message,
+    ApiError, BoundConsumer, ClientHandle, IncomingMessage, JetStreamApi, RequestError,
+    SubscriptionReader, consumer_state, get_message, next_message,
 };
 use crate::codec::{QueueGroup, Subject, matches};
 use crate::state::{ConsumerState, PendingAcks};
@@ -91,15 +91,8 @@ impl ExhaustedMessages {
         }
     }
 
-    pub(super) fn on_advisory(
-        &mut self,
-        bound: &BoundConsumer,
-        advisory: Result<IncomingMessage, MalformedMessage>,
-    ) {
-        let advisory = advisory
-            .ok()
-            .map(|message| serde_json::from_slice::<Json>(&message.payload));
-        if let Some(Ok(advisory)) = advisory
+    pub(super) fn on_advisory(&mut self, bound: &BoundConsumer, advisory: &IncomingMessage) {
+        if let Ok(advisory) = serde_json::from_slice::<Json>(&advisory.payload)
             && let Some(seq) = advisory["stream_seq"].as_u64()
         {
             warn!(stream = %bound.stream, seq, "message reached max_deliver");
@@ -231,7 +224,7 @@ pub(super) async fn fetch(
     bound: &BoundConsumer,
     filters: &[Subject],
     seq: u64,
-) -> Result<Option<Result<IncomingMessage, MalformedMessage>>, ApiError> {
+) -> Result<Option<IncomingMessage>, ApiError> {
     let Some(stored) = get_message(api, &bound.stream, seq).await? else {
         return Ok(None);
     };

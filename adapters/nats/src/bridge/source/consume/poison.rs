@@ -9,9 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
-use crate::client::{
-    BoundConsumer, IncomingMessage, JetStreamApi, MalformedMessage, consumer_state, get_message,
-};
+use crate::client::{BoundConsumer, IncomingMessage, JetStreamApi, consumer_state, get_message};
 
 /// Maximum number of messages to inspect, with one request each.
 const MAX_INSPECTED: u64 = 512;
@@ -48,10 +46,7 @@ impl PoisonDetector {
 
 /// Returns the unacknowledged messages that async-nats cannot parse, each with its acknowledgement
 /// subject.
-pub(super) async fn find(
-    api: &JetStreamApi,
-    bound: &BoundConsumer,
-) -> Vec<Result<IncomingMessage, MalformedMessage>> {
+pub(super) async fn find(api: &JetStreamApi, bound: &BoundConsumer) -> Vec<IncomingMessage> {
     let stream = &bound.stream;
     let Ok(state) = consumer_state(api, bound).await else {
         return Vec::new();

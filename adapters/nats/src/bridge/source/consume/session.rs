@@ -21,8 +21,7 @@ use super::{StreamSource, max_deliver, poison};
 use crate::bridge::source::fetcher::{Fetcher, on_status};
 use crate::client::{
     BoundConsumer, ClientHandle, ConnectionContext, IncomingMessage, JetStreamApi,
-    LibraryConnection, MalformedMessage, OutgoingMessage, SubscriptionReader, bind_consumer,
-    consumer_state, reason,
+    LibraryConnection, OutgoingMessage, SubscriptionReader, bind_consumer, consumer_state, reason,
 };
 use crate::codec::Subject;
 use crate::state::{AckKind, ConsumerState, PullOptions, PullTracker, Recovery};
@@ -60,7 +59,7 @@ struct Pulling {
 
 impl Phase {
     /// Returns the next delivery or status. Cancel safe.
-    async fn next(&mut self) -> Option<Result<IncomingMessage, MalformedMessage>> {
+    async fn next(&mut self) -> Option<IncomingMessage> {
         match self {
             Self::Idle { .. } => pending().await,
             Self::Pulling(pulling) => pulling.reader.next().await,
@@ -180,13 +179,16 @@ impl<'a> ConsumerSession<'a> {
                     self.drain_until = Some(Instant::now() + self.context.drain);
                 }
                 event = self.connection.events.next() => {
-                    self.fetcher.check_permissions(self.context.handle_event(&self.client, event)?)?;
+                    let event = self.context.handle_event(&self.client, event)?;
+                    self.fetcher.check_permissions(event)?;
                 }
-                first = self.confirmations.next() => self.on_confirmations(first.ok_or(reason::LOST)?),
+                first = self.confirmations.next() => {
+                    self.on_confirmations(first.ok_or(reason::LOST)?);
+                }
                 () = consumer.source.acks(&mut consumer.acks) => consumer.take_acks(),
                 message = phase.next() => self.on_message(&mut phase, message).await?,
                 Some(advisory) = self.advisories.next() => {
-                    consumer.exhausted.on_advisory(&self.bound, advisory);
+                    consumer.exhausted.on_advisory(&self.bound, &advisory);
                 }
                 _ = progress.tick() => self.send_progress().await?,
                 () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {
@@ -326,7 +328,8 @@ impl<'a> ConsumerSession<'a> {
             tokio::select! {
                 biased;
                 event = self.connection.events.next() => {
-                    self.fetcher.check_permissions(self.context.handle_event(&self.client, event)?)?;
+                    let event = self.context.handle_event(&self.client, event)?;
+                    self.fetcher.check_permissions(event)?;
                 }
                 result = &mut request => return Ok(result),
             }
@@ -475,14 +478,12 @@ impl<'a> ConsumerSession<'a> {
     async fn on_message(
         &mut self,
         phase: &mut Phase,
-        message: Option<Result<IncomingMessage, MalformedMessage>>,
+        message: Option<IncomingMessage>,
     ) -> Result<(), Disconnect> {
         let (now, metrics) = (Instant::now(), &*self.context.metrics);
         let Phase::Pulling(pulling) = phase else {
             match message {
-                Some(Ok(IncomingMessage {
-                    status: Some(_), ..
-                })) => {}
+                Some(message) if message.status.is_some() => {}
                 Some(message) => {
                     // It was sent before the server saw the unsubscribe.
                     if let Some((address, true)) = self.consumer.receive(message, now, metrics) {
@@ -511,10 +512,8 @@ impl<'a> ConsumerSession<'a> {
         let first = message.ok_or(reason::LOST)?;
         let more = std::iter::from_fn(|| reader.try_next()).take(BATCH_SIZE);
         for message in std::iter::once(first).chain(more) {
-            if let Ok(message) = &message
-                && let Some((code, text)) = &message.status
-            {
-                on_status(pull, message, *code, text)?;
+            if let Some((code, text)) = &message.status {
+                on_status(pull, &message, *code, text)?;
                 continue;
             }
             pull.on_message(now);
@@ -541,17 +540,13 @@ impl<'a> ConsumerSession<'a> {
         Ok(())
     }
 
-    fn on_confirmations(&mut self, first: Result<IncomingMessage, MalformedMessage>) {
+    fn on_confirmations(&mut self, first: IncomingMessage) {
         let mut next = Some(first);
         for more in (0..BATCH_SIZE).rev() {
             let Some(confirmation) = next else { break };
             // A status means that no consumer received the acknowledgement, so it is sent again.
-            if let Ok(IncomingMessage {
-                status: None,
-                subject,
-                ..
-            }) = confirmation
-                && let Some(Ok(seq)) = subject.rsplit('.').next().map(str::parse)
+            if confirmation.status.is_none()
+                && let Some(Ok(seq)) = confirmation.subject.rsplit('.').next().map(str::parse)
             {
                 self.confirm(seq);
             }

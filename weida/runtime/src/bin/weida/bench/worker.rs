@@ -62,18 +62,17 @@ impl BenchProgress {
     }
 }
 
-/// Latencies and errors recorded by one worker.
+/// Latencies and errors recorded by one or more workers.
+#[derive(Default)]
 pub(super) struct WorkerStats {
     pub(super) latencies: Latencies,
     pub(super) errors: ErrorCounts,
 }
 
-impl Default for WorkerStats {
-    fn default() -> Self {
-        Self {
-            latencies: Latencies::new(),
-            errors: ErrorCounts::default(),
-        }
+impl WorkerStats {
+    pub(super) fn add(&mut self, other: Self) {
+        self.latencies.add(&other.latencies);
+        self.errors.add(other.errors);
     }
 }
 

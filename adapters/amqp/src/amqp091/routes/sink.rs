@@ -1,0 +1,212 @@
+//! The route sink that publishes to an exchange.
+//!
+//! Publishes are pipelined on one channel and completed by the broker's confirms. The sink does not
+//! time out a confirm: a broker that still sends heartbeats also still has the message.
+//!
+//! The sinks of a broker share a connection. A sink that loses it twice with the same message in
+//! flight moves to a connection of its own. Otherwise a poison message would keep ending the
+//! connection under the messages of other routes, which would then be dead-lettered too.
+
+mod close_cause;
+mod message;
+mod pacing;
+mod session;
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use weida_bridge::{ComponentContext, ConnectionState, RouteTableError, SinkHandle};
+
+use self::pacing::Pacing;
+use self::session::{PublishSession, SessionEnd};
+use super::requests::ReplyConsumer;
+use super::{SharedConnection, failure_state};
+use crate::amqp091::{
+    Broker, Channel, ClientError, Connection, ConnectionSnapshot, ExchangeSink, ManagedConnection,
+};
+use crate::metrics::BrokerMetrics;
+
+/// How long a route waits for a dedicated connection before it returns to the shared one.
+const DEDICATED_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The sink of one route.
+pub(crate) struct ExchangePublisher {
+    config: ExchangeSink,
+    handle: SinkHandle,
+    metrics: Arc<BrokerMetrics>,
+    connection: SharedConnection,
+    /// The dedicated connection to move to. `None` if no other route publishes on `connection`.
+    dedicated: Option<ManagedConnection>,
+    /// Whether a connection has ended with a resent message in flight.
+    has_suspect: bool,
+    /// The login to put in `user-id`, if configured.
+    user_id: Option<Box<str>>,
+    /// Whether `CC` and `BCC` headers are forwarded.
+    allow_cc: bool,
+    pacing: Pacing,
+    /// Whether the broker closed the last channel because of a publish. Opening a new channel then
+    /// does not clear the route's problem.
+    was_rejected: bool,
+}
+
+impl ExchangePublisher {
+    /// Attaches to the route in `cx`.
+    pub(crate) fn new(
+        config: ExchangeSink,
+        cx: &ComponentContext,
+        metrics: &Arc<BrokerMetrics>,
+        snapshot: watch::Receiver<ConnectionSnapshot>,
+        dedicated: Option<ManagedConnection>,
+        broker: &Broker,
+    ) -> Result<Self, RouteTableError> {
+        Ok(Self {
+            handle: cx.sink(&config.route.id)?,
+            metrics: Arc::clone(metrics),
+            connection: SharedConnection::new(snapshot),
+            dedicated,
+            has_suspect: false,
+            user_id: broker.amqp.set_user_id.then(|| broker.user_name().into()),
+            allow_cc: broker.amqp.allow_cc,
+            pacing: Pacing::default(),
+            was_rejected: false,
+            config,
+        })
+    }
+
+    /// Publishes until `stop`. Unconfirmed messages then have `drain` to be confirmed.
+    pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
+        let dedicated = self.dedicated.take();
+        while let Some(connection) = self.next_connection(&stop).await
+            && self.publish(connection, &stop, drain).await.is_continue()
+        {
+            if let Some(managed) = dedicated.as_ref().filter(|_| self.has_suspect)
+                && Box::pin(self.publish_dedicated(managed, &stop, drain))
+                    .await
+                    .is_break()
+            {
+                return;
+            }
+        }
+    }
+
+    /// Publishes on a dedicated connection. Returns `Continue` if the broker rejects it, as it does
+    /// at its connection limit, or it does not open in time. The sink is then back on the shared
+    /// one.
+    async fn publish_dedicated(
+        &mut self,
+        managed: &ManagedConnection,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> ControlFlow<()> {
+        info!(route = %self.config.route.id, "opening a connection for this route alone");
+        let mut state = managed.subscribe();
+        let shared = std::mem::replace(&mut self.connection, SharedConnection::new(state.clone()));
+        let is_refused =
+            |snapshot: &ConnectionSnapshot| matches!(snapshot.state, ConnectionState::Failed(_));
+        let publish = async {
+            loop {
+                let connection = tokio::select! {
+                    connection = self.next_connection(stop) => connection,
+                    _ = state.wait_for(is_refused) => return ControlFlow::Continue(()),
+                    () = tokio::time::sleep(DEDICATED_CONNECT_TIMEOUT) => {
+                        return ControlFlow::Continue(());
+                    }
+                };
+                match connection {
+                    Some(connection) => self.publish(connection, stop, drain).await?,
+                    None => return ControlFlow::Break(()),
+                }
+            }
+        };
+        let flow = Box::pin(managed.run_during(publish)).await;
+        (self.connection, self.has_suspect) = (shared, false);
+        flow
+    }
+
+    async fn next_connection(&mut self, stop: &CancellationToken) -> Option<Arc<Connection>> {
+        let report = |state| self.handle.set_state(state);
+        self.connection.next(stop, report).await
+    }
+
+    /// Publishes on one channel until it ends. Returns `Break` if the sink has stopped.
+    async fn publish(
+        &mut self,
+        connection: Arc<Connection>,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> ControlFlow<()> {
+        let Some(opened) = stop.run_until_cancelled(self.open(&connection)).await else {
+            return ControlFlow::Break(());
+        };
+        drop(connection);
+        let end = match opened {
+            Ok((channel, replies)) => {
+                let end = PublishSession::new(self, &channel, replies)
+                    .run(stop, drain)
+                    .await;
+                channel.close().await;
+                end
+            }
+            Err(cause) => {
+                self.report_failure(&cause);
+                SessionEnd::Failed
+            }
+        };
+        match end {
+            SessionEnd::Stopped => return ControlFlow::Break(()),
+            SessionEnd::MessageRejected => {}
+            SessionEnd::Failed => self.connection.back_off(stop).await,
+        }
+        ControlFlow::Continue(())
+    }
+
+    /// Opens a channel in confirm mode, and the reply consumer of a request route.
+    async fn open(
+        &self,
+        connection: &Connection,
+    ) -> Result<(Channel, Option<ReplyConsumer>), ClientError> {
+        let config = &self.config;
+        config.topology.declare_missing(connection).await?;
+        let channel = connection.channel().await?;
+        config
+            .topology
+            .prepare_exchange(&channel, &config.exchange)
+            .await?;
+        channel.confirm().await?;
+        let replies = match config.route.is_request {
+            true => ReplyConsumer::open(&channel, &config.reply).await?,
+            false => None,
+        };
+        if !self.was_rejected {
+            self.metrics.set_problem(&config.route.id, None);
+            info!(route = %config.route.id, exchange = %config.exchange, "destination ready");
+        }
+        self.handle.set_state(ConnectionState::Connected);
+        Ok((channel, replies))
+    }
+
+    /// Declares the route's queue and bindings again, after a message reached no queue.
+    async fn redeclare(&self, channel: &Channel) -> Result<(), ClientError> {
+        let (topology, connection) = (&self.config.topology, self.connection.current()?);
+        topology.declare_missing(&connection).await?;
+        topology
+            .prepare_exchange(channel, &self.config.exchange)
+            .await
+    }
+
+    fn report_failure(&self, cause: &ClientError) {
+        let action = match &self.config.queue {
+            Some(queue) => format!("publish to queue {queue:?}"),
+            None => format!("publish to exchange {:?}", self.config.exchange),
+        };
+        self.handle.set_state(failure_state(&action, cause));
+        let (route, error) = (&self.config.route.id, cause.to_string());
+        if *cause != ClientError::Lost && self.metrics.set_problem(route, Some(&error)) {
+            warn!(%route, error, "cannot publish to exchange");
+        }
+    }
+}

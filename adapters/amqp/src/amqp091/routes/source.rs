@@ -1,0 +1,259 @@
+//! The route source that consumes a queue.
+//!
+//! Deliveries are acknowledged on the channel that delivered them. When that channel closes, the
+//! broker puts the unacknowledged ones back in their original order. A quorum queue counts each
+//! return against the message's delivery limit, so the source returns messages as rarely as it can.
+
+mod session;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+use weida_bridge::{
+    AckTag, ComponentContext, ConnectionState, DeliveryClass, DropCause, Envelope, RouteTableError,
+    SessionRef, SourceHandle, Topic,
+};
+
+use self::session::{ConsumeSession, SessionEnd};
+use super::properties::PropertyMapper;
+use super::reply_publisher::ReplyPublisher;
+use super::{SharedConnection, failure_state};
+use crate::amqp091::{
+    Channel, ClientError, Connection, ConnectionSnapshot, ConsumeOptions, INVALID_UTF8_MARKER,
+    Queue, QueueSource, ReceivedMessage, StreamOffset, Value,
+};
+use crate::metrics::{BrokerMetrics, DroppedHeaders};
+use crate::names::AMQP;
+use crate::stream::{STREAM_OFFSET, StreamPosition};
+
+/// The source of one route.
+pub(crate) struct QueueConsumer {
+    config: QueueSource,
+    handle: SourceHandle,
+    metrics: Arc<BrokerMetrics>,
+    connection: SharedConnection,
+    reply_publisher: Arc<ReplyPublisher>,
+    origin: Arc<SessionRef>,
+    /// The topic of the previous message, which the next one usually shares.
+    last_topic: Topic,
+    position: StreamPosition,
+    /// The generation of the last connection on which the queue existed.
+    found_in_generation: u64,
+}
+
+impl QueueConsumer {
+    /// Attaches to the route in `cx`.
+    pub(crate) fn new(
+        config: QueueSource,
+        cx: &ComponentContext,
+        metrics: &Arc<BrokerMetrics>,
+        snapshot: watch::Receiver<ConnectionSnapshot>,
+        reply_publisher: Arc<ReplyPublisher>,
+        origin: Arc<SessionRef>,
+    ) -> Result<Self, RouteTableError> {
+        Ok(Self {
+            handle: cx.source(&config.route.id)?,
+            metrics: Arc::clone(metrics),
+            connection: SharedConnection::new(snapshot),
+            reply_publisher,
+            origin,
+            last_topic: Topic::new(&AMQP, ""),
+            position: StreamPosition::default(),
+            found_in_generation: 0,
+            config,
+        })
+    }
+
+    /// Consumes the queue until `stop`. Messages at the destination then have `drain` to finish.
+    pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
+        while let Some(connection) = self
+            .connection
+            .next(&stop, |state| self.handle.set_state(state))
+            .await
+        {
+            let end = self.consume(&connection, &stop, drain).await;
+            drop(connection);
+            match end {
+                Ok(SessionEnd::Stopped) => break,
+                Ok(SessionEnd::Released) | Err(ClientError::Lost) => {}
+                Ok(SessionEnd::Cancelled) => {
+                    self.metrics.consumer_cancelled.inc();
+                    let queue = &self.config.queue;
+                    let reason = format!("the broker cancelled the consumer of queue {queue:?}");
+                    self.report(ConnectionState::Reconnecting(reason.into()));
+                }
+                Err(error) => {
+                    // The queue no longer exists, or is not a stream after all.
+                    if error.code() == Some(404) || rejects_offset(&error) {
+                        self.position = StreamPosition::default();
+                    }
+                    let action = format!("consume from queue {:?}", self.config.queue);
+                    self.report(failure_state(&action, &error));
+                }
+            }
+            self.metrics
+                .settle_stale
+                .inc_by(self.handle.outstanding() as u64);
+            // At-most-once messages in the backlog are already acknowledged, and have no tags.
+            if !self.is_at_most_once() || self.config.route.is_request {
+                self.handle.reset();
+            }
+            self.connection.back_off(&stop).await;
+        }
+        self.handle.reset();
+    }
+
+    fn report(&self, state: ConnectionState) {
+        let route = &self.config.route.id;
+        let problem = match &state {
+            ConnectionState::Connected => None,
+            ConnectionState::Reconnecting(reason) | ConnectionState::Failed(reason) => {
+                Some(&**reason)
+            }
+        };
+        if self.metrics.set_problem(route, problem) && problem.is_some() {
+            warn!(%route, error = problem, "cannot consume from queue");
+        }
+        self.handle.set_state(state);
+    }
+
+    /// Consumes the queue on a new channel, and closes that channel.
+    async fn consume(
+        &mut self,
+        connection: &Connection,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> Result<SessionEnd, ClientError> {
+        let Some(opened) = stop.run_until_cancelled(self.open(connection)).await else {
+            return Ok(SessionEnd::Stopped);
+        };
+        let (channel, queue) = opened?;
+        let mut session = ConsumeSession::new(self, &channel, &queue);
+        let end = session.run(stop, drain).await;
+        // Closing ends the consumer and returns its messages in one step, so the next consumer of
+        // a single-active-consumer queue starts with them. Dropping `session` first would cancel.
+        channel.close().await;
+        drop(session);
+        end
+    }
+
+    /// Opens a channel and prepares the queue. Returns the queue's name, which the broker may
+    /// choose.
+    async fn open(&mut self, connection: &Connection) -> Result<(Channel, Box<str>), ClientError> {
+        let (config, generation) = (&self.config, self.connection.generation);
+        // An operator who deletes a queue may be about to create it with other arguments. Only a
+        // queue that the route binds is declared again at once, because it would miss messages.
+        let mut declared = config.topology.declared().into_iter();
+        if self.found_in_generation != generation
+            || declared.any(|declarations| !declarations.bindings.is_empty())
+        {
+            config.topology.declare_missing(connection).await?;
+        }
+        let channel = connection.channel().await?;
+        let queue = config
+            .topology
+            .prepare_queue(&channel, &config.queue)
+            .await?;
+        self.found_in_generation = generation;
+        channel.prefetch(config.prefetch).await?;
+        info!(route = %config.route.id, %queue, "source ready");
+        Ok((channel, queue))
+    }
+
+    fn consume_options(&mut self) -> ConsumeOptions {
+        let configured = self.config.stream_offset.map(|start| match start {
+            StreamOffset::First => "first".into(),
+            StreamOffset::Last => "last".into(),
+            StreamOffset::Next => "next".into(),
+            StreamOffset::At(offset) => Value::I64(i64::try_from(offset).unwrap_or(i64::MAX)),
+        });
+        let offset = self.position.rewind().map(Value::I64).or(configured);
+        ConsumeOptions {
+            arguments: Vec::from_iter(offset.map(|offset| (STREAM_OFFSET.into(), offset))),
+            ..ConsumeOptions::default()
+        }
+    }
+
+    fn is_at_most_once(&self) -> bool {
+        self.config.route.delivery == DeliveryClass::AtMostOnce
+    }
+
+    /// Returns whether the source should stop consuming and return its messages to the queue.
+    fn should_release(&self) -> bool {
+        // The broker deletes an auto-delete queue, and its messages, with its last consumer.
+        let would_be_deleted = |queue: &Queue| queue.auto_delete || queue.name.is_empty();
+        let config = &self.config;
+        self.handle.is_suspended()
+            && !config
+                .topology
+                .queue(&config.queue)
+                .is_some_and(would_be_deleted)
+    }
+
+    /// Converts a message and hands it to the route.
+    fn push(&mut self, tag: Option<AckTag>, message: &ReceivedMessage, now: Instant) {
+        if self.last_topic.as_str() != &*message.routing_key {
+            self.last_topic = Topic::new(&AMQP, &*message.routing_key);
+        }
+        let mut envelope = Envelope::new(self.last_topic.clone(), message.payload.clone(), now);
+        envelope.at_most_once = self.is_at_most_once();
+        envelope.redeliverable = !envelope.at_most_once;
+        envelope.session = Some(Arc::clone(&self.origin));
+        match self.fill(message, &mut envelope) {
+            Ok(()) => self.handle.push(tag, envelope),
+            Err((cause, reason)) => {
+                envelope.expires_at = None;
+                self.handle.reject(tag, envelope, cause, reason);
+            }
+        }
+    }
+
+    /// Copies the properties and headers. On error, `envelope` has those that could be converted.
+    fn fill(
+        &self,
+        message: &ReceivedMessage,
+        envelope: &mut Envelope,
+    ) -> Result<(), (DropCause, String)> {
+        let route = &self.config.route;
+        let mapper = PropertyMapper {
+            message,
+            renamed: !route.topic.is_identity(),
+            labels: route.add_client_headers,
+        };
+        let dropped = mapper.fill(envelope).map_err(|cause| {
+            let reason = match cause {
+                DropCause::HeadersTooLarge => "the headers are too large",
+                _ => "the headers are malformed, or a header name is not UTF-8",
+            };
+            (cause, reason.to_owned())
+        })?;
+        if dropped != DroppedHeaders::default() {
+            self.metrics
+                .reserved_headers_removed
+                .inc_by(dropped.reserved);
+            self.metrics.headers_dropped.inc_by(dropped.others);
+        }
+        let (size, limit) = (message.payload.len(), route.max_message_bytes);
+        if size > limit {
+            let reason = format!("the message has {size} bytes; max_message_bytes is {limit}");
+            return Err((DropCause::TooLarge, reason));
+        }
+        if message.routing_key.contains(INVALID_UTF8_MARKER) {
+            return Err((
+                DropCause::BadName,
+                "the routing key is not UTF-8".to_owned(),
+            ));
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the broker rejected the offset argument. A message that was moved from a stream
+/// to another queue can still have its offset as a header.
+fn rejects_offset(error: &ClientError) -> bool {
+    matches!(error, ClientError::Exception { code: 406, text } if text.contains(STREAM_OFFSET))
+}

@@ -1,0 +1,74 @@
+//! Routes whose source or destination is an address at an AMQP 1.0 broker.
+//!
+//! | Module | Purpose |
+//! | --- | --- |
+//! | `reader`, `receiving_link` | the source: receives from an address |
+//! | `replies` | sends replies to requesters at the broker |
+//! | `writer` | the sink: sends to an address and reports the broker's outcomes |
+//! | `outcomes` | maps the broker's outcomes and errors to route outcomes |
+//! | `reserved` | keeps messages away from management nodes |
+
+mod outcomes;
+mod reader;
+mod receiving_link;
+mod replies;
+mod reserved;
+mod writer;
+
+use tracing::warn;
+use weida_bridge::{ConnectionState, RouteId};
+
+use crate::amqp10::client::ClientError;
+use crate::amqp10::codec::Condition;
+use crate::metrics::BrokerMetrics;
+
+pub(crate) use reader::NodeReader;
+pub(crate) use writer::{NodeWriter, rabbitmq_queue_address};
+
+/// How a route stopped using a connection without an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ServeEnd {
+    /// The route is shutting down.
+    Stopped,
+    /// The route waits until an operator reconnects it.
+    Halted,
+    /// The broker ended the session over one message. The route reconnects without a delay.
+    Interrupted,
+}
+
+/// Reports the end of a route's link, and halts the route if another connection took it over.
+fn link_ended(
+    result: Result<ServeEnd, ClientError>,
+    (route, address): (&RouteId, &str),
+    metrics: &BrokerMetrics,
+    set_state: impl FnOnce(ConnectionState),
+) -> Result<ServeEnd, ClientError> {
+    let Err(cause @ (ClientError::Detached(_) | ClientError::Timeout)) = &result else {
+        return result;
+    };
+    let error = cause.to_string();
+    // Some brokers detach idle links.
+    if !cause.is(Condition::DetachForced) && metrics.set_problem(route, Some(&error)) {
+        warn!(%route, address, error, "link failed");
+    }
+    let reason = format!("address {address:?}: {error}");
+    if cause.is(Condition::Stolen) {
+        let help = "give each gateway its own amqp.container_id";
+        set_state(ConnectionState::Failed(format!("{reason}; {help}").into()));
+        // Attaching again would steal the link back, and the two would alternate forever.
+        return Ok(ServeEnd::Halted);
+    }
+    set_state(match is_missing_or_denied(cause) {
+        true => ConnectionState::Failed(reason.into()),
+        false => ConnectionState::Reconnecting(reason.into()),
+    });
+    result
+}
+
+/// Returns whether the address does not exist or the login may not use it.
+fn is_missing_or_denied(cause: &ClientError) -> bool {
+    cause.is(Condition::NotFound)
+        || cause.is(Condition::ResourceDeleted)
+        || cause.is(Condition::UnauthorizedAccess)
+        || cause.is(Condition::NotAllowed)
+}

@@ -1,0 +1,309 @@
+//! The messages of one receiving link, from their transfer to their outcome.
+//!
+//! ```text
+//!               route suspended              nothing left at the sink
+//!   Consuming ──────────────────> Recalling ──────────────────────────> Suspended
+//!       ^                             │                                     │
+//!       └─────── route resumed ───────┴─────────────────────────────────────┘
+//! ```
+//!
+//! Recalled messages are released together and in order, after those at the sink have finished.
+//! Another consumer can then continue without overtaking them.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, DropCause, SourceHandle};
+
+use super::ServeEnd;
+use super::outcomes::is_rabbitmq_queue;
+use super::reader::NodeReader;
+use super::replies::ReplySender;
+use crate::amqp10::client::{BrokerConnection, ClientError};
+use crate::amqp10::codec::DeliveryState;
+use crate::amqp10::mapping::{ReplyTo, disposition, rejected};
+use crate::amqp10::state::{Delivery, Event, LinkId};
+use crate::metrics::{add, gauge_value};
+use crate::stream::StreamPosition;
+
+/// Bytes of unsettled messages above which the session window is not extended.
+const MAX_UNSETTLED_BYTES: usize = 8 << 20;
+/// The timeout for delivering a reply if the route has no timeout.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReceiveState {
+    Consuming,
+    /// Credit is withdrawn, and messages at the sink are finishing.
+    Recalling,
+    /// Credit is withdrawn, and every message has been returned.
+    Suspended,
+}
+
+/// A delivery that the broker still holds for this link.
+struct UnsettledEntry {
+    /// The delivery, without its message.
+    delivery: Delivery,
+    bytes: usize,
+}
+
+/// One receiving link with its messages.
+pub(super) struct ReceivingLink<'a> {
+    reader: &'a NodeReader,
+    source: SourceHandle,
+    link: LinkId,
+    position: &'a mut StreamPosition,
+    /// Whether a suspended route detaches the link.
+    detaches: bool,
+    state: ReceiveState,
+    unsettled: BTreeMap<AckTag, UnsettledEntry>,
+    unsettled_bytes: usize,
+    /// Messages to release when the recall is complete.
+    recalled: Vec<AckTag>,
+    /// Requests in the route, with the address for their reply.
+    requests: BTreeMap<AckTag, ReplyTo>,
+    replies: ReplySender,
+    next_tag: AckTag,
+}
+
+impl<'a> ReceivingLink<'a> {
+    pub(super) fn new(
+        reader: &'a NodeReader,
+        link: LinkId,
+        position: &'a mut StreamPosition,
+    ) -> Self {
+        Self {
+            source: reader.source.fork(),
+            link,
+            position,
+            detaches: false,
+            state: ReceiveState::Consuming,
+            unsettled: BTreeMap::new(),
+            unsettled_bytes: 0,
+            recalled: Vec::new(),
+            requests: BTreeMap::new(),
+            replies: ReplySender::new(&reader.link_name),
+            next_tag: 0,
+            reader,
+        }
+    }
+
+    /// Receives until the link ends. After `stop`, messages at the sink have `drain` to finish.
+    ///
+    /// Returns `None` if it detached the link because the route is suspended.
+    pub(super) async fn run(
+        &mut self,
+        connection: &mut BrokerConnection,
+        stop: &CancellationToken,
+        drain: Duration,
+    ) -> Result<Option<ServeEnd>, ClientError> {
+        let config = &self.reader.config;
+        // An idle link would remain the single active consumer of a RabbitMQ queue. Any other
+        // address may be a subscription that ends with its link.
+        self.detaches = connection.is_rabbitmq()
+            && is_rabbitmq_queue(&config.address)
+            && !config.route.is_request;
+        let mut drain_deadline = None;
+        let mut acks = Vec::new();
+        loop {
+            let now = Instant::now();
+            for ack in acks.drain(..) {
+                self.on_ack(&ack, connection, now);
+            }
+            self.update_state(drain_deadline.is_some(), connection);
+            while let Some(event) = connection.receive()? {
+                match event {
+                    Event::Delivered(link, delivery) if link == self.link => {
+                        if !self.on_delivery(delivery, connection, now) {
+                            return Ok(Some(ServeEnd::Halted));
+                        }
+                    }
+                    Event::Detached(link) if link == self.link => return Err(connection.detached()),
+                    event => self.replies.on_event(&event, connection),
+                }
+            }
+            self.send_replies(connection, now);
+            connection
+                .machine()
+                .set_full(self.unsettled_bytes >= MAX_UNSETTLED_BYTES);
+            let is_idle = self.state == ReceiveState::Suspended
+                && self.source.outstanding() == 0
+                && self.replies.len() == 0;
+            if drain_deadline.is_some_and(|until| is_idle || until <= now) {
+                debug!(unsettled = self.unsettled.len(), "source drained");
+                return Ok(Some(ServeEnd::Stopped));
+            }
+            if is_idle && self.detaches {
+                connection.machine().detach(self.link, None);
+                return Ok(None);
+            }
+            let deadline = self
+                .replies
+                .next_deadline()
+                .into_iter()
+                .chain(drain_deadline)
+                .min();
+            tokio::select! {
+                biased;
+                () = stop.cancelled(), if drain_deadline.is_none() => {
+                    drain_deadline = Some(Instant::now() + drain);
+                }
+                () = self.source.acks(&mut acks) => {}
+                progress = connection.poll_io() => progress?,
+                () = sleep_until(deadline.unwrap_or(now)), if deadline.is_some() => {}
+            }
+            self.accept_admitted(connection);
+        }
+    }
+
+    /// Withdraws or restores credit, and releases recalled messages.
+    fn update_state(&mut self, is_stopping: bool, connection: &mut BrokerConnection) {
+        // Only a new link reads the released messages of a stream again.
+        let must_reattach =
+            self.state != ReceiveState::Consuming && self.position.offset().is_some();
+        let consumes = !is_stopping && !self.source.is_suspended() && !must_reattach;
+        let next = match self.state {
+            _ if consumes => ReceiveState::Consuming,
+            ReceiveState::Consuming | ReceiveState::Recalling if self.source.outstanding() > 0 => {
+                ReceiveState::Recalling
+            }
+            ReceiveState::Consuming | ReceiveState::Recalling | ReceiveState::Suspended => {
+                ReceiveState::Suspended
+            }
+        };
+        let previous = std::mem::replace(&mut self.state, next);
+        if previous == ReceiveState::Consuming && next != ReceiveState::Consuming {
+            connection.machine().withdraw_credit(self.link);
+            self.source.recall();
+        }
+        if next != ReceiveState::Recalling {
+            let mut recalled = std::mem::take(&mut self.recalled);
+            recalled.sort_unstable();
+            for tag in recalled {
+                self.settle(tag, DeliveryState::Released, connection);
+            }
+        }
+        if previous != ReceiveState::Consuming && next == ReceiveState::Consuming {
+            connection.machine().restore_credit(self.link);
+        }
+    }
+
+    /// Hands a message to the route. Returns `false` if the route has to stop at it.
+    fn on_delivery(
+        &mut self,
+        mut delivery: Delivery,
+        connection: &mut BrokerConnection,
+        now: Instant,
+    ) -> bool {
+        let reader = self.reader;
+        if let Some(bytes) = delivery.discarded_bytes
+            && reader.config.stops_at_oversize
+        {
+            let (route, address) = (&reader.config.route.id, &reader.config.address);
+            let reason = format!("address {address:?}: a message of {bytes} bytes is too large");
+            warn!(%route, reason, "message is undeliverable");
+            reader.metrics.set_problem(route, Some(&reason));
+            reader.set_state(ConnectionState::Failed(reason.into()));
+            return false;
+        }
+        let tag = self.next_tag;
+        self.next_tag += 1;
+        // The transfer was in flight when the credit was withdrawn.
+        let is_returned = self.state != ReceiveState::Consuming && !delivery.settled;
+        if !is_returned {
+            let pushed = reader
+                .intake()
+                .push(&mut self.source, tag, &delivery, now, |_| {});
+            self.requests
+                .extend(pushed.reply_to.map(|reply_to| (tag, reply_to)));
+            if let Some(offset) = pushed.stream_offset.filter(|_| self.detaches) {
+                self.position.on_delivery(tag, offset);
+            }
+        }
+        let bytes = std::mem::take(&mut delivery.message).len();
+        self.unsettled_bytes += bytes;
+        self.unsettled
+            .insert(tag, UnsettledEntry { delivery, bytes });
+        reader.metrics.prefetch_used.inc();
+        match self.state {
+            ReceiveState::Recalling if is_returned => self.recalled.push(tag),
+            ReceiveState::Suspended if is_returned => {
+                self.settle(tag, DeliveryState::Released, connection)
+            }
+            ReceiveState::Consuming | ReceiveState::Recalling | ReceiveState::Suspended => {}
+        }
+        true
+    }
+
+    fn on_ack(&mut self, ack: &Ack, connection: &mut BrokerConnection, now: Instant) {
+        let reply_to = self.requests.remove(&ack.tag);
+        if ack.action == AckAction::Requeue {
+            return self.recalled.push(ack.tag);
+        }
+        let Some(reply_to) = reply_to else {
+            return self.settle(ack.tag, disposition(ack), connection);
+        };
+        let until = now + self.reader.config.route.timeout.unwrap_or(REPLY_TIMEOUT);
+        let reply = reply_to.encode(&ack.outcome);
+        self.replies.push(ack.tag, reply_to.address, reply, until);
+    }
+
+    /// Accepts the messages of an at-most-once route as soon as the route has admitted them.
+    fn accept_admitted(&mut self, connection: &mut BrokerConnection) {
+        if !self.reader.is_at_most_once() || self.state != ReceiveState::Consuming {
+            return;
+        }
+        // Bound the replies for requesters that do not receive them.
+        let credit = self.reader.config.table.credit.get();
+        while self.unsettled.len() > self.source.backlog()
+            && self.requests.len() + self.replies.len() < credit + self.unsettled.len()
+            && let Some(tag) = self.unsettled.keys().next().copied()
+        {
+            self.settle(tag, DeliveryState::Accepted, connection);
+        }
+    }
+
+    fn send_replies(&mut self, connection: &mut BrokerConnection, now: Instant) {
+        self.replies.check_time(now);
+        self.replies.advance(connection);
+        while let Some((tag, is_delivered)) = self.replies.next_finished() {
+            add(&self.reader.metrics.reply_undeliverable, !is_delivered);
+            // A requester that is gone is no reason to repeat its request.
+            self.settle(tag, DeliveryState::Accepted, connection);
+        }
+    }
+
+    fn settle(&mut self, tag: AckTag, mut state: DeliveryState, connection: &mut BrokerConnection) {
+        let Some(UnsettledEntry { delivery, bytes }) = self.unsettled.remove(&tag) else {
+            return;
+        };
+        self.unsettled_bytes -= bytes;
+        if state != DeliveryState::Released {
+            self.position.on_finished(tag);
+        }
+        // Our dead letter has no payload, so the broker's own dead-lettering must still apply.
+        if state == DeliveryState::Accepted && delivery.discarded_bytes.is_some() {
+            state = rejected(DropCause::TooLarge);
+        }
+        let metrics = &self.reader.metrics;
+        metrics.prefetch_used.dec();
+        add(&metrics.nacked, state != DeliveryState::Accepted);
+        connection.machine().settle(self.link, &delivery, state);
+    }
+}
+
+impl Drop for ReceivingLink<'_> {
+    /// The broker redelivers what is still unsettled.
+    fn drop(&mut self) {
+        self.source.reset();
+        let unsettled = self.unsettled.len();
+        self.reader
+            .metrics
+            .prefetch_used
+            .dec_by(gauge_value(unsettled));
+        self.reader.metrics.settle_stale.inc_by(unsettled as u64);
+    }
+}

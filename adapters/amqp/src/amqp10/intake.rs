@@ -1,0 +1,192 @@
+//! Converts AMQP 1.0 deliveries to envelopes and pushes them to their route.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+use weida_bridge::metrics::Counter;
+use weida_bridge::{
+    AckTag, DeliveryClass, DropCause, Envelope, HeaderNames, Principal, Route, SessionRef,
+    SourceHandle, Topic,
+};
+
+use super::mapping::{PropertyMapper, ReplyTo};
+use crate::amqp10::codec::{Message, Value};
+use crate::amqp10::state::Delivery;
+use crate::metrics::add;
+use crate::names::AMQP;
+
+/// The kind of peer that sends the messages.
+#[derive(Clone, Copy)]
+pub(super) enum Origin {
+    /// A client of a listener.
+    Client,
+    /// A broker that the operator configured.
+    Broker {
+        /// Returns whether a reply to this address would reach a management node.
+        is_management: fn(&str) -> bool,
+    },
+}
+
+/// The settings with which one link's messages enter their route.
+pub(super) struct Intake<'a> {
+    pub(super) route: &'a Route,
+    pub(super) address: &'a str,
+    pub(super) default_topic: &'a str,
+    pub(super) text_body: bool,
+    pub(super) removed_headers: &'a HeaderNames,
+    pub(super) session: &'a Arc<SessionRef>,
+    pub(super) origin: Origin,
+    pub(super) reserved_headers_removed: &'a Counter,
+    pub(super) headers_dropped: &'a Counter,
+}
+
+/// The data that a source must retain for a message that it has pushed.
+pub(super) struct PushedMessage {
+    /// The reply address, if the message is a request.
+    pub(super) reply_to: Option<ReplyTo>,
+    /// The message's offset, if it is from a RabbitMQ stream.
+    pub(super) stream_offset: Option<i64>,
+}
+
+impl Intake<'_> {
+    /// Pushes a delivery to the route, after `finish` has changed its envelope.
+    pub(super) fn push(
+        &self,
+        source: &mut SourceHandle,
+        tag: AckTag,
+        delivery: &Delivery,
+        now: Instant,
+        finish: impl FnOnce(&mut Envelope),
+    ) -> PushedMessage {
+        let mut envelope = Envelope::new(Topic::new(&AMQP, self.default_topic), Bytes::new(), now);
+        envelope.at_most_once = delivery.settled;
+        envelope.redeliverable =
+            self.route.delivery == DeliveryClass::AtLeastOnce && !delivery.settled;
+        envelope.session = Some(Arc::clone(self.session));
+        let message = decode(delivery);
+        let converted = match &message {
+            Ok(message) => self.convert(message, &mut envelope),
+            Err(error) => {
+                envelope.payload = delivery.message.clone();
+                Err(error.clone())
+            }
+        };
+        let reply_to = match converted {
+            Ok(reply_to) => {
+                finish(&mut envelope);
+                source.push(Some(tag), envelope);
+                reply_to
+            }
+            Err((cause, detail)) => {
+                envelope.expires_at = None;
+                let reason = format!("address {:?}: {detail}", self.address);
+                source.reject(Some(tag), envelope, cause, reason);
+                None
+            }
+        };
+        PushedMessage {
+            reply_to,
+            stream_offset: message.as_ref().ok().and_then(stream_offset),
+        }
+    }
+
+    /// Fills `envelope`. After an error it holds as much of the message as could be read.
+    fn convert(
+        &self,
+        message: &Message,
+        envelope: &mut Envelope,
+    ) -> Result<Option<ReplyTo>, (DropCause, String)> {
+        let is_client = matches!(self.origin, Origin::Client);
+        let subject = message.properties.subject.as_deref();
+        let subject = subject.or_else(|| routing_key(message).filter(|_| !is_client));
+        if let Some(subject) = subject {
+            envelope.topic = Topic::new(&AMQP, subject);
+        }
+        let labels = match (self.route.add_client_headers, is_client) {
+            (false, _) => Vec::new(),
+            (true, true) => {
+                let principal = self.session.principal.as_ref();
+                vec![
+                    ("gateway.principal", principal.map_or("", Principal::as_str)),
+                    ("amqp.container-id", &*self.session.client_id),
+                ]
+            }
+            (true, false) => {
+                let user = message.properties.user_id.as_deref();
+                let user = user.and_then(|user| std::str::from_utf8(user).ok());
+                Vec::from_iter(user.map(|user| ("amqp.user-id", user)))
+            }
+        };
+        let mapper = PropertyMapper {
+            text_body: self.text_body,
+            labels: &labels,
+            removed_headers: self.removed_headers,
+            trusts_via: !is_client,
+        };
+        let dropped = mapper
+            .fill(message, envelope)
+            .map_err(|error| (DropCause::HeadersTooLarge, error.to_string()))?;
+        add(self.reserved_headers_removed, dropped.reserved);
+        add(self.headers_dropped, dropped.others);
+        let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
+        if size > limit {
+            let detail = format!("the payload has {size} bytes; max_message_bytes is {limit}");
+            return Err((DropCause::TooLarge, detail));
+        }
+        let reply_to = self
+            .route
+            .is_request
+            .then(|| ReplyTo::from_request(&message.properties))
+            .flatten();
+        if let (Origin::Broker { is_management }, Some(reply_to)) = (self.origin, &reply_to)
+            && is_management(&reply_to.address)
+        {
+            let detail = format!(
+                "the reply address {:?} is a management node",
+                reply_to.address
+            );
+            return Err((DropCause::BadName, detail));
+        }
+        Ok(reply_to)
+    }
+}
+
+fn decode(delivery: &Delivery) -> Result<Message, (DropCause, String)> {
+    if let Some(bytes) = delivery.discarded_bytes {
+        let detail = format!("the message has {bytes} bytes, and its payload was not kept");
+        return Err((DropCause::TooLarge, detail));
+    }
+    let decoded = match delivery.format {
+        0 => Message::decode(&delivery.message).map_err(|error| error.to_string()),
+        format => Err(format!("unsupported message format {format}")),
+    };
+    decoded.map_err(|error| {
+        let detail = format!("cannot decode the message: {error}");
+        (DropCause::BadPayload, detail)
+    })
+}
+
+fn stream_offset(message: &Message) -> Option<i64> {
+    match message
+        .message_annotations
+        .get(crate::stream::STREAM_OFFSET)?
+    {
+        Value::Long(offset) => Some(*offset),
+        Value::Ulong(offset) => i64::try_from(*offset).ok(),
+        _ => None,
+    }
+}
+
+/// Returns the routing key of a message that RabbitMQ received from a 0-9-1 publisher.
+fn routing_key(message: &Message) -> Option<&str> {
+    let annotation = |name| {
+        message
+            .message_annotations
+            .get(name)
+            .and_then(Value::as_text)
+    };
+    // Behind the default exchange, the routing key is only the name of the queue.
+    annotation("x-exchange").filter(|exchange| !exchange.is_empty())?;
+    annotation("x-routing-key")
+}

@@ -1,0 +1,237 @@
+//! The [`Journal`] implementation that maps session changes to rows.
+
+use std::borrow::Cow;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use weida_bridge::BoxFuture;
+
+use super::{AwaitedBy, StoreWriter};
+use crate::auth::ClientIdentity;
+use crate::codec::{PacketId, QoS, TopicFilter, Will};
+use crate::router::{Message, Subscription};
+use crate::session::{
+    AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, PayloadDigest,
+    RetainedChange, SessionRecord, StoreHealth, will_to_publish,
+};
+use crate::store::batch::message_row;
+use crate::store::changes::QueuedCopy;
+use crate::store::commit_tracker::PendingWakers;
+use crate::store::keys::{self, QueueId, StoredKey};
+use crate::store::read_queue::read_copies;
+use crate::store::rows::{FilterRow, MessageRow, PublisherRow, SessionRow, WillRow, seal};
+
+impl Journal for StoreWriter {
+    fn atomic_batch(&self) -> AtomicBatch<'_> {
+        AtomicBatch::new(Some(self.batch_lock.read()))
+    }
+
+    fn save_session(&self, session: StoredKey, record: &SessionRecord<'_>) -> JournalToken {
+        let key = keys::session(session);
+        let login = record.login;
+        let row = SessionRow {
+            group: record.group.into(),
+            principal: login.principal.as_str().into(),
+            also: aliases(login),
+            user: login.user.as_deref().map(Cow::from),
+            client_id: record.client_id.into(),
+            expiry_secs: record.expiry_secs,
+            left_at: record.disconnected.map(|(at, _)| self.clock.millis(at)),
+            sent: record.disconnected.map(|(_, sent)| sent),
+        };
+        let value = seal(&key, &row);
+        if record.disconnected.is_some() {
+            return self.put(key, Some(value), AwaitedBy::None, false);
+        }
+        self.adjust_heartbeat(Duration::from_secs(record.expiry_secs.into()));
+        self.put(key, Some(value), AwaitedBy::Session, false)
+    }
+
+    fn delete_session(&self, session: StoredKey) -> JournalToken {
+        self.put(keys::session(session), None, AwaitedBy::Session, false)
+    }
+
+    fn save_will(&self, session: StoredKey, will: Option<&Will>) -> JournalToken {
+        let key = keys::will(session);
+        let Some(will) = will else {
+            return self.put(key, None, AwaitedBy::None, false);
+        };
+        let message = will_to_publish(will.clone());
+        let row = WillRow {
+            delay_secs: will.properties.delay_secs.unwrap_or_default(),
+            lifetime_secs: message.properties.message.message_expiry_secs,
+            message: MessageRow::new(&message, None),
+        };
+        let value = seal(&key, &row);
+        self.put(key, Some(value), AwaitedBy::Session, false)
+    }
+
+    fn save_subscription(
+        &self,
+        session: StoredKey,
+        filter: &TopicFilter,
+        subscription: &Subscription,
+    ) -> JournalToken {
+        let key = keys::filter(session, filter.as_bytes());
+        let row = FilterRow::new(filter.as_str(), subscription.options, subscription.id);
+        let value = seal(&key, &row);
+        self.put(key, Some(value), AwaitedBy::Session, false)
+    }
+
+    fn delete_subscription(&self, session: StoredKey, filter: &[u8]) -> JournalToken {
+        let key = keys::filter(session, filter);
+        self.put(key, None, AwaitedBy::Session, false)
+    }
+
+    fn save_packet_id(
+        &self,
+        session: StoredKey,
+        packet_id: PacketId,
+        digest: Option<PayloadDigest>,
+    ) -> JournalToken {
+        let key = keys::received(session, packet_id);
+        let value = seal(&key, &digest);
+        // The session tracks its stored identifiers, so this row does not exist yet.
+        self.put(key, Some(value), AwaitedBy::Publisher, true)
+    }
+
+    fn delete_packet_id(&self, session: StoredKey, packet_id: PacketId) -> JournalToken {
+        let key = keys::received(session, packet_id);
+        self.put(key, None, AwaitedBy::Publisher, false)
+    }
+
+    fn save_copy(
+        &self,
+        to: QueueId,
+        copy: &MessageCopy,
+        from: Option<CopyKey>,
+        online: bool,
+    ) -> JournalToken {
+        let queued = QueuedCopy {
+            message: Arc::clone(&copy.message),
+            qos: copy.qos,
+            retain: copy.retain,
+            subscription_ids: copy.subscription_ids.clone(),
+            share: copy.share.as_ref().map(|share| share.store_key()),
+            from: None,
+        };
+        let mut state = self.state.lock();
+        let token = JournalToken::message(state.pending.commits.messages.next());
+        state
+            .pending
+            .queue_copy((to, copy.seq), queued, from, token);
+        // QoS 2 copies are sent only after the commit, so a delay gains nothing.
+        let lazy = online && copy.qos == QoS::AtLeastOnce;
+        self.schedule(state, lazy, PendingWakers::default());
+        token
+    }
+
+    fn save_pubrec(&self, key: CopyKey, message: &Arc<Message>) -> JournalToken {
+        let mut wakers = PendingWakers::default();
+        let mut state = self.state.lock();
+        let token = JournalToken::session(state.pending.commits.sessions.next());
+        state
+            .pending
+            .record_pubrec(key, message, token, &mut wakers);
+        self.schedule(state, false, wakers);
+        token
+    }
+
+    fn delete_copy(&self, key: CopyKey, content: ContentRef) {
+        let mut wakers = PendingWakers::default();
+        let mut state = self.state.lock();
+        if state.pending.finish(key, content, &mut wakers) {
+            return self.schedule(state, true, wakers);
+        }
+        drop(state);
+        wakers.wake();
+    }
+
+    fn save_retained(&self, change: &RetainedChange<'_>) -> JournalToken {
+        let key = keys::retained(change.group, change.topic.as_bytes());
+        let value = change.message.map(|message| {
+            let mut row = message_row(message, &self.clock);
+            row.publisher = change.publisher.map(|publisher| {
+                Box::new(PublisherRow {
+                    listener: publisher.listener.into(),
+                    principal: publisher.login.principal.as_str().into(),
+                    also: aliases(publisher.login),
+                    user: publisher.login.user.as_deref().map(Cow::from),
+                    client_id: publisher.client_id.into(),
+                })
+            });
+            seal(&key, &row)
+        });
+        let qos = change.message.map(|message| message.publish().qos);
+        // QoS 0 is not acknowledged, so nothing waits for the write.
+        let awaited_by = if qos == Some(QoS::AtMostOnce) {
+            AwaitedBy::None
+        } else {
+            AwaitedBy::Publisher
+        };
+        self.put(key, value, awaited_by, !change.replaces)
+    }
+
+    fn health(&self) -> StoreHealth {
+        match self.health.load(Ordering::Relaxed) {
+            0 => StoreHealth::Healthy,
+            1 => StoreHealth::Full,
+            _ => StoreHealth::Failing,
+        }
+    }
+
+    fn poll_committed(
+        &self,
+        token: JournalToken,
+        waiter: u64,
+        registered: &mut JournalToken,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
+        let mut state = self.state.lock();
+        let commits = &mut state.pending.commits;
+        let messages = &mut commits.messages;
+        if messages
+            .poll(token.messages, waiter, &mut registered.messages, cx)
+            .is_pending()
+        {
+            return Poll::Pending;
+        }
+        let sessions = &mut commits.sessions;
+        sessions.poll(token.sessions, waiter, &mut registered.sessions, cx)
+    }
+
+    fn is_committed(&self, token: JournalToken) -> bool {
+        let state = self.state.lock();
+        let commits = &state.pending.commits;
+        commits.messages.is_committed(token.messages)
+            && commits.sessions.is_committed(token.sessions)
+    }
+
+    fn load_copies(
+        &self,
+        queue_id: QueueId,
+        copies: RangeInclusive<u64>,
+    ) -> BoxFuture<'static, Vec<MessageCopy>> {
+        Box::pin(read_copies(
+            Arc::clone(&self.store),
+            self.clock,
+            queue_id,
+            copies,
+        ))
+    }
+
+    fn remove_waiter(&self, waiter: u64, registered: JournalToken) {
+        let mut state = self.state.lock();
+        let commits = &mut state.pending.commits;
+        commits.messages.remove_waiter(registered.messages, waiter);
+        commits.sessions.remove_waiter(registered.sessions, waiter);
+    }
+}
+
+fn aliases(identity: &ClientIdentity) -> Vec<Cow<'_, str>> {
+    let aliases = identity.aliases.iter();
+    aliases.map(|alias| Cow::from(&**alias)).collect()
+}

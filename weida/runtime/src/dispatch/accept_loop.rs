@@ -1,0 +1,347 @@
+//! The accept loop of a connection.
+//!
+//! One task per connection accepts streams. The frame head usually arrives in a stream's first
+//! packet, so the task reads and dispatches it inline. A stream gets its own task only if its head
+//! is incomplete or it must wait for HELLO. The stream limits bound these tasks, and
+//! `max_header_streams` bounds the heads being read.
+//!
+//! After the connection is lost, the loop continues until it has accepted every stream that had
+//! arrived, so complete transfers are still delivered.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use quinn::{ConnectionError, RecvStream, SendStream};
+
+use super::ServedConnection;
+use super::backlog::Backlog;
+use super::delivery::PendingDelivery;
+use super::inbound_stream::InboundStream;
+use super::registry::ConnectionRegistry;
+use crate::connection::{Connection, PendingHello, closing, control, hello};
+use crate::exec::{TaskScope, YieldEvery, poll_once};
+use crate::link::inproc::InprocLink;
+use crate::link::unix::{GroupEvent, SocketGroup};
+use crate::link::{CloseCause, Link, RecvHalf, SendHalf};
+use crate::quic_config;
+
+/// Time allowed for reading a buffered HELLO after the connection is lost.
+const HELLO_TIMEOUT_AFTER_LOSS: Duration = Duration::from_millis(100);
+
+/// Number of streams accepted before yielding to other tasks.
+const BATCH: u32 = 64;
+
+/// Serves `connection` until it is closed and all received streams are dispatched.
+pub(super) async fn serve(
+    registry: Arc<ConnectionRegistry>,
+    connection: ServedConnection,
+    pending_hello: Option<PendingHello>,
+) {
+    let _cleanup = CleanupGuard(&connection);
+    let mut scope = connection.exec().scope();
+    match connection.link() {
+        Link::Unix(group) => {
+            scope.spawn(control::run(Connection::clone(&connection), group.clone()))
+        }
+        Link::Quic(_) | Link::Inproc(_) => {
+            let mut exchange = Box::pin(hello::exchange(
+                Connection::clone(&connection),
+                pending_hello,
+            ));
+            if poll_once(exchange.as_mut()).is_pending() {
+                scope.spawn(exchange);
+            }
+        }
+    }
+    let mut backlog = Backlog::default();
+    let close_cause = match connection.link() {
+        Link::Quic(quic) => {
+            CloseCause::Quic(accept(&connection, quic, &mut scope, &mut backlog).await)
+        }
+        Link::Inproc(end) => accept_inproc(&connection, end, &mut scope, &mut backlog).await,
+        Link::Unix(group) => accept_unix(&connection, group, &mut scope, &mut backlog).await,
+    };
+    let cause = closing::loss_cause(&close_cause);
+    tracing::debug!(connection = %connection.id(), %cause, "connection closed");
+    if connection.in_handshake() {
+        // HELLO may be among the buffered streams, and the others cannot be processed without it.
+        scope.wait_within(HELLO_TIMEOUT_AFTER_LOSS).await;
+    }
+    connection.set_closed(cause);
+    for notification in connection.table().connection_closed(&connection) {
+        notify_disconnect(&connection, notification, &mut scope);
+    }
+    registry.remove(&connection);
+    backlog.spawn_remaining(&mut scope);
+    deliver_remaining(&connection, scope).await;
+    if let Some(sequence) = connection.sequence() {
+        sequence.release_all(&connection);
+    }
+}
+
+/// Waits until the messages of a lost connection are queued, because their sender may already have
+/// the receipts. The connection counts against its binding's limits until then, which bounds the
+/// memory.
+async fn deliver_remaining(connection: &ServedConnection, mut scope: TaskScope) {
+    let shared = connection.shared();
+    shared.stop.run_until_cancelled(scope.wait()).await;
+    let aborted = scope.finish_within(Duration::ZERO).await;
+    if aborted > 0 {
+        shared
+            .undelivered
+            .fetch_add(aborted as u64, Ordering::Relaxed);
+        tracing::warn!(
+            connection = %connection.id(),
+            cut = aborted,
+            "dropped unread messages of a lost connection"
+        );
+    }
+}
+
+/// Notifies an acceptor that a consumer disconnected. There is no timeout, because the acceptor
+/// gets no other notification. Without a permit from
+/// [`RuntimeShared::disconnect_permits`](crate::shared::RuntimeShared::disconnect_permits), the
+/// notification waits in the connection's scope and keeps its slot at the binding.
+fn notify_disconnect(
+    connection: &ServedConnection,
+    notification: PendingDelivery,
+    scope: &mut TaskScope,
+) {
+    let shared = connection.shared();
+    match Arc::clone(&shared.disconnect_permits).try_acquire_owned() {
+        Ok(permit) => shared.tasks.spawn(async move {
+            notification.deliver().await;
+            drop(permit);
+        }),
+        Err(_) => notification.spawn(scope),
+    }
+}
+
+/// Drops the reorder buffer and closes the delivery tracker when the accept task ends, even if it
+/// is aborted.
+struct CleanupGuard<'a>(&'a ServedConnection);
+
+impl Drop for CleanupGuard<'_> {
+    fn drop(&mut self) {
+        if let Some(sequence) = self.0.sequence() {
+            sequence.abandon();
+        }
+        self.0.0.undelivered.close();
+    }
+}
+
+/// Accepts QUIC streams until both kinds are exhausted, then returns the connection error.
+async fn accept(
+    connection: &ServedConnection,
+    quic: &quinn::Connection,
+    scope: &mut TaskScope,
+    backlog: &mut Backlog,
+) -> ConnectionError {
+    let mut uni = pin!(quic.accept_uni());
+    let mut bi = pin!(quic.accept_bi());
+    let mut uni_error = None;
+    let mut bi_error = None;
+    let mut batch = YieldEvery::new(BATCH);
+    let mut opened: u32 = 0;
+    loop {
+        let next = poll_fn(|cx| {
+            poll_fairly(
+                batch.is_last(),
+                cx,
+                |cx| match uni_error {
+                    None => uni.as_mut().poll(cx).map(Accepted::Uni),
+                    Some(_) => Poll::Pending,
+                },
+                |cx| match bi_error {
+                    None => bi.as_mut().poll(cx).map(Accepted::Bi),
+                    Some(_) => Poll::Pending,
+                },
+            )
+        })
+        .await;
+        let pending = match next {
+            Accepted::Uni(Ok(recv)) => {
+                uni.set(quic.accept_uni());
+                InboundStream::one_way(RecvHalf::Quic(recv)).accept(connection, scope)
+            }
+            Accepted::Bi(Ok((send, recv))) => {
+                bi.set(quic.accept_bi());
+                InboundStream::exchange(SendHalf::quic(send), RecvHalf::Quic(recv))
+                    .accept(connection, scope)
+            }
+            Accepted::Uni(Err(error)) => {
+                uni_error = Some(error);
+                None
+            }
+            Accepted::Bi(Err(error)) => {
+                bi_error = Some(error);
+                None
+            }
+        };
+        opened = opened.saturating_add(1);
+        if opened == quic_config::FULL_LIMIT_THRESHOLD {
+            quic_config::grant_all_streams(quic, connection.limits());
+        }
+        backlog.add(pending, scope).await;
+        if connection.has_capability() {
+            wait_for_dispatch(connection, quic).await;
+        }
+        if let (Some(_), Some(error)) = (&uni_error, &bi_error) {
+            return error.clone();
+        }
+        batch.tick().await;
+    }
+}
+
+/// Waits until the accepted streams are dispatched, so that the next one needs no task to wait
+/// for them.
+async fn wait_for_dispatch(connection: &ServedConnection, quic: &quinn::Connection) {
+    let Some(emptied) = connection.0.dispatch_order.emptied() else {
+        return;
+    };
+    let shared = connection.shared();
+    let wait = emptied.run_until_cancelled(quic.closed());
+    let limit = shared.config.limits.header_timeout();
+    // Later streams may occupy the flow-control window that the missing head needs.
+    if Box::pin(shared.exec.timeout(limit, wait)).await.is_none() {
+        connection.0.dispatch_order.skip();
+    }
+}
+
+/// Polls for a stream of either kind. Unidirectional streams have priority except in the last
+/// iteration of a batch, so that continuous pushes cannot starve requests.
+fn poll_fairly<T>(
+    last_of_batch: bool,
+    cx: &mut Context<'_>,
+    mut one_way: impl FnMut(&mut Context<'_>) -> Poll<T>,
+    mut exchange: impl FnMut(&mut Context<'_>) -> Poll<T>,
+) -> Poll<T> {
+    if last_of_batch {
+        return match exchange(cx) {
+            Poll::Pending => one_way(cx),
+            opened @ Poll::Ready(_) => opened,
+        };
+    }
+    match one_way(cx) {
+        Poll::Pending => exchange(cx),
+        opened @ Poll::Ready(_) => opened,
+    }
+}
+
+/// Accepts in-process streams until the link is closed, then returns the cause.
+async fn accept_inproc(
+    connection: &ServedConnection,
+    end: &InprocLink,
+    scope: &mut TaskScope,
+    backlog: &mut Backlog,
+) -> CloseCause {
+    let Some(mut incoming) = end.take_incoming() else {
+        return CloseCause::Local;
+    };
+    let mut closed = pin!(end.closed());
+    let mut batch = YieldEvery::new(BATCH);
+    loop {
+        let stream = tokio::select! {
+            biased;
+            stream = incoming.recv() => stream,
+            // The bias ensures that queued streams are accepted first.
+            () = closed.as_mut() => None,
+        };
+        let Some(stream) = stream else {
+            end.mark_peer_dropped();
+            return end.close_cause().unwrap_or(CloseCause::Local);
+        };
+        let recv = RecvHalf::Inproc(stream.recv);
+        let inbound_stream = match stream.reply {
+            None => InboundStream::one_way(recv),
+            Some(reply) => InboundStream::exchange(SendHalf::inproc(reply), recv),
+        };
+        backlog
+            .add(inbound_stream.accept(connection, scope), scope)
+            .await;
+        batch.tick().await;
+    }
+}
+
+/// Accepts the sockets of a group until it is closed, then returns the cause.
+///
+/// Sockets beyond the stream limit wait unread in accept order, so the kernel buffer applies
+/// backpressure to their senders.
+async fn accept_unix(
+    connection: &ServedConnection,
+    group: &SocketGroup,
+    scope: &mut TaskScope,
+    backlog: &mut Backlog,
+) -> CloseCause {
+    let Some(mut incoming) = group.take_incoming() else {
+        return CloseCause::Local;
+    };
+    let mut closed = pin!(group.closed());
+    let mut batch = YieldEvery::new(BATCH);
+    loop {
+        let next = async {
+            let permit = group.acquire_inbound_permit().await?;
+            Some((permit, incoming.recv().await?))
+        };
+        let next = tokio::select! {
+            biased;
+            close_cause = closed.as_mut() => return close_cause,
+            next = next => next,
+        };
+        let Some((permit, inbound)) = next else {
+            return group.close_cause().unwrap_or(CloseCause::Local);
+        };
+        match inbound {
+            GroupEvent::Stream(socket, early) => {
+                let (recv, reply) = group.serve(socket, early, permit);
+                let recv = RecvHalf::unix(recv);
+                let inbound_stream = InboundStream::unix(recv, reply.map(SendHalf::unix));
+                backlog
+                    .add(inbound_stream.accept(connection, scope), scope)
+                    .await;
+            }
+            GroupEvent::Disconnected => {
+                drop(permit);
+                // Let admitted transfers finish. The control task enforces the timeout.
+                tokio::select! {
+                    biased;
+                    close_cause = closed.as_mut() => return close_cause,
+                    () = group.all_served() => {}
+                }
+                group.close(CloseCause::Peer(None));
+            }
+        }
+        batch.tick().await;
+    }
+}
+
+enum Accepted {
+    Uni(Result<RecvStream, ConnectionError>),
+    Bi(Result<(SendStream, RecvStream), ConnectionError>),
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[test]
+    fn continuous_pushes_do_not_starve_exchanges() {
+        let mut cx = Context::from_waker(Waker::noop());
+        let mut batch = |pushes: Poll<char>, requests: Poll<char>| {
+            let polled = (0..BATCH)
+                .map(|index| poll_fairly(index == BATCH - 1, &mut cx, |_| pushes, |_| requests));
+            let polled = polled.map(|opened| matches!(opened, Poll::Ready('?')));
+            polled.filter(|is_exchange| *is_exchange).count()
+        };
+        let (push, request) = (Poll::Ready('!'), Poll::Ready('?'));
+        assert_eq!(batch(push, request), 1);
+        assert_eq!(batch(push, Poll::Pending), 0);
+        assert_eq!(batch(Poll::Pending, request), BATCH as usize);
+    }
+}

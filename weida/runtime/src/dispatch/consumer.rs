@@ -1,0 +1,108 @@
+//! Subscriptions at a raw acceptor's path, for building message queues.
+
+use std::sync::Arc;
+
+use weida_core::Result;
+
+use crate::connection::{Connection, ConnectionId, start_stream};
+use crate::cursor::RequestedReport;
+use crate::transfer::{OutgoingTransfer, TransferMeta};
+
+/// Identifies a consumer by its [`ConnectionId`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConsumerId(ConnectionId);
+
+impl From<ConnectionId> for ConsumerId {
+    fn from(id: ConnectionId) -> Self {
+        Self(id)
+    }
+}
+
+/// One subscription at an acceptor's path, with a handle for delivering messages to it.
+#[derive(Clone, Debug)]
+pub struct Consumer {
+    connection: Connection,
+    path: Arc<str>,
+    filter: Arc<str>,
+}
+
+impl Consumer {
+    pub(crate) fn new(connection: Connection, path: &str, filter: &str) -> Self {
+        Self {
+            connection,
+            path: path.into(),
+            filter: filter.into(),
+        }
+    }
+
+    /// Returns the ID of the subscribing connection.
+    pub fn id(&self) -> ConsumerId {
+        self.connection.id().into()
+    }
+
+    /// Returns the subscription's filter.
+    pub fn filter(&self) -> &str {
+        &self.filter
+    }
+
+    /// Returns the subscription's path.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
+    /// Opens a one-way transfer to this consumer, on the connection that subscribed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Failed::LimitExceeded`](crate::Failed::LimitExceeded) if the metadata exceeds a
+    /// size limit, or the connection error.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`Peer::open`](crate::Peer::open).
+    pub async fn open(&self, meta: TransferMeta) -> Result<OutgoingTransfer> {
+        let report = RequestedReport::tracked(&self.connection, &meta.report)?;
+        let head = meta.frame(&self.path, &report)?;
+        let started = start_stream(&self.connection, &self.path, head, None).await;
+        let stream = started.map_err(|error| error.into_error(&self.connection))?;
+        Ok(OutgoingTransfer::new(
+            stream,
+            self.connection.clone(),
+            meta.trace,
+            report,
+        ))
+    }
+
+    /// Sends `body` to this consumer as one transfer.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`Consumer::open`].
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped before the stream is opened, nothing is sent. After that, dropping
+    /// it resets the transfer, which the consumer may have partly read.
+    pub async fn deliver(&self, meta: TransferMeta, body: &[u8]) -> Result<()> {
+        let mut transfer = self.open(meta).await?;
+        transfer.write_all(body).await?;
+        drop(transfer.finish()?);
+        Ok(())
+    }
+
+    /// Closes this consumer's entire connection. `code` should be one of [`codes`](crate::codes).
+    pub fn close(&self, code: u64, reason: &str) {
+        self.connection.close(code, reason);
+    }
+}
+
+/// Message credit that a consumer granted for one subscription.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CreditGrant {
+    /// The consumer that granted the credit.
+    pub id: ConsumerId,
+    /// The filter to which the credit applies.
+    pub filter: String,
+    /// The cumulative number of messages that the consumer accepts. The highest grant applies.
+    pub limit: u64,
+}

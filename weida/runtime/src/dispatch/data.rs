@@ -1,0 +1,226 @@
+//! Dispatches DATA frames: one-way transfers and exchanges.
+
+use bytes::Bytes;
+use weida_core::{ErrorCode, codes};
+use weida_protocol::{DataHeader, DecodeError};
+
+use super::ServedConnection;
+use super::delivery::PendingDelivery;
+use super::inbound_stream::InboundStream;
+use super::incoming::Incoming;
+use super::sequence::{SequenceScope, Sequencer};
+use super::table::EndpointHandler;
+use crate::connection::Connection;
+use crate::link::SendHalf;
+use crate::transfer::{IncomingMeta, IncomingRequest, IncomingTransfer};
+
+/// Handles a DATA frame. Returns the delivery if the endpoint's queue is full.
+pub(super) fn handle_data(
+    connection: &ServedConnection,
+    stream: InboundStream,
+    header: &DataHeader<'_>,
+    rest: Bytes,
+) -> Result<Option<PendingDelivery>, DecodeError> {
+    let path = header.initiating_endpoint()?;
+    let handler = connection.table().get(path);
+    let (is_unix, position) = (stream.is_unix, stream.position);
+    let reply = reply_half(stream.reply, is_unix, handler.as_ref());
+    let meta = IncomingMeta::from_header(header, connection);
+    let transfer = IncomingTransfer::new(Connection::clone(connection), stream.recv, rest, meta);
+    let numbered = connection
+        .sequence()
+        .zip(header.sequence)
+        .map(|(sequence, number)| SequenceNumber {
+            sequence,
+            scope: SequenceScope {
+                producer: header.producer.as_ref(),
+                path,
+                topic: header.topic,
+            },
+            number,
+            position,
+        });
+    if (reply.is_none() || is_unix) && is_stale(connection, header, path, handler.as_ref()) {
+        if let Some(numbered) = numbered {
+            numbered.skip(connection);
+        }
+        if let Some(mut reply) = reply {
+            reply.reset(codes::CANCELED);
+        }
+        transfer.refuse(codes::CANCELED);
+        return Ok(None);
+    }
+    Ok(match reply {
+        None => deliver_sequenced(connection, numbered, handler, transfer),
+        Some(reply) => {
+            if is_unix
+                && let Some(numbered) = numbered
+                && !matches!(
+                    handler,
+                    Some(EndpointHandler::Raw(_) | EndpointHandler::Replier(_))
+                )
+            {
+                numbered.skip(connection);
+            }
+            deliver_exchange(handler, transfer, reply)
+        }
+    })
+}
+
+/// The sequence number of an inbound transfer, with its scope.
+struct SequenceNumber<'a> {
+    sequence: &'a Sequencer,
+    scope: SequenceScope<'a>,
+    number: u64,
+    /// The stream's position among those with an incomplete head.
+    position: u64,
+}
+
+impl SequenceNumber<'_> {
+    /// Marks the number as received without delivering a message.
+    fn skip(self, connection: &ServedConnection) {
+        self.sequence.skip(connection, self.scope, self.number);
+    }
+}
+
+/// Returns the reply half if the stream is an exchange. Unix sockets are always bidirectional, so
+/// there the endpoint type decides.
+fn reply_half(
+    reply: Option<SendHalf>,
+    is_unix: bool,
+    handler: Option<&EndpointHandler>,
+) -> Option<SendHalf> {
+    match (handler, reply) {
+        // Treat the stream as one-way and reset the reply half. A pusher ignores the reset, and a
+        // requester treats it as a rejection.
+        (
+            Some(EndpointHandler::Puller(_) | EndpointHandler::Pair(_) | EndpointHandler::Dish(_)),
+            Some(mut reply),
+        ) if is_unix => {
+            reply.reset(codes::CANCELED);
+            None
+        }
+        (_, reply) => reply,
+    }
+}
+
+/// Returns whether this is a segment older than one already received on its topic. Such segments
+/// are dropped regardless of the endpoint type.
+fn is_stale(
+    connection: &ServedConnection,
+    header: &DataHeader<'_>,
+    path: &str,
+    handler: Option<&EndpointHandler>,
+) -> bool {
+    let Some(segment) = header.segment else {
+        return false;
+    };
+    let latest = || connection.latest_segments();
+    if !accepts_segments(handler) || latest().accept(path, header.topic, segment, header.layer) {
+        return false;
+    }
+    if let Some(EndpointHandler::Dish(inbox)) = handler {
+        inbox.count_stale();
+    }
+    true
+}
+
+/// Returns whether the endpoint receives one-way transfers, which include segments.
+fn accepts_segments(handler: Option<&EndpointHandler>) -> bool {
+    match handler {
+        Some(
+            EndpointHandler::Puller(_)
+            | EndpointHandler::Raw(_)
+            | EndpointHandler::Pair(_)
+            | EndpointHandler::Dish(_),
+        ) => true,
+        Some(EndpointHandler::Replier(_) | EndpointHandler::Publisher) | None => false,
+    }
+}
+
+/// Delivers a one-way transfer to its endpoint, through the sequencer if it is numbered.
+fn deliver_sequenced(
+    connection: &ServedConnection,
+    numbered: Option<SequenceNumber<'_>>,
+    handler: Option<EndpointHandler>,
+    transfer: IncomingTransfer,
+) -> Option<PendingDelivery> {
+    let Some(numbered) = numbered else {
+        return deliver_one_way(handler, transfer);
+    };
+    let accepted = match &handler {
+        Some(EndpointHandler::Puller(_) | EndpointHandler::Raw(_) | EndpointHandler::Dish(_)) => {
+            true
+        }
+        Some(EndpointHandler::Pair(slot)) => slot.try_claim(connection),
+        Some(EndpointHandler::Replier(_) | EndpointHandler::Publisher) | None => false,
+    };
+    let SequenceNumber {
+        sequence,
+        scope,
+        number,
+        position,
+    } = numbered;
+    sequence.receive(connection, scope, number, transfer, accepted, position);
+    None
+}
+
+/// Delivers a one-way transfer to the endpoint that is currently registered at its path.
+pub(super) fn deliver_by_path(
+    connection: &ServedConnection,
+    transfer: IncomingTransfer,
+) -> Option<PendingDelivery> {
+    let path = transfer.meta().endpoint.as_deref();
+    let handler = path.and_then(|path| connection.table().get(path));
+    deliver_one_way(handler, transfer)
+}
+
+/// Delivers or rejects a one-way transfer, depending on the endpoint type.
+fn deliver_one_way(
+    handler: Option<EndpointHandler>,
+    transfer: IncomingTransfer,
+) -> Option<PendingDelivery> {
+    let code = match handler {
+        Some(EndpointHandler::Puller(queue)) => return queue.offer(transfer),
+        Some(EndpointHandler::Raw(queue)) => return queue.offer(Incoming::Stream(transfer)),
+        Some(EndpointHandler::Pair(slot)) if slot.try_claim(transfer.connection_handle()) => {
+            return slot.queue.offer(transfer);
+        }
+        Some(EndpointHandler::Dish(inbox)) => {
+            inbox.push_segment(transfer);
+            return None;
+        }
+        Some(EndpointHandler::Pair(_)) => codes::LIMIT_EXCEEDED,
+        Some(EndpointHandler::Replier(_) | EndpointHandler::Publisher) => codes::UNSUPPORTED,
+        None => codes::UNKNOWN_ENDPOINT,
+    };
+    transfer.refuse(code);
+    None
+}
+
+/// Delivers or rejects an exchange, depending on the endpoint type.
+fn deliver_exchange(
+    handler: Option<EndpointHandler>,
+    transfer: IncomingTransfer,
+    reply: SendHalf,
+) -> Option<PendingDelivery> {
+    let (stop, code) = match handler {
+        Some(EndpointHandler::Replier(queue)) => {
+            return queue.offer(IncomingRequest::new(transfer, reply));
+        }
+        Some(EndpointHandler::Raw(queue)) => {
+            return queue.offer(Incoming::Exchange(IncomingRequest::new(transfer, reply)));
+        }
+        Some(
+            EndpointHandler::Puller(_)
+            | EndpointHandler::Pair(_)
+            | EndpointHandler::Dish(_)
+            | EndpointHandler::Publisher,
+        ) => (codes::UNSUPPORTED, ErrorCode::Unsupported),
+        None => (codes::UNKNOWN_ENDPOINT, ErrorCode::UnknownEndpoint),
+    };
+    // Sends ERROR and FIN on the reply half before stopping the request half, so that a requester
+    // that sees both reports the typed error.
+    IncomingRequest::new(transfer, reply).refuse_now(stop, code);
+    None
+}

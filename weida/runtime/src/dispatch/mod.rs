@@ -1,0 +1,116 @@
+//! Accepts the streams that a peer opens and routes them to the endpoint at their path.
+//!
+//! ```text
+//! accept_loop ─▶ inbound_stream ─▶ frames ─▶ data ─▶ sequence ─▶ delivery ─▶ endpoint queue
+//!                (reads the head)            (looks up the path in `table`)
+//! ```
+
+use std::future::Future;
+use std::ops::Deref;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+
+use tokio_util::task::TaskTracker;
+
+use crate::connection::{Connection, uses_sequence_numbers};
+
+mod accept_loop;
+mod backlog;
+mod consumer;
+mod data;
+mod delivery;
+mod flows;
+mod frames;
+mod inbound_stream;
+mod incoming;
+mod order;
+mod pair_slot;
+mod registry;
+mod sequence;
+mod table;
+
+pub use consumer::{Consumer, ConsumerId, CreditGrant};
+pub(crate) use delivery::EndpointReceiver;
+pub use incoming::Incoming;
+use order::DispatchOrder;
+pub(crate) use pair_slot::PairSlot;
+pub(crate) use registry::ConnectionRegistry;
+use sequence::Sequencer;
+pub(crate) use table::{EndpointHandler, EndpointTable, PathRegistration};
+
+/// A cloneable handle to a [`Connection`] and the state for dispatching its inbound streams.
+#[derive(Clone)]
+pub(crate) struct ServedConnection(Arc<DispatchState>);
+
+struct DispatchState {
+    connection: Connection,
+    table: Arc<EndpointTable>,
+    /// Set on first use after HELLO. `None` without an ordering guarantee.
+    sequence: OnceLock<Option<Box<Sequencer>>>,
+    /// Keeps inbound streams in accept order while some of them cannot be dispatched yet.
+    dispatch_order: DispatchOrder,
+    /// Whether a subscription to a path without a publisher has been logged.
+    logged_missing_publisher: AtomicBool,
+    /// Tasks that still deliver inbound messages. Closed when the accept loop ends.
+    undelivered: TaskTracker,
+}
+
+impl ServedConnection {
+    fn new(connection: Connection, table: Arc<EndpointTable>) -> Self {
+        Self(Arc::new(DispatchState {
+            connection,
+            table,
+            sequence: OnceLock::new(),
+            dispatch_order: DispatchOrder::default(),
+            logged_missing_publisher: AtomicBool::new(false),
+            undelivered: TaskTracker::new(),
+        }))
+    }
+
+    /// Returns the endpoints served on this connection: the listener's, or on a dialed connection
+    /// its own table, which is empty until a subscriber registers a path.
+    pub(crate) fn table(&self) -> &Arc<EndpointTable> {
+        &self.0.table
+    }
+
+    /// Waits until the connection is closed and all its messages are delivered or discarded. The
+    /// connection counts against its binding's limits until then.
+    pub(crate) async fn fully_delivered(&self) {
+        self.0.undelivered.wait().await;
+    }
+
+    /// Returns the state for numbered messages, if an ordering guarantee was negotiated.
+    fn sequence(&self) -> Option<&Sequencer> {
+        let guarantees = &self.negotiated()?.guarantees;
+        let sequence = self.0.sequence.get_or_init(|| {
+            let limits = &self.shared().config.limits;
+            let streams = self.link().guaranteed_inbound_streams(limits);
+            Sequencer::negotiated(guarantees, limits, streams)
+        });
+        sequence.as_deref()
+    }
+
+    /// Returns whether inbound messages are numbered. This is valid before HELLO too, because
+    /// negotiation either yields the configured guarantees or fails.
+    fn is_sequenced(&self) -> bool {
+        uses_sequence_numbers(&self.shared().config.guarantees)
+    }
+
+    /// Runs `delivery` in a task that outlives the accept loop and that `fully_delivered` awaits.
+    fn deliver_later(&self, delivery: impl Future<Output = ()> + Send + 'static) {
+        let stop = self.shared().stop.clone();
+        let undelivered = self.0.undelivered.token();
+        self.shared().tasks.spawn(async move {
+            stop.run_until_cancelled(delivery).await;
+            drop(undelivered);
+        });
+    }
+}
+
+impl Deref for ServedConnection {
+    type Target = Connection;
+
+    fn deref(&self) -> &Connection {
+        &self.0.connection
+    }
+}

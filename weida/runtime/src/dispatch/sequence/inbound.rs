@@ -1,0 +1,346 @@
+//! Deduplicates and orders numbered messages before they reach their endpoint queue.
+
+use std::time::Duration;
+
+use weida_core::{Limits, OrderingMode, PeerIdentity};
+
+use super::Sequencer;
+use super::dedup::DedupCache;
+use super::deferred::{DeferredMessage, DeferredMessages, LAST_POSITION};
+use super::release::{Releaser, ScopeQueues};
+use super::reorder::ReorderBuffer;
+use crate::dispatch::ServedConnection;
+use crate::dispatch::data::deliver_by_path;
+use crate::exec::poll_once;
+use crate::scopes::ScopeTable;
+use crate::transfer::{Gap, IncomingTransfer};
+
+/// Receive-side sequence state of one connection.
+pub(super) struct InboundSequence {
+    ordering: OrderingState,
+    /// In reassemble mode: messages of new scopes that an earlier stream may still precede.
+    deferred: DeferredMessages<IncomingTransfer>,
+    /// Set if bounded deduplication was negotiated.
+    dedup: Option<DedupCache>,
+    /// Messages that are in order but wait for queue capacity.
+    pub(super) queues: ScopeQueues,
+    /// Reusable buffer for the scope key.
+    name: Vec<u8>,
+    start: ScopeStart,
+}
+
+enum OrderingState {
+    /// The next expected number per scope.
+    Detect(ScopeTable<u64>),
+    Reassemble(ReorderBuffer<IncomingTransfer>),
+}
+
+/// How the first sequence number of a path is determined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ScopeStart {
+    /// New scopes wait for number 0.
+    Zero,
+    /// A number was lost outside any known scope, and it may have been a 0. Existing scopes still
+    /// wait for theirs.
+    Missed,
+    /// A scope starts at the first number received.
+    FirstSeen,
+}
+
+impl ScopeStart {
+    /// Records that a number was lost, or was counted in a topic's scope instead of its path's.
+    fn miss(&mut self) {
+        if *self == Self::Zero {
+            *self = Self::Missed;
+        }
+    }
+
+    /// Returns `true` once, when a number was missed and no incomplete head remains that could be
+    /// the awaited 0.
+    fn should_skip_zero(&mut self, deferred: &DeferredMessages<IncomingTransfer>) -> bool {
+        let skip = *self == Self::Missed && !deferred.has_incomplete_before(LAST_POSITION);
+        if skip {
+            *self = Self::FirstSeen;
+        }
+        skip
+    }
+}
+
+impl InboundSequence {
+    pub(super) fn new(
+        mode: OrderingMode,
+        window: Option<Duration>,
+        limits: &Limits,
+        streams: usize,
+    ) -> Self {
+        let max_scopes = limits.max_sequence_scopes;
+        // Each buffered message holds a stream. Leave one stream free, so that the missing message,
+        // or one that overflows the buffer, can still arrive.
+        let max_held = limits.max_reorder_hold.min(streams.saturating_sub(1));
+        Self {
+            ordering: match mode {
+                OrderingMode::PerProducerReassemble => {
+                    OrderingState::Reassemble(ReorderBuffer::new(max_scopes, max_held))
+                }
+                _ => OrderingState::Detect(ScopeTable::new(max_scopes)),
+            },
+            deferred: DeferredMessages::new(),
+            dedup: window.map(|window| DedupCache::new(window, limits.max_dedup_entries)),
+            queues: ScopeQueues::new(),
+            name: Vec::new(),
+            start: ScopeStart::Zero,
+        }
+    }
+
+    /// Returns the total allocated capacity of all tables.
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        let ordering = match &self.ordering {
+            OrderingState::Detect(scopes) => scopes.capacity(),
+            OrderingState::Reassemble(buffer) => buffer.capacity(),
+        };
+        let dedup = self.dedup.as_ref().map_or(0, DedupCache::capacity);
+        ordering + dedup + self.queues.capacity() + self.name.capacity()
+    }
+
+    #[cfg(test)]
+    pub(super) fn deduplicates(&self) -> bool {
+        self.dedup.is_some()
+    }
+}
+
+/// The scope of a sequence number: producer, path and topic.
+///
+/// The producer is the connection's peer unless the header names another. As in the published
+/// `weida` crate, each topic is a separate scope although a pusher numbers per path, so topics on
+/// numbered pushes appear as gaps.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SequenceScope<'a> {
+    pub(crate) producer: Option<&'a [u8; 32]>,
+    pub(crate) path: &'a str,
+    pub(crate) topic: Option<&'a str>,
+}
+
+impl SequenceScope<'_> {
+    /// Writes the unique key of this scope to `name`. Returns whether the producer is the peer
+    /// itself.
+    fn write_key(&self, peer: Option<&PeerIdentity>, name: &mut Vec<u8>) -> bool {
+        name.clear();
+        let own = peer.and_then(PeerIdentity::key);
+        // A header that names the peer's own key is equivalent to one that names no producer.
+        let is_own = |producer: &[u8; 32]| own.is_some_and(|own| own.as_bytes() == producer);
+        let other = self.producer.filter(|producer| !is_own(producer));
+        name.push(u8::from(other.is_some()));
+        name.extend_from_slice(other.map_or(&[], |producer| &producer[..]));
+        name.extend_from_slice(&(self.path.len() as u64).to_be_bytes());
+        name.extend_from_slice(self.path.as_bytes());
+        if let Some(topic) = self.topic {
+            name.push(1);
+            name.extend_from_slice(topic.as_bytes());
+        }
+        other.is_none()
+    }
+}
+
+impl Sequencer {
+    /// Delivers a numbered one-way transfer in order, or discards it as a duplicate. In every mode,
+    /// a transfer whose queue is full waits behind the others of its scope, so that delivery does
+    /// not reorder them.
+    ///
+    /// `accepted` is whether an endpoint receives on its path. A transfer that will be rejected
+    /// still advances an existing scope, so that later ones do not wait for it. It never creates a
+    /// scope, so unknown paths cannot fill the table. `position` is the stream's position among
+    /// those with an incomplete head.
+    pub(crate) fn receive(
+        &self,
+        connection: &ServedConnection,
+        scope: SequenceScope<'_>,
+        number: u64,
+        mut transfer: IncomingTransfer,
+        accepted: bool,
+        position: u64,
+    ) {
+        let mut inbound = self.inbound.lock();
+        let InboundSequence {
+            ordering,
+            deferred,
+            dedup,
+            queues,
+            name,
+            start,
+        } = &mut *inbound;
+        let is_own = scope.write_key(connection.peer().as_ref(), name);
+        if accepted
+            && let Some(dedup) = dedup
+            && dedup.check_duplicate(name, number, connection.exec().now())
+        {
+            drop(inbound);
+            return discard(connection, transfer);
+        }
+        let mut releaser = Releaser::new(connection, queues);
+        match ordering {
+            OrderingState::Detect(scopes) if accepted => {
+                transfer.set_sequence(number, detect(scopes, name, number));
+                releaser.deliver(name, transfer);
+            }
+            OrderingState::Reassemble(buffer) if accepted || buffer.contains_scope(name) => {
+                transfer.set_sequence(number, None);
+                if scope.topic.is_some() {
+                    // The sender may count this message in the scope of its path.
+                    start.miss();
+                }
+                // Streams can arrive out of order, so the first message received need not be the
+                // first one sent. A peer numbers each path from 0. For other scopes the start is
+                // unknown, and the first number received defines it.
+                let from_zero = is_own && scope.topic.is_none() && *start == ScopeStart::Zero;
+                if from_zero {
+                    releaser.reorder(buffer, name, 0, number, transfer);
+                } else if deferred.has_incomplete_before(position) && !buffer.contains_scope(name) {
+                    transfer.detach_from_packet();
+                    let message = DeferredMessage {
+                        scope: name.as_slice().into(),
+                        number,
+                        item: transfer,
+                    };
+                    deferred.defer(position, message);
+                } else {
+                    releaser.reorder(buffer, name, number, number, transfer);
+                }
+                if start.should_skip_zero(deferred) {
+                    releaser.skip_zero(buffer);
+                }
+            }
+            OrderingState::Detect(_) | OrderingState::Reassemble(_) => {
+                start.miss();
+                drop(inbound);
+                // This normally rejects the transfer, unless an endpoint was registered in the
+                // meantime.
+                if let Some(pending) = deliver_by_path(connection, transfer) {
+                    connection.deliver_later(pending.deliver());
+                }
+                return;
+            }
+        }
+        let tasks = releaser.into_tasks();
+        drop(inbound);
+        tasks.spawn(connection);
+    }
+
+    /// Registers a one-way stream with an incomplete head. Returns its position for
+    /// [`Sequencer::on_head_resolved`], or `None` if the mode does not need it.
+    pub(crate) fn register_incomplete_head(&self) -> Option<u64> {
+        let mut inbound = self.inbound.lock();
+        match inbound.ordering {
+            OrderingState::Detect(_) => None,
+            OrderingState::Reassemble(_) => Some(inbound.deferred.register()),
+        }
+    }
+
+    /// Records that the stream at `position` was dispatched or abandoned, and releases the messages
+    /// that waited for it.
+    pub(crate) fn on_head_resolved(&self, connection: &ServedConnection, position: u64) {
+        self.update(connection, |state, releaser| {
+            let OrderingState::Reassemble(buffer) = &mut state.ordering else {
+                return;
+            };
+            for message in state.deferred.resolve(position) {
+                let number = message.number;
+                releaser.reorder(buffer, &message.scope, number, number, message.item);
+            }
+            if state.start.should_skip_zero(&state.deferred) {
+                releaser.skip_zero(buffer);
+            }
+        });
+    }
+
+    /// Skips the number of a message that was rejected before sequencing, so that later ones do not
+    /// wait for it.
+    pub(crate) fn skip(
+        &self,
+        connection: &ServedConnection,
+        scope: SequenceScope<'_>,
+        number: u64,
+    ) {
+        self.update(connection, |state, releaser| {
+            if let OrderingState::Reassemble(buffer) = &mut state.ordering {
+                scope.write_key(connection.peer().as_ref(), &mut state.name);
+                if !buffer.contains_scope(&state.name) {
+                    state.start.miss();
+                }
+                buffer.skip_number(&state.name, number, |scope, released| {
+                    releaser.release(scope, released)
+                });
+            }
+        });
+    }
+
+    /// Records that a stream ended before its head was complete, possibly losing a number.
+    pub(crate) fn on_head_lost(&self, connection: &ServedConnection) {
+        self.inbound.lock().start.miss();
+        // The stream may have had no position, but can still unblock waiting messages.
+        self.on_head_resolved(connection, LAST_POSITION);
+    }
+
+    /// Delivers all buffered messages, with their gaps, after the connection has closed.
+    pub(crate) fn release_all(&self, connection: &ServedConnection) {
+        self.update(connection, |state, releaser| {
+            if let OrderingState::Reassemble(buffer) = &mut state.ordering {
+                buffer.release_all(|scope, released| releaser.release(scope, released));
+            }
+        });
+    }
+
+    /// Runs `f` under the lock, then spawns the delivery tasks that it created.
+    fn update(
+        &self,
+        connection: &ServedConnection,
+        f: impl FnOnce(&mut InboundSequence, &mut Releaser<'_>),
+    ) {
+        let mut inbound = self.inbound.lock();
+        let mut queues = std::mem::take(&mut inbound.queues);
+        let mut releaser = Releaser::new(connection, &mut queues);
+        f(&mut inbound, &mut releaser);
+        let tasks = releaser.into_tasks();
+        inbound.queues = queues;
+        drop(inbound);
+        tasks.spawn(connection);
+    }
+
+    /// Drops all buffered messages. This breaks the reference cycle between them and their
+    /// connection.
+    pub(crate) fn abandon(&self) {
+        let mut inbound = self.inbound.lock();
+        let deferred = inbound.deferred.abandon();
+        let mut buffered = Vec::new();
+        if let OrderingState::Reassemble(buffer) = &mut inbound.ordering {
+            buffer.release_all(|_, released| buffered.push(released.item));
+        }
+        drop(inbound);
+        drop((deferred, buffered));
+    }
+}
+
+/// Advances the expected number of a scope and returns the gap before `number`, if any.
+fn detect(scopes: &mut ScopeTable<u64>, name: &[u8], number: u64) -> Option<Gap> {
+    // A new scope starts at the first number received.
+    let id = scopes.get_or_insert(name, || number)?;
+    let expected = scopes.get_mut(id);
+    let gap = (number > *expected).then_some(Gap {
+        expected: *expected,
+        seen: number,
+    });
+    if number >= *expected {
+        *expected = number.saturating_add(1);
+    }
+    gap
+}
+
+/// Reads a duplicate to its end and discards it, so that its sender gets a normal receipt.
+fn discard(connection: &ServedConnection, mut duplicate: IncomingTransfer) {
+    connection.shared().count_suppressed();
+    let mut rest =
+        Box::pin(async move { while let Ok(Some(_)) = duplicate.read_chunk(usize::MAX).await {} });
+    if poll_once(rest.as_mut()).is_pending() {
+        connection.shared().tasks.spawn(rest);
+    }
+}

@@ -1,0 +1,223 @@
+//! Maps paths to endpoints.
+//!
+//! A listener has one table, shared by all its bindings. Each dialed connection also has one, in
+//! which subscribers register the path on which they receive. Paths are compared as bytes, without
+//! prefixes or wildcards.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, RwLock};
+use tokio_util::sync::CancellationToken;
+use weida_core::{Error, Result};
+use weida_protocol::SubscriptionHeader;
+
+use super::delivery::PendingDelivery;
+use super::incoming::Incoming;
+use super::pair_slot::PairSlot;
+use crate::connection::Connection;
+use crate::pubsub::{SubscribeOutcome, SubscriptionRegistry};
+use crate::queue::EndpointQueue;
+use crate::radio::DishInbox;
+use crate::transfer::{IncomingRequest, IncomingTransfer};
+
+/// The endpoint registered at a path.
+#[derive(Clone)]
+pub(crate) enum EndpointHandler {
+    /// Receives exchanges.
+    Replier(Arc<EndpointQueue<IncomingRequest>>),
+    /// Receives one-way transfers, for a puller or a subscriber.
+    Puller(Arc<EndpointQueue<IncomingTransfer>>),
+    /// Receives one-way transfers from one connection at a time.
+    Pair(Arc<PairSlot>),
+    /// Receives segments, as streams or datagrams.
+    Dish(Arc<DishInbox>),
+    /// Only sends.
+    Publisher,
+    /// Receives both kinds of stream, and subscription events.
+    Raw(Arc<EndpointQueue<Incoming>>),
+}
+
+/// The endpoints and subscriptions of a listener or a dialed connection.
+pub(crate) struct EndpointTable {
+    handlers: RwLock<HashMap<Box<str>, EndpointHandler>>,
+    /// `None` on a dialed connection, which cannot publish.
+    registry: Option<Arc<SubscriptionRegistry>>,
+    /// Paths that are about to be unregistered. Each token is cancelled when that has happened.
+    closing: Mutex<HashMap<Box<str>, CancellationToken>>,
+}
+
+impl EndpointTable {
+    /// Creates the table of a listener.
+    pub(crate) fn for_listener(registry: Arc<SubscriptionRegistry>) -> Arc<Self> {
+        Arc::new(Self {
+            handlers: RwLock::default(),
+            registry: Some(registry),
+            closing: Mutex::default(),
+        })
+    }
+
+    /// Creates the table of a dialed connection.
+    pub(crate) fn for_dialed() -> Arc<Self> {
+        Arc::new(Self {
+            handlers: RwLock::default(),
+            registry: None,
+            closing: Mutex::default(),
+        })
+    }
+
+    /// Returns the endpoint registered at `path`.
+    pub(crate) fn get(&self, path: &str) -> Option<EndpointHandler> {
+        self.handlers.read().get(path).cloned()
+    }
+
+    /// Registers `handler` at `path` until the returned guard is dropped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::InvalidEndpointPath`] for an invalid path and [`Error::AlreadyRegistered`]
+    /// for one in use.
+    pub(crate) fn register(
+        self: &Arc<Self>,
+        path: &str,
+        handler: EndpointHandler,
+    ) -> Result<PathRegistration> {
+        weida_core::validate_endpoint_path(path)?;
+        let mut paths = self.handlers.write();
+        match paths.entry(path.into()) {
+            Entry::Occupied(_) => Err(Error::AlreadyRegistered),
+            Entry::Vacant(free) => {
+                free.insert(handler);
+                Ok(PathRegistration {
+                    table: Arc::clone(self),
+                    path: path.into(),
+                })
+            }
+        }
+    }
+
+    /// Like [`EndpointTable::register`], but waits if the current registration is about to be
+    /// dropped.
+    ///
+    /// # Errors
+    ///
+    /// Same as [`EndpointTable::register`].
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub(crate) async fn register_when_free(
+        self: &Arc<Self>,
+        path: &str,
+        handler: &EndpointHandler,
+    ) -> Result<PathRegistration> {
+        let mut retried = false;
+        loop {
+            match self.register(path, handler.clone()) {
+                Err(Error::AlreadyRegistered) => match self.closing(path) {
+                    Some(token) => token.cancelled_owned().await,
+                    None if retried => return Err(Error::AlreadyRegistered),
+                    // The registration may have been dropped between the two lookups, so retry
+                    // once.
+                    None => retried = true,
+                },
+                registration => return registration,
+            }
+        }
+    }
+
+    /// If `path` is about to be unregistered, returns a token that is cancelled when it is.
+    fn closing(&self, path: &str) -> Option<CancellationToken> {
+        let closing = self.closing.lock();
+        closing.get(path).cloned()
+    }
+
+    /// Returns the subscription registry, or `None` on a dialed connection.
+    pub(crate) fn registry(&self) -> Option<&Arc<SubscriptionRegistry>> {
+        self.registry.as_ref()
+    }
+
+    /// Returns the number of filters that `connection` has subscribed to, across all paths.
+    pub(crate) fn filter_count(&self, connection: &Connection) -> usize {
+        self.registry()
+            .map_or(0, |registry| registry.filters_of(connection.id()))
+    }
+
+    /// Records a SUBSCRIBE with a valid filter.
+    pub(crate) fn subscribe(
+        &self,
+        connection: &Connection,
+        header: &SubscriptionHeader<'_>,
+    ) -> SubscribeOutcome {
+        match &self.registry {
+            Some(registry) => registry.subscribe(connection, header),
+            None => SubscribeOutcome::Ignored,
+        }
+    }
+
+    /// Removes a subscription and returns whether it existed.
+    pub(crate) fn unsubscribe(&self, connection: &Connection, path: &str, filter: &str) -> bool {
+        self.registry
+            .as_ref()
+            .is_some_and(|registry| registry.unsubscribe(connection, path, filter))
+    }
+
+    /// Removes all subscriptions of `connection` and notifies raw acceptors. Returns the
+    /// notifications that must wait for queue capacity.
+    pub(crate) fn connection_closed(&self, connection: &Connection) -> Vec<PendingDelivery> {
+        let Some(registry) = &self.registry else {
+            return Vec::new();
+        };
+        let notify = |path: Box<str>| {
+            let Some(EndpointHandler::Raw(queue)) = self.get(&path) else {
+                return None;
+            };
+            queue.offer(Incoming::Unsubscribed {
+                id: connection.id().into(),
+                filter: None,
+            })
+        };
+        let paths = registry.connection_closed(connection).into_iter();
+        paths.filter_map(notify).collect()
+    }
+}
+
+impl fmt::Debug for EndpointTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EndpointTable").finish_non_exhaustive()
+    }
+}
+
+/// Guard for a registered path. Dropping it unregisters the path.
+#[derive(Debug)]
+pub(crate) struct PathRegistration {
+    table: Arc<EndpointTable>,
+    path: Arc<str>,
+}
+
+impl PathRegistration {
+    pub(crate) fn path(&self) -> &Arc<str> {
+        &self.path
+    }
+
+    /// Marks the registration as about to be dropped, so that [`EndpointTable::register_when_free`]
+    /// waits for it.
+    pub(crate) fn mark_closing(&self) {
+        self.table
+            .closing
+            .lock()
+            .insert((*self.path).into(), CancellationToken::new());
+    }
+}
+
+impl Drop for PathRegistration {
+    fn drop(&mut self) {
+        self.table.handlers.write().remove(&*self.path);
+        let token = self.table.closing.lock().remove(&*self.path);
+        if let Some(token) = token {
+            token.cancel();
+        }
+    }
+}

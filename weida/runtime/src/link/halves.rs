@@ -1,0 +1,319 @@
+//! Send and receive halves of a stream, independent of the transport.
+//!
+//! Each half is an enum with one variant per transport. Application handles own their halves
+//! directly, so there is no task or lock between a write and the transport.
+
+use std::future::{Future, poll_fn};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::future::{Either, FutureExt as _};
+use quinn::{ReadError, VarInt, WriteError};
+use tokio::io::ReadBuf;
+
+use super::CloseCause;
+use super::inproc::{PipeReader, PipeWriter};
+use super::unix::{UnixRecv, UnixSend};
+use crate::exec::note_message;
+
+/// The send half of a stream. Dropping it before the FIN resets the stream, so that the peer cannot
+/// mistake a truncated payload for a complete one.
+pub(crate) struct SendHalf {
+    stream: SendKind,
+    /// Whether the stream was explicitly finished or reset.
+    ended: bool,
+}
+
+enum SendKind {
+    /// A QUIC send stream.
+    Quic(quinn::SendStream),
+    /// An in-process stream.
+    Inproc(PipeWriter),
+    /// A Unix socket stream. It and its futures are boxed to keep the other variants small.
+    Unix(Box<UnixSend>),
+}
+
+/// Error from a write or from waiting for a receipt.
+#[derive(Clone, Debug)]
+pub(crate) enum SendError {
+    /// The peer stopped the stream with this code.
+    Stopped(u64),
+    /// The connection was closed.
+    Lost(CloseCause),
+    /// The stream was already finished or reset locally.
+    Closed,
+}
+
+impl SendHalf {
+    pub(crate) fn quic(stream: quinn::SendStream) -> Self {
+        Self {
+            stream: SendKind::Quic(stream),
+            ended: false,
+        }
+    }
+
+    pub(crate) fn inproc(pipe: PipeWriter) -> Self {
+        Self {
+            stream: SendKind::Inproc(pipe),
+            ended: false,
+        }
+    }
+
+    pub(crate) fn unix(stream: UnixSend) -> Self {
+        Self {
+            stream: SendKind::Unix(Box::new(stream)),
+            ended: false,
+        }
+    }
+
+    /// Writes a prefix of `buf` and returns its length.
+    pub(crate) fn poll_write(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<Result<usize, SendError>> {
+        match &mut self.stream {
+            SendKind::Quic(stream) => Pin::new(stream)
+                .poll_write(cx, buf)
+                .map_err(SendError::from),
+            SendKind::Inproc(pipe) => pipe.poll_write(cx, buf),
+            SendKind::Unix(stream) => stream.poll_write(cx, buf),
+        }
+    }
+
+    /// Writes all of `chunks` without copying them.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is not cancel safe. Some data may have been written; the rest remains in
+    /// `chunks`.
+    pub(crate) async fn write_chunks(&mut self, chunks: &mut [Bytes]) -> Result<(), SendError> {
+        match &mut self.stream {
+            SendKind::Quic(stream) => stream
+                .write_all_chunks(chunks)
+                .await
+                .map_err(SendError::from),
+            SendKind::Inproc(pipe) => pipe.write_chunks(chunks).await,
+            SendKind::Unix(stream) => Box::pin(stream.write_chunks(chunks)).await,
+        }
+    }
+
+    /// Combines [`SendHalf::write_chunks`] and [`SendHalf::finish`] in as few writes as possible.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`SendHalf::write_chunks`].
+    pub(crate) async fn write_last(&mut self, chunks: &mut [Bytes]) -> Result<(), SendError> {
+        if let SendKind::Unix(stream) = &mut self.stream {
+            Box::pin(stream.write_last(chunks)).await?;
+            self.ended = true;
+            return Ok(());
+        }
+        self.write_chunks(chunks).await?;
+        self.finish()
+    }
+
+    /// Queues the FIN.
+    pub(crate) fn finish(&mut self) -> Result<(), SendError> {
+        self.ended = true;
+        match &mut self.stream {
+            SendKind::Quic(stream) => {
+                note_message();
+                stream.finish().map_err(|_| SendError::Closed)
+            }
+            SendKind::Inproc(pipe) => pipe.finish(),
+            SendKind::Unix(stream) => stream.finish(),
+        }
+    }
+
+    /// Resets the stream, discarding unacknowledged data.
+    pub(crate) fn reset(&mut self, code: u64) {
+        self.ended = true;
+        match &mut self.stream {
+            // This fails only if the stream is already fully acknowledged or stopped.
+            SendKind::Quic(stream) => drop(stream.reset(varint(code))),
+            SendKind::Inproc(pipe) => pipe.reset(code),
+            SendKind::Unix(stream) => stream.reset(code),
+        }
+    }
+
+    /// Sets the stream's priority within its connection. Has no effect on local transports.
+    pub(crate) fn set_priority(&mut self, priority: i32) {
+        match &mut self.stream {
+            SendKind::Quic(stream) => drop(stream.set_priority(priority)),
+            SendKind::Inproc(_) | SendKind::Unix(_) => {}
+        }
+    }
+
+    /// Returns a future that completes when the peer's transport has acknowledged all data and the
+    /// FIN, or the stream has failed. The future may outlive this half.
+    pub(crate) fn acknowledged(
+        &self,
+    ) -> impl Future<Output = Result<(), SendError>> + Send + use<> {
+        match &self.stream {
+            SendKind::Quic(stream) => Either::Left(stream.stopped().map(receipt)),
+            SendKind::Inproc(pipe) => Either::Right(Either::Left(pipe.acknowledged())),
+            SendKind::Unix(stream) => Either::Right(Either::Right(Box::pin(stream.acknowledged()))),
+        }
+    }
+}
+
+impl SendHalf {
+    /// Waits until the peer has received the finished stream, so that later streams cannot overtake
+    /// it.
+    pub(crate) async fn received_by_peer(&self) -> Result<(), SendError> {
+        if let SendKind::Unix(stream) = &self.stream {
+            stream.read_by_server().await;
+        }
+        self.acknowledged().await
+    }
+}
+
+/// Converts the result of quinn's `stopped` to a receipt.
+fn receipt(stopped: Result<Option<VarInt>, quinn::StoppedError>) -> Result<(), SendError> {
+    match stopped {
+        Ok(None) => Ok(()),
+        Ok(Some(code)) => Err(SendError::Stopped(code.into_inner())),
+        Err(quinn::StoppedError::ConnectionLost(error)) => Err(SendError::Lost(error.into())),
+        Err(quinn::StoppedError::ZeroRttRejected) => Err(SendError::Closed),
+    }
+}
+
+impl Drop for SendHalf {
+    fn drop(&mut self) {
+        if !self.ended {
+            self.reset(weida_core::codes::CANCELED);
+        }
+    }
+}
+
+impl From<WriteError> for SendError {
+    fn from(error: WriteError) -> Self {
+        match error {
+            WriteError::Stopped(code) => Self::Stopped(code.into_inner()),
+            WriteError::ConnectionLost(error) => Self::Lost(error.into()),
+            WriteError::ClosedStream | WriteError::ZeroRttRejected => Self::Closed,
+        }
+    }
+}
+
+/// The receive half of a stream.
+pub(crate) enum RecvHalf {
+    /// A QUIC receive stream.
+    Quic(quinn::RecvStream),
+    /// An in-process stream.
+    Inproc(PipeReader),
+    /// A Unix socket stream. Boxed to keep the other variants small.
+    Unix(Box<UnixRecv>),
+}
+
+/// Error from a read that ended before the FIN.
+#[derive(Clone, Debug)]
+pub(crate) enum RecvError {
+    /// The peer reset the stream with this code.
+    Reset(u64),
+    /// The connection was closed before all data arrived.
+    Lost(CloseCause),
+    /// The stream was already stopped locally.
+    Closed,
+}
+
+impl RecvHalf {
+    pub(crate) fn unix(stream: UnixRecv) -> Self {
+        Self::Unix(Box::new(stream))
+    }
+
+    /// Polls for the next chunk of at most `max` bytes. Returns `None` at the FIN.
+    ///
+    /// Data that has already arrived remains readable after the connection is lost.
+    pub(crate) fn poll_chunk(
+        &mut self,
+        cx: &mut Context<'_>,
+        max: usize,
+    ) -> Poll<Result<Option<Bytes>, RecvError>> {
+        match self {
+            // The future holds no state, so it can be recreated on every poll.
+            Self::Quic(stream) => pin!(stream.read_chunk(max, true))
+                .poll(cx)
+                .map_ok(|chunk| chunk.map(|chunk| chunk.bytes))
+                .map_err(RecvError::from),
+            Self::Inproc(pipe) => pipe.poll_chunk(cx, max),
+            Self::Unix(stream) => stream.poll_chunk(cx, max),
+        }
+    }
+
+    /// Copies all available data that fits into `buf`, taking the connection lock once. Adds
+    /// nothing at the FIN.
+    pub(crate) fn poll_fill(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<Result<(), RecvError>> {
+        match self {
+            Self::Quic(stream) => stream.poll_read_buf(cx, buf).map_err(RecvError::from),
+            Self::Inproc(pipe) => pipe.poll_fill(cx, buf),
+            Self::Unix(stream) => stream.poll_fill(cx, buf),
+        }
+    }
+
+    /// Async version of [`RecvHalf::poll_chunk`].
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub(crate) async fn chunk(&mut self, max: usize) -> Result<Option<Bytes>, RecvError> {
+        poll_fn(|cx| self.poll_chunk(cx, max)).await
+    }
+
+    /// Reads up to two chunks from the start of a reply under one lock.
+    ///
+    /// A small reply is a single chunk, so this also consumes its FIN, and neither the next read
+    /// nor the drop locks the connection again. Do not use it on streams that the peer opened:
+    /// reading their FIN returns stream credit before the application has received the message.
+    ///
+    /// # Cancel safety
+    ///
+    /// Same as [`RecvHalf::chunk`].
+    pub(crate) async fn reply_chunk(&mut self) -> Result<Option<Bytes>, RecvError> {
+        let Self::Quic(stream) = self else {
+            return self.chunk(usize::MAX).await;
+        };
+        let mut chunks = [Bytes::new(), Bytes::new()];
+        let read = stream.read_chunks(&mut chunks).await?;
+        let [first, second] = chunks;
+        Ok(match read {
+            None => None,
+            Some(_) if second.is_empty() => Some(first),
+            Some(_) => Some([first, second].concat().into()),
+        })
+    }
+
+    /// Asks the peer to stop sending. Unix sockets have no such signal, so there the remaining data
+    /// is read and discarded.
+    pub(crate) fn stop(&mut self, code: u64) {
+        match self {
+            // This fails only if the stream is already finished or reset.
+            Self::Quic(stream) => drop(stream.stop(varint(code))),
+            Self::Inproc(pipe) => pipe.stop(code),
+            Self::Unix(stream) => stream.stop(code),
+        }
+    }
+}
+
+impl From<ReadError> for RecvError {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Reset(code) => Self::Reset(code.into_inner()),
+            ReadError::ConnectionLost(error) => Self::Lost(error.into()),
+            ReadError::ClosedStream
+            | ReadError::IllegalOrderedRead
+            | ReadError::ZeroRttRejected => Self::Closed,
+        }
+    }
+}
+
+/// Converts an error code to a QUIC varint. Out-of-range codes become INTERNAL.
+pub(crate) fn varint(code: u64) -> VarInt {
+    VarInt::from_u64(code).unwrap_or(VarInt::from_u32(weida_core::codes::INTERNAL as u32))
+}

@@ -1,0 +1,132 @@
+//! QUIC transport parameters.
+
+use std::sync::Arc;
+
+use quinn::congestion::{BbrConfig, CubicConfig, NewRenoConfig};
+use quinn::{
+    AckFrequencyConfig, EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt,
+};
+use weida_core::{Congestion, Limits};
+
+use crate::reset::ResetKey;
+
+/// Builds the transport configuration of a dialed connection.
+pub(crate) fn client(limits: &Limits, prompt_receipts: bool) -> Arc<TransportConfig> {
+    let mut config = transport(limits);
+    config.keep_alive_interval(Some(limits.keep_alive));
+    config.ack_frequency_config(prompt_receipts.then(ack_every_packet));
+    Arc::new(config)
+}
+
+/// Builds the transport configuration of an accepted connection, which sends no keep-alives.
+pub(crate) fn server(limits: &Limits) -> Arc<TransportConfig> {
+    Arc::new(transport(limits))
+}
+
+fn transport(limits: &Limits) -> TransportConfig {
+    let mut config = TransportConfig::default();
+    let (uni, bidi) = streams(limits);
+    config
+        .max_concurrent_uni_streams(VarInt::from_u32(uni.min(INITIAL_STREAM_LIMIT)))
+        .max_concurrent_bidi_streams(VarInt::from_u32(bidi.min(INITIAL_STREAM_LIMIT)))
+        .stream_receive_window(window(limits.stream_receive_window))
+        .receive_window(window(limits.connection_receive_window))
+        .send_window(SEND_WINDOW_BYTES)
+        .max_idle_timeout(IdleTimeout::try_from(limits.idle_timeout).ok())
+        // `None` disables the datagram extension.
+        .datagram_receive_buffer_size(
+            limits
+                .flows_enabled()
+                .then_some(limits.datagram_receive_bytes),
+        )
+        .datagram_send_buffer_size(limits.datagram_send_bytes);
+    let mut mtu = MtuDiscoveryConfig::default();
+    mtu.upper_bound(MAX_DATAGRAM_BYTES);
+    config.mtu_discovery_config(Some(mtu));
+
+    match limits.congestion {
+        Congestion::Cubic => {
+            let mut cubic = CubicConfig::default();
+            cubic.initial_window(INITIAL_WINDOW_BYTES);
+            config.congestion_controller_factory(Arc::new(cubic));
+        }
+        Congestion::NewReno => {
+            let mut new_reno = NewRenoConfig::default();
+            new_reno.initial_window(INITIAL_WINDOW_BYTES);
+            config.congestion_controller_factory(Arc::new(new_reno));
+        }
+        // BBR's default initial window is already 200 datagrams.
+        Congestion::Bbr => {
+            config.congestion_controller_factory(Arc::new(BbrConfig::default()));
+        }
+    }
+    config
+}
+
+/// Requests an acknowledgement for every packet. The peer's `max_ack_delay` is left unchanged,
+/// because lowering it would shorten the probe timeout and cause spurious retransmissions.
+fn ack_every_packet() -> AckFrequencyConfig {
+    let mut frequency = AckFrequencyConfig::default();
+    frequency.ack_eliciting_threshold(VarInt::from_u32(0));
+    frequency
+}
+
+/// Returns the peer's limits for unidirectional and bidirectional streams.
+fn streams(limits: &Limits) -> (u32, u32) {
+    // The peer needs at least one unidirectional stream for HELLO.
+    let uni = limits.max_concurrent_uni_streams.max(1);
+    (uni, limits.max_concurrent_bidi_streams)
+}
+
+/// Raises the peer's stream limits to their configured values. quinn allocates state for every
+/// granted stream, so granting them all up front would cost an idle connection 100 KiB.
+pub(crate) fn grant_all_streams(quic: &quinn::Connection, limits: &Limits) {
+    let (uni, bidi) = streams(limits);
+    if uni > INITIAL_STREAM_LIMIT {
+        quic.set_max_concurrent_uni_streams(VarInt::from_u32(uni));
+    }
+    if bidi > INITIAL_STREAM_LIMIT {
+        quic.set_max_concurrent_bi_streams(VarInt::from_u32(bidi));
+    }
+}
+
+/// Initial stream limit for each direction type.
+const INITIAL_STREAM_LIMIT: u32 = 128;
+
+/// Number of streams after which a peer gets the full limits. It is low enough that they arrive
+/// before the initial credit is used up.
+pub(crate) const FULL_LIMIT_THRESHOLD: u32 = 16;
+
+/// Builds quinn's endpoint configuration. Bindings pass their stateless reset key.
+pub(crate) fn endpoint_config(reset: Option<ResetKey>) -> EndpointConfig {
+    let mut config = match reset {
+        None => EndpointConfig::default(),
+        Some(key) => {
+            let ids = key.ids();
+            let mut config = EndpointConfig::new(Arc::new(key));
+            config.cid_generator(move || Box::new(ids.clone()));
+            config
+        }
+    };
+    // This fails only for values below QUIC's minimum.
+    drop(config.max_udp_payload_size(MAX_DATAGRAM_BYTES));
+    config
+}
+
+fn window(bytes: u64) -> VarInt {
+    VarInt::from_u64(bytes).unwrap_or(VarInt::MAX)
+}
+
+/// Maximum unacknowledged bytes per connection. Equal to the default receive window.
+const SEND_WINDOW_BYTES: u64 = 16 << 20;
+
+/// Maximum UDP payload size. MTU discovery finds the actual limit; loopback and jumbo frames reach
+/// this one. quinn sends up to ten datagrams per GSO call, and they must fit in 64 KiB.
+pub(crate) const MAX_DATAGRAM_BYTES: u16 = 6500;
+
+/// Initial congestion window.
+///
+/// quinn subjects CONNECTION_CLOSE to congestion control but processes no acknowledgements while
+/// closing, so a close that does not fit the window is never sent. With an MTU probe in flight, the
+/// default window is too small for a close right after the handshake.
+const INITIAL_WINDOW_BYTES: u64 = 4 * MAX_DATAGRAM_BYTES as u64;

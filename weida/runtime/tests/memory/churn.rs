@@ -1,0 +1,137 @@
+//! Tests that connection churn leaks no memory.
+//!
+//! The tests count live allocations rather than resident memory, because the allocator retains
+//! freed memory (see `docs/runtime/tuning.md`).
+
+use std::alloc::System;
+use std::time::Duration;
+
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
+use tokio::task::JoinSet;
+use weida::{ClientTls, Identity, Limits, Runtime, RuntimeConfig, Trust};
+
+use crate::common::{Server, client, eventually, with_timeout};
+
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+const CONNECTIONS_PER_ROUND: usize = 10;
+const ROUNDS: usize = 6;
+
+/// The live allocations of this process.
+#[derive(Clone, Copy, Debug)]
+struct LiveAllocations {
+    objects: usize,
+    bytes: usize,
+}
+
+impl LiveAllocations {
+    fn now() -> Self {
+        let stats = ALLOCATOR.stats();
+        Self {
+            objects: stats.allocations - stats.deallocations,
+            bytes: stats.bytes_allocated - stats.bytes_deallocated,
+        }
+    }
+
+    /// Returns the counts once they have stopped falling. QUIC frees a connection a few round trips
+    /// after it closes; sampling too early only makes the test more lenient.
+    async fn settled() -> Self {
+        let mut least = Self::now();
+        let mut unchanged = 0;
+        while unchanged < 20 {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            let now = Self::now();
+            if now.objects < least.objects {
+                (least, unchanged) = (now, 0);
+            } else {
+                unchanged += 1;
+            }
+        }
+        least
+    }
+
+    /// Compares with a baseline, allowing less than one object per two connections and 1 MiB.
+    /// Tables keep their peak capacity, which varies between runs.
+    fn is_no_more_than(self, baseline: Self) -> bool {
+        self.objects < baseline.objects + CONNECTIONS_PER_ROUND * ROUNDS
+            && self.bytes < baseline.bytes + (1 << 20)
+    }
+}
+
+/// Starts a server with a puller at `/jobs` that reads every message.
+async fn start_server(config: RuntimeConfig) -> (Server, JoinSet<()>) {
+    let server = Server::with_config(config).await;
+    let puller = server.listener.puller("/jobs").unwrap();
+    let mut reading = JoinSet::new();
+    reading.spawn(async move {
+        while let Ok(transfer) = puller.recv().await {
+            // A client that shuts down may truncate its message. Do not panic, because the
+            // backtrace would allocate.
+            if let Ok(body) = transfer.collect(8).await {
+                assert_eq!(body, b"one");
+            }
+        }
+    });
+    (server, reading)
+}
+
+/// Opens `CONNECTIONS_PER_ROUND` connections concurrently and sends one message on each.
+async fn round(server: &Server, runtime: impl Fn() -> Runtime) {
+    let mut dials = JoinSet::new();
+    for _ in 0..CONNECTIONS_PER_ROUND {
+        let (runtime, url) = (runtime(), server.url("/jobs"));
+        dials.spawn(async move {
+            // A distinct identity prevents connection reuse.
+            let tls = ClientTls::new(Trust::by_address());
+            let pusher = runtime.pusher(tls.with_identity(Identity::generate().unwrap()));
+            pusher.connect(&url).await.unwrap();
+            pusher.send(b"one").await.unwrap();
+        });
+    }
+    with_timeout(dials.join_all()).await;
+}
+
+/// Asserts that two batches of rounds leave no more allocations than a warm-up batch.
+async fn assert_no_leak(server: &Server, runtime: impl Fn() -> Runtime) {
+    let run_batch = || async {
+        for _ in 0..ROUNDS {
+            round(server, &runtime).await;
+        }
+        eventually(|| server.binding.connection_count() == 0).await;
+    };
+    run_batch().await;
+    let baseline = LiveAllocations::settled().await;
+    run_batch().await;
+    run_batch().await;
+    eventually(|| LiveAllocations::now().is_no_more_than(baseline)).await;
+}
+
+/// Each connection has its own runtime and socket.
+#[tokio::test(flavor = "multi_thread")]
+async fn runtime_churn_leaks_no_memory() {
+    if !weida_testkit::in_own_process() {
+        return;
+    }
+    let (server, _reading) = start_server(RuntimeConfig::default()).await;
+    assert_no_leak(&server, client).await;
+}
+
+/// All connections share one runtime, which keeps unused ones for `idle_timeout`.
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_churn_leaks_no_memory() {
+    if !weida_testkit::in_own_process() {
+        return;
+    }
+    let config = || RuntimeConfig {
+        limits: Limits {
+            idle_timeout: Duration::from_secs(2),
+            keep_alive: Duration::from_millis(500),
+            ..Limits::default()
+        },
+        ..RuntimeConfig::default()
+    };
+    let (server, _reading) = start_server(config()).await;
+    let runtime = Runtime::new(config()).unwrap();
+    assert_no_leak(&server, || runtime.clone()).await;
+}

@@ -1,0 +1,29 @@
+//! Tests of the runtime over QUIC on loopback, between two runtimes or against a raw quinn peer.
+#![expect(clippy::unwrap_used, reason = "test helpers may panic")]
+
+#[path = "../common/mod.rs"]
+mod common;
+
+mod connections;
+mod cursors;
+mod examples;
+mod flows;
+mod frames;
+mod handover;
+mod identity;
+mod lifecycle;
+mod loss;
+mod ordering;
+mod outbox;
+mod path_reports;
+mod patterns;
+mod published_names;
+mod pubsub;
+mod pushpull;
+mod raw_peer;
+mod reconnect;
+mod rejections;
+mod reqrep;
+mod segments;
+mod stats;
+mod transfers;

@@ -1,0 +1,121 @@
+//! Tests of bounded deduplication.
+
+use std::time::Duration;
+
+use super::fixture::{
+    DETECT, PullFixture, REASSEMBLE, config, config_with_limits, deduplicated, message,
+    without_gaps,
+};
+use crate::common::raw::stop_code;
+use crate::common::{eventually, stays_pending, with_timeout};
+
+const LONG_WINDOW: Duration = Duration::from_secs(600);
+
+/// The duplicate exceeds the stream window, so it gets its receipt only if it is read.
+#[tokio::test]
+async fn duplicate_is_read_discarded_and_counted() {
+    let config = config_with_limits(deduplicated(DETECT, LONG_WINDOW), |limits| {
+        limits.stream_receive_window = 64 << 10;
+    });
+    let fixture = PullFixture::start(config).await;
+    fixture.send(None, &[0]).await;
+    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    let mut duplicate = message("/in", None, 0);
+    duplicate.resize(512 << 10, b'x');
+    let stream = with_timeout(fixture.write(&duplicate)).await;
+    assert_eq!(stop_code(&stream).await, None, "it got its receipt");
+    assert_eq!(fixture.server.runtime.suppressed_duplicates(), 1);
+    // Another scope or a new number is not a duplicate.
+    fixture.send(Some("t"), &[0]).await;
+    fixture.send(None, &[1]).await;
+    assert_eq!(fixture.take(2).await, without_gaps([0, 1]));
+    for _ in 0..2 {
+        fixture.write(&message("/in", None, None)).await;
+        assert_eq!(fixture.next().await, ("-".into(), None, None));
+    }
+    assert_eq!(fixture.server.runtime.suppressed_duplicates(), 1);
+}
+
+#[tokio::test]
+async fn numbers_of_another_connection_are_not_duplicates() {
+    let set = deduplicated(DETECT, LONG_WINDOW);
+    let mut fixture = PullFixture::start(config(set)).await;
+    for _ in 0..3 {
+        fixture.send(None, &[0]).await;
+        assert_eq!(fixture.take(1).await, without_gaps([0]));
+        let addr = fixture.server.binding.local_addr();
+        fixture.raw = super::fixture::raw_client(addr, set).await;
+    }
+    assert_eq!(fixture.server.runtime.suppressed_duplicates(), 0);
+}
+
+#[tokio::test]
+async fn number_is_forgotten_after_the_window() {
+    let window = Duration::from_millis(300);
+    let fixture = PullFixture::start(config(deduplicated(DETECT, window))).await;
+    fixture.send(None, &[0]).await;
+    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    let started = tokio::time::Instant::now();
+    let resending = async {
+        loop {
+            fixture.send(None, &[0]).await;
+            if !stays_pending(fixture.puller.recv()).await {
+                return started.elapsed();
+            }
+        }
+    };
+    let elapsed = with_timeout(resending).await;
+    assert!(elapsed + Duration::from_millis(50) >= window, "{elapsed:?}");
+    assert!(fixture.server.runtime.suppressed_duplicates() >= 1);
+}
+
+#[tokio::test]
+async fn full_table_evicts_the_oldest_entry() {
+    let small_table = config_with_limits(deduplicated(DETECT, LONG_WINDOW), |limits| {
+        limits.max_dedup_entries = 8
+    });
+    let fixture = PullFixture::start(small_table).await;
+    for n in 0..100 {
+        fixture.send(Some(&format!("t{n}")), &[n]).await;
+        assert_eq!(fixture.take(1).await, without_gaps([n]));
+    }
+    fixture.send(Some("t99"), &[99]).await;
+    eventually(|| fixture.server.runtime.suppressed_duplicates() == 1).await;
+    fixture.send(Some("t0"), &[0]).await;
+    assert_eq!(
+        fixture.take(1).await,
+        without_gaps([0]),
+        "its entry was evicted"
+    );
+}
+
+#[tokio::test]
+async fn rejected_message_is_not_remembered() {
+    let fixture = PullFixture::start(config(deduplicated(REASSEMBLE, LONG_WINDOW))).await;
+    let mut large_message = message("/later", None, 0);
+    large_message.resize(2 << 20, b'x');
+    let mut stream = with_timeout(fixture.raw.connection.open_uni())
+        .await
+        .unwrap();
+    drop(with_timeout(stream.write_all(&large_message)).await);
+    assert_eq!(
+        stop_code(&stream).await,
+        Some(weida::codes::UNKNOWN_ENDPOINT)
+    );
+    let puller = fixture.server.listener.puller("/later").unwrap();
+    fixture.write(&message("/later", None, 0)).await;
+    let transfer = with_timeout(puller.recv()).await.unwrap();
+    assert_eq!(transfer.meta().sequence, Some(0));
+    fixture.write(&message("/later", None, 0)).await;
+    eventually(|| fixture.server.runtime.suppressed_duplicates() == 1).await;
+}
+
+/// Reassembly would deliver an old number immediately.
+#[tokio::test]
+async fn deduplication_runs_before_reassembly() {
+    let fixture = PullFixture::start(config(deduplicated(REASSEMBLE, LONG_WINDOW))).await;
+    fixture.send(None, &[0, 2, 2, 0, 1, 1]).await;
+    assert_eq!(fixture.take(3).await, without_gaps([0, 1, 2]));
+    eventually(|| fixture.server.runtime.suppressed_duplicates() == 3).await;
+    assert!(stays_pending(fixture.puller.recv()).await);
+}
