@@ -54,7 +54,7 @@ impl SendFailure {
             codes::UNKNOWN_ENDPOINT => unavailable("the peer has no route at this path"),
             NOT_AUTHORIZED => Self::refused(
                 Refusal::NotAuthorized,
-                "the peer has no grant that lets this gateway's key publish to this path; add one \
+                "the peer has no ACL rule that lets this gateway's key publish to this path; add one \
                  there, then run `routes dead replay`",
             ),
             codes::UNSUPPORTED => unavailable("the peer serves this path with another pattern"),

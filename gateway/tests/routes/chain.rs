@@ -141,7 +141,7 @@ async fn missing_acl_rule_rejects_messages_until_it_is_added() {
     let site = site(&hub).await;
     let denied = vec![Outcome::Refused(Refusal::NotAuthorized); 20];
     assert_eq!(site.offer("r", numbered(20)).await, denied);
-    assert!(site.state("r").1.contains("no grant"));
+    assert!(site.state("r").1.contains("no ACL rule"));
     hub.reload(&(hub_route("r", "") + ANY_PEER)).await;
     let sent = site.offer("r", numbered(20));
     expect_in_order(&mut sink, 20).await;

@@ -27,7 +27,7 @@ const HANDLERS: [&str; 21] = [
     "unknown",
 ];
 /// The `handler` of connections that were rejected before their request was read.
-const REJECTED: &str = "door";
+const REJECTED: &str = "rejected";
 /// The values of the label `code`. The last one is used for all other codes.
 const CODES: [&str; 11] = [
     "200", "202", "400", "401", "403", "404", "405", "409", "429", "503", "other",
