@@ -101,8 +101,8 @@ async fn address(gateway: &Process) -> Option<String> {
         let found = line.get(name).or_else(|| line.get("fields")?.get(name));
         found?.as_str().map(str::to_owned)
     };
-    let ready = gateway.line("\"ready\"", TIMEOUT).await?;
-    let listening = gateway.line("\"listening\"", TIMEOUT).await?;
+    let ready = gateway.wait_for_line("\"ready\"", TIMEOUT).await?;
+    let listening = gateway.wait_for_line("\"listening\"", TIMEOUT).await?;
     let (key, address) = (field(&ready, "fingerprint")?, field(&listening, "addr")?);
     Some(format!("weida://{key}@{address}"))
 }

@@ -75,7 +75,7 @@ pub struct ThirdContender {
 #[serde(rename_all = "lowercase")]
 pub enum Role {
     /// A baseline: the bare transport doing the same work, which bounds the achievable result.
-    Limit,
+    Baseline,
     /// A second reference.
     Reference,
 }
@@ -83,10 +83,10 @@ pub enum Role {
 impl ThirdContender {
     /// Creates a baseline.
     #[must_use]
-    pub const fn limit(name: &'static str) -> Self {
+    pub const fn baseline(name: &'static str) -> Self {
         Self {
             name: Cow::Borrowed(name),
-            is: Role::Limit,
+            is: Role::Baseline,
         }
     }
 
@@ -104,7 +104,7 @@ impl Role {
     /// Returns the label used on the page.
     const fn label(self) -> &'static str {
         match self {
-            Self::Limit => "baseline",
+            Self::Baseline => "baseline",
             Self::Reference => "second reference",
         }
     }
@@ -172,7 +172,7 @@ impl Figure {
         let mut verdict = Verdict::NoTarget;
         for (aim, better, actual) in parts {
             let Some(target) = aim else { continue };
-            if !actual.is_some_and(|actual| better.reaches(actual, target)) {
+            if !actual.is_some_and(|actual| better.meets_target(actual, target)) {
                 return Verdict::Missed;
             }
             verdict = Verdict::Met;
@@ -216,7 +216,7 @@ impl std::fmt::Display for Figure {
 impl Better {
     /// Returns whether `actual` meets `target`, within [`TOLERANCE`].
     #[must_use]
-    pub fn reaches(self, actual: f64, target: f64) -> bool {
+    pub fn meets_target(self, actual: f64, target: f64) -> bool {
         match self {
             Self::Higher => actual >= target * (1.0 - TOLERANCE),
             Self::Lower => actual <= target * (1.0 + TOLERANCE),

@@ -33,8 +33,8 @@
 //! 3. The route's [`Engine`](weida_bridge::Engine) queues it, and the destination's component takes
 //!    it from a [`SinkHandle`](weida_bridge::SinkHandle). A route between two other protocols does
 //!    not pass through weida.
-//! 4. The component reports the outcome. The engine retries the message, dead-letters it, or tells
-//!    the source to acknowledge it.
+//! 4. The component reports the outcome. The engine retries the message, dead-letters it, or has
+//!    the source acknowledge it.
 
 pub mod admin;
 pub mod cli;

@@ -2,7 +2,7 @@
 
 use weida_bridge::adapter::AnyAdapter;
 
-/// Returns all adapters. If several accept a URL scheme, the first one gets it.
+/// Returns all adapters. If several accept a URL scheme, the first one is selected.
 #[must_use]
 pub fn adapters() -> Vec<AnyAdapter> {
     let crates: &[fn() -> Vec<AnyAdapter>] = &[

@@ -1,4 +1,4 @@
-//! The commands that talk to a running gateway, run as an operator would run them.
+//! End-to-end tests of the CLI commands that use the admin API of a running gateway.
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
@@ -101,7 +101,7 @@ subscribe = ["#"]
     }
 
     #[track_caller]
-    fn expect(&self, arguments: &str, code: i32, phrase: &str) {
+    fn assert_output(&self, arguments: &str, code: i32, phrase: &str) {
         let (actual, text) = self.run(arguments);
         assert!(actual == code && text.contains(phrase), "{actual}: {text}");
     }
@@ -115,7 +115,7 @@ subscribe = ["#"]
     fn connect(&self) -> TcpStream {
         let mut client = TcpStream::connect(self.listener).unwrap();
         client.set_read_timeout(Some(TIMEOUT)).unwrap();
-        exchange(
+        assert_response(
             &mut client,
             b"\x10\x12\x00\x04MQTT\x04\x02\x00\x3c\x00\x06sensor",
             [0x20, 2, 0, 0],
@@ -130,7 +130,7 @@ impl Drop for Gateway {
     }
 }
 
-fn exchange(client: &mut TcpStream, packet: &[u8], expected: [u8; 4]) {
+fn assert_response(client: &mut TcpStream, packet: &[u8], expected: [u8; 4]) {
     client.write_all(packet).unwrap();
     let mut response = [0; 4];
     client.read_exact(&mut response).unwrap();
@@ -140,9 +140,9 @@ fn exchange(client: &mut TcpStream, packet: &[u8], expected: [u8; 4]) {
 #[tokio::test]
 async fn reload_prints_the_changes_or_the_errors() {
     let gateway = Gateway::start("").await;
-    gateway.expect("reload", 0, "no changes; configuration 1 remains active");
+    gateway.assert_output("reload", 0, "no changes; configuration 1 remains active");
     gateway.configure(ROUTE);
-    gateway.expect("reload", 0, "route.up.from.topic: set to \"plant/#\"");
+    gateway.assert_output("reload", 0, "route.up.from.topic: set to \"plant/#\"");
     gateway.configure(&format!("{ROUTE}max_in_flihgt = 4"));
     let (code, text) = gateway.run("reload");
     assert_eq!(code, 3, "{text}");
@@ -153,7 +153,7 @@ async fn reload_prints_the_changes_or_the_errors() {
     ] {
         assert!(text.contains(phrase), "{text}");
     }
-    gateway.expect("routes list", 0, "up idle");
+    gateway.assert_output("routes list", 0, "up idle");
 }
 
 #[tokio::test]
@@ -164,56 +164,56 @@ async fn routes_show_has_the_definition_and_disabled_routes_are_listed() {
     assert_eq!(definition["to"]["topic"], "site/{topic}");
     assert_eq!(definition["on_unroutable"], "dead-letter");
     gateway.configure(&format!("{ROUTE}enabled = false"));
-    gateway.expect("reload", 0, "route.up.enabled");
-    gateway.expect("routes list", 0, "up disabled");
-    gateway.expect("routes pause up", 1, "route is disabled");
+    gateway.assert_output("reload", 0, "route.up.enabled");
+    gateway.assert_output("routes list", 0, "up disabled");
+    gateway.assert_output("routes pause up", 1, "route is disabled");
 }
 
 #[tokio::test]
 async fn disabled_route_shows_its_stored_messages() {
     let mut gateway = Gateway::start(ROUTE).await;
     let publish = b"\x32\x0c\x00\x07plant/a\x00\x01x";
-    exchange(&mut gateway.connect(), publish, [0x40, 2, 0, 1]);
+    assert_response(&mut gateway.connect(), publish, [0x40, 2, 0, 1]);
     gateway.configure(&format!("{ROUTE}enabled = false"));
     gateway.restart().await;
-    gateway.expect("routes show up", 0, "is disabled and holds 1 messages");
+    gateway.assert_output("routes show up", 0, "is disabled and holds 1 messages");
 }
 
 #[tokio::test]
 async fn sessions_lists_and_disconnects_clients() {
     let gateway = Gateway::start("").await;
-    gateway.expect("sessions", 0, "no sessions");
+    gateway.assert_output("sessions", 0, "no sessions");
     let mut client = gateway.connect();
-    gateway.expect("sessions --listener devices", 0, "sensor     anonymous");
-    gateway.expect("sessions --listener device", 1, "unknown listener");
+    gateway.assert_output("sessions --listener devices", 0, "sensor     anonymous");
+    gateway.assert_output("sessions --listener device", 1, "unknown listener");
     let session = &gateway.json("sessions --format json")["sessions"][0];
     assert_eq!(session["protocol"], "mqtt");
-    gateway.expect(
+    gateway.assert_output(
         &format!("sessions end {}", session["number"]),
         0,
         "disconnected",
     );
     assert_eq!(client.read(&mut [0]).unwrap(), 0);
-    gateway.expect("sessions end 1", 1, "unknown session");
+    gateway.assert_output("sessions end 1", 1, "unknown session");
 }
 
 #[tokio::test]
 async fn stored_dead_letters_show_after_a_restart_and_belong_to_their_route() {
     let mut gateway = Gateway::start(ROUTE).await;
-    exchange(
+    assert_response(
         &mut gateway.connect(),
         b"\x32\x0c\x00\x07plant/a\x00\x01x",
         [0x40, 2, 0, 1],
     );
     gateway.restart().await;
-    gateway.expect("status", 0, "dead lettered 0");
-    gateway.expect("status", 0, "stored dead letters 1");
-    gateway.expect(
+    gateway.assert_output("status", 0, "dead lettered 0");
+    gateway.assert_output("status", 0, "stored dead letters 1");
+    gateway.assert_output(
         "routes dead discard other --id up.0",
         2,
         "belongs to the route \"up\"",
     );
-    gateway.expect("routes dead discard up --id up.0", 0, "1 message discarded");
+    gateway.assert_output("routes dead discard up --id up.0", 0, "1 message discarded");
 }
 
 #[tokio::test]
@@ -239,9 +239,9 @@ async fn probes_and_metrics_need_no_token() {
         );
     }
     let url = format!("--url http://{}", gateway.admin);
-    gateway.expect(&format!("sessions {url}"), 1, "token required");
+    gateway.assert_output(&format!("sessions {url}"), 1, "token required");
     std::fs::write(gateway.folder.path().join("token"), TOKEN).unwrap();
-    gateway.expect(
+    gateway.assert_output(
         &format!("sessions {url} --token-file token"),
         0,
         "no sessions",

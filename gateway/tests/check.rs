@@ -1,4 +1,4 @@
-//! The exact output of `check` for invalid files.
+//! Tests of `weida-gateway check`, including its exact output for invalid files.
 //!
 //! Each `tests/check/NAME.toml` has its expected output in `NAME.stderr`. `BLESS=1` rewrites those
 //! files; review the diff before you commit it.
@@ -93,17 +93,17 @@ fn per_peer_limit_requires_authenticated_peers() {
     let name = "e024-per-peer-limit.toml";
     let text = std::fs::read_to_string(tests_dir().join("check").join(name)).unwrap();
     let folder = tempfile::tempdir().unwrap();
-    let found = |text: &str| {
+    let reports_e024 = |text: &str| {
         std::fs::write(folder.path().join("gateway.toml"), text).unwrap();
         stderr(&check(folder.path(), &["--config", "gateway.toml"])).contains("[E024]")
     };
-    assert!(found(&text));
+    assert!(reports_e024(&text));
     let authenticated = text.replace(
         "require_client_identity = false",
         "require_client_identity = true",
     );
     assert_ne!(text, authenticated);
-    assert!(!found(&authenticated));
+    assert!(!reports_e024(&authenticated));
 }
 
 /// Without this test, a `check` that rejects everything would pass.

@@ -1,5 +1,5 @@
-//! Validation of the files that a configuration names, of machine limits, and of the examples in
-//! the documentation.
+//! Tests of how the loader validates referenced files and machine limits, and that the examples in
+//! the documentation are valid.
 
 use std::path::Path;
 
@@ -32,7 +32,7 @@ tls = { cert_file = "tls.crt", key_file = "tls.key" }
 
 /// Writes `text` as the configuration in `folder`, and returns the codes of its diagnostics.
 fn codes(folder: &Path, text: &str) -> Vec<&'static str> {
-    codes_of(&report(folder, text))
+    codes_of(&diagnostics_for(folder, text))
 }
 
 fn codes_of(report: &Diagnostics) -> Vec<&'static str> {
@@ -40,11 +40,11 @@ fn codes_of(report: &Diagnostics) -> Vec<&'static str> {
 }
 
 /// Returns the diagnostics for `text`, ignoring this machine's memory size.
-fn report(folder: &Path, text: &str) -> Diagnostics {
-    checked(folder, text, true)
+fn diagnostics_for(folder: &Path, text: &str) -> Diagnostics {
+    diagnostics_with(folder, text, true)
 }
 
-fn checked(folder: &Path, text: &str, allow_overcommit: bool) -> Diagnostics {
+fn diagnostics_with(folder: &Path, text: &str, allow_overcommit: bool) -> Diagnostics {
     let file = folder.join("gateway.toml");
     std::fs::write(&file, text).expect("the file can be written");
     match load(&ConfigInput {
@@ -199,7 +199,7 @@ fn an_inline_secret_is_a_warning_where_it_is_allowed_and_never_shown() {
     let folder = tempfile::tempdir().unwrap();
     let text = BASE.replace("data_dir", "allow_inline_secrets = true\ndata_dir")
         + "[admin]\ntoken = \"correct-horse-battery-staple\"\n";
-    let report = report(folder.path(), &text);
+    let report = diagnostics_for(folder.path(), &text);
     assert!(!report.has_errors());
     assert_eq!(report.entries()[0].code, "W001");
     assert!(!(report.to_text(true) + &report.to_json()).contains("horse"));
@@ -301,7 +301,7 @@ fn max_sessions_must_fit_the_open_file_limit() {
     let folder = tempfile::tempdir().unwrap();
     assert!(codes(folder.path(), BASE).is_empty());
     let many = format!("{BASE}[limits]\nmax_sessions = 1000000\n");
-    let found = report(folder.path(), &many);
+    let found = diagnostics_for(folder.path(), &many);
     if found.has_errors() {
         assert_eq!(found.entries()[0].code, "E070");
         assert!(found.entries()[0].message.contains("open files"));
@@ -316,7 +316,7 @@ fn max_sessions_must_fit_the_open_file_limit() {
 fn explicit_limits_must_fit_the_memory() {
     let folder = tempfile::tempdir().unwrap();
     let text = format!("{BASE}[limits]\nmax_held_bytes = \"1024GiB\"\n");
-    let rejected = checked(folder.path(), &text, false);
+    let rejected = diagnostics_with(folder.path(), &text, false);
     assert_eq!(codes_of(&rejected), ["E071"]);
     let file = folder.path().join("gateway.toml");
     assert!(
@@ -329,7 +329,7 @@ fn explicit_limits_must_fit_the_memory() {
         .is_ok()
     );
     let small = text.replace("1024GiB", "64MiB");
-    let small = checked(folder.path(), &small, false);
+    let small = diagnostics_with(folder.path(), &small, false);
     assert!(codes_of(&small).is_empty());
 }
 
@@ -349,7 +349,7 @@ fn mosquitto_migration_example_is_valid() {
         .set("press-7", "s3cret", HashScheme::default())
         .unwrap();
     users.save(&folder.path().join("passwd")).unwrap();
-    let report = report(folder.path(), text);
+    let report = diagnostics_for(folder.path(), text);
     assert!(report.entries().is_empty(), "{}", report.to_text(false));
 }
 
@@ -365,7 +365,7 @@ fn introductory_examples_have_no_diagnostics() {
         let (_, rest) = page.split_once("```toml\n").unwrap();
         let (text, _) = rest.split_once("```").unwrap();
         let folder = tempfile::tempdir().unwrap();
-        let found = report(folder.path(), text);
+        let found = diagnostics_for(folder.path(), text);
         assert!(found.entries().is_empty(), "{}", found.to_text(false));
     }
 }
@@ -396,8 +396,8 @@ fn cookbook_recipes_are_valid() {
         let (title, _) = recipe.split_once('\n').unwrap();
         for rest in recipe.split("```toml\n").skip(1) {
             let (text, _) = rest.split_once("```").unwrap();
-            let found = report(folder.path(), text);
-            // The worker of recipe 12 does report `processed`.
+            let found = diagnostics_for(folder.path(), text);
+            // W013 is expected, because the worker of recipe 12 really does report `processed`.
             let codes = codes_of(&found);
             let fine = codes.iter().all(|code| *code == "W013");
             assert!(fine, "{title}: {}", found.to_text(false));
@@ -420,7 +420,7 @@ fn amqp_guide_example_is_valid() {
     for name in ["rabbit.password", "bus.password"] {
         write_secret(&folder.path().join(name), "s3cret");
     }
-    let report = report(folder.path(), &text);
+    let report = diagnostics_for(folder.path(), &text);
     assert!(report.entries().is_empty(), "{}", report.to_text(false));
 }
 
@@ -449,7 +449,7 @@ listener = "weida"
 subscribe = ["/ticks"]
 "#
     );
-    let report = report(folder.path(), &text);
+    let report = diagnostics_for(folder.path(), &text);
     assert!(report.entries().is_empty(), "{}", report.to_text(false));
 }
 

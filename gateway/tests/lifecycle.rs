@@ -1,4 +1,4 @@
-//! The lifecycle of the process: startup, readiness, draining and exit codes.
+//! Tests of the gateway's lifecycle: startup, readiness, draining and exit codes.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -59,7 +59,7 @@ bind = "127.0.0.1:0"
         .0
 }
 
-async fn within<T>(future: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, future).await.unwrap()
 }
 
@@ -95,7 +95,8 @@ async fn gateway_starts_becomes_ready_and_drains() {
             stop.cancel();
             started
         };
-        let (report, started) = within(Box::pin(async { tokio::join!(running, watching) })).await;
+        let (report, started) =
+            with_timeout(Box::pin(async { tokio::join!(running, watching) })).await;
         assert_eq!(
             (report.exit, report.exit.code()),
             (ExitStatus::Drained, 0),
@@ -124,7 +125,7 @@ async fn startup_failures_have_distinct_exit_codes() {
         let taken = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap().to_string();
         let config = configure(folder.path(), &address);
-        within(start(config, CancellationToken::new(), |_| {
+        with_timeout(start(config, CancellationToken::new(), |_| {
             panic!("not ready")
         }))
         .await
@@ -181,16 +182,16 @@ async fn password_files_are_polled_every_minute() {
                 .filter(|event| event.kind == "reload")
                 .count()
         };
-        let minute = async || {
+        let advance_one_minute = async || {
             tokio::time::pause();
             tokio::time::advance(Duration::from_secs(61)).await;
             tokio::time::resume();
         };
-        minute().await;
+        advance_one_minute().await;
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(reloads(), 0, "nothing has changed");
         set("bob");
-        minute().await;
+        advance_one_minute().await;
         assert!(weida_testkit::eventually(|| reloads() > 0, TIMEOUT).await);
         assert_eq!(started.state.reloads().generation(), 1);
         stop.cancel();

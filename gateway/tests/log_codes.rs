@@ -1,4 +1,4 @@
-//! `docs/log-codes.md` explains exactly the codes that the sources log.
+//! Checks that `docs/log-codes.md` explains exactly the codes that the source code logs.
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
@@ -44,6 +44,6 @@ fn every_log_code_has_one_section_in_alphabetical_order() {
     let unused: Vec<_> = explained.difference(&logged).collect();
     assert!(
         missing.is_empty() && unused.is_empty(),
-        "docs/log-codes.md lacks {missing:?}, and explains the unused {unused:?}"
+        "codes missing from docs/log-codes.md: {missing:?}; documented but never logged: {unused:?}"
     );
 }

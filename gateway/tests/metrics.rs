@@ -1,4 +1,4 @@
-//! The metrics of a running gateway, and the page that lists them.
+//! Tests of the metrics of a running gateway, and of `docs/metrics.md`, which lists them.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -142,7 +142,7 @@ bind = "127.0.0.1:0"
     assert_eq!(report.exit, ExitStatus::Drained, "{report:?}");
 }
 
-fn value(state: &GatewayState, series: &str) -> Option<f64> {
+fn metric_value(state: &GatewayState, series: &str) -> Option<f64> {
     let text = state.render_metrics().unwrap();
     let line = text.lines().find_map(|line| {
         line.strip_prefix("weida_gateway_")?
@@ -153,12 +153,12 @@ fn value(state: &GatewayState, series: &str) -> Option<f64> {
 }
 
 async fn wait_for_value(state: &Arc<GatewayState>, series: &str, expected: f64) {
-    let is_reached = || value(state, series).is_some_and(|actual| actual >= expected);
+    let is_reached = || metric_value(state, series).is_some_and(|actual| actual >= expected);
     let reached = weida_testkit::eventually(is_reached, TIMEOUT).await;
     assert!(
         reached,
         "{series} is {:?}, not {expected}",
-        value(state, series)
+        metric_value(state, series)
     );
 }
 
@@ -211,7 +211,11 @@ async fn every_metric_exists_from_the_start() {
                 3_786_912_000.0,
             ),
         ] {
-            assert_eq!(value(&started.state, series), Some(expected), "{series}");
+            assert_eq!(
+                metric_value(&started.state, series),
+                Some(expected),
+                "{series}"
+            );
         }
     })
     .await;
@@ -225,7 +229,7 @@ async fn reconnects_rejections_and_traffic_are_counted() {
         let state = &started.state;
         wait_for_value(state, r#"peer_connections{direction="dialled"}"#, 1.0).await;
         assert_eq!(
-            value(state, r#"route_redials_total{route="push"}"#),
+            metric_value(state, r#"route_redials_total{route="push"}"#),
             Some(0.0)
         );
         let (identity, address) = (first.identity.clone(), first.address.to_string());
@@ -255,7 +259,7 @@ async fn reconnects_rejections_and_traffic_are_counted() {
         )
         .await;
         assert_eq!(
-            value(
+            metric_value(
                 state,
                 r#"route_refused_total{route="granted",cause="not_authorized"}"#
             ),
@@ -267,7 +271,7 @@ async fn reconnects_rejections_and_traffic_are_counted() {
         let _canonical = send("/granted", "a.x*.b").await;
         wait_for_value(state, r#"route_received_total{route="granted"}"#, 2.0).await;
         assert_eq!(
-            value(state, r#"names_respelled_total{route="granted"}"#),
+            metric_value(state, r#"names_respelled_total{route="granted"}"#),
             Some(1.0)
         );
 
@@ -281,11 +285,11 @@ async fn reconnects_rejections_and_traffic_are_counted() {
         for direction in ["sent", "received"] {
             for family in ["udp_bytes", "udp_datagrams", "udp_ios"] {
                 let series = format!("quic_{family}_total{{direction={direction:?}}}");
-                assert!(value(state, &series).unwrap() > 0.0, "{series}");
+                assert!(metric_value(state, &series).unwrap() > 0.0, "{series}");
             }
         }
         let bytes = r#"quic_udp_bytes_total{direction="received"}"#;
-        let before = value(state, bytes).unwrap();
+        let before = metric_value(state, bytes).unwrap();
         peer.shutdown().await;
         wait_for_value(
             state,
@@ -294,7 +298,7 @@ async fn reconnects_rejections_and_traffic_are_counted() {
         )
         .await;
         assert!(
-            value(state, bytes).unwrap() >= before,
+            metric_value(state, bytes).unwrap() >= before,
             "closed connections stay in the total"
         );
         second.runtime.shutdown().await;

@@ -1,4 +1,4 @@
-//! `quickstart` and its demo, run as real processes.
+//! End-to-end tests of the `quickstart` command and its demo.
 
 use std::path::Path;
 use std::process::{ExitStatus, Stdio};
@@ -21,7 +21,7 @@ const PORTS: [&str; 6] = [
     "127.0.0.1:0",
 ];
 
-/// A gateway process that dies with the test.
+/// A gateway process that is killed on drop.
 struct Gateway {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -79,12 +79,12 @@ impl Gateway {
     }
 
     async fn signal(&self, signal: &str) {
-        let pid = self.child.id().expect("it runs").to_string();
+        let pid = self.child.id().expect("the process is running").to_string();
         let sent = Command::new("sh")
             .args(["-c", &format!("kill {signal} {pid}")])
             .status()
             .await
-            .expect("kill is there");
+            .expect("`sh` starts");
         assert!(sent.success());
     }
 
@@ -389,8 +389,8 @@ const PAST_TIMEOUTS: Duration = Duration::from_millis(3500);
 async fn demo_outlasts_idle_timeouts_and_pauses_without_drops_or_warnings() {
     let folder = tempfile::tempdir().unwrap();
     let (gateway, api) = demo_with_short_timeouts(folder.path()).await;
-    // A paused route leaves its clients with nothing to send but keep-alives, and holds up no other
-    // route.
+    // A paused route leaves its clients with nothing to send but keep-alives, and does not block
+    // other routes.
     for (index, route) in ROUTES.iter().enumerate() {
         api.call("POST", &format!("routes/{route}:pause")).await;
         api.wait_for_traffic(&ROUTES[index + 1..]).await;

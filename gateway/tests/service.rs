@@ -1,4 +1,4 @@
-//! The gateway under systemd: readiness notifications and socket activation.
+//! Tests of the gateway under systemd: readiness notifications and socket activation.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A process that does not outlive its test.
+/// A gateway process that is killed on drop.
 struct Gateway(Child);
 
 impl Gateway {
@@ -116,7 +116,7 @@ fn service_manager_is_notified_of_reloads() {
     assert_eq!(gateway.0.wait().unwrap().code(), Some(0));
 }
 
-/// A client that connects between two processes is served by the second.
+/// A client that connects while no gateway is running is served by the next one.
 #[test]
 fn inherited_socket_stays_open_across_a_restart() {
     const CONNECT: &[u8] = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a";

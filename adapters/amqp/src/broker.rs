@@ -13,7 +13,7 @@ use weida_bridge::adapter::{
     SourceCaps,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Secret, Section, Time};
-use weida_bridge::{Adapter, Component, Level, NamedLoss, SessionRef, report};
+use weida_bridge::{Adapter, Component, Level, LossDescription, SessionRef, report};
 use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Retry, ServerPool, UrlSyntax};
 
 use crate::AMQP;
@@ -116,8 +116,8 @@ impl<O: Default> Broker<O> {
         disconnect.broken().with_retry(Retry::After(delay))
     }
 
-    /// Returns the origin that messages from this broker carry.
-    pub(crate) fn session(&self) -> Arc<SessionRef> {
+    /// Returns the session information that is attached to messages from this broker.
+    pub(crate) fn session_ref(&self) -> Arc<SessionRef> {
         Arc::new(SessionRef {
             adapter: "amqp",
             listener: (*self.name).into(),
@@ -266,12 +266,12 @@ pub(crate) fn source_caps(broker: &str) -> SourceCaps {
         native_dead_letters: NativeDeadLetters::Unverified,
         dead_letter_overflow: DeadLetterOverflow::Block,
         node: GraphNode::Broker(broker.to_owned()),
-        until_connected: Some(NOT_CONNECTED),
+        initial_status: Some(NOT_CONNECTED),
         ..SourceCaps::new(&AMQP)
     }
 }
 
-/// Describes a sink at `broker`. `stores` is whether a confirmed message is on stable storage.
+/// Describes a sink at `broker`. `is_durable` is whether a confirmed message is on stable storage.
 pub(crate) fn sink_caps(broker: &str, is_durable: bool) -> SinkCaps {
     let max_ack = match is_durable {
         true => (Level::Stored, CONSUMERS_UNKNOWN),
@@ -283,18 +283,18 @@ pub(crate) fn sink_caps(broker: &str, is_durable: bool) -> SinkCaps {
         attempt_timeout: CONFIRM_TIMEOUT,
         rejects_cycles: true,
         node: GraphNode::Broker(broker.to_owned()),
-        until_connected: Some(NOT_CONNECTED),
+        initial_status: Some(NOT_CONNECTED),
         ..SinkCaps::new(&AMQP)
     }
 }
 
 /// Describes what a sink loses by sending messages that the broker does not write to disk.
-pub(crate) fn transient_loss() -> NamedLoss {
+pub(crate) fn transient_loss() -> LossDescription {
     let detail = "a restart of the broker loses the messages in its queues";
-    NamedLoss::new("transient", detail)
+    LossDescription::new("transient", detail)
 }
 
-/// The handle to a running broker client. Any change restarts it.
+/// The handle to a running broker client. Any configuration change restarts the client.
 #[derive(Debug)]
 pub struct BrokerHandle(pub(crate) Arc<BrokerMetrics>);
 

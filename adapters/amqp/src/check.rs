@@ -1,4 +1,4 @@
-//! Checks of single keys that several tables share.
+//! Configuration checks that the AMQP 0-9-1 and 1.0 adapters share.
 
 use std::ops::RangeInclusive;
 

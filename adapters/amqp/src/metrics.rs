@@ -126,7 +126,7 @@ impl BrokerMetrics {
         previous.as_deref() != problem
     }
 
-    /// Clears what an aborted predecessor may have left in the gauges.
+    /// Resets the gauges, which an aborted previous run may have left at a non-zero value.
     pub(crate) fn reset_gauges(&self) {
         self.prefetch_used.set(0);
         self.status.in_flight().set(0);
@@ -158,7 +158,8 @@ pub(crate) struct DroppedHeaders {
     pub(crate) others: u64,
 }
 
-/// Adds to a counter that is shared between tasks. Zero does not touch its cache line.
+/// Adds to a counter that is shared between tasks. A count of zero is skipped, to avoid contention
+/// on the counter.
 pub(crate) fn add(counter: &Counter, count: impl Into<u64>) {
     let count = count.into();
     if count > 0 {

@@ -1,6 +1,6 @@
 //! The AMQP topic syntax, and the names of the headers that gateways write.
 
-use weida_bridge::reserved::{Toward, is_reserved};
+use weida_bridge::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, TopicSyntax};
 
 /// The syntax of routing keys: words separated by `.`, the wildcards `*` and `#`, and at most 255
@@ -17,10 +17,11 @@ use weida_bridge::{DropCause, Outcome, Refusal, ReservedNames, TopicSyntax};
 /// ```
 pub const AMQP: TopicSyntax = weida_bridge::names::syntax::AMQP;
 
-/// Returns the routing keys that a route to `exchange` uses only if it names them.
+/// Returns the routing keys that are reserved at `exchange`. A route publishes to them only if its
+/// configuration names them literally.
 ///
 /// At the default exchange a routing key is a queue name, and `amq.` starts the names of reply
-/// queues (`amq.gen-…`, `amq.rabbitmq.reply-to.…`). At any other exchange every key is data.
+/// queues (`amq.gen-…`, `amq.rabbitmq.reply-to.…`). At any other exchange no key is reserved.
 #[must_use]
 pub fn reserved_routing_keys(exchange: &str) -> ReservedNames {
     match exchange {
@@ -51,7 +52,7 @@ pub(crate) fn outcome_of_error(error: &str) -> Outcome {
 
 /// Returns whether an external sender may not set this header, because consumers trust it.
 pub(crate) fn is_forged(name: &str) -> bool {
-    name != VIA && is_reserved(name, Toward::Weida)
+    name != VIA && is_reserved(name, HeaderDirection::Weida)
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
     broker_keys: |_, _| "",
     source: EndSetup {
         keys: KEYS,
-        needs: &[Field::Topic, Field::Queue, Field::Exchange],
+        required_fields: &[Field::Topic, Field::Queue, Field::Exchange],
         complete: |selection| {
             if selection.get(Field::Topic).is_some() {
                 selection.set_default(Field::Exchange, TOPIC_EXCHANGE);
@@ -63,7 +63,7 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
     },
     sink: EndSetup {
         keys: KEYS,
-        needs: &[],
+        required_fields: &[],
         complete: |selection| {
             if selection.get(Field::Queue).is_none() {
                 selection.set_default(Field::Exchange, TOPIC_EXCHANGE);
@@ -89,8 +89,9 @@ pub(crate) const AMQP091: BrokerSetup = BrokerSetup {
     join: JoinSetup {
         field: Field::Exchange,
         default: Some(TOPIC_EXCHANGE),
-        has_copies: true,
-        // Only for routes to the gateway's subscribers: without any, a durable queue would fill up.
+        supports_fan_out: true,
+        // Used only for routes to the gateway's subscribers. A durable queue would fill up while
+        // there are none.
         source_keys: &["declare = { exclusive = true }"],
         sink_keys: Some(|exchange| {
             let exchange = format!("exchange = {}", toml_string(exchange));
@@ -126,7 +127,7 @@ pub(crate) const AMQP10: BrokerSetup = BrokerSetup {
     join: JoinSetup {
         field: Field::Queue,
         default: None,
-        has_copies: false,
+        supports_fan_out: false,
         source_keys: &[],
         sink_keys: None,
         peer_keys: &[],
@@ -137,7 +138,7 @@ pub(crate) const AMQP10: BrokerSetup = BrokerSetup {
 
 const NODE: EndSetup = EndSetup {
     keys: &[(Field::Queue, "address")],
-    needs: &[Field::Queue],
+    required_fields: &[Field::Queue],
     complete: |_| {},
     questions: &[Question::new(
         Field::Queue,

@@ -1,14 +1,15 @@
 //! The position of a source in a RabbitMQ stream.
 //!
-//! A stream cannot requeue a message, and starts each new consumer at its end. The source therefore
-//! asks for the first message that it has not finished. It recognizes a stream by the offsets of
-//! its messages.
+//! A stream cannot requeue a message, and by default a new consumer starts at the end of the
+//! stream. The source therefore requests the offset of the first message that it has not finished.
+//! It recognizes a stream by the offsets of its messages.
 
 use std::collections::BTreeMap;
 
 use weida_bridge::AckTag;
 
-/// The name of a message's offset, and of the consumer argument for the first one.
+/// The name of the header with a message's offset, and of the consumer argument that selects the
+/// first offset.
 pub(crate) const STREAM_OFFSET: &str = "x-stream-offset";
 
 /// Tracks where the next consumer has to start.

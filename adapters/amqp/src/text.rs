@@ -2,7 +2,7 @@
 
 use data_encoding::BASE64URL_NOPAD;
 
-/// The prefix of the extra entry in which earlier builds kept a header's type letter.
+/// The name prefix of the separate header in which earlier versions stored a header's type letter.
 pub(crate) const LEGACY_TYPE_PREFIX: &str = "amqp.t.";
 
 /// Returns a random 128-bit ID in hexadecimal.

@@ -1,7 +1,8 @@
-//! The interface that every protocol implements.
+//! The traits that every protocol adapter implements.
 //!
-//! An [`Adapter`] describes one kind of `[[broker]]` or `[[listener]]`: its configuration, what its
-//! route ends can guarantee, and how to build it. A [`Component`] is the handle to a running one.
+//! An [`Adapter`] describes one kind of `[[broker]]` or `[[listener]]` table in the configuration:
+//! its keys, what it can guarantee as a route's source or sink (the two *ends* of a route), and how
+//! to build it. A [`Component`] is the handle to a running broker connection or listener.
 //! `docs/writing-an-adapter.md` walks through a complete example.
 //!
 //! The gateway calls an adapter in this order:
@@ -55,10 +56,11 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     const SYSTEM: &'static str = Self::PROTOCOL;
     /// The crates whose log events repeat the adapter's own, and are shown only at debug level.
     const QUIET_CRATES: &'static [&'static str] = &[];
-    /// Whether one component serves all tables of this adapter. Otherwise each has its own.
+    /// Whether a single component serves all configured brokers or listeners of this adapter.
+    /// Otherwise each of them gets its own component.
     const SHARED: bool = false;
-    /// A key that assigns a route end to this adapter, in place of `broker` or `listener`. Only
-    /// for a [shared](Self::SHARED) adapter.
+    /// A key in `route.from` or `route.to` that selects this adapter, in place of the `broker` or
+    /// `listener` key. Only for a [shared](Self::SHARED) adapter.
     const END_KEY: Option<&'static str> = None;
     /// The optional keys of `[[acl]]` that this listener enforces, such as `client_id`.
     const ACL_KEYS: &'static [&'static str] = &[];
@@ -71,7 +73,7 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     /// [`BrokerConfig`](crate::config::BrokerConfig) or
     /// [`ListenerConfig`](crate::config::ListenerConfig).
     type Role: Role;
-    /// The protocol's own keys in that table.
+    /// The protocol-specific keys in the `[[broker]]` or `[[listener]]` table.
     type Options: Config;
     /// The protocol's keys in `route.from`.
     type Source: Config;
@@ -129,8 +131,9 @@ pub trait Adapter: Sized + Send + Sync + 'static {
         Some(Subscriptions::of(caps))
     }
 
-    /// Returns whether two sources of one table each get their own copy of the same messages.
-    fn receive_same(_one: &Self::Source, _other: &Self::Source) -> bool {
+    /// Returns whether two sources at the same broker or listener each get their own copy of the
+    /// same messages.
+    fn receive_same_messages(_one: &Self::Source, _other: &Self::Source) -> bool {
         false
     }
 
@@ -150,10 +153,11 @@ pub trait Adapter: Sized + Send + Sync + 'static {
         0
     }
 
-    /// Builds a component and takes its route ends from `cx`.
+    /// Builds a component, taking its source and sink handles from `cx`.
     ///
-    /// This runs on a thread that may block on files. It must have no effect that outlives its
-    /// result, because a reload can still be rejected, and a predecessor may still be running.
+    /// This runs on a thread that may block on files. Dropping the result must undo every effect,
+    /// because a reload can still be rejected, and the component that is being replaced may still
+    /// be running.
     ///
     /// # Errors
     /// Fails if a file cannot be read or an address cannot be bound.
@@ -177,7 +181,7 @@ pub trait Adapter: Sized + Send + Sync + 'static {
 pub struct ProbeResult {
     /// The route that the step belongs to, or `None` for the connection itself.
     pub route: Option<crate::RouteId>,
-    /// A description of the finding, such as ``queue `orders` exists``, or the error.
+    /// A description of what was verified, such as ``queue `orders` exists``, or the error.
     pub result: Result<String, ComponentError>,
 }
 

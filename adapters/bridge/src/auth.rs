@@ -51,7 +51,7 @@ pub struct AclRule {
     pub section: Section,
 }
 
-/// Reads `acl.principals`, whose errors have a code of their own.
+/// Deserializes `acl.principals`, so that an invalid entry gets its own diagnostic code.
 fn principals<'de, D: Deserializer<'de>>(
     list: D,
 ) -> Result<Vec<Parsed<PrincipalPattern>>, D::Error> {
@@ -117,7 +117,7 @@ pub enum PrincipalKind {
     CurveKey,
     /// By the key of a weida peer.
     Peer,
-    /// Not at all.
+    /// Not authenticated.
     Anonymous,
 }
 
@@ -232,7 +232,8 @@ pub struct CredentialFile {
 
 /// The users who can log in at a listener.
 pub trait Logins: Send + Sync + fmt::Debug {
-    /// Returns whether `password` is the user's. It takes as long for an unknown user.
+    /// Returns whether `password` is the user's password. The check takes equally long for an
+    /// unknown user.
     fn verify<'a>(&'a self, user: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool>;
 
     /// Returns whether the user exists.

@@ -62,17 +62,17 @@ pub trait Client: Send + Sync + fmt::Debug {
     /// Returns the client's listener, principal, ID and address.
     fn session_ref(&self) -> &SessionRef;
 
-    /// Returns the times of its connection and its last activity.
+    /// Returns the times at which the client connected and last sent data.
     fn activity(&self) -> &Activity;
 
-    /// Returns its current subscriptions and messages.
+    /// Returns the client's current subscription and message counts.
     fn load(&self) -> ClientLoad;
 
     /// Closes the connection with the protocol's reason code for an administrative action.
     fn disconnect(&self);
 }
 
-/// The subscriptions and messages of one client.
+/// The subscription and message counts of one client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClientLoad {
     /// The number of subscriptions.

@@ -1,11 +1,13 @@
-//! The route engine.
+//! The route engine, which buffers, orders, retries, spools and dead-letters the messages between a
+//! route's source and sink (its two *ends*).
 //!
 //! Each route has one [`Engine`]. It holds a state machine without I/O behind a mutex. Sources and
-//! the sink call into it once per batch, through their handles, and [`Engine::run`] drives its
-//! timers and its store. `docs/delivery.md` specifies the behaviour.
+//! the sink call into it once per batch, through their handles, and [`Engine::run`], the *driver*
+//! task, runs its timers and its store operations. `docs/delivery.md` specifies the behaviour.
 //!
-//! An engine outlives configurations. A reload calls [`Engine::prepare`], gives the new handles to
-//! the adapters, and then calls [`RouteEnds::activate`]. Messages in the route are not touched.
+//! An engine outlives configurations, which it numbers as *epochs*. A reload calls
+//! [`Engine::prepare`], gives the new handles to the adapters, and then calls
+//! [`RouteEnds::activate`]. Messages in the route are not touched.
 
 mod breaker;
 mod counters;
@@ -37,10 +39,10 @@ use tokio_util::sync::CancellationToken;
 use tracing::error;
 
 pub use self::counters::{CauseCounts, Counters};
-pub use self::rate::RateLimiter;
+pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
 pub use self::settings::{
-    BreakerSettings, DeadLetterTarget, DedupSettings, Ordering, Overflow, Rate, RequestSettings,
+    BreakerSettings, DeadLetterTarget, DedupSettings, Ordering, Overflow, RequestSettings,
     RouteSettings, Unroutable,
 };
 pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};
@@ -66,7 +68,7 @@ pub enum ConnectionState {
     Connected,
     /// The adapter is trying to connect.
     Reconnecting(Reason),
-    /// The adapter cannot connect until something is changed. It keeps trying.
+    /// The adapter cannot connect until an operator fixes the cause. It keeps trying.
     Failed(Reason),
 }
 
@@ -75,7 +77,7 @@ pub trait RouteFilter: Send + Sync + fmt::Debug + 'static {
     /// Applies the route's conditions and transformations.
     ///
     /// # Errors
-    /// Returns the outcome of a message that ends here, and the reason.
+    /// Returns the final outcome and its reason if the message must not enter the route.
     fn apply(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)>;
 
     /// Starts tracing a message, if it is sampled.
@@ -84,7 +86,8 @@ pub trait RouteFilter: Send + Sync + fmt::Debug + 'static {
 
 /// The trace of one message.
 pub trait Span: Send + Sync + fmt::Debug {
-    /// Ends the trace. `sent_at` is the time of the last attempt. The route is locked.
+    /// Ends the trace. `sent_at` is the time of the last attempt. The route's lock is held during
+    /// this call.
     fn end(self: Box<Self>, outcome: &Outcome, attempts: u32, sent_at: Option<Instant>);
 }
 
@@ -113,11 +116,11 @@ pub(crate) struct Shared {
     sources: Vec<Option<Waker>>,
     /// The sink's waker, and whether the sink can accept messages.
     sink: Option<(Waker, bool)>,
-    /// The task of a sink whose configuration is not active yet.
+    /// The waker of a sink whose configuration is not active yet.
     next_sink: Option<Waker>,
     driver: Option<Waker>,
     /// When the driver's timer fires.
-    armed: Option<Instant>,
+    timer_deadline: Option<Instant>,
 }
 
 impl Shared {
@@ -140,12 +143,12 @@ impl Shared {
 
     fn close(&mut self, now: Instant) {
         self.core.close(false, now);
-        // The service refers to the engine.
+        // The request service holds a clone of the engine, so drop it to break the reference cycle.
         self.requests = None;
     }
 
-    /// Returns the tasks that have something to do.
-    fn wakers(&mut self, now: Instant) -> SmallVec<[Waker; 4]> {
+    /// Takes the wakers of the tasks that have work to do.
+    fn take_wakers(&mut self, now: Instant) -> SmallVec<[Waker; 4]> {
         let mut wakers = SmallVec::new();
         while let Some(id) = self.core.poll_notified() {
             wakers.extend(self.sources.get_mut(id).and_then(Option::take));
@@ -157,7 +160,10 @@ impl Shared {
         wakers.extend(self.sink.take_if(has_work).map(|(waker, _)| waker));
         if self.driver.is_some() {
             let timeout = core.poll_timeout(now);
-            let is_earlier = timeout.is_some_and(|at| self.armed.is_none_or(|armed| at < armed));
+            let is_earlier = timeout.is_some_and(|at| {
+                self.timer_deadline
+                    .is_none_or(|timer_deadline| at < timer_deadline)
+            });
             if is_earlier || core.has_store_requests() {
                 wakers.extend(self.driver.take());
             }
@@ -183,7 +189,7 @@ impl Engine {
                 sink: None,
                 next_sink: None,
                 driver: None,
-                armed: None,
+                timer_deadline: None,
             }),
             id,
             store,
@@ -199,7 +205,8 @@ impl Engine {
         &self.0.id
     }
 
-    /// Creates the ends for a configuration. Nothing changes until they are activated.
+    /// Creates the source and sink ends for a configuration. Nothing changes until they are
+    /// activated.
     #[must_use]
     pub fn prepare(&self, settings: RouteSettings) -> RouteEnds {
         let streamed = Arc::clone(&self.0.streamed);
@@ -211,7 +218,7 @@ impl Engine {
                 .map(|(above, max_streams)| Streaming::new(above, max_streams, streamed)),
             settings,
             sink_taken: AtomicBool::new(false),
-            reported: AtomicBool::new(false),
+            state_reported: AtomicBool::new(false),
             states: Mutex::new((ConnectionState::Connected, SinkState::default())),
         }))
     }
@@ -247,9 +254,9 @@ impl Engine {
                 if let Some(store) = store {
                     store.set_spooled_bytes(shared.core.spooled_bytes());
                 }
-                shared.armed = shared.core.poll_timeout(now);
+                shared.timer_deadline = shared.core.poll_timeout(now);
                 shared.driver = Some(cx.waker().clone());
-                (shared.armed, shared.core.is_store_idle())
+                (shared.timer_deadline, shared.core.is_store_idle())
             });
             let mut poll_again = !requests.is_empty();
             let requests = requests.into_iter();
@@ -289,13 +296,13 @@ impl Engine {
         self.lock().core.is_paused()
     }
 
-    /// Returns whether the route has stopped at an undeliverable message.
+    /// Returns whether an undeliverable message has halted the route.
     #[must_use]
     pub fn is_halted(&self) -> bool {
         self.lock().core.is_halted()
     }
 
-    /// Retries the message that the route has stopped at.
+    /// Resumes a halted route, and retries the message that halted it.
     pub fn resume(&self) {
         self.update(|shared, now| shared.core.resume(now));
     }
@@ -317,7 +324,8 @@ impl Engine {
         self.update(Shared::close);
     }
 
-    /// Returns the number of messages that are neither finished nor at rest in the spool.
+    /// Returns the number of messages that are neither finished nor queued with a copy in the
+    /// spool.
     #[must_use]
     pub fn unfinished(&self) -> usize {
         self.lock().core.unfinished()
@@ -333,7 +341,7 @@ impl Engine {
         }
     }
 
-    /// Counts a message that ended before it reached a [`SourceHandle`].
+    /// Counts a message that was dropped or rejected before it reached a [`SourceHandle`].
     pub fn discard(&self, payload_bytes: usize, outcome: &Outcome) {
         let now = Instant::now();
         self.lock().core.discard(payload_bytes, outcome, now);
@@ -377,7 +385,7 @@ impl Engine {
         self.lock().core.oldest()
     }
 
-    /// Returns the number of sources that wait for room.
+    /// Returns the number of sources that wait for buffer space.
     #[must_use]
     pub fn blocked_sources(&self) -> usize {
         self.lock().core.blocked_sources()
@@ -389,7 +397,7 @@ impl Engine {
         self.lock().core.is_connected()
     }
 
-    /// Returns the state of the circuit breaker, which is closed if there is none.
+    /// Returns the state of the circuit breaker, or `Closed` if the route has no breaker.
     #[must_use]
     pub fn breaker_state(&self) -> BreakerState {
         self.lock().core.breaker_state()
@@ -423,7 +431,7 @@ impl Engine {
                 "route engine panicked, restarting the route");
             shared.core.close(true, now);
         }
-        let wakers = shared.wakers(now);
+        let wakers = shared.take_wakers(now);
         drop(shared);
         wakers.into_iter().for_each(Waker::wake);
         result.ok()
@@ -447,7 +455,7 @@ struct Epoch {
     settings: RouteSettings,
     streaming: Option<Streaming>,
     sink_taken: AtomicBool,
-    reported: AtomicBool,
+    state_reported: AtomicBool,
     /// The connection states that the adapters reported. They apply only while this configuration
     /// is active.
     states: Mutex<(ConnectionState, SinkState)>,
@@ -475,8 +483,8 @@ impl RouteEnds {
         SourceHandle::new(self.clone(), SourceOptions::default())
     }
 
-    /// Returns a handle for messages that the route has seen before. They skip the filter, and are
-    /// admitted even while the route is paused or its dead-letter store is full.
+    /// Returns a source handle for replaying messages, such as dead letters. They skip the filter,
+    /// and are admitted even while the route is paused or its dead-letter store is full.
     #[must_use]
     pub fn replay_source(&self) -> SourceHandle {
         let options = SourceOptions {
@@ -486,7 +494,7 @@ impl RouteEnds {
         SourceHandle::new(self.clone(), options)
     }
 
-    /// Returns the handle for the sink, the first time that it is called.
+    /// Returns the handle for the sink, or `None` if it was already taken.
     #[must_use]
     pub fn sink(&self) -> Option<SinkHandle> {
         let taken = self.0.sink_taken.swap(true, Atomic::Relaxed);
@@ -559,9 +567,9 @@ impl RouteEnds {
         });
     }
 
-    /// Sets the state of an end's connection, as its handle would.
+    /// Sets the connection state of the source or the sink, like `set_state` on its handle.
     pub fn set_state(&self, end: End, state: ConnectionState) {
-        self.0.reported.store(true, Atomic::Relaxed);
+        self.0.state_reported.store(true, Atomic::Relaxed);
         if end == End::Sink {
             return self.edit_sink(|sink| sink.connection = state);
         }
@@ -588,8 +596,8 @@ impl RouteEnds {
 
     /// Returns whether the state of either end has been set.
     #[must_use]
-    pub fn has_reported(&self) -> bool {
-        self.0.reported.load(Atomic::Relaxed)
+    pub fn has_reported_state(&self) -> bool {
+        self.0.state_reported.load(Atomic::Relaxed)
     }
 
     /// Returns the limits for streamed bodies, if the route accepts them.

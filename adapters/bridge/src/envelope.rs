@@ -44,7 +44,7 @@ pub struct Envelope {
     /// The text form of `peer` for a message read from the store. Stored data is not authenticated,
     /// so this is not an identity.
     pub stored_peer_id: Option<Box<str>>,
-    /// The routes that the message has passed.
+    /// The gateways that the message has passed through, for loop detection.
     pub via: Via,
     /// Dead-letter details, if the message is being sent to a dead-letter destination.
     pub dead_letter: Option<Box<DeadLetterInfo>>,

@@ -1,9 +1,9 @@
 //! Limits the number of connections that have not authenticated yet.
 //!
-//! A silent connection must not lock others out. While a new connection waits for a permit, the
-//! oldest holder is evicted once it has had its permit for one second. That is enough for a
-//! handshake and a login, so a burst of reconnecting clients is admitted one after the other, while
-//! idle connections are closed.
+//! Each such connection holds a semaphore permit. An idle connection must not lock others out, so
+//! while a new connection waits for a permit, the oldest holder is evicted once it has had its
+//! permit for one second. That is enough for a handshake and a login, so a burst of reconnecting
+//! clients is admitted one after the other, while idle connections are closed.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -36,7 +36,7 @@
 //! let topic = Topic::new(&WEIDA, "plant.7.temp");
 //! source.push(Some(1), Envelope::new(topic, "21.5".into(), Instant::now()));
 //! let (mut acks, mut deliveries) = (Vec::new(), Vec::new());
-//! source.acks(&mut acks).await; // ReturnTracker when the route has admitted the message.
+//! source.acks(&mut acks).await; // Returns when the route has admitted the message.
 //!
 //! sink.recv_many(&mut deliveries, 64).await;
 //! sink.complete(deliveries.iter().map(|delivery| (delivery.id, Outcome::Accepted)));
@@ -100,7 +100,7 @@ pub use pressure::Pressure;
 pub use rejection::Rejection;
 pub use request_failure::RequestFailure;
 pub use route::{
-    AckOn, DeliveryClass, HeaderNames, NameRejected, NamedLoss, Pattern, RetainPolicy, Route,
+    AckOn, DeliveryClass, HeaderNames, LossDescription, NameRejected, Pattern, RetainPolicy, Route,
     TopicMapping,
 };
 pub use route_id::RouteId;

@@ -3,7 +3,8 @@
 /// The maximum size of a message's headers in bytes, counting 16 bytes of overhead for each.
 pub const MAX_HEADERS_BYTES: usize = 256 * KIB;
 
-/// The maximum number of gateways that a message may pass. Fixed by weida's extension key 65.
+/// The maximum number of gateways that a message may pass through. Fixed by the weida wire protocol
+/// (header extension key 65).
 pub const MAX_VIA: usize = 16;
 
 /// The maximum length of a content type in bytes. Fixed by the weida wire protocol.

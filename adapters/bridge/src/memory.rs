@@ -1,5 +1,5 @@
-//! An in-memory route table for adapter tests. It runs real engines, and test probes drive the end
-//! that the adapter does not hold.
+//! An in-memory route table for adapter tests. It runs real route engines. The adapter under test
+//! is a route's source or sink, and a scripted *probe* plays the other end.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::{Future, ready};
@@ -69,7 +69,8 @@ impl MemoryRouteTable {
         }
     }
 
-    /// Adds a route whose ends are both free, with a spool in memory.
+    /// Adds a route without a probe, so that the caller can take both its source and its sink. Its
+    /// spool is in memory.
     pub fn add_route(&self, route: &str, settings: RouteSettings) -> Engine {
         self.add(route, settings, End::Sink).engine().clone()
     }
@@ -85,7 +86,7 @@ impl MemoryRouteTable {
                 script: VecDeque::new(),
                 received: VecDeque::new(),
                 seen: 0,
-                holds: false,
+                is_holding: false,
                 releases: 0,
                 held: VecDeque::new(),
             }),
@@ -169,7 +170,7 @@ impl MemoryRouteTable {
     #[must_use]
     pub fn state_of(&self, route: &str) -> Option<ConnectionState> {
         let (ends, end) = self.routes.lock().ends.get(&route.into())?.clone();
-        ends.has_reported().then(|| ends.state(end))
+        ends.has_reported_state().then(|| ends.state(end))
     }
 
     /// Returns the filters that the sink last passed to [`RouteTable::subscribe_on_demand`].
@@ -344,8 +345,8 @@ struct ProbeState {
     script: VecDeque<Outcome>,
     received: VecDeque<Envelope>,
     seen: u64,
-    holds: bool,
-    /// Releases that no held message has used yet.
+    is_holding: bool,
+    /// The number of future messages that `release` has already released.
     releases: usize,
     held: VecDeque<(DeliveryId, Outcome)>,
 }
@@ -379,7 +380,7 @@ impl IngressProbe {
 
     /// Holds received messages without completing them until they are released.
     pub fn hold(&self) {
-        self.0.state.lock().holds = true;
+        self.0.state.lock().is_holding = true;
     }
 
     /// Completes the next `messages` held messages, including ones that have not arrived yet.
@@ -394,7 +395,7 @@ impl IngressProbe {
     /// Completes all held messages and stops holding new ones.
     pub fn release_all(&self) {
         let mut state = self.0.state.lock();
-        state.holds = false;
+        state.is_holding = false;
         self.0.completer.complete(state.held.drain(..));
     }
 
@@ -455,7 +456,7 @@ impl IngressProbe {
         state.received.push_back(envelope);
         let outcome = state.script.pop_front();
         let outcome = outcome.unwrap_or_else(|| state.default_outcome.clone());
-        if state.holds {
+        if state.is_holding {
             state.held.push_back((id, outcome));
             drop(state);
             self.release(0);
@@ -489,9 +490,9 @@ impl EgressProbe {
 
     fn send(&self, envelope: Envelope, deadline: Option<Instant>) -> PendingOutcome {
         let mut source = self.0.source();
-        let mut offer = source.filter(Some(0), envelope);
-        offer.deadline = deadline;
-        source.enqueue(offer);
+        let mut message = source.filter(Some(0), envelope);
+        message.deadline = deadline;
+        source.enqueue(message);
         let mut acks = Vec::new();
         let _: Poll<()> = source.poll_acks(&mut Context::from_waker(Waker::noop()), &mut acks);
         PendingOutcome { source, acks }

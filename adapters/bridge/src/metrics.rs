@@ -332,9 +332,9 @@ values! {
 values! {
     /// The state of a route.
     RouteState:
-    /// It is delivering messages.
+    /// The route is delivering messages.
     Flowing = "flowing",
-    /// It has no messages.
+    /// The route has no messages.
     Idle = "idle",
     /// The destination applies backpressure.
     Blocked = "blocked",

@@ -119,7 +119,7 @@ impl TopicSyntax {
 
     /// Returns whether a subscriber to `filter` receives `name`.
     #[must_use]
-    pub fn subscribes(&self, filter: &str, name: &str) -> bool {
+    pub fn subscription_matches(&self, filter: &str, name: &str) -> bool {
         let first = filter.split(self.separator()).next();
         let is_hidden = self.wildcards_skip_dollar
             && name.starts_with('$')

@@ -19,7 +19,7 @@ pub struct Rejection {
     pub client_id: Option<String>,
     /// The client's network address.
     pub address: Option<String>,
-    /// The topic, filter or path.
+    /// The topic, filter or path that the operation addressed.
     pub name: Option<String>,
     /// The protocol's reason code or error that the client received.
     pub response: Option<String>,

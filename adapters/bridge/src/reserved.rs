@@ -8,12 +8,13 @@
 //! | `gateway.` | client details for weida peers | removed | removed |
 //! | `mqtt.`, `amqp.`, `nats.`, `zmq.` | protocol-specific fields | removed | kept |
 //!
-//! The loop marker is accepted from every source, because it can only suppress a message. Adapters
-//! extract it before they call [`is_reserved`].
+//! The loop marker (the list of gateways that a message has passed) is accepted from every source,
+//! because forging it can only suppress a message. Adapters extract it before they call
+//! [`is_reserved`].
 
 /// The direction in which a message travels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Toward {
+pub enum HeaderDirection {
     /// From another protocol toward weida.
     Weida,
     /// From a weida peer toward another protocol.
@@ -29,16 +30,16 @@ const PROTOCOL_PREFIXES: [&str; 4] = ["mqtt.", "amqp.", "nats.", "zmq."];
 /// direction.
 ///
 /// ```
-/// use weida_bridge::reserved::{Toward, is_reserved};
+/// use weida_bridge::reserved::{HeaderDirection, is_reserved};
 ///
-/// assert!(is_reserved("gateway.principal", Toward::External));
-/// assert!(is_reserved("mqtt.retain", Toward::Weida));
-/// assert!(!is_reserved("mqtt.retain", Toward::External));
+/// assert!(is_reserved("gateway.principal", HeaderDirection::External));
+/// assert!(is_reserved("mqtt.retain", HeaderDirection::Weida));
+/// assert!(!is_reserved("mqtt.retain", HeaderDirection::External));
 /// ```
 #[must_use]
-pub fn is_reserved(name: &str, toward: Toward) -> bool {
+pub fn is_reserved(name: &str, direction: HeaderDirection) -> bool {
     starts_with_one_of(name, &GATEWAY_PREFIXES)
-        || (toward == Toward::Weida && is_protocol_field(name))
+        || (direction == HeaderDirection::Weida && is_protocol_field(name))
 }
 
 /// Returns whether `name` is a protocol-specific field, which only that protocol's adapter
@@ -69,12 +70,12 @@ mod tests {
             "gateway.principal",
             "GATEWAY.x",
         ] {
-            assert!(is_reserved(name, Toward::Weida), "{name}");
-            assert!(is_reserved(name, Toward::External), "{name}");
+            assert!(is_reserved(name, HeaderDirection::Weida), "{name}");
+            assert!(is_reserved(name, HeaderDirection::External), "{name}");
         }
         for name in ["mqtt.retain", "AMQP.x", "nats.y", "Zmq.routing-id"] {
-            assert!(is_reserved(name, Toward::Weida), "{name}");
-            assert!(!is_reserved(name, Toward::External), "{name}");
+            assert!(is_reserved(name, HeaderDirection::Weida), "{name}");
+            assert!(!is_reserved(name, HeaderDirection::External), "{name}");
         }
         for name in [
             "site",
@@ -86,8 +87,8 @@ mod tests {
             "x-weida",
             "traceparent",
         ] {
-            assert!(!is_reserved(name, Toward::Weida), "{name}");
-            assert!(!is_reserved(name, Toward::External), "{name}");
+            assert!(!is_reserved(name, HeaderDirection::Weida), "{name}");
+            assert!(!is_reserved(name, HeaderDirection::External), "{name}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The settings of a route that adapters share. Each adapter configures its own end separately.
+//! The protocol-independent settings of a route, which both its source and its sink adapter use.
+//! Each adapter defines its protocol-specific settings separately.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -37,7 +38,7 @@ pub struct Route {
     pub topic: Template,
     /// The tenant that owns the route.
     pub tenant: Option<Arc<str>>,
-    /// How MQTT topics map to the other end's names.
+    /// How MQTT topics map to the names of the other protocol.
     pub topic_mapping: TopicMapping,
     /// Whether the sender's login and client ID travel as headers.
     pub add_client_headers: bool,
@@ -45,10 +46,10 @@ pub struct Route {
     pub retain: RetainPolicy,
     /// The largest payload, in bytes.
     pub max_message_bytes: usize,
-    /// How long a message may take. Always set on a request route.
+    /// How long the delivery of a message may take. Always set on a request route.
     pub timeout: Option<Duration>,
     /// The ways in which this configuration can lose messages, for display.
-    pub loss: Vec<NamedLoss>,
+    pub losses: Vec<LossDescription>,
 }
 
 /// How MQTT topics map to the names of another protocol.
@@ -62,7 +63,7 @@ pub enum TopicMapping {
     NatsServer,
 }
 
-/// A message that has no valid name at the destination.
+/// The error for a message that has no valid name at the destination.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct NameRejected {
@@ -90,17 +91,17 @@ impl Route {
             retain: RetainPolicy::default(),
             max_message_bytes: 1 << 20,
             timeout: None,
-            loss: Vec::new(),
+            losses: Vec::new(),
         }
     }
 
     /// Renders a message's name at the destination.
     ///
-    /// A weida topic may come out longer than the 256 bytes that a frame header holds.
+    /// The result may exceed the 256-byte limit of weida topics.
     ///
     /// # Errors
     /// Fails if the template cannot be rendered, or if the name is in a `reserved` namespace that
-    /// the route does not name.
+    /// the route's configuration does not spell out.
     pub fn destination_name(
         &self,
         envelope: &Envelope,
@@ -260,8 +261,8 @@ impl<'a> FromIterator<&'a str> for HeaderNames {
     }
 }
 
-/// The messaging pattern of a route's weida end. The first three are destinations, and the last
-/// three are sources.
+/// The messaging pattern of a route's weida source or destination. The first three are
+/// destinations, and the last three are sources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Pattern {
@@ -341,14 +342,14 @@ pub enum RetainPolicy {
 /// One way in which a route's configuration can lose messages or metadata. It is only displayed to
 /// operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct NamedLoss {
+pub struct LossDescription {
     /// A short name, as listed in the protocol's documentation.
     pub name: &'static str,
     /// A phrase that describes the loss and its cause.
     pub detail: String,
 }
 
-impl NamedLoss {
+impl LossDescription {
     /// Creates a description of a loss.
     #[must_use]
     pub fn new(name: &'static str, detail: impl Into<String>) -> Self {
@@ -359,7 +360,7 @@ impl NamedLoss {
     }
 }
 
-impl fmt::Display for NamedLoss {
+impl fmt::Display for LossDescription {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.name, self.detail)
     }

@@ -1,4 +1,4 @@
-//! The interface through which an adapter reaches the gateway.
+//! The interface through which an adapter gets the source and sink handles of its routes.
 
 use std::any::Any;
 use std::fmt;
@@ -37,8 +37,9 @@ pub trait RouteTable: Any + Send + Sync + fmt::Debug {
         true
     }
 
-    /// Sets the topics that the sink has subscribers for, on a route from a weida publisher. Until
-    /// the first call, the route subscribes to its whole filter.
+    /// Sets the topic filters that the sink has subscribers for, on a route from a weida publisher.
+    /// The route then subscribes only to those. Until the first call, it subscribes to its
+    /// configured filter.
     ///
     /// # Errors
     /// Returns [`Refusal::LimitExceeded`] if the publisher accepts no more subscriptions.
@@ -48,7 +49,7 @@ pub trait RouteTable: Any + Send + Sync + fmt::Debug {
     }
 }
 
-/// The error for a route end that is not available.
+/// The error for a source or sink handle that is not available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RouteTableError {
     /// The route does not exist.

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::Reason;
 use crate::metrics::{self, Counter, FloatGauge, Gauge, MetricsScope};
 
-/// The reason of a connection whose first attempt has not ended. It is not an error.
+/// The status reason of a connection whose first attempt has not finished. It is not an error.
 pub const NOT_CONNECTED: Reason = Reason::Borrowed("the broker was not reached yet");
 
 /// The `reason` labels that are exported before their first disconnect, so that `rate()` sees it.
@@ -177,8 +177,8 @@ impl BrokerStatus {
         }
     }
 
-    /// Returns the gauge of unacknowledged messages. It outlives the component, which must
-    /// subtract everything that it has added.
+    /// Returns the gauge of unacknowledged messages. The gauge outlives the component, so a
+    /// component must subtract its share when it stops.
     #[must_use]
     pub fn in_flight(&self) -> &Gauge {
         &self.shared.in_flight
@@ -225,7 +225,7 @@ impl Default for BrokerStatus {
 impl Connections {
     fn worst(&self) -> Option<&Entry> {
         let entries = self.entries.iter().map(|(_, entry)| entry);
-        // A connection that has failed explains more than one that has not tried yet.
+        // In the same state, prefer a connection with an error over one that has not tried yet.
         entries.max_by_key(|entry| {
             let has_reason = entry
                 .reason

@@ -81,8 +81,8 @@ enum Token {
     Waiting(oneshot::Receiver<Result<(), StoreError>>),
 }
 
-/// The store's end of a [`CommitToken`]. Dropping it resolves the token with
-/// [`StoreError::Closed`].
+/// The sending half of a [`CommitToken`], which the store resolves. Dropping it resolves the token
+/// with [`StoreError::Closed`].
 #[derive(Debug)]
 pub struct CommitPromise(oneshot::Sender<Result<(), StoreError>>);
 

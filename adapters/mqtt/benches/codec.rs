@@ -27,7 +27,7 @@ fn decode(c: &mut Criterion) {
         for _ in 0..PACKETS {
             Encoder::new(version)
                 .encode_publish(&publish(qos), &mut wire)
-                .expect("it fits");
+                .expect("the packet can be encoded");
         }
         let wire = wire.freeze();
         let decoder = Decoder::client(version, Limits::default());
@@ -60,7 +60,7 @@ fn encode(c: &mut Criterion) {
                 buffer.clear();
                 for _ in 0..PACKETS {
                     let written = encoder.encode_publish(black_box(&publish), &mut buffer);
-                    black_box(written.expect("it fits"));
+                    black_box(written.expect("the packet can be encoded"));
                 }
             });
         });

@@ -120,8 +120,9 @@ fn publish(topic: &str, qos: QoS, id: u64) -> BytesMut {
     }))
 }
 
-/// Counts packets of one known size; at QoS 1 each is acknowledged.
-async fn count(
+/// Counts received packets of `size` bytes. For QoS 1, `ack_at` is the offset of the packet
+/// identifier, and each packet is acknowledged.
+async fn count_packets(
     mut read: OwnedReadHalf,
     mut write: OwnedWriteHalf,
     size: usize,
@@ -167,7 +168,13 @@ async fn measure(addr: SocketAddr, topic: &str, qos: QoS, subscribers: u64) -> D
         let mut suback = [0; 5];
         read.read_exact(&mut suback).await.unwrap();
         let ack_at = (qos != QoS::AtMostOnce).then_some(2 + 2 + topic.len());
-        tasks.spawn(count(read, write, size, ack_at, Arc::clone(&received)));
+        tasks.spawn(count_packets(
+            read,
+            write,
+            size,
+            ack_at,
+            Arc::clone(&received),
+        ));
     }
     let (mut read, mut write) = connect(addr, "publisher").await;
     let counted = Arc::clone(&acked);

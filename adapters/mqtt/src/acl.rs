@@ -119,11 +119,11 @@ impl Permissions {
     /// Returns whether the gateway may publish a reply for this client to `topic`: one of its
     /// response topics, or a topic that it may publish to.
     pub(crate) fn may_reply_to(&self, topic: &TopicName) -> bool {
-        let own = self
+        let is_own_response_topic = self
             .response_topics
             .as_ref()
             .is_some_and(|topics| topics.contains(topic));
-        own || (!self.is_reserved(topic) && self.may_publish(topic))
+        is_own_response_topic || (!self.is_reserved(topic) && self.may_publish(topic))
     }
 
     pub(crate) fn may_publish(&self, topic: &TopicName) -> bool {
@@ -146,8 +146,8 @@ impl Permissions {
     /// `f`.
     pub(crate) fn authorize_subscribe(&self, filter: &TopicFilter) -> SubscribeAccess {
         let allowed = self.subscribe.iter().any(|allow| allow.contains(filter));
-        let own = self.response_topics.as_ref();
-        let allowed = allowed || own.is_some_and(|own| own.contains_all(filter));
+        let response_topics = self.response_topics.as_ref();
+        let allowed = allowed || response_topics.is_some_and(|topics| topics.contains_all(filter));
         let denied = self.deny_subscribe.iter().any(|deny| deny.contains(filter));
         if !allowed || denied {
             return SubscribeAccess::Denied;
@@ -168,11 +168,11 @@ impl Permissions {
     /// Returns whether any allowed subscription could match `topic`. Used for subscriptions made
     /// under earlier rules.
     pub(crate) fn may_deliver(&self, topic: &TopicName) -> bool {
-        let own = self
+        let is_own_response_topic = self
             .response_topics
             .as_ref()
             .is_some_and(|topics| topics.contains(topic));
-        (own || matches_any(&self.subscribe, topic)) && self.may_receive(topic)
+        (is_own_response_topic || matches_any(&self.subscribe, topic)) && self.may_receive(topic)
     }
 
     /// Returns whether the client receives one message at a time.
@@ -346,9 +346,9 @@ mod tests {
 
     #[test]
     fn client_id_globs_bind_the_id_to_the_login() {
-        let own = vec![ClientIdGlob::new("{user}"), ClientIdGlob::new("{user}-*")];
+        let globs = vec![ClientIdGlob::new("{user}"), ClientIdGlob::new("{user}-*")];
         let rules = [ParsedAclRule {
-            client_id: Some(own),
+            client_id: Some(globs),
             ..rule("user:ann")
         }];
         let resolve = |id: &str| Permissions::resolve(&rules, "mqtt", None, &ann(), id);
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn intersections() {
+    fn intersects_detects_overlapping_filters() {
         assert!(intersects(b"a/#", b"a/b"));
         assert!(intersects(b"a/+/c", b"a/b/#"));
         assert!(!intersects(b"a/b", b"a/c"));

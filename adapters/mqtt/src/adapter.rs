@@ -12,7 +12,7 @@ pub use self::listener::MqttListener;
 use crate::config::{ReplyMode, SinkConfig};
 use crate::{MQTT, RESERVED_TOPICS};
 
-const QOS_0: &str = "QoS 0 has no acknowledgements";
+const QOS_0_REASON: &str = "QoS 0 has no acknowledgements";
 
 /// Returns the adapters for MQTT listeners and MQTT brokers.
 pub fn adapters() -> Vec<AnyAdapter> {
@@ -34,7 +34,7 @@ fn source_caps(filters: Vec<String>, qos: u8) -> SourceCaps {
     let mut caps = SourceCaps::new(&MQTT);
     caps.filters = filters;
     if qos == 0 {
-        caps.acks = Support::No(QOS_0);
+        caps.acks = Support::No(QOS_0_REASON);
     }
     caps
 }
@@ -42,7 +42,7 @@ fn source_caps(filters: Vec<String>, qos: u8) -> SourceCaps {
 /// Describes what the sinks at listeners and at brokers have in common.
 fn sink_caps(sink: &SinkConfig) -> SinkCaps {
     let caps = match sink.qos.get() {
-        0 => SinkCaps::unconfirmed(&MQTT, QOS_0),
+        0 => SinkCaps::unconfirmed(&MQTT, QOS_0_REASON),
         _ => SinkCaps::new(&MQTT),
     };
     SinkCaps {

@@ -77,7 +77,8 @@ pub struct FixedLimits {
     /// Maximum total size of disconnected clients' messages that wait for full routes.
     #[default(64 << 20)]
     pub max_finishing_bytes: usize,
-    /// The messages at each end of a long queue that stay in memory. The store has the rest.
+    /// Number of messages at each end of a long session queue that stay in memory. The messages
+    /// between them are only in the store.
     #[default(64)]
     pub queue_cache: usize,
 }
@@ -137,7 +138,7 @@ impl Listener {
 /// The limits of one session's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct QueueLimits {
-    /// The most messages of QoS 1 and 2 that wait or are in flight.
+    /// Maximum number of QoS 1 and 2 messages that are queued or in flight.
     pub(crate) messages: usize,
     pub(crate) bytes: usize,
     pub(crate) full: QueueFull,

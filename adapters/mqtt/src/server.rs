@@ -25,7 +25,7 @@ use crate::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
 use crate::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
 use crate::sys;
 
-/// The shortest time that the last writes get, even after the drain timeout.
+/// Minimum time allowed for the final store writes, even after the drain timeout.
 const MIN_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The handle to a set of MQTT listeners.
@@ -62,17 +62,17 @@ impl MqttServer {
             None => Arc::new(NoopJournal),
         };
         let (server, changes) = ServerState::new(config, cx, journal);
-        let slots: Vec<_> = server
+        let states: Vec<_> = server
             .contexts(config, cx)?
             .into_iter()
             .map(ListenerState::new)
             .collect();
         let egress = server.egress(config, cx)?;
-        let contexts: Vec<_> = slots.iter().map(|slot| slot.current()).collect();
+        let contexts: Vec<_> = states.iter().map(|state| state.current()).collect();
         let mut listeners = Vec::new();
-        for (slot, context) in slots.into_iter().zip(&contexts) {
+        for (state, context) in states.into_iter().zip(&contexts) {
             let socket = BoundSocket::new(&context.config, cx.sockets.inherited(&context.name))?;
-            let (handle, listener_task) = ListenerHandle::new(slot, socket);
+            let (handle, listener_task) = ListenerHandle::new(state, socket);
             server.listeners().push(handle);
             listeners.push(listener_task);
         }
@@ -170,30 +170,30 @@ impl ServerTask {
         } = self;
         let (sessions, finisher) = (&server.sessions, &server.finisher);
         let stop_writer = CancellationToken::new();
-        let mut writing = JoinSet::new();
+        let mut writer_task = JoinSet::new();
         if let Some((writer, bodies, lease)) = store {
             let stop_writer = stop_writer.clone();
-            writing.spawn(async move { lease.write(&writer, bodies, stop_writer).await });
+            writer_task.spawn(async move { lease.write(&writer, bodies, stop_writer).await });
         }
         // Process overdue expiries and wills before any client connects.
-        sessions.catch_up();
+        sessions.process_overdue_deadlines();
         let stop = stop.child_token();
-        let mut serving = JoinSet::new();
-        let mut delivering = JoinSet::new();
+        let mut listener_tasks = JoinSet::new();
+        let mut route_tasks = JoinSet::new();
         for listener_task in listeners {
-            serving.spawn(listener_task.run(stop.clone(), drain));
+            listener_tasks.spawn(listener_task.run(stop.clone(), drain));
         }
         for route in egress {
-            delivering.spawn(route.run(stop.clone(), drain));
+            route_tasks.spawn(route.run(stop.clone(), drain));
         }
         let sys_server = Arc::clone(&server);
-        delivering.spawn(sys::run(move || sys_server.sys_topics(), stop.clone()));
+        route_tasks.spawn(sys::run(move || sys_server.sys_topics(), stop.clone()));
         let mut report = DrainReport::default();
         let mut result = Ok(());
         let mut stopping = false;
         // One shutdown deadline covers closing the connections and the work that follows.
         let mut deadline = Instant::now();
-        while !(stopping && serving.is_empty()) {
+        while !(stopping && listener_tasks.is_empty()) {
             tokio::select! {
                 biased;
                 () = stop.cancelled(), if !stopping => {
@@ -205,13 +205,13 @@ impl ServerTask {
                 () = sessions.run_deadlines() => {}
                 Some(change) = changes.recv(), if !stopping => {
                     for listener_task in change.listeners {
-                        serving.spawn(listener_task.run(stop.clone(), drain));
+                        listener_tasks.spawn(listener_task.run(stop.clone(), drain));
                     }
                     for route in change.egress {
-                        delivering.spawn(route.run(stop.clone(), drain));
+                        route_tasks.spawn(route.run(stop.clone(), drain));
                     }
                 }
-                Some(ended) = serving.join_next(), if !serving.is_empty() => {
+                Some(ended) = listener_tasks.join_next(), if !listener_tasks.is_empty() => {
                     if matches!(ended, Ok((true, Ok(_)))) {
                         // A reload closed this listener.
                         continue;
@@ -219,7 +219,7 @@ impl ServerTask {
                     // Any other listener exit stops the server.
                     stop.cancel();
                     match ended {
-                        Ok((_, Ok(cut))) => report.aborted_connections += cut,
+                        Ok((_, Ok(aborted))) => report.aborted_connections += aborted,
                         Ok((_, Err(error))) => result = Err(error),
                         Err(error) => {
                             error!(%error, "listener task panicked");
@@ -228,7 +228,7 @@ impl ServerTask {
                     }
                 }
                 // Without the store writer, no persistent message can be acknowledged.
-                Some(ended) = writing.join_next(), if !writing.is_empty() => {
+                Some(ended) = writer_task.join_next(), if !writer_task.is_empty() => {
                     stop.cancel();
                     result = Err(match ended {
                         Ok(Err(error)) => RunError::Store(error),
@@ -240,7 +240,7 @@ impl ServerTask {
                     });
                 }
                 // Stop if a route task panics. Otherwise its route would only appear idle.
-                Some(ended) = delivering.join_next(), if !stopping && !delivering.is_empty() => {
+                Some(ended) = route_tasks.join_next(), if !stopping && !route_tasks.is_empty() => {
                     if let Err(error) = ended {
                         error!(%error, "route task panicked");
                         stop.cancel();
@@ -260,11 +260,11 @@ impl ServerTask {
             finisher.abort.cancel();
             finisher.tasks.wait().await;
         }
-        while delivering.join_next().await.is_some() {}
+        while route_tasks.join_next().await.is_some() {}
         stop_writer.cancel();
         let last = timeout_at(
             deadline.max(Instant::now() + MIN_FLUSH_TIMEOUT),
-            writing.join_next(),
+            writer_task.join_next(),
         );
         if last.await.is_err() {
             warn!("timed out writing session state to the store at shutdown");

@@ -73,11 +73,11 @@ pub(crate) struct Session {
     outbound: Mutex<OutboundQueue>,
     subscriptions: Mutex<Subscriptions>,
     shares: Memberships,
-    /// Pending retained-message replays, parked here while the client is offline.
+    /// Unfinished replays of retained messages, kept here while the client is offline.
     replays: Mutex<RetainedReplays>,
     inbound_qos2: Mutex<InboundQos2>,
     /// The most recent connection, which may have closed.
-    attached: Mutex<LastConnection>,
+    last_connection: Mutex<LastConnection>,
     /// Wakes the connection's driver.
     waker: AtomicWaker,
     /// Set when the ACL rules change. Every delivery is then authorized again.
@@ -119,7 +119,7 @@ impl Session {
             replays: Mutex::default(),
             inbound_qos2: Mutex::new(InboundQos2::new(persister.clone(), qos2_reservation)),
             persister,
-            attached: Mutex::default(),
+            last_connection: Mutex::default(),
             waker: AtomicWaker::new(),
             acl_changed: AtomicBool::new(false),
             persistent: AtomicBool::new(false),
@@ -167,10 +167,10 @@ impl Session {
 
     /// Returns the permissions of the most recent connection.
     pub(crate) fn access(&self) -> Arc<Permissions> {
-        Arc::clone(&self.attached().access)
+        Arc::clone(&self.last_connection().access)
     }
 
-    /// Authorizes every delivery from now on.
+    /// Makes the session check every delivery against the ACL from now on.
     fn mark_acl_changed(&self) {
         self.acl_changed.store(true, Ordering::Relaxed);
     }
@@ -204,7 +204,8 @@ impl Session {
         &self.shares
     }
 
-    /// Locks the retained-message replays that are parked while the client is offline.
+    /// Locks the unfinished replays of retained messages, which are kept here while the client is
+    /// offline.
     pub(crate) fn replays(&self) -> MutexGuard<'_, RetainedReplays> {
         self.replays.lock()
     }
@@ -255,7 +256,7 @@ impl Session {
     /// Notifies waiting routes that this session can accept messages again.
     pub(crate) fn notify_routes(&self) {
         if let Some(router) = self.router.upgrade() {
-            router.demand().notify();
+            router.waiting_sinks().notify();
         }
     }
 
@@ -296,7 +297,7 @@ impl Session {
     /// Ends the session under the `EndSession` overflow policy, so that the client notices the
     /// loss.
     fn overflow(&self) {
-        let connection = self.attached().connection.upgrade();
+        let connection = self.last_connection().connection.upgrade();
         if let Some(connection) = connection {
             connection.close(DisconnectRequest::QueueFull);
         }
@@ -345,14 +346,14 @@ impl Session {
     }
 
     fn attach(&self, connection: &Arc<ConnectionHandle>) {
-        *self.attached() = LastConnection {
+        *self.last_connection() = LastConnection {
             connection: Arc::downgrade(connection),
             access: connection.access_owned(),
         };
     }
 
-    fn attached(&self) -> MutexGuard<'_, LastConnection> {
-        self.attached.lock()
+    fn last_connection(&self) -> MutexGuard<'_, LastConnection> {
+        self.last_connection.lock()
     }
 }
 

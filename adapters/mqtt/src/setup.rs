@@ -1,4 +1,4 @@
-//! How the `init` and `bridge` commands describe an MQTT broker.
+//! MQTT defaults, prompts and example commands for the gateway's `init` and `bridge` commands.
 
 use weida_bridge::adapter::setup::{
     BrokerSetup, ClientTarget, EndSetup, Field, Greeting, JoinSetup, ListenerSetup, Question,
@@ -27,31 +27,31 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     },
     source: EndSetup {
         keys: &[(Field::Topic, "topic")],
-        needs: &[Field::Topic],
+        required_fields: &[Field::Topic],
         complete: |_| {},
         questions: &[Question::new(
             Field::Topic,
             "Topic filter to read, such as plant/# (# reads everything)",
         )],
         client: |target| {
-            let (options, payload) = (options(target), ClientTarget::PAYLOAD);
+            let (options, payload) = (mosquitto_options(target), ClientTarget::PAYLOAD);
             Some(format!("mosquitto_pub {options} -m {payload} -q 1"))
         },
     },
     sink: EndSetup {
         keys: &[(Field::Topic, "topic")],
-        needs: &[],
+        required_fields: &[],
         complete: |_| {},
         questions: &[Question::new(
             Field::Topic,
             "Topic to publish to, such as site/{topic} (empty keeps each message's topic)",
         )],
-        client: |target| Some(format!("mosquitto_sub {} -v", options(target))),
+        client: |target| Some(format!("mosquitto_sub {} -v", mosquitto_options(target))),
     },
     join: JoinSetup {
         field: Field::Topic,
         default: Some("#"),
-        has_copies: true,
+        supports_fan_out: true,
         source_keys: &[],
         sink_keys: Some(|_| Vec::new()),
         peer_keys: &[],
@@ -64,7 +64,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     clients: "the package mosquitto-clients",
 };
 
-fn options(target: &ClientTarget<'_>) -> String {
+fn mosquitto_options(target: &ClientTarget<'_>) -> String {
     let ClientTarget { host, port, .. } = target;
     let tls = if target.tls {
         " --tls-use-os-certs"

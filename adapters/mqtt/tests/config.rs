@@ -1,4 +1,4 @@
-//! The checks and derived values of MQTT tables, through the gateway's interface.
+//! Tests the validation and defaults of the MQTT configuration through the `Adapter` trait.
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
@@ -182,7 +182,7 @@ fn wildcards_of_other_protocols_get_a_corrected_filter() {
 }
 
 #[test]
-fn a_source_takes_a_list_of_filters() {
+fn source_accepts_a_list_of_filters() {
     let from = "topic = ['plant/#', '+/alarm']";
     let (caps, diagnostics) = source::<MqttListener>(LISTENER, from);
     assert_eq!((caps.filters.len(), codes(&diagnostics)), (2, vec![]));
@@ -197,7 +197,7 @@ fn a_source_takes_a_list_of_filters() {
 }
 
 #[test]
-fn two_tables_for_one_server_get_different_client_ids() {
+fn two_brokers_with_the_same_server_get_different_client_ids() {
     let mut diagnostics = Diagnostics::default();
     let tables = [
         BROKER,

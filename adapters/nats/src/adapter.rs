@@ -13,7 +13,7 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, format_size};
 use weida_bridge::engine::Unroutable;
-use weida_bridge::{Level, NamedLoss, RouteId, TaskScope, report};
+use weida_bridge::{Level, LossDescription, RouteId, TaskScope, report};
 
 use crate::NATS;
 use crate::bridge::{self, IdleHandler, reserved_subjects};
@@ -29,7 +29,7 @@ use crate::metrics::BrokerMetrics;
 const MAX_PAYLOAD: usize = 64 << 20;
 /// The time that connections get to close after `drain_timeout`.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The status of a route until its first connection attempt has ended.
+/// The status of a route until its first connection attempt finishes.
 const NOT_CONNECTED: &str = "the broker was not reached yet";
 /// Why a core subject gives no delivery guarantee.
 const NOT_STORED: &str = "core NATS does not store or acknowledge messages";
@@ -87,7 +87,7 @@ impl Adapter for NatsAdapter {
         let mut caps = SourceCaps {
             filters: source.subject.iter().map(Subject::to_string).collect(),
             node: GraphNode::Broker(broker.name.to_string()),
-            until_connected: Some(NOT_CONNECTED),
+            initial_status: Some(NOT_CONNECTED),
             ..SourceCaps::new(&NATS)
         };
         if source.bucket.is_some() {
@@ -104,7 +104,7 @@ impl Adapter for NatsAdapter {
             // buffer.
             (caps.backpressure, caps.buffer) = (false, (8192, 64 << 20));
             let in_group = "across the members of a queue group";
-            caps.unordered = source.queue.is_some().then_some(in_group);
+            caps.out_of_order_reason = source.queue.is_some().then_some(in_group);
             caps.losses.push(core_loss());
         }
         if caps.filters.is_empty() {
@@ -144,7 +144,7 @@ impl Adapter for NatsAdapter {
             ack_only: cx.scope.is_request
                 && !matches!(target, Target::Request(_) | Target::Get { .. }),
             node: GraphNode::Broker(broker.name.to_string()),
-            until_connected: Some(NOT_CONNECTED),
+            initial_status: Some(NOT_CONNECTED),
             ..SinkCaps::new(&NATS)
         };
         if matches!(target, Target::Subject | Target::Request(_)) {
@@ -164,18 +164,18 @@ impl Adapter for NatsAdapter {
             return None;
         }
         match (&source.stream, &sink.expect_stream) {
-            (Some(read), Some(written)) if read != written => None,
-            // The stream captures whichever core publishes match its subjects.
+            (Some(source_stream), Some(sink_stream)) if source_stream != sink_stream => None,
+            // The stream stores every core publish that matches its subjects.
             (Some(_), None) if source.subject.is_empty() => Some(Subscriptions {
                 filters: Vec::from_iter(source.stream_subjects.iter().map(Subject::to_string)),
-                may_read_more: true,
+                may_have_other_bindings: true,
             }),
             _ => Some(Subscriptions::of(caps)),
         }
     }
 
-    fn receive_same(one: &SourceConfig, other: &SourceConfig) -> bool {
-        one == other && one.is_core() && one.queue.is_none()
+    fn receive_same_messages(first: &SourceConfig, second: &SourceConfig) -> bool {
+        first == second && first.is_core() && first.queue.is_none()
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
@@ -234,9 +234,9 @@ impl Adapter for NatsAdapter {
 }
 
 /// Describes what a route from or to a core subject can lose.
-fn core_loss() -> NamedLoss {
+fn core_loss() -> LossDescription {
     let detail = "a core NATS subject reaches only its current subscribers";
-    NamedLoss::new("core-subject", detail)
+    LossDescription::new("core-subject", detail)
 }
 
 /// Keeps each connection open until `shutdown`, and then drains it.

@@ -1,4 +1,5 @@
-//! The NATS keys of `[[broker]]`, `route.from` and `route.to`, and their checks.
+//! NATS-specific configuration keys of `[[broker]]`, `route.from` and `route.to`, and their
+//! validation.
 
 mod broker;
 mod sink;
@@ -15,7 +16,7 @@ pub(crate) use self::source::{StreamReader, assign_default_consumers, check_sour
 use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::report;
 
-/// Checks the name of a stream, consumer or JetStream domain in `key`.
+/// Validates `name`, the value of `key`, as the name of a stream, consumer or JetStream domain.
 fn check_name(key: &str, name: Option<&str>, section: &Section, out: &mut Diagnostics) {
     let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || ".*>/\\".contains(c);
     if let Some(name) = name

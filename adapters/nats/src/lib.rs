@@ -2,7 +2,7 @@
 //! subjects, request-reply, JetStream streams and key-value buckets.
 //!
 //! - [`adapters`] returns the adapter for the gateway's registry.
-//! - [`config`] has the keys of its brokers and route ends.
+//! - [`config`] defines the configuration keys of NATS brokers, sources and sinks.
 //! - [`metrics`] lists its metrics.
 //! - [`codec`] encodes and decodes the client's side of the NATS protocol without I/O. It is all
 //!   that remains without the default `client` feature.

@@ -1,4 +1,4 @@
-//! How the `init` and `bridge` commands describe a NATS server.
+//! NATS-specific defaults, prompts and example commands for the `init` and `bridge` commands.
 
 use weida_bridge::adapter::setup::{
     BrokerSetup, ClientTarget, EndSetup, Field, Greeting, JoinSetup, Question, UrlScheme,
@@ -19,7 +19,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     broker_keys: |_, _| "",
     source: EndSetup {
         keys: &[(Field::Stream, "stream"), (Field::Topic, "subject")],
-        needs: &[Field::Topic, Field::Stream],
+        required_fields: &[Field::Topic, Field::Stream],
         complete: |_| {},
         questions: &[
             Question::new(Field::Topic, "Subject to read, such as plant.>"),
@@ -36,7 +36,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     },
     sink: EndSetup {
         keys: &[(Field::Stream, "expect_stream"), (Field::Topic, "subject")],
-        needs: &[],
+        required_fields: &[],
         complete: |_| {},
         questions: &[Question::new(
             Field::Stream,
@@ -48,7 +48,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
         field: Field::Topic,
         // `>` would include the replies to all requests.
         default: Some("weida.>"),
-        has_copies: true,
+        supports_fan_out: true,
         source_keys: &[],
         sink_keys: Some(|_| Vec::new()),
         peer_keys: &[],

@@ -94,7 +94,7 @@ fn client_tls(config: &ClientTlsConfig, section: &Section, out: &mut Diagnostics
             help: "set `{absent}` to the PEM file with the {content}");
     };
     match (&config.cert_file, &config.key_file) {
-        (Some(chain), Some(key)) => identity(chain, key, section, out),
+        (Some(chain), Some(key)) => check_identity(chain, key, section, out),
         (Some(_), None) => missing("cert_file", "key_file", "private key"),
         (None, Some(_)) => missing("key_file", "cert_file", "certificate chain"),
         (None, None) => {}
@@ -132,10 +132,10 @@ pub fn server_tls(config: &ServerTlsConfig, section: &Section, out: &mut Diagnos
         }
         pem::<CertificateRevocationListDer<'_>>(path, "revocation list", "X509 CRL", location, out);
     }
-    identity(&config.cert_file, &config.key_file, section, out);
+    check_identity(&config.cert_file, &config.key_file, section, out);
 }
 
-fn identity(chain: &Path, key: &Path, section: &Section, out: &mut Diagnostics) {
+fn check_identity(chain: &Path, key: &Path, section: &Section, out: &mut Diagnostics) {
     let key_location = section.value("key_file");
     files::check_private(key, &key_location, out);
     key_pair(chain, section.value("cert_file"), key, key_location, out);

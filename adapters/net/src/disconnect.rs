@@ -30,7 +30,7 @@ pub enum DisconnectKind {
     Redirected,
     /// The broker announced that it is shutting down.
     LameDuck,
-    /// The broker lacks something that the route needs.
+    /// The broker lacks a feature or resource that the route needs.
     Unsupported,
     /// An operator or a reload requested a new connection.
     Requested,
@@ -87,10 +87,10 @@ pub struct Disconnect {
     pub detail: Option<String>,
     /// Whether the error persists until an operator changes something.
     pub is_broken: bool,
-    /// Whether the connection did useful work. If it also lasted a second, the next attempt starts
-    /// without the backoff delay.
+    /// Whether the connection transferred messages. If it also lasted a second, the next attempt
+    /// starts without the backoff delay.
     pub made_progress: bool,
-    /// Whether only the route is affected, so that the broker's status stays as it is.
+    /// Whether only one route is affected, so that the broker's status does not change.
     pub is_route_only: bool,
     /// The delay before the next attempt.
     pub retry: Retry,

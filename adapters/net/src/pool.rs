@@ -18,7 +18,7 @@ const AVOID_FOR: Duration = Duration::from_secs(120);
 
 /// The servers of one broker, with failover between them. Clones share their state.
 ///
-/// The pool stays with a server until an attempt fails. While the broker is unreachable or rejects
+/// The pool keeps using a server until an attempt fails. While the broker is unreachable or rejects
 /// the login, only one of the connections that share a pool dials, and the others report its
 /// result. A hundred routes therefore cause no more attempts than one.
 #[derive(Debug, Clone)]
@@ -36,8 +36,9 @@ struct PoolState {
     /// Whether a connection is dialing on behalf of the others.
     is_probing: bool,
     retry_at: Instant,
-    /// Counts failures. Attempts that started in the same round count as one failure.
-    round: u64,
+    /// A generation number that each failure increments. Attempts that started in the same
+    /// generation count as one failure.
+    generation: u64,
     /// The failures since the last success or delay.
     failures_in_pass: usize,
     last_failure: Option<(BrokerUrl, Disconnect)>,
@@ -67,7 +68,7 @@ pub(crate) enum DialPermission {
 pub(crate) struct Attempt {
     pool: ServerPool,
     pub(crate) url: BrokerUrl,
-    round: u64,
+    generation: u64,
     is_probe: bool,
 }
 
@@ -91,7 +92,7 @@ impl ServerPool {
     pub fn reconfigure(&self, urls: Vec<BrokerUrl>, reconnect: Reconnect) {
         self.state.send_modify(|state| {
             *state = PoolState {
-                round: state.round + 1,
+                generation: state.generation + 1,
                 is_probing: state.is_probing,
                 ..PoolState::new(urls, reconnect)
             };
@@ -153,7 +154,7 @@ impl ServerPool {
     /// Waits until the caller may dial, or until another connection's attempt fails. Cancel safe.
     pub(crate) async fn wait_to_dial(&self) -> DialPermission {
         let mut changes = self.state.subscribe();
-        let first_round = changes.borrow().round;
+        let first_generation = changes.borrow().generation;
         loop {
             let (mut permission, mut wake_at) = (None, None);
             self.state.send_if_modified(|state| {
@@ -163,10 +164,10 @@ impl ServerPool {
                     permission = Some(DialPermission::Dial(Attempt {
                         pool: self.clone(),
                         url: state.select_server(),
-                        round: state.round,
+                        generation: state.generation,
                         is_probe: !state.is_reachable,
                     }));
-                } else if state.round != first_round
+                } else if state.generation != first_generation
                     && let Some((url, failure)) = state.last_failure.clone()
                 {
                     permission = Some(DialPermission::Failed(url, failure));
@@ -175,8 +176,8 @@ impl ServerPool {
                 }
                 false
             });
-            if let Some(turn) = permission {
-                return turn;
+            if let Some(permission) = permission {
+                return permission;
             }
             tokio::select! {
                 _ = changes.changed() => {}
@@ -187,7 +188,7 @@ impl ServerPool {
 }
 
 impl Attempt {
-    pub(crate) fn succeeded(self) {
+    pub(crate) fn record_success(self) {
         self.pool.state.send_modify(|state| {
             state.is_reachable = true;
             state.failures_in_pass = 0;
@@ -197,16 +198,16 @@ impl Attempt {
     }
 
     /// Records a failure, and returns the time until the pool allows the next attempt.
-    pub(crate) fn failed(self, failure: &Disconnect) -> Duration {
+    pub(crate) fn record_failure(self, failure: &Disconnect) -> Duration {
         if failure.retry == Retry::Now {
             return Duration::ZERO;
         }
         let now = Instant::now();
         self.pool.state.send_modify(|state| {
-            if state.round != self.round {
+            if state.generation != self.generation {
                 return;
             }
-            state.round += 1;
+            state.generation += 1;
             state.is_reachable = false;
             state.last_failure = Some((self.url.clone(), failure.clone()));
             state.redirect.take_if(|redirect| !redirect.is_permanent);
@@ -245,7 +246,7 @@ impl PoolState {
             is_reachable: false,
             is_probing: false,
             retry_at: Instant::now(),
-            round: 0,
+            generation: 0,
             failures_in_pass: 0,
             last_failure: None,
             delays: RetryDelays::new(reconnect),

@@ -34,7 +34,7 @@ pub trait Connector: Send {
     /// Uses the connection until it ends, and closes it.
     ///
     /// The future is never dropped early. It must drain and return [`Disconnect::SHUTDOWN`] once
-    /// [`ConnectionContext::shutdown`] is cancelled, and return [`Disconnect::REQUESTED`] once
+    /// [`OpenConnection::shutdown`] is cancelled, and return [`Disconnect::REQUESTED`] once
     /// [`ConnectionStatus::reconnect_requested`] completes.
     fn serve(
         &mut self,
@@ -96,11 +96,11 @@ pub async fn keep_connected<C: Connector>(
             Some(Err(failure)) => {
                 // The pool enforces this delay, for all of its connections.
                 delay = Duration::ZERO;
-                let retry_in = attempt.failed(&failure);
+                let retry_in = attempt.record_failure(&failure);
                 (failure, retry_in)
             }
             Some(Ok(connection)) => {
-                attempt.succeeded();
+                attempt.record_success();
                 let (opened, version) = (Instant::now(), connector.version(&connection));
                 info!(addr = %url, version, "connected");
                 status.set_connected(version);

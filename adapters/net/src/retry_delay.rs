@@ -7,10 +7,10 @@ use weida_bridge::{Backoff, Reconnect};
 use crate::{Disconnect, Retry};
 
 /// A connection that lasted this long resets the backoff.
-const STABLE: Duration = Duration::from_secs(60);
-/// A useful connection that lasted this long is replaced without delay. Without this minimum, a
-/// broker that disconnects after every message would cause a tight loop.
-const USEFUL: Duration = Duration::from_secs(1);
+const STABLE_LIFETIME: Duration = Duration::from_secs(60);
+/// A connection that made progress and lasted this long is reopened without delay. Without this
+/// minimum, a broker that disconnects after every message would cause a tight loop.
+const MIN_HEALTHY_LIFETIME: Duration = Duration::from_secs(1);
 /// The bounds of [`Retry::Slow`].
 const SLOW_MIN: Duration = Duration::from_secs(30);
 const SLOW_MAX: Duration = Duration::from_secs(600);
@@ -49,14 +49,21 @@ impl RetryDelays {
     }
 
     /// Returns the delay after a connection that was open for `lifetime`.
-    pub(crate) fn after_connection(&mut self, end: &Disconnect, lifetime: Duration) -> Duration {
-        // A capped delay is for a connection that one message may have ended. If the others were
-        // delivered, a series of such messages must not slow the route down more and more.
-        if lifetime >= STABLE || (end.made_progress && matches!(end.retry, Retry::AtMost(_))) {
+    pub(crate) fn after_connection(
+        &mut self,
+        disconnect: &Disconnect,
+        lifetime: Duration,
+    ) -> Duration {
+        // `Retry::AtMost` is used when a single message may have caused the disconnect. As long as
+        // other messages are delivered, a series of such disconnects must not increase the delay.
+        if lifetime >= STABLE_LIFETIME
+            || (disconnect.made_progress && matches!(disconnect.retry, Retry::AtMost(_)))
+        {
             self.reset();
         }
-        let was_healthy = lifetime >= STABLE || (end.made_progress && lifetime >= USEFUL);
-        match end.retry {
+        let was_healthy = lifetime >= STABLE_LIFETIME
+            || (disconnect.made_progress && lifetime >= MIN_HEALTHY_LIFETIME);
+        match disconnect.retry {
             Retry::Backoff | Retry::AtMost(_) if was_healthy => Duration::ZERO,
             retry => self.next(retry),
         }

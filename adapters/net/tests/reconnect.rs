@@ -96,19 +96,19 @@ async fn attempts(
     attempts
 }
 
-async fn millis(count: u64) {
+async fn sleep_millis(count: u64) {
     sleep(Duration::from_millis(count)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn every_server_is_tried_before_the_backoff() {
-    let attempts = attempts(&pool(&["a", "b"]), 1, async |_| millis(700).await).await;
+    let attempts = attempts(&pool(&["a", "b"]), 1, async |_| sleep_millis(700).await).await;
     assert_eq!(attempts, ["a@0", "b@0", "a@200", "b@200", "a@600", "b@600"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn connections_that_share_a_pool_dial_one_at_a_time() {
-    let attempts = attempts(&pool(&["a"]), 100, async |_| millis(700).await).await;
+    let attempts = attempts(&pool(&["a"]), 100, async |_| sleep_millis(700).await).await;
     assert_eq!(attempts, ["a@0", "a@200", "a@600"]);
 }
 
@@ -116,10 +116,10 @@ async fn connections_that_share_a_pool_dial_one_at_a_time() {
 async fn rejected_login_is_retried_slowly_unless_a_reconnect_is_requested() {
     let pool = pool(&["denied"]);
     let attempts = attempts(&pool, 1, async |status| {
-        millis(40_000).await;
+        sleep_millis(40_000).await;
         assert_eq!(status.snapshot().state, BrokerState::Broken);
         status.request_reconnect();
-        millis(1).await;
+        sleep_millis(1).await;
     });
     assert_eq!(attempts.await, ["denied@0", "denied@30000", "denied@40000"]);
 }
@@ -128,9 +128,9 @@ async fn rejected_login_is_retried_slowly_unless_a_reconnect_is_requested() {
 async fn requested_reconnect_returns_to_the_working_server() {
     let pool = pool(&["a", "up"]);
     let attempts = attempts(&pool, 1, async |status| {
-        millis(10).await;
+        sleep_millis(10).await;
         status.request_reconnect();
-        millis(10).await;
+        sleep_millis(10).await;
         let snapshot = status.snapshot();
         assert_eq!(
             (snapshot.state, snapshot.connects),
@@ -142,7 +142,7 @@ async fn requested_reconnect_returns_to_the_working_server() {
 
 #[tokio::test(start_paused = true)]
 async fn short_connections_back_off() {
-    let attempts = attempts(&pool(&["flapping"]), 1, async |_| millis(700).await).await;
+    let attempts = attempts(&pool(&["flapping"]), 1, async |_| sleep_millis(700).await).await;
     assert_eq!(attempts, ["flapping@0", "flapping@200", "flapping@600"]);
 }
 
@@ -153,7 +153,7 @@ async fn discovered_server_replaces_an_avoided_one() {
     pool.discover([url("a"), url("up")]);
     pool.avoid(&url("a"));
     assert_eq!(
-        attempts(&pool, 1, async |_| millis(1).await).await,
+        attempts(&pool, 1, async |_| sleep_millis(1).await).await,
         ["up@0"]
     );
 }
@@ -162,6 +162,6 @@ async fn discovered_server_replaces_an_avoided_one() {
 async fn temporary_redirect_ends_when_it_fails() {
     let pool = pool(&["up"]);
     pool.redirect(url("a"), false);
-    let attempts = attempts(&pool, 1, async |_| millis(300).await).await;
+    let attempts = attempts(&pool, 1, async |_| sleep_millis(300).await).await;
     assert_eq!(attempts, ["a@0", "up@200"]);
 }

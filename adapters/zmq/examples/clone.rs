@@ -17,7 +17,7 @@ use weida_zmq::{
     RouterSocket, SubSocket,
 };
 
-const CHANGES: u64 = 2000;
+const UPDATE_COUNT: u64 = 2000;
 const SNAPSHOTS: &str = "inproc://snapshots";
 const UPDATES: &str = "inproc://updates";
 const COLLECTOR: &str = "inproc://collector";
@@ -38,7 +38,7 @@ struct Server {
     updates: PubSocket,
     collector: PullSocket,
     table: Table,
-    last: u64,
+    sequence: u64,
 }
 
 impl Server {
@@ -48,7 +48,7 @@ impl Server {
             updates: PubSocket::new(context)?,
             collector: PullSocket::new(context)?,
             table: Table::new(),
-            last: 0,
+            sequence: 0,
         };
         server.snapshots.bind(SNAPSHOTS)?;
         server.updates.bind(UPDATES)?;
@@ -62,11 +62,11 @@ impl Server {
                 change = self.collector.recv() => {
                     let change = change?;
                     let [key, value] = change.frames() else { continue };
-                    self.last += 1;
+                    self.sequence += 1;
                     self.table.insert(text(key), text(value));
                     let numbered = [
                         [TOPIC.as_bytes(), &key[..]].concat(),
-                        self.last.to_be_bytes().to_vec(),
+                        self.sequence.to_be_bytes().to_vec(),
                         value.to_vec(),
                     ];
                     self.updates.send(Message::multipart(numbered)).await?;
@@ -74,7 +74,7 @@ impl Server {
                 request = self.snapshots.recv() => {
                     let request = request?;
                     // The snapshot is a single message, so it arrives whole or not at all.
-                    let sequence = self.last.to_be_bytes().to_vec();
+                    let sequence = self.sequence.to_be_bytes().to_vec();
                     let mut frames = vec![request.first().to_vec(), sequence];
                     for (key, value) in &self.table {
                         frames.extend([key.clone().into_bytes(), value.clone().into_bytes()]);
@@ -98,8 +98,8 @@ async fn replicate(context: Context) -> Result<(Table, u64), ZmqError> {
     snapshots.connect(SNAPSHOTS)?;
     snapshots.send("snapshot").await?;
     let snapshot = snapshots.recv().await?;
-    let (head, pairs) = snapshot.frames().split_at(1);
-    let snapshot_sequence = number(&head[0]);
+    let (sequence_frame, pairs) = snapshot.frames().split_at(1);
+    let snapshot_sequence = number(&sequence_frame[0]);
     let mut last = snapshot_sequence;
     let mut table: Table = pairs
         .chunks_exact(2)
@@ -116,7 +116,7 @@ async fn replicate(context: Context) -> Result<(Table, u64), ZmqError> {
             last = count;
             table.insert(text(&topic[TOPIC.len()..]), text(value));
         }
-        if last == CHANGES {
+        if last == UPDATE_COUNT {
             return Ok((table, snapshot_sequence));
         }
         change = updates.recv().await?;
@@ -131,8 +131,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let change = PushSocket::new(&context)?;
     change.connect(COLLECTOR)?;
     let scenario = async {
-        for count in 0..CHANGES {
-            if count % (CHANGES / 4) == 0 {
+        for count in 0..UPDATE_COUNT {
+            if count % (UPDATE_COUNT / 4) == 0 {
                 tasks.spawn(replicate(context.clone()));
             }
             let pair = [format!("key {}", count % 97), format!("value {count}")];
@@ -156,7 +156,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     joined_at.sort_unstable();
     assert!(replicas.iter().all(|(table, _)| *table == server.table));
     assert!(
-        joined_at.len() == 4 && joined_at[3] > CHANGES / 2,
+        joined_at.len() == 4 && joined_at[3] > UPDATE_COUNT / 2,
         "{joined_at:?}"
     );
     writeln!(

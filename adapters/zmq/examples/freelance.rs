@@ -19,7 +19,7 @@ const REQUESTS: u32 = 60;
 struct Client {
     dealer: DealerSocket,
     number: u32,
-    late: usize,
+    late_replies: usize,
 }
 
 impl Client {
@@ -35,7 +35,7 @@ impl Client {
         Ok(Self {
             dealer,
             number: 0,
-            late: 0,
+            late_replies: 0,
         })
     }
 
@@ -52,7 +52,7 @@ impl Client {
                 [_, reply_number, body] if reply_number[..] == number => {
                     return Ok(String::from_utf8_lossy(body).into_owned());
                 }
-                _ => self.late += 1,
+                _ => self.late_replies += 1,
             }
         }
     }
@@ -90,11 +90,11 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         servers.join_next().await.ok_or("a server is missing")???;
     }
     assert_eq!(servers.len(), 1, "one server should still be running");
-    assert!(client.late > 0, "expected duplicate replies");
-    let late = client.late;
+    assert!(client.late_replies > 0, "expected duplicate replies");
+    let late_replies = client.late_replies;
     writeln!(
         std::io::stdout(),
-        "{REQUESTS} replies used, {late} late replies discarded, 2 of 3 servers stopped"
+        "{REQUESTS} replies used, {late_replies} late replies discarded, 2 of 3 servers stopped"
     )?;
     Ok(())
 }

@@ -51,7 +51,7 @@ fn subscribe(context: &Context, topic: &str) -> Result<SubSocket, ZmqError> {
 }
 
 /// Returns the value of the next message, or the topic if no value was cached.
-async fn value(sub: &SubSocket) -> Result<String, Box<dyn Error>> {
+async fn recv_value(sub: &SubSocket) -> Result<String, Box<dyn Error>> {
     let message = timeout(Duration::from_secs(5), sub.recv()).await??;
     let value = message.frames().last().ok_or("no frame")?;
     Ok(String::from_utf8_lossy(value).into_owned())
@@ -80,15 +80,19 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
         // Nothing is published while the subscribers join.
         let mut subs = vec![subscribe(&context, "EUR")?];
         // The first subscriber may still see the last few updates.
-        while value(&subs[0]).await? != "10" {}
+        while recv_value(&subs[0]).await? != "10" {}
         for _ in 0..2 {
             let sub = subscribe(&context, "EUR")?;
-            assert_eq!(value(&sub).await?, "10", "expected the cached value");
+            assert_eq!(recv_value(&sub).await?, "10", "expected the cached value");
             subs.push(sub);
         }
         publisher.send(Message::multipart(["EUR", "11"])).await?;
         for sub in &subs {
-            assert_eq!(value(sub).await?, "11", "the cached value was repeated");
+            assert_eq!(
+                recv_value(sub).await?,
+                "11",
+                "the cached value was repeated"
+            );
         }
         Ok::<_, Box<dyn Error>>(subs.len())
     };

@@ -45,14 +45,14 @@ async fn broker(front: RouterSocket, back: RouterSocket) -> Result<(), ZmqError>
     }
 }
 
-async fn workload(context: Context, pause: Duration) -> Result<usize, ZmqError> {
+async fn run_worker(context: Context, job_time: Duration) -> Result<usize, ZmqError> {
     let mut worker = ReqSocket::new(&context)?;
     worker.connect(BACK)?;
     worker.send(READY).await?;
     let mut done = 0;
     // A REQ socket cannot receive a second job before it has replied to the first.
     while let Ok(work_item) = worker.recv().await {
-        tokio::time::sleep(pause).await; // simulates the work
+        tokio::time::sleep(job_time).await; // simulates the work
         let mut reply = work_item.into_frames();
         if let Some(request) = reply.last_mut() {
             *request = request.to_ascii_uppercase().into();
@@ -81,10 +81,10 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     front.bind(FRONT)?;
     back.bind(BACK)?;
     let (mut workers, mut clients) = (JoinSet::new(), JoinSet::new());
-    for pause in [1, 20] {
-        let pause = Duration::from_millis(pause);
+    for job_time in [1, 20] {
+        let job_time = Duration::from_millis(job_time);
         let context = context.clone();
-        workers.spawn(async move { (pause, workload(context, pause).await) });
+        workers.spawn(async move { (job_time, run_worker(context, job_time).await) });
     }
     for client in 0..CLIENTS {
         clients.spawn(run_client(context.clone(), client));
@@ -102,8 +102,8 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     context.shutdown(Duration::from_secs(1)).await;
     let mut done = Vec::new();
     while let Some(worker) = workers.join_next().await {
-        let (pause, count) = worker?;
-        done.push((pause, count?));
+        let (job_time, count) = worker?;
+        done.push((job_time, count?));
     }
     done.sort_unstable();
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Error types.
+//! The errors returned by sockets and contexts.
 
 use crate::message::Message;
 

@@ -46,7 +46,7 @@ impl ControlSocket for PairSocket {}
 impl ControlSocket for PullSocket {}
 impl ControlSocket for SubSocket {}
 
-macro_rules! proxied {
+macro_rules! impl_proxy_socket {
     ($($name:ident),*) => {
         $(
             impl sealed::Sealed for $name {
@@ -60,7 +60,7 @@ macro_rules! proxied {
     };
 }
 
-proxied!(
+impl_proxy_socket!(
     DealerSocket,
     PairSocket,
     PubSocket,

@@ -18,13 +18,13 @@ pub enum Z85Error {
     /// A character outside the alphabet.
     #[error("invalid Z85 character at position {position}")]
     Character {
-        /// Index from 0.
+        /// The zero-based position of the character.
         position: usize,
     },
     /// A group of five characters exceeds 32 bits.
     #[error("Z85 group at position {position} exceeds 32 bits")]
     Overflow {
-        /// Index of its first character.
+        /// The position of the group's first character.
         position: usize,
     },
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use weida_zmq::{OPTIONS, OptionSupport};
 
-fn reference() -> String {
+fn render_options_table() -> String {
     let mut page = String::from("| Option | libzmq number | Supported |\n| --- | --- | --- |\n");
     for row in OPTIONS {
         let number = row
@@ -27,10 +27,10 @@ fn options_page_is_up_to_date() {
     let text = std::fs::read_to_string(&page).unwrap();
     let marker = "<!-- generated from adapters/zmq/src/options/table.rs; \
                   run its test with BLESS=1 to update -->\n";
-    let (head, old) = text.split_once(marker).expect("the page has the marker");
-    let expected = format!("\n{}", reference());
+    let (introduction, old) = text.split_once(marker).expect("the page has the marker");
+    let expected = format!("\n{}", render_options_table());
     if std::env::var_os("BLESS").is_some() {
-        std::fs::write(&page, format!("{head}{marker}{expected}")).unwrap();
+        std::fs::write(&page, format!("{introduction}{marker}{expected}")).unwrap();
     } else {
         assert!(
             old == expected,

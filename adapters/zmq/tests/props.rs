@@ -30,27 +30,27 @@ fn zmtp_like() -> impl Strategy<Value = Vec<u8>> {
 
 proptest! {
     #[test]
-    fn greeting(bytes in zmtp_like()) {
+    fn greeting_decodes_the_same_incrementally(bytes in zmtp_like()) {
         fuzzing::greeting(&bytes);
     }
 
     #[test]
-    fn frames(bytes in zmtp_like()) {
+    fn frames_decode_the_same_in_any_chunks(bytes in zmtp_like()) {
         fuzzing::frames(&bytes);
     }
 
     #[test]
-    fn commands(bytes in zmtp_like()) {
+    fn commands_round_trip(bytes in zmtp_like()) {
         fuzzing::commands(&bytes);
     }
 
     #[test]
-    fn metadata(bytes in zmtp_like()) {
+    fn metadata_round_trips(bytes in zmtp_like()) {
         fuzzing::metadata(&bytes);
     }
 
     #[test]
-    fn curve_boxes(bytes in zmtp_like()) {
+    fn curve_handshake_never_succeeds_without_keys(bytes in zmtp_like()) {
         fuzzing::curve_boxes(&bytes);
     }
 }

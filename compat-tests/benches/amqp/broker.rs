@@ -1,4 +1,5 @@
-//! The RabbitMQ broker, and a consumer that counts the messages in a queue.
+//! Starts RabbitMQ for the AMQP benchmark, and provides a consumer that counts the messages in a
+//! queue.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -52,7 +53,7 @@ impl Broker {
 
     /// Creates an empty durable queue that is bound to `amq.topic` with `key`, and counts its
     /// messages.
-    pub(crate) async fn count_queue(&self, key: &str) -> CountingConsumer {
+    pub(crate) async fn start_counting_consumer(&self, key: &str) -> CountingConsumer {
         let client = self.rabbit.client().await;
         let queue = COUNTED_QUEUE;
         client.delete(queue).await;

@@ -1,4 +1,4 @@
-//! The cases that publish confirmed messages to an exchange.
+//! The AMQP benchmark cases that publish to an exchange with publisher confirms.
 
 use std::net::SocketAddr;
 
@@ -27,7 +27,7 @@ fn payload() -> Bytes {
 
 /// Measures a route from a weida pusher to an exchange.
 pub(crate) async fn from_weida(broker: &Broker, length: RunLength) -> BenchResult<f64> {
-    let counted = broker.count_queue("bench.topic").await;
+    let counted = broker.start_counting_consumer("bench.topic").await;
     let route = r#"
 from = { weida = "/bench", pattern = "pull" }
 to = { broker = "r", exchange = "amq.topic", routing_key = "bench.topic" }
@@ -48,7 +48,7 @@ ack_on = "accepted""#;
 
 /// Measures a client that publishes persistent messages with up to `WINDOW` outstanding confirms.
 pub(crate) async fn direct_publish(broker: &Broker, length: RunLength) -> BenchResult<f64> {
-    let counted = broker.count_queue("bench.topic").await;
+    let counted = broker.start_counting_consumer("bench.topic").await;
     let client = broker.rabbit.client().await;
     let mut publishing = JoinSet::new();
     publishing.spawn(async move {
@@ -79,7 +79,7 @@ pub(crate) async fn direct_publish_like_gateway(
     broker: &Broker,
     length: RunLength,
 ) -> BenchResult<f64> {
-    let counted = broker.count_queue(ROUTING_KEY).await;
+    let counted = broker.start_counting_consumer(ROUTING_KEY).await;
     let (client, body) = (broker.rabbit.client().await, payload());
     let options = BasicPublishOptions {
         mandatory: true,
@@ -125,7 +125,7 @@ pub(crate) async fn from_broker_mqtt(broker: &Broker, length: RunLength) -> Benc
 }
 
 async fn from_mqtt(broker: &Broker, mqtt: SocketAddr, length: RunLength) -> BenchResult<f64> {
-    let counted = broker.count_queue(ROUTING_KEY).await;
+    let counted = broker.start_counting_consumer(ROUTING_KEY).await;
     let arrived = &counted.receiver.arrived;
     // Wait until the route is connected.
     let (probe, _acks) = client::publisher(mqtt, TOPIC).await.unwrap();

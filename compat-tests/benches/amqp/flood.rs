@@ -1,4 +1,4 @@
-//! The cases in which an AMQP 1.0 client sends as fast as its link credit allows.
+//! The AMQP benchmark cases in which an AMQP 1.0 client sends as fast as its link credit allows.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -94,7 +94,7 @@ pub(crate) async fn into_queue(
     broker: &Broker,
     window: Duration,
 ) -> BenchResult<f64> {
-    let _counted = broker.count_queue("flood").await;
+    let _counted = broker.start_counting_consumer("flood").await;
     // This address form refers to an existing queue.
     let address = format!("/amq/queue/{COUNTED_QUEUE}");
     flood(library, broker.rabbit.port, &address, window).await
@@ -130,10 +130,10 @@ async fn fe2o3(port: u16, address: &str, accepted: &ArrivalCounter) -> String {
     // Leave `TCP_NODELAY` off, as the library does. With it, each message is a packet and the
     // client becomes the bottleneck.
     let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    let opening = Connection::builder()
+    let builder = Connection::builder()
         .container_id("flood")
         .sasl_profile(SaslProfile::Anonymous);
-    let mut connection = opening.open_with_stream(stream).await.unwrap();
+    let mut connection = builder.open_with_stream(stream).await.unwrap();
     let mut session = Session::begin(&mut connection).await.unwrap();
     let mut sender = Sender::attach(&mut session, "flood", address)
         .await

@@ -6,7 +6,8 @@
 //!     [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|reference` runs one contender once.
+//! `--only ours|reference` runs one implementation once: the gateway, or the one that it is
+//! compared with.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 

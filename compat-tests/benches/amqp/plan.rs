@@ -1,4 +1,4 @@
-//! The benchmark cases and their targets.
+//! The cases of the AMQP benchmark and their performance targets.
 
 use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
@@ -13,7 +13,8 @@ type Case = harness::Case<Workload>;
 /// The workload of a case.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Workload {
-    /// From a queue to a weida puller, acknowledged after its receipt.
+    /// From a queue to a weida puller. The gateway acknowledges each message after the puller has
+    /// received it.
     QueueToWeida,
     /// From a weida pusher into an exchange, confirmed.
     WeidaToExchange,
@@ -34,10 +35,10 @@ const fn case(name: &'static str, reference: &'static str, ratio: f64, workload:
         better: Better::Higher,
         reference,
         third: match workload {
-            Workload::MqttToQueue => Some(ThirdContender::limit("lapin without MQTT")),
-            Workload::FromClient(_) => {
-                Some(ThirdContender::limit("our listener, discarding messages"))
-            }
+            Workload::MqttToQueue => Some(ThirdContender::baseline("lapin without MQTT")),
+            Workload::FromClient(_) => Some(ThirdContender::baseline(
+                "our listener, discarding messages",
+            )),
             _ => None,
         },
         aim: BenchTarget {

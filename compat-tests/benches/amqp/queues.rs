@@ -1,4 +1,4 @@
-//! The cases that consume and acknowledge messages from a queue.
+//! The AMQP benchmark cases that consume and acknowledge messages from a queue.
 
 use futures_util::StreamExt;
 use lapin::BasicProperties;
@@ -84,7 +84,7 @@ pub(crate) async fn direct_consume(broker: &Broker, length: RunLength) -> BenchR
 /// Measures a route from a queue into an exchange, acknowledged after the confirm.
 pub(crate) async fn into_exchange(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let count = fill_queue(broker, "ours", length).await;
-    let counted = broker.count_queue("moved").await;
+    let counted = broker.start_counting_consumer("moved").await;
     let route = format!(
         r#"
 from = {{ broker = "r", queue = "ours", prefetch = {WINDOW} }}
@@ -99,7 +99,7 @@ ack_on = "accepted""#
 /// Measures a client that does the same work as `into_exchange`.
 pub(crate) async fn direct_forward(broker: &Broker, length: RunLength) -> BenchResult<f64> {
     let count = fill_queue(broker, "theirs", length).await;
-    let counted = broker.count_queue("moved").await;
+    let counted = broker.start_counting_consumer("moved").await;
     let (reader, writer) = (broker.prefetch_client().await, broker.rabbit.client().await);
     let (options, table) = (BasicConsumeOptions::default(), FieldTable::default());
     let consumer = reader

@@ -1,4 +1,4 @@
-//! The latency, reload, startup and idle memory cases.
+//! The latency, reload, startup and idle memory cases of the gateway benchmark.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -51,7 +51,7 @@ async fn measure_under_load(
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
     let (reading, writing) = client::device(destination, any_port, "load").await.unwrap();
     let mut background = JoinSet::new();
-    background.spawn(client::count(
+    background.spawn(client::count_packets(
         reading,
         Some(writing),
         PUBLISH,
@@ -100,9 +100,13 @@ async fn measure_under_load(
 }
 
 /// Returns a latency quantile in microseconds, through the gateway or directly through the broker.
-pub(crate) async fn latency(ours: bool, length: RunLength, quantile: f64) -> BenchResult<f64> {
+pub(crate) async fn latency(
+    use_gateway: bool,
+    length: RunLength,
+    quantile: f64,
+) -> BenchResult<f64> {
     let destination = mosquitto::start("").await;
-    let run = if ours {
+    let run = if use_gateway {
         let gateway = gateway_to(destination.address, 0).await;
         measure_under_load(gateway.mqtt, destination.address, length).await?
     } else {
@@ -121,7 +125,7 @@ pub(crate) async fn reload(reload: bool, length: RunLength) -> BenchResult<f64> 
         RunLength::Time(time) => time / 2,
         RunLength::Operations(_) => Duration::from_millis(100),
     };
-    let changing = async {
+    let reloading = async {
         if !reload {
             return;
         }
@@ -135,7 +139,7 @@ pub(crate) async fn reload(reload: bool, length: RunLength) -> BenchResult<f64> 
     };
     let (run, ()) = tokio::join!(
         measure_under_load(source, destination.address, length),
-        changing
+        reloading
     );
     if reload {
         let done = "weida_gateway_reloads_total{result=\"applied\"} 1";
@@ -170,8 +174,8 @@ async fn wait_for_metric(admin: SocketAddr, line: &str) -> BenchResult {
 }
 
 /// Returns the resident memory of an idle process in MiB.
-pub(crate) async fn idle_memory(ours: bool) -> BenchResult<f64> {
-    let bytes = if ours {
+pub(crate) async fn idle_memory(use_gateway: bool) -> BenchResult<f64> {
+    let bytes = if use_gateway {
         let gateway = Gateway::start("").await;
         sleep(SETTLE_TIME).await;
         gateway.process.resident_bytes()
@@ -185,10 +189,10 @@ pub(crate) async fn idle_memory(ours: bool) -> BenchResult<f64> {
 }
 
 /// Returns the milliseconds from process start until a client can connect.
-pub(crate) async fn startup_time(ours: bool) -> BenchResult<f64> {
+pub(crate) async fn startup_time(use_gateway: bool) -> BenchResult<f64> {
     let started = Instant::now();
     let (address, _gateway, _broker);
-    if ours {
+    if use_gateway {
         let gateway = Gateway::start("").await;
         address = gateway.mqtt;
         _gateway = gateway;

@@ -1,4 +1,4 @@
-//! The benchmark cases and their targets.
+//! The cases of the gateway benchmark and their performance targets.
 
 use weida_compat_tests::figures::{BenchTarget, Better};
 
@@ -27,7 +27,7 @@ pub(crate) enum Workload {
     /// Memory of an idle process.
     IdleMemory,
     /// Time from process start until clients can connect.
-    Start,
+    StartupTime,
     /// Maximum latency during a configuration reload.
     Reload,
 }
@@ -137,7 +137,7 @@ pub(crate) const CASES: &[Case] = &[
         Better::Lower,
         MOSQUITTO,
         None,
-        Workload::Start,
+        Workload::StartupTime,
     ),
     case(
         "max latency during a reload, 10 000 messages/s",
@@ -156,28 +156,28 @@ pub(crate) async fn run(
     options: &Options,
 ) -> BenchResult<Option<f64>> {
     let length = options.length();
-    let ours = match contender {
+    let use_gateway = match contender {
         Contender::Ours => true,
         Contender::Reference => false,
         Contender::Third => return Ok(None),
     };
     match workload {
-        Workload::ToBroker { qos } => throughput::to_broker(ours, length, qos)
+        Workload::ToBroker { qos } => throughput::to_broker(use_gateway, length, qos)
             .await
             .map(|sample| sample.rate),
-        Workload::CpuTime => throughput::to_broker(ours, length, 1)
+        Workload::CpuTime => throughput::to_broker(use_gateway, length, 1)
             .await
             .map(|sample| sample.cpu_micros),
-        Workload::IntoWeida if ours => throughput::into_weida(length).await,
-        Workload::FromWeida if ours => throughput::from_weida(length).await,
+        Workload::IntoWeida if use_gateway => throughput::into_weida(length).await,
+        Workload::FromWeida if use_gateway => throughput::from_weida(length).await,
         Workload::IntoWeida | Workload::FromWeida => {
             peers::weida_direct(PAYLOAD_BYTES, length).await
         }
-        Workload::Latency { quantile } => latency::latency(ours, length, quantile).await,
-        Workload::Spill => throughput::spill(ours, length).await,
-        Workload::IdleMemory => latency::idle_memory(ours).await,
-        Workload::Start => latency::startup_time(ours).await,
-        Workload::Reload => latency::reload(ours, length).await,
+        Workload::Latency { quantile } => latency::latency(use_gateway, length, quantile).await,
+        Workload::Spill => throughput::spill(use_gateway, length).await,
+        Workload::IdleMemory => latency::idle_memory(use_gateway).await,
+        Workload::StartupTime => latency::startup_time(use_gateway).await,
+        Workload::Reload => latency::reload(use_gateway, length).await,
     }
     .map(Some)
 }

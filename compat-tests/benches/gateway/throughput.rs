@@ -1,4 +1,4 @@
-//! The throughput cases.
+//! The throughput cases of the gateway benchmark.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -59,8 +59,8 @@ to = {{ broker = "b", qos = {qos} }}
     .await
 }
 
-async fn start_forwarder(ours: bool, broker: SocketAddr, qos: u8) -> Forwarder {
-    if ours {
+async fn start_forwarder(use_gateway: bool, broker: SocketAddr, qos: u8) -> Forwarder {
+    if use_gateway {
         let gateway = gateway_to(broker, qos).await;
         return Forwarder {
             mqtt: gateway.mqtt,
@@ -81,13 +81,17 @@ async fn start_forwarder(ours: bool, broker: SocketAddr, qos: u8) -> Forwarder {
 }
 
 /// Measures forwarding from a client of one broker to a client of another.
-pub(crate) async fn to_broker(ours: bool, length: RunLength, qos: u8) -> BenchResult<Sample> {
+pub(crate) async fn to_broker(
+    use_gateway: bool,
+    length: RunLength,
+    qos: u8,
+) -> BenchResult<Sample> {
     let destination = mosquitto::start(NO_DELAY).await;
-    let forwarder = start_forwarder(ours, destination.address, qos).await;
+    let forwarder = start_forwarder(use_gateway, destination.address, qos).await;
     let subscriber = client::subscriber(destination.address, "bench-subscriber", true, qos);
     let (reading, writing) = subscriber.await.unwrap();
     let receiver = Receiver::new(async move |arrived| {
-        client::count(reading, Some(writing), PUBLISH, arrived).await;
+        client::count_packets(reading, Some(writing), PUBLISH, arrived).await;
     });
     wait_until_connected(forwarder.mqtt, &receiver.arrived).await?;
     let before = forwarder.process.cpu_time();
@@ -152,7 +156,7 @@ delivery = "at-most-once""#
     let subscriber = client::subscriber(gateway.mqtt, "bench-subscriber", true, 0);
     let (reading, writing) = subscriber.await.unwrap();
     let receiver = Receiver::new(async move |arrived| {
-        client::count(reading, Some(writing), PUBLISH, arrived).await;
+        client::count_packets(reading, Some(writing), PUBLISH, arrived).await;
     });
     let rate = peers::measure_publish_rate(publisher, &receiver, PAYLOAD_BYTES, length).await;
     drop(gateway);
@@ -162,8 +166,8 @@ delivery = "at-most-once""#
 
 /// Measures acknowledged messages while the destination is down. The gateway spools them to disk,
 /// and Mosquitto queues them in memory.
-pub(crate) async fn spill(ours: bool, length: RunLength) -> BenchResult<f64> {
-    if !ours {
+pub(crate) async fn spill(use_gateway: bool, length: RunLength) -> BenchResult<f64> {
+    if !use_gateway {
         let broker = mosquitto::start("").await;
         let subscriber = client::subscriber(broker.address, "bench-subscriber", false, 1);
         drop(subscriber.await.unwrap());

@@ -1,5 +1,5 @@
-//! A baseline for the connect rate: a server that sends CONNACK without parsing its input, so that
-//! only the kernel and tokio are measured.
+//! A baseline for the MQTT connect rate: a server that sends CONNACK without parsing its input, so
+//! that only the kernel and tokio are measured.
 
 use std::io;
 

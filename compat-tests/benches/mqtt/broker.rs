@@ -1,4 +1,5 @@
-//! Starts each broker as a child process.
+//! Starts the brokers that the MQTT benchmark compares (the gateway, Mosquitto and rumqttd) as
+//! child processes.
 
 use std::net::SocketAddr;
 use std::time::Duration;

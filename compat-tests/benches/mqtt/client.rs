@@ -126,7 +126,7 @@ pub(crate) async fn device(
     from: SocketAddr,
     name: &str,
 ) -> io::Result<(OwnedReadHalf, OwnedWriteHalf)> {
-    let halves = connect(dial(address, from).await?, name, true).await?;
+    let halves = connect(connect_from(address, from).await?, name, true).await?;
     subscribe(halves, &format!("cmd/{name}"), 1).await
 }
 
@@ -136,7 +136,7 @@ pub(crate) async fn connect_and_disconnect(
     from: SocketAddr,
     name: &str,
 ) -> io::Result<()> {
-    let mut stream = dial(address, from).await?;
+    let mut stream = connect_from(address, from).await?;
     stream.write_all(&connect_packet(name, true)).await?;
     expect_connack(&mut stream).await?;
     stream.write_all(&[0xe0, 0]).await?;
@@ -148,7 +148,7 @@ pub(crate) async fn connect_and_disconnect(
     }
 }
 
-async fn dial(address: SocketAddr, from: SocketAddr) -> io::Result<TcpStream> {
+async fn connect_from(address: SocketAddr, from: SocketAddr) -> io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(from)?;
     socket.connect(address).await
@@ -192,9 +192,9 @@ impl Reader {
     /// Waits for the next packet, which must be of this type.
     pub(crate) async fn next(&mut self, kind: u8) -> io::Result<()> {
         loop {
-            if let Some((head, length)) = packet_lengths(&self.buffer) {
+            if let Some((header_len, length)) = packet_lengths(&self.buffer) {
                 let got = self.buffer[0] >> 4;
-                self.buffer.advance(head + length);
+                self.buffer.advance(header_len + length);
                 return if got == kind {
                     Ok(())
                 } else {
@@ -209,7 +209,7 @@ impl Reader {
 }
 
 /// Counts packets of one type until the connection ends; acknowledges QoS 1 publishes in batches.
-pub(crate) async fn count(
+pub(crate) async fn count_packets(
     mut reading: OwnedReadHalf,
     mut writing: Option<OwnedWriteHalf>,
     kind: u8,
@@ -224,17 +224,20 @@ pub(crate) async fn count(
             Ok(_) => {}
         }
         let mut seen = 0;
-        while let Some((head, length)) = packet_lengths(&buffer) {
+        while let Some((header_len, length)) = packet_lengths(&buffer) {
             let first = buffer[0];
             if first >> 4 == kind {
                 seen += 1;
                 if kind == 3 && first & 6 == 2 {
-                    let topic = usize::from(u16::from_be_bytes([buffer[head], buffer[head + 1]]));
-                    let id = &buffer[head + 2 + topic..head + 4 + topic];
+                    let topic = usize::from(u16::from_be_bytes([
+                        buffer[header_len],
+                        buffer[header_len + 1],
+                    ]));
+                    let id = &buffer[header_len + 2 + topic..header_len + 4 + topic];
                     acks.put_slice(&[0x40, 2, id[0], id[1]]);
                 }
             }
-            buffer.advance(head + length);
+            buffer.advance(header_len + length);
         }
         counter.add(seen);
         if let Some(writing) = &mut writing
@@ -254,8 +257,8 @@ fn packet_lengths(buffer: &[u8]) -> Option<(usize, usize)> {
     for (index, byte) in buffer.get(1..)?.iter().take(4).enumerate() {
         length |= usize::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
-            let head = index + 2;
-            return (buffer.len() >= head + length).then_some((head, length));
+            let header_len = index + 2;
+            return (buffer.len() >= header_len + length).then_some((header_len, length));
         }
     }
     None

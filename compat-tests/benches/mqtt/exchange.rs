@@ -1,4 +1,4 @@
-//! The client-to-client throughput, latency and connect rate cases.
+//! The client-to-client throughput, latency and connect rate cases of the MQTT benchmark.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,7 +38,12 @@ pub(crate) async fn rate(
             .unwrap();
         if exchange.session != Session::Offline {
             let received = received.clone();
-            counting.spawn(client::count(reading, Some(writing), PUBLISH, received));
+            counting.spawn(client::count_packets(
+                reading,
+                Some(writing),
+                PUBLISH,
+                received,
+            ));
         }
     }
     let copies = exchange.subscribers as u64;
@@ -100,7 +105,7 @@ impl Target for ConnectTarget {
 }
 
 /// Returns the connections per second.
-pub(crate) async fn connects(broker: broker::Broker, length: RunLength) -> BenchResult<f64> {
+pub(crate) async fn connect_rate(broker: broker::Broker, length: RunLength) -> BenchResult<f64> {
     let load = harness::load(length, 0, CONNECT_WORKERS);
     let run = load
         .run(|worker| ConnectTarget {

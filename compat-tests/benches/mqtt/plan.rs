@@ -1,4 +1,4 @@
-//! The benchmark cases and their targets.
+//! The cases of the MQTT benchmark and their performance targets.
 
 use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
@@ -17,14 +17,14 @@ pub(crate) enum Workload {
     Exchange(Exchange),
     /// One message at a time, from the publisher's write to the subscriber's read.
     Latency { quantile: f64 },
-    /// CONNECT, CONNACK, DISCONNECT, by eight clients.
+    /// Eight concurrent clients repeatedly connect and disconnect.
     Connects,
-    /// The same, compared with a server that does no MQTT processing.
+    /// Like `Connects`, but compared with a server that does no MQTT processing.
     BareConnects,
     /// Memory per idle connection with one subscription.
     IdleMemory,
     /// Additional CPU use of 10 000 idle connections.
-    IdleTime,
+    IdleCpu,
 }
 
 /// The parameters of a client-to-client case.
@@ -187,7 +187,7 @@ pub(crate) const CASES: &[Case] = &[
         reference: MOSQUITTO,
         third: None,
         aim: at_most(1.0),
-        workload: Workload::IdleTime,
+        workload: Workload::IdleCpu,
     },
 ];
 
@@ -206,13 +206,13 @@ pub(crate) async fn run(
         Workload::Exchange(exchange) => exchange::rate(contender, length, exchange).await,
         Workload::Latency { quantile } => exchange::latency(contender, length, quantile).await,
         Workload::BareConnects if contender == Contender::Reference => {
-            exchange::connects(broker::start_self(bare::FLAG).await, length).await
+            exchange::connect_rate(broker::start_self(bare::FLAG).await, length).await
         }
         Workload::Connects | Workload::BareConnects => {
-            exchange::connects(broker::start(contender).await, length).await
+            exchange::connect_rate(broker::start(contender).await, length).await
         }
         Workload::IdleMemory => idle::memory(contender, clients(options)).await,
-        Workload::IdleTime => {
+        Workload::IdleCpu => {
             idle::cpu_percent(contender, options.window * 3, clients(options)).await
         }
     }

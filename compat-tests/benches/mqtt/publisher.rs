@@ -72,7 +72,7 @@ pub(crate) async fn publish(
     let (publisher, reading) = client::publisher(broker, topic).await.unwrap();
     let acks = Arc::new(ArrivalCounter::default());
     let mut counting = JoinSet::new();
-    counting.spawn(client::count(reading, None, PUBACK, acks.clone()));
+    counting.spawn(client::count_packets(reading, None, PUBACK, acks.clone()));
     let mut publishing = Some(PublishTarget {
         publisher,
         acknowledged: qos > 0,

@@ -1,4 +1,5 @@
-//! The cases in which the gateway or mq-bridge moves messages between brokers.
+//! The route benchmark cases in which the gateway or mq-bridge (the program it is compared with)
+//! moves messages between brokers.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -102,7 +103,8 @@ to = {to}"#
     brokers.measure(&gateway.process, path, length).await
 }
 
-/// The reference program. For each path it gets the fastest of 1, 2 and 4 workers.
+/// Runs mq-bridge, the program to compare with. For each path, it uses 1, 2 or 4 workers, whichever
+/// is fastest.
 #[derive(Default)]
 pub(crate) struct MqBridge {
     workers: HashMap<Path, u32>,

@@ -1,4 +1,4 @@
-//! The cases in which a client publishes to an MQTT listener.
+//! The route benchmark cases in which a client publishes to an MQTT listener.
 
 use std::net::SocketAddr;
 
@@ -42,7 +42,8 @@ subscribe = ["#"]
     (Gateway::start(&config).await, address)
 }
 
-/// Returns a route from the topics below `in/NAME` to the destination with the keys `to`.
+/// Returns the TOML of a route from the topics below `in/NAME`. `to` holds the keys of its
+/// destination.
 fn route(name: &str, to: &str, qos: u8) -> String {
     let delivery = match qos {
         0 => r#"delivery = "at-most-once""#,

@@ -1,4 +1,5 @@
-//! The load generator: it publishes at one endpoint and counts the messages at another.
+//! The load generator of the route benchmark. It publishes at one endpoint and counts the messages
+//! at another.
 
 use std::io;
 use std::net::SocketAddr;
@@ -113,7 +114,7 @@ pub(crate) enum Publisher {
 impl Publisher {
     pub(crate) async fn mqtt(address: SocketAddr, topic: &'static str, qos: u8) -> Self {
         let (client, reading) = client::publisher(address, topic).await.unwrap();
-        let acks = Receiver::new(|acks| client::count(reading, None, PUBACK, acks));
+        let acks = Receiver::new(|acks| client::count_packets(reading, None, PUBACK, acks));
         Self::Mqtt { client, qos, acks }
     }
 
@@ -148,7 +149,7 @@ impl Publisher {
 pub(crate) async fn subscribe_mqtt(address: SocketAddr) -> Receiver {
     let local = SocketAddr::from(([127, 0, 0, 1], 0));
     let (reading, writing) = client::device(address, local, "out").await.unwrap();
-    Receiver::new(|arrived| client::count(reading, Some(writing), PUBLISH, arrived))
+    Receiver::new(|arrived| client::count_packets(reading, Some(writing), PUBLISH, arrived))
 }
 
 pub(crate) async fn subscribe_nats(port: u16, subject: &str) -> Receiver {

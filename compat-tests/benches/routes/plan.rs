@@ -1,4 +1,4 @@
-//! The cases and their targets.
+//! The cases of the route benchmark and their performance targets.
 
 use weida_compat_tests::figures::{BenchTarget, Better};
 use weida_testkit::load::RunLength;

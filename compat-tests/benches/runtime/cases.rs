@@ -1,5 +1,5 @@
-//! The cases, compiled once per implementation. `imp` is the runtime under test. Both ends run in
-//! this process.
+//! The cases of the runtime benchmark, compiled once for this runtime and once for the released
+//! crate. `imp` is the runtime under test. Client and server run in this process.
 
 use super::imp;
 

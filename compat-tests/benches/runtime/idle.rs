@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::harness::Contender;
-use super::{limit, ours, published};
+use super::{baseline, ours, released};
 use crate::harness::BenchResult;
 
 /// The first argument that runs this program as the measuring process.
@@ -37,8 +37,8 @@ pub(crate) fn measure_in_child(contender: Contender, connections: usize) -> Benc
 pub(crate) async fn measure(contender: Contender, connections: usize) -> BenchResult<f64> {
     match contender {
         Contender::Ours => memory_per_connection(connections, ours::cases::idle).await,
-        Contender::Reference => memory_per_connection(connections, published::cases::idle).await,
-        Contender::Third => memory_per_connection(connections, limit::idle).await,
+        Contender::Reference => memory_per_connection(connections, released::cases::idle).await,
+        Contender::Third => memory_per_connection(connections, baseline::idle).await,
     }
 }
 

@@ -1,13 +1,13 @@
-//! Benchmarks this runtime against the published `weida` crate, with the raw transport as an upper
-//! bound.
+//! Benchmarks this runtime against the released `weida` crate, with the raw transport as a
+//! baseline.
 //!
 //! ```text
 //! cargo bench -p weida-compat-tests --bench runtime -- \
 //!     [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
 //! ```
 //!
-//! `--only ours|reference|third` runs one contender once. `--operations N` runs a fixed number
-//! of operations, for profiling.
+//! `--only ours|reference|third` runs one contender once. `--operations N` runs a fixed number of
+//! operations, for profiling.
 #![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
 #![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
 #![expect(
@@ -19,10 +19,10 @@ use std::time::Duration;
 
 use weida_testkit::load::RunLength;
 
+mod baseline;
 #[path = "../shared/harness.rs"]
 mod harness;
 mod idle;
-mod limit;
 mod plan;
 
 use harness::{BenchResult, Contender, Options};
@@ -35,7 +35,7 @@ mod ours {
 }
 
 #[path = "."]
-mod published {
+mod released {
     use ::weida_published as imp;
     #[path = "cases.rs"]
     pub(crate) mod cases;
@@ -64,7 +64,7 @@ fn main() -> BenchResult {
         _ => None,
     };
     let options = Options::parse(arguments.into_iter())?;
-    let plan = RunSize {
+    let run_size = RunSize {
         window: options.window,
         length: options.length(),
         whole_stream: options.window >= Duration::from_secs(3),
@@ -75,11 +75,13 @@ fn main() -> BenchResult {
         .build()?;
     runtime.block_on(async {
         if let Some(contender) = idle {
-            println!("{}", idle::measure(contender, plan.connections).await?);
+            println!("{}", idle::measure(contender, run_size.connections).await?);
             return Ok(());
         }
         let sample = async |case: &harness::Case<plan::Workload>, contender| {
-            plan::run(case.workload, contender, plan).await.map(Some)
+            plan::run(case.workload, contender, run_size)
+                .await
+                .map(Some)
         };
         harness::run(plan::CASES, &options, sample).await
     })

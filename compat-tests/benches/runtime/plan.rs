@@ -1,14 +1,14 @@
-//! The benchmark cases and their targets.
+//! The cases of the runtime benchmark and their performance targets.
 
 use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 
 use super::harness::{self, Contender, rate};
-use super::{RunSize, idle, limit, ours, published};
+use super::{RunSize, baseline, idle, ours, released};
 use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
 
-/// Bytes of a MiB, for rates of streams.
+/// One MiB in bytes, for reporting stream throughput.
 const MIB: f64 = (1u64 << 20) as f64;
 
 /// The workload of a case.
@@ -39,8 +39,8 @@ pub(crate) enum Transport {
 
 /// The label of the implementation to compare with.
 const REFERENCE: &str = "published crate";
-const RAW_QUIC: Option<ThirdContender> = Some(ThirdContender::limit("raw QUIC"));
-const RAW_UNIX: Option<ThirdContender> = Some(ThirdContender::limit("raw sockets"));
+const RAW_QUIC: Option<ThirdContender> = Some(ThirdContender::baseline("raw QUIC"));
+const RAW_UNIX: Option<ThirdContender> = Some(ThirdContender::baseline("raw sockets"));
 
 /// Creates a target from the ratios to the reference and to the raw transport.
 const fn aim(ratio: Option<f64>, of_third: Option<f64>) -> BenchTarget {
@@ -198,8 +198,8 @@ pub(crate) async fn run(
             ($run:ident ( $($argument:expr),* )) => {
                 match contender {
                     Contender::Ours => Box::pin(ours::cases::$run($($argument),*)).await,
-                    Contender::Reference => Box::pin(published::cases::$run($($argument),*)).await,
-                    Contender::Third => Box::pin(limit::$run($($argument),*)).await,
+                    Contender::Reference => Box::pin(released::cases::$run($($argument),*)).await,
+                    Contender::Third => Box::pin(baseline::$run($($argument),*)).await,
                 }
             };
         }

@@ -36,7 +36,7 @@ impl Contender {
     }
 }
 
-/// A benchmark case: its name, unit, target and workload.
+/// A benchmark case: its name, unit, performance target and workload.
 #[derive(Debug)]
 pub(crate) struct Case<W> {
     pub(crate) name: &'static str,
@@ -75,7 +75,11 @@ impl Options {
             is_smoke: false,
         };
         while let Some(argument) = arguments.next() {
-            let mut value = || arguments.next().ok_or(format!("{argument} takes a value"));
+            let mut value = || {
+                arguments
+                    .next()
+                    .ok_or_else(|| format!("{argument} takes a value"))
+            };
             let invalid_number = |error: &dyn std::fmt::Display| format!("{argument}: {error}");
             match argument.as_str() {
                 "--case" => options.case = Some(value()?),

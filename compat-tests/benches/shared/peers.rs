@@ -1,4 +1,5 @@
-//! The weida peers at the ends of a case, and helpers that send and count messages.
+//! The weida peers that act as source or destination in benchmarks, and helpers that send and count
+//! messages.
 
 use std::future::Future;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The benchmark cases and their targets.
+//! The cases of the ZeroMQ benchmark and their performance targets.
 
 use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 

@@ -92,7 +92,7 @@ impl Programs {
         let (bound, endpoint) = self.start_bound(params, binds).await?;
         let connected = self.command(params, connects, &endpoint).spawn().await;
         let connected = connected?;
-        if binds.measures() {
+        if binds.prints_result() {
             let measured = read_result(bound, params.window).await;
             drop(connected);
             measured

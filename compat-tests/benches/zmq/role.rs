@@ -1,4 +1,5 @@
-//! The roles that every implementation provides, and their measurement helpers.
+//! The roles (sender, receiver and so on) that a process can run in the ZeroMQ benchmark, and their
+//! measurement helpers.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -46,7 +47,7 @@ impl Role {
     }
 
     /// Returns whether the role prints a result.
-    pub(crate) const fn measures(self) -> bool {
+    pub(crate) const fn prints_result(self) -> bool {
         matches!(
             self,
             Self::Pull { .. } | Self::Sub | Self::Req | Self::Inproc

@@ -1,4 +1,4 @@
-//! Fuzzes the decoder of the state that a binding hands over to its successor.
+//! Fuzzes the decoder of the state that a weida listener passes to the listener that replaces it.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida::fuzzing::hand_over(data));

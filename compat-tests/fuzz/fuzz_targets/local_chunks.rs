@@ -1,4 +1,5 @@
-//! Fuzzes the opening and the chunks of a local socket, split into arbitrary reads.
+//! Fuzzes the decoder of a local socket's initial bytes and data chunks, split into arbitrary
+//! reads. See `docs/wire-protocol.md#local-transports`.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| weida_protocol::fuzzing::local_chunks(data));

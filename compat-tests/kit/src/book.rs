@@ -32,7 +32,7 @@ pub fn snippets() -> io::Result<Vec<Snippet>> {
                 pending.push(name.join(entry?.file_name()));
             }
         } else if name.extension().is_some_and(|extension| extension == "md") {
-            found.extend(blocks(&name, &std::fs::read_to_string(path)?));
+            found.extend(code_blocks(&name, &std::fs::read_to_string(path)?));
         }
     }
     Ok(found)
@@ -61,7 +61,7 @@ pub fn calls(program: &str) -> io::Result<Vec<(String, Vec<String>)>> {
     Ok(found)
 }
 
-fn blocks(name: &Path, page: &str) -> Vec<Snippet> {
+fn code_blocks(name: &Path, page: &str) -> Vec<Snippet> {
     let mut found = Vec::new();
     let mut lines = page.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
@@ -85,8 +85,8 @@ fn blocks(name: &Path, page: &str) -> Vec<Snippet> {
     found
 }
 
-/// A preamble that makes bash print each command instead of running it. Restricted mode prevents
-/// file writes.
+/// A script prefix that makes bash print each command instead of running it. Restricted mode
+/// prevents file writes.
 const DRY_RUN: &str = r#"
 command_not_found_handle() { IFS=$'\t'; echo "CALL$IFS$*" >&2; }
 enable -n kill
@@ -106,7 +106,7 @@ fn calls_in(script: &str, program: &str) -> io::Result<Vec<Vec<String>>> {
         let ["CALL", words @ ..] = &words[..] else {
             return Err(io::Error::other(line.to_owned()));
         };
-        if let Some(arguments) = arguments(words, program) {
+        if let Some(arguments) = program_arguments(words, program) {
             found.push(
                 [&program]
                     .into_iter()
@@ -119,7 +119,7 @@ fn calls_in(script: &str, program: &str) -> io::Result<Vec<Vec<String>>> {
     Ok(found)
 }
 
-fn arguments<'a>(words: &'a [&'a str], program: &str) -> Option<&'a [&'a str]> {
+fn program_arguments<'a>(words: &'a [&'a str], program: &str) -> Option<&'a [&'a str]> {
     let after =
         |word: &str| words.get(words.iter().rposition(|candidate| *candidate == word)? + 1..);
     match words {
@@ -148,7 +148,7 @@ mod tests {
             "f() { docker run -u $(id -u) ours:local \"$@\"; }; f a 'b c'",
         ] {
             let page = format!("```console\n$ {command_line}\nours answers\n```\n");
-            let script = &blocks(Path::new("page"), &page)[0].text;
+            let script = &code_blocks(Path::new("page"), &page)[0].text;
             assert_eq!(calls_in(script, "ours").unwrap(), [["ours", "a", "b c"]]);
         }
     }

@@ -14,7 +14,7 @@
 //! | Record events for failure output | [`Transcript`] |
 //! | Test an implementation of `Store` | [`store_contract`] |
 //! | Generate certificates | [`TestCa`] |
-//! | Extract commands from the documentation | [`book`] |
+//! | Extract commands from the README and `docs/` | [`book`] |
 //! | Generate load for a benchmark | [`load`] |
 
 pub mod book;

@@ -53,7 +53,7 @@ pub struct Load {
 }
 
 impl Load {
-    /// Returns a closed loop with one worker, 64-byte payloads, 100 warm-up and 10 000 measured
+    /// Returns the default load: one worker, 64-byte payloads, 100 warm-up and 10 000 measured
     /// operations, and a one-minute timeout.
     #[must_use]
     pub const fn closed() -> Self {

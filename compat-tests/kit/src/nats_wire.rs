@@ -47,7 +47,7 @@ pub enum Violation {
         /// The limit.
         max_bytes: usize,
     },
-    /// The operation is unknown, or belongs to the other side.
+    /// The operation is unknown, or is a server operation sent by a client or vice versa.
     #[error("unknown or unexpected protocol operation")]
     UnknownOperation,
     /// The number of arguments is wrong, or a length is not a number.
@@ -72,13 +72,15 @@ pub enum Violation {
     PayloadEnd,
 }
 
-/// Decodes operations from any bytes, and encodes and decodes each one again.
+/// Decodes operations from arbitrary bytes, and asserts that each one decodes to the same value
+/// after it is encoded again.
 ///
 /// # Panics
 ///
 /// Panics if an operation does not survive the round trip.
 pub fn assert_round_trips<O: Op + PartialEq + Debug>(data: &[u8]) {
-    // An invalid byte in the text of an error is encoded as three.
+    // Use a lower line limit for the input. An invalid UTF-8 byte in `-ERR` text becomes a
+    // three-byte replacement character, and the encoded line must still fit the default limit.
     let mut decoder = Decoder::<O>::new(Limits {
         max_line_bytes: 1024,
         ..Limits::default()

@@ -1,11 +1,12 @@
-//! Ports that stay free while nothing is bound to them.
+//! Reserves loopback ports for tests, so that no other test takes a port while nothing is bound to
+//! it.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
 
-/// Below the default ephemeral ranges of Linux, macOS and Windows, and above the ports that
-/// browsers block.
+/// The range of ports that `free_port` returns. It is below the default ephemeral ranges of Linux,
+/// macOS and Windows, and above the ports that browsers block.
 const PORTS: Range<u16> = 11_000..32_000;
 
 /// The distance from a port in [`PORTS`] to the ephemeral port that reserves it.
@@ -48,7 +49,8 @@ pub fn free_address() -> SocketAddr {
 fn reserve() -> Option<(u16, UdpSocket)> {
     let reservation = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).ok()?;
     let port = reservation.local_addr().ok()?.port().checked_sub(OFFSET)?;
-    // Not a listener: a child that another test is starting would keep it open until it calls exec.
+    // Probe the TCP port by connecting to it. A probing listener could be inherited by a child
+    // process that another test is spawning, and would stay open until that child calls exec.
     let is_free = PORTS.contains(&port)
         && TcpStream::connect((Ipv4Addr::LOCALHOST, port)).is_err()
         && UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
@@ -61,7 +63,8 @@ mod tests {
 
     #[test]
     fn free_port_can_be_bound_and_stays_reserved() {
-        // A child that another test is starting holds a copy of a socket until it calls exec.
+        // Run alone, because a child process that another test is spawning would inherit these
+        // sockets until it calls exec.
         if !crate::in_own_process() {
             return;
         }

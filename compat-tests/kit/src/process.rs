@@ -86,7 +86,7 @@ impl Process {
         &self.cwd
     }
 
-    /// Returns the recorded output, with the sides `out` and `err`.
+    /// Returns the recorded output. Lines are labelled `out` for stdout and `err` for stderr.
     #[must_use]
     pub const fn transcript(&self) -> &Transcript {
         &self.transcript
@@ -105,12 +105,12 @@ impl Process {
     }
 
     /// Waits for a line of stdout or stderr that contains `text`. Returns `None` on timeout.
-    pub async fn line(&self, text: &str, timeout: Duration) -> Option<String> {
+    pub async fn wait_for_line(&self, text: &str, timeout: Duration) -> Option<String> {
         eventually_some(
             || {
                 let found = self
                     .transcript
-                    .find(|entry| entry.side != KIT && entry.frame.contains(text));
+                    .find(|entry| entry.side != HARNESS && entry.frame.contains(text));
                 std::future::ready(found.map(|entry| entry.frame))
             },
             timeout,
@@ -146,7 +146,8 @@ impl Process {
                 "the process has already exited",
             ));
         }
-        self.transcript.note(KIT, format!("SIG{}", signal.name()));
+        self.transcript
+            .note(HARNESS, format!("SIG{}", signal.name()));
         // The child has not been reaped, so its PID cannot have been reused. Every shell has a
         // `kill` builtin.
         let sent = Command::new("/bin/sh")
@@ -183,7 +184,7 @@ impl Process {
             if Instant::now() >= deadline {
                 return Ok(None);
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -211,7 +212,7 @@ impl Process {
     ///
     /// Fails if the process cannot be killed or reaped.
     pub fn kill(&mut self) -> io::Result<ExitStatus> {
-        self.transcript.note(KIT, "SIGKILL");
+        self.transcript.note(HARNESS, "SIGKILL");
         self.child.kill()?;
         let status = self.child.wait()?;
         self.join_readers();
@@ -267,9 +268,9 @@ impl Process {
         for reader in self.readers.drain(..) {
             // Limit the wait, because a grandchild may keep the pipe open.
             let max_wait = Duration::from_millis(500);
-            let mut polls_left = max_wait.as_millis() / POLL.as_millis();
+            let mut polls_left = max_wait.as_millis() / POLL_INTERVAL.as_millis();
             while !reader.is_finished() && polls_left > 0 {
-                std::thread::park_timeout(POLL);
+                std::thread::park_timeout(POLL_INTERVAL);
                 polls_left -= 1;
             }
             if reader.is_finished() {
@@ -281,11 +282,11 @@ impl Process {
     fn terminate(&mut self) {
         self.stdin = None;
         if matches!(self.child.try_wait(), Ok(None)) && self.signal(Signal::Term).is_ok() {
-            // a stopped process cannot handle SIGTERM
+            // Resume the process, because a stopped process cannot handle SIGTERM.
             let _: io::Result<()> = self.signal(Signal::Cont);
-            let mut polls_left = self.grace.as_millis() / POLL.as_millis();
+            let mut polls_left = self.grace.as_millis() / POLL_INTERVAL.as_millis();
             while polls_left > 0 && matches!(self.child.try_wait(), Ok(None)) {
-                std::thread::park_timeout(POLL);
+                std::thread::park_timeout(POLL_INTERVAL);
                 polls_left -= 1;
             }
         }
@@ -303,7 +304,7 @@ impl Drop for Process {
             && let Err(error) = dir.close()
         {
             self.transcript.note(
-                KIT,
+                HARNESS,
                 format!("failed to remove the working directory: {error}"),
             );
         }
@@ -412,7 +413,7 @@ impl ProcessBuilder {
                 .take()
                 .map(|pipe| spawn_recorder(pipe, ERR, transcript.clone())),
         );
-        transcript.note(KIT, format!("pid {}", child.id()));
+        transcript.note(HARNESS, format!("pid {}", child.id()));
         let mut process = Process {
             name,
             child,
@@ -442,7 +443,7 @@ impl Process {
                 Ready::Started => true,
                 Ready::Line(text) => self
                     .transcript
-                    .find(|entry| entry.side != KIT && entry.frame.contains(&*text))
+                    .find(|entry| entry.side != HARNESS && entry.frame.contains(&*text))
                     .is_some(),
                 Ready::Port(addr) => TcpStream::connect(*addr).await.is_ok(),
                 Ready::Check(check) => check(&self.transcript),
@@ -467,7 +468,7 @@ impl Process {
                     transcript: text(),
                 });
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -577,14 +578,15 @@ fn spawn_recorder(
 
 /// Waits until no process with this PID exists. Returns `false` on timeout.
 #[must_use = "returns whether the process is gone"]
-pub async fn is_gone(pid: u32, timeout: Duration) -> bool {
+pub async fn wait_for_exit(pid: u32, timeout: Duration) -> bool {
     eventually(|| !Path::new(&format!("/proc/{pid}")).exists(), timeout).await
 }
 
 const OUT: &str = "out";
 const ERR: &str = "err";
-const KIT: &str = "kit";
-const POLL: Duration = Duration::from_millis(5);
+/// The transcript label of entries that this harness adds, such as the signals that it sends.
+const HARNESS: &str = "kit";
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[cfg(test)]
 mod tests;

@@ -8,19 +8,20 @@ use weida_bridge::store::{Batch, CommitToken, KeyRange, Store, StoreError};
 
 pub mod faults;
 
-/// Runs every check, each on a new empty store from `fresh`.
+/// Runs every check, each on a new empty store from `new_store`.
 ///
 /// # Panics
+///
 /// Panics if the store violates the contract.
-pub async fn check<S: Store>(mut fresh: impl FnMut() -> S) {
-    reads_its_writes(&fresh()).await;
-    deletes(&fresh()).await;
-    scans_in_byte_order(&fresh()).await;
-    scan_resumes_after_a_key(&fresh()).await;
-    batch_is_ordered_and_atomic(&fresh()).await;
-    dropped_token_keeps_its_write(&fresh()).await;
-    accepts_arbitrary_bytes(&fresh()).await;
-    stats_match_contents(&fresh()).await;
+pub async fn check<S: Store>(mut new_store: impl FnMut() -> S) {
+    reads_its_writes(&new_store()).await;
+    delete_is_idempotent(&new_store()).await;
+    scans_in_byte_order(&new_store()).await;
+    scan_resumes_after_a_key(&new_store()).await;
+    batch_is_ordered_and_atomic(&new_store()).await;
+    dropped_commit_token_keeps_its_write(&new_store()).await;
+    accepts_arbitrary_bytes(&new_store()).await;
+    stats_match_contents(&new_store()).await;
 }
 
 async fn reads_its_writes(store: &dyn Store) {
@@ -39,14 +40,14 @@ async fn reads_its_writes(store: &dyn Store) {
     );
 }
 
-async fn deletes(store: &dyn Store) {
+async fn delete_is_idempotent(store: &dyn Store) {
     put(store, "k", "1").await;
     for _ in 0..2 {
-        sync(store.delete(bytes("k")).await).await;
+        wait_for_commit(store.delete(bytes("k")).await).await;
         assert_eq!(
             get(store, "k").await,
             None,
-            "a removed key is gone, and removing it again is no error"
+            "a deleted key must be absent, and deleting it again must succeed"
         );
     }
 }
@@ -72,7 +73,7 @@ async fn scans_in_byte_order(store: &dyn Store) {
     assert_eq!(
         keys(range, 100).await,
         ["ab", "b", "b\0", "b\x7f"],
-        "the start is in, the end is not"
+        "the range must include its start and exclude its end"
     );
     let backward = KeyRange {
         start: bytes("c"),
@@ -91,11 +92,11 @@ async fn scan_resumes_after_a_key(store: &dyn Store) {
     for number in 0u16..500 {
         batch = batch.put(number.to_be_bytes().to_vec(), number.to_be_bytes().to_vec());
     }
-    sync(store.batch(batch).await).await;
+    wait_for_commit(store.batch(batch).await).await;
     let (mut range, mut seen) = (KeyRange::prefix(vec![0]), Vec::new());
     loop {
-        let rows = store.scan(range.clone(), 7).await.expect("the store scans");
-        assert!(rows.len() <= 7, "a scan keeps its limit");
+        let rows = store.scan(range.clone(), 7).await.expect("scan failed");
+        assert!(rows.len() <= 7, "a scan must not exceed its limit");
         let Some((last, _)) = rows.last() else { break };
         range = range.after(last);
         seen.extend(rows.iter().map(|(key, _)| key.clone()));
@@ -114,7 +115,7 @@ async fn batch_is_ordered_and_atomic(store: &dyn Store) {
         .put("b", "2")
         .put("a", "3")
         .delete("b");
-    sync(store.batch(batch).await).await;
+    wait_for_commit(store.batch(batch).await).await;
     assert_eq!(
         get(store, "a").await.as_deref(),
         Some(&b"3"[..]),
@@ -122,16 +123,13 @@ async fn batch_is_ordered_and_atomic(store: &dyn Store) {
     );
     assert_eq!(get(store, "b").await, None);
     assert_eq!(get(store, "gone").await, None);
-    sync(store.batch(Batch::new()).await).await;
+    wait_for_commit(store.batch(Batch::new()).await).await;
 }
 
-async fn dropped_token_keeps_its_write(store: &dyn Store) {
-    let unawaited = store
-        .put(bytes("k"), bytes("1"))
-        .await
-        .expect("the store writes");
+async fn dropped_commit_token_keeps_its_write(store: &dyn Store) {
+    let unawaited = store.put(bytes("k"), bytes("1")).await.expect("put failed");
     drop(unawaited);
-    sync(store.batch(Batch::new()).await).await;
+    wait_for_commit(store.batch(Batch::new()).await).await;
     assert_eq!(
         get(store, "k").await.as_deref(),
         Some(&b"1"[..]),
@@ -140,18 +138,23 @@ async fn dropped_token_keeps_its_write(store: &dyn Store) {
 }
 
 async fn accepts_arbitrary_bytes(store: &dyn Store) {
-    let every: Vec<u8> = (0..=255).collect();
-    sync(store.put(every.clone().into(), every.clone().into()).await).await;
+    let all_bytes: Vec<u8> = (0..=255).collect();
+    wait_for_commit(
+        store
+            .put(all_bytes.clone().into(), all_bytes.clone().into())
+            .await,
+    )
+    .await;
     let found = store
-        .get(every.clone().into())
+        .get(all_bytes.clone().into())
         .await
-        .expect("the store reads");
+        .expect("get failed");
     assert_eq!(
         found.as_deref(),
-        Some(&*every),
+        Some(&*all_bytes),
         "keys and values are bytes, not text"
     );
-    sync(
+    wait_for_commit(
         store
             .put(Bytes::from_static(&[0xff, 0xff]), bytes("x"))
             .await,
@@ -159,9 +162,9 @@ async fn accepts_arbitrary_bytes(store: &dyn Store) {
     .await;
     let high = KeyRange::prefix(vec![0xff]);
     assert_eq!(
-        store.scan(high, 9).await.expect("the store scans").len(),
+        store.scan(high, 9).await.expect("scan failed").len(),
         1,
-        "the last prefix has no end"
+        "a scan with the prefix 0xff must have no upper bound"
     );
 }
 
@@ -169,11 +172,11 @@ async fn stats_match_contents(store: &dyn Store) {
     put(store, "a", "12").await;
     put(store, "b", "345").await;
     put(store, "a", "1").await;
-    let stats = store.stats().await.expect("the store counts");
+    let stats = store.stats().await.expect("stats failed");
     assert_eq!(stats.entries, 2);
-    assert!(stats.bytes >= 6, "keys and values count");
-    sync(store.batch(Batch::new().delete("a").delete("b")).await).await;
-    assert_eq!(store.stats().await.expect("the store counts").entries, 0);
+    assert!(stats.bytes >= 6, "`bytes` must include keys and values");
+    wait_for_commit(store.batch(Batch::new().delete("a").delete("b")).await).await;
+    assert_eq!(store.stats().await.expect("stats failed").entries, 0);
 }
 
 fn bytes(text: &'static str) -> Bytes {
@@ -181,22 +184,19 @@ fn bytes(text: &'static str) -> Bytes {
 }
 
 async fn get(store: &dyn Store, key: &'static str) -> Option<Bytes> {
-    store.get(bytes(key)).await.expect("the store reads")
+    store.get(bytes(key)).await.expect("get failed")
 }
 
 async fn put(store: &dyn Store, key: &'static str, value: &'static str) {
-    sync(store.put(bytes(key), bytes(value)).await).await;
+    wait_for_commit(store.put(bytes(key), bytes(value)).await).await;
 }
 
-async fn sync(written: Result<CommitToken, StoreError>) {
-    written
-        .expect("the store writes")
-        .await
-        .expect("the store syncs");
+async fn wait_for_commit(written: Result<CommitToken, StoreError>) {
+    written.expect("write failed").await.expect("commit failed");
 }
 
 async fn keys(store: &dyn Store, range: KeyRange, limit: usize) -> Vec<String> {
-    let rows = store.scan(range, limit).await.expect("the store scans");
+    let rows = store.scan(range, limit).await.expect("scan failed");
     rows.into_iter()
         .map(|(key, _)| String::from_utf8_lossy(&key).into_owned())
         .collect()

@@ -33,7 +33,7 @@ struct Entries {
 pub struct Entry {
     /// Time since the transcript was created.
     pub elapsed: Duration,
-    /// The party that produced the entry, such as `client` or `err`.
+    /// The source of the entry, such as `client`, or `err` for stderr.
     pub side: String,
     /// The recorded text.
     pub frame: String,
@@ -58,7 +58,7 @@ impl Transcript {
         }
     }
 
-    /// Records text.
+    /// Records `frame`, a line of text, under the source label `side`.
     pub fn note(&self, side: &str, frame: impl Into<String>) {
         let mut frame: String = frame.into();
         if frame.len() > Self::MAX_FRAME_BYTES {
@@ -89,7 +89,7 @@ impl Transcript {
         self.lock().retained.iter().cloned().collect()
     }
 
-    /// Returns the text of one side's entries, in order.
+    /// Returns the text of all entries with the source label `side`, in order.
     #[must_use]
     pub fn frames(&self, side: &str) -> Vec<String> {
         self.lock()

@@ -109,7 +109,7 @@ fn section(page: &mut String, name: &str, figures: &[Figure]) {
     let role = third_role(named.unwrap_or(first));
     let third = role.label();
     let column = match role {
-        Role::Limit => "Baseline",
+        Role::Baseline => "Baseline",
         Role::Reference => "Second reference",
     };
     let _: std::fmt::Result = writeln!(
@@ -200,5 +200,5 @@ fn dash() -> String {
 
 fn third_role(figure: &Figure) -> Role {
     let third = figure.third.as_ref();
-    third.map_or(Role::Limit, |third| third.is)
+    third.map_or(Role::Baseline, |third| third.is)
 }

@@ -77,7 +77,7 @@ impl Bar<'_> {
     fn verdict(&self) -> Verdict {
         match self.target {
             None => Verdict::NoTarget,
-            Some(target) if self.better.reaches(self.ratio.median, target) => Verdict::Met,
+            Some(target) if self.better.meets_target(self.ratio.median, target) => Verdict::Met,
             Some(_) => Verdict::Missed,
         }
     }

@@ -8,7 +8,7 @@ fn figure(better: Better, target: BenchTarget, samples: Samples) -> Figure {
         unit: "messages/s".to_owned(),
         better,
         reference: "published".to_owned(),
-        third: Some(ThirdContender::limit("raw QUIC")),
+        third: Some(ThirdContender::baseline("raw QUIC")),
         aim: target,
         samples,
         machine: "2 x a processor".to_owned(),

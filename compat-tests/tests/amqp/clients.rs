@@ -16,7 +16,7 @@ use weida_bridge::config::{AuthMethod, Parsed, ServerTlsConfig};
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Reply};
 use weida_testkit::TestCa;
 
-use crate::harness::{TIMEOUT, envelope, route, table};
+use crate::harness::{TIMEOUT, envelope, parse_table, route};
 
 /// Starts a listener with the routes `in`, `out` and `ask`.
 async fn listen(route_table: &MemoryRouteTable, tasks: &mut JoinSet<()>) -> SocketAddr {
@@ -26,13 +26,13 @@ async fn listen(route_table: &MemoryRouteTable, tasks: &mut JoinSet<()>) -> Sock
 async fn listen_with(
     route_table: &MemoryRouteTable,
     tasks: &mut JoinSet<()>,
-    change: impl FnOnce(&mut Config),
+    configure: impl FnOnce(&mut Config),
 ) -> SocketAddr {
     let mut listener = ListenerSettings::new("amqp");
     listener.common.auth = vec![AuthMethod::Anonymous];
     let mut config = Config {
         listener,
-        acl: vec![table(
+        acl: vec![parse_table(
             "principals = ['anonymous']\npublish = ['*']\nsubscribe = ['*']",
         )],
         ingress: vec![
@@ -43,7 +43,7 @@ async fn listen_with(
         drain_timeout: Duration::from_secs(8),
         termini: None,
     };
-    change(&mut config);
+    configure(&mut config);
     let server = Server::new(config, &route_table.context()).unwrap();
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (addr, socket) = (socket.local_addr().unwrap(), socket.into_std().unwrap());

@@ -8,7 +8,7 @@ use weida_bridge::config::Secret;
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Template};
 
 use crate::harness::{
-    DRAIN_TIMEOUT, Harness, TIMEOUT, broker, envelope, route, sink, source, table,
+    DRAIN_TIMEOUT, Harness, TIMEOUT, broker, envelope, parse_table, route, sink, source,
 };
 use crate::rabbit::{Client, Rabbit};
 
@@ -23,11 +23,11 @@ pub(crate) async fn run(rabbit: &Rabbit, client: &Client) {
 fn to_queue(queue: &str) -> ExchangeSink {
     let mut route = route("out", Pattern::Pull);
     route.topic = Template::parse(queue, &AMQP).unwrap();
-    ExchangeSink::from_config(route, &table(&format!("queue = '{queue}'")), 256)
+    ExchangeSink::from_config(route, &parse_table(&format!("queue = '{queue}'")), 256)
 }
 
-fn from(toml: &str) -> QueueSource {
-    QueueSource::from_config(route("in", Pattern::Push), &table(toml))
+fn source_from_toml(toml: &str) -> QueueSource {
+    QueueSource::from_config(route("in", Pattern::Push), &parse_table(toml))
 }
 
 async fn destination_queue_is_declared_whenever_it_is_missing(rabbit: &Rabbit, client: &Client) {
@@ -76,7 +76,10 @@ async fn existing_queue_is_used_as_it_is(rabbit: &Rabbit, client: &Client) {
         route_table.add_egress("out", 1),
         route_table.add_ingress("in", Outcome::Receipt),
     );
-    let (sources, sinks) = (vec![from("queue = 'existing'")], vec![to_queue("existing")]);
+    let (sources, sinks) = (
+        vec![source_from_toml("queue = 'existing'")],
+        vec![to_queue("existing")],
+    );
     let harness = Harness::start(broker(&rabbit.url()), route_table, sources, sinks).await;
     assert_eq!(
         timeout(TIMEOUT, out.push(envelope("a", "1")))
@@ -92,7 +95,7 @@ async fn source_binds_a_queue_with_each_key(rabbit: &Rabbit) {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("amq.topic", 1);
     let arrived = route_table.add_ingress("in", Outcome::Receipt);
-    let sources = vec![from(
+    let sources = vec![source_from_toml(
         "queue = 'keys'\nexchange = 'amq.topic'\ntopic = ['a.#', 'b.*']",
     )];
     let harness = Harness::start(
@@ -132,7 +135,7 @@ async fn probe_reports_each_object_and_declares_nothing(rabbit: &Rabbit, client:
     client.queue("probed").await;
     let config = ConnectorConfig {
         broker: broker(&rabbit.url()),
-        sources: vec![source("probed"), from("queue = 'absent'")],
+        sources: vec![source("probed"), source_from_toml("queue = 'absent'")],
         sinks: vec![to_queue("absent"), sink("amq.topic"), sink("absent")],
         drain_timeout: DRAIN_TIMEOUT,
     };

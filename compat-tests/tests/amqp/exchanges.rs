@@ -16,7 +16,9 @@ use weida_bridge::{
 };
 use weida_testkit::eventually;
 
-use crate::harness::{Harness, TIMEOUT, broker, by_tier, envelope, sink, source, table};
+use crate::harness::{
+    Harness, TIMEOUT, broker, envelope, long_or_short, parse_table, sink, source,
+};
 use crate::rabbit::{Client, Rabbit};
 use crate::{queues, regressions};
 
@@ -28,8 +30,8 @@ async fn exchanges() {
     headers_of_every_type_round_trip(&rabbit, &client).await;
     missing_exchange_fails_only_its_route(&rabbit, &client).await;
     stored_outcome_needs_a_declared_queue(&rabbit, &client).await;
-    denied_routing_keys_hold_up_no_other_message(&rabbit, &client).await;
-    // These only need some broker.
+    denied_routing_keys_do_not_block_other_messages(&rabbit, &client).await;
+    // These scenarios only need a running broker, so they share this one.
     queues::slow_route_holds_at_most_its_prefetch(&rabbit, &client).await;
     queues::shutdown_loses_nothing(&rabbit, &client).await;
     regressions::early_shutdown_loses_nothing(&rabbit, &client).await;
@@ -76,7 +78,7 @@ async fn each_rejection_has_its_own_outcome(rabbit: &Rabbit, client: &Client) {
         let is_accepted = timeout(TIMEOUT, settled).await.unwrap() == Outcome::Accepted;
         assert_eq!(is_accepted, region == "eu");
     }
-    let long = "x".repeat(by_tier(140 << 20, (1 << 20) + 1));
+    let long = "x".repeat(long_or_short(140 << 20, (1 << 20) + 1));
     let long = push(&exchange, "eu.new", &long).await;
     assert_eq!(long, Outcome::Refused(Refusal::TooLarge));
     let first = push(&small_queue, "a", "1").await;
@@ -166,7 +168,7 @@ async fn missing_exchange_fails_only_its_route(rabbit: &Rabbit, client: &Client)
     harness.stop().await;
 }
 
-async fn denied_routing_keys_hold_up_no_other_message(rabbit: &Rabbit, client: &Client) {
+async fn denied_routing_keys_do_not_block_other_messages(rabbit: &Rabbit, client: &Client) {
     client.exchange("deny", "#").await;
     rabbit
         .ctl(&["set_topic_permissions", "guest", "deny", "^ok", ".*"])
@@ -218,7 +220,7 @@ async fn stored_outcome_needs_a_declared_queue(rabbit: &Rabbit, client: &Client)
         route_table.add_egress("ours", 8),
         route_table.add_egress("theirs", 8),
     );
-    let to = table("exchange = ''\ntopic = 'ours'\ntopology = 'declare'");
+    let to = parse_table("exchange = ''\ntopic = 'ours'\ntopology = 'declare'");
     let declared = ExchangeSink::from_config(into_queue("ours").route, &to, 256);
     let sinks = vec![declared, into_queue("theirs")];
     let harness = Harness::start(broker(&rabbit.url()), route_table, Vec::new(), sinks).await;

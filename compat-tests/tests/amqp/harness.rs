@@ -26,7 +26,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns `long` if `WEIDA_LONG` is set, and otherwise `short`.
-pub(crate) fn by_tier<T>(long: T, short: T) -> T {
+pub(crate) fn long_or_short<T>(long: T, short: T) -> T {
     std::env::var_os("WEIDA_LONG").map_or(short, |_| long)
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn route(id: &str, pattern: Pattern) -> Route {
 }
 
 /// Parses the protocol's keys of a `from` or `to` table.
-pub(crate) fn table<T: Config>(toml: &str) -> T {
+pub(crate) fn parse_table<T: Config>(toml: &str) -> T {
     let mut out = Diagnostics::default();
     let table = section(toml).parse(&mut out);
     assert!(out.is_empty(), "{}", out.to_text(false));

@@ -37,7 +37,7 @@ fn broker_config(url: &str) -> Broker {
     broker
 }
 
-fn guest(url: &str) -> Broker {
+fn guest_broker_config(url: &str) -> Broker {
     let mut broker = broker_config(url);
     broker.common.username = Some("guest".into());
     broker.common.password = Some(Secret::new("guest"));
@@ -126,7 +126,7 @@ async fn assert_round_trip(broker: Broker, to: &str, from: &str, count: usize) {
     let idle = || connector.metrics.prefetch_used.get() == 0;
     assert!(eventually(idle, TIMEOUT).await, "everything is settled");
     connector.stop().await;
-    assert_eq!(arrived.seen(), count as u64, "once each");
+    assert_eq!(arrived.seen(), count as u64, "each message arrives once");
 }
 
 /// Checks that a missing queue fails its route with the broker's error, and that other routes
@@ -137,7 +137,12 @@ async fn assert_missing_queue_fails(rabbit: &Rabbit, missing: &str, existing: &s
     route_table.add_ingress("there", Outcome::Receipt);
     let sources = vec![source("missing", missing), source("there", existing)];
     let start = Instant::now();
-    let connector = NodeHarness::start(guest(&rabbit.url()), route_table, sources, vec![]);
+    let connector = NodeHarness::start(
+        guest_broker_config(&rabbit.url()),
+        route_table,
+        sources,
+        vec![],
+    );
     let route = RouteId::new("missing");
     let has_problem = || {
         let problem = connector.metrics.problem(&route);
@@ -194,7 +199,7 @@ async fn rabbitmq_4() {
     crate::declaring::run(&rabbit, &client).await;
     requests_and_replies_pass_through_the_broker(&rabbit, &client).await;
     paused_single_active_consumer_hands_over_in_order(&rabbit, &client).await;
-    denied_routing_keys_do_not_hold_up_the_others(&rabbit, &client).await;
+    denied_routing_keys_do_not_block_other_messages(&rabbit, &client).await;
     stream_continues_where_it_was_paused(&rabbit, &client).await;
     client.close().await;
     // The restart doubles the duration of the test.
@@ -206,7 +211,7 @@ async fn rabbitmq_4() {
 async fn ten_thousand_messages_pass_through_a_queue(rabbit: &Rabbit, client: &Client) {
     client.queue("b01").await;
     let address = "/queues/b01";
-    assert_round_trip(guest(&rabbit.url()), address, address, 10_000).await;
+    assert_round_trip(guest_broker_config(&rabbit.url()), address, address, 10_000).await;
     assert!(client.is_settled("b01").await);
 }
 
@@ -221,7 +226,7 @@ async fn probe_finds_queues_by_name(rabbit: &Rabbit, client: &Client) {
     found.table.queue = Some("by name".into());
     missing.table.queue = Some("nowhere".into());
     let config = ConnectorConfig {
-        broker: guest(&rabbit.url()),
+        broker: guest_broker_config(&rabbit.url()),
         sources: vec![found],
         sinks: vec![missing],
         drain_timeout: Duration::ZERO,
@@ -253,7 +258,12 @@ async fn broker_outcomes_map_to_route_outcomes(rabbit: &Rabbit, client: &Client)
         sink("full", "/queues/b04-full"),
         sink("missing", "/exchanges/nowhere/{subject}"),
     ];
-    let connector = NodeHarness::start(guest(&rabbit.url()), route_table, vec![], sinks);
+    let connector = NodeHarness::start(
+        guest_broker_config(&rabbit.url()),
+        route_table,
+        vec![],
+        sinks,
+    );
     let outcome_of = async |settled| timeout(TIMEOUT, settled).await.unwrap();
     let settled = events.push(envelope("eu.new", "1"));
     assert_eq!(outcome_of(settled).await, Outcome::Accepted);
@@ -286,7 +296,12 @@ async fn paused_single_active_consumer_hands_over_in_order(rabbit: &Rabbit, clie
         client.put_numbers(kind, 300).await;
         let start = |route_table| {
             let sources = vec![source("in", &format!("/queues/{kind}"))];
-            NodeHarness::start(guest(&rabbit.url()), route_table, sources, vec![])
+            NodeHarness::start(
+                guest_broker_config(&rabbit.url()),
+                route_table,
+                sources,
+                vec![],
+            )
         };
         let (first, second) = (MemoryRouteTable::new(), MemoryRouteTable::new());
         let stalled = first.add_ingress("in", Outcome::Receipt);
@@ -322,7 +337,7 @@ async fn stream_continues_where_it_was_paused(rabbit: &Rabbit, client: &Client) 
     let (url, sources) = (rabbit.url(), vec![harness::source(names[0])]);
     let harness = Harness::start(harness::broker(&url), route_table.clone(), sources, vec![]).await;
     let sources = vec![source(names[1], "/queues/stream-10")];
-    let connector = NodeHarness::start(guest(&url), route_table, sources, vec![]);
+    let connector = NodeHarness::start(guest_broker_config(&url), route_table, sources, vec![]);
     connector.wait_connected(names[1]).await;
     for ((name, probe), metrics) in names
         .into_iter()
@@ -351,7 +366,7 @@ async fn stream_continues_where_it_was_paused(rabbit: &Rabbit, client: &Client) 
     connector.stop().await;
 }
 
-async fn denied_routing_keys_do_not_hold_up_the_others(rabbit: &Rabbit, client: &Client) {
+async fn denied_routing_keys_do_not_block_other_messages(rabbit: &Rabbit, client: &Client) {
     client.exchange("denied", "#").await;
     rabbit
         .ctl(&["set_topic_permissions", "guest", "denied", "^ok", ".*"])
@@ -369,7 +384,12 @@ async fn denied_routing_keys_do_not_hold_up_the_others(rabbit: &Rabbit, client: 
         source.push(Some(number), envelope(&topic, &number.to_string()));
     }
     let sinks = vec![sink("out", "/exchanges/denied/{subject}")];
-    let connector = NodeHarness::start(guest(&rabbit.url()), route_table, vec![], sinks);
+    let connector = NodeHarness::start(
+        guest_broker_config(&rabbit.url()),
+        route_table,
+        vec![],
+        sinks,
+    );
     let finished = async {
         while source.outstanding() > 0 {
             source.acks(&mut Vec::new()).await;
@@ -407,7 +427,7 @@ async fn requests_and_replies_pass_through_the_broker(rabbit: &Rabbit, client: &
     let mut sink = sink("asks", "/queues/price");
     sink.route = route("asks", Pattern::Reply);
     let connector = NodeHarness::start(
-        guest(&rabbit.url()),
+        guest_broker_config(&rabbit.url()),
         route_table,
         vec![responder],
         vec![sink],
@@ -438,7 +458,12 @@ async fn broker_crash_loses_nothing(rabbit: &mut Rabbit) {
     let mut out = route_table.source(&"out".into()).unwrap();
     let arrived = route_table.add_ingress("in", Outcome::Receipt);
     let (from, to) = (source("in", "/queues/b03"), sink("out", "/queues/b03"));
-    let connector = NodeHarness::start(guest(&rabbit.url()), route_table, vec![from], vec![to]);
+    let connector = NodeHarness::start(
+        guest_broker_config(&rabbit.url()),
+        route_table,
+        vec![from],
+        vec![to],
+    );
     for number in 0..COUNT {
         out.push(None, envelope("a", &number.to_string()));
     }
@@ -457,13 +482,13 @@ async fn broker_crash_loses_nothing(rabbit: &mut Rabbit) {
 pub(crate) async fn rabbitmq_3_works_with_its_amqp10_plugin(rabbit: &Rabbit, client: &Client) {
     client.queue("b01-old").await;
     let address = "/amq/queue/b01-old";
-    assert_round_trip(guest(&rabbit.url()), address, address, 10_000).await;
+    assert_round_trip(guest_broker_config(&rabbit.url()), address, address, 10_000).await;
     assert!(client.is_settled("b01-old").await);
     assert_missing_queue_fails(rabbit, "/amq/queue/nowhere", address).await;
 }
 
 /// Starts a minimal broker script in its own process.
-async fn node(program: &str, script: &str) -> (Process, String) {
+async fn start_broker_script(program: &str, script: &str) -> (Process, String) {
     let scripts = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients");
     let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
@@ -488,7 +513,7 @@ async fn rhea_and_proton_work_as_brokers() {
         ("node", "amqp_node.js"),
         ("/usr/bin/python3", "amqp_node.py"),
     ] {
-        let (_process, url) = node(program, script).await;
+        let (_process, url) = start_broker_script(program, script).await;
         assert_round_trip(broker_config(&url), "orders", "orders", 1000).await;
         let route_table = MemoryRouteTable::new();
         route_table.add_ingress("missing", Outcome::Receipt);
@@ -513,7 +538,7 @@ async fn rhea_and_proton_work_as_brokers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn route_without_acknowledgements_sends_presettled() {
-    let (_process, url) = node("node", "amqp_node.js").await;
+    let (_process, url) = start_broker_script("node", "amqp_node.js").await;
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 16);
     let arrived = route_table.add_ingress("in", Outcome::Receipt);

@@ -13,7 +13,7 @@ use weida_bridge::status::BrokerState;
 use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome, RouteTable};
 use weida_testkit::eventually;
 
-use crate::harness::{Harness, TIMEOUT, broker, by_tier, envelope, sink, source};
+use crate::harness::{Harness, TIMEOUT, broker, envelope, long_or_short, sink, source};
 use crate::rabbit::{Client, Rabbit};
 use crate::relay::Relay;
 
@@ -36,7 +36,7 @@ async fn silent_broker_is_detected_and_reconnected(rabbit: &Rabbit, client: &Cli
     let probe = route_table.add_ingress("a04", Outcome::Receipt);
     probe.hold();
     let mut config = broker(&relay.url());
-    config.amqp.heartbeat = by_tier(config.amqp.heartbeat, Time::new(1000));
+    config.amqp.heartbeat = long_or_short(config.amqp.heartbeat, Time::new(1000));
     config.common.connect_timeout = Some(Time::new(1000));
     let harness = Harness::start(config, route_table, vec![source("a04")], Vec::new()).await;
     assert!(eventually(|| probe.held() == 100, TIMEOUT).await);
@@ -50,15 +50,21 @@ async fn silent_broker_is_detected_and_reconnected(rabbit: &Rabbit, client: &Cli
     };
     assert!(eventually(is_disconnected, TIMEOUT).await);
     let noticed = start.elapsed();
-    assert!(noticed < Duration::from_secs(by_tier(22, 6)), "{noticed:?}");
+    assert!(
+        noticed < Duration::from_secs(long_or_short(22, 6)),
+        "{noticed:?}"
+    );
     // These outcomes belong to the lost connection.
     probe.release_all();
-    sleep_until(start + Duration::from_secs(by_tier(60, 0))).await;
+    sleep_until(start + Duration::from_secs(long_or_short(60, 0))).await;
     relay.set_stalled(false);
     harness.wait_connected("a04").await;
     let stale = || harness.metrics.settle_stale.get() == 100;
     assert!(eventually(stale, TIMEOUT).await);
-    assert!(eventually(|| probe.seen() == 200, TIMEOUT).await, "again");
+    assert!(
+        eventually(|| probe.seen() == 200, TIMEOUT).await,
+        "every message is redelivered"
+    );
     harness.stop().await;
     assert!(client.is_settled("a04").await);
     assert_eq!(probe.seen(), 200, "each is delivered twice");
@@ -101,7 +107,7 @@ async fn memory_alarm_pauses_only_sinks(rabbit: &Rabbit, client: &Client) {
         harness.route_table.state_of("a13-in"),
         Some(ConnectionState::Connected)
     );
-    sleep(Duration::from_secs(by_tier(20, 0))).await;
+    sleep(Duration::from_secs(long_or_short(20, 0))).await;
     rabbit.ctl(&["set_vm_memory_high_watermark", "0.4"]).await;
     for settled in [first, second] {
         assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Accepted);

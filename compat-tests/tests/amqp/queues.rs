@@ -14,7 +14,9 @@ use weida_bridge::{
 };
 use weida_testkit::{eventually, eventually_some};
 
-use crate::harness::{DRAIN_TIMEOUT, Harness, TIMEOUT, broker, by_tier, envelope, sink, source};
+use crate::harness::{
+    DRAIN_TIMEOUT, Harness, TIMEOUT, broker, envelope, long_or_short, sink, source,
+};
 use crate::nodes::rabbitmq_3_works_with_its_amqp10_plugin;
 use crate::rabbit::{Client, Rabbit};
 use crate::relay::{CORRUPT_MARKER, Relay};
@@ -63,7 +65,7 @@ async fn every_message_arrives_and_the_queue_is_empty(rabbit: &Rabbit, client: &
     );
     harness.stop().await;
     assert!(client.is_settled("a01").await);
-    assert_eq!(probe.seen(), COUNT as u64, "once each");
+    assert_eq!(probe.seen(), COUNT as u64, "each message arrives once");
 }
 
 pub(crate) async fn slow_route_holds_at_most_its_prefetch(rabbit: &Rabbit, client: &Client) {
@@ -196,7 +198,7 @@ async fn poison_message_is_dead_lettered_after_max_attempts(rabbit: &Rabbit, cli
 }
 
 async fn order_is_kept_across_a_requeue(rabbit: &Rabbit, client: &Client) {
-    let half = by_tier(5000, 1000);
+    let half = long_or_short(5000, 1000);
     let settings = RouteSettings::default();
     let (harness, mut sink) =
         consume_numbers((rabbit, client), "ordered", 2 * half, settings).await;
@@ -204,7 +206,7 @@ async fn order_is_kept_across_a_requeue(rabbit: &Rabbit, client: &Client) {
     let route = harness.route_table.route("ordered");
     assert!(eventually(|| route.unfinished() == 128, TIMEOUT).await);
     route.set_paused(true);
-    expect_ready(client, "ordered", half.try_into().unwrap()).await;
+    wait_for_ready_messages(client, "ordered", half.try_into().unwrap()).await;
     route.set_paused(false);
     numbers.extend(complete(&mut sink, half, |_| Outcome::Accepted).await);
     assert!(numbers.into_iter().eq(0..2 * half));
@@ -248,7 +250,7 @@ fn arguments<const N: usize>(entries: [(&str, AMQPValue); N]) -> FieldTable {
 }
 
 /// Waits until `queue` has at least `count` messages that no consumer holds.
-async fn expect_ready(client: &Client, queue: &str, count: u32) {
+async fn wait_for_ready_messages(client: &Client, queue: &str, count: u32) {
     let has_them = || async { (client.ready(queue).await >= count).then_some(()) };
     assert!(
         eventually_some(has_them, TIMEOUT).await.is_some(),
@@ -275,7 +277,7 @@ async fn pause_stays_within_the_delivery_limit_of_a_quorum_queue(rabbit: &Rabbit
     .await;
     assert!(eventually(|| harness.metrics.prefetch_used.get() == 10, TIMEOUT).await);
     probe.pause(true);
-    expect_ready(client, "a09", 10).await;
+    wait_for_ready_messages(client, "a09", 10).await;
     probe.resume();
     probe.pause(false);
     for number in 0..10 {
@@ -340,7 +342,7 @@ async fn declaration_mismatch_fails_the_route_with_both_values(rabbit: &Rabbit, 
         "{problem}"
     );
     harness.stop().await;
-    assert_eq!(client.ready("a11").await, 1, "the queue is as it was");
+    assert_eq!(client.ready("a11").await, 1, "the queue is unchanged");
 }
 
 async fn next_single_active_consumer_continues_in_order(rabbit: &Rabbit, client: &Client) {
@@ -360,13 +362,13 @@ async fn next_single_active_consumer_continues_in_order(rabbit: &Rabbit, client:
     }))
     .await;
     client.put_numbers("a16-in", 400).await;
-    expect_ready(client, "a16", 1).await;
+    wait_for_ready_messages(client, "a16", 1).await;
     let standby = start(None).await;
-    expect_ready(client, "a16", 10).await;
+    wait_for_ready_messages(client, "a16", 10).await;
     active.stop().await;
-    expect_ready(client, "a16", 400).await;
+    wait_for_ready_messages(client, "a16", 400).await;
     standby.stop().await;
-    assert_eq!(client.ready("a16").await, 400, "once each");
+    assert_eq!(client.ready("a16").await, 400, "each message arrives once");
     assert!(client.take_distinct("a16").await.into_iter().eq(0..400));
 }
 
@@ -386,13 +388,13 @@ pub(crate) async fn shutdown_loses_nothing(rabbit: &Rabbit, client: &Client) {
     harness.stop().await;
     let elapsed = start.elapsed();
     assert!(
-        elapsed < DRAIN_TIMEOUT + Duration::from_secs(by_tier(1, 3)),
+        elapsed < DRAIN_TIMEOUT + Duration::from_secs(long_or_short(1, 3)),
         "{elapsed:?}"
     );
     assert_eq!(
         client.ready("a17").await,
         300,
-        "the others are in the queue"
+        "the unfinished messages are back in the queue"
     );
 }
 

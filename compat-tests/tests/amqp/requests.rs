@@ -14,7 +14,7 @@ use weida_amqp::amqp091::{ExchangeSink, QueueSource};
 use weida_bridge::{DropCause, MemoryRouteTable, Outcome, Pattern, Reply, Template};
 use weida_testkit::eventually;
 
-use crate::harness::{Harness, TIMEOUT, broker, by_tier, envelope, route};
+use crate::harness::{Harness, TIMEOUT, broker, envelope, long_or_short, route};
 use crate::rabbit::{Client, Rabbit};
 use crate::regressions;
 
@@ -90,7 +90,7 @@ async fn replies_are_matched_to_their_requests(rabbit: &Rabbit, client: &Client)
     let request = envelope("nobody", "?");
     let outcome = requester.request(request, deadline).await;
     assert_eq!(outcome, Outcome::Dropped(DropCause::NoSubscriber));
-    assert!(start.elapsed() < Duration::from_millis(by_tier(100, 2000)));
+    assert!(start.elapsed() < Duration::from_millis(long_or_short(100, 2000)));
     harness.stop().await;
 }
 

@@ -1,4 +1,5 @@
-//! Messages from the broker to weida and back, in both versions and at every QoS.
+//! Tests of messages from the broker into a route and from a route to the broker, in both MQTT
+//! versions and at every QoS.
 
 use tokio::time::timeout;
 use weida_bridge::{MemoryRouteTable, Outcome, Refusal};
@@ -13,7 +14,11 @@ use crate::rumqttd;
 
 /// Sends a message each way at every QoS. The adapter is configured with `version`, and must
 /// negotiate `expected_version`, which the other clients also use.
-async fn both_ways(port: u16, version: VersionChoice, expected_version: Version) {
+async fn assert_delivery_in_both_directions(
+    port: u16,
+    version: VersionChoice,
+    expected_version: Version,
+) {
     let url = format!("mqtt://127.0.0.1:{port}");
     let route_table = MemoryRouteTable::new();
     let (mut sources, mut sinks) = (Vec::new(), Vec::new());
@@ -27,7 +32,7 @@ async fn both_ways(port: u16, version: VersionChoice, expected_version: Version)
         sinks.push(sink(&to, qos));
     }
     let client = TestClient::start(broker(&url, version), route_table, sources, sinks).await;
-    let seen = subscriber(port, expected_version, "out/#").await;
+    let subscriber_process = subscriber(port, expected_version, "out/#").await;
     for ((qos, name), (read, write)) in (0..).zip(names).zip(&ends) {
         let topic = format!("in/{name}/v1.0/é");
         publish(port, expected_version, &topic, "21.5 °C", qos).await;
@@ -36,8 +41,8 @@ async fn both_ways(port: u16, version: VersionChoice, expected_version: Version)
         assert_eq!(envelope_in.payload, "21.5 °C".as_bytes());
 
         let message = envelope(&format!("out.{name}"), "on");
-        let settled = write.push(message);
-        let outcome = timeout(TIMEOUT, settled).await.unwrap();
+        let pending_outcome = write.push(message);
+        let outcome = timeout(TIMEOUT, pending_outcome).await.unwrap();
         let expected = match qos {
             0 => Outcome::Published {
                 copies: 1,
@@ -47,7 +52,13 @@ async fn both_ways(port: u16, version: VersionChoice, expected_version: Version)
         };
         assert_eq!(outcome, expected, "QoS {qos}");
         let line = format!("out/{name} on 0");
-        assert!(seen.line(&line, TIMEOUT).await.is_some(), "{line}");
+        assert!(
+            subscriber_process
+                .wait_for_line(&line, TIMEOUT)
+                .await
+                .is_some(),
+            "{line}"
+        );
     }
     let version = if expected_version.is_v5() {
         "5"
@@ -76,7 +87,7 @@ fn negotiated_v5(mosquitto: &Mosquitto) -> bool {
 async fn mosquitto_in_5_0_both_ways() {
     let mosquitto = Mosquitto::start().await;
     let port = mosquitto.port;
-    both_ways(port, VersionChoice::Auto, Version::V5).await;
+    assert_delivery_in_both_directions(port, VersionChoice::Auto, Version::V5).await;
     assert!(negotiated_v5(&mosquitto));
 }
 
@@ -84,21 +95,21 @@ async fn mosquitto_in_5_0_both_ways() {
 async fn mosquitto_in_3_1_1_both_ways() {
     let mosquitto = Mosquitto::start().await;
     let port = mosquitto.port;
-    both_ways(port, VersionChoice::V311, Version::V311).await;
+    assert_delivery_in_both_directions(port, VersionChoice::V311, Version::V311).await;
     assert!(!negotiated_v5(&mosquitto));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rumqttd_in_5_0_both_ways() {
     let (_, port) = rumqttd::start().await;
-    both_ways(port, VersionChoice::Auto, Version::V5).await;
+    assert_delivery_in_both_directions(port, VersionChoice::Auto, Version::V5).await;
 }
 
 /// rumqttd's 3.1.1 port closes the connection on an MQTT 5.0 CONNECT, without a CONNACK.
 #[tokio::test(flavor = "multi_thread")]
 async fn rumqttd_in_3_1_1_both_ways() {
     let (port, _) = rumqttd::start().await;
-    both_ways(port, VersionChoice::Auto, Version::V311).await;
+    assert_delivery_in_both_directions(port, VersionChoice::Auto, Version::V311).await;
 }
 
 /// The broker is a gateway itself.
@@ -118,7 +129,7 @@ async fn a_second_gateway_both_ways() {
     let ready: serde_json::Value = serde_json::from_str(line).unwrap();
     let address = ready["mqtt"].as_str().unwrap();
     let port = address.rsplit(':').next().unwrap().parse().unwrap();
-    both_ways(port, VersionChoice::Auto, Version::V5).await;
+    assert_delivery_in_both_directions(port, VersionChoice::Auto, Version::V5).await;
 }
 
 /// With No Local, each message crosses once, regardless of the side that published it.
@@ -138,25 +149,31 @@ async fn same_topics_in_both_directions_do_not_loop() {
         vec![sink("out", 1)],
     )
     .await;
-    let seen = mosquitto.subscriber("a/#").await;
+    let subscriber_process = mosquitto.subscriber("a/#").await;
     for n in 0..5 {
         let message = envelope("a.b", &format!("ours-{n}"));
-        let settled = write.push(message);
-        assert_eq!(settled.await, Outcome::Receipt);
+        let pending_outcome = write.push(message);
+        assert_eq!(pending_outcome.await, Outcome::Receipt);
     }
-    // This message is ordered after the adapter's own, so no echo can arrive later.
+    // This message is ordered after those of the adapter, so no echo can arrive later.
     mosquitto.publish("a/b", "theirs", 1).await;
     let first = timeout(TIMEOUT, read.next()).await.unwrap();
     assert_eq!(first.payload, "theirs");
-    assert!(seen.line("theirs", TIMEOUT).await.is_some());
+    assert!(
+        subscriber_process
+            .wait_for_line("theirs", TIMEOUT)
+            .await
+            .is_some()
+    );
     assert_eq!(read.seen(), 1);
-    let copies = seen.stdout();
+    let copies = subscriber_process.stdout();
     let ours = copies.iter().filter(|line| line.contains("ours-"));
     assert_eq!(ours.count(), 5, "{copies:?}");
     client.stop().await;
 }
 
-/// A route reads what another route wrote, including the loop markers that identify an echo.
+/// A source receives the messages that the same client's sink published, including the loop markers
+/// that identify an echo.
 #[tokio::test(flavor = "multi_thread")]
 async fn own_messages_return_with_their_loop_markers() {
     for version in [VersionChoice::V5, VersionChoice::V311] {
@@ -179,7 +196,7 @@ async fn own_messages_return_with_their_loop_markers() {
     }
 }
 
-/// Mosquitto rejects it with a reason code that the standard does not list for PUBACK.
+/// Mosquitto rejects the message with a reason code that the standard does not list for PUBACK.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_message_above_mosquittos_size_limit_is_rejected_at_once() {
     let folder = tempfile::tempdir().unwrap();

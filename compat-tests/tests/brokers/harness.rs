@@ -40,12 +40,13 @@ impl Mosquitto {
         Self::start_in(&tempfile::tempdir().unwrap().keep(), port, "").await
     }
 
-    /// Starts Mosquitto in `folder` on `port`. `more` is appended after its `listener` line.
-    pub(crate) async fn start_in(folder: &Path, port: u16, more: &str) -> Self {
+    /// Starts Mosquitto in `folder` on `port`. `extra_config` is appended after its `listener`
+    /// line.
+    pub(crate) async fn start_in(folder: &Path, port: u16, extra_config: &str) -> Self {
         let location = folder.display();
         let config = format!(
             "allow_anonymous true\npersistence true\npersistence_location {location}/\nuser root\n\
-             log_dest stderr\nlistener {port} 127.0.0.1\n{more}\n"
+             log_dest stderr\nlistener {port} 127.0.0.1\n{extra_config}\n"
         );
         let file = folder.join("mosquitto.conf");
         std::fs::write(&file, config).unwrap();

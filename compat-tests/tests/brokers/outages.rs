@@ -52,15 +52,15 @@ async fn mosquitto_restarts_with_an_empty_store() {
     mosquitto.process.kill().unwrap();
     let is_disconnected = || client.route_table.state_of("out") != CONNECTED;
     assert!(eventually(is_disconnected, TIMEOUT).await);
-    let mut settled = Vec::new();
+    let mut pending = Vec::new();
     for n in 0..20 {
         let message = envelope("out.a", &format!("n{n}"));
-        settled.push(write.push(message));
+        pending.push(write.push(message));
     }
     let empty = tempfile::tempdir().unwrap().keep();
     let mosquitto = Mosquitto::start_in(&empty, port, "").await;
-    for settled in settled {
-        let outcome = timeout(TIMEOUT, settled).await.unwrap();
+    for pending in pending {
+        let outcome = timeout(TIMEOUT, pending).await.unwrap();
         assert_eq!(outcome, Outcome::Receipt);
     }
     let is_connected = || client.route_table.state_of("in") == CONNECTED;
@@ -116,13 +116,13 @@ async fn mosquitto_with_a_receive_maximum_of_one() {
     let config = broker(&format!("mqtt://127.0.0.1:{port}"), VersionChoice::V5);
     let client = TestClient::start(config, route_table, Vec::new(), vec![sink("out", 2)]).await;
     assert_eq!(client.scope.value(&BROKER_SEND_WINDOW, &[]), Some(1.0));
-    let mut settled = Vec::new();
+    let mut pending = Vec::new();
     for n in 0..200 {
         let message = envelope("a", &n.to_string());
-        settled.push(write.push(message));
+        pending.push(write.push(message));
     }
-    for settled in settled {
-        let outcome = timeout(TIMEOUT, settled).await.unwrap();
+    for pending in pending {
+        let outcome = timeout(TIMEOUT, pending).await.unwrap();
         assert_eq!(outcome, Outcome::Receipt);
     }
     assert_eq!(client.metrics.status.snapshot().connects, 1);

@@ -45,8 +45,11 @@ async fn mutual_tls_verifies_the_brokers_name_and_ca() {
     let mut config = broker(&format!("mqtts://localhost:{port}"), VersionChoice::Auto);
     config.common.tls = Some(good.clone());
     let client = TestClient::start(config, route_table, Vec::new(), vec![sink("out", 1)]).await;
-    let settled = write.push(envelope("a", "1"));
-    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Receipt);
+    let pending_outcome = write.push(envelope("a", "1"));
+    assert_eq!(
+        timeout(TIMEOUT, pending_outcome).await.unwrap(),
+        Outcome::Receipt
+    );
     client.stop().await;
 
     let other = TestCa::new().unwrap();

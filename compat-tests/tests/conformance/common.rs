@@ -1,4 +1,4 @@
-//! Behaviour common to MQTT 3.1.1 and 5.0.
+//! Conformance cases for behaviour common to MQTT 3.1.1 and 5.0.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use weida_mqtt::codec::{
 };
 
 use crate::client::{Client, message};
-use crate::harness::{TestCase, publish, publish_with, receive, until_end};
+use crate::harness::{TestCase, publish, publish_with, receive, receive_until_end};
 
 const ALL: [QoS; 3] = [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce];
 
@@ -33,7 +33,7 @@ pub(crate) async fn basic(case: &TestCase<'_>) {
     // A second CONNECT is a protocol error [MQTT-3.1.0-2].
     let again = weida_mqtt::codec::Packet::Connect(Box::new(case.options("writer").connect));
     writer.send(&again).await;
-    writer.closed().await;
+    writer.wait_closed().await;
 }
 
 pub(crate) async fn retained_messages(case: &TestCase<'_>) {
@@ -75,7 +75,7 @@ pub(crate) async fn retained_messages(case: &TestCase<'_>) {
     late.subscribe(&case.topic("kept/+"), QoS::ExactlyOnce)
         .await;
     publish(&mut writer, &case.topic("kept/x"), "end", QoS::AtLeastOnce).await;
-    assert!(until_end(&mut late).await.is_empty());
+    assert!(receive_until_end(&mut late).await.is_empty());
 }
 
 async fn retain(client: &mut Client, topic: &str, payload: &str, qos: QoS) {
@@ -140,7 +140,10 @@ pub(crate) async fn overlapping_subscriptions(case: &TestCase<'_>) {
         &[]
     };
     assert_eq!(ids, expected);
-    assert!(until_end(&mut reader).await.is_empty(), "no second copy");
+    assert!(
+        receive_until_end(&mut reader).await.is_empty(),
+        "no second copy"
+    );
 }
 
 /// After one and a half keep-alive periods of silence, the connection is closed and its will is
@@ -158,7 +161,7 @@ pub(crate) async fn keep_alive(case: &TestCase<'_>) {
     assert_eq!(&receive(&mut watcher).await.payload[..], b"silent");
     assert!(start.elapsed() >= Duration::from_millis(1500));
     let reason = (case.version == Version::V5).then_some(ReasonCode::KeepAliveTimeout);
-    assert_eq!(silent.closed().await, reason);
+    assert_eq!(silent.wait_closed().await, reason);
 }
 
 /// This deliberately differs from the Paho suites: in 5.0 the reason code is 0x87 (Not authorized),
@@ -196,7 +199,7 @@ pub(crate) async fn dollar_topics(case: &TestCase<'_>) {
         QoS::AtLeastOnce,
     )
     .await;
-    assert!(until_end(&mut reader).await.is_empty());
+    assert!(receive_until_end(&mut reader).await.is_empty());
 }
 
 pub(crate) async fn unsubscribe(case: &TestCase<'_>) {
@@ -216,5 +219,5 @@ pub(crate) async fn unsubscribe(case: &TestCase<'_>) {
     for (topic, text) in topics.iter().zip(["gone", "here", "end"]) {
         publish(&mut writer, topic, text, QoS::AtLeastOnce).await;
     }
-    assert_eq!(until_end(&mut reader).await, ["here"]);
+    assert_eq!(receive_until_end(&mut reader).await, ["here"]);
 }

@@ -118,7 +118,7 @@ pub(crate) async fn receive(client: &mut Client) -> Publish {
 }
 
 /// Returns the payloads of all messages before the one with the payload `end`.
-pub(crate) async fn until_end(client: &mut Client) -> Vec<String> {
+pub(crate) async fn receive_until_end(client: &mut Client) -> Vec<String> {
     let mut texts = Vec::new();
     loop {
         let text = String::from_utf8(receive(client).await.payload.to_vec()).unwrap();

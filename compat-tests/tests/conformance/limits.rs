@@ -1,4 +1,4 @@
-//! MQTT 5.0 limits that client and server announce to each other.
+//! Conformance cases for the MQTT 5.0 limits that client and server announce to each other.
 
 use std::num::NonZeroU16;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use weida_mqtt::codec::{QoS, ReasonCode, TopicName};
 
 use crate::client::{Client, message};
-use crate::harness::{TestCase, publish, publish_with, receive, until_end};
+use crate::harness::{TestCase, publish, publish_with, receive, receive_until_end};
 
 /// An alias of 0 or above the maximum closes the connection. Aliases do not outlive their
 /// connection.
@@ -33,17 +33,23 @@ pub(crate) async fn client_topic_alias(case: &TestCase<'_>) {
         );
     }
     writer.disconnect(ReasonCode::Success).await;
-    writer.closed().await;
+    writer.wait_closed().await;
     let mut again = case.client("writer").await;
     again.publish_with(short).await;
-    assert_eq!(again.closed().await, Some(ReasonCode::ProtocolError));
+    assert_eq!(again.wait_closed().await, Some(ReasonCode::ProtocolError));
     let mut beyond = case.client("beyond").await;
     beyond.publish_with(aliased(max + 1, "")).await;
-    assert_eq!(beyond.closed().await, Some(ReasonCode::TopicAliasInvalid));
+    assert_eq!(
+        beyond.wait_closed().await,
+        Some(ReasonCode::TopicAliasInvalid)
+    );
     let mut zero = case.client("zero").await;
     // PUBLISH to "a" with Topic Alias 0.
     zero.send_hex("30 07 00 01 61 03 23 00 00").await;
-    assert_eq!(zero.closed().await, Some(ReasonCode::TopicAliasInvalid));
+    assert_eq!(
+        zero.wait_closed().await,
+        Some(ReasonCode::TopicAliasInvalid)
+    );
 }
 
 /// A client that allows aliases receives them from the first message on, at every QoS.
@@ -83,12 +89,12 @@ pub(crate) async fn maximum_packet_size(case: &TestCase<'_>) {
     for text in ["short", &long, "end"] {
         publish(&mut writer, &topic, text, QoS::AtLeastOnce).await;
     }
-    assert_eq!(until_end(&mut reader).await, ["short"]);
+    assert_eq!(receive_until_end(&mut reader).await, ["short"]);
     let max = announced(&writer).maximum_packet_bytes.unwrap().get();
     writer
         .publish(&topic, &vec![0; max as usize], QoS::AtMostOnce)
         .await;
-    assert_eq!(writer.closed().await, Some(ReasonCode::PacketTooLarge));
+    assert_eq!(writer.wait_closed().await, Some(ReasonCode::PacketTooLarge));
 }
 
 pub(crate) async fn server_keep_alive(case: &TestCase<'_>) {
@@ -115,12 +121,12 @@ pub(crate) async fn flow_control_toward_the_client(case: &TestCase<'_>) {
     for text in ["0", "1", "2", "3", "end"] {
         publish(&mut writer, &topic, text, QoS::AtLeastOnce).await;
     }
-    let open = [reader.message().await, reader.message().await];
-    reader.silent_for(Duration::from_millis(200)).await;
+    let open = [reader.next_message().await, reader.next_message().await];
+    reader.assert_silent_for(Duration::from_millis(200)).await;
     for publish in &open {
         reader.acknowledge(publish).await;
     }
-    assert_eq!(until_end(&mut reader).await, ["2", "3"]);
+    assert_eq!(receive_until_end(&mut reader).await, ["2", "3"]);
 }
 
 /// Exceeding the server's Receive Maximum causes DISCONNECT 0x93, which arrives before the
@@ -134,7 +140,7 @@ pub(crate) async fn flow_control_toward_the_server(case: &TestCase<'_>) {
             .publish(&case.topic("a"), b"x", QoS::ExactlyOnce)
             .await;
     }
-    let reason = writer.closed().await;
+    let reason = writer.wait_closed().await;
     assert_eq!(reason, Some(ReasonCode::ReceiveMaximumExceeded));
 }
 

@@ -1,4 +1,4 @@
-//! Persistent sessions.
+//! Conformance cases for persistent MQTT sessions.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use weida_mqtt::codec::{Ack, Disconnect, Packet, QoS, ReasonCode, Version};
 
 use crate::client::{Client, ConnectOptions};
-use crate::harness::{TestCase, publish, receive, until_end};
+use crate::harness::{TestCase, publish, receive, receive_until_end};
 
 /// Returns options for a session that outlives its connection by at least a minute.
 fn persistent(case: &TestCase<'_>, name: &str) -> ConnectOptions {
@@ -29,7 +29,7 @@ pub(crate) async fn offline_message_queueing(case: &TestCase<'_>) {
         .subscribe(&case.topic("+"), QoS::ExactlyOnce)
         .await;
     subscriber.disconnect(ReasonCode::Success).await;
-    subscriber.closed().await;
+    subscriber.wait_closed().await;
     let mut writer = case.client("writer").await;
     for (topic, qos) in [
         ("zero", QoS::AtMostOnce),
@@ -41,7 +41,7 @@ pub(crate) async fn offline_message_queueing(case: &TestCase<'_>) {
     }
     let mut subscriber = case.client_with(persistent(case, "sleeper")).await;
     assert!(resumed(&subscriber));
-    assert_eq!(until_end(&mut subscriber).await, ["one", "two"]);
+    assert_eq!(receive_until_end(&mut subscriber).await, ["one", "two"]);
 }
 
 /// After a reconnect, unacknowledged messages are resent with DUP and their packet IDs. PUBREL is
@@ -58,7 +58,7 @@ pub(crate) async fn redelivery_on_reconnect(case: &TestCase<'_>) {
         ("two", QoS::ExactlyOnce),
     ] {
         publish(&mut writer, &topic, text, qos).await;
-        open.push(reader.message().await);
+        open.push(reader.next_message().await);
     }
     let received_id = open[0].packet_id.unwrap();
     let ack = Ack::new(received_id, ReasonCode::Success);
@@ -85,7 +85,10 @@ pub(crate) async fn redelivery_on_reconnect(case: &TestCase<'_>) {
         );
     }
     publish(&mut writer, &topic, "end", QoS::AtLeastOnce).await;
-    assert!(until_end(&mut reader).await.is_empty(), "each of them once");
+    assert!(
+        receive_until_end(&mut reader).await.is_empty(),
+        "each of them once"
+    );
 }
 
 /// A session lasts for the expiry interval of CONNECT, or of DISCONNECT if that has one.
@@ -103,7 +106,7 @@ pub(crate) async fn session_expiry(case: &TestCase<'_>) {
         let mut disconnect = Disconnect::new(ReasonCode::Success);
         disconnect.properties.session_expiry_secs = at_disconnect;
         client.send(&Packet::Disconnect(disconnect)).await;
-        client.closed().await;
+        client.wait_closed().await;
     }
     // Let the short expiry interval elapse.
     tokio::time::sleep(Duration::from_millis(1100)).await;
@@ -132,5 +135,5 @@ pub(crate) async fn will_delay(case: &TestCase<'_>) {
     // The cancelled will would have been published by now.
     let mut writer = case.client("writer").await;
     publish(&mut writer, &topic, "end", QoS::AtLeastOnce).await;
-    assert!(until_end(&mut watcher).await.is_empty());
+    assert!(receive_until_end(&mut watcher).await.is_empty());
 }

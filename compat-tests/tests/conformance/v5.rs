@@ -1,4 +1,4 @@
-//! MQTT 5.0 message properties and subscription options.
+//! Conformance cases for MQTT 5.0 message properties and subscription options.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use weida_mqtt::codec::{
 };
 
 use crate::client::{message, user_properties};
-use crate::harness::{TestCase, publish, publish_with, receive, until_end};
+use crate::harness::{TestCase, publish, publish_with, receive, receive_until_end};
 
 fn retained(topic: &str, payload: &str) -> Publish {
     let mut publish = message(topic, payload.as_bytes(), QoS::AtLeastOnce);
@@ -25,13 +25,13 @@ pub(crate) async fn will_message(case: &TestCase<'_>) {
     let graceful = case.options("polite").will(&topic, "never", None);
     let mut graceful = case.client_with(graceful).await;
     graceful.disconnect(ReasonCode::Success).await;
-    graceful.closed().await;
+    graceful.wait_closed().await;
     let cut = case.options("cut").will(&topic, "cut", None);
     drop(case.client_with(cut).await);
     assert_eq!(&receive(&mut watcher).await.payload[..], b"cut");
 }
 
-/// Order and repeats are kept.
+/// User properties keep their order and their duplicates.
 pub(crate) async fn user_properties_in_order(case: &TestCase<'_>) {
     let pairs = [("a", "2"), ("c", "3"), ("a", "1")];
     let mut publish = message(&case.topic("a"), b"", QoS::AtLeastOnce);
@@ -90,7 +90,7 @@ pub(crate) async fn no_local(case: &TestCase<'_>) {
     let mut other = case.client("other").await;
     publish(&mut other, &topic, "other", QoS::AtLeastOnce).await;
     publish(&mut other, &topic, "end", QoS::AtLeastOnce).await;
-    assert_eq!(until_end(&mut one).await, ["other"]);
+    assert_eq!(receive_until_end(&mut one).await, ["other"]);
 }
 
 /// A live message keeps its RETAIN flag only with Retain As Published. A stored one always has it.
@@ -116,7 +116,8 @@ pub(crate) async fn retain_as_published(case: &TestCase<'_>) {
     }
 }
 
-/// 0: with every SUBSCRIBE, 1: with a new subscription, 2: never.
+/// Retain Handling 0 sends retained messages on every SUBSCRIBE, 1 only for a new subscription, and
+/// 2 never.
 pub(crate) async fn retain_handling(case: &TestCase<'_>) {
     let topic = case.topic("a");
     let mut writer = case.client("writer").await;
@@ -137,7 +138,7 @@ pub(crate) async fn retain_handling(case: &TestCase<'_>) {
             let properties = SubscribeProperties::default();
             reader.subscribe_with(&topic, options, properties).await;
             publish(&mut writer, &topic, "end", QoS::AtLeastOnce).await;
-            seen.extend(until_end(&mut reader).await);
+            seen.extend(receive_until_end(&mut reader).await);
         }
         assert_eq!(seen, expected, "{handling:?}");
     }
@@ -214,8 +215,8 @@ pub(crate) async fn shared_subscriptions(case: &TestCase<'_>) {
     }
     publish(&mut writer, &case.topic("end"), "end", QoS::AtLeastOnce).await;
     let [one, two] = &mut members;
-    let mut seen = until_end(one).await;
-    seen.extend(until_end(two).await);
+    let mut seen = receive_until_end(one).await;
+    seen.extend(receive_until_end(two).await);
     seen.sort_unstable();
     let mut expected = [&numbers[..], &numbers[..]].concat();
     expected.sort_unstable();

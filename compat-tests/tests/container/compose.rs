@@ -82,10 +82,15 @@ impl Stack {
 
     /// Polls `probe`, and panics with the gateway's log on timeout.
     fn eventually(&self, description: &str, probe: impl FnMut() -> Option<()>) {
-        self.within(TIMEOUT, description, probe);
+        self.eventually_within(TIMEOUT, description, probe);
     }
 
-    fn within(&self, time: Duration, description: &str, probe: impl FnMut() -> Option<()>) {
+    fn eventually_within(
+        &self,
+        time: Duration,
+        description: &str,
+        probe: impl FnMut() -> Option<()>,
+    ) {
         if poll_until(time, probe).is_none() {
             let log = self.engine.logs(GATEWAY);
             panic!("{description} did not happen within {time:?}: {log}");
@@ -163,7 +168,7 @@ fn messages_cross_every_protocol() {
     assert_eq!(brokers.map(up), [Some(0.0); 3]);
 
     assert!(stack.compose(&["up", "--detach", "--no-build"]));
-    stack.within(BOOT, "a RabbitMQ that has started", || {
+    stack.eventually_within(BOOT, "a RabbitMQ that has started", || {
         let log = stack.engine.logs("weida_rabbitmq_1");
         log.contains("Server startup complete").then_some(())
     });
@@ -184,12 +189,12 @@ fn messages_cross_every_protocol() {
     assert_eq!(brokers.map(up), [Some(1.0); 3]);
     assert_eq!(stack.engine.inspect(GATEWAY, "RestartCount"), "0");
 
-    every_message_crosses(&stack);
+    assert_every_message_is_forwarded(&stack);
 }
 
-fn every_message_crosses(stack: &Stack) {
+fn assert_every_message_is_forwarded(stack: &Stack) {
     const TOPICS: [&str; 4] = ["a", "b", "c", "d"];
-    let each: usize = if is_long() { 500 } else { 25 };
+    let messages_per_topic: usize = if is_long() { 500 } else { 25 };
     let received = stack.engine.folder().join("heard");
     let listen = "exec CONTAINER mosquitto_sub -h demo-gateway -V 5 -q 1 -t +/plant/# -F %t|%C|%p";
     let listen = listen.replace("CONTAINER", READER);
@@ -200,10 +205,10 @@ fn every_message_crosses(stack: &Stack) {
         let mut all: BTreeMap<String, Vec<(String, String)>> = BTreeMap::new();
         for line in std::fs::read_to_string(&received).unwrap().lines() {
             let mut parts = line.split('|').map(str::to_owned);
-            if let (Some(topic), Some(kind), Some(text)) =
+            if let (Some(topic), Some(content_type), Some(text)) =
                 (parts.next(), parts.next(), parts.next())
             {
-                all.entry(topic).or_default().push((kind, text));
+                all.entry(topic).or_default().push((content_type, text));
             }
         }
         all
@@ -211,27 +216,34 @@ fn every_message_crosses(stack: &Stack) {
     stack.eventually("a subscriber", || (!received().is_empty()).then_some(()));
 
     let numbers = stack.engine.folder().join("numbers");
-    let lines: String = (0..each).map(|number| format!("{number}\n")).collect();
+    let lines: String = (0..messages_per_topic)
+        .map(|number| format!("{number}\n"))
+        .collect();
     std::fs::write(&numbers, lines).unwrap();
     for topic in TOPICS {
         let (port, topic) = (stack.port("MOSQUITTO_PORT"), format!("plant/9/{topic}"));
         let publish = ["-V", "5", "-p", &port, "-q", "1", "-t", &topic, "-l"];
-        let kind = ["-D", "publish", "content-type", "text/plain"];
+        let content_type = ["-D", "publish", "content-type", "text/plain"];
         let mut command = Command::new("mosquitto_pub");
         let numbers = std::fs::File::open(&numbers).unwrap();
-        let published = command.args(publish).args(kind).stdin(numbers).status();
+        let published = command
+            .args(publish)
+            .args(content_type)
+            .stdin(numbers)
+            .status();
         assert!(published.unwrap().success());
     }
     let flows = PROTOCOL_PREFIXES
         .iter()
         .flat_map(|protocol| TOPICS.map(|topic| (protocol, topic)));
-    for ((prefix, kind), topic) in flows {
+    for ((prefix, content_type), topic) in flows {
         let full_topic = format!("{prefix}/plant/9/{topic}");
-        let expected = (0..each).map(|number| ((*kind).to_owned(), number.to_string()));
+        let expected =
+            (0..messages_per_topic).map(|number| ((*content_type).to_owned(), number.to_string()));
         let expected: Vec<_> = expected.collect();
         stack.eventually(&format!("every message at {full_topic}"), || {
             let all = received();
-            (all.get(&full_topic)?.len() >= each).then_some(())
+            (all.get(&full_topic)?.len() >= messages_per_topic).then_some(())
         });
         assert_eq!(received()[&full_topic], expected, "{full_topic}");
     }
@@ -285,12 +297,12 @@ fn stopping_the_container_loses_no_acknowledged_message() {
 
     stack
         .engine
-        .ok("podman", &["stop", "--time", "10", GATEWAY]);
+        .run_ok("podman", &["stop", "--time", "10", GATEWAY]);
     let code = stack.engine.inspect(GATEWAY, "State.ExitCode");
     // The code would be 137 if the engine had to kill it.
     assert!(["0", "4"].contains(&&*code), "{code}");
     assert!(acked() < COUNT, "it was stopped in the middle");
-    stack.engine.ok("podman", &["start", GATEWAY]);
+    stack.engine.run_ok("podman", &["start", GATEWAY]);
 
     assert!(writer.0.wait().unwrap().success());
     assert_eq!(acked(), COUNT);

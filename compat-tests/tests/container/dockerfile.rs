@@ -76,7 +76,7 @@ pub(crate) fn build(engine: &Engine) {
         file.to_str().unwrap(),
         repository.to_str().unwrap(),
     ]);
-    engine.ok("buildah", &arguments);
+    engine.run_ok("buildah", &arguments);
 }
 
 /// Returns the sysroot of the active Rust toolchain. It is mounted read-only.
@@ -102,7 +102,7 @@ pub(crate) fn sizes(engine: &Engine) -> (u64, u64) {
         "{{.Size}}",
         "weida-gateway:local",
     ];
-    let disk = engine.ok("podman", &inspect);
+    let disk = engine.run_ok("podman", &inspect);
     let save = format!(
         "{} save weida-gateway:local | gzip | wc -c",
         engine.podman().display()

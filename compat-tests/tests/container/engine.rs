@@ -83,7 +83,7 @@ impl Engine {
             })
     }
 
-    pub(crate) fn ok(&self, program: &str, arguments: &[&str]) -> String {
+    pub(crate) fn run_ok(&self, program: &str, arguments: &[&str]) -> String {
         let output = self.run(program, arguments);
         assert!(
             output.status.success(),
@@ -105,7 +105,7 @@ impl Engine {
         ];
         let mut arguments = options.to_vec();
         arguments.extend(["--tag", tag, context.to_str().unwrap()]);
-        self.ok("buildah", &arguments);
+        self.run_ok("buildah", &arguments);
     }
 
     /// Builds the gateway's image from the context that `compat-tests/run` has staged.
@@ -125,7 +125,7 @@ impl Engine {
 
     pub(crate) fn inspect(&self, container: &str, field: &str) -> String {
         let format = format!("{{{{.{field}}}}}");
-        let found = self.ok("podman", &["inspect", "--format", &format, container]);
+        let found = self.run_ok("podman", &["inspect", "--format", &format, container]);
         found.trim().to_owned()
     }
 

@@ -36,7 +36,7 @@ fn image_runs_quickstart() {
     std::fs::create_dir(&data).unwrap();
     std::os::unix::fs::chown(&data, Some(65532), Some(65532)).unwrap();
     let volume = format!("{}:/var/lib/weida-gateway", data.display());
-    let id = engine.ok(
+    let id = engine.run_ok(
         "podman",
         &[
             "run",
@@ -104,8 +104,8 @@ fn image_runs_quickstart() {
         String::from_utf8_lossy(&probe.stderr)
     );
 
-    engine.ok("podman", &["stop", "--time", "10", id]);
-    let code = engine.ok(
+    engine.run_ok("podman", &["stop", "--time", "10", id]);
+    let code = engine.run_ok(
         "podman",
         &["inspect", "--format", "{{.State.ExitCode}}", id],
     );

@@ -30,7 +30,7 @@ fn the_debian_package_installs_in_a_container() {
         .env("XZ_LEVEL", "0");
     assert!(deb.status().unwrap().success());
     let volume = format!("--volume={}:/packages:ro", packages.display());
-    let stdout = engine.ok(
+    let stdout = engine.run_ok(
         "podman",
         &[
             "run",

@@ -77,7 +77,7 @@ impl Machine {
             .unwrap()
     }
 
-    fn ok(&self, script: &str) -> String {
+    fn run_ok(&self, script: &str) -> String {
         let output = self.run(script);
         let stdout = String::from_utf8(output.stdout).unwrap();
         assert!(output.status.success(), "{script}: {stdout}");
@@ -120,7 +120,7 @@ impl Machine {
         );
     }
 
-    fn until_ok(&self, script: &str) {
+    fn retry_until_ok(&self, script: &str) {
         eventually(script, TIMEOUT, || {
             self.run(script).status.success().then_some(())
         });
@@ -129,12 +129,12 @@ impl Machine {
     /// Starts the gateway, sends a message through it, and checks the admin token. Returns the
     /// running subscriber.
     fn forward_one_message(&self, [start, read, publish]: [&str; 3]) -> Client {
-        self.ok(start);
-        self.until_ok(&format!("docker healthcheck run {GATEWAY}"));
+        self.run_ok(start);
+        self.retry_until_ok(&format!("docker healthcheck run {GATEWAY}"));
         let reader = self.start("reader", read);
         self.repeat_until_output(publish, "reader", "plant/7/temp 21.5\n");
         let http_status = |page: &str, token: &str| {
-            self.ok(&format!(
+            self.run_ok(&format!(
                 r#"curl -s --noproxy '*' -o /dev/null -w '%{{http_code}}' -H "authorization: Bearer {token}" http://127.0.0.1:7480/{page}"#
             ))
         };
@@ -185,22 +185,22 @@ fn quick_start_bridges_brokers_on_the_host() {
     let machine = Machine::new();
     let _mosquitto = machine.start("broker", "mosquitto -c ../mosquitto.conf");
     let _nats = machine.start("server", "nats-server");
-    machine.until_ok(": </dev/tcp/127.0.0.1/1883 </dev/tcp/127.0.0.1/4222");
+    machine.retry_until_ok(": </dev/tcp/127.0.0.1/1883 </dev/tcp/127.0.0.1/4222");
 
     let [init, start, read, publish, status, end] = guide_commands();
-    let stdout = machine.ok(&init);
+    let stdout = machine.run_ok(&init);
     assert_eq!(printed_commands(&stdout), [&start, &read, &publish]);
     let _reader = machine.forward_one_message(printed_commands(&stdout));
-    assert!(machine.ok(&status).contains("mqtt-to-nats"));
+    assert!(machine.run_ok(&status).contains("mqtt-to-nats"));
     assert_each_message_arrives_once(&machine);
 
     // The key outlives the container.
     let show = format!("docker exec {GATEWAY} weida-gateway identity show");
-    let key = machine.ok(&show);
-    machine.ok(&format!("docker rm --force {GATEWAY}\n{start}"));
-    machine.until_ok(&format!("docker healthcheck run {GATEWAY}"));
-    assert_eq!(machine.ok(&show), key);
-    machine.ok(&end);
+    let key = machine.run_ok(&show);
+    machine.run_ok(&format!("docker rm --force {GATEWAY}\n{start}"));
+    machine.retry_until_ok(&format!("docker healthcheck run {GATEWAY}"));
+    assert_eq!(machine.run_ok(&show), key);
+    machine.run_ok(&end);
 }
 
 fn assert_each_message_arrives_once(machine: &Machine) {
@@ -228,7 +228,7 @@ fn assert_each_message_arrives_once(machine: &Machine) {
     for round in ["once", "last"] {
         for side in sides {
             let text = format!("{round}-{side}");
-            machine.ok(&publish(side, &text));
+            machine.run_ok(&publish(side, &text));
             for output in outputs {
                 machine.wait_for_output(output, &text);
             }
@@ -244,12 +244,12 @@ fn assert_each_message_arrives_once(machine: &Machine) {
 fn quick_start_bridges_a_broker_in_a_container_network() {
     let machine = Machine::new();
     let network = format!("plant-{}", std::process::id());
-    machine.ok(&format!(
+    machine.run_ok(&format!(
         "docker network create {network}
          docker run -d --name old --network {network} \
          -v $PWD/../mosquitto.conf:/mosquitto/config/mosquitto.conf eclipse-mosquitto:2"
     ));
-    machine.until_ok("docker exec old mosquitto_pub -t there -n");
+    machine.retry_until_ok("docker exec old mosquitto_pub -t there -n");
 
     let [init, ..] = guide_commands();
     let command = init
@@ -257,10 +257,10 @@ fn quick_start_bridges_a_broker_in_a_container_network() {
         .next()
         .unwrap()
         .replace("--network host", &format!("--network {network}"));
-    let stdout = machine.ok(&format!(
+    let stdout = machine.run_ok(&format!(
         "{command}\nprintf 'mqtt://old\\n\\n\\n' | weida-gateway init --network {network}"
     ));
     let _reader = machine.forward_one_message(printed_commands(&stdout));
-    machine.ok("mosquitto_pub -h 127.0.0.1 -p 1884 -t published -m port -q 1");
+    machine.run_ok("mosquitto_pub -h 127.0.0.1 -p 1884 -t published -m port -q 1");
     machine.wait_for_output("reader", "published port");
 }

@@ -34,10 +34,10 @@ publish = ["#"]
 "##;
 
 /// Runs a container to completion, and returns its exit code and its stderr.
-fn run_to_exit(engine: &Engine, more: &[&str]) -> (Option<i32>, String) {
+fn run_to_exit(engine: &Engine, extra_arguments: &[&str]) -> (Option<i32>, String) {
     let mut arguments = vec!["run", "--rm", "--no-healthcheck"];
     arguments.extend(UNPRIVILEGED);
-    arguments.extend(more);
+    arguments.extend(extra_arguments);
     let output = engine.run("podman", &arguments);
     (
         output.status.code(),
@@ -61,14 +61,15 @@ fn runs_as_any_user_and_reports_an_unwritable_volume() {
         "/var/lib/weida-gateway",
     ];
     arguments.extend(quickstart);
-    let id = engine.ok("podman", &arguments);
+    let id = engine.run_ok("podman", &arguments);
     eventually("a healthy container", TIMEOUT, || {
         engine.is_healthy(id.trim()).then_some(())
     });
-    engine.ok("podman", &["stop", "--time", "10", id.trim()]);
+    engine.run_ok("podman", &["stop", "--time", "10", id.trim()]);
     assert_eq!(engine.inspect(id.trim(), "State.ExitCode"), "0");
 
-    // Without a configuration, it names the missing file instead of starting with open defaults.
+    // Without a configuration, the gateway reports the missing file instead of starting with
+    // insecure defaults.
     let (code, stderr) = run_to_exit(&engine, &["weida-gateway:local"]);
     assert_eq!(code, Some(3), "{stderr}");
     assert!(
@@ -76,7 +77,8 @@ fn runs_as_any_user_and_reports_an_unwritable_volume() {
         "{stderr}"
     );
 
-    // With a host folder that the user cannot write, it names the owner and changes nothing.
+    // With a host folder that the user cannot write, the gateway reports the owner and changes
+    // nothing.
     let folder = engine.folder().join("data");
     std::fs::create_dir(&folder).unwrap();
     let file = engine.folder().join("gateway.toml");

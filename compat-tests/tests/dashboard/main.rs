@@ -217,7 +217,7 @@ async fn the_dashboard_in_a_browser() {
         .spawn()
         .await
         .unwrap();
-    let line = demo.line("\"schema\"", TIMEOUT).await.unwrap();
+    let line = demo.wait_for_line("\"schema\"", TIMEOUT).await.unwrap();
     let addresses: serde_json::Value = serde_json::from_str(&line).unwrap();
 
     let mut browser = Process::builder("node")

@@ -1,4 +1,5 @@
-//! Clients that receive flows. They record each message before they acknowledge it.
+//! The consumers of the fault tests, one per protocol. They record each message before they
+//! acknowledge it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -52,7 +53,7 @@ impl Consumer {
         matches!(self, Self::Subscribe(_))
     }
 
-    /// Connects and receives until the connection fails or `leave` is cancelled.
+    /// Connects and receives until the connection fails or `stop` is cancelled.
     pub(crate) async fn run(&self, flows: &Flows, stop: &CancellationToken) -> TestResult {
         let receive = async {
             match self {

@@ -1,4 +1,5 @@
-//! Every recipe of `docs/cookbook.md` that has a route, with only its addresses and TLS changed.
+//! Runs the fault tests on every recipe of `docs/cookbook.md` that has a route, with only its
+//! addresses and TLS changed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -218,11 +219,11 @@ impl Recipe {
                 )
             }
             14 => {
-                deployment.produce(
+                deployment.spawn_producer(
                     Flow::new("script", AtMostOnce),
                     Producer::Zmq(address_of("script"), "script.temp"),
                 );
-                deployment.observe(
+                deployment.spawn_broker_consumer(
                     "broker",
                     Consumer::Mqtt(address_of("mosquitto"), "script/#"),
                 );
@@ -234,10 +235,10 @@ impl Recipe {
             }
             _ => panic!("recipe {number} needs a producer and a consumer in this test"),
         };
-        deployment.produce(flow, producer);
+        deployment.spawn_producer(flow, producer);
         match number {
-            2 | 5 | 8 | 13 => deployment.observe("broker", consumer),
-            _ => deployment.consume("consumer", consumer),
+            2 | 5 | 8 | 13 => deployment.spawn_broker_consumer("broker", consumer),
+            _ => deployment.spawn_gateway_consumer("consumer", consumer),
         }
         deployment
     }

@@ -50,7 +50,7 @@ impl Link {
                 }
                 relay.faults(|faults| faults.blackholed = [silent; 2]);
             }
-            Self::Udp(relay) => relay.faults(|faults| faults.silent = [silent; 2]),
+            Self::Udp(relay) => relay.faults(|faults| faults.blackholed = [silent; 2]),
         }
     }
 
@@ -131,7 +131,7 @@ impl Deployment {
     }
 
     /// Runs `producer` for `flow`, and restarts it after errors.
-    pub(crate) fn produce(&mut self, flow: Flow, producer: Producer) {
+    pub(crate) fn spawn_producer(&mut self, flow: Flow, producer: Producer) {
         let (flow, flows) = (Arc::new(flow), self.flows.clone());
         flows.insert(Arc::clone(&flow));
         let mut restarts = self.restarts.subscribe();
@@ -150,7 +150,7 @@ impl Deployment {
     }
 
     /// Runs a consumer at a broker for the whole test, and restarts it after errors.
-    pub(crate) fn observe(&mut self, name: &str, consumer: Consumer) {
+    pub(crate) fn spawn_broker_consumer(&mut self, name: &str, consumer: Consumer) {
         let flows = self.flows.for_destination(name);
         self.clients.spawn(async move {
             loop {
@@ -161,8 +161,9 @@ impl Deployment {
         });
     }
 
-    /// Runs a consumer of a gateway whenever the consumers called `name` are set to present.
-    pub(crate) fn consume(&mut self, name: &str, consumer: Consumer) {
+    /// Runs a consumer that connects to a gateway. It is connected only while `presence[name]` is
+    /// true.
+    pub(crate) fn spawn_gateway_consumer(&mut self, name: &str, consumer: Consumer) {
         let presence = self.presence.entry(name.to_owned());
         let mut present = presence
             .or_insert_with(|| watch::Sender::new(true))

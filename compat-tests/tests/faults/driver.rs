@@ -61,7 +61,8 @@ const DISRUPTIVE: &[Fault] = &[
     Fault::Absence,
 ];
 
-/// Returns `WEIDA_SEED`. Without it the short tier uses a fixed seed and the long tier a new one.
+/// Returns `WEIDA_SEED`. Without it, the seed is random if `WEIDA_LONG` is set, and fixed
+/// otherwise.
 pub(crate) fn seed() -> u64 {
     match std::env::var("WEIDA_SEED") {
         Ok(seed) => seed.parse().expect("WEIDA_SEED is a number"),
@@ -70,7 +71,7 @@ pub(crate) fn seed() -> u64 {
     }
 }
 
-/// Runs all faults `rounds` times, or ten times as often in the long tier. `routes` are those of
+/// Runs all faults `rounds` times, or ten times as often with `WEIDA_LONG`. `routes` are those of
 /// the first gateway, if they may be edited. Returns a summary, or a report of the failure.
 pub(crate) async fn run(
     deployment: Deployment,
@@ -162,7 +163,7 @@ impl Driver {
     async fn inject_all(&mut self, mut faults: Vec<Fault>) -> TestResult {
         faults.shuffle(&mut self.rng);
         for fault in faults {
-            sleep(self.millis(100..1000)).await;
+            sleep(self.random_millis(100..1000)).await;
             self.inject(fault).await?;
             self.deployment.check_clients()?;
         }
@@ -176,10 +177,10 @@ impl Driver {
         let name = self.deployment.gateways[index].name.clone();
         let links = self.choose(self.deployment.links.keys().cloned().collect(), 0.4);
         let consumers = self.choose(self.deployment.presence.keys().cloned().collect(), 0.5);
-        let short_delay = self.millis(300..1500);
-        // Some outages of the long tier outlast every default timer.
+        let short_delay = self.random_millis(300..1500);
+        // With `WEIDA_LONG`, some outages outlast every default timer.
         let outage = match is_long() && self.lost_connections && self.rng.random_ratio(1, 8) {
-            true => self.millis(70_000..150_000),
+            true => self.random_millis(70_000..150_000),
             false => short_delay,
         };
         match fault {
@@ -303,7 +304,7 @@ impl Driver {
         }
     }
 
-    fn millis(&mut self, range: std::ops::Range<u64>) -> Duration {
+    fn random_millis(&mut self, range: std::ops::Range<u64>) -> Duration {
         Duration::from_millis(self.rng.random_range(range))
     }
 
@@ -327,7 +328,7 @@ impl Driver {
         self.expect_progress(parts).await
     }
 
-    /// Waits until each flow that depends on nothing `broken` has delivered a new message.
+    /// Waits until each flow that depends on nothing in `unavailable` has delivered a new message.
     async fn expect_progress(&self, unavailable: &[String]) -> TestResult {
         let is_removed = |flow: &Flow| {
             let routes = self.routes.as_ref();
@@ -387,7 +388,8 @@ impl Driver {
         }
     }
 
-    /// Returns the dead letters of each flow, and reports those that the contract does not allow.
+    /// Returns the dead letters of each flow, and reports those that `docs/delivery.md` does not
+    /// allow.
     async fn dead_letters(
         &self,
         violations: &mut Vec<String>,

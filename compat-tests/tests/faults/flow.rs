@@ -1,4 +1,5 @@
-//! Records what was acknowledged and what arrived, and checks the record.
+//! Message flows of the fault tests: records which messages were acknowledged and which arrived,
+//! and finds losses, reordering and duplicates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -72,7 +73,8 @@ impl Flow {
         self.record().acknowledged += 1;
     }
 
-    /// Returns the numbers below `end` that neither arrived nor are dead letters, but should.
+    /// Returns the numbers below `end` that were lost: they neither arrived nor are dead letters,
+    /// although the guarantee requires it.
     pub(crate) fn missing(&self, end: u64, dead: &[u64], lost_connections: bool) -> Vec<u64> {
         let may_lose = match self.guarantee {
             Guarantee::AtLeastOnce => false,

@@ -1,7 +1,8 @@
 //! Black-box fault tests of the delivery guarantees in `docs/delivery.md`.
 //!
 //! Producers send numbered messages through real gateways and brokers while a seeded [`driver`]
-//! injects faults. It checks the same invariants for every deployment:
+//! injects faults. A *flow* is the messages of one producer on one topic. The driver checks the
+//! same invariants for every deployment:
 //!
 //! - A message that was acknowledged to its producer arrives, or is a dead letter.
 //! - The first copies of a flow's messages arrive in order.
@@ -11,8 +12,8 @@
 //! - A fault stalls only the flows that it affects, and all flows recover.
 //! - The counters of every route balance.
 //!
-//! The faults include restarts of the brokers. The long tier (`WEIDA_LONG`) adds kills of RabbitMQ
-//! and outages that outlast every default timer.
+//! The faults include restarts of the brokers. Setting `WEIDA_LONG` adds kills of RabbitMQ and
+//! outages that outlast every default timer.
 //!
 //! A failure prints its seed and keeps the gateways' logs. `WEIDA_SEED` replays the same faults in
 //! the same order; their timing relative to the messages can differ. `WEIDA_RECIPE` selects one

@@ -1,5 +1,6 @@
-//! One gateway with a route for every pair of source and destination. An at-least-once pair has
-//! two: one that blocks and one that spills.
+//! Runs the fault tests on one gateway with a route for every pair of source and destination. An
+//! at-least-once pair has two routes: one with `overflow = "block"` and one with
+//! `overflow = "spill"`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -76,7 +77,7 @@ const TUNINGS: &[&str] = &[
 /// The editable configuration of the gateway under test.
 pub(crate) struct EditableRoutes {
     /// Everything except the routes.
-    preamble: String,
+    base_config: String,
     routes: Vec<Route>,
 }
 
@@ -88,21 +89,21 @@ struct Route {
     from: String,
     to: String,
     spills: bool,
-    is_wide: bool,
+    has_wide_filter: bool,
     tuning: &'static str,
     /// Whether edits remove the route and add it again.
-    is_spare: bool,
+    is_removable: bool,
     is_removed: bool,
 }
 
 impl EditableRoutes {
     pub(crate) fn config(&self) -> String {
-        let mut config = self.preamble.clone();
+        let mut config = self.base_config.clone();
         for route in self.routes.iter().filter(|route| !route.is_removed) {
             let Route {
                 name, to, tuning, ..
             } = route;
-            let last = match (route.is_wide, route.source) {
+            let last = match (route.has_wide_filter, route.source) {
                 (false, _) => "a",
                 (true, "nats") => ">",
                 (true, _) => "#",
@@ -125,7 +126,11 @@ impl EditableRoutes {
     /// Reorders all routes, adds or removes one, and changes a few. Returns a description.
     pub(crate) fn edit(&mut self, rng: &mut StdRng) -> String {
         self.routes.shuffle(rng);
-        let spare = self.routes.iter_mut().find(|route| route.is_spare).unwrap();
+        let spare = self
+            .routes
+            .iter_mut()
+            .find(|route| route.is_removable)
+            .unwrap();
         spare.is_removed = !spare.is_removed;
         let verb = if spare.is_removed { "remove" } else { "add" };
         let mut edits = vec![format!("{verb} {}", spare.name)];
@@ -133,7 +138,7 @@ impl EditableRoutes {
             let route = self.routes.choose_mut(rng).unwrap();
             let edit = match rng.random_range(0..3) {
                 0 if route.from.contains("LAST") => {
-                    route.is_wide = true;
+                    route.has_wide_filter = true;
                     "widen"
                 }
                 1 if !route.is_at_most_once() => {
@@ -171,7 +176,7 @@ impl Route {
         let guarantee = match (self.source, self.destination) {
             _ if self.is_at_most_once() => Guarantee::AtMostOnce,
             // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
-            ("mosquitto", _) if self.is_spare => Guarantee::WhileSubscribed,
+            ("mosquitto", _) if self.is_removable => Guarantee::WhileSubscribed,
             ("listener" | "mosquitto", "clean") => Guarantee::WhileSubscribed,
             _ => Guarantee::AtLeastOnce,
         };
@@ -208,9 +213,9 @@ fn all_routes(hub: &str, peer: &str) -> Vec<Route> {
                 from: from.clone(),
                 to: to.replace("HUB", hub).replace("PEER", peer),
                 spills: kind == "spill",
-                is_wide: false,
+                has_wide_filter: false,
                 tuning: "",
-                is_spare: kind == "spare",
+                is_removable: kind == "spare",
                 is_removed: false,
             };
             let first = route("block");
@@ -248,7 +253,7 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     let brokers = &mut deployment.brokers;
     brokers.insert("nats".to_owned(), Broker::Nats(Box::new(nats_server)));
     let mut rabbit_server = Some(Broker::Rabbit(Box::new(rabbit_server)));
-    // RabbitMQ takes too long to restart for the short tier.
+    // RabbitMQ takes too long to restart unless `WEIDA_LONG` is set.
     if is_long() {
         brokers.extend(
             rabbit_server
@@ -309,23 +314,24 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
             }
             source => panic!("source {source} has no producer"),
         };
-        deployment.produce(route.flow(), producer);
+        deployment.spawn_producer(route.flow(), producer);
         if route.destination == "receiver" {
-            deployment.consume("receiver", Consumer::Link(amqp10, format!("out-{name}")));
+            deployment
+                .spawn_gateway_consumer("receiver", Consumer::Link(amqp10, format!("out-{name}")));
         }
     }
-    deployment.observe("mosquitto", Consumer::MqttSession(mosquitto, "out/#"));
-    deployment.observe("hub", Consumer::MqttSession(mosquitto, "hub/#"));
-    deployment.observe("nats", Consumer::Stream(nats, "out", Arc::default()));
-    deployment.observe("subject", Consumer::Subject(nats, "core.out.>"));
-    deployment.observe("rabbit", Consumer::Queue(rabbit, "out"));
-    deployment.observe("rabbit10", Consumer::Queue(rabbit, "out10"));
-    deployment.observe("zmq", Consumer::ZmqPull(zmq));
-    deployment.consume("peer", Consumer::Pull(peer, peer_tls, "/in"));
-    deployment.consume("session", Consumer::MqttSession(mqtt, "session/#"));
-    deployment.consume("clean", Consumer::Mqtt(mqtt, "clean/#"));
+    deployment.spawn_broker_consumer("mosquitto", Consumer::MqttSession(mosquitto, "out/#"));
+    deployment.spawn_broker_consumer("hub", Consumer::MqttSession(mosquitto, "hub/#"));
+    deployment.spawn_broker_consumer("nats", Consumer::Stream(nats, "out", Arc::default()));
+    deployment.spawn_broker_consumer("subject", Consumer::Subject(nats, "core.out.>"));
+    deployment.spawn_broker_consumer("rabbit", Consumer::Queue(rabbit, "out"));
+    deployment.spawn_broker_consumer("rabbit10", Consumer::Queue(rabbit, "out10"));
+    deployment.spawn_broker_consumer("zmq", Consumer::ZmqPull(zmq));
+    deployment.spawn_gateway_consumer("peer", Consumer::Pull(peer, peer_tls, "/in"));
+    deployment.spawn_gateway_consumer("session", Consumer::MqttSession(mqtt, "session/#"));
+    deployment.spawn_gateway_consumer("clean", Consumer::Mqtt(mqtt, "clean/#"));
 
-    let preamble = format!(
+    let base_config = format!(
         "listener = [
            {{ name = 'mqtt', protocol = 'mqtt', bind = '{mqtt}', auth = ['anonymous'], \
              anonymous_sessions = true }},
@@ -350,7 +356,10 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
          [gateway]
          data_dir = 'data'\n"
     );
-    let routes = EditableRoutes { preamble, routes };
+    let routes = EditableRoutes {
+        base_config,
+        routes,
+    };
     gateway.configure(&routes.config());
     deployment.gateways = vec![gateway, hub];
     let result = driver::run(deployment, Some(routes), driver::seed(), 2).await;

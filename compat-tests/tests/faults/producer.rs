@@ -1,4 +1,5 @@
-//! Clients that send a flow. After a failure they resend, in order, what was not acknowledged.
+//! The producers of the fault tests, one per protocol. After a failure they resend the
+//! unacknowledged messages in order.
 
 use std::net::SocketAddr;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! An AMQP 0-9-1 broker that resets every connection.
+//! Checks memory use against an AMQP 0-9-1 broker that resets every connection.
 
 use weida_testkit::{TcpRelay, eventually, free_port};
 

@@ -18,7 +18,7 @@ const RECEIVED: &str = r#"weida_gateway_route_received_total{route="down"}"#;
 
 /// Returns the configuration of a gateway that forwards the pushes of `principal` to MQTT
 /// subscribers.
-fn hub(bind: &str, principal: &str) -> String {
+fn hub_config(bind: &str, principal: &str) -> String {
     base_config(&format!(
         r#"
 [[listener]]
@@ -38,11 +38,11 @@ publish = ["*"]
 }
 
 async fn start_hub() -> Gateway {
-    Gateway::run(&hub("127.0.0.1:0", "peer:*")).await
+    Gateway::run(&hub_config("127.0.0.1:0", "peer:*")).await
 }
 
 /// Starts a gateway that pushes what MQTT clients publish to `url`.
-async fn site(url: &str, rest: &str) -> Gateway {
+async fn start_site(url: &str, rest: &str) -> Gateway {
     Gateway::run(&base_config(&format!(
         r#"
 [[route]]
@@ -58,7 +58,7 @@ to = {{ weida = "{url}", pattern = "push" }}
 #[tokio::test(flavor = "multi_thread")]
 async fn publisher_is_acknowledged_only_after_the_remote_subscriber() {
     let remote = start_hub().await;
-    let local = site(&format!("{}/in", remote.weida), "").await;
+    let local = start_site(&format!("{}/in", remote.weida), "").await;
     let mut subscriber = Client::connect(remote.mqtt_port, "display").await;
     subscriber.subscribe("plant/#").await;
     let mut publisher = Client::connect(local.mqtt_port, "sensor").await;
@@ -73,7 +73,7 @@ async fn publisher_is_acknowledged_only_after_the_remote_subscriber() {
     }
     for (gateway, route) in [(&local, "up"), (&remote, "down")] {
         let delivered = format!(r#"weida_gateway_route_delivered_total{{route="{route}"}}"#);
-        gateway.metric_reaches(&delivered, 3.0).await;
+        gateway.wait_for_metric(&delivered, 3.0).await;
         gateway.assert_counters_balance().await;
     }
 }
@@ -106,7 +106,7 @@ async fn pusher_receives_a_report_after_the_subscriber_acknowledges() {
     };
 
     let mut cursors = push().await;
-    remote.metric_reaches(RECEIVED, 1.0).await;
+    remote.wait_for_metric(RECEIVED, 1.0).await;
     let mut subscriber = Client::connect(remote.mqtt_port, "display").await;
     subscriber.subscribe("plant/#").await;
     let packet_id = subscriber.expect_publish("plant/7/temp", b"21.5").await;
@@ -123,11 +123,11 @@ async fn restart(mut hub_process: Gateway, folder: &Path) -> Gateway {
     hub_process.process.signal(Signal::Term).unwrap();
     assert_eq!(wait_for_exit(&mut hub_process, TIMEOUT).await, Some(0));
     let bind = hub_process.weida.split_once('@').unwrap().1;
-    Gateway::run_in(folder.to_owned(), &hub(bind, "peer:*")).await
+    Gateway::run_in(folder.to_owned(), &hub_config(bind, "peer:*")).await
 }
 
 /// Subscribes, and expects the messages 1 to 5 in order.
-async fn receive_five(hub: &Gateway) {
+async fn assert_five_messages_arrive(hub: &Gateway) {
     let mut subscriber = Client::connect(hub.mqtt_port, "display").await;
     subscriber.subscribe("plant/#").await;
     for number in 1..=5 {
@@ -141,19 +141,19 @@ async fn messages_that_the_hub_holds_survive_its_restart() {
     let folder = tempfile::tempdir().unwrap();
     let remote = Gateway::run_in(
         folder.path().to_owned(),
-        &hub(&free_address().to_string(), "peer:*"),
+        &hub_config(&free_address().to_string(), "peer:*"),
     )
     .await;
-    let local = site(&format!("{}/in", remote.weida), "").await;
+    let local = start_site(&format!("{}/in", remote.weida), "").await;
     let mut publisher = Client::connect(local.mqtt_port, "sensor").await;
     for number in 1..=5 {
         publisher
             .send(&publish("plant/7", number.into(), &[number]))
             .await;
     }
-    remote.metric_reaches(RECEIVED, 5.0).await;
+    remote.wait_for_metric(RECEIVED, 5.0).await;
     let remote = restart(remote, folder.path()).await;
-    receive_five(&remote).await;
+    assert_five_messages_arrive(&remote).await;
     for id in 1..=5 {
         publisher.expect_bytes(&puback(id)).await;
     }
@@ -165,11 +165,11 @@ async fn stored_messages_that_the_hub_rejects_are_dead_lettered() {
     let other_key = format!("peer:sha256:{}", "0".repeat(64));
     let remote = Gateway::run_in(
         folder.path().to_owned(),
-        &hub(&free_address().to_string(), &other_key),
+        &hub_config(&free_address().to_string(), &other_key),
     )
     .await;
     let stored = "overflow = \"spill\"\nack_on = \"stored\"";
-    let local = site(&format!("{}/in", remote.weida), stored).await;
+    let local = start_site(&format!("{}/in", remote.weida), stored).await;
     let mut publisher = Client::connect(local.mqtt_port, "sensor").await;
     for number in 1..=5 {
         publisher
@@ -178,7 +178,7 @@ async fn stored_messages_that_the_hub_rejects_are_dead_lettered() {
         publisher.expect_bytes(&puback(number.into())).await;
     }
     let dead = r#"weida_gateway_route_dead_lettered_total{route="up",cause="not_authorized"}"#;
-    local.metric_reaches(dead, 5.0).await;
+    local.wait_for_metric(dead, 5.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -190,7 +190,7 @@ async fn command_line_sink_acknowledges_a_default_route() {
             .ready(Ready::Line("weida://sha256:".to_owned()))
             .ready_within(TIMEOUT);
         let sink = sink.spawn().await.unwrap();
-        let local = site(&sink.stdout()[0], "").await;
+        let local = start_site(&sink.stdout()[0], "").await;
         let mut publisher = Client::connect(local.mqtt_port, "sensor").await;
         publisher.send(&publish("plant/7", 1, b"21.5")).await;
         publisher.expect_bytes(&puback(1)).await;

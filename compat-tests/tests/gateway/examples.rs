@@ -12,7 +12,10 @@ async fn peers_and_refuse_examples_run_to_completion() {
         ("examples/refuse", "not allowed"),
     ] {
         let mut example = Process::builder(bin(name).unwrap()).spawn().await.unwrap();
-        assert!(example.line(expected, TIMEOUT).await.is_some(), "{name}");
+        assert!(
+            example.wait_for_line(expected, TIMEOUT).await.is_some(),
+            "{name}"
+        );
         let ended = example.wait(TIMEOUT).await.unwrap();
         assert!(ended.is_some_and(|status| status.success()), "{name}");
     }

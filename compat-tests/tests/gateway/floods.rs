@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use weida_testkit::{bin, free_port};
 
 use crate::harness::{Gateway, TIMEOUT, run_command};
-use crate::raw_mqtt::{connect, packet, session, text};
+use crate::raw_mqtt::{connect, encode_string, packet, session};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn drops_for_a_client_that_does_not_read_are_counted() {
@@ -14,7 +14,7 @@ async fn drops_for_a_client_that_does_not_read_are_counted() {
     let (mut non_reader, _) = session(gateway.mqtt_port, &connect("deaf", None)).await;
     for (id, qos) in [(1, 0), (2, 1)] {
         let filter = format!("big/{qos}");
-        let body = [&[0, id][..], &text(&filter), &[qos]].concat();
+        let body = [&[0, id][..], &encode_string(&filter), &[qos]].concat();
         non_reader.write_all(&packet(0x82, &body)).await.unwrap();
         let mut suback = [0; 5];
         non_reader.read_exact(&mut suback).await.unwrap();
@@ -23,8 +23,8 @@ async fn drops_for_a_client_that_does_not_read_are_counted() {
     let (mut publisher, _) = session(gateway.mqtt_port, &connect("loud", None)).await;
     let payload = vec![b'x'; 200_000];
     for id in 1..=150_u16 {
-        let qos0 = [&text("big/0")[..], &payload].concat();
-        let qos1 = [&text("big/1")[..], &id.to_be_bytes(), &payload].concat();
+        let qos0 = [&encode_string("big/0")[..], &payload].concat();
+        let qos1 = [&encode_string("big/1")[..], &id.to_be_bytes(), &payload].concat();
         publisher.write_all(&packet(0x30, &qos0)).await.unwrap();
         publisher.write_all(&packet(0x32, &qos1)).await.unwrap();
         let mut puback = [0; 4];
@@ -34,7 +34,7 @@ async fn drops_for_a_client_that_does_not_read_are_counted() {
         let series = format!(
             "weida_gateway_mqtt_queue_dropped_total{{listener=\"mqtt\",policy=\"{policy}\"}}"
         );
-        gateway.metric_reaches(&series, 1.0).await;
+        gateway.wait_for_metric(&series, 1.0).await;
     }
     drop(non_reader);
     for gauge in ["queue_messages", "queue_bytes"] {

@@ -24,7 +24,7 @@ fn allow_open_files(files: u64) {
     setrlimit(Resource::Nofile, limit).expect("the hard limit (`ulimit -Hn`) is high enough");
 }
 
-async fn resident(gateway: &Gateway) -> f64 {
+async fn resident_mib(gateway: &Gateway) -> f64 {
     let now = gateway.metric("process_resident_memory_bytes").await;
     now.unwrap() / MIB
 }
@@ -152,7 +152,7 @@ rate = {{ per_second = {CAPACITY}, burst = 10 }}
     gateway.assert_counters_balance().await;
 }
 
-/// Another client's messages are delivered while all of them connect and disconnect.
+/// One client's messages are delivered while many others connect and disconnect.
 #[tokio::test(flavor = "multi_thread")]
 async fn mass_connect_and_disconnect_does_not_delay_others() {
     let client_count = if is_long() { 10_000 } else { 1000 };
@@ -214,14 +214,14 @@ to = {{ weida = "{url}", pattern = "push" }}
     }
     let connect_time = start.elapsed();
     let sessions = r#"weida_gateway_listener_sessions{listener="mqtt"}"#;
-    gateway.metric_reaches(sessions, client_count as f64).await;
+    gateway.wait_for_metric(sessions, client_count as f64).await;
     clients.abort_all();
     let all_closed = || async { gateway.metric(sessions).await.filter(|value| *value < 1.5) };
     assert!(eventually_some(all_closed, TIMEOUT).await.is_some());
     number += 1;
     send(number).await;
     println!(
-        "{client_count} sessions in {connect_time:?}, slowest message of another one {slowest:?}"
+        "{client_count} sessions in {connect_time:?}, slowest message of another client {slowest:?}"
     );
     assert!(slowest < Duration::from_secs(5), "{slowest:?}");
     assert!(gateway.sum("listener_refused_total").await < 0.5);
@@ -240,8 +240,8 @@ async fn half_open_clients_cost_little() {
     let temporary = tempfile::tempdir().unwrap();
     let folder = temporary.path().to_owned();
     let authority = TestCa::new().unwrap();
-    let own = authority.server(&["localhost", "127.0.0.1"]).unwrap();
-    let (cert, key) = own.write_to(&folder, "server").unwrap();
+    let server_certificate = authority.server(&["localhost", "127.0.0.1"]).unwrap();
+    let (cert, key) = server_certificate.write_to(&folder, "server").unwrap();
     let text = base_config(&format!(
         r##"
 [[listener]]
@@ -264,7 +264,7 @@ publish = ["#"]
         1,
     );
     let gateway = Gateway::run_in(folder, &text).await;
-    let before = resident(&gateway).await;
+    let before = resident_mib(&gateway).await;
     let tls = gateway.address("tls").await;
     let mut half_open = Vec::new();
     for _ in 0..EACH {
@@ -292,7 +292,7 @@ publish = ["#"]
     };
     let closed = eventually_some(closed, TIMEOUT).await;
     let refused = gateway.sum("listener_refused_total").await;
-    let grown = resident(&gateway).await - before;
+    let grown = resident_mib(&gateway).await - before;
     println!(
         "{} half-open clients: {closed:?} closed, {refused} refused, 500 messages beside them in \
          {took:?}, {grown:.1} MiB more",
@@ -342,7 +342,7 @@ to = {{ weida = "{url}", pattern = "push" }}
     let after = gateway.series().await;
     let new: Vec<_> = after.difference(&before).collect();
     println!(
-        "{} series before, {} after 50 clients with names of their own",
+        "{} series before, {} after 50 clients with distinct IDs and topics",
         before.len(),
         after.len()
     );

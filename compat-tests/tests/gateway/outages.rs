@@ -35,7 +35,7 @@ buffer = {{ messages = 90 }}
         clients.push(connected);
     }
     let queued = r#"weida_gateway_route_queued{route="readings"}"#;
-    gateway.metric_reaches(queued, 100.0).await;
+    gateway.wait_for_metric(queued, 100.0).await;
     let queued_count = gateway.metric(queued).await.unwrap();
     assert!(queued_count <= 101.0, "{queued_count} in a queue of 100");
     peer.restart().await;

@@ -1,5 +1,5 @@
-//! End-to-end tests of the gateway binary against independent implementations that are Rust
-//! crates: rumqttd, fe2o3-amqp, zeromq and the published weida.
+//! End-to-end tests of the gateway binary against independent implementations that are Rust crates:
+//! rumqttd, fe2o3-amqp, zeromq and the released `weida` crate.
 //!
 //! Each test routes messages from one of these peers to another.
 
@@ -53,7 +53,7 @@ fn payload(index: usize) -> Vec<u8> {
     bytes.collect()
 }
 
-async fn route_delivers_every_payload(
+async fn assert_route_delivers_every_payload(
     source: impl AsyncFnOnce(Outgoing) -> RouteEndFixture,
     destination: impl AsyncFnOnce(Incoming) -> RouteEndFixture,
 ) {
@@ -113,7 +113,7 @@ macro_rules! routes {
     ($($test:ident: $source:ident => $destination:ident,)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         async fn $test() {
-            route_delivers_every_payload($source::source, $destination::destination).await;
+            assert_route_delivers_every_payload($source::source, $destination::destination).await;
         }
     )*};
 }

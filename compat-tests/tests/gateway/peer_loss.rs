@@ -30,7 +30,7 @@ fn address(process: &Process) -> String {
 }
 
 /// Returns the printed URL without its key, so that a restarted process can bind it.
-fn bind_again(address: &str) -> String {
+fn url_without_key(address: &str) -> String {
     format!("weida://{}", address.split_once('@').unwrap().1)
 }
 
@@ -99,11 +99,11 @@ bind = "127.0.0.1:{admin}"
             .await,
         Some(0.0)
     );
-    let _sink = serve(folder.path(), "--sink", &bind_again(&to)).await;
-    let _source = serve(folder.path(), "--pub", &bind_again(&from)).await;
+    let _sink = serve(folder.path(), "--sink", &url_without_key(&to)).await;
+    let _source = serve(folder.path(), "--pub", &url_without_key(&from)).await;
     expect_both_routes("idle", ",").await;
     for route in ["push", "subscribe"] {
         let series = format!("weida_gateway_route_redials_total{{route=\"{route}\"}}");
-        gateway.metric_reaches(&series, 1.0).await;
+        gateway.wait_for_metric(&series, 1.0).await;
     }
 }

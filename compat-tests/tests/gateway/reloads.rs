@@ -3,7 +3,7 @@
 use weida_testkit::free_port;
 use weida_zmq::{Context, PushSocket};
 
-use crate::harness::{GENERATION, Gateway, TIMEOUT, reload, reloads};
+use crate::harness::{GENERATION, Gateway, TIMEOUT, reload, reloads_series};
 
 /// A socket that a reload failed to bind is bound by a later reload, even if the configuration is
 /// unchanged.
@@ -52,20 +52,30 @@ bind = "127.0.0.1:{admin}"
     std::fs::remove_dir_all(&run).unwrap();
     let next = configuration("512KiB");
     reload(&mut gateway, folder.path(), &next);
-    gateway.metric_reaches(GENERATION, 2.0).await;
-    assert!(gateway.process.line("LIF012", TIMEOUT).await.is_some());
+    gateway.wait_for_metric(GENERATION, 2.0).await;
+    assert!(
+        gateway
+            .process
+            .wait_for_line("LIF012", TIMEOUT)
+            .await
+            .is_some()
+    );
     reload(&mut gateway, folder.path(), &next);
-    gateway.metric_reaches(&reloads("unchanged"), 1.0).await;
+    gateway
+        .wait_for_metric(&reloads_series("unchanged"), 1.0)
+        .await;
 
     std::fs::create_dir(&run).unwrap();
     reload(&mut gateway, folder.path(), &next);
-    gateway.metric_reaches(GENERATION, 3.0).await;
+    gateway.wait_for_metric(GENERATION, 3.0).await;
     let push = PushSocket::new(&Context::new()).unwrap();
     let jobs = format!("ipc://{}", run.join("jobs").display());
     push.connect(jobs).unwrap();
     push.send("dig").await.unwrap();
     let received = r#"weida_gateway_route_received_total{route="work"}"#;
-    gateway.metric_reaches(received, 1.0).await;
+    gateway.wait_for_metric(received, 1.0).await;
     reload(&mut gateway, folder.path(), &next);
-    gateway.metric_reaches(&reloads("unchanged"), 2.0).await;
+    gateway
+        .wait_for_metric(&reloads_series("unchanged"), 2.0)
+        .await;
 }

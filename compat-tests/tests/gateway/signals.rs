@@ -15,7 +15,7 @@ async fn sigint_drains_and_exits_0() {
         wait_for_exit(&mut gateway, Duration::from_secs(10)).await,
         Some(0)
     );
-    let line = gateway.process.line("delivered", TIMEOUT).await;
+    let line = gateway.process.wait_for_line("delivered", TIMEOUT).await;
     assert!(line.is_some(), "{:?}", gateway.process.stderr());
 }
 

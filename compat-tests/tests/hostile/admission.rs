@@ -1,5 +1,7 @@
 //! Tests of connection admission: ALPN, connection and handshake limits, certificate chains and
 //! session tickets.
+//!
+//! Most tests take a `Subject`, which selects the runtime under test: this workspace's or alpha.11.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,12 +17,12 @@ use rustls_pki_types::ServerName;
 use tokio::task::JoinSet;
 use weida_core::codes;
 
-use crate::both;
-use crate::raw::{DialOptions, Key, Raw, RawServer, data, soon};
+use crate::raw::{DialOptions, Key, Raw, RawServer, data, with_step_timeout};
 use crate::relay::Relay;
 use crate::subject::{self, Subject, TestServer, Tuning};
+use crate::test_both_runtimes;
 
-both! {
+test_both_runtimes! {
     server_rejects_another_alpn
     client_rejects_another_alpn
     connections_above_the_limit_are_refused
@@ -53,7 +55,7 @@ fn refusal_code(result: Result<Raw, ConnectionError>) -> u64 {
 }
 
 /// Asserts that a request on the connection succeeds.
-async fn assert_works(raw: &Raw) {
+async fn assert_request_succeeds(raw: &Raw) {
     let reply = raw
         .request(&[data("/echo"), b"ping".to_vec()].concat())
         .await;
@@ -62,7 +64,7 @@ async fn assert_works(raw: &Raw) {
 
 /// Retries until a connection is accepted.
 async fn dial_until_accepted(server: SocketAddr) -> Raw {
-    soon(async {
+    with_step_timeout(async {
         loop {
             if let Ok(raw) = DialOptions::default().dial(server).await {
                 return raw;
@@ -85,7 +87,7 @@ async fn server_rejects_another_alpn(subject: Subject) {
             NO_APPLICATION_PROTOCOL
         );
     }
-    assert_works(&Raw::dial(server.addr).await).await;
+    assert_request_succeeds(&Raw::dial(server.addr).await).await;
 }
 
 async fn client_rejects_another_alpn(subject: Subject) {
@@ -93,7 +95,10 @@ async fn client_rejects_another_alpn(subject: Subject) {
         let server = RawServer::bind_with(alpn, |_| {});
         let result = subject::subscribe(subject, &Tuning::default(), server.url("/md"));
         assert!(server.accept().await.is_err());
-        assert_eq!(soon(result.connected).await.unwrap(), Err("Tls".into()));
+        assert_eq!(
+            with_step_timeout(result.connected).await.unwrap(),
+            Err("Tls".into())
+        );
     }
 }
 
@@ -109,17 +114,17 @@ async fn connections_above_the_limit_are_refused(subject: Subject) {
         let result = DialOptions::default().dial(server.addr).await;
         assert_eq!(refusal_code(result), CONNECTION_REFUSED);
     }
-    assert_works(&first).await;
-    assert_works(&second).await;
+    assert_request_succeeds(&first).await;
+    assert_request_succeeds(&second).await;
     // A freed slot is reused.
     first.connection.close(0_u32.into(), b"");
     let third = dial_until_accepted(server.addr).await;
     third.exchange_hello().await;
-    assert_works(&third).await;
-    assert_works(&second).await;
+    assert_request_succeeds(&third).await;
+    assert_request_succeeds(&second).await;
 }
 
-fn with_key(key: &Key) -> DialOptions {
+fn options_with_key(key: &Key) -> DialOptions {
     DialOptions {
         key: Some(key.clone()),
         ..DialOptions::default()
@@ -136,21 +141,21 @@ async fn connections_above_the_per_key_limit_are_closed(subject: Subject) {
     let (greedy, modest) = (Key::generate(), Key::generate());
     let mut connections = Vec::new();
     for _ in 0..3 {
-        let raw = with_key(&greedy).dial(server.addr).await.unwrap();
+        let raw = options_with_key(&greedy).dial(server.addr).await.unwrap();
         raw.exchange_hello().await;
-        assert_works(&raw).await;
+        assert_request_succeeds(&raw).await;
         connections.push(raw);
     }
     // The handshake succeeds, since the key is known only afterwards.
     for _ in 0..2 {
-        let raw = with_key(&greedy).dial(server.addr).await.unwrap();
+        let raw = options_with_key(&greedy).dial(server.addr).await.unwrap();
         raw.assert_closed_with(codes::LIMIT_EXCEEDED).await;
     }
-    let other = with_key(&modest).dial(server.addr).await.unwrap();
+    let other = options_with_key(&modest).dial(server.addr).await.unwrap();
     other.exchange_hello().await;
-    assert_works(&other).await;
+    assert_request_succeeds(&other).await;
     for raw in &connections {
-        assert_works(raw).await;
+        assert_request_succeeds(raw).await;
     }
     // Closing one connection frees a slot.
     connections
@@ -158,12 +163,12 @@ async fn connections_above_the_per_key_limit_are_closed(subject: Subject) {
         .unwrap()
         .connection
         .close(0_u32.into(), b"");
-    soon(async {
+    with_step_timeout(async {
         loop {
-            let raw = with_key(&greedy).dial(server.addr).await.unwrap();
+            let raw = options_with_key(&greedy).dial(server.addr).await.unwrap();
             raw.write_stream(crate::raw::HELLO).await;
             if raw.connection.accept_uni().await.is_ok() {
-                return assert_works(&raw).await;
+                return assert_request_succeeds(&raw).await;
             }
         }
     })
@@ -181,19 +186,24 @@ async fn default_per_key_limit_is_64() {
     let from = crate::raw::socket();
     let dial = || DialOptions {
         from: Some(from.clone()),
-        ..with_key(&key)
+        ..options_with_key(&key)
     };
     let mut connections = Vec::new();
     for _ in 0..64 {
         connections.push(dial().dial(server.addr).await.unwrap().with_hello().await);
     }
-    let (code, reason) = dial().dial(server.addr).await.unwrap().closed().await;
+    let (code, reason) = dial()
+        .dial(server.addr)
+        .await
+        .unwrap()
+        .wait_for_close()
+        .await;
     assert_eq!(code, codes::LIMIT_EXCEEDED);
     assert_eq!(reason, "more than 64 connections from one peer");
     for raw in &connections {
         raw.assert_open();
     }
-    assert_works(&connections[63]).await;
+    assert_request_succeeds(&connections[63]).await;
 }
 
 async fn per_key_limit_does_not_apply_to_anonymous_clients(subject: Subject) {
@@ -207,7 +217,7 @@ async fn per_key_limit_does_not_apply_to_anonymous_clients(subject: Subject) {
         connections.push(Raw::dial(server.addr).await);
     }
     for raw in &connections {
-        assert_works(raw).await;
+        assert_request_succeeds(raw).await;
     }
 }
 
@@ -226,13 +236,13 @@ async fn handshakes_above_the_limit_are_refused(subject: Subject) {
     let third = relay.stall_handshakes(1).await;
     let result = DialOptions::default().dial(server.addr).await;
     assert_eq!(refusal_code(result), CONNECTION_REFUSED);
-    assert_works(&accepted).await;
+    assert_request_succeeds(&accepted).await;
     // The stalled handshakes time out.
     stalled.abort_all();
     drop((stalled, third));
     let after = dial_until_accepted(server.addr).await;
     after.exchange_hello().await;
-    assert_works(&after).await;
+    assert_request_succeeds(&after).await;
 }
 
 async fn handshakes_above_the_threshold_get_a_retry(subject: Subject) {
@@ -247,7 +257,7 @@ async fn handshakes_above_the_threshold_get_a_retry(subject: Subject) {
     let _more = relay.stall_handshakes(3).await;
     crate::raw::eventually(|| relay.retries() >= 3).await;
     // A client that follows the Retry is accepted.
-    assert_works(&Raw::dial(server.addr).await).await;
+    assert_request_succeeds(&Raw::dial(server.addr).await).await;
 }
 
 /// With default limits, stalled handshakes after the 64th get a stateless Retry. New and existing
@@ -259,11 +269,11 @@ async fn handshake_flood_does_not_block_clients(subject: Subject) {
     let relay = Relay::start(server.addr).await;
     let _stalled = relay.stall_handshakes(FLOOD).await;
     crate::raw::eventually(|| relay.retries() >= FLOOD - 64).await;
-    assert_works(&existing).await;
+    assert_request_succeeds(&existing).await;
     for _ in 0..3 {
-        assert_works(&Raw::dial(server.addr).await).await;
+        assert_request_succeeds(&Raw::dial(server.addr).await).await;
     }
-    assert_works(&existing).await;
+    assert_request_succeeds(&existing).await;
 }
 
 async fn connection_flood_is_limited_to_max_connections(subject: Subject) {
@@ -278,15 +288,15 @@ async fn connection_flood_is_limited_to_max_connections(subject: Subject) {
         let addr = server.addr;
         dials.spawn(async move { DialOptions::default().dial(addr).await });
     }
-    let result = soon(dials.join_all()).await;
+    let result = with_step_timeout(dials.join_all()).await;
     let (accepted, refused): (Vec<_>, Vec<_>) = result.into_iter().partition(Result::is_ok);
     assert_eq!((accepted.len(), refused.len()), (7, 41));
     for result in refused {
         assert_eq!(refusal_code(result), CONNECTION_REFUSED);
     }
-    assert_works(&existing).await;
+    assert_request_succeeds(&existing).await;
     drop(accepted);
-    assert_works(&dial_until_accepted(server.addr).await.with_hello().await).await;
+    assert_request_succeeds(&dial_until_accepted(server.addr).await.with_hello().await).await;
 }
 
 async fn oversized_client_chain_is_rejected(subject: Subject) {
@@ -297,13 +307,13 @@ async fn oversized_client_chain_is_rejected(subject: Subject) {
     let server = serve(subject, &tuning).await;
     let key = Key::generate();
     let longest = key.clone().with_extra_certs(7);
-    let raw = with_key(&longest).dial(server.addr).await.unwrap();
+    let raw = options_with_key(&longest).dial(server.addr).await.unwrap();
     raw.exchange_hello().await;
-    assert_works(&raw).await;
+    assert_request_succeeds(&raw).await;
     let large = key.clone().with_large_certs(2, 12 << 10);
-    let raw_large = with_key(&large).dial(server.addr).await.unwrap();
+    let raw_large = options_with_key(&large).dial(server.addr).await.unwrap();
     raw_large.exchange_hello().await;
-    assert_works(&raw_large).await;
+    assert_request_succeeds(&raw_large).await;
     // Too many certificates, and too many bytes of them.
     for key in [
         key.clone().with_extra_certs(8),
@@ -311,8 +321,8 @@ async fn oversized_client_chain_is_rejected(subject: Subject) {
         key.with_large_certs(3, 12 << 10),
     ] {
         // The client may complete its handshake before the server rejects the chain.
-        let error = match with_key(&key).dial(server.addr).await {
-            Ok(raw) => soon(raw.connection.closed()).await,
+        let error = match options_with_key(&key).dial(server.addr).await {
+            Ok(raw) => with_step_timeout(raw.connection.closed()).await,
             Err(error) => error,
         };
         let code: u64 = match error {
@@ -321,7 +331,7 @@ async fn oversized_client_chain_is_rejected(subject: Subject) {
         };
         assert!((0x100..0x200).contains(&code), "a TLS alert, not {code:#x}");
     }
-    assert_works(&raw).await;
+    assert_request_succeeds(&raw).await;
 }
 
 /// A session store that only counts the tickets it receives.
@@ -355,7 +365,7 @@ impl ClientSessionStore for TicketCounter {
 }
 
 async fn server_issues_no_session_tickets(subject: Subject) {
-    let dial = |tickets: &Arc<TicketCounter>| {
+    let tls_with_store = |tickets: &Arc<TicketCounter>| {
         let mut tls = DialOptions::default().tls();
         tls.resumption = Resumption::store(Arc::clone(tickets) as Arc<dyn ClientSessionStore>);
         tls.enable_early_data = true;
@@ -364,7 +374,8 @@ async fn server_issues_no_session_tickets(subject: Subject) {
     // Control: a default rustls server does issue tickets to this client.
     let tickets = Arc::<TicketCounter>::default();
     let resuming_server = RawServer::bind();
-    let connecting = DialOptions::default().dial_tls(dial(&tickets), resuming_server.addr());
+    let connecting =
+        DialOptions::default().dial_tls(tls_with_store(&tickets), resuming_server.addr());
     let (result, _accepted) = tokio::join!(connecting, resuming_server.accept());
     let _connection = result.unwrap();
     crate::raw::eventually(|| tickets.received.load(Ordering::Relaxed) > 0).await;
@@ -372,11 +383,11 @@ async fn server_issues_no_session_tickets(subject: Subject) {
     let tickets = Arc::<TicketCounter>::default();
     let server = serve(subject, &Tuning::default()).await;
     let result = DialOptions::default()
-        .dial_tls(dial(&tickets), server.addr)
+        .dial_tls(tls_with_store(&tickets), server.addr)
         .await;
     let raw = result.unwrap();
     raw.exchange_hello().await;
-    assert_works(&raw).await;
+    assert_request_succeeds(&raw).await;
     assert_eq!(tickets.received.load(Ordering::Relaxed), 0);
 }
 
@@ -432,7 +443,10 @@ async fn client_does_not_resume_sessions(subject: Subject) {
     for _ in 0..3 {
         let accepted = server.accept().await.unwrap();
         accepted.exchange_hello().await;
-        assert_eq!(soon(result.connected.recv()).await, Some(Ok(())));
+        assert_eq!(
+            with_step_timeout(result.connected.recv()).await,
+            Some(Ok(()))
+        );
         accepted.connection.close(10_u32.into(), b"restarting");
     }
     assert_eq!(sessions.lookups.load(Ordering::Relaxed), 0);

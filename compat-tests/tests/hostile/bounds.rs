@@ -1,4 +1,7 @@
 //! Tests that floods of streams and subscriptions use bounded memory.
+//!
+//! A runtime reads at most `max_header_streams` frame headers at a time on each connection. Each
+//! stream whose header is being read occupies one of these slots.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,7 +12,6 @@ use tokio::time::Instant;
 use weida::{Identity, Runtime, RuntimeConfig};
 use weida_core::codes;
 
-use crate::everywhere;
 use crate::fixture::{Case, Fixture};
 use crate::memory::{peak_during, settled_allocations};
 use crate::raw::{
@@ -17,8 +19,9 @@ use crate::raw::{
     socket, subscription,
 };
 use crate::subject::Tuning;
+use crate::test_both_runtimes_and_roles;
 
-everywhere! {
+test_both_runtimes_and_roles! {
     headers_wait_when_all_slots_are_stalled
     stalled_headers_use_bounded_memory
     invalid_streams_leak_no_memory
@@ -40,8 +43,8 @@ async fn headers_wait_when_all_slots_are_stalled(case: Case) {
     // One slot is still free.
     let started = Instant::now();
     let _two = [
-        fixture.raw.uni(&[0x57]).await,
-        fixture.raw.uni(&[0x57]).await,
+        fixture.raw.open_uni(&[0x57]).await,
+        fixture.raw.open_uni(&[0x57]).await,
     ];
     fixture.assert_alive().await;
     assert!(started.elapsed() < stall, "{:?}", started.elapsed());
@@ -49,7 +52,7 @@ async fn headers_wait_when_all_slots_are_stalled(case: Case) {
     let started = Instant::now();
     let mut stalled = Vec::new();
     for _ in 0..3 {
-        stalled.push(fixture.raw.uni(&[0x57]).await);
+        stalled.push(fixture.raw.open_uni(&[0x57]).await);
     }
     fixture.assert_alive().await;
     assert!(started.elapsed() >= stall, "{:?}", started.elapsed());
@@ -90,7 +93,7 @@ async fn stalled_headers_use_bounded_memory(case: Case) {
             let mut stalled = Vec::new();
             for index in 0..128 {
                 let bytes = if index % 2 == 0 { &long[..] } else { PREAMBLE };
-                stalled.push(fixture.raw.uni(bytes).await);
+                stalled.push(fixture.raw.open_uni(bytes).await);
             }
             fixture.assert_serves(&other_peer).await;
             for stream in &stalled {
@@ -144,9 +147,9 @@ async fn send_invalid_streams(fixture: &mut Fixture, streams: usize) {
                 let unsubscribe = subscription(4, "/md", &index.to_string());
                 fixture.raw.write_stream(&unsubscribe).await;
             }
-            3 => drop(fixture.raw.uni(&frame(6, &[0xA1, 0x00, 0x07])).await),
+            3 => drop(fixture.raw.open_uni(&frame(6, &[0xA1, 0x00, 0x07])).await),
             _ => {
-                let mut truncated = fixture.raw.uni(&complete[..complete.len() - 1]).await;
+                let mut truncated = fixture.raw.open_uni(&complete[..complete.len() - 1]).await;
                 drop(truncated.reset(3_u32.into()));
             }
         }
@@ -172,10 +175,10 @@ async fn unrequested_cursor_streams_leak_no_memory(case: Case) {
 
 async fn send_cursor_streams(fixture: &mut Fixture, ids: Range<u32>) {
     for id in ids {
-        let head = [&[0xA1, 0x00, 0x1A][..], &id.to_be_bytes()].concat();
+        let header = [&[0xA1, 0x00, 0x1A][..], &id.to_be_bytes()].concat();
         let records = [0x02, 0x03, 0x06, 0x00, 0x10];
-        let cursor = [frame(6, &head), records.to_vec()].concat();
-        let cursor = fixture.raw.uni(&cursor).await;
+        let cursor = [frame(6, &header), records.to_vec()].concat();
+        let cursor = fixture.raw.open_uni(&cursor).await;
         if id % 100 == 0 {
             assert_stopped(&cursor, 3).await;
         }

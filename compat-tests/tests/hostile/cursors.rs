@@ -1,4 +1,4 @@
-//! Tests of malformed and abusive cursor reports.
+//! Tests of malformed and abusive cursor reports (`docs/wire-protocol.md#cursors`).
 //!
 //! The runtime under test requests the reports: as a server in its replies, and as a client in its
 //! pushes.
@@ -13,28 +13,28 @@ use weida_protocol::{DataHeader, Decoded, decode_head};
 
 use crate::fixture::{Case, Role};
 use crate::memory::{allocated, peak_during};
-use crate::raw::{Raw, RawServer, assert_stopped, data, frame, soon};
+use crate::raw::{Raw, RawServer, assert_stopped, data, frame, with_step_timeout};
 use crate::subject::Subject;
-use crate::{everywhere, ours};
+use crate::{test_both_runtimes_and_roles, test_our_runtime};
 
-everywhere! {
+test_both_runtimes_and_roles! {
     reserved_level_closes_the_connection
     truncated_record_closes_the_connection
     unusual_but_valid_records_are_accepted
     reset_ends_a_report_without_error
 }
 
-ours! {
+test_our_runtime! {
     second_stream_for_a_report_is_stopped
     endless_records_use_bounded_memory
     idle_open_reports_use_little_memory
 }
 
-/// A report's index and its offset for `Accepted`. The offset [`REPORT_END`] marks the end of the
-/// report.
+/// A report's index and its offset for `Accepted`. The special offset [`REPORT_END`] marks the end
+/// of the report.
 type ReportUpdate = (usize, Option<u64>);
 
-macro_rules! orders {
+macro_rules! impl_request_reports {
     ($module:ident, $weida:ident) => {
         mod $module {
             use std::any::Any;
@@ -130,8 +130,8 @@ macro_rules! orders {
     };
 }
 
-orders!(ours, weida);
-orders!(published, weida_published);
+impl_request_reports!(ours, weida);
+impl_request_reports!(published, weida_published);
 
 /// A raw reporter connected to the runtime under test.
 struct Fixture {
@@ -141,6 +141,7 @@ struct Fixture {
     updates: mpsc::Receiver<ReportUpdate>,
     /// Updates that were received but not yet consumed, by report index.
     buffered: HashMap<usize, Vec<Option<u64>>>,
+    /// Triggers another push if the runtime is the client.
     more: Option<mpsc::Sender<()>>,
     requested: usize,
     _guard: Box<dyn Any + Send>,
@@ -176,7 +177,7 @@ impl Fixture {
                     Subject::Published => published::push(url, updates_tx, more_rx),
                 };
                 let raw = server.accept().await.unwrap().with_hello().await;
-                soon(connected).await.unwrap();
+                with_step_timeout(connected).await.unwrap();
                 (raw, None, Some(more), Box::new((guard, server)))
             }
         };
@@ -204,7 +205,7 @@ impl Fixture {
             }
         };
         let Ok(Decoded::Value { value: head, .. }) = decode_head(&bytes, 1 << 14) else {
-            panic!("no head: {bytes:?}");
+            panic!("not a valid frame: {bytes:?}");
         };
         let header = DataHeader::decode(head.header).unwrap();
         assert_eq!(header.report.len(), 2);
@@ -226,7 +227,7 @@ impl Fixture {
             {
                 return buffered.remove(0);
             }
-            let (index, offset) = soon(self.updates.recv()).await.unwrap();
+            let (index, offset) = with_step_timeout(self.updates.recv()).await.unwrap();
             self.buffered.entry(index).or_default().push(offset);
         }
     }
@@ -255,7 +256,10 @@ async fn reserved_level_closes_the_connection(case: Case) {
         let mut fixture = Fixture::new(case).await;
         fixture.assert_alive().await;
         let report = fixture.request_report().await;
-        let _stream = fixture.raw.uni(&cursor(report, &[2, 1, level, 1])).await;
+        let _stream = fixture
+            .raw
+            .open_uni(&cursor(report, &[2, 1, level, 1]))
+            .await;
         fixture
             .raw
             .assert_closed_with(codes::PROTOCOL_VIOLATION)
@@ -269,7 +273,7 @@ async fn truncated_record_closes_the_connection(case: Case) {
         let mut fixture = Fixture::new(case).await;
         fixture.assert_alive().await;
         let report = fixture.request_report().await;
-        let mut stream = fixture.raw.uni(&cursor(report, half)).await;
+        let mut stream = fixture.raw.open_uni(&cursor(report, half)).await;
         fixture.assert_alive().await;
         stream.finish().unwrap();
         fixture
@@ -283,14 +287,14 @@ async fn truncated_record_closes_the_connection(case: Case) {
 async fn unusual_but_valid_records_are_accepted(case: Case) {
     let mut fixture = Fixture::new(case).await;
     let report = fixture.request_report().await;
-    let mut stream = fixture.raw.uni(&cursor(report, &[])).await;
+    let mut stream = fixture.raw.open_uni(&cursor(report, &[])).await;
     let wide = [0xC0, 0, 0, 0, 0, 0, 0, 2, 0xC0, 0, 0, 0, 0, 0, 0, 9];
     for (records, offset) in [
         (&[2, 4, 2, 4, 2, 3, 5, 8][..], 4),
         (&[&wide[..], &[0x41, 0x00, 0x05]].concat(), 9),
     ] {
         for byte in records {
-            soon(stream.write_all(&[*byte])).await.unwrap();
+            with_step_timeout(stream.write_all(&[*byte])).await.unwrap();
             tokio::task::yield_now().await;
         }
         assert_eq!(fixture.next_update(report).await, Some(offset));
@@ -308,7 +312,7 @@ async fn reset_ends_a_report_without_error(case: Case) {
     let mut fixture = Fixture::new(case).await;
     for records in [&[][..], &[2, 4], &[2, 4, 2]] {
         let report = fixture.request_report().await;
-        let mut stream = fixture.raw.uni(&cursor(report, records)).await;
+        let mut stream = fixture.raw.open_uni(&cursor(report, records)).await;
         if !records.is_empty() {
             assert_eq!(fixture.next_update(report).await, Some(4));
         } else {
@@ -324,13 +328,13 @@ async fn reset_ends_a_report_without_error(case: Case) {
 async fn second_stream_for_a_report_is_stopped(case: Case) {
     let mut fixture = Fixture::new(case).await;
     let report = fixture.request_report().await;
-    let mut first = fixture.raw.uni(&cursor(report, &[2, 1])).await;
+    let mut first = fixture.raw.open_uni(&cursor(report, &[2, 1])).await;
     assert_eq!(fixture.next_update(report).await, Some(1));
     for _ in 0..100 {
-        let second = fixture.raw.uni(&cursor(report, &[2, 9, 6, 6])).await;
+        let second = fixture.raw.open_uni(&cursor(report, &[2, 9, 6, 6])).await;
         assert_stopped(&second, 3).await;
     }
-    soon(first.write_all(&[2, 2])).await.unwrap();
+    with_step_timeout(first.write_all(&[2, 2])).await.unwrap();
     assert_eq!(fixture.next_update(report).await, Some(2));
     first.finish().unwrap();
     assert_eq!(fixture.next_update(report).await, REPORT_END);
@@ -344,7 +348,7 @@ async fn endless_records_use_bounded_memory(case: Case) {
     let mut fixture = Fixture::new(case).await;
     fixture.assert_alive().await;
     let endless = fixture.request_report().await;
-    let mut stream = fixture.raw.uni(&cursor(endless, &[])).await;
+    let mut stream = fixture.raw.open_uni(&cursor(endless, &[])).await;
     let mut records = Vec::new();
     for offset in 0_u64..8 << 10 {
         records.push(2);
@@ -399,15 +403,20 @@ async fn idle_open_reports_use_little_memory(case: Case) {
     for _ in 0..1000 {
         let RequestedReport { id, .. } = fixture.request_report().await;
         let id = u16::try_from(id).unwrap().to_be_bytes();
-        let head = frame(6, &[0xA1, 0x00, 0x19, id[0], id[1]]);
+        let cursor_frame = frame(6, &[0xA1, 0x00, 0x19, id[0], id[1]]);
         // A partial record.
-        open.push(fixture.raw.uni(&[&head[..], &[2]].concat()).await);
+        open.push(
+            fixture
+                .raw
+                .open_uni(&[&cursor_frame[..], &[2]].concat())
+                .await,
+        );
     }
     let used = allocated() - before;
     assert!(used < 1000 * (16 << 10), "{used}");
     // The reports still work.
     let mut last = open.pop().unwrap();
-    soon(last.write_all(&[7])).await.unwrap();
+    with_step_timeout(last.write_all(&[7])).await.unwrap();
     last.finish().unwrap();
     let report = RequestedReport {
         index: fixture.requested - 1,

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::raw::{DialOptions, HELLO, Raw, RawServer, data, soon};
+use crate::raw::{DialOptions, HELLO, Raw, RawServer, data, with_step_timeout};
 use crate::subject::{
     self, ErrorVariant, ReceiveResult, RequestCommand, Subject, TestRequester, Tuning,
 };
@@ -108,7 +108,7 @@ impl Fixture {
         other_peer.write_stream(HELLO).await;
         other_peer.read_stream().await;
         if let Some(connected) = connected {
-            soon(connected).await.unwrap();
+            with_step_timeout(connected).await.unwrap();
         }
         other_peer
     }
@@ -125,14 +125,14 @@ impl Fixture {
     /// Returns the result of `connect` if the runtime is the client.
     pub(crate) async fn connect_result(&mut self) -> Option<Result<(), ErrorVariant>> {
         match self.connected.take() {
-            Some(connected) => Some(soon(connected).await.unwrap()),
+            Some(connected) => Some(with_step_timeout(connected).await.unwrap()),
             None => None,
         }
     }
 
     /// Asserts that `connect` failed with the given error variant, if the runtime is the client.
     ///
-    /// The published release always reports `ConnectionLost`.
+    /// alpha.11 always reports `ConnectionLost`.
     pub(crate) async fn assert_connect_failed(&mut self, variant: &str) {
         let variant = match self.case.subject {
             Subject::Ours => variant,
@@ -165,7 +165,7 @@ impl Fixture {
                 closed = self.raw.connection.closed() => panic!("{closed}"),
             }
         };
-        soon(next).await
+        with_step_timeout(next).await
     }
 
     /// Sends `bytes` on a unidirectional stream and asserts that `body` is delivered.
@@ -211,7 +211,7 @@ impl ReplyFixture {
         } = subject::request(subject, &Tuning::default(), server.url("/echo"));
         let raw = server.accept().await.unwrap();
         raw.exchange_hello().await;
-        assert_eq!(soon(connected).await.unwrap(), Ok(()));
+        assert_eq!(with_step_timeout(connected).await.unwrap(), Ok(()));
         Self {
             raw,
             commands,
@@ -227,7 +227,7 @@ impl ReplyFixture {
             .await
             .unwrap();
         let (reply, mut request) = self.raw.accept_bi().await;
-        let request = soon(request.read_to_end(1024)).await.unwrap();
+        let request = with_step_timeout(request.read_to_end(1024)).await.unwrap();
         assert_eq!(request, [data("/echo"), b"ping".to_vec()].concat());
         (pending, reply)
     }
@@ -235,14 +235,14 @@ impl ReplyFixture {
     /// Sends a request, replies with `bytes` and a FIN, and returns the requester's result.
     pub(crate) async fn reply_with(&self, bytes: &[u8]) -> Result<Vec<u8>, ErrorVariant> {
         let (pending, mut reply) = self.start_request().await;
-        drop(soon(reply.write_all(bytes)).await);
+        drop(with_step_timeout(reply.write_all(bytes)).await);
         drop(reply.finish());
-        soon(pending).await.unwrap()
+        with_step_timeout(pending).await.unwrap()
     }
 
     /// Asserts that further requests on the connection succeed.
     pub(crate) async fn assert_alive(&self) {
-        let good = [reply_head(), b"pong".to_vec()].concat();
+        let good = [reply_frame(), b"pong".to_vec()].concat();
         for _ in 0..2 {
             assert_eq!(self.reply_with(&good).await, Ok(b"pong".to_vec()));
         }
@@ -250,7 +250,7 @@ impl ReplyFixture {
     }
 }
 
-/// Encodes the smallest reply head.
-pub(crate) fn reply_head() -> Vec<u8> {
+/// Encodes the smallest DATA frame that can start a reply.
+pub(crate) fn reply_frame() -> Vec<u8> {
     crate::raw::frame(1, &[0xA0])
 }

@@ -11,13 +11,13 @@ use weida::{Binding, Identity, Listener, Publisher, Runtime, RuntimeConfig};
 use crate::fixture::{Case, Role};
 use crate::frames::{connect_with_capabilities, flow};
 use crate::memory::settled_allocations;
-use crate::ours;
 use crate::raw::{
-    DialOptions, Raw, assert_stopped, eventually, loopback, socket, soon, subscription,
+    DialOptions, Raw, assert_stopped, eventually, loopback, socket, subscription, with_step_timeout,
 };
 use crate::relay::Relay;
+use crate::test_our_runtime;
 
-ours! {
+test_our_runtime! {
     datagram_flood_leaks_no_memory
 }
 
@@ -30,7 +30,7 @@ const CONNECTION_BYTES: usize = 8 << 10;
 
 /// Compares memory after the last round with memory after the warm-up.
 struct LeakCheck {
-    done: usize,
+    rounds_done: usize,
     baseline: usize,
     /// Minimum size of a leak from one round.
     min_leak_bytes: usize,
@@ -40,25 +40,25 @@ impl LeakCheck {
     /// Creates a check for rounds of `count` objects of at least `bytes` each.
     fn new(count: usize, bytes: usize) -> Self {
         Self {
-            done: 0,
+            rounds_done: 0,
             baseline: 0,
             min_leak_bytes: count * bytes,
         }
     }
 
     async fn end_round(&mut self) {
-        self.done += 1;
-        if self.done == WARMUP_ROUNDS {
+        self.rounds_done += 1;
+        if self.rounds_done == WARMUP_ROUNDS {
             self.baseline = settled_allocations().await;
         }
     }
 
     async fn assert_no_leak(&self) {
-        assert_eq!(self.done, WARMUP_ROUNDS + MEASURED_ROUNDS);
+        assert_eq!(self.rounds_done, WARMUP_ROUNDS + MEASURED_ROUNDS);
         let leaked = settled_allocations().await.saturating_sub(self.baseline);
         assert!(
             leaked < self.min_leak_bytes,
-            "{leaked} of {MEASURED_ROUNDS} rounds"
+            "{leaked} bytes leaked in {MEASURED_ROUNDS} rounds"
         );
     }
 }
@@ -128,7 +128,7 @@ async fn connection_flood_leaks_no_memory() {
             let addr = server.binding.local_addr();
             dials.spawn(async move { dial.dial(addr).await });
         }
-        let results = soon(dials.join_all()).await;
+        let results = with_step_timeout(dials.join_all()).await;
         let accepted: Vec<Raw> = results.into_iter().filter_map(Result::ok).collect();
         assert_eq!(
             accepted.len(),
@@ -141,7 +141,7 @@ async fn connection_flood_leaks_no_memory() {
         }
         drop(accepted);
         // Wait for the draining period to end on both sides, which takes seconds.
-        soon(from.wait_idle()).await;
+        with_step_timeout(from.wait_idle()).await;
         eventually(|| server.binding.connection_count() == 1).await;
         server.assert_serves(&other_peer).await;
         leak_check.end_round().await;
@@ -247,7 +247,7 @@ async fn datagram_flood_leaks_no_memory(case: Case) {
     let mut leak_check = LeakCheck::new(FLOOD, 1_000);
     let mut datagram = vec![0; 1_000];
     // A server accepts the flow and never reads it. A client rejects it.
-    let stream = fixture.raw.uni(&flow(0)).await;
+    let stream = fixture.raw.open_uni(&flow(0)).await;
     if case.role == Role::Client {
         assert_stopped(&stream, 8).await;
     }

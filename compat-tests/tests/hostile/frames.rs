@@ -4,11 +4,11 @@ use weida_core::codes;
 use weida_protocol::Hello;
 
 use crate::fixture::{Case, Fixture, Role};
-use crate::raw::{assert_stopped, data, error, frame, soon, subscription, text};
+use crate::raw::{assert_stopped, data, error, frame, subscription, text, with_step_timeout};
 use crate::subject::Tuning;
-use crate::{everywhere, ours};
+use crate::{test_both_runtimes_and_roles, test_our_runtime};
 
-everywhere! {
+test_both_runtimes_and_roles! {
     bidirectional_stream_must_start_with_data
     exceeding_max_subscriptions_closes_the_connection
     flow_without_the_capability_is_a_violation
@@ -23,7 +23,7 @@ everywhere! {
     datagrams_are_not_advertised_by_default
 }
 
-ours! {
+test_our_runtime! {
     flow_with_trailing_byte_or_duplicate_id_is_a_violation
     subscription_limit_close_has_a_reason
     unsubscribe_frees_only_existing_subscriptions
@@ -40,17 +40,17 @@ async fn bidirectional_stream_must_start_with_data(case: Case) {
         frame(8, &[0xA0]),
     ] {
         let mut fixture = Fixture::connect(case).await;
-        let (good, _reply) = fixture.raw.exchange(&data("/nobody")).await;
+        let (good, _reply) = fixture.raw.open_bi(&data("/nobody")).await;
         assert_stopped(&good, 8).await;
         fixture.assert_alive().await;
-        let (_request, _reply) = fixture.raw.exchange(&bad).await;
+        let (_request, _reply) = fixture.raw.open_bi(&bad).await;
         fixture
             .raw
             .assert_closed_with(codes::PROTOCOL_VIOLATION)
             .await;
 
         let fixture = Fixture::without_hello(case, &Tuning::default()).await;
-        let (_request, _reply) = fixture.raw.exchange(&bad).await;
+        let (_request, _reply) = fixture.raw.open_bi(&bad).await;
         fixture
             .raw
             .assert_closed_with(codes::PROTOCOL_VIOLATION)
@@ -103,7 +103,7 @@ async fn subscription_limit_close_has_a_reason(case: Case) {
             .await;
     }
     if case.role == Role::Server {
-        let (code, reason) = fixture.raw.closed().await;
+        let (code, reason) = fixture.raw.wait_for_close().await;
         assert_eq!(code, codes::LIMIT_EXCEEDED);
         assert_eq!(reason, "more than 4 subscriptions on one connection");
     } else {
@@ -150,7 +150,7 @@ async fn flow_without_the_capability_is_a_violation(case: Case) {
     let header = [&[0xA2, 0x00][..], &text("/md"), &[0x01, 0x00]].concat();
     let mut fixture = Fixture::connect(case).await;
     fixture.assert_alive().await;
-    let _flow = fixture.raw.uni(&frame(7, &header)).await;
+    let _flow = fixture.raw.open_uni(&frame(7, &header)).await;
     fixture
         .raw
         .assert_closed_with(codes::PROTOCOL_VIOLATION)
@@ -160,7 +160,7 @@ async fn flow_without_the_capability_is_a_violation(case: Case) {
 async fn report_without_the_capability_is_a_violation(case: Case) {
     let mut fixture = Fixture::connect(case).await;
     fixture.assert_alive().await;
-    let _report = fixture.raw.uni(&frame(8, &[0xA0])).await;
+    let _report = fixture.raw.open_uni(&frame(8, &[0xA0])).await;
     fixture
         .raw
         .assert_closed_with(codes::PROTOCOL_VIOLATION)
@@ -177,7 +177,7 @@ async fn cursor_for_an_unknown_id_is_stopped(case: Case) {
         (0x17, &[0x02]),
     ] {
         let bytes = [frame(6, &[0xA1, 0x00, id]), records.to_vec()].concat();
-        let cursor = fixture.raw.uni(&bytes).await;
+        let cursor = fixture.raw.open_uni(&bytes).await;
         assert_stopped(&cursor, 3).await;
     }
     fixture.assert_alive().await;
@@ -209,8 +209,8 @@ async fn unknown_unsubscribe_is_ignored(case: Case) {
 /// Asserts that a request to `path` gets ERROR `code` on the reply stream and STOP_SENDING `stop`
 /// on the request stream.
 async fn assert_request_rejected(fixture: &Fixture, path: &str, stop: u32, code: u8) {
-    let (request, mut reply) = fixture.raw.exchange(&data(path)).await;
-    let response = soon(reply.read_to_end(64)).await.unwrap();
+    let (request, mut reply) = fixture.raw.open_bi(&data(path)).await;
+    let response = with_step_timeout(reply.read_to_end(64)).await.unwrap();
     assert_eq!(response, error(code), "{path}");
     assert_stopped(&request, stop).await;
 }
@@ -235,7 +235,7 @@ async fn misrouted_streams_are_rejected(case: Case) {
         ),
     };
     for (path, code) in one_way {
-        let stream = fixture.raw.uni(&data(path)).await;
+        let stream = fixture.raw.open_uni(&data(path)).await;
         assert_stopped(&stream, *code).await;
     }
     for (path, stop, code) in exchanges {
@@ -247,11 +247,11 @@ async fn misrouted_streams_are_rejected(case: Case) {
 async fn reset_before_fin_cancels_the_transfer(case: Case) {
     let mut fixture = Fixture::connect(case).await;
     // A reset inside the header is invisible to the application.
-    let mut truncated = fixture.raw.uni(&data(fixture.path())[..4]).await;
+    let mut truncated = fixture.raw.open_uni(&data(fixture.path())[..4]).await;
     truncated.reset(3_u32.into()).unwrap();
     // The payload exceeds the stream window, so the application is reading it when it is reset.
     let transfer = fixture.transfer(&vec![7; 3 << 20]);
-    let mut truncated = fixture.raw.uni(&transfer).await;
+    let mut truncated = fixture.raw.open_uni(&transfer).await;
     truncated.reset(3_u32.into()).unwrap();
     assert_eq!(fixture.next_message().await, Err("Canceled".into()));
     fixture.assert_alive().await;
@@ -281,19 +281,23 @@ pub(crate) async fn connect_with_capabilities(case: Case) -> Fixture {
     ];
     fixture.raw.write_stream(&frame(0, &all)).await;
     // The REPORT stream may be opened before HELLO, and stays open.
-    let theirs = loop {
-        let mut stream = soon(fixture.raw.connection.accept_uni()).await.unwrap();
+    let runtime_hello = loop {
+        let mut stream = with_step_timeout(fixture.raw.connection.accept_uni())
+            .await
+            .unwrap();
         let mut preamble = [0; 3];
-        soon(stream.read_exact(&mut preamble)).await.unwrap();
+        with_step_timeout(stream.read_exact(&mut preamble))
+            .await
+            .unwrap();
         if preamble[1] == 0 {
-            break soon(stream.read_to_end(1024)).await.unwrap();
+            break with_step_timeout(stream.read_to_end(1024)).await.unwrap();
         }
     };
     if let Some(outcome) = fixture.connect_result().await {
         assert_eq!(outcome, Ok(()));
     }
     fixture.assert_alive().await;
-    assert_eq!(Hello::decode(&theirs).unwrap().capabilities, [1, 2]);
+    assert_eq!(Hello::decode(&runtime_hello).unwrap().capabilities, [1, 2]);
     fixture
 }
 
@@ -307,29 +311,32 @@ async fn flow_with_trailing_byte_or_duplicate_id_is_a_violation(case: Case) {
     for repeated in [false, true] {
         let mut fixture = connect_with_capabilities(case).await;
         if case.role == Role::Client {
-            let first = fixture.raw.uni(&flow(0)).await;
+            let first = fixture.raw.open_uni(&flow(0)).await;
             assert_stopped(&first, 8).await;
             fixture.assert_alive().await;
             if repeated {
-                let reused = fixture.raw.uni(&flow(0)).await;
+                let reused = fixture.raw.open_uni(&flow(0)).await;
                 assert_stopped(&reused, 8).await;
                 fixture.assert_alive().await;
                 continue;
             }
-            let _long = fixture.raw.uni(&[&flow(1)[..], &[0x00]].concat()).await;
+            let _long = fixture
+                .raw
+                .open_uni(&[&flow(1)[..], &[0x00]].concat())
+                .await;
             fixture
                 .raw
                 .assert_closed_with(codes::PROTOCOL_VIOLATION)
                 .await;
             continue;
         }
-        let mut first = fixture.raw.uni(&flow(0)).await;
+        let mut first = fixture.raw.open_uni(&flow(0)).await;
         // Two open flows with different IDs are accepted.
-        let _second = fixture.raw.uni(&flow(1)).await;
+        let _second = fixture.raw.open_uni(&flow(1)).await;
         fixture.assert_alive().await;
         let _reused;
         if repeated {
-            _reused = fixture.raw.uni(&flow(0)).await;
+            _reused = fixture.raw.open_uni(&flow(0)).await;
         } else {
             drop(first.write_all(&[0x00]).await);
         }
@@ -342,12 +349,12 @@ async fn flow_with_trailing_byte_or_duplicate_id_is_a_violation(case: Case) {
 
 /// Only a server accepts flows.
 #[tokio::test]
-async fn published_server_rejects_invalid_flows() {
+async fn released_server_rejects_invalid_flows() {
     flow_with_trailing_byte_or_duplicate_id_is_a_violation(crate::PUBLISHED_SERVER).await;
 }
 
 async fn malformed_report_is_a_violation(case: Case) {
-    let head = frame(8, &[0xA0]);
+    let report_frame = frame(8, &[0xA0]);
     for bad in [
         // 257 bytes, trailing bytes, a duplicate key, and a truncated record.
         [&[0x41, 0x01, 0xA0][..], &[0; 256]].concat(),
@@ -356,7 +363,7 @@ async fn malformed_report_is_a_violation(case: Case) {
         vec![0x03, 0xA1, 0x00],
     ] {
         let mut fixture = connect_with_capabilities(case).await;
-        let mut good = fixture.raw.uni(&head).await;
+        let mut good = fixture.raw.open_uni(&report_frame).await;
         good.write_all(&[0x01, 0xA0, 0x03, 0xA1, 0x00, 0x05])
             .await
             .unwrap();
@@ -370,8 +377,8 @@ async fn malformed_report_is_a_violation(case: Case) {
     }
     // A second REPORT stream.
     let fixture = connect_with_capabilities(case).await;
-    let _first = fixture.raw.uni(&head).await;
-    let _second = fixture.raw.uni(&head).await;
+    let _first = fixture.raw.open_uni(&report_frame).await;
+    let _second = fixture.raw.open_uni(&report_frame).await;
     fixture
         .raw
         .assert_closed_with(codes::PROTOCOL_VIOLATION)

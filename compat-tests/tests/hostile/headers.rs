@@ -2,12 +2,12 @@
 
 use weida_core::codes;
 
-use crate::everywhere;
 use crate::fixture::{Case, Fixture, Role};
 use crate::raw::{data_with, error, frame, subscription, text};
 use crate::subject::Tuning;
+use crate::test_both_runtimes_and_roles;
 
-everywhere! {
+test_both_runtimes_and_roles! {
     undecodable_header_is_a_violation
     header_is_decoded_only_after_hello
     data_without_endpoint_is_a_violation
@@ -73,7 +73,7 @@ async fn data_without_endpoint_is_a_violation(case: Case) {
     }
     let mut fixture = Fixture::connect(case).await;
     fixture.assert_alive().await;
-    let (_request, _reply) = fixture.raw.exchange(&frame(1, &[0xA0])).await;
+    let (_request, _reply) = fixture.raw.open_bi(&frame(1, &[0xA0])).await;
     fixture
         .raw
         .assert_closed_with(codes::PROTOCOL_VIOLATION)
@@ -156,9 +156,9 @@ async fn wrong_content_length_and_invalid_trace_are_tolerated(case: Case) {
         &[0x00][..],
         &[0x1B, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF],
     ] {
-        let head = data_with(fixture.path(), 1, &[&[0x01][..], claimed].concat());
+        let data_frame = data_with(fixture.path(), 1, &[&[0x01][..], claimed].concat());
         fixture
-            .assert_delivers(&[head, b"four".to_vec()].concat(), b"four")
+            .assert_delivers(&[data_frame, b"four".to_vec()].concat(), b"four")
             .await;
     }
     for trace in [
@@ -166,17 +166,17 @@ async fn wrong_content_length_and_invalid_trace_are_tolerated(case: Case) {
         "zzz",
         "00-00000000000000000000000000000000-0000000000000000-00",
     ] {
-        let head = data_with(fixture.path(), 1, &[&[0x03][..], &text(trace)].concat());
+        let data_frame = data_with(fixture.path(), 1, &[&[0x03][..], &text(trace)].concat());
         fixture
-            .assert_delivers(&[head, trace.into()].concat(), trace.as_bytes())
+            .assert_delivers(&[data_frame, trace.into()].concat(), trace.as_bytes())
             .await;
     }
     if case.role == Role::Server {
         // The same applies to a request.
-        let head = data_with("/echo", 1, &[0x01, 0x18, 0x63]);
+        let data_frame = data_with("/echo", 1, &[0x01, 0x18, 0x63]);
         let reply = fixture
             .raw
-            .request(&[head, b"ping".to_vec()].concat())
+            .request(&[data_frame, b"ping".to_vec()].concat())
             .await;
         assert!(reply.ends_with(b"ping"), "{reply:02X?}");
     }

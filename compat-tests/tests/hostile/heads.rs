@@ -1,15 +1,18 @@
 //! Tests of malformed, truncated and slow frame heads.
+//!
+//! The head of a frame is everything before its payload: the preamble (magic byte, frame kind and
+//! header length) and the CBOR header. See `docs/wire-protocol.md#stream-framing`.
 
 use std::time::Duration;
 
 use weida_core::codes;
 
 use crate::fixture::{Case, Fixture};
-use crate::raw::{assert_reset, assert_stopped, data, frame, soon, subscription};
+use crate::raw::{assert_reset, assert_stopped, data, frame, subscription, with_step_timeout};
 use crate::subject::Tuning;
-use crate::{everywhere, ours};
+use crate::{test_both_runtimes_and_roles, test_our_runtime};
 
-everywhere! {
+test_both_runtimes_and_roles! {
     bad_magic_byte_is_a_violation
     unknown_frame_kind_is_a_violation
     oversized_header_is_a_violation
@@ -21,7 +24,7 @@ everywhere! {
     bytes_after_a_header_only_frame_are_ignored
 }
 
-ours! {
+test_our_runtime! {
     stalled_preamble_is_stopped_before_hello
     header_of_maximum_size_is_accepted
 }
@@ -48,12 +51,12 @@ async fn assert_closes_before_and_after_hello(case: Case, bad: &[u8], finished: 
 }
 
 async fn send_invalid(fixture: &Fixture, bytes: &[u8], finished: bool) {
-    let mut stream = fixture.raw.uni(bytes).await;
+    let mut stream = fixture.raw.open_uni(bytes).await;
     if finished {
         drop(stream.finish());
     } else {
         // Keep the stream open: the violation must be detected without a FIN.
-        soon(fixture.raw.connection.closed()).await;
+        with_step_timeout(fixture.raw.connection.closed()).await;
     }
 }
 
@@ -117,7 +120,7 @@ async fn fin_inside_the_header_discards_the_stream(case: Case) {
     fixture.assert_delivers(&complete, b"").await;
     for cut in 3..complete.len() {
         fixture.raw.write_stream(&complete[..cut]).await;
-        let (mut request, _reply) = fixture.raw.exchange(&complete[..cut]).await;
+        let (mut request, _reply) = fixture.raw.open_bi(&complete[..cut]).await;
         request.finish().unwrap();
     }
     fixture.assert_alive().await;
@@ -145,7 +148,7 @@ fn partial_heads(fixture: &Fixture) -> [Vec<u8>; 4] {
 async fn stalled_head_on_a_unidirectional_stream_is_stopped(case: Case) {
     let mut fixture = Fixture::connect_with(case, &short_header_timeout()).await;
     for partial in partial_heads(&fixture) {
-        let mut stream = fixture.raw.uni(&partial).await;
+        let mut stream = fixture.raw.open_uni(&partial).await;
         assert_stopped(&stream, 3).await;
         // The rest of the head is ignored after the timeout.
         drop(
@@ -164,7 +167,7 @@ async fn head_sent_byte_by_byte_is_accepted(case: Case) {
     let complete = fixture.transfer(b"slow");
     let length = [0xC0, 0, 0, 0, 0, 0, 0, complete[2]];
     let complete = [&complete[..2], &length, &complete[3..]].concat();
-    let mut stream = fixture.raw.uni(&[]).await;
+    let mut stream = fixture.raw.open_uni(&[]).await;
     for byte in complete {
         stream.write_all(&[byte]).await.unwrap();
         // Send each byte in its own packet.
@@ -178,7 +181,7 @@ async fn head_sent_byte_by_byte_is_accepted(case: Case) {
 async fn stalled_head_on_a_bidirectional_stream_is_stopped(case: Case) {
     let mut fixture = Fixture::connect_with(case, &short_header_timeout()).await;
     for partial in partial_heads(&fixture) {
-        let (request, mut reply) = fixture.raw.exchange(&partial).await;
+        let (request, mut reply) = fixture.raw.open_bi(&partial).await;
         assert_stopped(&request, 3).await;
         assert_reset(&mut reply, 3).await;
     }
@@ -187,17 +190,17 @@ async fn stalled_head_on_a_bidirectional_stream_is_stopped(case: Case) {
 
 async fn stalled_preamble_is_stopped_before_hello(case: Case) {
     let mut fixture = Fixture::without_hello(case, &short_header_timeout()).await;
-    let stream = fixture.raw.uni(&[0x57, 0x01]).await;
+    let stream = fixture.raw.open_uni(&[0x57, 0x01]).await;
     assert_stopped(&stream, 3).await;
     // After a complete preamble, the header timeout starts only with HELLO.
     let unknown_path = data("/nobody");
-    let mut parked = fixture.raw.uni(&unknown_path[..3]).await;
+    let mut waiting = fixture.raw.open_uni(&unknown_path[..3]).await;
     let twice_the_timeout = Duration::from_millis(300);
-    let early = tokio::time::timeout(twice_the_timeout, parked.stopped()).await;
+    let early = tokio::time::timeout(twice_the_timeout, waiting.stopped()).await;
     assert!(early.is_err(), "{early:?}");
-    parked.write_all(&unknown_path[3..]).await.unwrap();
+    waiting.write_all(&unknown_path[3..]).await.unwrap();
     fixture.exchange_hello().await;
-    assert_stopped(&parked, 8).await;
+    assert_stopped(&waiting, 8).await;
     fixture.assert_alive().await;
 }
 
@@ -217,7 +220,7 @@ async fn bytes_after_a_header_only_frame_are_ignored(case: Case) {
     }
     fixture.assert_alive().await;
     // Without a FIN, the stream may be stopped but the connection stays open.
-    let unfinished = fixture.raw.uni(&subscription(3, "/md", "b")).await;
+    let unfinished = fixture.raw.open_uni(&subscription(3, "/md", "b")).await;
     let stopping = tokio::time::timeout(Duration::from_millis(400), unfinished.stopped());
     drop(stopping.await);
     fixture.assert_alive().await;

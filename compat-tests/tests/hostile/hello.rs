@@ -7,9 +7,9 @@ use weida_core::codes;
 use crate::fixture::{Case, Fixture, Role};
 use crate::raw::{HELLO, assert_stopped, data, frame, subscription};
 use crate::subject::Tuning;
-use crate::{everywhere, ours};
+use crate::{test_both_runtimes_and_roles, test_our_runtime};
 
-everywhere! {
+test_both_runtimes_and_roles! {
     second_hello_is_a_violation
     no_common_version_fails_negotiation
     unsupported_required_capability_fails_negotiation
@@ -19,7 +19,7 @@ everywhere! {
     streams_before_hello_are_deferred
 }
 
-ours! {
+test_our_runtime! {
     deferred_streams_do_not_block_hello
 }
 
@@ -35,8 +35,8 @@ async fn second_hello_is_a_violation(case: Case) {
 }
 
 /// Encodes a HELLO from its variable parts.
-fn hello(versions: &[u8], required: &[u8], more: u8, guarantees: &[u8]) -> Vec<u8> {
-    let mut header = vec![0xA5 + more, 0x00];
+fn hello(versions: &[u8], required: &[u8], extra_entries: u8, guarantees: &[u8]) -> Vec<u8> {
+    let mut header = vec![0xA5 + extra_entries, 0x00];
     header.extend_from_slice(versions);
     header.extend([0x01, 0x19, 0x40, 0x00, 0x02, 0x01, 0x03, 0x80, 0x04]);
     header.extend_from_slice(required);
@@ -45,7 +45,7 @@ fn hello(versions: &[u8], required: &[u8], more: u8, guarantees: &[u8]) -> Vec<u
 }
 
 /// Asserts that `good` negotiates and that `bad` closes the connection with `code`.
-async fn check_hellos(case: Case, good: &[u8], bad: &[u8], code: u64) {
+async fn assert_only_bad_hello_closes(case: Case, good: &[u8], bad: &[u8], code: u64) {
     let mut fixture = Fixture::without_hello(case, &Tuning::default()).await;
     fixture.raw.write_stream(good).await;
     fixture.raw.expect_hello().await;
@@ -75,7 +75,7 @@ async fn no_common_version_fails_negotiation(case: Case) {
         hello(&[0x80], &[0x80], 0, &[]),
         hello(&[0x81, 0x01], &[0x81, 0x07], 0, &[]),
     ] {
-        check_hellos(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
+        assert_only_bad_hello_closes(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
     }
 }
 
@@ -89,22 +89,22 @@ async fn unsupported_required_capability_fails_negotiation(case: Case) {
     optional[2] += 1;
     for required in [&[0x81, 0x07][..], &[0x81, 0x01], &[0x81, 0x02]] {
         let bad = hello(&v0, required, 0, &[]);
-        check_hellos(case, &optional, &bad, codes::NEGOTIATION_FAILED).await;
+        assert_only_bad_hello_closes(case, &optional, &bad, codes::NEGOTIATION_FAILED).await;
     }
 }
 
 async fn unsupported_required_guarantee_fails_negotiation(case: Case) {
     let v0 = [0x81, 0x00];
-    // Offering ordering to a core peer succeeds; requiring it fails.
+    // Offering ordering to a peer with the default guarantees succeeds; requiring it fails.
     let offered = [0x05, 0xA1, 0x04, 0x01];
     let good = hello(&v0, &[0x80], 1, &offered);
     let both = [&offered[..], &[0x06, 0xA1, 0x04, 0x01]].concat();
     let bad = hello(&v0, &[0x80], 2, &both);
-    check_hellos(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
+    assert_only_bad_hello_closes(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
     // A different backpressure behaviour, both offered and required.
     let drops = [0x05, 0xA1, 0x07, 0x02, 0x06, 0xA1, 0x07, 0x02];
     let bad = hello(&v0, &[0x80], 2, &drops);
-    check_hellos(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
+    assert_only_bad_hello_closes(case, &good, &bad, codes::NEGOTIATION_FAILED).await;
 }
 
 async fn invalid_hello_is_a_violation(case: Case) {
@@ -115,19 +115,19 @@ async fn invalid_hello_is_a_violation(case: Case) {
         (1, &[0x06, 0xA1, 0x04, 0x01][..]),
         // An undefined level.
         (1, &[0x05, 0xA1, 0x04, 0x09]),
-        // A window without deduplication, and the reverse.
+        // A deduplication window without deduplication, and the reverse.
         (1, &[0x05, 0xA1, 0x06, 0x01]),
         (1, &[0x05, 0xA1, 0x05, 0x01]),
     ] {
         let bad = hello(&v0, &[0x80], more, guarantees);
-        check_hellos(case, &good, &bad, codes::PROTOCOL_VIOLATION).await;
+        assert_only_bad_hello_closes(case, &good, &bad, codes::PROTOCOL_VIOLATION).await;
     }
     // A key is missing.
     let bad = frame(
         0,
         &[0xA4, 0x00, 0x81, 0x00, 0x01, 0x01, 0x02, 0x01, 0x03, 0x80],
     );
-    check_hellos(case, &good, &bad, codes::PROTOCOL_VIOLATION).await;
+    assert_only_bad_hello_closes(case, &good, &bad, codes::PROTOCOL_VIOLATION).await;
 }
 
 async fn missing_hello_times_out(case: Case) {
@@ -155,7 +155,7 @@ async fn missing_hello_times_out(case: Case) {
 
 async fn streams_before_hello_are_deferred(case: Case) {
     let mut fixture = Fixture::without_hello(case, &Tuning::default()).await;
-    let parked = fixture.raw.uni(&data("/nobody")).await;
+    let deferred = fixture.raw.open_uni(&data("/nobody")).await;
     if case.role == Role::Server {
         // A client registers its path only once it is connected.
         for body in [b"one", b"two"] {
@@ -166,10 +166,10 @@ async fn streams_before_hello_are_deferred(case: Case) {
     fixture.raw.expect_hello().await;
     fixture.raw.assert_idle().await;
     fixture.assert_nothing_delivered();
-    let early = tokio::time::timeout(Duration::from_millis(100), parked.stopped()).await;
+    let early = tokio::time::timeout(Duration::from_millis(100), deferred.stopped()).await;
     assert!(early.is_err(), "{early:?}");
     fixture.raw.write_stream(HELLO).await;
-    assert_stopped(&parked, 8).await;
+    assert_stopped(&deferred, 8).await;
     if case.role == Role::Server {
         let mut bodies = [
             fixture.next_message().await.unwrap(),
@@ -184,24 +184,28 @@ async fn streams_before_hello_are_deferred(case: Case) {
     fixture.assert_alive().await;
 }
 
-/// More early streams than header slots must not keep the HELLO from being read.
+/// A peer opens more streams before its HELLO than `max_header_streams` allows to be read at once.
+/// The HELLO must still be read.
 async fn deferred_streams_do_not_block_hello(case: Case) {
     let tuning = Tuning {
         max_header_streams: 4,
         ..Tuning::default()
     };
     let mut fixture = Fixture::without_hello(case, &tuning).await;
-    let mut parked = Vec::new();
+    let mut deferred = Vec::new();
     for index in 0..40_u8 {
         match index % 4 {
             0 => fixture.raw.write_stream(&subscription(3, "/md", "a")).await,
             1 => fixture.raw.write_stream(&subscription(4, "/md", "a")).await,
-            2 => parked.push((fixture.raw.uni(&data("/nobody")).await, 8)),
-            _ => parked.push((fixture.raw.uni(&frame(6, &[0xA1, 0x00, 0x01])).await, 3)),
+            2 => deferred.push((fixture.raw.open_uni(&data("/nobody")).await, 8)),
+            _ => deferred.push((
+                fixture.raw.open_uni(&frame(6, &[0xA1, 0x00, 0x01])).await,
+                3,
+            )),
         }
     }
     fixture.exchange_hello().await;
-    for (stream, code) in &parked {
+    for (stream, code) in &deferred {
         assert_stopped(stream, *code).await;
     }
     fixture.assert_alive().await;

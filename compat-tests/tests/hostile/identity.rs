@@ -6,14 +6,14 @@ use weida::{
 };
 use weida_core::codes;
 
-use crate::everywhere;
 use crate::fixture::{Case, Fixture};
 use crate::raw::{
-    DialOptions, HELLO, Key, RawServer, data, data_with, eventually, loopback, soon, subscription,
-    text,
+    DialOptions, HELLO, Key, RawServer, data, data_with, eventually, loopback, subscription, text,
+    with_step_timeout,
 };
+use crate::test_both_runtimes_and_roles;
 
-everywhere! {
+test_both_runtimes_and_roles! {
     producer_id_must_be_32_bytes
 }
 
@@ -71,8 +71,8 @@ PCexnQ/4O+xYiFaaEfebmyx1WNUP1lcvOIYd8G47WwgslCt6jNtlxPLi
     let expected = "sha256:14f2aaa405d6c13c7b26cf3919f18d939ac099eeb35da75d7b54db986b24ae39";
     let ours = Identity::from_pem(CERTIFICATE, KEY);
     assert_eq!(ours.fingerprint().unwrap().to_string(), expected);
-    let published = weida_published::Identity::from_pem(CERTIFICATE, KEY);
-    assert_eq!(published.fingerprint().unwrap().to_string(), expected);
+    let released = weida_published::Identity::from_pem(CERTIFICATE, KEY);
+    assert_eq!(released.fingerprint().unwrap().to_string(), expected);
 }
 
 /// Encodes a DATA frame that names `other` in every field that could hold it.
@@ -100,23 +100,23 @@ async fn header_fields_do_not_set_the_peer() {
     let mtls_binding = listener.bind_quic(loopback(), tls).await.unwrap();
     let identity = Identity::generate().unwrap();
     let anonymous = listener.bind_quic(loopback(), identity).await.unwrap();
-    let (own, other) = (Key::generate(), Key::generate().fingerprint());
+    let (client_key, other) = (Key::generate(), Key::generate().fingerprint());
 
     let dial = DialOptions {
-        key: Some(own.clone()),
+        key: Some(client_key.clone()),
         ..DialOptions::default()
     };
     let raw = dial.dial(mtls_binding.local_addr()).await.unwrap();
     raw.exchange_hello().await;
     for bytes in [data("/jobs"), forged_frame(other)] {
         raw.write_stream(&bytes).await;
-        let transfer = soon(puller.recv()).await.unwrap();
-        assert_eq!(peer_key(&transfer), Some(own.fingerprint()));
+        let transfer = with_step_timeout(puller.recv()).await.unwrap();
+        assert_eq!(peer_key(&transfer), Some(client_key.fingerprint()));
     }
 
     let raw = crate::raw::Raw::dial(anonymous.local_addr()).await;
     raw.write_stream(&forged_frame(other)).await;
-    let transfer = soon(puller.recv()).await.unwrap();
+    let transfer = with_step_timeout(puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().peer, None);
     assert_eq!(transfer.meta().topic.as_deref(), Some(&*other.to_string()));
 }
@@ -144,7 +144,7 @@ async fn client_frames_carry_no_identity() {
     let body = [0x55; 64];
     pusher.send(&body).await.unwrap();
     written.push(raw.read_stream().await);
-    // Only preamble, path and body: no sequence number or producer ID.
+    // Only the frame with its path, and the body: no sequence number or producer ID.
     assert_eq!(written[1], [data("/jobs"), body.to_vec()].concat());
     assert_eq!(written[1].len(), 64 + 3 + 8);
 
@@ -153,7 +153,7 @@ async fn client_frames_carry_no_identity() {
     let requesting = requester.request(b"ping");
     let replying = async {
         let (mut reply, mut request) = raw.accept_bi().await;
-        let request_frame = soon(request.read_to_end(1024)).await.unwrap();
+        let request_frame = with_step_timeout(request.read_to_end(1024)).await.unwrap();
         reply.write_all(&[0x57, 0x01, 0x01, 0xA0]).await.unwrap();
         reply.finish().unwrap();
         request_frame
@@ -166,7 +166,7 @@ async fn client_frames_carry_no_identity() {
     let subscriber = runtime.subscriber(tls);
     subscriber.subscribe("a.*").await.unwrap();
     let subscribing = subscriber.connect(&url);
-    soon(subscribing).await.unwrap();
+    with_step_timeout(subscribing).await.unwrap();
     written.push(raw.read_stream().await);
     assert_eq!(written[3], subscription(3, "/jobs", "a.*"));
     for frame in &written {
@@ -196,7 +196,7 @@ async fn server_frames_carry_no_identity() {
     assert_eq!(raw.read_stream().await, [&copy[..], b"xy"].concat());
 
     let replying = async {
-        let request = soon(replier.accept()).await.unwrap();
+        let request = with_step_timeout(replier.accept()).await.unwrap();
         let mut reply = request.reply(weida::TransferMeta::default()).await.unwrap();
         reply.write_all(b"pong").await.unwrap();
         drop(reply.finish().unwrap());

@@ -4,7 +4,8 @@
 //! and path reports are disabled unless a test enables them.
 //!
 //! Most tests run four times: with this workspace's runtime as server and as client, and likewise
-//! with the published release, which confirms that both behave the same.
+//! with alpha.11, which confirms that both behave the same. In identifiers, "ours" is this
+//! workspace's runtime and "published" is alpha.11 from crates.io.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
@@ -32,7 +33,7 @@ mod subscribe;
 mod vectors;
 
 /// Runs each listed function against both runtimes in both roles.
-macro_rules! everywhere {
+macro_rules! test_both_runtimes_and_roles {
     ($($name:ident)*) => {$(
         mod $name {
             #[tokio::test]
@@ -59,7 +60,7 @@ macro_rules! everywhere {
 }
 
 /// Runs each listed function against this workspace's runtime in both roles.
-macro_rules! ours {
+macro_rules! test_our_runtime {
     ($($name:ident)*) => {$(
         mod $name {
             #[tokio::test]
@@ -76,7 +77,7 @@ macro_rules! ours {
 }
 
 /// Runs each listed function against both runtimes; the function selects the role.
-macro_rules! both {
+macro_rules! test_both_runtimes {
     ($($name:ident)*) => {$(
         mod $name {
             #[tokio::test]
@@ -92,7 +93,7 @@ macro_rules! both {
     )*};
 }
 
-use {both, everywhere, ours};
+use {test_both_runtimes, test_both_runtimes_and_roles, test_our_runtime};
 
 use fixture::Case;
 use fixture::Role::{Client, Server};

@@ -1,4 +1,7 @@
-//! Tests that a peer cannot exhaust memory with ordering scopes.
+//! Tests that a peer cannot exhaust memory with sequence number scopes.
+//!
+//! A receiver tracks sequence numbers separately for each scope: a combination of path, topic and
+//! producer ID. See `docs/wire-protocol.md#sequence-numbers`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,7 +13,9 @@ use weida::{
 };
 
 use crate::memory::settled_allocations;
-use crate::raw::{DialOptions, Raw, data, data_with, eventually, loopback, socket, soon, text};
+use crate::raw::{
+    DialOptions, Raw, data, data_with, eventually, loopback, socket, text, with_step_timeout,
+};
 
 /// Encodes a HELLO that offers and requires `ordering`, like test vector G5.
 fn hello(ordering: OrderingMode) -> Vec<u8> {
@@ -19,12 +24,12 @@ fn hello(ordering: OrderingMode) -> Vec<u8> {
         OrderingMode::PerProducerReassemble => 2,
         other => panic!("{other:?} is not implemented"),
     };
-    let head = [
+    let hello_start = [
         0x57, 0x00, 0x18, 0xA7, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x04, 0x00,
         0x03, 0x80, 0x04, 0x80,
     ];
     [
-        &head[..],
+        &hello_start[..],
         &[0x05, 0xA1, 0x04, level, 0x06, 0xA1, 0x04, level],
     ]
     .concat()
@@ -164,7 +169,7 @@ async fn gaps_in_many_scopes_leak_no_memory() {
         let mut sent_streams = Vec::new();
         for scope in 0..SCOPES {
             for number in [0, 2] {
-                let mut stream = hostile.uni(&numbered(scope, number)).await;
+                let mut stream = hostile.open_uni(&numbered(scope, number)).await;
                 stream.finish().unwrap();
                 sent_streams.push(stream);
             }
@@ -177,10 +182,10 @@ async fn gaps_in_many_scopes_leak_no_memory() {
         hostile.assert_open();
         // Wait for the receipts, since a close discards unacknowledged data.
         for stream in &sent_streams {
-            assert_eq!(soon(stream.stopped()).await, Ok(None));
+            assert_eq!(with_step_timeout(stream.stopped()).await, Ok(None));
         }
         hostile.connection.close(0_u32.into(), b"");
-        soon(hostile.connection.closed()).await;
+        with_step_timeout(hostile.connection.closed()).await;
         eventually(|| server.received() == sent).await;
     }
     // Less than the state of one of the twelve measured connections.

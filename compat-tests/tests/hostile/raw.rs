@@ -12,7 +12,9 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::crypto::CryptoProvider;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-pub(crate) use crate::raw_server::{HELLO, Key, Raw, RawServer, TIMEOUT, loopback, provider, soon};
+pub(crate) use crate::raw_server::{
+    HELLO, Key, Raw, RawServer, TIMEOUT, loopback, provider, with_step_timeout,
+};
 
 /// Waits until `condition` holds.
 pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
@@ -24,7 +26,7 @@ pub(crate) async fn eventually(mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// Prefixes `header` with a preamble.
+/// Encodes a frame: the magic byte, `kind`, the length of `header`, and `header` itself.
 pub(crate) fn frame(kind: u8, header: &[u8]) -> Vec<u8> {
     let mut frame = vec![0x57, kind];
     match header.len() {
@@ -158,7 +160,7 @@ impl DialOptions {
         let endpoint = self.from.unwrap_or_else(socket);
         let connecting = endpoint.connect_with(config, server, "localhost").unwrap();
         Ok(Raw {
-            connection: soon(connecting).await?,
+            connection: with_step_timeout(connecting).await?,
             _endpoint: endpoint,
         })
     }
@@ -205,29 +207,31 @@ impl Raw {
     /// Writes `bytes` on a new unidirectional stream and leaves it open.
     ///
     /// Write errors are ignored, because the peer may close the connection in response.
-    pub(crate) async fn uni(&self, bytes: &[u8]) -> SendStream {
-        let mut stream = soon(self.connection.open_uni()).await.unwrap();
-        drop(soon(stream.write_all(bytes)).await);
+    pub(crate) async fn open_uni(&self, bytes: &[u8]) -> SendStream {
+        let mut stream = with_step_timeout(self.connection.open_uni()).await.unwrap();
+        drop(with_step_timeout(stream.write_all(bytes)).await);
         stream
     }
 
     /// Writes `bytes` on a new bidirectional stream and leaves it open.
-    pub(crate) async fn exchange(&self, bytes: &[u8]) -> (SendStream, RecvStream) {
-        let (mut send, recv) = soon(self.connection.open_bi()).await.unwrap();
-        drop(soon(send.write_all(bytes)).await);
+    pub(crate) async fn open_bi(&self, bytes: &[u8]) -> (SendStream, RecvStream) {
+        let (mut send, recv) = with_step_timeout(self.connection.open_bi()).await.unwrap();
+        drop(with_step_timeout(send.write_all(bytes)).await);
         (send, recv)
     }
 
     /// Sends a complete request and returns the bytes of the reply stream.
     pub(crate) async fn request(&self, bytes: &[u8]) -> Vec<u8> {
-        let (mut send, mut recv) = self.exchange(bytes).await;
+        let (mut send, mut recv) = self.open_bi(bytes).await;
         drop(send.finish());
-        soon(recv.read_to_end(1 << 20)).await.unwrap()
+        with_step_timeout(recv.read_to_end(1 << 20)).await.unwrap()
     }
 
     /// Accepts the next bidirectional stream.
     pub(crate) async fn accept_bi(&self) -> (SendStream, RecvStream) {
-        soon(self.connection.accept_bi()).await.unwrap()
+        with_step_timeout(self.connection.accept_bi())
+            .await
+            .unwrap()
     }
 
     pub(crate) fn assert_open(&self) {
@@ -236,8 +240,8 @@ impl Raw {
     }
 
     /// Waits for the peer to close, and returns the error code and reason phrase.
-    pub(crate) async fn closed(&self) -> (u64, String) {
-        match soon(self.connection.closed()).await {
+    pub(crate) async fn wait_for_close(&self) -> (u64, String) {
+        match with_step_timeout(self.connection.closed()).await {
             ConnectionError::ApplicationClosed(close) => (
                 close.error_code.into_inner(),
                 String::from_utf8(close.reason.to_vec()).unwrap(),
@@ -248,14 +252,14 @@ impl Raw {
 
     /// Asserts that the peer closes the connection with `code`.
     pub(crate) async fn assert_closed_with(&self, code: u64) {
-        let (found, reason) = self.closed().await;
+        let (found, reason) = self.wait_for_close().await;
         assert_eq!(found, code, "closed with {reason:?}");
     }
 }
 
 /// Asserts that the peer sends STOP_SENDING with `code`.
 pub(crate) async fn assert_stopped(stream: &SendStream, code: u32) {
-    let found = soon(stream.stopped()).await.unwrap();
+    let found = with_step_timeout(stream.stopped()).await.unwrap();
     assert_eq!(found, Some(VarInt::from_u32(code)));
 }
 
@@ -269,7 +273,7 @@ pub(crate) async fn is_unstopped(stream: &SendStream) -> bool {
 pub(crate) async fn assert_reset(stream: &mut RecvStream, code: u32) {
     let mut buffer = [0; 64];
     loop {
-        match soon(stream.read(&mut buffer)).await {
+        match with_step_timeout(stream.read(&mut buffer)).await {
             Ok(Some(_)) => {}
             Ok(None) => panic!("a FIN instead of RESET({code})"),
             Err(ReadError::Reset(found)) => {

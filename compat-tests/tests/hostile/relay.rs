@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::raw::{DialOptions, eventually, loopback};
 
-/// Forwards all client packets, and server packets only while open.
+/// A relay that forwards all client packets, and server packets only after `set_open(true)`.
 pub(crate) struct Relay {
     pub(crate) addr: SocketAddr,
     shared: Arc<Shared>,

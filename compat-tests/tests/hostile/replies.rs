@@ -1,11 +1,11 @@
 //! Tests that a malformed reply fails only its own request.
 
-use crate::both;
-use crate::fixture::{ReplyFixture, reply_head};
-use crate::raw::{assert_stopped, data, error, frame, soon, subscription};
+use crate::fixture::{ReplyFixture, reply_frame};
+use crate::raw::{assert_stopped, data, error, frame, subscription, with_step_timeout};
 use crate::subject::{Subject, Tuning};
+use crate::test_both_runtimes;
 
-both! {
+test_both_runtimes! {
     malformed_reply_fails_only_its_request
     truncated_reply_head_fails_the_request
     unknown_error_code_is_a_transport_error
@@ -41,7 +41,7 @@ async fn malformed_reply_fails_only_its_request(subject: Subject) {
     }
 }
 
-/// The published release uses code 0 here, so only this workspace's runtime is tested.
+/// alpha.11 stops the stream with code 0 instead, so only this workspace's runtime is tested.
 #[tokio::test]
 async fn malformed_reply_is_stopped() {
     let fixture = ReplyFixture::new(Subject::Ours).await;
@@ -54,7 +54,10 @@ async fn malformed_reply_is_stopped() {
     ] {
         let (pending, mut reply) = fixture.start_request().await;
         reply.write_all(&bad).await.unwrap();
-        assert_eq!(soon(pending).await.unwrap(), Err("Protocol".into()));
+        assert_eq!(
+            with_step_timeout(pending).await.unwrap(),
+            Err("Protocol".into())
+        );
         assert_stopped(&reply, 3).await;
     }
     fixture.assert_alive().await;
@@ -62,7 +65,7 @@ async fn malformed_reply_is_stopped() {
 
 async fn truncated_reply_head_fails_the_request(subject: Subject) {
     let fixture = ReplyFixture::new(subject).await;
-    let complete = reply_head();
+    let complete = reply_frame();
     for cut in 0..complete.len() {
         let outcome = fixture.reply_with(&complete[..cut]).await;
         assert_eq!(outcome, Err("Protocol".into()), "cut at {cut}");
@@ -93,13 +96,16 @@ async fn reset_reply_cancels_the_request(subject: Subject) {
     let fixture = ReplyFixture::new(subject).await;
     for bytes in [
         vec![],
-        reply_head(),
-        [reply_head(), b"half".to_vec()].concat(),
+        reply_frame(),
+        [reply_frame(), b"half".to_vec()].concat(),
     ] {
         let (pending, mut reply) = fixture.start_request().await;
         reply.write_all(&bytes).await.unwrap();
         reply.reset(3_u32.into()).unwrap();
-        assert_eq!(soon(pending).await.unwrap(), Err("Canceled".into()));
+        assert_eq!(
+            with_step_timeout(pending).await.unwrap(),
+            Err("Canceled".into())
+        );
     }
     fixture.assert_alive().await;
 }
@@ -107,9 +113,9 @@ async fn reset_reply_cancels_the_request(subject: Subject) {
 /// Bytes after DATA are payload, and bytes after ERROR are ignored.
 async fn reply_stream_carries_exactly_one_frame(subject: Subject) {
     let fixture = ReplyFixture::new(subject).await;
-    let twice = [reply_head(), error(2)].concat();
+    let twice = [reply_frame(), error(2)].concat();
     assert_eq!(fixture.reply_with(&twice).await, Ok(error(2)));
-    let after = [error(2), reply_head(), b"late".to_vec()].concat();
+    let after = [error(2), reply_frame(), b"late".to_vec()].concat();
     assert_eq!(fixture.reply_with(&after).await, Err("Rejected".into()));
     // A path in a reply is ignored.
     assert_eq!(fixture.reply_with(&data("/other")).await, Ok(vec![]));
@@ -121,9 +127,12 @@ async fn request_to_a_publisher_is_unsupported(subject: Subject) {
     let raw = crate::raw::Raw::dial(server.addr).await;
     let echo = [data("/echo"), b"ping".to_vec()].concat();
     assert!(raw.request(&echo).await.ends_with(b"ping"));
-    let (request, mut reply) = raw.exchange(&data("/md")).await;
+    let (request, mut reply) = raw.open_bi(&data("/md")).await;
     // Only an ERROR frame and the FIN.
-    assert_eq!(soon(reply.read_to_end(64)).await.unwrap(), error(3));
+    assert_eq!(
+        with_step_timeout(reply.read_to_end(64)).await.unwrap(),
+        error(3)
+    );
     assert_stopped(&request, 9).await;
     assert!(raw.request(&echo).await.ends_with(b"ping"));
     raw.assert_open();

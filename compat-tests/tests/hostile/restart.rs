@@ -8,11 +8,11 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use weida_core::codes;
 
-use crate::both;
-use crate::raw::{RawServer, soon};
+use crate::raw::{RawServer, with_step_timeout};
 use crate::subject::Subject;
+use crate::test_both_runtimes;
 
-both! {
+test_both_runtimes! {
     restarting_triggers_one_immediate_reconnect
     shutdown_triggers_no_immediate_reconnect
 }
@@ -92,10 +92,13 @@ async fn restarting_triggers_one_immediate_reconnect(subject: Subject) {
     for is_immediate in [true, false] {
         let raw = server.accept().await.unwrap().with_hello().await;
         // An earlier close would fail the connect instead.
-        assert_eq!(soon(events_rx.recv()).await.unwrap().0, "connected");
+        assert_eq!(
+            with_step_timeout(events_rx.recv()).await.unwrap().0,
+            "connected"
+        );
         raw.connection
             .close(close(codes::RESTARTING), b"restarting");
-        let (lost, delay) = soon(events_rx.recv()).await.unwrap();
+        let (lost, delay) = with_step_timeout(events_rx.recv()).await.unwrap();
         assert_eq!(lost, "PeerRestarting");
         assert_eq!(delay.is_zero(), is_immediate, "{delay:?}");
     }
@@ -106,10 +109,13 @@ async fn shutdown_triggers_no_immediate_reconnect(subject: Subject) {
     let (events_tx, mut events_rx) = mpsc::channel(8);
     let _guard = dial(subject, server.url("/echo"), events_tx);
     let raw = server.accept().await.unwrap().with_hello().await;
-    assert_eq!(soon(events_rx.recv()).await.unwrap().0, "connected");
+    assert_eq!(
+        with_step_timeout(events_rx.recv()).await.unwrap().0,
+        "connected"
+    );
     let shutdown = u32::try_from(codes::SHUTDOWN).unwrap();
     raw.connection.close(shutdown.into(), b"leaving");
-    let (lost, delay) = soon(events_rx.recv()).await.unwrap();
+    let (lost, delay) = with_step_timeout(events_rx.recv()).await.unwrap();
     assert_ne!(lost, "PeerRestarting");
     assert!(!delay.is_zero());
 }

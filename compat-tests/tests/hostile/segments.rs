@@ -1,9 +1,10 @@
-//! Tests that a peer cannot exhaust memory with segment topics.
+//! Tests that a peer cannot exhaust memory with segment topics. A receiver remembers the latest
+//! segment number of each topic; see `docs/wire-protocol.md#segments`.
 
 use weida::{Runtime, RuntimeConfig};
 
 use crate::memory::settled_allocations;
-use crate::raw::{Raw, assert_stopped, data_with, loopback, soon};
+use crate::raw::{Raw, assert_stopped, data_with, loopback, with_step_timeout};
 
 /// Encodes a segment for `/jobs` with a 200-byte topic derived from `topic`. `number` must be
 /// below 24.
@@ -34,16 +35,16 @@ async fn segment_topic_flood_uses_bounded_memory() {
             before = settled_allocations().await;
         }
         hostile.write_stream(&segment(topic, 5)).await;
-        let incoming = soon(puller.recv()).await.unwrap();
+        let incoming = with_step_timeout(puller.recv()).await.unwrap();
         assert_eq!(incoming.meta().segment, Some(5));
     }
     // The topics alone amount to 1.6 MB.
     let leaked = settled_allocations().await.saturating_sub(before);
     assert!(leaked < 128 << 10, "{leaked}");
     // The newest topic is still tracked, and the oldest has been evicted.
-    let late = hostile.uni(&segment(11_999, 4)).await;
+    let late = hostile.open_uni(&segment(11_999, 4)).await;
     assert_stopped(&late, 3).await;
     hostile.write_stream(&segment(0, 0)).await;
-    soon(puller.recv()).await.unwrap();
+    with_step_timeout(puller.recv()).await.unwrap();
     hostile.assert_open();
 }

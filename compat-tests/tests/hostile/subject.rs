@@ -1,5 +1,5 @@
-//! The runtimes under test: this workspace's and the published release. A macro generates the same
-//! code for both.
+//! The runtimes under test: this workspace's and alpha.11 from crates.io. A macro generates the
+//! same code for both.
 
 use std::any::Any;
 use std::future::Future;
@@ -14,7 +14,9 @@ use crate::raw::Key;
 /// The implementation under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
+    /// This workspace's runtime.
     Ours,
+    /// The released crate, 0.1.0-alpha.11.
     Published,
 }
 
@@ -77,7 +79,8 @@ pub(crate) struct TestServer {
 /// A subscriber that is connecting.
 pub(crate) struct TestSubscriber {
     pub(crate) connected: oneshot::Receiver<Result<(), ErrorVariant>>,
-    /// Requests to connect to connect_commands addresses, each with a completion channel.
+    /// Tells the subscriber to connect to another address. Each command carries a channel that
+    /// signals when it has connected.
     pub(crate) more: mpsc::Sender<(String, oneshot::Sender<()>)>,
     pub(crate) arrivals: mpsc::Receiver<ReceiveResult>,
     pub(crate) guard: Box<dyn Any + Send>,

@@ -6,18 +6,18 @@ use weida::{Admission, Identity, Listener, Runtime, RuntimeConfig};
 
 use crate::fixture::{Case, Fixture};
 use crate::raw::{
-    DialOptions, HELLO, Raw, assert_reset, assert_stopped, data, eventually, loopback, soon,
-    subscription,
+    DialOptions, HELLO, Raw, assert_reset, assert_stopped, data, eventually, loopback,
+    subscription, with_step_timeout,
 };
 use crate::relay::Relay;
 use crate::subject::{self, Subject, Tuning};
-use crate::{both, everywhere};
+use crate::{test_both_runtimes, test_both_runtimes_and_roles};
 
-everywhere! {
+test_both_runtimes_and_roles! {
     subscribe_gets_no_response
 }
 
-both! {
+test_both_runtimes! {
     draining_runtime_rejects_new_streams
 }
 
@@ -26,10 +26,13 @@ async fn subscribe_gets_no_response(case: Case) {
     for kind in [3, 3, 4, 4] {
         for filter in ["", "a.*", "plant.#"] {
             for path in ["/md", "/nobody", "/jobs"] {
-                let mut stream = fixture.raw.uni(&subscription(kind, path, filter)).await;
+                let mut stream = fixture
+                    .raw
+                    .open_uni(&subscription(kind, path, filter))
+                    .await;
                 stream.finish().unwrap();
                 // The stream is acknowledged and not stopped.
-                let end = soon(stream.stopped()).await;
+                let end = with_step_timeout(stream.stopped()).await;
                 assert_eq!(end, Ok(None));
             }
         }
@@ -50,9 +53,9 @@ async fn observe(server: SocketAddr, publish: impl FnOnce()) -> Vec<String> {
     let raw = DialOptions::default().dial(server).await.unwrap();
     raw.write_stream(HELLO).await;
     let mut observations = vec![format!("{:02X?}", raw.read_stream().await)];
-    let mut stream = raw.uni(&subscription(3, "/md", "a.*")).await;
+    let mut stream = raw.open_uni(&subscription(3, "/md", "a.*")).await;
     stream.finish().unwrap();
-    observations.push(format!("{:?}", soon(stream.stopped()).await));
+    observations.push(format!("{:?}", with_step_timeout(stream.stopped()).await));
     // The response to a later request shows that the SUBSCRIBE has been processed.
     observations.push(format!("{:02X?}", raw.request(&data("/nobody")).await));
     publish();
@@ -98,14 +101,14 @@ async fn draining_runtime_rejects_new_streams(subject: Subject) {
     let server = subject::serve(subject, &Tuning::default()).await;
     let raw = Raw::dial(server.addr).await;
     // Before the drain, a stream is rejected only for its unknown path.
-    let (early, _reply) = raw.exchange(&data("/nobody")).await;
+    let (early, _reply) = raw.open_bi(&data("/nobody")).await;
     assert_stopped(&early, 8).await;
 
     let relay = Relay::start(server.addr).await;
     relay.set_open(true);
     let slow = Raw::dial(relay.addr).await;
     relay.set_open(false);
-    let (mut send, mut reply) = slow.exchange(&data("/echo")).await;
+    let (mut send, mut reply) = slow.open_bi(&data("/echo")).await;
     send.finish().unwrap();
     // Wait for the reply and its retransmissions.
     relay.wait_for_packets(3).await;
@@ -114,17 +117,17 @@ async fn draining_runtime_rejects_new_streams(subject: Subject) {
     tasks.spawn(server.drain);
     // Retry until the drain has started.
     let code = loop {
-        let late = raw.uni(&data("/nobody")).await;
-        let code = soon(late.stopped()).await.unwrap();
+        let late = raw.open_uni(&data("/nobody")).await;
+        let code = with_step_timeout(late.stopped()).await.unwrap();
         if code != Some(8_u32.into()) {
             break code;
         }
     };
     assert_eq!(code, Some(6_u32.into()));
     // Control frames are rejected too.
-    let late = raw.uni(&subscription(3, "/md", "")).await;
+    let late = raw.open_uni(&subscription(3, "/md", "")).await;
     assert_stopped(&late, 6).await;
-    let (late, mut response) = raw.exchange(&data("/echo")).await;
+    let (late, mut response) = raw.open_bi(&data("/echo")).await;
     assert_stopped(&late, 6).await;
     assert_reset(&mut response, 6).await;
     // New connections are refused.
@@ -132,14 +135,14 @@ async fn draining_runtime_rejects_new_streams(subject: Subject) {
     raw.assert_open();
     // The drain completes once the reply is delivered.
     relay.set_open(true);
-    let reply = soon(reply.read_to_end(64)).await.unwrap();
+    let reply = with_step_timeout(reply.read_to_end(64)).await.unwrap();
     assert_eq!(reply, b"\x57\x01\x01\xA0");
     raw.assert_closed_with(6).await;
     slow.assert_closed_with(6).await;
     drop(server.guard);
 }
 
-/// Control for the tests above.
+/// Positive control for the tests above: a matching subscription does receive something.
 #[tokio::test]
 async fn matching_subscriber_receives_only_the_message() {
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();

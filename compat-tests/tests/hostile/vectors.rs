@@ -1,4 +1,4 @@
-//! Sends the test vectors to live runtimes.
+//! Sends the test vectors in `weida/protocol/tests/vectors` to live runtimes.
 
 use weida_core::codes;
 use weida_protocol::{CreditHeader, CursorHeader, DataHeader, Hello, SubscriptionHeader};
@@ -6,15 +6,15 @@ use weida_protocol::{CreditHeader, CursorHeader, DataHeader, Hello, Subscription
 use crate::fixture::{Case, Fixture, ReplyFixture};
 use crate::raw::{Raw, assert_stopped, data, frame};
 use crate::subject::{Subject, Tuning};
-use crate::{both, everywhere};
+use crate::{test_both_runtimes, test_both_runtimes_and_roles};
 
-everywhere! {
+test_both_runtimes_and_roles! {
     rejected_vectors_close_the_connection
     negotiation_vectors_fail_negotiation
     accepted_vectors_are_accepted
 }
 
-both! {
+test_both_runtimes! {
     rejected_vectors_in_a_reply_fail_only_the_request
     accepted_vectors_are_accepted_as_replies
 }
@@ -80,7 +80,7 @@ fn hex(text: &str) -> Vec<u8> {
 /// Asserts a close with PROTOCOL_VIOLATION, and that this workspace's runtime sends the codec's
 /// error as the reason.
 async fn assert_violation(case: Case, raw: &Raw, vector: &Vector, expected_reason: Option<String>) {
-    let (code, reason) = raw.closed().await;
+    let (code, reason) = raw.wait_for_close().await;
     let id = vector.id;
     assert_eq!(code, codes::PROTOCOL_VIOLATION, "{id}: {reason}");
     if let (Subject::Ours, Some(expected_reason)) = (case.subject, expected_reason) {
@@ -105,7 +105,7 @@ async fn rejected_vectors_close_the_connection(case: Case) {
         let raw = &fixture.raw;
         let expected_reason = match *decoder {
             "preamble" => {
-                let _open = raw.uni(bad).await;
+                let _open = raw.open_uni(bad).await;
                 assert_violation(case, raw, &vector, None).await;
                 continue;
             }
@@ -114,7 +114,7 @@ async fn rejected_vectors_close_the_connection(case: Case) {
                 None
             }
             "bidi stream" => {
-                let _open = raw.exchange(bad).await;
+                let _open = raw.open_bi(bad).await;
                 assert_violation(case, raw, &vector, None).await;
                 continue;
             }
@@ -147,7 +147,7 @@ async fn rejected_vectors_close_the_connection(case: Case) {
             "cursor records" => {
                 // No report was requested, so the stream is stopped regardless of its records.
                 let bytes = [frame(6, &[0xA1, 0x00, 0x01]), bad.clone()].concat();
-                let cursor = raw.uni(&bytes).await;
+                let cursor = raw.open_uni(&bytes).await;
                 assert_stopped(&cursor, 3).await;
                 fixture.assert_alive().await;
                 continue;
@@ -205,7 +205,7 @@ async fn accepted_vectors_are_accepted(case: Case) {
     for (decoder, header) in accepted() {
         match decoder {
             "DATA" if DataHeader::decode(&header).unwrap().endpoint.is_some() => {
-                let stream = fixture.raw.uni(&frame(1, &header)).await;
+                let stream = fixture.raw.open_uni(&frame(1, &header)).await;
                 assert_stopped(&stream, 8).await;
             }
             "HELLO" => {

@@ -1,4 +1,5 @@
-//! Interoperability tests between this workspace's runtime and the published release.
+//! Interoperability tests between this workspace's runtime and the released crate, 0.1.0-alpha.11,
+//! which identifiers call "published".
 //!
 //! The same test modules are compiled three times, with different crates as `server` and `client`.
 //! The first instance uses this workspace's runtime on both sides and validates the tests

@@ -299,7 +299,7 @@ async fn peers_connect_only_with_equal_guarantees() {
                 with_timeout(puller.recv()).await.unwrap();
             } else {
                 let error = connected.unwrap_err();
-                // The published client reports its own close as a connection loss.
+                // The alpha.11 client reports its own close as a connection loss.
                 let is_rejected = matches!(
                     error,
                     client::Error::Negotiation(_) | client::Error::ConnectionLost(_)
@@ -310,7 +310,7 @@ async fn peers_connect_only_with_equal_guarantees() {
     }
 }
 
-/// The sequence restarts with each group of connections.
+/// The sequence restarts with each new client connection.
 #[tokio::test]
 async fn pushes_are_numbered_over_a_unix_socket() {
     let dir = tempfile::tempdir().unwrap();

@@ -10,7 +10,7 @@ const LONG_DEADLINE: Duration = Duration::from_secs(30);
 const SHORT_DEADLINE: Duration = Duration::from_millis(400);
 
 /// Matches `LimitExceeded`, which has a payload only in this workspace's runtime.
-fn is_limit(error: &impl std::fmt::Debug) -> bool {
+fn is_limit_exceeded(error: &impl std::fmt::Debug) -> bool {
     format!("{error:?}").starts_with("LimitExceeded")
 }
 
@@ -130,7 +130,8 @@ async fn pair_is_bidirectional(transport: Transport) {
     for n in 0..20_u8 {
         let meta = server::TransferMeta::default().with_topic("t");
         with_timeout(async {
-            // The published server does not wait for a parked connection.
+            // On a Unix socket, the alpha.11 server fails the send if the client has no idle socket
+            // open for it (a parked connection), so retry.
             while let Err(error) = bound.send_with(meta.clone(), &[n]).await {
                 assert!(
                     matches!(error, server::Error::NoParkedConnection),
@@ -147,7 +148,7 @@ async fn pair_is_bidirectional(transport: Transport) {
     let error = with_timeout(client_pair.connect(&remote.url("/pair")))
         .await
         .unwrap_err();
-    assert!(is_limit(&error), "{error}");
+    assert!(is_limit_exceeded(&error), "{error}");
     let error = with_timeout(bound.connect(&remote.url("/pair")))
         .await
         .unwrap_err();
@@ -178,15 +179,14 @@ async fn pair_rejects_a_second_peer(transport: Transport) {
     // Unix sockets cannot signal a rejection.
     if transport == Transport::Quic {
         let error = written.unwrap_err();
-        assert!(is_limit(&error), "{error}");
+        assert!(is_limit_exceeded(&error), "{error}");
     }
     assert!(stays_pending(bound.recv()).await);
     with_timeout(first.send(b"2")).await.unwrap();
     assert_eq!(body!(bound), b"2", "the first keeps working");
     drop(first);
     with_timeout(first_runtime.shutdown()).await;
-    // Retry until the server has noticed the disconnect, which the published release does not
-    // expose.
+    // Retry until the server has noticed the disconnect, which alpha.11 does not expose.
     let received = with_timeout(async {
         loop {
             second.send(b"3").await.unwrap();
@@ -304,7 +304,7 @@ async fn survey_discards_late_replies(transport: Transport) {
     let request = with_timeout(respondent.accept()).await.unwrap();
     let canceled = request.canceled();
     drop(run);
-    // The published client does not signal this on a Unix socket.
+    // The alpha.11 client does not signal this on a Unix socket.
     if transport == Transport::Quic {
         with_timeout(canceled).await;
     }
@@ -362,9 +362,9 @@ async fn bus_reaches_every_other_member(transport: Transport) {
     let error = with_timeout(remote_member.send(&vec![0; max + 1]))
         .await
         .unwrap_err();
-    assert!(is_limit(&error), "{error}");
+    assert!(is_limit_exceeded(&error), "{error}");
     with_timeout(remote.runtime.shutdown()).await;
-    // The published client notices a closed Unix socket only when it opens its next stream.
+    // The alpha.11 client notices a closed Unix socket only when it opens its next stream.
     with_timeout(async {
         while local_member.send(b"left").await.unwrap() > 1 {
             tokio::time::sleep(Duration::from_millis(20)).await;

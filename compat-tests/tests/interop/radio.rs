@@ -1,4 +1,7 @@
 //! Interoperability of radio/dish and segments, over QUIC and Unix sockets.
+//!
+//! A segment is a numbered piece of live data that the next one makes obsolete. A radio sends
+//! segments, and a dish receives them. See `docs/wire-protocol.md#segments`.
 
 use std::time::Duration;
 
@@ -130,7 +133,8 @@ async fn segments_reach_a_dish(transport: Transport) {
         assert!(received[0] == ("a.b".into(), number, 0, large.clone()));
         assert_eq!(received[1], ("a.b".into(), number, 5, b"more".to_vec()));
         assert!(read_segment(&base).await == ("a.b".into(), number, 0, large.clone()));
-        // Give the dishes time to replace their parked connections.
+        // On a Unix socket, each segment uses up an idle socket of the dish. Give the dishes time
+        // to open new ones.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let empty = radio.segment("a.c", server::SegmentTerms::default());
@@ -170,7 +174,7 @@ async fn segments_are_superseded_and_expire(transport: Transport) {
         read_segment(&dish).await,
         ("v".into(), 1, 0, b"whole".to_vec())
     );
-    // The published release counts the drop after it has reset the stream.
+    // alpha.11 counts the drop after it has reset the stream.
     eventually(|| {
         radio
             .dropped_on("v")
@@ -246,24 +250,24 @@ async fn radio_admits_and_evicts_dishes(transport: Transport) {
     let joins = vec![("secret", default_options()), ("a", default_options())];
     let dish = connect_dish(&remote, &runtime, joins).await;
     eventually(|| radio.dish_count() == 1).await;
-    let reached = |topic: &str| {
+    let send_segment = |topic: &str| {
         let segment = radio.segment(topic, server::SegmentTerms::default());
         segment.unwrap().finish()
     };
-    eventually(|| reached("a") == 1).await;
-    assert_eq!((reached("secret"), dish.peer_count()), (0, 1));
+    eventually(|| send_segment("a") == 1).await;
+    assert_eq!((send_segment("secret"), dish.peer_count()), (0, 1));
     // On a Unix socket, the dish is identified as this process.
     if transport == Transport::Unix {
         let peer = radio.dish_drops().remove(0).peer.unwrap();
         assert_eq!((radio.evict(&peer, "b"), radio.evict(&peer, "a")), (0, 1));
-        assert_eq!((reached("a"), radio.dish_count()), (0, 0));
+        assert_eq!((send_segment("a"), radio.dish_count()), (0, 0));
         // The leave and the join use separate sockets and may be reordered, so retry.
         with_timeout(async {
             loop {
                 dish.leave("a").await.unwrap();
                 dish.join("a", default_options()).await.unwrap();
                 for _ in 0..100 {
-                    if reached("a") == 1 {
+                    if send_segment("a") == 1 {
                         return;
                     }
                     tokio::time::sleep(Duration::from_millis(5)).await;
@@ -295,8 +299,11 @@ async fn client_segment_arrives_by_layer(transport: Transport) {
             let transfer = with_timeout(puller.recv()).await.unwrap();
             let meta = transfer.meta();
             assert_eq!(meta.topic.as_deref(), Some("v"));
-            let head = (meta.segment, meta.layer);
-            received.push((head, with_timeout(transfer.collect(64)).await.unwrap()));
+            let number_and_layer = (meta.segment, meta.layer);
+            received.push((
+                number_and_layer,
+                with_timeout(transfer.collect(64)).await.unwrap(),
+            ));
         }
         received.sort();
         assert_eq!(received[0], ((Some(number), Some(0)), b"base".to_vec()));

@@ -1,5 +1,8 @@
 //! Interoperability of raw streams, streaming publishes, drop counts, reports and drains, over QUIC
 //! and Unix sockets.
+//!
+//! A Unix socket server can send to a client only on a parked connection: an idle socket that the
+//! client has opened in advance.
 
 use std::time::Duration;
 
@@ -137,8 +140,8 @@ async fn streaming_publish_arrives_complete(transport: Transport) {
     let sending = async {
         let mut fan_out = publisher.open("big");
         for n in 0..30u8 {
-            let reached = fan_out.write_within(vec![n; 100_000], TEST_TIMEOUT).await;
-            assert_eq!(reached.unwrap(), 1);
+            let recipients = fan_out.write_within(vec![n; 100_000], TEST_TIMEOUT).await;
+            assert_eq!(recipients.unwrap(), 1);
         }
         assert_eq!(fan_out.finish(), 1);
     };
@@ -204,7 +207,7 @@ async fn messages_for_a_stalled_subscriber_are_dropped(transport: Transport) {
     assert_eq!(body.await, b"done");
 }
 
-/// On a Unix socket, the report for a request needs a parked connection. The published requester
+/// On a Unix socket, the report for a request needs a parked connection. The alpha.11 requester
 /// parks none, so it gets no report and no error.
 async fn request_and_reply_are_reported(transport: Transport) {
     let remote = Server::start(transport).await;
@@ -275,7 +278,7 @@ async fn drain_delivers_sent_messages(transport: Transport) {
         with_timeout(pusher.send(&[n])).await.unwrap();
     }
     drop(pusher);
-    // Receive during the drain, because the published release discards unread messages on close.
+    // Receive during the drain, because alpha.11 discards unread messages on close.
     let receiving = async {
         let mut received = Vec::new();
         for _ in 0..50 {

@@ -1,4 +1,5 @@
-//! Interoperability of path reports.
+//! Interoperability of path reports, with which each peer sends its QUIC statistics (RTT,
+//! congestion window, MTU) to the other.
 
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ impl Fixture {
         }
     }
 
-    fn remote(&self) -> Option<client::RemoteStats> {
+    fn remote_stats(&self) -> Option<client::RemoteStats> {
         self.pusher.connection_stats()[0].remote
     }
 }
@@ -68,7 +69,7 @@ async fn path_reports_are_read_by_the_other_implementation() {
     let mut last = 0;
     with_timeout(async {
         while reports < 2 {
-            if let Some(remote) = fixture.remote()
+            if let Some(remote) = fixture.remote_stats()
                 && remote.rx.datagrams > last
             {
                 assert!(remote.rtt > Duration::ZERO && remote.cwnd > 0);
@@ -88,6 +89,6 @@ async fn path_reports_require_both_peers() {
         let fixture = Fixture::start(server_reports, client_reports).await;
         with_timeout(fixture.pusher.send(b"x")).await.unwrap();
         tokio::time::sleep(Duration::from_millis(300)).await;
-        assert!(fixture.remote().is_none());
+        assert!(fixture.remote_stats().is_none());
     }
 }

@@ -1,5 +1,8 @@
 //! Interoperability tests over Unix sockets. `server` and `client` are two implementations of the
 //! same API.
+//!
+//! A Unix socket server can send to a client only on a parked connection: an idle socket that the
+//! client has opened in advance. See `docs/wire-protocol.md#local-transports`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -46,7 +49,7 @@ fn trust() -> client::Trust {
 }
 
 /// Returns `len` deterministic pseudo-random bytes.
-fn pattern(len: usize) -> Vec<u8> {
+fn test_payload(len: usize) -> Vec<u8> {
     (0..len)
         .map(|i| (i as u32).wrapping_mul(2_654_435_761).rotate_left(9) as u8)
         .collect()
@@ -83,7 +86,7 @@ async fn requests_of_any_size_are_echoed() {
         .await
         .unwrap();
     for len in [0, 1, 64, 16_383, 65_536, 1_048_576] {
-        let body = pattern(len);
+        let body = test_payload(len);
         let meta = client::TransferMeta::default().with_topic("a.k");
         // Read the reply concurrently, or a large request would deadlock.
         let (mut request, reply) = with_timeout("open", requester.open(meta)).await.unwrap();
@@ -157,7 +160,7 @@ async fn each_rejection_maps_to_its_error() {
         result.map(drop).unwrap_err(),
         client::Error::NoReply
     ));
-    // The published server sends only a RESET in these cases.
+    // The alpha.11 server sends only a RESET in these cases.
     let or_canceled = |ours| {
         if SERVER_IS_OURS {
             ours
@@ -234,7 +237,7 @@ async fn pushes_arrive_once_with_the_senders_identity() {
     };
     tokio::join!(send, receive);
 
-    let body = pattern(5_000_000);
+    let body = test_payload(5_000_000);
     let send = async {
         let mut push = with_timeout("open", pusher.open(client::TransferMeta::default()))
             .await
@@ -272,7 +275,7 @@ async fn canceled_push_fails_the_reader() {
         let mut push = with_timeout("open", pusher.open(client::TransferMeta::default()))
             .await
             .unwrap();
-        with_timeout("write", push.write_all(&pattern(len)))
+        with_timeout("write", push.write_all(&test_payload(len)))
             .await
             .unwrap();
         let job = with_timeout("job", puller.recv()).await.unwrap();
@@ -311,19 +314,19 @@ async fn pushes_are_delivered_after_the_pusher_exits() {
     assert_eq!(seen, (0..100).collect::<Vec<u8>>());
 }
 
-/// Publishes until a copy arrives. A copy is dropped if no connection is parked, and the published
-/// release may still count it as sent.
+/// Publishes until a copy arrives. A copy is dropped if no connection is parked, and alpha.11 may
+/// still count it as sent.
 async fn publish_until_received(
     publisher: &server::Publisher,
     subscriber: &client::Subscriber,
     topic: &str,
     body: &[u8],
 ) {
-    const LATE: Duration = Duration::from_millis(200);
+    const RETRY_AFTER: Duration = Duration::from_millis(200);
     let receiving = async {
         loop {
             publisher.publish(topic, body.to_vec()).unwrap();
-            while let Ok(copy) = tokio::time::timeout(LATE, subscriber.recv()).await {
+            while let Ok(copy) = tokio::time::timeout(RETRY_AFTER, subscriber.recv()).await {
                 let copy = copy.unwrap();
                 let received_topic = copy.meta().topic.clone();
                 // Skip delayed copies of earlier messages.
@@ -361,8 +364,8 @@ async fn messages_are_delivered_by_filter() {
         .unwrap();
     eventually("one filter", || publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("c", "no").unwrap(), 0);
-    publish_until_received(&publisher, &subscriber, "a.c", &pattern(500_000)).await;
-    // Drop the subscriber too, because the published release keeps its sockets open until then.
+    publish_until_received(&publisher, &subscriber, "a.c", &test_payload(500_000)).await;
+    // Drop the subscriber too, because alpha.11 keeps its sockets open until then.
     with_timeout("shutdown", client.shutdown()).await;
     drop(subscriber);
     eventually("no filter", || publisher.filter_count() == 0).await;
@@ -382,7 +385,7 @@ async fn client_reconnects_after_a_restart() {
     eventually("the filter", || first.filter_count() == 1).await;
     drop((first, server.binding, server.listener));
     with_timeout("shutdown", server.runtime.shutdown()).await;
-    // The published client notices the closed socket only when it opens its next stream.
+    // The alpha.11 client notices the closed socket only when it opens its next stream.
     let mut round = 0;
     with_timeout("the loss", async {
         while subscriber.peer_count() > 0 {
@@ -410,7 +413,7 @@ async fn client_reconnects_after_a_restart() {
     );
 }
 
-/// The report needs a parked connection, which the published pusher does not provide.
+/// The report needs a parked connection, which the alpha.11 pusher does not provide.
 #[tokio::test(flavor = "multi_thread")]
 async fn push_over_a_socket_is_reported() {
     let dir = tempfile::tempdir().unwrap();
@@ -422,7 +425,7 @@ async fn push_over_a_socket_is_reported() {
         .await
         .unwrap();
     for len in [0, 7, 100_000] {
-        let body = pattern(len);
+        let body = test_payload(len);
         let accepted = client::CursorLevel::Known(client::Acknowledgement::Accepted);
         let meta = client::TransferMeta::default().with_report([accepted]);
         let pushing = async {
@@ -497,7 +500,7 @@ async fn order_is_kept_over_sockets() {
     };
     let ((), mut seen) = tokio::join!(send, receive);
     if !SERVER_IS_OURS {
-        // The published release can reorder a message by about sixteen positions, but loses none.
+        // alpha.11 can reorder a message by about sixteen positions, but loses none.
         seen.sort_unstable();
     }
     assert_eq!(seen, (0..300).collect::<Vec<_>>());

@@ -4,7 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod package;
-mod second_tier;
+mod run_script;
 mod snippets;
 mod tools;
 

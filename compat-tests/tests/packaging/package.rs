@@ -7,7 +7,7 @@ fn package() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/package")
 }
 
-fn ok(command: &mut Command) -> String {
+fn run_ok(command: &mut Command) -> String {
     let Output {
         status,
         stdout,
@@ -27,10 +27,12 @@ fn ok(command: &mut Command) -> String {
 fn debian_package_installs_and_purges() {
     let folder = tempfile::tempdir().unwrap();
     let binary = weida_testkit::bin("weida-gateway").unwrap();
-    ok(Command::new(package().join("deb"))
-        .arg(binary)
-        .arg(folder.path())
-        .env("XZ_LEVEL", "0"));
+    run_ok(
+        Command::new(package().join("deb"))
+            .arg(binary)
+            .arg(folder.path())
+            .env("XZ_LEVEL", "0"),
+    );
     let deb = std::fs::read_dir(folder.path())
         .unwrap()
         .next()
@@ -56,10 +58,10 @@ fn debian_package_installs_and_purges() {
             "--force-script-chrootless",
             "--log=/dev/null",
         ]);
-        ok(dpkg.args(arguments))
+        run_ok(dpkg.args(arguments))
     };
     dpkg(&["--install", deb.to_str().unwrap()]);
-    let version = ok(Command::new(root.join("usr/bin/weida-gateway")).arg("--version"));
+    let version = run_ok(Command::new(root.join("usr/bin/weida-gateway")).arg("--version"));
     assert!(version.starts_with("weida-gateway "), "{version}");
     for file in [
         "lib/systemd/system/weida-gateway.service",
@@ -86,13 +88,17 @@ fn systemd_accepts_the_unit() {
         unit.replace("/usr/bin/weida-gateway run", "/bin/true"),
     )
     .unwrap();
-    let output = ok(Command::new("systemd-analyze")
-        .args(["verify", "--man=no"])
-        .arg(&file));
+    let output = run_ok(
+        Command::new("systemd-analyze")
+            .args(["verify", "--man=no"])
+            .arg(&file),
+    );
     assert!(!output.contains("weida-gateway.service"), "{output}");
-    ok(Command::new("systemd-analyze")
-        .args(["security", "--offline=yes", "--threshold=20"])
-        .arg(&file));
+    run_ok(
+        Command::new("systemd-analyze")
+            .args(["security", "--offline=yes", "--threshold=20"])
+            .arg(&file),
+    );
 }
 
 /// The SBOM lists the runtime dependencies with hashes and licenses, and no test or build
@@ -108,10 +114,10 @@ fn sbom_lists_the_runtime_dependencies() {
     let list: serde_json::Value = serde_json::from_slice(&list.stdout).unwrap();
     let parts = list["components"].as_array().unwrap();
     let find = |name: &str| parts.iter().find(|component| component["name"] == name);
-    for inside in ["weida", "weida-mqtt", "quinn", "rustls", "ring"] {
-        assert!(find(inside).is_some(), "{inside}");
+    for included in ["weida", "weida-mqtt", "quinn", "rustls", "ring"] {
+        assert!(find(included).is_some(), "{included}");
     }
-    for outside in [
+    for excluded in [
         "weida-testkit",
         "fjall",
         "rumqttd",
@@ -119,7 +125,7 @@ fn sbom_lists_the_runtime_dependencies() {
         "serde_derive",
         "cc",
     ] {
-        assert!(find(outside).is_none(), "{outside}");
+        assert!(find(excluded).is_none(), "{excluded}");
     }
     let quinn = find("quinn").unwrap();
     assert_eq!(quinn["hashes"][0]["alg"], "SHA-256");

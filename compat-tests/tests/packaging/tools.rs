@@ -12,11 +12,15 @@ fn docker() -> PathBuf {
 fn tool(name: &str) -> PathBuf {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || PathBuf::from(std::env::var_os("HOME").unwrap()).join(".cache");
-    let own = cache
+    let installed = cache
         .unwrap_or_else(home)
         .join("weida/conda/bin")
         .join(name);
-    if own.exists() { own } else { name.into() }
+    if installed.exists() {
+        installed
+    } else {
+        name.into()
+    }
 }
 
 fn output(command: &mut Command) -> Result<String, Box<dyn Error>> {
@@ -31,11 +35,11 @@ fn output(command: &mut Command) -> Result<String, Box<dyn Error>> {
     }
 }
 
-fn render(more: &[&str]) -> Result<String, Box<dyn Error>> {
+fn render(extra_arguments: &[&str]) -> Result<String, Box<dyn Error>> {
     let mut helm = Command::new(tool("helm"));
     output(
         helm.args(["template", "plant", "helm"])
-            .args(more)
+            .args(extra_arguments)
             .current_dir(docker()),
     )
 }
@@ -46,10 +50,10 @@ const CONFIG: [&str; 2] = ["--set-file", "config=kubernetes/gateway.toml"];
 fn assert_valid(text: &str) {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("all.yaml");
-    let own = text
+    let manifests = text
         .split("---\n")
         .filter(|manifest| !manifest.contains("monitoring.coreos.com"));
-    std::fs::write(&file, own.collect::<Vec<_>>().join("---\n")).unwrap();
+    std::fs::write(&file, manifests.collect::<Vec<_>>().join("---\n")).unwrap();
     let venv = std::env::var_os("WEIDA_VENV").expect("WEIDA_VENV is set by compat-tests/run");
     let mut validate = Command::new(PathBuf::from(venv).join("bin/kubernetes-validate"));
     output(validate.arg("--strict").arg(&file)).unwrap_or_else(|error| panic!("{error}\n{text}"));

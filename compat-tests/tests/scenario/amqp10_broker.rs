@@ -13,7 +13,7 @@ use crate::killed::{push_accepted, pusher};
 /// The number of messages per direction, both before and after the broker's restart.
 const COUNT: usize = 50;
 
-async fn node(port: u16) -> Process {
+async fn start_broker(port: u16) -> Process {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/amqp_node.js");
     let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
@@ -28,7 +28,7 @@ async fn node(port: u16) -> Process {
 }
 
 /// Runs a job of the Proton client at an address of the broker, and returns its output lines.
-async fn client(job: &str, port: u16, address: &str) -> Vec<String> {
+async fn run_proton_client(job: &str, port: u16, address: &str) -> Vec<String> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/amqp_proton.py");
     let (url, count) = (format!("amqp://127.0.0.1:{port}"), COUNT.to_string());
     let arguments = [script.to_str().unwrap(), job, &url, address, &count];
@@ -41,7 +41,7 @@ async fn client(job: &str, port: u16, address: &str) -> Vec<String> {
 async fn routes_recover_after_a_broker_restart() {
     let peer = Peer::start().await;
     let port = free_port();
-    let mut broker = node(port).await;
+    let mut broker = start_broker(port).await;
     let folder = tempfile::tempdir().unwrap();
     let text = format!(
         r##"
@@ -85,20 +85,23 @@ bind = "127.0.0.1:{admin}"
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let pusher = pusher(&runtime, &gateway.weida).await.unwrap();
     for round in 0..2 {
-        gateway.metric_reaches(up, 1.0).await;
-        assert_eq!(client("send", port, "in").await, [COUNT.to_string()]);
+        gateway.wait_for_metric(up, 1.0).await;
+        assert_eq!(
+            run_proton_client("send", port, "in").await,
+            [COUNT.to_string()]
+        );
         let has_all = || peer.seen().values().sum::<u32>() as usize >= COUNT * (round + 1);
         assert!(eventually(has_all, TIMEOUT).await, "{:?}", peer.seen());
         for number in 0..COUNT {
             assert!(push_accepted(&pusher, number).await, "{number}");
         }
-        let read = client("receive", port, "down").await;
+        let read = run_proton_client("receive", port, "down").await;
         let sent = (0..COUNT).map(|number| format!("valves.7 {number}"));
         assert_eq!(read, sent.collect::<Vec<_>>());
         if round == 0 {
             broker.kill().unwrap();
-            gateway.metric_reaches(up, 0.0).await;
-            broker = node(port).await;
+            gateway.wait_for_metric(up, 0.0).await;
+            broker = start_broker(port).await;
         }
     }
     let file = folder.path().join("gateway.toml");

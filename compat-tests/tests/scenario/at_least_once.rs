@@ -13,7 +13,7 @@ pub(crate) const MESSAGES: usize = 10_000;
 /// because Paho ignores that limit and would be disconnected with 0x93.
 const WINDOW: usize = 50;
 
-/// How often the peer's connection is cut during the test.
+/// The number of times that the peer's connection is cut during the test.
 const CUTS: usize = 5;
 const RECONNECTS: &str = r#"weida_gateway_route_redials_total{route="readings"}"#;
 
@@ -49,11 +49,15 @@ bind = "127.0.0.1:{admin}"
 
 /// Starts a publisher of `MESSAGES` numbers, with a timeout for each acknowledgement.
 pub(crate) async fn publisher(port: u16, ack_timeout: Duration) -> Process {
-    publisher_of(MESSAGES, port, ack_timeout).await
+    start_publisher_with_count(MESSAGES, port, ack_timeout).await
 }
 
 /// Starts a publisher of `messages` numbers.
-pub(crate) async fn publisher_of(messages: usize, port: u16, ack_timeout: Duration) -> Process {
+pub(crate) async fn start_publisher_with_count(
+    messages: usize,
+    port: u16,
+    ack_timeout: Duration,
+) -> Process {
     let arguments = [
         script("publish_numbered.py"),
         port.to_string(),
@@ -75,22 +79,22 @@ pub(crate) async fn publisher_of(messages: usize, port: u16, ack_timeout: Durati
 async fn connection_cuts_lose_no_acknowledged_message() {
     // Each cut happens while a message has arrived but is not acknowledged.
     let spacing = u32::try_from(MESSAGES / (CUTS + 2)).unwrap();
-    let unreported = (1..).map(|nth| nth * spacing).take(CUTS);
-    let peer = Peer::start_withholding(unreported.clone().collect()).await;
+    let unacknowledged = (1..).map(|nth| nth * spacing).take(CUTS);
+    let peer = Peer::start_withholding(unacknowledged.clone().collect()).await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     let gateway = Gateway::run(&configuration(&url).replace("ack_on = \"receipt\"", "")).await;
     let mut publisher = publisher(gateway.mqtt_port, Duration::from_secs(60)).await;
-    for (cut, number) in (1..=CUTS).zip(unreported) {
+    for (cut, number) in (1..=CUTS).zip(unacknowledged) {
         assert!(
             eventually(|| peer.seen().contains_key(&number), TIMEOUT).await,
-            "the flow runs before cut {cut}"
+            "messages are flowing before cut {cut}"
         );
         assert_eq!(
             peer.disconnect(&gateway.fingerprint),
             1,
             "one open connection"
         );
-        gateway.metric_reaches(RECONNECTS, cut as f64).await;
+        gateway.wait_for_metric(RECONNECTS, cut as f64).await;
     }
     let status = publisher
         .wait(Duration::from_secs(90))

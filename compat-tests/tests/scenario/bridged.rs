@@ -11,7 +11,7 @@ use crate::harness::{Gateway, TIMEOUT, http_get, run_command};
 use crate::mosquitto;
 
 /// Returns the example configuration for existing brokers from `docs/protocols/mqtt.md`.
-fn documented() -> String {
+fn documented_config() -> String {
     let chapter = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/protocols/mqtt.md");
     let chapter = std::fs::read_to_string(chapter).unwrap();
     let blocks = chapter.split("```toml\n").skip(1);
@@ -68,8 +68,8 @@ async fn next(subscriber: &Subscriber) -> Option<(String, String)> {
     Some((topic, String::from_utf8(payload).unwrap()))
 }
 
-/// Publishes until a message arrives, because a fan-out drops messages until the subscription is
-/// active.
+/// Publishes until a message arrives, because a pub/sub route drops messages until the subscription
+/// is active.
 async fn publish_until_received(subscriber: &Subscriber, publish: &[&str]) -> (String, String) {
     let attempts = async {
         loop {
@@ -110,7 +110,7 @@ async fn documented_bridge_example_runs() {
         ("mqtts://mosquitto.example", url.as_str()),
         ("0.0.0.0:7443", "127.0.0.1:0"),
     ];
-    let text = replace_all(documented(), &replacements);
+    let text = replace_all(documented_config(), &replacements);
     let text = format!("{text}\n[admin]\nbind = \"127.0.0.1:{admin}\"\n");
     let gateway = Gateway::run_in(folder, &text).await;
     let port = port.to_string();
@@ -135,11 +135,11 @@ async fn documented_bridge_example_runs() {
     let pusher = peer.pusher(&format!("{}/commands", gateway.weida)).await;
     let meta = TransferMeta::default().with_topic("valve.7");
     pusher.send_with(meta, b"open").await.unwrap();
-    let arrived = valves.line("commands/valve/7 open", TIMEOUT).await;
+    let arrived = valves.wait_for_line("commands/valve/7 open", TIMEOUT).await;
     assert!(arrived.is_some(), "{:?}", valves.stdout());
 
     let delivered = r#"weida_gateway_route_delivered_total{route="commands"}"#;
-    gateway.metric_reaches(delivered, 1.0).await;
+    gateway.wait_for_metric(delivered, 1.0).await;
     let up = gateway.metric(r#"weida_gateway_broker_up{broker="mosquitto"}"#);
     assert_eq!(up.await, Some(1.0));
     let status = http_get(&format!("http://127.0.0.1:{admin}"), "/api/v1/status").await;
@@ -207,7 +207,12 @@ bind = "127.0.0.1:{admin}"
     let pusher = peer.pusher(&format!("{}/down", gateway.weida)).await;
     let meta = TransferMeta::default().with_topic("a.b");
     pusher.send_with(meta, b"ours").await.unwrap();
-    assert!(subscriber.line("a/b ours", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("a/b ours", TIMEOUT)
+            .await
+            .is_some()
+    );
     let mut copies = 0;
     while let Some((_, payload)) = next(&up).await {
         copies += usize::from(payload == "ours");

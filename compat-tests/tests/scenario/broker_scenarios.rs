@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 use weida_testkit::{Process, TcpRelay, bin, eventually, eventually_some, free_port};
 
-use crate::endurance::outage;
+use crate::endurance::outage_length;
 use crate::harness::{Gateway, TIMEOUT, is_long, python, report, run_command, script};
 use crate::spool::RejectingPeer;
 
@@ -93,7 +93,7 @@ buffer = {{ messages = 20 }}
         for (policy, _) in policies {
             let series =
                 format!(r#"weida_gateway_route_state{{route="{policy}",state="{state}"}}"#);
-            gateway.metric_reaches(&series, 1.0).await;
+            gateway.wait_for_metric(&series, 1.0).await;
         }
     };
     wait_for_state("idle").await;
@@ -106,7 +106,7 @@ buffer = {{ messages = 20 }}
         let publisher = Process::builder(python())
             .env(
                 "ACK_TIMEOUT",
-                (outage() + TIMEOUT * 2).as_secs().to_string(),
+                (outage_length() + TIMEOUT * 2).as_secs().to_string(),
             )
             .args([
                 &script("publish_numbered.py"),
@@ -130,16 +130,16 @@ buffer = {{ messages = 20 }}
     let series =
         |name: &str, policy: &str| format!(r#"weida_gateway_route_{name}{{route="{policy}"}}"#);
     gateway
-        .metric_reaches(&series("received_total", "drop-oldest"), SENT as f64)
+        .wait_for_metric(&series("received_total", "drop-oldest"), SENT as f64)
         .await;
     gateway
-        .metric_reaches(&series("queued", "block"), 20.0)
+        .wait_for_metric(&series("queued", "block"), 20.0)
         .await;
     assert!(eventually(|| spilled.stdout().len() == SENT, TIMEOUT).await);
     let resident = || gateway.process.resident_bytes().unwrap();
     let before = resident();
     let outage_duration = if is_long() {
-        outage()
+        outage_length()
     } else {
         Duration::from_secs(1)
     };
@@ -160,7 +160,7 @@ buffer = {{ messages = 20 }}
         ("drop-oldest", SENT - dropped),
     ] {
         gateway
-            .metric_reaches(&series("delivered_total", policy), count as f64)
+            .wait_for_metric(&series("delivered_total", policy), count as f64)
             .await;
         let stored = broker.payloads(policy).await;
         assert_eq!(stored.len(), count, "{policy}");
@@ -203,22 +203,22 @@ dead_letter = {{ to = "store" }}"#
     let text = configuration::<K>(broker.port(), &route);
     let gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
     let stored = r#"weida_gateway_route_dead_letters{route="ill"}"#;
-    gateway.metric_reaches(stored, 1.0).await;
+    gateway.wait_for_metric(stored, 1.0).await;
     assert!(eventually(|| peer.accepted_payloads() == [b"next"], TIMEOUT).await);
     let config = folder.path().join("gateway.toml").display().to_string();
-    let dead = async |action| {
+    let dead_letter_command = async |action| {
         let arguments = ["--config", &config, "routes", "dead", action, "ill"];
         let (code, out, stderr) = run_command(bin("weida-gateway").unwrap(), &arguments, b"").await;
         assert_eq!(code, Some(0), "{stderr}");
         out
     };
-    let listed = dead("list").await;
+    let listed = dead_letter_command("list").await;
     assert!(
         listed.contains("refused_by_destination after 1 attempt"),
         "{listed}"
     );
     peer.rejects_poison.store(false, Ordering::SeqCst);
-    dead("replay").await;
+    dead_letter_command("replay").await;
     assert!(
         eventually(
             || peer.accepted_payloads() == [&b"next"[..], b"poison"],

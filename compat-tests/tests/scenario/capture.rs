@@ -1,5 +1,5 @@
-//! Captures the bytes that a weida peer receives, and checks that a client-chosen name appears in
-//! no identity field.
+//! Captures the bytes that the gateway sends to a weida peer, and checks that a name chosen by an
+//! MQTT client appears in no identity field.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const FAKE_FINGERPRINT: &str =
 /// The extension key for headers.
 const HEADERS_KEY: u64 = 66;
 
-fn configuration(url: &str, labels: bool) -> String {
+fn configuration(url: &str, add_client_headers: bool) -> String {
     let admin = free_port();
     format!(
         r##"
@@ -33,7 +33,7 @@ name = "readings"
 from = {{ listener = "mqtt", filter = "#" }}
 to = {{ weida = "{url}", pattern = "push" }}
 ack_on = "receipt"
-labels = {labels}
+labels = {add_client_headers}
 [[acl]]
 principals = ["anonymous"]
 publish = ["#"]
@@ -59,9 +59,9 @@ fn count(bytes: &[u8], part: &[u8]) -> usize {
 
 /// Publishes with the fake fingerprint as client ID, user name and user property. Returns the bytes
 /// that the peer received: the gateway's HELLO, then the message.
-async fn captured(labels: bool) -> [Vec<u8>; 2] {
+async fn capture_wire_bytes(add_client_headers: bool) -> [Vec<u8>; 2] {
     let server = RawServer::bind();
-    let gateway = Gateway::run(&configuration(&server.url("/readings"), labels)).await;
+    let gateway = Gateway::run(&configuration(&server.url("/readings"), add_client_headers)).await;
     let peer = server.accept().await.unwrap();
     peer.write_stream(HELLO).await;
     let hello = peer.read_stream().await;
@@ -91,16 +91,17 @@ async fn captured(labels: bool) -> [Vec<u8>; 2] {
     );
     assert_eq!(published.0, Some(0), "{}", published.2);
     let delivered = r#"weida_gateway_route_delivered_total{route="readings"}"#;
-    gateway.metric_reaches(delivered, 1.0).await;
+    gateway.wait_for_metric(delivered, 1.0).await;
     let more = tokio::time::timeout(Duration::from_millis(50), peer.connection.accept_uni());
     assert!(more.await.is_err(), "only one message is sent");
     [hello, message]
 }
 
-/// Decodes the header of a captured message, and checks the fields that do not depend on `labels`.
-fn header(message: &[u8]) -> DataHeader<'_> {
+/// Decodes the header of a captured message, and checks the fields that do not depend on
+/// `add_client_headers`.
+fn decode_and_check_header(message: &[u8]) -> DataHeader<'_> {
     let Decoded::Value { value, consumed } = decode_head(message, 16_384).unwrap() else {
-        panic!("the head is complete")
+        panic!("the frame header is incomplete")
     };
     assert_eq!(value.kind, FrameKind::Data);
     assert_eq!(&message[consumed..], b"21.5");
@@ -109,14 +110,17 @@ fn header(message: &[u8]) -> DataHeader<'_> {
         (header.endpoint, header.topic),
         (Some("/readings"), Some("plant.7"))
     );
-    assert_eq!(header.producer, None, "key 7 names peers");
+    assert_eq!(
+        header.producer, None,
+        "the producer field (header key 7) is only for authenticated weida peers"
+    );
     header
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn client_chosen_names_are_not_on_the_wire() {
-    let [hello, message] = captured(false).await;
-    header(&message);
+    let [hello, message] = capture_wire_bytes(false).await;
+    decode_and_check_header(&message);
     let hex = FAKE_FINGERPRINT.strip_prefix("sha256:").unwrap();
     for received in [&hello, &message] {
         assert_eq!(
@@ -132,19 +136,22 @@ async fn client_chosen_names_are_not_on_the_wire() {
     }
 }
 
-/// With `labels`, the client ID appears exactly once, as the header `mqtt.client-id`.
+/// With `add_client_headers`, the client ID appears exactly once, as the header `mqtt.client-id`.
 #[tokio::test(flavor = "multi_thread")]
 async fn client_id_is_sent_only_as_a_header() {
-    let [hello, message] = captured(true).await;
-    let header = header(&message);
+    let [hello, message] = capture_wire_bytes(true).await;
+    let header = decode_and_check_header(&message);
     let Some(ExtensionValue::List(headers)) = header.extensions.get(HEADERS_KEY) else {
         panic!("headers: {header:?}")
     };
-    let label = [
+    let client_id_header = [
         ExtensionItem::Text("mqtt.client-id"),
         ExtensionItem::Text(FAKE_FINGERPRINT),
     ];
-    assert!(headers.chunks(2).any(|entry| entry == label), "{headers:?}");
+    assert!(
+        headers.chunks(2).any(|entry| entry == client_id_header),
+        "{headers:?}"
+    );
     assert_eq!(
         count(&message, FAKE_FINGERPRINT.as_bytes()),
         1,

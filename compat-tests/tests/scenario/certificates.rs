@@ -8,10 +8,10 @@ use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// Starts a gateway that requires a certificate from `authority`. `press-7` may publish below its
 /// own name.
-async fn gateway(folder: &Path, authority: &TestCa) -> Gateway {
+async fn start_gateway(folder: &Path, authority: &TestCa) -> Gateway {
     let ca = authority.write_to(folder).unwrap();
-    let own = authority.server(&["localhost", "127.0.0.1"]).unwrap();
-    let (cert, key) = own.write_to(folder, "server").unwrap();
+    let server_cert = authority.server(&["localhost", "127.0.0.1"]).unwrap();
+    let (cert, key) = server_cert.write_to(folder, "server").unwrap();
     let admin = free_port();
     Gateway::run(&format!(
         r##"
@@ -38,7 +38,7 @@ bind = "127.0.0.1:{admin}"
 
 /// Returns the arguments of a Mosquitto client that trusts the CA in `folder` and optionally
 /// presents a certificate.
-fn tls(folder: &Path, port: u16, name: &str, cert: Option<&TestCert>) -> Vec<String> {
+fn tls_arguments(folder: &Path, port: u16, name: &str, cert: Option<&TestCert>) -> Vec<String> {
     let mut arguments = vec![
         "-V".to_owned(),
         "5".to_owned(),
@@ -65,19 +65,24 @@ async fn certificate_identifies_a_client() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let authority = TestCa::new().unwrap();
-    let gateway = gateway(folder, &authority).await;
+    let gateway = start_gateway(folder, &authority).await;
     let port = gateway.mqtt_port;
     let display = authority.client("display").unwrap();
     let subscriber = Process::builder("stdbuf")
         .args(["-oL", "mosquitto_sub", "-d", "-v", "-t", "#"])
-        .args(tls(folder, port, "display", Some(&display)))
+        .args(tls_arguments(folder, port, "display", Some(&display)))
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("Subscribed", TIMEOUT)
+            .await
+            .is_some()
+    );
 
     let publish = async |name: &str, cert: Option<&TestCert>, topic: &str| {
-        let mut arguments = tls(folder, port, name, cert);
+        let mut arguments = tls_arguments(folder, port, name, cert);
         arguments.extend(["-q", "1", "-m", "hot", "-t", topic].map(str::to_owned));
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         let (code, _, stderr) = run_command("mosquitto_pub", &arguments, b"").await;
@@ -87,7 +92,7 @@ async fn certificate_identifies_a_client() {
     let (code, stderr) = publish("press", Some(&press), "press-7/temp").await;
     assert_eq!(code, Some(0), "{stderr}");
     assert!(!stderr.contains("uthor"), "{stderr}");
-    let arrived = subscriber.line("press-7/temp hot", TIMEOUT).await;
+    let arrived = subscriber.wait_for_line("press-7/temp hot", TIMEOUT).await;
     assert!(arrived.is_some(), "{:?}", subscriber.stdout());
 
     let (_, stderr) = publish("press", Some(&press), "press-8/temp").await;

@@ -56,7 +56,7 @@ bind = "127.0.0.1:{admin}"
     );
     publish("mine/x").await;
     assert!(
-        reader.line("got mine/x", TIMEOUT).await.is_some(),
+        reader.wait_for_line("got mine/x", TIMEOUT).await.is_some(),
         "the client is still connected"
     );
     let page = http_get(&format!("http://127.0.0.1:{admin}"), "/api/v1/refusals").await;

@@ -1,9 +1,9 @@
-//! `kill -9` of the broker that a route sends to.
+//! Tests of `kill -9` on the MQTT broker that a route sends to.
 
 use weida_testkit::{Signal, eventually};
 
 use crate::harness::{Gateway, TIMEOUT};
-use crate::outages::{Broker, distinct, to_broker_config};
+use crate::outages::{Broker, distinct_messages, to_broker_config};
 use crate::raw_mqtt::{Client, puback, publish};
 
 /// The number of messages in flight at each kill.
@@ -27,7 +27,7 @@ async fn messages_unacknowledged_by_a_killed_broker_are_resent() {
     broker.restart().await;
     let gateway = Gateway::run(&to_broker_config(&format!("127.0.0.1:{}", broker.port), "")).await;
     gateway
-        .metric_reaches(r#"weida_gateway_broker_up{broker="b"}"#, 1.0)
+        .wait_for_metric(r#"weida_gateway_broker_up{broker="b"}"#, 1.0)
         .await;
     let mut client = Client::connect(gateway.mqtt_port, "counter").await;
     let sent = r#"weida_gateway_mqtt_packets_total{broker="b",type="publish",dir="egress"}"#;
@@ -35,14 +35,18 @@ async fn messages_unacknowledged_by_a_killed_broker_are_resent() {
         broker.process.signal(Signal::Stop).unwrap();
         let before = gateway.metric(sent).await.unwrap();
         send(&mut client, round).await;
-        gateway.metric_reaches(sent, before + 1.0).await;
+        gateway.wait_for_metric(sent, before + 1.0).await;
         broker.process.kill().unwrap();
         broker.start_again().await;
         for id in 1..=WINDOW {
             client.expect_bytes(&puback(id)).await;
         }
-        let has_all = || distinct(&reader) == usize::from(round * WINDOW);
-        assert!(eventually(has_all, TIMEOUT).await, "{}", distinct(&reader));
+        let has_all = || distinct_messages(&reader) == usize::from(round * WINDOW);
+        assert!(
+            eventually(has_all, TIMEOUT).await,
+            "{}",
+            distinct_messages(&reader)
+        );
     }
     let (sent, unique) = (gateway.metric(sent).await.unwrap(), 5 * WINDOW);
     println!("{unique} messages through 5 kills, none missing, {sent} sent");

@@ -44,7 +44,7 @@ bind = "127.0.0.1:{}"
     )
     .await;
     let subscribed = r#"weida_gateway_broker_up{broker="near"}"#;
-    gateway.metric_reaches(subscribed, 1.0).await;
+    gateway.wait_for_metric(subscribed, 1.0).await;
     let near = near.to_string();
     let received = r#"weida_gateway_route_received_total{route="archive"}"#;
     let publish = async |topic: &str, payload: &str| {
@@ -89,7 +89,7 @@ bind = "127.0.0.1:{}"
     expected.sort();
     assert_eq!(lines, expected);
     let total = u32::try_from(MESSAGES).unwrap();
-    gateway.metric_reaches(delivered, f64::from(total)).await;
+    gateway.wait_for_metric(delivered, f64::from(total)).await;
     gateway.assert_counters_balance().await;
 }
 
@@ -133,7 +133,7 @@ bind = "127.0.0.1:{}"
     .await;
     let service = format!("tcp://{}", gateway.address("service").await);
     let mut worker = LibzmqSocket::open(&json!({ "type": "REP", "connect": [service] })).await;
-    worker.begin(&json!({ "answer": 1 }));
+    worker.start_step(&json!({ "answer": 1 }));
     let port = gateway.mqtt_port.to_string();
     let arguments = ["-p", &port, "-q", "1", "-W", "25", "-v", "-t", "ask/life"];
     let request = ["-e", "back/7", "-m", "forty-two?"];
@@ -144,8 +144,8 @@ bind = "127.0.0.1:{}"
         (Some(0), "back/7 re:forty-two?"),
         "{stderr}"
     );
-    worker.end().await.unwrap();
+    worker.finish_step().await.unwrap();
     let delivered = r#"weida_gateway_route_delivered_total{route="ask"}"#;
-    gateway.metric_reaches(delivered, 1.0).await;
+    gateway.wait_for_metric(delivered, 1.0).await;
     gateway.assert_counters_balance().await;
 }

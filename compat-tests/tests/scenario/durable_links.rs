@@ -117,7 +117,8 @@ pub(crate) async fn authenticated_push(gateway: &Gateway) -> String {
     fingerprint
 }
 
-/// The receiver gets the pusher's fingerprint, and the log has both addresses of a stolen link.
+/// The receiver gets the pusher's fingerprint. When a second connection takes over the link
+/// (`amqp:link:stolen`), the log has both addresses.
 #[tokio::test(flavor = "multi_thread")]
 async fn peer_is_reported_and_link_takeover_is_logged() {
     let harness = Harness {
@@ -133,7 +134,11 @@ async fn peer_is_reported_and_link_takeover_is_logged() {
     let reading = run_command("/usr/bin/python3", &arguments, b"");
     let ((_, out, err), fingerprint) = tokio::join!(reading, authenticated_push(&gateway));
     assert_eq!(out, format!("{fingerprint}\namqp:link:stolen"), "{err}");
-    let line = gateway.process.line("taken over", TIMEOUT).await.unwrap();
+    let line = gateway
+        .process
+        .wait_for_line("taken over", TIMEOUT)
+        .await
+        .unwrap();
     let ports = line
         .split("127.0.0.1:")
         .skip(1)

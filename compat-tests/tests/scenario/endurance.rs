@@ -20,18 +20,18 @@ const MIB: f64 = 1024.0 * 1024.0;
 const SEND_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the duration of a destination outage.
-pub(crate) fn outage() -> Duration {
+pub(crate) fn outage_length() -> Duration {
     Duration::from_secs(if is_long() { 600 } else { 3 })
 }
 
 /// Returns the duration of the mixed load: an hour, or `WEIDA_SOAK_SECONDS`.
-fn soak() -> Duration {
+fn soak_duration() -> Duration {
     let configured = std::env::var("WEIDA_SOAK_SECONDS").ok();
     let long = configured.map_or(3600, |seconds| seconds.parse().unwrap());
     Duration::from_secs(if is_long() { long } else { 10 })
 }
 
-async fn resident(gateway: &Gateway) -> f64 {
+async fn resident_mib(gateway: &Gateway) -> f64 {
     let now = gateway.metric("process_resident_memory_bytes").await;
     now.unwrap() / MIB
 }
@@ -42,22 +42,25 @@ async fn an_outage_slows_the_producer_and_loses_nothing() {
     let mut peer = Peer::start().await;
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     let gateway = Gateway::run(&configuration(&url)).await;
-    let mut publisher = publisher(gateway.mqtt_port, outage() + TIMEOUT * 2).await;
+    let mut publisher = publisher(gateway.mqtt_port, outage_length() + TIMEOUT * 2).await;
     let flows = eventually(|| peer.distinct() > MESSAGES / 5, TIMEOUT).await;
     assert!(flows, "{} arrived", peer.distinct());
     peer.stop().await;
     gateway
-        .metric_reaches(
+        .wait_for_metric(
             r#"weida_gateway_route_state{route="readings",state="retrying"}"#,
             1.0,
         )
         .await;
-    let (before, arrived) = (resident(&gateway).await, peer.distinct());
-    sleep(outage()).await;
-    let grown = resident(&gateway).await - before;
+    let (before, arrived) = (resident_mib(&gateway).await, peer.distinct());
+    sleep(outage_length()).await;
+    let grown = resident_mib(&gateway).await - before;
     assert!(grown < 16.0, "memory grew by {grown} MiB while idle");
     assert_eq!(peer.distinct(), arrived, "the peer was down");
-    assert!(arrived < MESSAGES, "the outage came in mid-flow");
+    assert!(
+        arrived < MESSAGES,
+        "the outage began while messages were flowing"
+    );
     assert!(publisher.is_running(), "the publisher is blocked");
     peer.restart().await;
     let status = publisher.wait(TIMEOUT * 3).await.unwrap();
@@ -67,7 +70,10 @@ async fn an_outage_slows_the_producer_and_loses_nothing() {
     assert_eq!(peer.distinct(), MESSAGES);
     gateway.assert_counters_balance().await;
     report(
-        &format!("destination away for {} s, `block`", outage().as_secs()),
+        &format!(
+            "destination away for {} s, `block`",
+            outage_length().as_secs()
+        ),
         &format!("{MESSAGES} messages acknowledged, none missing, {grown:.1} MiB more memory"),
     );
 }
@@ -75,7 +81,7 @@ async fn an_outage_slows_the_producer_and_loses_nothing() {
 /// With `drop-oldest`, the newest messages arrive after the outage, and the counter equals the
 /// number of missing ones.
 #[tokio::test(flavor = "multi_thread")]
-async fn drop_oldest_counts_what_is_missing() {
+async fn drop_oldest_counts_every_missing_message() {
     const SENT: usize = 2000;
     let mut peer = Peer::start().await;
     peer.stop().await;
@@ -97,8 +103,8 @@ async fn drop_oldest_counts_what_is_missing() {
     let numbers: Vec<String> = (0..SENT).map(|number| format!("{number}\n")).collect();
     publisher.write_stdin(numbers.concat().as_bytes()).unwrap();
     let received = r#"weida_gateway_route_received_total{route="readings"}"#;
-    gateway.metric_reaches(received, SENT as f64).await;
-    sleep(outage()).await;
+    gateway.wait_for_metric(received, SENT as f64).await;
+    sleep(outage_length()).await;
     assert_eq!(peer.distinct(), 0);
     peer.restart().await;
     assert!(eventually(|| peer.seen().contains_key(&(SENT as u32 - 1)), TIMEOUT).await);
@@ -118,7 +124,7 @@ async fn drop_oldest_counts_what_is_missing() {
     report(
         &format!(
             "destination away for {} s, `drop-oldest`",
-            outage().as_secs()
+            outage_length().as_secs()
         ),
         &format!("{SENT} messages: {arrived} there, {dropped} counted as dropped"),
     );
@@ -218,16 +224,17 @@ to = {{ broker = "b", qos = 1 }}
         }
     });
 
-    let end = Instant::now() + soak();
-    // Tables and pools have reached their size after the first fifth.
+    let end = Instant::now() + soak_duration();
+    // The baseline is taken after the first fifth of the run, when tables and pools have reached
+    // their steady size.
     let mut first = None;
     for fifth in (0..5).rev() {
-        sleep_until(end - soak() * fifth / 5).await;
+        sleep_until(end - soak_duration() * fifth / 5).await;
         if let Some(ended) = load.try_join_next() {
             panic!("the load ended: {ended:?}");
         }
         let open = gateway.metric("process_open_fds").await.unwrap();
-        let now = (resident(&gateway).await, open);
+        let now = (resident_mib(&gateway).await, open);
         let (memory, files) = *first.get_or_insert(now);
         assert!(now.0 < memory * 1.05 + 8.0, "{memory} MiB, now {}", now.0);
         assert!(now.1 < files + 16.0, "{files} descriptors, now {}", now.1);
@@ -238,7 +245,7 @@ to = {{ broker = "b", qos = 1 }}
             let delivered = r#"weida_gateway_route_delivered_total{route="out"}"#;
             let before = gateway.metric(delivered).await.unwrap();
             broker.start_again().await;
-            gateway.metric_reaches(delivered, before + 2.0).await;
+            gateway.wait_for_metric(delivered, before + 2.0).await;
         }
     }
     load.shutdown().await;
@@ -248,9 +255,9 @@ to = {{ broker = "b", qos = 1 }}
     let converged = eventually(|| arrived() >= acknowledged, TIMEOUT).await;
     assert!(converged, "{} of {acknowledged} acknowledged", arrived());
     gateway.assert_counters_balance().await;
-    let (before, after) = (first.unwrap().0, resident(&gateway).await);
+    let (before, after) = (first.unwrap().0, resident_mib(&gateway).await);
     report(
-        &format!("mixed load for {} s", soak().as_secs()),
+        &format!("mixed load for {} s", soak_duration().as_secs()),
         &format!(
             "{} messages, {before:.1} MiB at first, {after:.1} MiB in the end",
             gateway.sum("route_received_total").await

@@ -7,17 +7,17 @@ use weida_testkit::{Process, bin};
 use crate::harness::{Gateway, TIMEOUT, run_command};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hear_example_responds_to_a_reading_with_a_command() {
+async fn thermostat_example_responds_to_a_reading_with_a_command() {
     let gateway = Gateway::quickstart(&[]).await;
     let thermostat = Process::builder(bin("examples/thermostat").unwrap()).arg(&gateway.weida);
     let thermostat = thermostat.spawn().await.unwrap();
     let port = gateway.mqtt_port.to_string();
     let fan = Process::builder("mosquitto_sub").args(["-p", &port, "-v", "-t", "fan/#"]);
     let fan = fan.spawn().await.unwrap();
-    // A fan-out drops messages until both subscriptions are active, so keep publishing.
+    // A pub/sub route drops messages until both subscriptions are active, so keep publishing.
     let commanded = async {
         while fan
-            .line("fan/on 30.5", Duration::from_millis(300))
+            .wait_for_line("fan/on 30.5", Duration::from_millis(300))
             .await
             .is_none()
         {
@@ -32,7 +32,7 @@ async fn hear_example_responds_to_a_reading_with_a_command() {
     tokio::time::timeout(TIMEOUT, commanded).await.unwrap();
     assert!(
         thermostat
-            .line("plant.7.temp 30.5", TIMEOUT)
+            .wait_for_line("plant.7.temp 30.5", TIMEOUT)
             .await
             .is_some()
     );

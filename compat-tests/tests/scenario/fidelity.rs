@@ -101,18 +101,21 @@ to = {{ listener = "mqtt" }}
     let forwarded = r#"weida_gateway_route_received_total{route="values"}"#;
     let forwarded = gateway.metric(forwarded).await.unwrap();
     println!("7 changes, {forwarded} messages forwarded");
-    assert!(live.line("live r/c=2.", TIMEOUT).await.is_some());
+    assert!(live.wait_for_line("live r/c=2.", TIMEOUT).await.is_some());
     let lines = live.stdout();
     assert!(
         !lines.iter().any(|line| line.contains("live r/d")),
         "{lines:?}"
     );
     // The broker may send a change twice: from the session, and as a retained message.
-    assert!(forwarded <= 9.0, "no flood: {forwarded}");
+    assert!(
+        forwarded <= 9.0,
+        "unchanged values were forwarded again: {forwarded} messages"
+    );
     gateway.assert_counters_balance().await;
 }
 
-/// This includes characters that other protocols must escape, and a long name.
+/// The names include characters that other protocols must escape, and a long name.
 #[tokio::test(flavor = "multi_thread")]
 async fn topic_names_are_preserved() {
     let folder = tempfile::tempdir().unwrap();
@@ -173,7 +176,9 @@ dead_letter = {{ to = "discard" }}
         ];
         let (code, _, stderr) = run_command("mosquitto_pub", &publish, b"").await;
         assert_eq!(code, Some(0), "{name}: {stderr}");
-        let forwarded = reader.line(&format!("name <{name}>"), TIMEOUT).await;
+        let forwarded = reader
+            .wait_for_line(&format!("name <{name}>"), TIMEOUT)
+            .await;
         assert!(forwarded.is_some(), "{name}: {:?}", reader.stdout());
     }
     gateway.assert_counters_balance().await;
@@ -261,7 +266,7 @@ to = {{ broker = "b" }}
         let (code, _, stderr) = run_command("mosquitto_pub", &publish, b"").await;
         assert_eq!(code, Some(0), "{stderr}");
     };
-    // A fan-out drops messages until the subscription is active.
+    // A pub/sub route drops messages until the subscription is active.
     let first = async {
         loop {
             publish("traced", true).await;
@@ -295,7 +300,9 @@ to = {{ broker = "b" }}
         .with_trace(trace);
     pusher.send_with(meta, b"pushed").await.unwrap();
     for (payload, traced) in [("traced", true), ("plain", false), ("pushed", true)] {
-        let line = subscriber.line(&format!("{payload} has"), TIMEOUT).await;
+        let line = subscriber
+            .wait_for_line(&format!("{payload} has"), TIMEOUT)
+            .await;
         let line = line.unwrap_or_else(|| panic!("{payload}: {:?}", subscriber.stdout()));
         assert_eq!(line.contains(parent), traced, "{line}");
         assert_eq!(

@@ -1,4 +1,5 @@
-//! Names chosen by external clients never reach an identity field.
+//! Tests that names chosen by external clients, such as MQTT client IDs, are never presented to a
+//! weida peer as an authenticated identity.
 
 use std::time::Duration;
 
@@ -179,7 +180,7 @@ bind = "127.0.0.1:{admin}"
         .spawn()
         .await
         .unwrap();
-    assert!(ann.line("Subscribed", TIMEOUT).await.is_some());
+    assert!(ann.wait_for_line("Subscribed", TIMEOUT).await.is_some());
     let (code, _, stderr) = run_command(
         "mosquitto_pub",
         &[
@@ -196,7 +197,7 @@ bind = "127.0.0.1:{admin}"
     );
     // The log shows the unverified user and client ID, and the reason code in the standard's
     // notation.
-    let log = |text: &'static str| gateway.process.line(text, TIMEOUT);
+    let log = |text: &'static str| gateway.process.wait_for_line(text, TIMEOUT);
     let line = log("connect refused").await.expect("a refusal is logged");
     for part in [
         "label_in_use",
@@ -252,14 +253,14 @@ bind = "127.0.0.1:{admin}"
     .await;
     assert_eq!(code, Some(0), "{stderr}");
     assert!(
-        ann.line("still here", Duration::from_secs(10))
+        ann.wait_for_line("still here", Duration::from_secs(10))
             .await
             .is_some()
     );
 }
 
 /// Starts a gateway with authenticated weida peers, and a route in each direction.
-async fn both_ways() -> Gateway {
+async fn start_two_way_gateway() -> Gateway {
     let admin = free_port();
     Gateway::run(&format!(
         r##"
@@ -305,7 +306,7 @@ bind = "127.0.0.1:{admin}"
 /// MQTT clients get the fingerprint in a property that only the gateway can set.
 #[tokio::test(flavor = "multi_thread")]
 async fn authenticated_peer_is_reported_to_mqtt_clients() {
-    let gateway = both_ways().await;
+    let gateway = start_two_way_gateway().await;
     let port = gateway.mqtt_port.to_string();
     let subscriber = weida_testkit::Process::builder("stdbuf")
         .args(["-oL", "mosquitto_sub", "-V", "5", "-p", &port, "-d"])
@@ -313,7 +314,12 @@ async fn authenticated_peer_is_reported_to_mqtt_clients() {
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("Subscribed", TIMEOUT)
+            .await
+            .is_some()
+    );
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     for topic in ["cmd.1", "cmd.2"] {
         let identity = Identity::generate().unwrap();
@@ -327,7 +333,9 @@ async fn authenticated_peer_is_reported_to_mqtt_clients() {
         let meta = weida::TransferMeta::default().with_topic(topic);
         pusher.send_with(meta, b"x").await.unwrap();
         let topic = topic.replace('.', "/");
-        let line = subscriber.line(&format!("{topic} has"), TIMEOUT).await;
+        let line = subscriber
+            .wait_for_line(&format!("{topic} has"), TIMEOUT)
+            .await;
         let line = line.expect("the message");
         assert!(
             line.contains(&format!("weida-peer:{fingerprint}")),
@@ -336,10 +344,10 @@ async fn authenticated_peer_is_reported_to_mqtt_clients() {
     }
 }
 
-/// This holds even for the fingerprint of a connected peer.
+/// Impersonation fails even if the client uses the fingerprint of a connected peer.
 #[tokio::test(flavor = "multi_thread")]
 async fn mqtt_client_cannot_impersonate_a_peer() {
-    let gateway = both_ways().await;
+    let gateway = start_two_way_gateway().await;
     let port = gateway.mqtt_port.to_string();
     let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
     let identity = Identity::generate().unwrap();
@@ -351,7 +359,7 @@ async fn mqtt_client_cannot_impersonate_a_peer() {
         .connect(&format!("{}/mqtt", gateway.weida))
         .await
         .unwrap();
-    // A fan-out drops messages until the subscription is active, so keep publishing.
+    // A pub/sub route drops messages until the subscription is active, so keep publishing.
     let copy = loop {
         let arguments = [
             "-V",

@@ -42,7 +42,8 @@ impl Harness {
         }
     }
 
-    /// Starts a gateway on the previous one's data, and waits until it has subscribed.
+    /// Starts a gateway with the data directory of the previous one, and waits until it has
+    /// subscribed.
     async fn gateway(&self) -> Gateway {
         let text = format!(
             r##"
@@ -85,7 +86,7 @@ bind = "127.0.0.1:{admin}"
         );
         let gateway = Gateway::run_in(self.folder.clone(), &text).await;
         let granted = r#"weida_gateway_mqtt_suback_total{broker="b",code="0x02"}"#;
-        gateway.metric_reaches(granted, 1.0).await;
+        gateway.wait_for_metric(granted, 1.0).await;
         gateway
     }
 
@@ -115,7 +116,7 @@ pub(crate) async fn mosquitto(folder: &Path, port: u16) -> Process {
     mosquitto::start(folder, port, &settings).await
 }
 
-fn packets(kind: &str, dir: &str) -> String {
+fn packet_counter_series(kind: &str, dir: &str) -> String {
     format!(r#"weida_gateway_mqtt_packets_total{{broker="b",type="{kind}",dir="{dir}"}}"#)
 }
 
@@ -139,8 +140,8 @@ fn received_counts(subscriber: &Process) -> BTreeMap<u32, u32> {
     counts
 }
 
-/// The gateway is killed after it has sent every PUBREC and none has arrived. Mosquitto resends all
-/// messages, and the peer gets no duplicate.
+/// The gateway is killed after it has sent every PUBREC, none of which reached Mosquitto. Mosquitto
+/// resends all messages, and the peer gets no duplicate.
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_gateway_does_not_duplicate_incoming_qos_2() {
     let harness = Harness::start().await;
@@ -149,17 +150,17 @@ async fn killed_gateway_does_not_duplicate_incoming_qos_2() {
         .relay
         .faults(|faults| faults.blackholed[Direction::Up as usize] = true);
     harness.publish(0..WINDOW).await;
-    let pubrecs = packets("pubrec", "egress");
-    gateway.metric_reaches(&pubrecs, f64::from(WINDOW)).await;
+    let pubrecs = packet_counter_series("pubrec", "egress");
+    gateway.wait_for_metric(&pubrecs, f64::from(WINDOW)).await;
     gateway.process.kill().unwrap();
     harness.relay.restore();
     harness.relay.cut();
 
     let gateway = harness.gateway().await;
     harness.publish(WINDOW..WINDOW + 1).await;
-    let pubcomps = packets("pubcomp", "egress");
+    let pubcomps = packet_counter_series("pubcomp", "egress");
     let total = f64::from(WINDOW + 1);
-    gateway.metric_reaches(&pubcomps, total).await;
+    gateway.wait_for_metric(&pubcomps, total).await;
     let repeated = r#"weida_gateway_mqtt_dup_in_total{broker="b"}"#;
     let repeated = gateway.metric(repeated).await.unwrap();
     assert!(repeated >= f64::from(WINDOW), "{repeated} were resent");
@@ -192,8 +193,8 @@ async fn killed_gateway_completes_outgoing_qos_2() {
     for number in 0..WINDOW {
         push(&before, number).await;
     }
-    let sent = packets("publish", "egress");
-    gateway.metric_reaches(&sent, f64::from(WINDOW)).await;
+    let sent = packet_counter_series("publish", "egress");
+    gateway.wait_for_metric(&sent, f64::from(WINDOW)).await;
     gateway.process.kill().unwrap();
     assert!(
         received_counts(&subscriber).is_empty(),

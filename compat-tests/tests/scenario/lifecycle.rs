@@ -8,9 +8,9 @@ use weida_testkit::{Process, Signal};
 
 use crate::harness::{Gateway, TIMEOUT};
 
-/// Under load, the gateway exits within the bound and logs one summary line.
+/// Under load, the gateway exits within the drain timeout and logs one summary line.
 #[tokio::test(flavor = "multi_thread")]
-async fn sigterm_drains_within_its_bound() {
+async fn sigterm_drains_within_the_timeout() {
     let mut gateway = Gateway::quickstart(&[]).await;
     let port = gateway.mqtt_port.to_string();
     let subscriber = Process::builder("stdbuf")
@@ -28,7 +28,12 @@ async fn sigterm_drains_within_its_bound() {
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("Subscribed", TIMEOUT)
+            .await
+            .is_some()
+    );
     let mut publisher = Process::builder("mosquitto_pub")
         .args(["-p", &port, "-t", "a/b", "-q", "1", "-l"])
         .spawn()
@@ -39,7 +44,7 @@ async fn sigterm_drains_within_its_bound() {
             .write_stdin(format!("{number}\n").as_bytes())
             .unwrap();
     }
-    assert!(subscriber.line("499", TIMEOUT).await.is_some());
+    assert!(subscriber.wait_for_line("499", TIMEOUT).await.is_some());
     let start = Instant::now();
     gateway.process.signal(Signal::Term).unwrap();
     let status = gateway
@@ -54,7 +59,7 @@ async fn sigterm_drains_within_its_bound() {
     assert!(
         gateway
             .process
-            .line("delivered", Duration::from_secs(2))
+            .wait_for_line("delivered", Duration::from_secs(2))
             .await
             .is_some(),
         "one summary line"

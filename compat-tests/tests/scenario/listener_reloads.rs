@@ -61,12 +61,12 @@ bind = "127.0.0.1:{admin}"
         .spawn()
         .await
         .unwrap();
-    assert!(reader.line("Subscribed", TIMEOUT).await.is_some());
+    assert!(reader.wait_for_line("Subscribed", TIMEOUT).await.is_some());
     let jobs = gateway.address("jobs").await;
     let push = PushSocket::new(&Context::new()).unwrap();
     push.connect(format!("tcp://{jobs}")).unwrap();
     push.send("first").await.unwrap();
-    assert!(reader.line("one first", TIMEOUT).await.is_some());
+    assert!(reader.wait_for_line("one first", TIMEOUT).await.is_some());
     let accepted = r#"weida_gateway_listener_accepted_total{listener="jobs"}"#;
     let rounds = [
         ("two", 100, "1MiB"),
@@ -80,14 +80,14 @@ bind = "127.0.0.1:{admin}"
             &configuration(topic, backlog, limit),
         );
         let generation = f64::from(u32::try_from(round + 2).unwrap());
-        gateway.metric_reaches(GENERATION, generation).await;
+        gateway.wait_for_metric(GENERATION, generation).await;
         assert_eq!(gateway.address("jobs").await, jobs);
         // Messages in the old connection's buffers are lost, as in a network failure.
         let expected = format!("two {round}");
         let arrives = async {
             loop {
                 push.send(round.to_string()).await.unwrap();
-                let soon = reader.line(&expected, Duration::from_millis(100));
+                let soon = reader.wait_for_line(&expected, Duration::from_millis(100));
                 if soon.await.is_some() {
                     break;
                 }
@@ -111,9 +111,9 @@ bind = "127.0.0.1:{admin}"
         "[[acl]]\nprincipals = [\"user:ann\"]\nlistener = \"mqtt\"\nsubscribe = [\"a\"]\n";
     let same = configuration("two", 50, "2MiB") + acl_rule;
     reload(&mut gateway, folder.path(), &same);
-    gateway.metric_reaches(GENERATION, 5.0).await;
+    gateway.wait_for_metric(GENERATION, 5.0).await;
     push.send("last").await.unwrap();
-    assert!(reader.line("two last", TIMEOUT).await.is_some());
+    assert!(reader.wait_for_line("two last", TIMEOUT).await.is_some());
     assert_eq!(gateway.metric(accepted).await, counted);
     gateway.assert_counters_balance().await;
 }
@@ -166,10 +166,12 @@ bind = "127.0.0.1:{admin}"
         let next = configuration(bytes, address, max_hops);
         reload(&mut gateway, folder.path(), &next);
         let generation = f64::from(u32::try_from(round + 2).unwrap());
-        gateway.metric_reaches(GENERATION, generation).await;
+        gateway.wait_for_metric(GENERATION, generation).await;
         assert_eq!(gateway.address("amqp").await, amqp);
     }
-    let sent = client.line(&MESSAGES.to_string(), TIMEOUT * 2).await;
+    let sent = client
+        .wait_for_line(&MESSAGES.to_string(), TIMEOUT * 2)
+        .await;
     assert!(sent.is_some(), "{:?}", client.stderr());
     let has_all = eventually(|| peer.distinct() == MESSAGES, TIMEOUT).await;
     assert!(has_all, "{} of {MESSAGES}", peer.distinct());

@@ -7,7 +7,7 @@ use crate::harness::{Gateway, TIMEOUT, run_command};
 
 /// Starts a gateway where anonymous clients may publish below `up/` and subscribe below `down/`,
 /// and weida peers may do nothing.
-async fn strict() -> Gateway {
+async fn start_strict_gateway() -> Gateway {
     let admin = free_port();
     Gateway::run(&format!(
         r##"
@@ -46,7 +46,7 @@ bind = "127.0.0.1:{admin}"
 }
 
 /// Waits for a log line that contains all of `parts`.
-async fn line(gateway: &Gateway, parts: &[&str]) -> String {
+async fn wait_for_log_line(gateway: &Gateway, parts: &[&str]) -> String {
     let found = eventually_some(
         || async {
             let lines = gateway.process.stderr();
@@ -63,7 +63,7 @@ async fn line(gateway: &Gateway, parts: &[&str]) -> String {
 /// Each rejection is logged with the listener, the address, the principal and the topic.
 #[tokio::test(flavor = "multi_thread")]
 async fn rejection_log_names_the_client_and_the_topic() {
-    let gateway = strict().await;
+    let gateway = start_strict_gateway().await;
     let port = gateway.mqtt_port.to_string();
     let from = "\"addr\":\"127.0.0.1:";
     let publish = ["-V", "5", "-p", &port, "-q", "1", "-m", "x"];
@@ -74,13 +74,13 @@ async fn rejection_log_names_the_client_and_the_topic() {
         "{stderr}"
     );
     let parts = ["publish refused", "\"listener\":\"plain\"", from];
-    let rejection = line(&gateway, &parts).await;
+    let rejection = wait_for_log_line(&gateway, &parts).await;
     for part in ["anonymous", "secret/7", "not_authorized", "0x87", "press-1"] {
         assert!(rejection.contains(part), "{part} is not in {rejection}");
     }
     let subscribe = ["-V", "5", "-p", &port, "-t", "secret/#", "-W", "20", "-E"];
     run_command("mosquitto_sub", &subscribe, b"").await;
-    let rejection = line(
+    let rejection = wait_for_log_line(
         &gateway,
         &["filter refused", "\"listener\":\"plain\"", from],
     )
@@ -100,7 +100,7 @@ async fn rejection_log_names_the_client_and_the_topic() {
         .unwrap();
     let meta = weida::TransferMeta::default().with_topic("plant.7\n");
     pusher.send_with(meta, b"x").await.unwrap();
-    let rejection = line(&gateway, &["no matching ACL rule", "publish"]).await;
+    let rejection = wait_for_log_line(&gateway, &["no matching ACL rule", "publish"]).await;
     for part in ["\"listener\":\"weida\"", "127.0.0.1:", "/in", &key] {
         assert!(rejection.contains(part), "{part} is not in {rejection}");
     }
@@ -114,7 +114,7 @@ async fn rejection_log_names_the_client_and_the_topic() {
         .connect(&format!("{}/up", gateway.weida))
         .await
         .unwrap();
-    let rejection = line(&gateway, &["no matching ACL rule", "subscribe"]).await;
+    let rejection = wait_for_log_line(&gateway, &["no matching ACL rule", "subscribe"]).await;
     for part in ["\"listener\":\"weida\"", "/up", "a.#", &key] {
         assert!(rejection.contains(part), "{part} is not in {rejection}");
     }
@@ -123,7 +123,7 @@ async fn rejection_log_names_the_client_and_the_topic() {
 /// A publish that matches no route or subscriber is counted, and logged once per listener.
 #[tokio::test(flavor = "multi_thread")]
 async fn unroutable_publish_is_counted_and_logged_once() {
-    let gateway = strict().await;
+    let gateway = start_strict_gateway().await;
     let port = gateway.mqtt_port.to_string();
     for qos in ["0", "1", "0"] {
         let arguments = [
@@ -137,9 +137,9 @@ async fn unroutable_publish_is_counted_and_logged_once() {
         let series = format!(
             "weida_gateway_mqtt_publish_total{{listener=\"plain\",qos=\"{qos}\",dir=\"ingress\",result=\"no_subscriber\"}}"
         );
-        gateway.metric_reaches(&series, count).await;
+        gateway.wait_for_metric(&series, count).await;
     }
-    let logged = line(&gateway, &["MQT002", "plain"]).await;
+    let logged = wait_for_log_line(&gateway, &["MQT002", "plain"]).await;
     assert!(
         logged.contains("matched no route or subscriber"),
         "{logged}"

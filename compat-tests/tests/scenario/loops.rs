@@ -64,7 +64,7 @@ bind = "127.0.0.1:{admin}"
 }
 
 /// Returns a route from the broker to this gateway's subscribers.
-fn up() -> String {
+fn route_from_broker() -> String {
     r#"
 [[route]]
 name = "up"
@@ -76,7 +76,7 @@ delivery = "at-most-once"
 }
 
 /// Returns a route from another gateway to the broker.
-fn down(from: &GatewaySlot) -> String {
+fn route_to_broker(from: &GatewaySlot) -> String {
     format!(
         r##"
 [[route]]
@@ -135,8 +135,8 @@ async fn suppressed(gateway: &Gateway, route: &str) -> f64 {
     gateway.metric(&series).await.unwrap_or(0.0)
 }
 
-/// Publishes until a message has completed the ring, because a fan-out drops messages until the
-/// subscription is active.
+/// Publishes until a message has completed the ring, because a pub/sub route drops messages until
+/// the subscription is active.
 async fn wait_for_ring(mosquitto: &Mosquitto, routes: &[(&Gateway, &str)]) {
     let round = async {
         loop {
@@ -165,16 +165,18 @@ async fn message_passes_a_ring_of_three_gateways_once() {
         GatewaySlot::new().await,
     ];
     let [first, second, third] = &slots;
-    let origin = first.run(one.port, &[up(), down(third)]).await;
-    let _between = second.run(other.port, &[down(first)]).await;
-    let _returns = third.run(other.port, &[up()]).await;
+    let origin = first
+        .run(one.port, &[route_from_broker(), route_to_broker(third)])
+        .await;
+    let _second_gateway = second.run(other.port, &[route_to_broker(first)]).await;
+    let _third_gateway = third.run(other.port, &[route_from_broker()]).await;
     wait_for_ring(&one, &[(&origin, "down")]).await;
     for round in 0..5 {
         let before = suppressed(&origin, "down").await;
         let payload = format!("round-{round}");
         one.publish(&payload).await;
         let series = r#"weida_gateway_loop_suppressed_total{route="down",how="via"}"#;
-        origin.metric_reaches(series, before + 1.0).await;
+        origin.wait_for_metric(series, before + 1.0).await;
         assert_eq!((one.copies(&payload), other.copies(&payload)), (1, 1));
     }
     println!("5 messages round 3 gateways, each once at both brokers");
@@ -188,8 +190,18 @@ async fn two_gateways_on_one_broker_do_not_loop() {
     let mosquitto = Mosquitto::start().await;
     let slots = [GatewaySlot::new().await, GatewaySlot::new().await];
     let [first, second] = &slots;
-    let one = first.run(mosquitto.port, &[up(), down(second)]).await;
-    let other = second.run(mosquitto.port, &[up(), down(first)]).await;
+    let one = first
+        .run(
+            mosquitto.port,
+            &[route_from_broker(), route_to_broker(second)],
+        )
+        .await;
+    let other = second
+        .run(
+            mosquitto.port,
+            &[route_from_broker(), route_to_broker(first)],
+        )
+        .await;
     wait_for_ring(&mosquitto, &[(&one, "up"), (&other, "up")]).await;
     for round in 0..5 {
         let payload = format!("round-{round}");

@@ -1,4 +1,4 @@
-//! MQTT features that do not extend to weida peers.
+//! Tests of MQTT features that weida peers do not get: retained messages and persistent sessions.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ async fn retained_messages_do_not_reach_late_weida_subscribers() {
         .unwrap();
     let attempts = async {
         while late
-            .line("passing", Duration::from_millis(300))
+            .wait_for_line("passing", Duration::from_millis(300))
             .await
             .is_none()
         {
@@ -96,9 +96,13 @@ async fn only_mqtt_sessions_queue() {
             .await
             .unwrap()
     };
-    let receives = async |peer: &Process, text: &str| {
+    let wait_until_received = async |peer: &Process, text: &str| {
         let attempts = async {
-            while peer.line(text, Duration::from_millis(300)).await.is_none() {
+            while peer
+                .wait_for_line(text, Duration::from_millis(300))
+                .await
+                .is_none()
+            {
                 mosquitto("mosquitto_pub", &["-t", "live", "-m", text]).await;
             }
         };
@@ -108,11 +112,11 @@ async fn only_mqtt_sessions_queue() {
     let session = ["-c", "-i", "sleeper", "-t", "state"];
     mosquitto("mosquitto_sub", &[&session[..], &["-E"]].concat()).await;
     let first = peer().await;
-    receives(&first, "before").await;
+    wait_until_received(&first, "before").await;
     drop(first);
     mosquitto("mosquitto_pub", &["-t", "state", "-m", "missed"]).await;
     let second = peer().await;
-    receives(&second, "after").await;
+    wait_until_received(&second, "after").await;
     assert!(second.stdout().iter().all(|line| line == "after"));
     let queued = mosquitto("mosquitto_sub", &[&session[..], &["-C", "1"]].concat()).await;
     assert_eq!(queued, "missed");

@@ -7,14 +7,14 @@ use weida_testkit::free_port;
 
 use crate::harness::{Gateway, TIMEOUT, base_config};
 use crate::killed::mosquitto;
-use crate::raw_mqtt::{connect, packet, session, text};
+use crate::raw_mqtt::{connect, encode_string, packet, session};
 
 /// Many clients publish while the destination is down. The gateway stops reading before its memory
 /// limit, rejects new connections, and recovers when the destination is up.
 #[tokio::test(flavor = "multi_thread")]
 async fn memory_pressure_stops_sources_and_then_clears() {
     const CLIENTS: usize = 40;
-    const EACH: u16 = 64;
+    const MESSAGES_PER_CLIENT: u16 = 64;
     const MIB: u64 = 1 << 20;
     let folder = tempfile::tempdir().unwrap();
     let broker = free_port();
@@ -46,20 +46,21 @@ memory_max = "224MiB"
             let (mut reads, mut writes) = stream.into_split();
             let payload = vec![b'x'; 100_000];
             let writing = async {
-                for id in 1..=EACH {
-                    let body = [&text("plant/x")[..], &id.to_be_bytes(), &payload].concat();
+                for id in 1..=MESSAGES_PER_CLIENT {
+                    let body =
+                        [&encode_string("plant/x")[..], &id.to_be_bytes(), &payload].concat();
                     writes.write_all(&packet(0x32, &body)).await.unwrap();
                 }
             };
             let reading = async {
-                let mut pubacks = vec![0; usize::from(EACH) * 4];
+                let mut pubacks = vec![0; usize::from(MESSAGES_PER_CLIENT) * 4];
                 reads.read_exact(&mut pubacks).await.unwrap();
             };
             tokio::join!(writing, reading);
         });
     }
     let pressure = "weida_gateway_memory_pressure";
-    gateway.metric_reaches(pressure, 2.0).await;
+    gateway.wait_for_metric(pressure, 2.0).await;
     tokio::time::sleep(Duration::from_secs(2)).await; // any further growth would show by now
     let full = gateway.process.resident_bytes().unwrap() / MIB;
     let (_, code) = session(gateway.mqtt_port, &connect("new", None)).await;
@@ -73,7 +74,7 @@ memory_max = "224MiB"
     let after = gateway.process.resident_bytes().unwrap() / MIB;
     println!(
         "{} messages of 100 kB: {full} MiB at most, {after} MiB afterwards",
-        CLIENTS * usize::from(EACH)
+        CLIENTS * usize::from(MESSAGES_PER_CLIENT)
     );
     assert!(full < 320, "{full} MiB");
     assert!(

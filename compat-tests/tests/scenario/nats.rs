@@ -48,7 +48,7 @@ impl NatsClient {
         }
     }
 
-    async fn stream(&self, name: &str, subjects: &[&str]) {
+    async fn create_stream(&self, name: &str, subjects: &[&str]) {
         let config = json!({ "name": name, "subjects": subjects, "storage": "file" });
         let created = self
             .api_request(&format!("STREAM.CREATE.{name}"), config)
@@ -73,7 +73,7 @@ impl NatsClient {
 
     /// Publishes to a stream, and retries until it is acknowledged. The stream deduplicates the
     /// retries.
-    async fn publish_once(&self, subject: &str, payload: &str) {
+    async fn publish_with_retry(&self, subject: &str, payload: &str) {
         let mut headers = HeaderMap::new();
         headers.insert("Nats-Msg-Id", payload);
         let publish = || async {

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use weida_testkit::{Process, Ready, Signal, TcpRelay, eventually, eventually_some, free_port};
 
-use crate::at_least_once::publisher_of;
+use crate::at_least_once::start_publisher_with_count;
 use crate::counting_peer::Peer;
 use crate::harness::{Gateway, TIMEOUT, base_config, is_long, report, run_command};
 use crate::mosquitto::{self, ANONYMOUS};
@@ -112,7 +112,7 @@ async fn wait_for_zero(gateway: &Gateway, series: &str) -> Duration {
     start.elapsed()
 }
 
-pub(crate) fn distinct(reader: &Process) -> usize {
+pub(crate) fn distinct_messages(reader: &Process) -> usize {
     let lines = reader.stdout();
     let numbers = lines.iter().filter_map(|line| line.strip_prefix("got "));
     numbers.collect::<std::collections::BTreeSet<_>>().len()
@@ -153,12 +153,12 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push" }}
                 let (code, _, stderr) = run_command("mosquitto_pub", &publish, b"").await;
                 assert_eq!(code, Some(0), "{stderr}");
             }
-            if peer.distinct() > 0 && distinct(&reader) > 0 {
+            if peer.distinct() > 0 && distinct_messages(&reader) > 0 {
                 break;
             }
         }
         for route in ["up", "out"] {
-            gateway.metric_reaches(&state(route, "flowing"), 1.0).await;
+            gateway.wait_for_metric(&state(route, "flowing"), 1.0).await;
         }
     };
     let flows = tokio::time::timeout(Duration::from_secs(35), done).await;
@@ -178,21 +178,21 @@ async fn broker_restarts_under_load_lose_nothing() {
     let mut broker = Broker::start().await;
     let reader = broker.reader("plant/#").await;
     let gateway = Gateway::run(&to_broker_config(&format!("127.0.0.1:{}", broker.port), "")).await;
-    let mut publisher = publisher_of(MESSAGES, gateway.mqtt_port, TIMEOUT * 2).await;
+    let mut publisher = start_publisher_with_count(MESSAGES, gateway.mqtt_port, TIMEOUT * 2).await;
     for restart in 1..=5 {
-        let has_progress = || distinct(&reader) >= restart * MESSAGES / 8;
+        let has_progress = || distinct_messages(&reader) >= restart * MESSAGES / 8;
         assert!(
             eventually(has_progress, TIMEOUT).await,
             "{}",
-            distinct(&reader)
+            distinct_messages(&reader)
         );
         broker.restart().await;
     }
     let status = publisher.wait(TIMEOUT * 3).await.unwrap();
     let code = status.expect("all are acknowledged").code();
     assert_eq!(code, Some(0), "{:?}", publisher.stderr());
-    let done = eventually(|| distinct(&reader) == MESSAGES, TIMEOUT).await;
-    assert!(done, "{} of {MESSAGES} arrived", distinct(&reader));
+    let done = eventually(|| distinct_messages(&reader) == MESSAGES, TIMEOUT).await;
+    assert!(done, "{} of {MESSAGES} arrived", distinct_messages(&reader));
     let sent = r#"weida_gateway_mqtt_packets_total{broker="b",type="publish",dir="egress"}"#;
     let sent = gateway.metric(sent).await.unwrap();
     println!("{MESSAGES} messages through 5 restarts, none missing, {sent} sent");
@@ -221,16 +221,16 @@ async fn frozen_broker_is_detected_and_recovers() {
     let gateway = Gateway::run(&to_broker_config(&format!("127.0.0.1:{}", broker.port), "")).await;
     let _load = steady_load(gateway.mqtt_port);
     let flowing = state("out", "flowing");
-    gateway.metric_reaches(&flowing, 1.0).await;
+    gateway.wait_for_metric(&flowing, 1.0).await;
     broker.process.signal(Signal::Stop).unwrap();
     let noticed = wait_for_zero(&gateway, &flowing).await;
     assert!(noticed < Duration::from_secs(5), "{noticed:?}");
-    // the outage duration is under test
+    // The route must stay stalled for the whole outage.
     sleep(Duration::from_secs(if is_long() { 60 } else { 3 })).await;
     assert_eq!(gateway.metric(&flowing).await, Some(0.0));
     broker.process.signal(Signal::Cont).unwrap();
     let start = Instant::now();
-    gateway.metric_reaches(&flowing, 1.0).await;
+    gateway.wait_for_metric(&flowing, 1.0).await;
     println!(
         "detected after {noticed:?}, flows {:?} after the broker continued",
         start.elapsed()
@@ -255,19 +255,19 @@ to = { listener = "mqtt", topic = "back/{topic}" }
 "#;
     let text = to_broker_config(&relay.addr().to_string(), back);
     let gateway = Gateway::run(&text).await;
-    let mut publisher = publisher_of(MESSAGES, gateway.mqtt_port, TIMEOUT * 2).await;
+    let mut publisher = start_publisher_with_count(MESSAGES, gateway.mqtt_port, TIMEOUT * 2).await;
     let (flaps, every) = match is_long() {
         true => (150, Duration::from_secs(2)),
         false => (10, Duration::from_millis(300)),
     };
     for _ in 0..flaps {
-        sleep(every).await; // the cut interval is under test
+        sleep(every).await; // Time between two cuts.
         relay.cut();
     }
     let status = publisher.wait(TIMEOUT * 3).await.unwrap();
     assert_eq!(status.expect("all are acknowledged").code(), Some(0));
-    let done = eventually(|| distinct(&reader) == MESSAGES, TIMEOUT).await;
-    assert!(done, "{} of {MESSAGES}", distinct(&reader));
+    let done = eventually(|| distinct_messages(&reader) == MESSAGES, TIMEOUT).await;
+    assert!(done, "{} of {MESSAGES}", distinct_messages(&reader));
     let looped = r#"weida_gateway_route_dropped_total{route="out",cause="loop"}"#;
     assert_eq!(gateway.metric(looped).await, Some(0.0));
     let connects = r#"weida_gateway_broker_connects_total{broker="b"}"#;
@@ -275,6 +275,6 @@ to = { listener = "mqtt", topic = "back/{topic}" }
     println!("{flaps} cuts, {connects} connections, {MESSAGES} messages arrived");
     assert!(connects <= f64::from(flaps + 1), "{connects} connections");
     let up = r#"weida_gateway_broker_up{broker="b"}"#;
-    gateway.metric_reaches(up, 1.0).await;
+    gateway.wait_for_metric(up, 1.0).await;
     gateway.assert_counters_balance().await;
 }

@@ -18,7 +18,7 @@ async fn message_goes_from_mqtt_to_weida() {
         .await
         .unwrap();
     let port = gateway.mqtt_port.to_string();
-    // A fan-out drops messages until the subscription is active, so keep publishing.
+    // A pub/sub route drops messages until the subscription is active, so keep publishing.
     let attempts = async {
         loop {
             let (code, _, stderr) = run_command(
@@ -29,7 +29,7 @@ async fn message_goes_from_mqtt_to_weida() {
             .await;
             assert_eq!(code, Some(0), "{stderr}");
             if subscriber
-                .line("21.5", std::time::Duration::from_millis(300))
+                .wait_for_line("21.5", std::time::Duration::from_millis(300))
                 .await
                 .is_some()
             {
@@ -46,7 +46,7 @@ async fn message_goes_from_mqtt_to_weida() {
     assert_eq!(stderr[stderr.len() - 1], "plant.7.temp");
     let connects =
         r#"weida_gateway_mqtt_connects_total{listener="mqtt",version="3.1.1",result="success"}"#;
-    gateway.metric_reaches(connects, 1.0).await;
+    gateway.wait_for_metric(connects, 1.0).await;
     gateway.assert_counters_balance().await;
 }
 
@@ -70,26 +70,37 @@ async fn message_goes_from_weida_to_mqtt() {
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("Subscribed", TIMEOUT)
+            .await
+            .is_some()
+    );
     let to_mqtt = format!("{}/to-mqtt", gateway.weida);
     let weida = bin("weida").unwrap();
     let (code, _, stderr) =
         run_command(&weida, &["send", "--topic", "cmd.7.open", &to_mqtt], b"now").await;
     assert_eq!(code, Some(0), "{stderr}");
-    assert!(subscriber.line("cmd/7/open now", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("cmd/7/open now", TIMEOUT)
+            .await
+            .is_some()
+    );
 
-    // Longer than the stream window, so that the sender is certain to see the rejection.
+    // The payload exceeds the QUIC stream's flow control window, so the sender is certain to see
+    // the rejection.
     let long = vec![b'x'; 3 << 20];
     let (code, _, stderr) = run_command(&weida, &["send", &to_mqtt], &long).await;
     assert_eq!(code, Some(3), "{stderr}");
 
     // MQTT has no empty topic.
     run_command(&weida, &["send", &to_mqtt], b"no topic").await;
-    gateway.metric_reaches(BAD_NAMES, 1.0).await;
+    gateway.wait_for_metric(BAD_NAMES, 1.0).await;
     assert!(
         gateway
             .process
-            .line("the name is empty", TIMEOUT)
+            .wait_for_line("the name is empty", TIMEOUT)
             .await
             .is_some(),
         "the reason is logged"
@@ -97,8 +108,8 @@ async fn message_goes_from_weida_to_mqtt() {
     gateway.assert_counters_balance().await;
 }
 
-/// Mosquitto's clients disconnect on such a topic or content type. Here they stay connected: a bad
-/// topic is dead-lettered, and the next message arrives.
+/// Mosquitto's clients disconnect if a topic or content type has control characters. Here they stay
+/// connected: the message with the invalid topic is dead-lettered, and the next message arrives.
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_topic_from_weida_disconnects_no_client() {
     let gateway = Gateway::quickstart(&[]).await;
@@ -109,7 +120,12 @@ async fn invalid_topic_from_weida_disconnects_no_client() {
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("Subscribed", TIMEOUT)
+            .await
+            .is_some()
+    );
     let runtime = weida::Runtime::new(weida::RuntimeConfig::default()).unwrap();
     let pusher = runtime.pusher(weida::ClientTls::new(weida::Trust::by_address()));
     pusher
@@ -121,10 +137,15 @@ async fn invalid_topic_from_weida_disconnects_no_client() {
         // A short send may complete before the rejection arrives, so ignore its result.
         let _result: Result<(), weida::Error> = pusher.send_with(meta(topic), b"x").await;
     }
-    gateway.metric_reaches(BAD_NAMES, 4.0).await;
+    gateway.wait_for_metric(BAD_NAMES, 4.0).await;
     let bad_content_type = meta("cmd.next").with_content_type("text\nplain");
     pusher.send_with(bad_content_type, b"here").await.unwrap();
-    assert!(subscriber.line("cmd/next here", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("cmd/next here", TIMEOUT)
+            .await
+            .is_some()
+    );
     assert!(subscriber.is_running());
     let output = format!("{:?}", subscriber.stdout());
     assert!(!output.contains("DISCONNECT"), "{output}");
@@ -147,13 +168,15 @@ async fn quickstart_logs_why_a_client_was_disconnected() {
         .spawn()
         .await
         .unwrap();
-    let line = process.line("  MQTT ", TIMEOUT).await.unwrap();
+    let line = process.wait_for_line("  MQTT ", TIMEOUT).await.unwrap();
     let port = line.rsplit(':').next().unwrap().trim().to_owned();
     let arguments = [
         "-V", "311", "-p", &port, "-i", "pub-7", "-t", "$x/a", "-m", "x", "-q", "1",
     ];
     let (_code, _, _) = run_command("mosquitto_pub", &arguments, b"").await;
-    let logged = process.line("MQTT 3.1.1 publish refused", TIMEOUT).await;
+    let logged = process
+        .wait_for_line("MQTT 3.1.1 publish refused", TIMEOUT)
+        .await;
     let stderr = logged.unwrap_or_else(|| panic!("{:?}", process.stderr()));
     assert!(stderr.contains("pub-7"), "{stderr}");
     assert!(process.is_running());
@@ -164,10 +187,14 @@ async fn demo_includes_nats_if_a_server_is_given() {
     let server = NatsServer::start(NatsVersion::Current).await;
     let address = format!("127.0.0.1:{}", server.port);
     let gateway = Gateway::quickstart(&["--demo", "--nats", &address]).await;
-    let line = gateway.process.line("\"schema\"", TIMEOUT).await.unwrap();
+    let line = gateway
+        .process
+        .wait_for_line("\"schema\"", TIMEOUT)
+        .await
+        .unwrap();
     let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
     let demo = ["to", "arrived", "payload"].map(|key| &ready["demo"][5][key]);
     assert_eq!(demo, ["NATS", "demo.from-mqtt", "21.5"], "{line}");
     let delivered = r#"weida_gateway_route_delivered_total{route="mqtt-to-nats"}"#;
-    gateway.metric_reaches(delivered, 5.0).await;
+    gateway.wait_for_metric(delivered, 5.0).await;
 }

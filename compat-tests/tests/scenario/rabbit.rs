@@ -127,7 +127,7 @@ bind = "127.0.0.1:{admin}"
         );
         let gateway = Gateway::run_in(self.folder.clone(), &text).await;
         let up = r#"weida_gateway_broker_up{broker="rabbit"}"#;
-        gateway.metric_reaches(up, 1.0).await;
+        gateway.wait_for_metric(up, 1.0).await;
         gateway
     }
 }
@@ -266,7 +266,7 @@ dead_letter = { to = "discard" }
     assert_eq!(client.take("good").await.data, b"good");
     assert_eq!(client.take("dead").await.data.len(), 101);
     let dropped = r#"weida_gateway_route_dropped_total{route="jobs",cause="too_large"}"#;
-    gateway.metric_reaches(dropped, 1.0).await;
+    gateway.wait_for_metric(dropped, 1.0).await;
     gateway.assert_counters_balance().await;
     drop(gateway);
 
@@ -287,7 +287,7 @@ max_message_bytes = "100B"
     client.put("plain", "good").await;
     assert_eq!(client.take("good").await.data, b"good");
     let stored = r#"weida_gateway_route_dead_letters{route="plain"}"#;
-    gateway.metric_reaches(stored, 1.0).await;
+    gateway.wait_for_metric(stored, 1.0).await;
     gateway.assert_counters_balance().await;
 }
 
@@ -317,7 +317,7 @@ async fn frozen_broker_is_detected(harness: &mut Harness, gateway: &Gateway, cli
     let down = weida_testkit::eventually_some(down, TIMEOUT * 2).await;
     assert!(down.is_some(), "two heartbeats were missed");
     harness.rabbit.process.signal(Signal::Cont).unwrap();
-    gateway.metric_reaches(up, 1.0).await;
+    gateway.wait_for_metric(up, 1.0).await;
     client.put("in", "7").await;
     let arrived = || harness.peer.seen().contains_key(&7);
     assert!(eventually(arrived, TIMEOUT).await);

@@ -10,7 +10,7 @@ use weida_zmq::{Context, PushSocket};
 
 use crate::at_least_once::{MESSAGES, publisher};
 use crate::counting_peer::Peer;
-use crate::harness::{GENERATION, Gateway, TIMEOUT, reload, reloads, run_command};
+use crate::harness::{GENERATION, Gateway, TIMEOUT, reload, reloads_series, run_command};
 use crate::killed::mosquitto;
 
 async fn subscriber(port: u16, extra: &[String]) -> Process {
@@ -22,7 +22,12 @@ async fn subscriber(port: u16, extra: &[String]) -> Process {
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("Subscribed", TIMEOUT)
+            .await
+            .is_some()
+    );
     subscriber
 }
 
@@ -87,8 +92,10 @@ bind = "127.0.0.1:{admin}"
     ];
     for (number, (case, configuration, line)) in bad.iter().enumerate() {
         reload(&mut gateway, folder.path(), configuration);
-        let rejected = reloads("rejected");
-        gateway.metric_reaches(&rejected, (number + 1) as f64).await;
+        let rejected = reloads_series("rejected");
+        gateway
+            .wait_for_metric(&rejected, (number + 1) as f64)
+            .await;
         let location = format!("gateway.toml:{line}");
         let is_logged = || {
             let lines = gateway.process.stderr();
@@ -116,9 +123,11 @@ bind = "127.0.0.1:{admin}"
     let (code, _, stderr) =
         run_command("mosquitto_pub", &["-p", &port, "-t", "a", "-m", "b"], b"").await;
     assert_eq!(code, Some(0), "{stderr}");
-    assert!(subscriber.line("a b", TIMEOUT).await.is_some());
+    assert!(subscriber.wait_for_line("a b", TIMEOUT).await.is_some());
     reload(&mut gateway, folder.path(), &good);
-    gateway.metric_reaches(&reloads("unchanged"), 1.0).await;
+    gateway
+        .wait_for_metric(&reloads_series("unchanged"), 1.0)
+        .await;
     assert_eq!(gateway.metric(succeeded).await, Some(1.0));
 }
 
@@ -173,19 +182,19 @@ bind = "127.0.0.1:{admin}"
     let first = configuration("1MiB", &unreachable, "a/#");
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &first).await;
     let port = gateway.mqtt_port.to_string();
-    const LOST: usize = 40;
+    const QUEUED: usize = 40;
     let mut blocked = Process::builder("mosquitto_pub")
         .args(["-p", &port, "-t", "lost/x", "-q", "1", "-l"])
         .spawn()
         .await
         .unwrap();
-    for number in 0..LOST {
+    for number in 0..QUEUED {
         blocked
             .write_stdin(format!("{number}\n").as_bytes())
             .unwrap();
     }
     let received = r#"weida_gateway_route_received_total{route="failing"}"#;
-    gateway.metric_reaches(received, 10.0).await;
+    gateway.wait_for_metric(received, 10.0).await;
     let mut publisher = publisher(gateway.mqtt_port, Duration::from_secs(60)).await;
     assert!(eventually(|| steady.distinct() > MESSAGES / 5, TIMEOUT).await);
 
@@ -196,7 +205,7 @@ bind = "127.0.0.1:{admin}"
         folder.path(),
         &configuration("2MiB", &reachable, "b/#"),
     );
-    gateway.metric_reaches(GENERATION, 2.0).await;
+    gateway.wait_for_metric(GENERATION, 2.0).await;
     let elapsed = start.elapsed();
     let during = steady.distinct();
     assert!(elapsed < Duration::from_secs(10), "{elapsed:?}");
@@ -212,14 +221,14 @@ bind = "127.0.0.1:{admin}"
     let repeated = steady.seen().values().filter(|count| **count > 1).count();
     assert_eq!(repeated, 0, "the steady route has no duplicates");
     assert!(
-        eventually(|| fixed.distinct() == LOST, TIMEOUT).await,
-        "{} of {LOST} queued messages arrived at the corrected address",
+        eventually(|| fixed.distinct() == QUEUED, TIMEOUT).await,
+        "{} of {QUEUED} queued messages arrived at the corrected address",
         fixed.distinct()
     );
     assert_eq!(gateway.address("mqtt").await, format!("127.0.0.1:{port}"));
     let closed = gateway.sum("listener_closed_total").await;
     println!(
-        "reloaded in {elapsed:?} after {during} of {MESSAGES} messages; {LOST} queued ones \
+        "reloaded in {elapsed:?} after {during} of {MESSAGES} messages; {QUEUED} queued ones \
          arrived; {closed} connections closed"
     );
     gateway.assert_counters_balance().await;
@@ -232,10 +241,10 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let folder = folder.path();
     let serve = |authority: &TestCa| {
-        let own = authority.server(&["localhost", "127.0.0.1"]).unwrap();
-        own.write_to(folder, "server").unwrap()
+        let server_cert = authority.server(&["localhost", "127.0.0.1"]).unwrap();
+        server_cert.write_to(folder, "server").unwrap()
     };
-    let trusts = |authority: &TestCa, name: &str| {
+    let trust_arguments = |authority: &TestCa, name: &str| {
         let file = folder.join(name);
         std::fs::write(&file, authority.pem()).unwrap();
         [
@@ -266,7 +275,10 @@ bind = "127.0.0.1:{admin}"
 "##
     );
     let mut gateway = Gateway::run_in(folder.to_owned(), &configuration).await;
-    let (old, new) = (trusts(&before, "old.pem"), trusts(&after, "new.pem"));
+    let (old, new) = (
+        trust_arguments(&before, "old.pem"),
+        trust_arguments(&after, "new.pem"),
+    );
     let existing = subscriber(gateway.mqtt_port, &old).await;
     let port = gateway.mqtt_port.to_string();
     let publish = async |trusted: &[String], text: &str| {
@@ -277,10 +289,20 @@ bind = "127.0.0.1:{admin}"
     assert_ne!(publish(&new, "early").await, Some(0));
     serve(&after);
     gateway.process.signal(Signal::Hup).unwrap();
-    assert!(gateway.process.line("LIF020", TIMEOUT).await.is_some());
-    assert_ne!(publish(&old, "late").await, Some(0), "the old one is gone");
+    assert!(
+        gateway
+            .process
+            .wait_for_line("LIF020", TIMEOUT)
+            .await
+            .is_some()
+    );
+    assert_ne!(
+        publish(&old, "late").await,
+        Some(0),
+        "the old certificate is no longer served"
+    );
     assert_eq!(publish(&new, "renewed").await, Some(0));
-    assert!(existing.line("t renewed", TIMEOUT).await.is_some());
+    assert!(existing.wait_for_line("t renewed", TIMEOUT).await.is_some());
 }
 
 /// A broker's routes and settings change while messages arrive from it. Its session persists, and
@@ -322,7 +344,7 @@ bind = "127.0.0.1:{admin}"
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &configuration(30, "")).await;
     let connects = r#"weida_gateway_broker_connects_total{broker="b"}"#;
     let granted = r#"weida_gateway_mqtt_suback_total{broker="b",code="0x01"}"#;
-    gateway.metric_reaches(granted, 1.0).await;
+    gateway.wait_for_metric(granted, 1.0).await;
     let mut publisher = publisher(free.port(), Duration::from_secs(60)).await;
     let another = "[[route]]\nname = \"more\"\n\
                    from = { broker = \"b\", filter = \"office/#\", qos = 1 }\n\
@@ -339,7 +361,9 @@ bind = "127.0.0.1:{admin}"
             folder.path(),
             &configuration(keep_alive, extra),
         );
-        gateway.metric_reaches(GENERATION, (round + 2) as f64).await;
+        gateway
+            .wait_for_metric(GENERATION, (round + 2) as f64)
+            .await;
     }
     let ended = publisher.wait(Duration::from_secs(60)).await.unwrap();
     assert_eq!(ended.unwrap().code(), Some(0), "{:?}", publisher.stderr());
@@ -439,8 +463,8 @@ delivery = "at-most-once"
         let (code, _, stderr) = run_command("mosquitto_pub", &publish, b"").await;
         assert_eq!(code, Some(0), "{stderr}");
     };
-    // A fan-out drops messages until the subscription is active.
-    let receives = async |subscriber: &Subscriber, payload: &str| {
+    // A pub/sub route drops messages until the subscription is active.
+    let wait_until_received = async |subscriber: &Subscriber, payload: &str| {
         let received = async {
             loop {
                 publish("plant/x", payload).await;
@@ -455,30 +479,35 @@ delivery = "at-most-once"
         let received = tokio::time::timeout(TIMEOUT, received).await;
         assert!(received.is_ok(), "{payload} was not received");
     };
-    receives(&existing, "before").await;
+    wait_until_received(&existing, "before").await;
 
     reload(&mut gateway, folder.path(), &configuration(&extra));
-    gateway.metric_reaches(GENERATION, 2.0).await;
+    gateway.wait_for_metric(GENERATION, 2.0).await;
     let url = gateway_url(&gateway.fingerprint, &gateway.address("two").await);
     let new = subscribe(&url).await;
-    receives(&new, "new").await;
-    receives(&existing, "still").await;
+    wait_until_received(&new, "new").await;
+    wait_until_received(&existing, "still").await;
     let reader = subscriber(free.port(), &[]).await;
     publish("out/x", "there").await;
-    assert!(reader.line("out/x there", TIMEOUT).await.is_some());
+    assert!(reader.wait_for_line("out/x there", TIMEOUT).await.is_some());
     let push = PushSocket::new(&Context::new()).unwrap();
     let jobs = gateway.address("jobs").await;
     push.connect(format!("tcp://{jobs}")).unwrap();
     push.send("dig").await.unwrap();
-    assert!(reader.line("out/jobs dig", TIMEOUT).await.is_some());
+    assert!(
+        reader
+            .wait_for_line("out/jobs dig", TIMEOUT)
+            .await
+            .is_some()
+    );
 
     reload(&mut gateway, folder.path(), &configuration(""));
-    gateway.metric_reaches(GENERATION, 3.0).await;
+    gateway.wait_for_metric(GENERATION, 3.0).await;
     let is_closed = eventually(|| new.connection_stats().is_empty(), TIMEOUT).await;
     assert!(is_closed, "the listener has closed its connections");
     let is_open = || std::net::TcpStream::connect(&jobs).is_ok();
     assert!(eventually(|| !is_open(), TIMEOUT).await, "{jobs} is open");
-    receives(&existing, "after").await;
+    wait_until_received(&existing, "after").await;
     let broker = r#"weida_gateway_broker_up{broker="b"}"#;
     assert_eq!(gateway.metric(broker).await, None);
     let one = &existing.connection_stats()[0];
@@ -547,16 +576,16 @@ bind = "127.0.0.1:{admin}"
     };
     push("early").await;
     let received = r#"weida_gateway_route_received_total{route="in"}"#;
-    gateway.metric_reaches(received, 1.0).await;
+    gateway.wait_for_metric(received, 1.0).await;
     reload(
         &mut gateway,
         folder.path(),
         &configuration("listener = \"mqtt\""),
     );
-    gateway.metric_reaches(GENERATION, 2.0).await;
+    gateway.wait_for_metric(GENERATION, 2.0).await;
     push("late").await;
     for payload in ["early", "late"] {
-        let line = reader.line(&format!("w {payload}"), TIMEOUT).await;
+        let line = reader.wait_for_line(&format!("w {payload}"), TIMEOUT).await;
         assert!(line.is_some(), "{payload}: {:?}", reader.stdout());
     }
     gateway.assert_counters_balance().await;

@@ -56,7 +56,10 @@ async fn serve(folder: &Path, role: &[&str], path: &str) -> (Process, String) {
         .spawn()
         .await
         .unwrap();
-    let url = process.line("weida://sha256:", TIMEOUT).await.unwrap();
+    let url = process
+        .wait_for_line("weida://sha256:", TIMEOUT)
+        .await
+        .unwrap();
     (process, url)
 }
 
@@ -87,7 +90,7 @@ timeout = "20s"
         "{stderr}"
     );
     let delivered = r#"weida_gateway_route_delivered_total{route="ask"}"#;
-    gateway.metric_reaches(delivered, 1.0).await;
+    gateway.wait_for_metric(delivered, 1.0).await;
     gateway.assert_counters_balance().await;
 }
 
@@ -110,7 +113,7 @@ timeout = "20s"
         .spawn()
         .await
         .unwrap();
-    let ready = device.line("ready", TIMEOUT).await;
+    let ready = device.wait_for_line("ready", TIMEOUT).await;
     assert!(ready.is_some(), "{:?}", device.stderr());
     let folder = tempfile::tempdir().unwrap();
     let key = folder.path().join("peer.pem");
@@ -121,7 +124,7 @@ timeout = "20s"
     assert_eq!((code, out.as_str()), (Some(0), "STATE?"), "{stderr}");
     assert_eq!(device.stdout(), ["ready", "rpc/press/7"]);
     let delivered = r#"weida_gateway_route_delivered_total{route="devices"}"#;
-    gateway.metric_reaches(delivered, 1.0).await;
+    gateway.wait_for_metric(delivered, 1.0).await;
     gateway.assert_counters_balance().await;
 }
 
@@ -181,7 +184,7 @@ timeout = "20s"
     )
     .await;
     let granted = r#"weida_gateway_mqtt_suback_total{broker="b",code="0x01"}"#;
-    gateway.metric_reaches(granted, 1.0).await;
+    gateway.wait_for_metric(granted, 1.0).await;
     let port = port.to_string();
     let arguments = ["-p", &port, "-q", "1", "-W", "25", "-v", "-t", "ask/life"];
     let request = ["-e", "back/7", "-m", "forty-two?"];
@@ -207,13 +210,13 @@ timeout = "20s"
     )
     .await;
     let granted = r#"weida_gateway_mqtt_suback_total{broker="b",code="0x01"}"#;
-    gateway.metric_reaches(granted, 1.0).await;
+    gateway.wait_for_metric(granted, 1.0).await;
     let device = Process::builder(python())
         .args([script("answer.py"), port.to_string(), "rpc/#".to_owned()])
         .spawn()
         .await
         .unwrap();
-    let ready = device.line("ready", TIMEOUT).await;
+    let ready = device.wait_for_line("ready", TIMEOUT).await;
     assert!(ready.is_some(), "{:?}", device.stderr());
     let folder = tempfile::tempdir().unwrap();
     let key = folder.path().join("peer.pem");
@@ -247,15 +250,22 @@ delivery = "at-most-once"
         .spawn()
         .await
         .unwrap();
-    assert!(subscriber.line("Subscribed", TIMEOUT).await.is_some());
+    assert!(
+        subscriber
+            .wait_for_line("Subscribed", TIMEOUT)
+            .await
+            .is_some()
+    );
     // The publisher reads its input only once the gateway has subscribed.
     peer.write_stdin(b"weather.wien 7 C\nprice.bread 3.20\n")
         .unwrap();
-    let arrived = subscriber.line("market/price/bread 3.20", TIMEOUT).await;
+    let arrived = subscriber
+        .wait_for_line("market/price/bread 3.20", TIMEOUT)
+        .await;
     assert!(arrived.is_some(), "{:?}", subscriber.stdout());
-    let weather = subscriber.line("weather", Duration::ZERO).await;
+    let weather = subscriber.wait_for_line("weather", Duration::ZERO).await;
     assert_eq!(weather, None, "the filter excludes this topic");
     let delivered = r#"weida_gateway_route_delivered_total{route="prices"}"#;
-    gateway.metric_reaches(delivered, 1.0).await;
+    gateway.wait_for_metric(delivered, 1.0).await;
     gateway.assert_counters_balance().await;
 }

@@ -1,4 +1,4 @@
-//! Gateway shutdown: signals, exit codes, and the guarantees that a publisher has afterwards.
+//! Tests of gateway shutdown: signals, exit codes, and that no acknowledged message is lost.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -46,7 +46,7 @@ async fn sighup_reloads_and_does_not_stop_the_gateway() {
     gateway.process.signal(Signal::Hup).unwrap();
     let logged = gateway
         .process
-        .line("configuration unchanged", TIMEOUT)
+        .wait_for_line("configuration unchanged", TIMEOUT)
         .await;
     assert!(logged.is_some(), "{:?}", gateway.process.stderr());
     let port = gateway.mqtt_port.to_string();
@@ -72,7 +72,7 @@ async fn drain_ends_at_its_deadline_or_at_a_second_signal() {
         let mut gateway = Gateway::run(&text).await;
         let mut publisher = reconnecting_publisher(gateway.mqtt_port).await;
         gateway
-            .metric_reaches(
+            .wait_for_metric(
                 r#"weida_gateway_route_received_total{route="readings"}"#,
                 1.0,
             )
@@ -80,10 +80,17 @@ async fn drain_ends_at_its_deadline_or_at_a_second_signal() {
         let start = Instant::now();
         gateway.process.signal(Signal::Term).unwrap();
         if twice {
-            assert!(gateway.process.line("draining", TIMEOUT).await.is_some());
+            assert!(
+                gateway
+                    .process
+                    .wait_for_line("draining", TIMEOUT)
+                    .await
+                    .is_some()
+            );
             gateway.process.signal(Signal::Term).unwrap();
         }
-        // The publisher still has its messages, so only the aborted drain is a failure.
+        // Undelivered messages were never acknowledged, so a drain timeout exits with 0. Only a
+        // drain that a second signal aborts is a failure.
         let code = wait_for_exit(&mut gateway, Duration::from_secs(10)).await;
         assert_eq!(code, Some(if twice { 4 } else { 0 }));
         assert_eq!(
@@ -108,12 +115,19 @@ async fn restart_mid_flow(signal: Signal, threshold: usize) -> usize {
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
     let mut publisher = reconnecting_publisher(gateway.mqtt_port).await;
     let has_started = || peer.distinct() > threshold;
-    assert!(eventually(has_started, TIMEOUT).await, "the flow runs");
+    assert!(
+        eventually(has_started, TIMEOUT).await,
+        "messages are flowing"
+    );
     gateway.process.signal(signal).unwrap();
     let code = wait_for_exit(&mut gateway, Duration::from_secs(12)).await;
     if matches!(signal, Signal::Term) {
         assert_eq!(code, Some(0), "{:?}", gateway.process.stderr());
-        let summary = gateway.process.line("drained", TIMEOUT).await.unwrap();
+        let summary = gateway
+            .process
+            .wait_for_line("drained", TIMEOUT)
+            .await
+            .unwrap();
         let line: serde_json::Value = serde_json::from_str(&summary).unwrap();
         let number = |key: &str| {
             let fields = line.get("fields").unwrap_or(&line);
@@ -152,23 +166,26 @@ async fn restart_mid_flow(signal: Signal, threshold: usize) -> usize {
         .filter(|number| !seen.contains_key(number))
         .collect();
     assert!(missing.is_empty(), "acknowledged and missing: {missing:?}");
-    let extra: usize = seen.values().map(|count| *count as usize - 1).sum();
-    assert!(extra <= WINDOW, "{extra} duplicates after one restart");
+    let duplicates: usize = seen.values().map(|count| *count as usize - 1).sum();
+    assert!(
+        duplicates <= WINDOW,
+        "{duplicates} duplicates after one restart"
+    );
     restarted.assert_counters_balance().await;
-    extra
+    duplicates
 }
 
 /// Repeats the restart `restarts` times, each at another point of the flow.
 async fn restart_repeatedly(signal: Signal, restarts: usize) {
-    let mut extra = 0;
+    let mut duplicates = 0;
     for round in 0..restarts {
         let threshold = MESSAGES / 6 + round * 611 % (MESSAGES / 3);
-        extra += restart_mid_flow(signal, threshold).await;
+        duplicates += restart_mid_flow(signal, threshold).await;
     }
     report(
         &format!("{restarts} ends of the gateway by {signal:?} in mid-flow"),
         &format!(
-            "no acknowledged message missing, {extra} of {} twice",
+            "no acknowledged message missing, {duplicates} of {} twice",
             restarts * MESSAGES
         ),
     );

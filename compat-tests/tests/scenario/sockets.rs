@@ -31,7 +31,7 @@ impl LibzmqSocket {
             .unwrap();
         let line = format!("{description}\n");
         process.write_stdin(line.as_bytes()).unwrap();
-        let Some(line) = process.line("{", TIMEOUT).await else {
+        let Some(line) = process.wait_for_line("{", TIMEOUT).await else {
             panic!("{description}: {:?}", process.stderr());
         };
         let response: Value = serde_json::from_str(&line).unwrap();
@@ -44,8 +44,8 @@ impl LibzmqSocket {
 
     /// Runs one step of the script, and returns its result.
     async fn try_step(&mut self, step: &Value) -> Result<Value, BoxError> {
-        self.begin(step);
-        self.end().await
+        self.start_step(step);
+        self.finish_step().await
     }
 
     async fn step(&mut self, step: &Value) -> Value {
@@ -55,12 +55,14 @@ impl LibzmqSocket {
         }
     }
 
-    pub(crate) fn begin(&mut self, step: &Value) {
+    /// Sends a step to the script without waiting for its result.
+    pub(crate) fn start_step(&mut self, step: &Value) {
         let line = format!("{step}\n");
         self.process.write_stdin(line.as_bytes()).unwrap();
     }
 
-    pub(crate) async fn end(&mut self) -> Result<Value, BoxError> {
+    /// Waits for the result of the step that was started last.
+    pub(crate) async fn finish_step(&mut self) -> Result<Value, BoxError> {
         let mut items = Vec::new();
         loop {
             let next_line = || async { self.process.stdout().get(self.lines_read).cloned() };
@@ -165,6 +167,9 @@ async fn serve(folder: &Path, role: &str, endpoint: &str) -> (Process, String) {
         .spawn()
         .await
         .unwrap();
-    let url = process.line("weida://sha256:", TIMEOUT).await.unwrap();
+    let url = process
+        .wait_for_line("weida://sha256:", TIMEOUT)
+        .await
+        .unwrap();
     (process, url)
 }

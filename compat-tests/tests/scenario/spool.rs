@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use weida::{Acknowledgement, Identity, Runtime, RuntimeConfig};
 use weida_testkit::{Process, Ready, bin, eventually, eventually_some, free_port};
 
-use crate::at_least_once::{configuration, publisher_of};
+use crate::at_least_once::{configuration, start_publisher_with_count};
 use crate::counting_peer::Peer;
 use crate::harness::{Gateway, TIMEOUT, run_command};
 use crate::killed::mosquitto;
@@ -19,7 +19,7 @@ const MESSAGES: usize = 1000;
 
 /// Returns a spilling configuration with one message in flight, so that the arrival order is the
 /// send order.
-fn spilling(url: &str) -> String {
+fn spill_config(url: &str) -> String {
     let spill = "ack_on = \"receipt\"\noverflow = \"spill\"\nin_flight = 1\n";
     let store = "[store]\nmin_free_disk = \"0B\"\n[admin]";
     configuration(url)
@@ -35,8 +35,9 @@ async fn spooled_messages_survive_a_kill_and_arrive_in_order() {
     let url = format!("weida://{}@{}/readings", peer.fingerprint, peer.address);
     peer.stop().await;
     let folder = tempfile::tempdir().unwrap().keep();
-    let mut gateway = Gateway::run_in(folder.clone(), &spilling(&url)).await;
-    let mut publisher = publisher_of(MESSAGES, gateway.mqtt_port, Duration::from_secs(60)).await;
+    let mut gateway = Gateway::run_in(folder.clone(), &spill_config(&url)).await;
+    let mut publisher =
+        start_publisher_with_count(MESSAGES, gateway.mqtt_port, Duration::from_secs(60)).await;
     let status = publisher
         .wait(Duration::from_secs(90))
         .await
@@ -44,15 +45,15 @@ async fn spooled_messages_survive_a_kill_and_arrive_in_order() {
         .expect("the publisher does not wait for the destination");
     assert_eq!(status.code(), Some(0), "{:?}", publisher.stderr());
     let queued = r#"weida_gateway_route_queued{route="readings"}"#;
-    gateway.metric_reaches(queued, MESSAGES as f64).await;
+    gateway.wait_for_metric(queued, MESSAGES as f64).await;
     let spooled = r#"weida_gateway_route_spooled_bytes{route="readings"}"#;
     let bytes = gateway.metric(spooled).await.unwrap();
     assert!(bytes >= MESSAGES as f64, "{bytes} bytes on the disk");
     gateway.assert_counters_balance().await;
     gateway.process.kill().unwrap();
     drop(gateway);
-    let gateway = Gateway::run_in(folder, &spilling(&url)).await;
-    gateway.metric_reaches(queued, MESSAGES as f64).await;
+    let gateway = Gateway::run_in(folder, &spill_config(&url)).await;
+    gateway.wait_for_metric(queued, MESSAGES as f64).await;
     peer.restart().await;
     assert!(
         eventually(|| peer.distinct() == MESSAGES, TIMEOUT * 3).await,
@@ -67,7 +68,7 @@ async fn spooled_messages_survive_a_kill_and_arrive_in_order() {
     );
     assert_eq!(late, 0);
     let delivered = r#"weida_gateway_route_delivered_total{route="readings"}"#;
-    gateway.metric_reaches(delivered, MESSAGES as f64).await;
+    gateway.wait_for_metric(delivered, MESSAGES as f64).await;
     assert_eq!(gateway.metric(spooled).await, Some(0.0));
     gateway.assert_counters_balance().await;
 }
@@ -137,9 +138,10 @@ impl RejectingPeer {
 #[tokio::test(flavor = "multi_thread")]
 async fn poison_message_blocks_nothing_and_is_replayed() {
     let peer = RejectingPeer::start().await;
-    let dead = "ack_on = \"accepted\"\nin_flight = 1\ndead_letter = { max_attempts = 3 }\n";
+    let dead_letter_keys =
+        "ack_on = \"accepted\"\nin_flight = 1\ndead_letter = { max_attempts = 3 }\n";
     let text = configuration(&peer.url)
-        .replace("ack_on = \"receipt\"\n", dead)
+        .replace("ack_on = \"receipt\"\n", dead_letter_keys)
         .replace("attempt_timeout = \"2s\"", "attempt_timeout = \"500ms\"");
     let folder = tempfile::tempdir().unwrap().keep();
     let gateway = Gateway::run_in(folder.clone(), &text).await;
@@ -194,14 +196,14 @@ async fn a_poison_message_goes_to_a_broker_with_its_reason() {
     let port = free_port();
     let _mosquitto = mosquitto(&folder, port).await;
     let peer = RejectingPeer::start().await;
-    let dead = "ack_on = \"accepted\"\nin_flight = 1\n\
+    let dead_letter_keys = "ack_on = \"accepted\"\nin_flight = 1\n\
         dead_letter = { to = { broker = \"b\", topic = \"dead/{topic}\" }, max_attempts = 3 }\n";
     let broker = format!(
         "[[broker]]\nname = \"b\"\nprotocol = \"mqtt\"\nurl = \"mqtt://127.0.0.1:{port}\"\n\
          mqtt = {{ version = \"5\" }}\n[admin]"
     );
     let text = configuration(&peer.url)
-        .replace("ack_on = \"receipt\"\n", dead)
+        .replace("ack_on = \"receipt\"\n", dead_letter_keys)
         .replace("attempt_timeout = \"2s\"", "attempt_timeout = \"500ms\"")
         .replace("[admin]", &broker);
     let gateway = Gateway::run_in(folder, &text).await;
@@ -237,7 +239,9 @@ async fn a_poison_message_goes_to_a_broker_with_its_reason() {
         assert_eq!(code, Some(0), "{stderr}");
     }
     assert_eq!(peer.accepted_payloads(), [b"next"]);
-    let line = subscriber.line("dead/plant/a poison", TIMEOUT).await;
+    let line = subscriber
+        .wait_for_line("dead/plant/a poison", TIMEOUT)
+        .await;
     let line = line.unwrap_or_else(|| panic!("{:?}", subscriber.stdout()));
     for property in [
         "weida-reason:refused_by_destination",
@@ -248,6 +252,6 @@ async fn a_poison_message_goes_to_a_broker_with_its_reason() {
     }
     println!("{line}");
     let delivered = r#"weida_gateway_route_delivered_total{route="readings.dead"}"#;
-    gateway.metric_reaches(delivered, 1.0).await;
+    gateway.wait_for_metric(delivered, 1.0).await;
     gateway.assert_counters_balance().await;
 }

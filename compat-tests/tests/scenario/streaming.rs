@@ -1,4 +1,5 @@
-//! Streams bodies between Proton and weida peers that are larger than the gateway's memory use.
+//! Tests that large message bodies are streamed between AMQP 1.0 (Proton) clients and weida peers
+//! without being buffered in the gateway.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -19,7 +20,8 @@ const MIB: u64 = 1 << 20;
 const BLOCK: usize = 64 << 10;
 /// How much a body may add to the gateway's peak memory. Most of it is allocator overhead.
 const MAX_GROWTH_BYTES: u64 = 32 * MIB;
-/// A pause in which a gateway without backpressure would buffer far more than that.
+/// A pause during which a gateway without backpressure would buffer far more than
+/// `MAX_GROWTH_BYTES`.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// Returns the size of the largest message in MiB.
@@ -33,18 +35,19 @@ fn block(number: u64) -> Vec<u8> {
     block
 }
 
-/// A gateway with the address `up` to a puller, and `down` from pushers.
+/// A gateway with two routes: `up` from an AMQP 1.0 address to a weida puller, and `down` from
+/// weida pushers to an AMQP 1.0 address.
 struct Harness {
     gateway: Gateway,
-    at_rest: u64,
+    idle_bytes: u64,
     runtime: Runtime,
     puller: weida::Puller,
     binding: weida::Binding,
 }
 
 impl Harness {
-    /// Starts the gateway, with `up` added to the route of that name.
-    async fn start(up: &str) -> Self {
+    /// Starts the gateway. `up_route_keys` are added to the route `up`.
+    async fn start(up_route_keys: &str) -> Self {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();
         let puller = listener.puller("/up").unwrap();
@@ -79,7 +82,7 @@ to = {{ weida = "weida://{key}@{peer}/up", pattern = "push" }}
 ack_on = "accepted"
 attempt_timeout = "2m"
 max_message_bytes = "{max_mib}MiB"
-{up}
+{up_route_keys}
 [[route]]
 name = "down"
 from = {{ weida = "/down", pattern = "pull" }}
@@ -101,7 +104,7 @@ bind = "127.0.0.1:{admin}"
         );
         let gateway = Gateway::run(&text).await;
         Self {
-            at_rest: gateway.process.peak_resident_bytes().unwrap(),
+            idle_bytes: gateway.process.peak_resident_bytes().unwrap(),
             gateway,
             runtime,
             puller,
@@ -118,7 +121,7 @@ bind = "127.0.0.1:{admin}"
         proton.args(steps).spawn().await.unwrap()
     }
 
-    async fn pulled(&self) -> IncomingTransfer {
+    async fn next_transfer(&self) -> IncomingTransfer {
         timeout(TIMEOUT, self.puller.recv()).await.unwrap().unwrap()
     }
 
@@ -150,9 +153,9 @@ bind = "127.0.0.1:{admin}"
         let summary = format!(
             "{} MiB resident at most, {} at rest",
             peak / MIB,
-            self.at_rest / MIB
+            self.idle_bytes / MIB
         );
-        assert!(peak < self.at_rest + MAX_GROWTH_BYTES, "{summary}");
+        assert!(peak < self.idle_bytes + MAX_GROWTH_BYTES, "{summary}");
         report(
             &format!("one message of {} MiB {direction}", max_mib()),
             &summary,
@@ -231,21 +234,21 @@ async fn finish(transfer: OutgoingTransfer, mut cursors: Cursors) -> Option<u64>
     report?.offset(Acknowledgement::Accepted.into())
 }
 
-/// The peer controls the rate, the sender gets its outcome last, and one MiB too many closes the
-/// link.
+/// The weida peer controls the rate, and the sender gets its outcome only after the peer has
+/// accepted the message. A message above the size limit closes the link.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_delivery_passes_in_flat_memory() {
+async fn large_amqp_delivery_is_streamed_with_bounded_memory() {
     let harness = Harness::start("").await;
     let sizes = [max_mib(), max_mib() + 1].map(|size| size.to_string());
     let proton = harness.proton("send", &[&sizes[0], &sizes[1]]).await;
-    let mut transfer = harness.pulled().await;
+    let mut transfer = harness.next_transfer().await;
     assert_eq!(transfer.meta().topic.as_deref(), Some("large"));
     assert_eq!(transfer.meta().content_type.as_deref(), Some("video/mp4"));
     sleep(PAUSE).await;
     assert_eq!(read(&mut transfer).await, Some(max_mib() * MIB));
-    assert_eq!(proton.line("accepted", PAUSE / 5).await, None);
+    assert_eq!(proton.wait_for_line("accepted", PAUSE / 5).await, None);
     accept(&transfer, max_mib() * MIB).await;
-    assert_eq!(read(&mut harness.pulled().await).await, None);
+    assert_eq!(read(&mut harness.next_transfer().await).await, None);
     assert_output(proton, &["accepted", "amqp:link:message-size-exceeded"]).await;
     harness.assert_counts(1.0, 1.0, 0.0).await;
     harness.assert_memory_flat("from an AMQP 1.0 client to a weida peer");
@@ -257,23 +260,23 @@ async fn a_large_delivery_passes_in_flat_memory() {
 async fn aborted_delivery_is_discarded_and_blocks_nothing() {
     let harness = Harness::start("").await;
     let mut proton = harness.proton("send", &["abort:4", "8", "2"]).await;
-    let mut halted = harness.pulled().await;
+    let mut halted = harness.next_transfer().await;
     let other = harness.proton("send", &["3"]).await;
-    read_and_accept(harness.pulled().await, 3).await;
+    read_and_accept(harness.next_transfer().await, 3).await;
     assert_output(other, &["accepted"]).await;
     proton.write_stdin(b"\n").unwrap();
     assert_eq!(read(&mut halted).await, None);
-    drop(harness.pulled().await);
-    read_and_accept(harness.pulled().await, 2).await;
+    drop(harness.next_transfer().await);
+    read_and_accept(harness.next_transfer().await, 2).await;
     assert_output(proton, &["half", "aborted", "rejected", "accepted"]).await;
 
     let mut dying = harness.proton("send", &["go:4"]).await;
-    let mut orphan = harness.pulled().await;
+    let mut orphan = harness.next_transfer().await;
     dying.kill().unwrap();
     assert_eq!(read(&mut orphan).await, None);
 
     let mut proton = harness.proton("send", &["go:8"]).await;
-    let mut partial = harness.pulled().await;
+    let mut partial = harness.next_transfer().await;
     partial.read_chunk(1).await.unwrap();
     harness.binding.close().await;
     proton.write_stdin(b"\n").unwrap();
@@ -287,10 +290,10 @@ async fn body_is_reset_if_the_peer_stops_reading() {
     let harness = Harness::start("").await;
     let start = Instant::now();
     let proton = harness.proton("send", &["64", "2"]).await;
-    let mut unread = harness.pulled().await;
+    let mut unread = harness.next_transfer().await;
     assert!(
         proton
-            .line("released", PROGRESS_TIMEOUT + TIMEOUT)
+            .wait_for_line("released", PROGRESS_TIMEOUT + TIMEOUT)
             .await
             .is_some(),
         "{:?}",
@@ -298,14 +301,14 @@ async fn body_is_reset_if_the_peer_stops_reading() {
     );
     assert!(start.elapsed() >= PROGRESS_TIMEOUT);
     assert_eq!(read(&mut unread).await, None);
-    read_and_accept(harness.pulled().await, 2).await;
+    read_and_accept(harness.next_transfer().await, 2).await;
     assert_output(proton, &["released", "accepted"]).await;
     harness.assert_counts(1.0, 0.0, 1.0).await;
 }
 
 /// A stalled receiver applies backpressure to the pusher.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_push_passes_in_flat_memory() {
+async fn large_weida_push_is_streamed_with_bounded_memory() {
     let harness = Harness::start("").await;
     let mut proton = harness.proton("receive", &["accept"]).await;
     let pusher = pusher(&harness.runtime, &harness.gateway.weida)
@@ -355,10 +358,10 @@ async fn interrupted_push_is_aborted() {
 async fn body_is_buffered_if_the_gateway_must_retry() {
     let harness = Harness::start("overflow = \"spill\"").await;
     let proton = harness.proton("send", &["4"]).await;
-    let mut unacknowledged = harness.pulled().await;
+    let mut unacknowledged = harness.next_transfer().await;
     assert_eq!(read(&mut unacknowledged).await, Some(4 * MIB));
     unacknowledged.reporter().unwrap().finish().await.unwrap();
-    read_and_accept(harness.pulled().await, 4).await;
+    read_and_accept(harness.next_transfer().await, 4).await;
     assert_output(proton, &["accepted"]).await;
 
     let proton = harness.proton("receive", &["release", "accept"]).await;
@@ -372,19 +375,19 @@ async fn body_is_buffered_if_the_gateway_must_retry() {
     harness.assert_counts(2.0, 0.0, 0.0).await;
 }
 
-/// A route with two messages in flight has one streaming slot. While a slow sender uses it, other
-/// messages are buffered and delivered.
+/// A route with `max_in_flight = 2` streams at most one body at a time. While a slow sender uses
+/// that slot, other messages are buffered and delivered.
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_senders_cannot_use_all_slots_of_a_route() {
     let harness = Harness::start("in_flight = 2").await;
     let mut first = harness.proton("send", &["go:4"]).await;
-    let slow = harness.pulled().await;
+    let slow = harness.next_transfer().await;
     let flows = r#"weida_gateway_route_state{route="up",state="flowing"}"#;
-    harness.gateway.metric_reaches(flows, 1.0).await;
+    harness.gateway.wait_for_metric(flows, 1.0).await;
     let second = harness.proton("send", &["go:4"]).await;
-    assert!(second.line("half", TIMEOUT).await.is_some());
+    assert!(second.wait_for_line("half", TIMEOUT).await.is_some());
     let third = harness.proton("send", &["3"]).await;
-    read_and_accept(harness.pulled().await, 3).await;
+    read_and_accept(harness.next_transfer().await, 3).await;
     assert_output(third, &["accepted"]).await;
     first.write_stdin(b"\n").unwrap();
     read_and_accept(slow, 4).await;
@@ -396,7 +399,7 @@ async fn drain_finishes_bodies_in_progress() {
     let mut harness = Harness::start("").await;
     let mut sender = harness.proton("send", &["go:4"]).await;
     let reader = harness.proton("receive", &["accept"]).await;
-    let up = harness.pulled().await;
+    let up = harness.next_transfer().await;
     let pusher = pusher(&harness.runtime, &harness.gateway.weida)
         .await
         .unwrap();
@@ -404,23 +407,23 @@ async fn drain_finishes_bodies_in_progress() {
     write(&mut down, 0..3).await.unwrap();
     let gateway = &mut harness.gateway.process;
     gateway.signal(Signal::Term).unwrap();
-    assert!(gateway.line("draining", TIMEOUT).await.is_some());
+    assert!(gateway.wait_for_line("draining", TIMEOUT).await.is_some());
     sender.write_stdin(b"\n").unwrap();
     read_and_accept(up, 4).await;
     write(&mut down, 3..6).await.unwrap();
     assert_eq!(finish(down, cursors).await, Some(6 * MIB));
-    assert!(sender.line("accepted", TIMEOUT).await.is_some());
-    assert!(reader.line("6291456", TIMEOUT).await.is_some());
+    assert!(sender.wait_for_line("accepted", TIMEOUT).await.is_some());
+    assert!(reader.wait_for_line("6291456", TIMEOUT).await.is_some());
 }
 
-/// The puller reads transfers one at a time, and the client's links and sessions share their
-/// windows.
+/// The puller reads transfers one at a time, while the AMQP client's links and sessions share flow
+/// control windows. This must not deadlock.
 #[tokio::test(flavor = "multi_thread")]
 async fn streamed_body_is_not_blocked_by_its_own_client() {
     let harness = Harness::start("").await;
     let proton = harness.proton("send", &["beside:8", "crowded:6"]).await;
     for bytes in [8 * MIB, 4 * MIB, 6 * MIB] {
-        let mut transfer = harness.pulled().await;
+        let mut transfer = harness.next_transfer().await;
         assert_eq!(read(&mut transfer).await, Some(bytes));
         accept(&transfer, bytes).await;
     }

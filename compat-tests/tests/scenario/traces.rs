@@ -71,14 +71,14 @@ impl Hop {
         hop
     }
 
-    async fn record(&mut self, otlp: &str) {
+    async fn enable_recording(&mut self, otlp: &str) {
         let file = self.folder.path().join("gateway.toml");
         std::fs::write(file, format!("{}{otlp}\n", self.file)).unwrap();
         self.gateway.process.signal(Signal::Hup).unwrap();
         self.reloads += 1;
         let generation = f64::from(self.reloads + 1);
         self.gateway
-            .metric_reaches("weida_gateway_config_generation", generation)
+            .wait_for_metric("weida_gateway_config_generation", generation)
             .await;
     }
 
@@ -107,11 +107,11 @@ impl Hop {
 async fn collector(folder: &Path) -> (Process, [String; 3]) {
     let authority = TestCa::new().unwrap();
     let ca = authority.write_to(folder).unwrap();
-    let own = authority.server(&["127.0.0.1"]).unwrap();
-    let (cert, key) = own.write_to(folder, "collector").unwrap();
+    let server_cert = authority.server(&["127.0.0.1"]).unwrap();
+    let (cert, key) = server_cert.write_to(folder, "collector").unwrap();
     let process = Process::builder(python()).arg(script("otlp_collector.py"));
     let process = process.args([cert, key]).spawn().await.unwrap();
-    let line = process.line("ports", TIMEOUT).await.unwrap();
+    let line = process.wait_for_line("ports", TIMEOUT).await.unwrap();
     let port = |nth| line.split(' ').nth(nth).unwrap();
     let transports = [
         format!("endpoint = 'http://127.0.0.1:{}'", port(1)),
@@ -146,7 +146,7 @@ async fn a_recorded_hop_is_the_parent_of_the_next_one() {
         (context(SAMPLED), truncated.clone())
     );
     for (hops, transport) in (1..).zip(&transports) {
-        hop.record(transport).await;
+        hop.enable_recording(transport).await;
         assert_eq!(hop.forward(UNSAMPLED, "a=1").await.0, context(UNSAMPLED));
         assert_eq!(hop.forward("malformed", "a=1").await, (None, None));
         let (onward, state) = hop.forward(SAMPLED, "a=1").await;
@@ -172,7 +172,7 @@ async fn a_recorded_hop_is_the_parent_of_the_next_one() {
         );
         assert_eq!(state, truncated);
     }
-    hop.record(&format!("{}\nsample_ratio = 1.0", transports[2]))
+    hop.enable_recording(&format!("{}\nsample_ratio = 1.0", transports[2]))
         .await;
     let (root_context, state) = hop.forward("malformed", "a=1").await;
     let [root, ..] = last_hop(&collector, 4).await;
@@ -194,7 +194,7 @@ async fn hung_collector_drops_spans_but_no_messages() {
     let mut hop = Hop::start().await;
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap();
-    hop.record(&format!(
+    hop.enable_recording(&format!(
         "endpoint = 'http://{address}'\nsample_ratio = 1.0"
     ))
     .await;
@@ -203,7 +203,13 @@ async fn hung_collector_drops_spans_but_no_messages() {
     let spans = |result| format!("weida_gateway_spans_total{{result=\"{result}\"}}");
     assert!(hop.gateway.metric(&spans("queue_full")).await > Some(0.0));
     drop(silent);
-    assert!(hop.gateway.process.line("TRC001", TIMEOUT).await.is_some());
+    assert!(
+        hop.gateway
+            .process
+            .wait_for_line("TRC001", TIMEOUT)
+            .await
+            .is_some()
+    );
     let all_counted = || async { (hop.gateway.sum("spans_total").await == 6003.0).then_some(()) };
     assert!(
         eventually_some(all_counted, TIMEOUT).await.is_some(),

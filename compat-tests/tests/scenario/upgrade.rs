@@ -60,7 +60,7 @@ async fn tar(arguments: &[&str]) {
 
 /// Writes the fixture: spooled messages, messages of an offline session, a retained message and a
 /// dead letter.
-async fn write(release: &Path) {
+async fn write_fixture(release: &Path) {
     let peer = Peer::start().await;
     let folder = tempfile::tempdir().unwrap();
     let gateway = Gateway::run_in(folder.path().to_owned(), &configuration(release, &peer)).await;
@@ -95,7 +95,7 @@ async fn write(release: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn data_of_earlier_releases_is_recovered() {
     if std::env::var_os("WEIDA_WRITE_UPGRADE").is_some() {
-        write(&releases().join("0.2")).await;
+        write_fixture(&releases().join("0.2")).await;
     }
     let mut releases_tested = 0;
     for release in std::fs::read_dir(releases()).unwrap() {
@@ -128,7 +128,7 @@ async fn data_of_earlier_releases_is_recovered() {
         assert!(peer.order().is_sorted(), "{:?}", peer.order());
         let reader = reader(gateway.mqtt_port).await;
         let last = format!("got kept/x {}", STORED - 1);
-        let last = reader.line(&last, TIMEOUT).await;
+        let last = reader.wait_for_line(&last, TIMEOUT).await;
         assert!(last.is_some(), "{:?}", reader.stdout());
         let received = reader.stdout();
         let received = received
@@ -153,5 +153,5 @@ async fn data_of_earlier_releases_is_recovered() {
         );
         releases_tested += 1;
     }
-    assert!(releases_tested > 0, "there is a release to replace");
+    assert!(releases_tested > 0, "no release fixture was found");
 }

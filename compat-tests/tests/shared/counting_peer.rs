@@ -33,7 +33,8 @@ impl Peer {
         Self::start_withholding(BTreeSet::new()).await
     }
 
-    /// Starts a peer that never reports the first copy of these numbers.
+    /// Starts a peer that sends no acknowledgement report for the first copy of each of these
+    /// numbers.
     pub(crate) async fn start_withholding(mut numbers: BTreeSet<u32>) -> Self {
         let runtime = Runtime::new(RuntimeConfig::default()).unwrap();
         let listener = runtime.listener();

@@ -169,7 +169,7 @@ impl Gateway {
     }
 
     /// Waits until a series has at least this value.
-    pub(crate) async fn metric_reaches(&self, series: &str, value: f64) {
+    pub(crate) async fn wait_for_metric(&self, series: &str, value: f64) {
         let reached = eventually_some(
             || async { self.metric(series).await.filter(|now| *now >= value) },
             TIMEOUT,
@@ -234,7 +234,7 @@ fn admin_address(configuration: &str) -> String {
                 .strip_prefix("bind = \"")
                 .and_then(|rest| rest.strip_suffix('"'))
         });
-    let address = named.expect("a scenario's configuration names the admin address");
+    let address = named.expect("the configuration must set the admin address");
     assert!(
         !address.ends_with(":0"),
         "the admin port must be chosen before the start"
@@ -369,7 +369,7 @@ pub(crate) async fn wait_for_exit(gateway: &mut Gateway, within: Duration) -> Op
 
 pub(crate) const GENERATION: &str = "weida_gateway_config_generation";
 
-pub(crate) fn reloads(result: &str) -> String {
+pub(crate) fn reloads_series(result: &str) -> String {
     format!("weida_gateway_reloads_total{{result=\"{result}\"}}")
 }
 

@@ -80,17 +80,17 @@ pub(crate) fn puback(id: u16) -> [u8; 4] {
 /// Encodes a CONNECT with a clean session and an optional login.
 pub(crate) fn connect(client: &str, login: Option<(&str, &str)>) -> Vec<u8> {
     let flags = if login.is_some() { 0xC2 } else { 0x02 };
-    let mut body = text("MQTT");
+    let mut body = encode_string("MQTT");
     body.extend([4, flags, 0, 60]);
-    body.extend(text(client));
+    body.extend(encode_string(client));
     if let Some((user, password)) = login {
-        body.extend(text(user));
-        body.extend(text(password));
+        body.extend(encode_string(user));
+        body.extend(encode_string(password));
     }
     packet(0x10, &body)
 }
 
-pub(crate) fn text(text: &str) -> Vec<u8> {
+pub(crate) fn encode_string(text: &str) -> Vec<u8> {
     let length = u16::try_from(text.len()).unwrap();
     [&length.to_be_bytes(), text.as_bytes()].concat()
 }

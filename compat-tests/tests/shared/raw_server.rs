@@ -23,7 +23,7 @@ pub(crate) const HELLO: &[u8] = &[
 ];
 
 /// Awaits `future`, and panics if it exceeds the time limit.
-pub(crate) async fn soon<F: Future>(future: F) -> F::Output {
+pub(crate) async fn with_step_timeout<F: Future>(future: F) -> F::Output {
     let result = tokio::time::timeout(TIMEOUT, future).await;
     result.expect("took too long")
 }
@@ -99,9 +99,9 @@ impl RawServer {
 
     /// Accepts the next connection without sending anything.
     pub(crate) async fn accept(&self) -> Result<Raw, ConnectionError> {
-        let incoming = soon(self.endpoint.accept()).await.unwrap();
+        let incoming = with_step_timeout(self.endpoint.accept()).await.unwrap();
         Ok(Raw {
-            connection: soon(incoming.into_future()).await?,
+            connection: with_step_timeout(incoming.into_future()).await?,
             _endpoint: self.endpoint.clone(),
         })
     }
@@ -116,15 +116,19 @@ pub(crate) struct Raw {
 impl Raw {
     /// Reads the next unidirectional stream to its end.
     pub(crate) async fn read_stream(&self) -> Vec<u8> {
-        let mut stream = soon(self.connection.accept_uni()).await.unwrap();
-        soon(stream.read_to_end(64 << 20)).await.unwrap()
+        let mut stream = with_step_timeout(self.connection.accept_uni())
+            .await
+            .unwrap();
+        with_step_timeout(stream.read_to_end(64 << 20))
+            .await
+            .unwrap()
     }
 
     /// Writes `bytes` on a unidirectional stream and finishes it.
     pub(crate) async fn write_stream(&self, bytes: &[u8]) {
         // The connection may already be closed. The test checks that separately.
-        if let Ok(mut stream) = soon(self.connection.open_uni()).await {
-            drop(soon(stream.write_all(bytes)).await);
+        if let Ok(mut stream) = with_step_timeout(self.connection.open_uni()).await {
+            drop(with_step_timeout(stream.write_all(bytes)).await);
             drop(stream.finish());
         }
     }

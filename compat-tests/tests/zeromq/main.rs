@@ -32,8 +32,8 @@ fn to_zeromq(frames: &[Bytes]) -> ZmqMessage {
     ZmqMessage::try_from(frames.to_vec()).unwrap()
 }
 
-/// Sends on a `zeromq` socket. A bound socket returns messages until it has registered the peer, so
-/// this retries.
+/// Sends on a `zeromq` socket. A bound socket fails with `ReturnToSender` until it has registered
+/// the peer, so this retries.
 async fn send(socket: &mut impl SocketSend, frames: &[Bytes]) {
     while let Err(error) = socket.send(to_zeromq(frames)).await {
         assert!(

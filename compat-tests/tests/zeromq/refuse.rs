@@ -7,7 +7,7 @@ use crate::TIMEOUT;
 
 /// The `zeromq` crate announces ZMTP 3.0, so it receives no ERROR. It reconnects automatically.
 #[tokio::test]
-async fn zeromq_crate_is_closed_without_a_reason_and_reconnects() {
+async fn refused_zeromq_subscriber_is_disconnected_without_a_reason_and_reconnects() {
     use zeromq::{Socket, SocketRecv};
 
     let context = Context::new();

@@ -220,7 +220,7 @@ async fn router_addresses_libzmq_dealers_by_routing_id() {
     new.finish_job().await;
     old.finish_job().await;
 
-    // Messages for a connected-to peer stay queued while it restarts.
+    // Messages for a peer that the ROUTER connected to stay queued while that peer restarts.
     let address = format!("tcp://{}", free_address());
     let mandatory = options_with(|o| o.router_mandatory = true);
     let router = RouterSocket::with_options(&context, mandatory).unwrap();

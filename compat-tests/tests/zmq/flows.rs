@@ -32,7 +32,7 @@ fn free_endpoint() -> String {
 }
 
 /// Sends before the peer has bound, and again after each restart of the peer.
-async fn late_bind_and_restart(library: Library) {
+async fn assert_late_bind_and_restart(library: Library) {
     let mut peer = LibzmqPeer::start(library).await;
     let endpoint = free_endpoint();
     let context = Context::new();
@@ -54,7 +54,7 @@ async fn late_bind_and_restart(library: Library) {
 }
 
 /// Checks that subscriptions survive publisher restarts, with libzmq in either role.
-async fn subscriptions_over_restarts(library: Library) {
+async fn assert_subscriptions_survive_restarts(library: Library) {
     let mut peer = LibzmqPeer::start(library).await;
     let endpoint = free_endpoint();
     let job = json!({
@@ -99,7 +99,7 @@ async fn subscriptions_over_restarts(library: Library) {
 }
 
 /// Checks that the high-water marks block the sender and that no queued message is lost.
-async fn high_water_marks(library: Library) {
+async fn assert_high_water_marks_block(library: Library) {
     let mut peer = LibzmqPeer::start(library).await;
     let context = Context::new();
     let mut options = fast_reconnect();
@@ -158,20 +158,20 @@ async fn high_water_marks(library: Library) {
 #[tokio::test]
 async fn late_bind_and_restarts_of_libzmq() {
     for library in Library::BOTH {
-        late_bind_and_restart(library).await;
+        assert_late_bind_and_restart(library).await;
     }
 }
 
 #[tokio::test]
 async fn subscriptions_outlive_restarts_on_both_sides() {
     for library in Library::BOTH {
-        subscriptions_over_restarts(library).await;
+        assert_subscriptions_survive_restarts(library).await;
     }
 }
 
 #[tokio::test]
 async fn high_water_marks_block_the_sender() {
     for library in Library::BOTH {
-        high_water_marks(library).await;
+        assert_high_water_marks_block(library).await;
     }
 }

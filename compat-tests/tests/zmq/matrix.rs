@@ -17,7 +17,7 @@ const COUNT: u64 = 10;
 const SIZE: u64 = 300;
 
 /// Defines an enum over all socket types.
-macro_rules! any {
+macro_rules! any_socket {
     ($($name:ident($socket:ident)),* $(,)?) => {
         enum Any { $($name($socket),)* }
 
@@ -39,7 +39,7 @@ macro_rules! any {
     };
 }
 
-any! {
+any_socket! {
     Push(PushSocket), Pull(PullSocket), Req(ReqSocket), Rep(RepSocket), Dealer(DealerSocket),
     Router(RouterSocket),
     Pub(PubSocket), Sub(SubSocket), XPub(XPubSocket), XSub(XSubSocket), Pair(PairSocket),
@@ -105,10 +105,12 @@ impl Any {
     }
 
     /// Runs this side of a job.
-    async fn run(&mut self, action: &str, head: &[&str], size: u64) {
+    async fn run(&mut self, action: &str, prefix_frames: &[&str], size: u64) {
         let numbered = |number: u64| {
-            let mut frames: Vec<Vec<u8>> =
-                head.iter().map(|part| part.as_bytes().to_vec()).collect();
+            let mut frames: Vec<Vec<u8>> = prefix_frames
+                .iter()
+                .map(|part| part.as_bytes().to_vec())
+                .collect();
             let body = usize::try_from(size).unwrap();
             frames.extend([
                 b"topic".to_vec(),
@@ -191,7 +193,7 @@ fn security(mechanism: &str, server: bool, keys: &CurveKeys) -> Security {
 async fn all_pairings(library: Library, mechanism: &str) {
     let mut peer = LibzmqPeer::start(library).await;
     let keys = CurveKeys::new();
-    for (kind, action, their_kind, their_action, head) in PAIRINGS {
+    for (kind, action, their_kind, their_action, prefix_frames) in PAIRINGS {
         for transport in ["tcp", "ipc"] {
             for we_bind in [true, false] {
                 let case = format!(
@@ -212,7 +214,7 @@ async fn all_pairings(library: Library, mechanism: &str) {
                     "keys": keys.to_json(), "count": COUNT, "size": SIZE,
                 });
                 if *their_action == "ask" {
-                    job["head"] = json!(head);
+                    job["head"] = json!(prefix_frames);
                 }
                 if *their_kind == "SUB" {
                     job["subscribe"] = json!(["topic"]);
@@ -239,7 +241,11 @@ async fn all_pairings(library: Library, mechanism: &str) {
                 }
                 timeout(
                     TIMEOUT,
-                    socket.run(action, if *action == "ask" { head } else { &[] }, SIZE),
+                    socket.run(
+                        action,
+                        if *action == "ask" { prefix_frames } else { &[] },
+                        SIZE,
+                    ),
                 )
                 .await
                 .unwrap_or_else(|_| panic!("{case}"));

@@ -40,8 +40,8 @@ async fn refuse_all(options: SocketOptions) -> (serde_json::Value, u64) {
     (result, refused)
 }
 
-/// libzmq ignores ERROR after the handshake and reconnects. From the third attempt on, it is
-/// delayed.
+/// libzmq ignores ERROR after the handshake and reconnects. The XPUB socket delays its third and
+/// later attempts.
 #[tokio::test]
 async fn reconnecting_libzmq_is_slowed_down() {
     let (report, refused) = refuse_all(SocketOptions::default()).await;
@@ -56,7 +56,8 @@ async fn reconnecting_libzmq_is_slowed_down() {
     );
 }
 
-/// A second libzmq subscriber receives nothing on an admitted prefix, however often it reconnects.
+/// After one subscriber is admitted to a prefix, a second one receives nothing on that prefix,
+/// however often it reconnects.
 #[tokio::test]
 async fn libzmq_receives_only_after_its_own_admission() {
     let mut admitted = LibzmqPeer::start(Library::Wheel).await;

@@ -55,8 +55,8 @@ impl Caller {
 
     /// Records an action of this caller in the audit log.
     pub(crate) fn audit(&self, state: &GatewayState, event: &str, mut details: serde_json::Value) {
-        if let Some(more) = details.as_object_mut() {
-            more.insert("from".to_owned(), self.origin.to_string().into());
+        if let Some(fields) = details.as_object_mut() {
+            fields.insert("from".to_owned(), self.origin.to_string().into());
         }
         state.audit().record(event, &self.to_string(), details);
     }
@@ -119,8 +119,8 @@ impl AccessControl {
         })
     }
 
-    /// Lets a dashboard on this machine use its buttons without a token. Only `quickstart --demo`
-    /// calls this.
+    /// Lets a dashboard opened on this machine perform operator actions without a token. Only
+    /// `quickstart --demo` calls this.
     ///
     /// Has no effect while a token or client certificates are configured.
     #[cfg(any(test, feature = "demo"))]
@@ -273,8 +273,9 @@ impl AccessControl {
                     }
                     .require_role(required);
                 }
-                let is_open = settings.tokens.is_empty() && settings.certificate_role.is_none();
-                if is_open
+                let auth_disabled =
+                    settings.tokens.is_empty() && settings.certificate_role.is_none();
+                if auth_disabled
                     && self.local_dashboard.load(Ordering::Relaxed)
                     && address.ip().is_loopback()
                     && is_local_dashboard_action(request)
@@ -287,7 +288,7 @@ impl AccessControl {
                     }
                     .require_role(required);
                 }
-                let anonymous = is_open.then(|| "anonymous".to_owned());
+                let anonymous = auth_disabled.then(|| "anonymous".to_owned());
                 if anonymous.is_some() && has_domain_host(request) {
                     return Err(AccessDenied::DomainHost);
                 }
@@ -308,8 +309,9 @@ impl AccessControl {
             }
             _ if first.is_none() => return Err(AccessDenied::TokenRequired),
             _ => {
-                let only = first.filter(|_| second.is_none());
-                let Some((number, role)) = only.and_then(|value| settings.role(value)) else {
+                let single_header = first.filter(|_| second.is_none());
+                let Some((number, role)) = single_header.and_then(|value| settings.role(value))
+                else {
                     self.throttle.record_failure(throttle_key, now);
                     return Err(AccessDenied::WrongToken);
                 };
@@ -478,7 +480,7 @@ impl AccessDenied {
 
 #[cfg(test)]
 mod tests {
-    use crate::admin::tests::admin;
+    use crate::admin::tests::admin_config;
     use weida_bridge::config::Secret;
 
     use super::super::auth_throttle::MAX_FAILURES;
@@ -488,7 +490,7 @@ mod tests {
     /// throttled like a remote caller.
     #[tokio::test(start_paused = true)]
     async fn token_grants_its_role_on_the_unix_socket() {
-        let access = AccessControl::new(&admin(Some("secret"), false), None);
+        let access = AccessControl::new(&admin_config(Some("secret"), false), None);
         let authorize = |uid: u32, token: &str, required: Role| {
             let mut request = Request::new(axum::body::Body::empty());
             let client = ClientInfo::new(Origin::Local { uid });
@@ -500,28 +502,34 @@ mod tests {
             let result = access.authorize(&request, required, Instant::now());
             result.map(|caller| caller.role)
         };
-        let (own, other) = (access.uid, access.uid + 1);
-        assert_eq!(authorize(own, "", Role::Admin), Ok(Role::Admin));
-        assert_eq!(authorize(own, "stale", Role::Admin), Ok(Role::Admin));
-        assert_eq!(authorize(other, "", Role::View), Ok(Role::View));
-        assert!(authorize(other, "", Role::Admin).is_err());
-        assert_eq!(authorize(other, "secret", Role::Admin), Ok(Role::Admin));
+        let (gateway_uid, other_uid) = (access.uid, access.uid + 1);
+        assert_eq!(authorize(gateway_uid, "", Role::Admin), Ok(Role::Admin));
+        assert_eq!(
+            authorize(gateway_uid, "stale", Role::Admin),
+            Ok(Role::Admin)
+        );
+        assert_eq!(authorize(other_uid, "", Role::View), Ok(Role::View));
+        assert!(authorize(other_uid, "", Role::Admin).is_err());
+        assert_eq!(authorize(other_uid, "secret", Role::Admin), Ok(Role::Admin));
         for _ in 0..MAX_FAILURES {
             assert_eq!(
-                authorize(other, "wrong", Role::View),
+                authorize(other_uid, "wrong", Role::View),
                 Err(AccessDenied::WrongToken)
             );
         }
-        let throttled = authorize(other, "secret", Role::Admin);
+        let throttled = authorize(other_uid, "secret", Role::Admin);
         assert_eq!(throttled, Err(AccessDenied::Throttled));
-        assert_eq!(authorize(other, "", Role::View), Ok(Role::View));
-        assert_eq!(authorize(other + 1, "secret", Role::Admin), Ok(Role::Admin));
+        assert_eq!(authorize(other_uid, "", Role::View), Ok(Role::View));
+        assert_eq!(
+            authorize(other_uid + 1, "secret", Role::Admin),
+            Ok(Role::Admin)
+        );
     }
 
     /// Anonymous reads are allowed, but not through DNS rebinding.
     #[tokio::test(start_paused = true)]
     async fn anonymous_request_with_domain_host_is_rejected() {
-        let access = AccessControl::new(&admin(None, false), None);
+        let access = AccessControl::new(&admin_config(None, false), None);
         let authorize = |host: &str| {
             let mut request = Request::new(axum::body::Body::empty());
             let client = ClientInfo::new(Origin::Net("127.0.0.1:5".parse().unwrap()));
@@ -552,7 +560,7 @@ mod tests {
     /// SHA-256 of `secret`.
     const HEX: &str = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
 
-    fn roles(text: &str, presented: &str) -> Option<(usize, Role)> {
+    fn token_role(text: &str, presented: &str) -> Option<(usize, Role)> {
         let tokens = parse_tokens(&Secret::new(text)).unwrap();
         let settings = AuthSettings {
             tokens,
@@ -567,27 +575,27 @@ mod tests {
     fn token_file_accepts_a_token_or_its_digest() {
         let digest = format!("sha256:{HEX}");
         for file in ["secret", &digest] {
-            assert_eq!(roles(file, "secret"), Some((1, Role::Admin)));
+            assert_eq!(token_role(file, "secret"), Some((1, Role::Admin)));
             for wrong in ["Secret", "", &digest] {
-                assert_eq!(roles(file, wrong), None, "{wrong}");
+                assert_eq!(token_role(file, wrong), None, "{wrong}");
             }
         }
         // The output of `openssl rand -hex 32` is a valid token. The help for a short token
         // recommends it.
-        assert_eq!(roles(HEX, HEX), Some((1, Role::Admin)));
+        assert_eq!(token_role(HEX, HEX), Some((1, Role::Admin)));
     }
 
     #[test]
     fn token_file_assigns_a_role_per_line() {
         let other = format!("{:x}", Sha256::digest("other"));
         let file = format!("view:{HEX}\noperate:{other}\n");
-        assert_eq!(roles(&file, "secret"), Some((1, Role::View)));
-        assert_eq!(roles(&file, "other"), Some((2, Role::Operate)));
-        assert_eq!(roles(&file, HEX), None);
+        assert_eq!(token_role(&file, "secret"), Some((1, Role::View)));
+        assert_eq!(token_role(&file, "other"), Some((2, Role::Operate)));
+        assert_eq!(token_role(&file, HEX), None);
         let broken = Secret::new(format!("view:{HEX}\noperator:{other}\n"));
         assert_eq!(parse_tokens(&broken), Err(2));
         let spaced = format!("# viewers\n\nview:{HEX}\n");
-        assert_eq!(roles(&spaced, "secret"), Some((1, Role::View)));
+        assert_eq!(token_role(&spaced, "secret"), Some((1, Role::View)));
         for (text, line) in [
             (format!("operator:{HEX}"), 1),
             ("# empty\n".to_owned() + "\n#", 1),

@@ -152,7 +152,7 @@ impl axum::serve::Listener for AdminListener {
                         deadline: Box::pin(tokio::time::sleep(self.lifetime.min(REQUEST_TIMEOUT))),
                         response_timeout: Some(self.lifetime),
                         request_received: Arc::clone(&client.request_received),
-                        extension: Arc::clone(&client.extension),
+                        extra_lifetime: Arc::clone(&client.extra_lifetime),
                         _permit: permit,
                     };
                     return (connection, client);
@@ -177,8 +177,8 @@ pub(super) struct ClientInfo {
     pub(super) origin: Origin,
     /// Set once the complete request has arrived.
     request_received: Arc<AtomicBool>,
-    /// Extra lifetime, set by a handler that streams its response.
-    pub(super) extension: Arc<OnceLock<Duration>>,
+    /// Additional connection lifetime, set by a handler that streams its response.
+    pub(super) extra_lifetime: Arc<OnceLock<Duration>>,
     /// Digest of the client certificate, set after the TLS handshake.
     pub(super) certificate: CertificateDigest,
 }
@@ -188,7 +188,7 @@ impl ClientInfo {
         Self {
             origin,
             request_received: Arc::default(),
-            extension: Arc::default(),
+            extra_lifetime: Arc::default(),
             certificate: CertificateDigest::default(),
         }
     }
@@ -215,7 +215,7 @@ pub(super) struct TimedConnection {
     /// Whether the complete request has arrived. Checked when the deadline expires.
     request_received: Arc<AtomicBool>,
     /// Extra lifetime for a streaming response. Checked when the deadline expires.
-    extension: Arc<OnceLock<Duration>>,
+    extra_lifetime: Arc<OnceLock<Duration>>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -232,7 +232,7 @@ impl TimedConnection {
             self.deadline.as_mut().reset(Instant::now() + lifetime);
             return self.poll_expired(cx);
         }
-        let extension = std::mem::take(&mut self.extension);
+        let extension = std::mem::take(&mut self.extra_lifetime);
         if let Some(extra) = extension.get() {
             self.deadline.as_mut().reset(Instant::now() + *extra);
             return self.poll_expired(cx);
@@ -299,7 +299,7 @@ mod tests {
                 deadline: Box::pin(tokio::time::sleep(REQUEST_TIMEOUT)),
                 response_timeout: Some(lifetime),
                 request_received: Arc::clone(&client.request_received),
-                extension: Arc::clone(&client.extension),
+                extra_lifetime: Arc::clone(&client.extra_lifetime),
                 _permit: permits.try_acquire_owned().unwrap(),
             };
             if is_complete {

@@ -13,10 +13,10 @@
 //!
 //! # Limits
 //!
-//! The address and the socket each serve 64 connections at once, and answer another one with 503. A
-//! request may take 2 s to arrive and have 1 MiB. A connection lasts at most 30 s, or an hour if it
-//! streams events. After ten invalid tokens in a minute, an address gets 429 for the rest of that
-//! minute.
+//! The address and the socket each serve 64 connections at once, and respond to further connections
+//! with 503. A request must arrive within 2 s, and its body is limited to 1 MiB. A connection lasts
+//! at most 30 s, or an hour if it streams events. After ten invalid tokens in a minute, an address
+//! gets 429 for the rest of that minute.
 
 mod access;
 mod auth_throttle;

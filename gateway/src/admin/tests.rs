@@ -41,10 +41,10 @@ to = { broker = "b" }
 "##;
 
 fn config() -> Config {
-    config_of(FILE)
+    load_config(FILE)
 }
 
-fn config_of(text: &str) -> Config {
+fn load_config(text: &str) -> Config {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("gateway.toml");
     std::fs::write(&file, text).unwrap();
@@ -60,21 +60,22 @@ fn config_of(text: &str) -> Config {
 }
 
 fn state() -> Arc<GatewayState> {
-    state_of(&config(), None)
+    state_for(&config(), None)
 }
 
 /// Returns the state of a process whose components are not open yet.
-fn state_of(config: &Config, stored: Option<&Persistence>) -> Arc<GatewayState> {
+fn state_for(config: &Config, stored: Option<&Persistence>) -> Arc<GatewayState> {
     let key = Fingerprint::of_spki(b"k");
     let state = GatewayState::new("plant-7".into(), key, MetricsScope::default());
     let route = RouteHandle::detached(config.routes[0].clone(), GatewayId([1; 8]), stored);
     state.set_routes(vec![route]);
     state.configure(config);
-    state.reloads().begin(Arc::clone(&config.loaded));
+    state.reloads().set_initial(Arc::clone(&config.loaded));
     state
 }
 
-/// Adds the components of [`FILE`], and returns their script and the broker's status.
+/// Registers the components of [`FILE`], and returns the fake adapter's shared state and the
+/// broker's status.
 fn open_components(state: &GatewayState) -> (Arc<FakeState>, BrokerStatus) {
     let cx = MemoryRouteTable::new().context();
     let entry = |spec: &AnySpec| ComponentEntry {
@@ -90,7 +91,7 @@ fn open_components(state: &GatewayState) -> (Arc<FakeState>, BrokerStatus) {
 #[test]
 fn stuck_route_invalid_files_and_failing_store_raise_alarms() {
     let (state, now) = (state(), tokio::time::Instant::now());
-    let (script, broker) = open_components(&state);
+    let (fake_state, broker) = open_components(&state);
     let connection = broker.connection();
     connection.set_connected(None);
     let alarms = |seconds| {
@@ -104,7 +105,7 @@ fn stuck_route_invalid_files_and_failing_store_raise_alarms() {
     assert_eq!(alarms(61), ["route_stuck"]);
     sink.set_state(ConnectionState::Connected);
     state.reloads().record_file_check(false);
-    script.store_fails.store(true, Ordering::Relaxed);
+    fake_state.store_fails.store(true, Ordering::Relaxed);
     assert_eq!(alarms(62), ["files_rejected", "sessions_not_kept"]);
 }
 
@@ -148,8 +149,8 @@ enabled = false
 from = { listener = "devices", topics = ["office/#"] }
 to = { broker = "b" }
 "#;
-    let state = state_of(&config_of(&format!("{FILE}{disabled}")), None);
-    let server = AdminServer::start(&admin(Some("secret"), false), state).unwrap();
+    let state = state_for(&load_config(&format!("{FILE}{disabled}")), None);
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state).unwrap();
     let call = |method, path| {
         let (code, body) = request(
             server.address(),
@@ -180,7 +181,7 @@ to = { broker = "b" }
     );
 }
 
-pub(super) fn admin(token: Option<&str>, metrics_auth: bool) -> config::AdminConfig {
+pub(super) fn admin_config(token: Option<&str>, metrics_auth: bool) -> config::AdminConfig {
     config::AdminConfig {
         bind: "127.0.0.1:0".parse().unwrap(),
         token: token.map(Secret::new),
@@ -213,14 +214,14 @@ fn request(address: SocketAddr, method: &str, path: &str, header: &str) -> (u16,
 #[test]
 fn readyz_tracks_startup_store_memory_and_drain() {
     let state = state();
-    let server = AdminServer::start(&admin(None, false), Arc::clone(&state)).unwrap();
+    let server = AdminServer::start(&admin_config(None, false), Arc::clone(&state)).unwrap();
     let ready = |path| get(server.address(), path, "");
     let (code, body) = ready("/readyz");
     assert_eq!(code, 503);
     assert!(body.contains("not all listeners are bound"), "{body}");
-    let (script, _) = open_components(&state);
+    let (fake_state, _) = open_components(&state);
     assert_eq!(ready("/readyz").0, 503);
-    state.set_ready();
+    state.set_started();
     assert_eq!(ready("/readyz").0, 200);
     let (code, body) = ready("/readyz?verbose");
     let json: serde_json::Value = serde_json::from_str(&body).unwrap();
@@ -231,10 +232,10 @@ fn readyz_tracks_startup_store_memory_and_drain() {
         serde_json::Value::Null,
         "the status requires a token"
     );
-    script.store_fails.store(true, Ordering::Relaxed);
+    fake_state.store_fails.store(true, Ordering::Relaxed);
     let (code, body) = ready("/readyz");
     assert_eq!((code, body.contains("the store cannot write")), (503, true));
-    script.store_fails.store(false, Ordering::Relaxed);
+    fake_state.store_fails.store(false, Ordering::Relaxed);
     assert_eq!(ready("/readyz").0, 200);
     let pressure = weida_bridge::Pressure::default();
     state.set_pressure(pressure.clone());
@@ -251,7 +252,7 @@ fn readyz_tracks_startup_store_memory_and_drain() {
 #[test]
 fn status_describes_the_gateway_and_its_routes() {
     let state = state();
-    let server = AdminServer::start(&admin(None, false), state).unwrap();
+    let server = AdminServer::start(&admin_config(None, false), state).unwrap();
     let (code, body) = get(server.address(), "/api/v1/status", "");
     let json: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!(code, 200);
@@ -318,7 +319,7 @@ fn only_declared_metrics_are_exported() {
 
 /// Sends a 10-byte message through a route. The sink reports `first`, and accepts the retry 3 ms
 /// later.
-async fn deliver_after(route: &RouteHandle, first: Outcome) {
+async fn deliver_with_retry(route: &RouteHandle, first: Outcome) {
     let (mut source, mut sink) = (route.ends().source(), route.ends().sink().unwrap());
     let (topic, now) = (Topic::new(&SLASHES, "a"), tokio::time::Instant::now());
     source.push(None, Envelope::new(topic, vec![0; 10].into(), now));
@@ -336,7 +337,7 @@ async fn deliver_after(route: &RouteHandle, first: Outcome) {
 async fn route_counters_appear_in_the_metrics() {
     let state = state();
     let route = Arc::clone(&state.routes()[0]);
-    deliver_after(&route, Outcome::Unavailable).await;
+    deliver_with_retry(&route, Outcome::Unavailable).await;
     let dropped = Outcome::Dropped(weida_bridge::DropCause::QueueFull);
     route.engine().discard(5, &dropped);
     let text = state.render_metrics().unwrap();
@@ -366,7 +367,7 @@ async fn route_counters_appear_in_the_metrics() {
 #[test]
 fn token_protects_the_api_and_optionally_the_probes() {
     let bearer = "authorization: Bearer secret\r\n";
-    let open = AdminServer::start(&admin(Some("secret"), false), state()).unwrap();
+    let open = AdminServer::start(&admin_config(Some("secret"), false), state()).unwrap();
     assert_eq!(get(open.address(), "/metrics", "").0, 200);
     assert_eq!(get(open.address(), "/api/v1/status", "").0, 401);
     assert_eq!(
@@ -379,7 +380,7 @@ fn token_protects_the_api_and_optionally_the_probes() {
         401
     );
     assert_eq!(get(open.address(), "/api/v1/status", bearer).0, 200);
-    let protected = AdminServer::start(&admin(Some("secret"), true), state()).unwrap();
+    let protected = AdminServer::start(&admin_config(Some("secret"), true), state()).unwrap();
     assert_eq!(get(protected.address(), "/metrics", "").0, 401);
     assert_eq!(get(protected.address(), "/livez", "").0, 401);
     assert_eq!(get(protected.address(), "/metrics", bearer).0, 200);
@@ -388,7 +389,7 @@ fn token_protects_the_api_and_optionally_the_probes() {
 /// With 64 idle connections, the next gets 503. Closing one frees its permit.
 #[test]
 fn connection_over_the_limit_gets_503() {
-    let server = AdminServer::start(&admin(None, false), state()).unwrap();
+    let server = AdminServer::start(&admin_config(None, false), state()).unwrap();
     let mut connections: Vec<_> = (0..MAX_CONNECTIONS)
         .map(|_| TcpStream::connect(server.address()).unwrap())
         .collect();
@@ -406,13 +407,13 @@ fn connection_over_the_limit_gets_503() {
 
 #[test]
 fn dropping_the_server_frees_its_address() {
-    let server = AdminServer::start(&admin(None, false), state()).unwrap();
+    let server = AdminServer::start(&admin_config(None, false), state()).unwrap();
     let address = server.address();
     let _silent = TcpStream::connect(address).unwrap();
     drop(server);
     let same_address = config::AdminConfig {
         bind: address,
-        ..admin(None, false)
+        ..admin_config(None, false)
     };
     assert!(AdminServer::start(&same_address, state()).is_ok());
 }
@@ -420,7 +421,7 @@ fn dropping_the_server_frees_its_address() {
 /// Incomplete requests time out after `REQUEST_TIMEOUT`, long before the connection lifetime.
 #[test]
 fn incomplete_requests_do_not_block_probes() {
-    let server = AdminServer::start(&admin(None, false), state()).unwrap();
+    let server = AdminServer::start(&admin_config(None, false), state()).unwrap();
     let incomplete: Vec<_> = (0..MAX_CONNECTIONS)
         .map(|_| {
             let mut stream = TcpStream::connect(server.address()).unwrap();
@@ -494,7 +495,7 @@ fn status_code_for_each_endpoint_and_credential() {
     ];
     for (path, token, metrics_auth, expected) in rows {
         // Use a new server for each row, because invalid tokens accumulate.
-        let server = AdminServer::start(&admin(token, metrics_auth), state()).unwrap();
+        let server = AdminServer::start(&admin_config(token, metrics_auth), state()).unwrap();
         for (credential, expected) in CREDENTIALS.iter().zip(expected) {
             let (code, body) = get(server.address(), path, credential);
             assert_eq!(
@@ -516,7 +517,8 @@ fn status_code_for_each_endpoint_and_credential() {
 #[test]
 fn ten_invalid_tokens_trigger_throttling() {
     let state = state();
-    let server = AdminServer::start(&admin(Some("secret"), false), Arc::clone(&state)).unwrap();
+    let server =
+        AdminServer::start(&admin_config(Some("secret"), false), Arc::clone(&state)).unwrap();
     let status = |header: &str| get(server.address(), "/api/v1/status", header).0;
     for _ in 0..20 {
         assert_eq!(status(""), 401);
@@ -539,7 +541,7 @@ fn ten_invalid_tokens_trigger_throttling() {
 /// Each malformed request gets an error or a closed connection, and the server keeps working.
 #[test]
 fn malformed_requests_are_rejected() {
-    let server = AdminServer::start(&admin(Some("secret"), false), state()).unwrap();
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state()).unwrap();
     let send = |request: &[u8]| {
         let mut stream = TcpStream::connect(server.address()).unwrap();
         stream
@@ -615,9 +617,9 @@ fn malformed_requests_are_rejected() {
 #[test]
 fn dropped_copies_are_listed_by_topic_and_summed_in_the_metric() {
     #[derive(Debug)]
-    struct Declining;
+    struct DecliningFanOut;
 
-    impl FanOut for Declining {
+    impl FanOut for DecliningFanOut {
         fn has_subscribers(&self) -> bool {
             true
         }
@@ -632,7 +634,7 @@ fn dropped_copies_are_listed_by_topic_and_summed_in_the_metric() {
         }
     }
 
-    let (state, fan_out): (_, Arc<dyn FanOut>) = (state(), Arc::new(Declining));
+    let (state, fan_out): (_, Arc<dyn FanOut>) = (state(), Arc::new(DecliningFanOut));
     state.routes()[0].set_fan_out(Arc::downgrade(&fan_out));
     let status = serde_json::to_value(Status::new(&state)).unwrap();
     let worst = &status["routes"][0]["copies_dropped"][0];
@@ -647,13 +649,13 @@ fn dropped_copies_are_listed_by_topic_and_summed_in_the_metric() {
 #[test]
 fn ending_a_session_requires_the_token() {
     let state = state();
-    let (script, _) = open_components(&state);
-    let ended = || std::mem::take(&mut *script.ended.lock().unwrap());
+    let (fake_state, _) = open_components(&state);
+    let ended = || std::mem::take(&mut *fake_state.ended.lock().unwrap());
     let bearer = "authorization: Bearer sesame\r\n";
-    let open = AdminServer::start(&admin(None, false), Arc::clone(&state)).unwrap();
+    let open = AdminServer::start(&admin_config(None, false), Arc::clone(&state)).unwrap();
     let path = "/api/v1/sessions/7";
     assert_eq!(request(open.address(), "DELETE", path, bearer).0, 403);
-    let server = AdminServer::start(&admin(Some("sesame"), false), state).unwrap();
+    let server = AdminServer::start(&admin_config(Some("sesame"), false), state).unwrap();
     assert_eq!(request(server.address(), "DELETE", path, "").0, 401);
     assert_eq!(ended(), []);
     let (code, body) = request(server.address(), "DELETE", path, bearer);
@@ -679,7 +681,7 @@ mod operators;
 /// blocks other hosts.
 #[test]
 fn dashboard_files_are_complete_and_self_contained() {
-    let server = AdminServer::start(&admin(Some("secret"), true), state()).unwrap();
+    let server = AdminServer::start(&admin_config(Some("secret"), true), state()).unwrap();
     let (mut paths, mut index) = (vec!["/".to_owned()], 0);
     while let Some(path) = paths.get(index).cloned() {
         index += 1;
@@ -714,7 +716,7 @@ fn dashboard_files_are_complete_and_self_contained() {
     assert_eq!(paths.len(), 12, "{paths:?}");
     let disabled = config::AdminConfig {
         dashboard: false,
-        ..admin(None, false)
+        ..admin_config(None, false)
     };
     let server = AdminServer::start(&disabled, state()).unwrap();
     assert_eq!(get(server.address(), "/", "").0, 404);

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 
 use super::http::{self, AdminEndpoint, HttpError, HttpResponse, Method, TlsFiles};
 use super::ports::reachable;
-use super::{GlobalArgs, INVALID, UNREACHABLE, USAGE, input, terminal};
+use super::{GlobalArgs, INVALID, UNREACHABLE, USAGE, config_input, terminal};
 use crate::config::{Secret, admin_location, token_digest};
 
 /// The arguments that select a gateway.
@@ -217,7 +217,8 @@ fn read_token(file: &Path) -> Result<Zeroizing<String>, u8> {
     }
 }
 
-/// Returns `admin.token` unless it holds digests of tokens, which are of no use to a client.
+/// Returns `admin.token` if it is a plain token. Returns `None` if it holds token digests, which a
+/// client cannot authenticate with.
 pub(super) fn client_token(token: &Secret) -> Option<Zeroizing<String>> {
     let mut bytes = token.expose().bytes();
     let is_token =
@@ -231,7 +232,7 @@ fn from_config(
     global: &GlobalArgs,
     tls: &TlsFiles,
 ) -> Result<(AdminEndpoint, Option<Zeroizing<String>>), u8> {
-    let admin = admin_location(&input(global.running_file()));
+    let admin = admin_location(&config_input(global.running_config_file()));
     let token = admin.token.as_ref().and_then(client_token);
     if let Some(socket) = admin.socket
         && std::os::unix::net::UnixStream::connect(&socket).is_ok()

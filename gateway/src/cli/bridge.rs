@@ -19,16 +19,19 @@ use weida_bridge::adapter::setup::{EndSetup, Field, Selection};
 
 use self::progress::Progress;
 use super::check::guarantee;
-use super::plan::{
-    ALLOW_PLAINTEXT, Broker, BrokerUrl, ConfigDraft, Password, entry, is_incomplete, url_forms,
-    without_login,
+use super::draft::{
+    ALLOW_PLAINTEXT, Broker, BrokerUrl, ConfigDraft, Password, is_incomplete, toml_entry,
+    url_forms, without_login,
 };
 use super::run::{block_on, finish, runtime};
-use super::{GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, INVALID, NO_BROKER, input, terminal};
+use super::{
+    BROKER_FAILED, GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, INVALID, config_input, terminal,
+};
 use crate::config::{Config, ConfigInput, DEFAULT_FILE, admin_location, load_text};
 use crate::process::{self, Started};
 
-/// How long a broker may take to verify the route before the bridge starts without that.
+/// Timeout for verifying the route's queues, exchanges and streams at a broker. After it, the
+/// bridge starts without verification.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Args)]
@@ -76,8 +79,8 @@ pub(super) struct Arguments {
     /// Send passwords to other hosts without TLS.
     #[arg(long)]
     allow_plaintext_password: bool,
-    /// Directory for the bridge's state. Default: one for these arguments, in
-    /// `~/.local/state/weida-gateway`.
+    /// Directory for the bridge's state. Default: a subdirectory of `~/.local/state/weida-gateway`
+    /// that is derived from the arguments.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Listen address for the dashboard and metrics. Default: a free port on 127.0.0.1.
@@ -130,13 +133,13 @@ impl Side {
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
-    if global.named_file().is_some() {
+    if global.explicit_config_file().is_some() {
         return Err(terminal::usage(
             "bridge reads no configuration file: remove --config, or use `weida-gateway run`",
         ));
     }
-    let mut input = input(PathBuf::new());
-    // These overrides are meant for a gateway that has a file.
+    let mut input = config_input(PathBuf::new());
+    // Ignore `WEIDA_GATEWAY__*` overrides: they are meant for a gateway with a configuration file.
     input
         .environment
         .retain(|(name, _)| !name.starts_with("WEIDA_GATEWAY__"));
@@ -152,19 +155,19 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             arguments
                 .data_dir
                 .iter()
-                .map(|_| entry("data_dir", dir.display())),
+                .map(|_| toml_entry("data_dir", dir.display())),
         );
         draft
             .admin
-            .extend(arguments.admin.map(|address| entry("bind", address)));
+            .extend(arguments.admin.map(|address| toml_entry("bind", address)));
         load(&draft, &input)?;
         return Ok(print(&draft));
     }
     let admin = arguments
         .admin
         .unwrap_or_else(|| ([127, 0, 0, 1], 0).into());
-    draft.gateway = vec![entry("name", &name), entry("data_dir", ".")];
-    draft.admin = vec![entry("bind", admin)];
+    draft.gateway = vec![toml_entry("name", &name), toml_entry("data_dir", ".")];
+    draft.admin = vec![toml_entry("bind", admin)];
     let config = load(&draft, &input)?;
     save(&draft, &input, &dir)?;
     let mut telemetry = config.telemetry.clone();
@@ -183,7 +186,8 @@ impl Arguments {
         let source = self.broker(Side::From, &draft, input)?;
         draft.brokers.push(source.clone());
         let mut sink = self.broker(Side::To, &draft, input)?;
-        // With one table for both ends, the gateway recognizes its own messages.
+        // If source and destination share one `[[broker]]` table, the gateway can detect its own
+        // messages and avoid a loop.
         match source.url.is_same(&sink.url) && (sink.user.is_none() || sink.user == source.user) {
             true => sink = source.clone(),
             false => draft.brokers.push(sink.clone()),
@@ -240,7 +244,7 @@ impl Arguments {
             broker.extra.push(ALLOW_PLAINTEXT.to_owned());
         }
         if let Some(file) = self.ca_file.as_deref().filter(|_| is_secure) {
-            let ca_file = entry("ca_file", absolute(file).display());
+            let ca_file = toml_entry("ca_file", absolute(file).display());
             broker.extra.push(format!("tls = {{ {ca_file} }}"));
         }
         Ok(broker)
@@ -290,7 +294,7 @@ impl Arguments {
             )));
         }
         if is_incomplete(setup, &selection) {
-            let (url, needed) = (&broker.url, flags(setup.needs));
+            let (url, needed) = (&broker.url, flags(setup.required_fields));
             return Err(terminal::usage(format!(
                 "the {product} at {url} needs {needed}"
             )));
@@ -382,7 +386,7 @@ fn save(draft: &ConfigDraft, input: &ConfigInput, dir: &Path) -> Result<(), u8> 
     }
     if std::fs::read(&input.file).is_ok_and(|text| !text.starts_with(HEADER.as_bytes())) {
         return Err(terminal::fail_with(format!(
-            "{} is not the file of a bridge: choose another directory with --data-dir",
+            "{} was not generated by `bridge`: choose another directory with --data-dir",
             input.file.display()
         )));
     }
@@ -396,8 +400,9 @@ fn save(draft: &ConfigDraft, input: &ConfigInput, dir: &Path) -> Result<(), u8> 
     })
 }
 
-/// Prints what the route lacks at its brokers, and returns whether it lacks nothing. A failed
-/// connection is not reported, because the running bridge retries it.
+/// Prints an error for each queue, exchange or stream that the route cannot use at its brokers, and
+/// returns `true` if there are no errors. A failed connection is not reported, because the running
+/// bridge retries it.
 async fn verify_route(config: &Config) -> bool {
     let specs = config.components.iter();
     let results = join_all(specs.map(|spec| timeout(PROBE_TIMEOUT, spec.probe()))).await;
@@ -416,7 +421,7 @@ async fn verify_route(config: &Config) -> bool {
 
 async fn serve(config: Config, draft: &ConfigDraft, file: &Path) -> u8 {
     if !verify_route(&config).await {
-        return NO_BROKER;
+        return BROKER_FAILED;
     }
     let guarantees: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
     // A gateway reloads on SIGHUP. A bridge must not outlive its terminal.

@@ -6,7 +6,7 @@ pub(super) mod guarantee;
 
 use clap::{Args, ValueEnum};
 
-use super::{GlobalArgs, INVALID, OK, input, terminal};
+use super::{GlobalArgs, INVALID, OK, config_input, terminal};
 use crate::config::{check_series, default_file, json_schema, load, summary};
 use crate::registry;
 
@@ -70,7 +70,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
     if arguments.print_default {
         return terminal::out(default_file(&registry::adapters()).trim_end());
     }
-    let mut input = input(global.file());
+    let mut input = config_input(global.file());
     input.allow_overcommit = arguments.allow_overcommit;
     let (config, report) = match load(&input) {
         Ok((config, mut report)) => {

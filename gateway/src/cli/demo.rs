@@ -33,7 +33,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// every disconnect.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// How often progress is checked.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 const PAYLOAD: &str = "21.5";
 
@@ -165,7 +165,7 @@ impl Demo {
             if let Some(samples) = self.flows.iter().map(Flow::sample).collect() {
                 return samples;
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -190,9 +190,9 @@ impl Demo {
 impl Flow {
     async fn run(&self, state: &GatewayState) -> FlowError {
         let reason = tokio::select! {
-            reason = self.reconnecting(state, "sender", || self.send(state)) => reason,
-            reason = self.reconnecting(state, "receiver", || self.receive(state)) => reason,
-            () = stalled(STALL_TIMEOUT, &self.progress.received, || self.is_paused(state)) => {
+            reason = self.run_with_reconnect(state, "sender", || self.send(state)) => reason,
+            reason = self.run_with_reconnect(state, "receiver", || self.receive(state)) => reason,
+            () = wait_until_stalled(STALL_TIMEOUT, &self.progress.received, || self.is_paused(state)) => {
                 self.stall_reason(state)
             }
         };
@@ -203,7 +203,7 @@ impl Flow {
     }
 
     /// Restarts a client whenever it fails. Returns its error if the flow has never worked.
-    async fn reconnecting<F>(
+    async fn run_with_reconnect<F>(
         &self,
         state: &GatewayState,
         role: &str,
@@ -243,7 +243,7 @@ impl Flow {
         let mut subscription = self.receiver.subscribe(self.route).await?;
         progress.subscribed.set(true);
         let error = loop {
-            let silence = stalled(RECEIVE_TIMEOUT, &progress.received, || {
+            let silence = wait_until_stalled(RECEIVE_TIMEOUT, &progress.received, || {
                 self.is_paused(state)
             });
             let message = tokio::select! {
@@ -251,7 +251,8 @@ impl Flow {
                     Ok(message) => message,
                     Err(error) => break error,
                 },
-                // The first message has all of STALL_TIMEOUT.
+                // The first message may take up to `STALL_TIMEOUT`, so this timeout applies only
+                // after it.
                 () = silence, if progress.received.get() > 0 => break ClientError::Timeout,
             };
             progress.first.get_or_init(|| message);
@@ -262,10 +263,10 @@ impl Flow {
         Err(error)
     }
 
-    /// Whether a message sent now would reach the receiver. One that did not would show up as a
-    /// drop.
+    /// Returns whether a message sent now would reach the receiver. An undeliverable message would
+    /// appear as a drop on the dashboard.
     fn can_deliver(&self, state: &GatewayState) -> bool {
-        let Some(route) = self.handle(state) else {
+        let Some(route) = self.route_handle(state) else {
             return false;
         };
         // weida and ZeroMQ do not acknowledge subscriptions, so only the gateway can report that
@@ -286,11 +287,11 @@ impl Flow {
     }
 
     fn is_paused(&self, state: &GatewayState) -> bool {
-        let route = self.handle(state);
+        let route = self.route_handle(state);
         route.is_some_and(|route| route.engine().is_paused())
     }
 
-    fn handle(&self, state: &GatewayState) -> Option<Arc<RouteHandle>> {
+    fn route_handle(&self, state: &GatewayState) -> Option<Arc<RouteHandle>> {
         let routes = state.routes();
         let mut routes = routes.iter();
         routes
@@ -299,7 +300,10 @@ impl Flow {
     }
 
     fn stall_reason(&self, state: &GatewayState) -> String {
-        let route = match self.handle(state).map(|route| route.state(Instant::now())) {
+        let route = match self
+            .route_handle(state)
+            .map(|route| route.state(Instant::now()))
+        {
             None => "the route is not configured".to_owned(),
             Some((route_state, None)) => format!("the route is {}", route_state.as_str()),
             Some((route_state, Some(reason))) => {
@@ -321,15 +325,15 @@ impl Flow {
 }
 
 /// Returns when `received` has not changed for `limit`. Paused time does not count.
-async fn stalled(limit: Duration, received: &Cell<u64>, is_paused: impl Fn() -> bool) {
-    let (mut seen, mut quiet) = (received.get(), Duration::ZERO);
-    while quiet < limit {
-        sleep(POLL).await;
+async fn wait_until_stalled(limit: Duration, received: &Cell<u64>, is_paused: impl Fn() -> bool) {
+    let (mut seen, mut idle_time) = (received.get(), Duration::ZERO);
+    while idle_time < limit {
+        sleep(POLL_INTERVAL).await;
         // Adding up polls instead of reading the clock ignores time during which the process was
         // suspended.
-        quiet += POLL;
+        idle_time += POLL_INTERVAL;
         if received.get() != seen || is_paused() {
-            (seen, quiet) = (received.get(), Duration::ZERO);
+            (seen, idle_time) = (received.get(), Duration::ZERO);
         }
     }
 }
@@ -384,7 +388,10 @@ mod tests {
                 received.set(count);
             }
         };
-        tokio::join!(stalled(STALL_TIMEOUT, &received, || false), traffic);
+        tokio::join!(
+            wait_until_stalled(STALL_TIMEOUT, &received, || false),
+            traffic
+        );
         assert_eq!(start.elapsed().as_secs(), 60 + STALL_TIMEOUT.as_secs());
     }
 
@@ -392,7 +399,7 @@ mod tests {
     async fn paused_route_is_not_a_stall() {
         let received = Cell::new(0);
         assert!(
-            timeout(HOUR, stalled(STALL_TIMEOUT, &received, || true))
+            timeout(HOUR, wait_until_stalled(STALL_TIMEOUT, &received, || true))
                 .await
                 .is_err()
         );
@@ -401,7 +408,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn suspended_process_is_not_a_stall() {
         let received = Cell::new(0);
-        let mut watchdog = pin!(stalled(STALL_TIMEOUT, &received, || false));
+        let mut watchdog = pin!(wait_until_stalled(STALL_TIMEOUT, &received, || false));
         assert!((&mut watchdog).now_or_never().is_none());
         advance(HOUR).await;
         assert!(timeout(STALL_TIMEOUT / 2, watchdog).await.is_err());

@@ -90,7 +90,7 @@ impl fmt::Display for AdminEndpoint {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Method<'a> {
     Get,
-    /// With a JSON body, which may be empty.
+    /// A POST request with a JSON body, which may be empty.
     Post(&'a str),
     Delete,
 }
@@ -167,12 +167,13 @@ async fn send(
     });
     tokio::select! {
         result = &mut response => result,
-        // The response is complete or has failed by now, and reports the connection's error.
+        // The connection has ended, so the response future is ready. It reports any connection
+        // error.
         _ = connection => response.await,
     }
 }
 
-/// Returns the `HOST:PORT` of an admin URL, which must consist of nothing else but its scheme.
+/// Returns the `HOST:PORT` of an admin URL. The URL must have only a scheme, a host and a port.
 pub(super) fn host(url: &str) -> Result<&str, HttpError> {
     let is_host_and_port = |authority: &&str| {
         let uri = Uri::builder().authority(*authority).build();

@@ -1,6 +1,7 @@
 //! `init`: writes a configuration for the user's brokers, tests it, and prints the next steps.
 //!
-//! The routes come from a [`dialog`], or from [`join`] if the flags describe everything.
+//! The routes come from the interactive [`dialog`]. With `--join`, [`join`] instead generates
+//! routes between all brokers.
 
 mod container;
 mod detect;
@@ -20,7 +21,9 @@ use zeroize::Zeroizing;
 use self::container::Container;
 use self::dialog::Dialog;
 use self::join::{Listeners, listener_flag, listener_help};
-use super::plan::{BrokerUrl, ConfigDraft, Password, UrlError, entry, url_forms, without_login};
+use super::draft::{
+    BrokerUrl, ConfigDraft, Password, UrlError, toml_entry, url_forms, without_login,
+};
 use super::{GlobalArgs, IMAGE_DATA_DIR, IMAGE_VARIABLE, check, terminal};
 use crate::config::DEFAULT_FILE;
 
@@ -82,7 +85,7 @@ struct GeneratedConfig {
     /// The path of the configuration file.
     path: PathBuf,
     draft: ConfigDraft,
-    /// For each of the plan's brokers, the text after `#` in its URL: the topic filter, exchange or
+    /// For each broker in `draft`, the text after `#` in its URL: the topic filter, exchange or
     /// address to read.
     selectors: Vec<Option<String>>,
     /// The passwords that the user typed, by broker name.
@@ -135,40 +138,44 @@ impl GeneratedConfig {
         generated
             .draft
             .gateway
-            .extend(data_dir.map(|folder| entry("data_dir", folder.display())));
+            .extend(data_dir.map(|folder| toml_entry("data_dir", folder.display())));
         for text in &arguments.brokers {
-            generated.add_flag_broker(text, arguments)?;
+            generated.add_broker_from_flag(text, arguments)?;
         }
 
         let has_flags = !arguments.brokers.is_empty() || arguments.serve.is_some();
         let implies_join =
             arguments.weida_only || arguments.weida.is_some() || arguments.serve.is_some();
         // `docker run -i` passes the answers through a pipe, so a dialog needs no terminal.
-        let mut joins =
+        let mut use_join_routes =
             arguments.join || implies_join || has_flags && !std::io::stdin().is_terminal();
         let mut dialog = Dialog::new(arguments);
-        if !(joins && has_flags) {
+        if !(use_join_routes && has_flags) {
             dialog.ask_for_brokers(&mut generated)?;
         }
         generated.check_logins(arguments)?;
-        // In a container, the other side of a single broker is the gateway's own listener.
-        joins |= generated.container.is_some() && generated.draft.brokers.len() == 1;
-        match joins {
+        // With a single broker in a container, route between that broker and the gateway's own
+        // listener.
+        use_join_routes |= generated.container.is_some() && generated.draft.brokers.len() == 1;
+        match use_join_routes {
             true => join::add_routes(&mut generated, arguments)?,
             false => dialog.ask_for_routes(&mut generated)?,
         }
 
-        let bind = generated.bind(generated.admin);
+        let bind = generated.bind_address(generated.admin);
         generated.draft = generated.draft.without_unused_brokers();
         generated
             .draft
             .admin
-            .extend((bind != default_admin).then(|| entry("bind", bind)));
-        generated.draft.admin.push(entry("token_file", TOKEN_FILE));
+            .extend((bind != default_admin).then(|| toml_entry("bind", bind)));
+        generated
+            .draft
+            .admin
+            .push(toml_entry("token_file", TOKEN_FILE));
         Ok(generated)
     }
 
-    fn add_flag_broker(&mut self, text: &str, arguments: &Arguments) -> Result<(), u8> {
+    fn add_broker_from_flag(&mut self, text: &str, arguments: &Arguments) -> Result<(), u8> {
         const PASSWORD: &str = "do not put a password in the URL, because other local users can \
             see command-line arguments; use --password-file";
         let fail = |error: &dyn std::fmt::Display| {
@@ -176,7 +183,8 @@ impl GeneratedConfig {
         };
         let (address, selector) = split_selector(text);
         let (url, login) = match BrokerUrl::parse(address) {
-            // The start of a password with a `#` looks like a port.
+            // If the password contains a `#`, the URL is cut there and `USER:PASS` parses as a host
+            // with an invalid port.
             Err(UrlError::Port) if selector.is_some_and(|rest| rest.contains('@')) => {
                 Err(fail(&PASSWORD))
             }
@@ -190,7 +198,7 @@ impl GeneratedConfig {
         broker.password = broker
             .user
             .as_ref()
-            .and_then(|_| self.given_password(arguments));
+            .and_then(|_| self.password_from_flag(arguments));
         self.draft.brokers.push(broker);
         self.selectors.push(selector.map(str::to_owned));
         Ok(())
@@ -219,7 +227,7 @@ impl GeneratedConfig {
 
     /// Returns `--password-file`. A file beside the configuration gets a relative path, so that
     /// both can be moved or mounted together.
-    fn given_password(&self, arguments: &Arguments) -> Option<Password> {
+    fn password_from_flag(&self, arguments: &Arguments) -> Option<Password> {
         let file = arguments.password_file.as_ref()?;
         let file = std::path::absolute(file).unwrap_or_else(|_| file.clone());
         let config = std::path::absolute(&self.path).unwrap_or_default();
@@ -231,27 +239,27 @@ impl GeneratedConfig {
 
     /// Returns the error for a URL that points into the gateway's own container.
     fn unreachable_from_container(&self, url: &BrokerUrl) -> Option<String> {
-        let network = self.own_network().filter(|_| url.is_local())?;
+        let network = self.container_network().filter(|_| url.is_local())?;
         Some(format!(
             "on network {network}, {url} points to the gateway's own container: use the broker's \
              container name or host name, or `--network host`"
         ))
     }
 
-    /// Returns the container's network, unless the gateway shares the network of the machine.
-    fn own_network(&self) -> Option<&str> {
-        self.container.as_ref()?.own_network()
+    /// Returns the container's network, or `None` if the gateway uses the host network.
+    fn container_network(&self) -> Option<&str> {
+        self.container.as_ref()?.custom_network()
     }
 
-    /// Returns the address to bind so that the machine reaches the gateway at `address`.
-    fn bind(&self, address: SocketAddr) -> SocketAddr {
-        match self.own_network() {
+    /// Returns the address to bind so that the gateway is reachable from the host at `address`.
+    fn bind_address(&self, address: SocketAddr) -> SocketAddr {
+        match self.container_network() {
             Some(_) => (Ipv4Addr::UNSPECIFIED, address.port()).into(),
             None => address,
         }
     }
 
-    /// Writes the passwords, the admin token unless there is one, and the configuration.
+    /// Writes the password files, the admin token (unless it exists) and the configuration.
     fn write(mut self) -> Result<Self, u8> {
         for (name, password) in std::mem::take(&mut self.passwords) {
             let Some(index) = self

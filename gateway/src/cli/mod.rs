@@ -8,12 +8,12 @@ mod check;
 mod dead_letter;
 #[cfg(feature = "demo")]
 mod demo;
+mod draft;
 mod http;
 mod identity;
 mod init;
 mod man;
 mod passwd;
-mod plan;
 mod ports;
 mod reload;
 mod routes;
@@ -44,7 +44,7 @@ pub const USAGE: u8 = 2;
 /// The configuration is invalid.
 pub const INVALID: u8 = 3;
 /// A broker is unreachable, rejects the login, or lacks something that a route needs.
-pub const NO_BROKER: u8 = 6;
+pub const BROKER_FAILED: u8 = 6;
 /// The gateway is unreachable.
 pub const UNREACHABLE: u8 = 7;
 /// The gateway is running but not ready.
@@ -169,7 +169,7 @@ fn completions(shell: clap_complete::Shell) -> u8 {
 }
 
 /// Returns the loader's input for `file`, with this process's environment and all adapters.
-fn input(file: PathBuf) -> ConfigInput {
+fn config_input(file: PathBuf) -> ConfigInput {
     ConfigInput::from_process(file, registry::adapters())
 }
 
@@ -179,8 +179,9 @@ impl GlobalArgs {
         self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into()])
     }
 
-    /// Returns the file of a running gateway, which may be a quickstart in a container.
-    fn running_file(&self) -> PathBuf {
+    /// Returns the configuration file of a running gateway. Also checks the file that `quickstart`
+    /// generates inside a container.
+    fn running_config_file(&self) -> PathBuf {
         let generated = Path::new(IMAGE_DATA_DIR).join(DEFAULT_FILE);
         self.find_file(&[DEFAULT_FILE.into(), SYSTEM_FILE.into(), generated])
     }
@@ -192,7 +193,7 @@ impl GlobalArgs {
     }
 
     /// Returns the file that `--config` names, ignoring `WEIDA_GATEWAY_CONFIG`.
-    fn named_file(&self) -> Option<&Path> {
+    fn explicit_config_file(&self) -> Option<&Path> {
         let from_environment = std::env::var_os("WEIDA_GATEWAY_CONFIG").map(PathBuf::from);
         self.config
             .as_deref()
@@ -216,7 +217,7 @@ impl GlobalArgs {
 
     /// Loads the configuration and returns it with its warnings.
     fn load(&self) -> Result<(Config, Diagnostics), u8> {
-        load(&input(self.file())).map_err(|errors| terminal::invalid(&errors))
+        load(&config_input(self.file())).map_err(|errors| terminal::invalid(&errors))
     }
 }
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use zeroize::Zeroizing;
 
-use super::{GlobalArgs, OK, input, terminal};
+use super::{GlobalArgs, OK, config_input, terminal};
 use crate::config::credential_files;
 use crate::config::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
 
@@ -113,8 +113,8 @@ fn edit(path: &Path, change: impl FnOnce(&mut PasswordFile) -> Result<(), u8>) -
 
 /// Returns the configuration's only password file, which need not exist yet.
 fn only_file(global: &GlobalArgs) -> Result<PathBuf, u8> {
-    let files =
-        credential_files(&input(global.file())).map_err(|errors| terminal::invalid(&errors))?;
+    let files = credential_files(&config_input(global.file()))
+        .map_err(|errors| terminal::invalid(&errors))?;
     match &files[..] {
         [file] => Ok(file.clone()),
         [] => Err(terminal::fail_with(

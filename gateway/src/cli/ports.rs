@@ -1,4 +1,4 @@
-//! The listen addresses of a gateway that has not started yet.
+//! Checks the listen addresses of a gateway before it starts.
 
 use std::io::{ErrorKind, Result};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -20,7 +20,8 @@ pub(super) fn in_use(config: &Config) -> Vec<SocketAddr> {
     listeners.chain(admin).collect()
 }
 
-/// Any other error is reported when the gateway starts.
+/// Returns whether a bind failed with `AddrInUse`. Any other error is reported when the gateway
+/// starts.
 fn is_in_use<T>(bound: Result<T>) -> bool {
     bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
 }

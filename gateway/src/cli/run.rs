@@ -6,7 +6,7 @@ use clap::Args;
 use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 
-use super::{GlobalArgs, input, terminal};
+use super::{GlobalArgs, config_input, terminal};
 use crate::config::{Config, load};
 use crate::process::sockets::Sockets;
 use crate::process::{self, ExitReport, Inherited, ServiceManager, Started};
@@ -19,7 +19,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
-    let mut input = input(global.file());
+    let mut input = config_input(global.file());
     input.allow_overcommit = arguments.allow_overcommit;
     let (config, report) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
     global.start_logging(&config.telemetry)?;
@@ -29,7 +29,8 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             "{}", warning.message
         );
     }
-    // These modify the environment, which is only safe while there is one thread.
+    // Reading the inherited sockets and the service manager's settings modifies the environment,
+    // which is only safe while there is one thread.
     let inherited = Inherited {
         sockets: Sockets::from_environment(),
         manager: ServiceManager::from_environment(),

@@ -87,12 +87,12 @@ fn print_once(client: &AdminClient, as_json: bool) -> u8 {
             "detail": detail,
         }));
     } else {
-        let yes = |response: &HttpResponse| if response.status == 200 { "yes" } else { "no" };
+        let yes_or_no = |response: &HttpResponse| if response.status == 200 { "yes" } else { "no" };
         terminal::out(format!(
             "admin     {}\nalive     {}\nready     {}",
             client.endpoint(),
-            yes(&live),
-            yes(&ready)
+            yes_or_no(&live),
+            yes_or_no(&ready)
         ));
         match &detail {
             Value::String(text) => terminal::out(text),
@@ -102,7 +102,8 @@ fn print_once(client: &AdminClient, as_json: bool) -> u8 {
     let code = if ready.status == 200 { OK } else { NOT_READY };
     match status.status {
         200 => code,
-        // The probes need no token, so their result is still valid.
+        // The probes need no token, so their result is valid even though `/api/v1/status`
+        // returned 401.
         401 if client.token.is_none() => {
             terminal::note(client.explain(&status));
             code
@@ -200,7 +201,8 @@ pub(super) fn stored_dead_letters(route: &Value) -> String {
     }
 }
 
-/// Formats what a route waits for and for how long, or returns nothing for a healthy route.
+/// Formats the reason why a route is waiting, and for how long. Returns an empty string for a
+/// healthy route.
 pub(super) fn route_reason(route: &Value) -> String {
     let reason = sanitize(&route["reason"]);
     match route["waiting_seconds"].as_f64() {
@@ -215,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_screen_shows_counters_reasons_and_stored_dead_letters() {
+    fn output_shows_counters_reasons_and_stored_dead_letters() {
         let detail = serde_json::json!({
             "ready": false,
             "reasons": ["draining"],

@@ -34,10 +34,10 @@ pub(super) fn fail(error: &dyn std::error::Error) -> u8 {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let more = error.to_string();
-        // Some errors show their cause in their own text already.
-        if !text.ends_with(&more) {
-            text = format!("{text}: {more}");
+        let cause_text = error.to_string();
+        // Some errors already include their cause in their own message.
+        if !text.ends_with(&cause_text) {
+            text = format!("{text}: {cause_text}");
         }
         cause = error.source();
     }
@@ -67,7 +67,7 @@ pub(super) fn invalid(diagnostics: &Diagnostics) -> u8 {
     INVALID
 }
 
-/// Prints diagnostics and their number.
+/// Prints diagnostics, followed by the number of errors and warnings.
 pub(super) fn report(report: &Diagnostics) {
     let text = report.to_text(use_color());
     let mut stderr = std::io::stderr().lock();

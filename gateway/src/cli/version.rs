@@ -6,7 +6,8 @@ use serde_json::json;
 
 use super::terminal;
 
-/// Prints it and returns the exit code, if the arguments are exactly `--version` and `--json`.
+/// Prints the build information and returns the exit code, if the arguments are exactly `--version`
+/// and `--json`. Otherwise returns `None`.
 pub(super) fn handle(mut arguments: impl Iterator<Item = OsString>) -> Option<u8> {
     let (mut version, mut as_json) = (false, false);
     let only_known = arguments.all(|argument| {

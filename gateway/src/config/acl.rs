@@ -1,4 +1,4 @@
-//! `[[acl]]` and `[[credential]]`.
+//! Reads and validates the `[[acl]]` and `[[credential]]` tables.
 
 use weida_bridge::adapter::{AnyAdapter, AnyInstance, RoleKind};
 use weida_bridge::auth::{AclRule, CredentialFile, PrincipalKind};
@@ -53,13 +53,13 @@ pub(super) fn read(
             continue;
         };
         // After an invalid item, the indices of `principals` no longer match the file.
-        let is_intact = out.error_count() == before;
+        let parsed_without_errors = out.error_count() == before;
         let rule = AclRule { section, ..rule };
         if rule.principals.is_empty() {
             report!(out, error "E050" at rule.section.value("principals"), "`principals` is empty";
                 help: "list the clients, as in `principals = [\"user:alice\"]`");
         }
-        if let Some(rate) = rule.rate.filter(|_| is_intact)
+        if let Some(rate) = rule.rate.filter(|_| parsed_without_errors)
             && rate.messages_per_second.is_none()
             && rate.bytes_per_second.is_none()
         {
@@ -71,20 +71,23 @@ pub(super) fn read(
             report!(out, warning "W015" at rule.section.location(),
                 "this rule has no effect, because ACLs apply only to listeners"; help: "remove it");
         }
-        let mut own = listeners.clone();
-        own.retain(|listener| rule.applies_to(&listener.name));
-        // A listener with an error is absent, and may be the one that the rule is meant for.
-        if !own.is_empty() && (rule.listener.is_some() || listeners.len() == tables.len()) {
-            check_patterns(&rule, &own, adapters, out);
-            check_optional_keys(&rule, &own, out);
-            if is_intact {
-                check_principals(&rule, &rules, &own, out);
+        let mut rule_listeners = listeners.clone();
+        rule_listeners.retain(|listener| rule.applies_to(&listener.name));
+        // A listener with an error is missing from `listeners`, and the rule may be meant for it.
+        // Skip these checks in that case.
+        if !rule_listeners.is_empty()
+            && (rule.listener.is_some() || listeners.len() == tables.len())
+        {
+            check_patterns(&rule, &rule_listeners, adapters, out);
+            check_optional_keys(&rule, &rule_listeners, out);
+            if parsed_without_errors {
+                check_principals(&rule, &rules, &rule_listeners, out);
             }
         }
         rules.push(rule);
     }
-    let is_complete = out.error_count() == errors;
-    for AnyInstance { name, section, .. } in listeners.into_iter().filter(|_| is_complete) {
+    let has_no_errors = out.error_count() == errors;
+    for AnyInstance { name, section, .. } in listeners.into_iter().filter(|_| has_no_errors) {
         if !rules.iter().any(|rule| rule.applies_to(name)) {
             report!(out, warning "W012" at section.location(),
                 "no ACL rule applies to listener `{name}`, so it denies everything";
@@ -110,20 +113,27 @@ fn check_patterns(
         ("retain", rule.retain.as_deref().unwrap_or_default()),
         ("will", rule.will.as_deref().unwrap_or_default()),
     ] {
-        let mut own: Vec<&AnyAdapter> = listeners.iter().map(|table| &table.adapter).collect();
-        own.retain(|adapter| !matches!(key, "retain" | "will") || adapter.acl_keys.contains(&key));
+        let mut rule_adapters: Vec<&AnyAdapter> =
+            listeners.iter().map(|table| &table.adapter).collect();
+        rule_adapters
+            .retain(|adapter| !matches!(key, "retain" | "will") || adapter.acl_keys.contains(&key));
         for (index, pattern) in patterns.iter().enumerate() {
             let location = rule.section.item(key, index);
             let check = |adapter: &&AnyAdapter| (adapter.check_acl_pattern)(pattern).err();
-            let errors: Option<Vec<_>> = own.iter().map(check).collect();
-            if key.starts_with("deny_") && own.iter().any(|adapter| *adapter != own[0]) {
-                // Each protocol matches patterns differently, so one of them would not deny.
+            let errors: Option<Vec<_>> = rule_adapters.iter().map(check).collect();
+            if key.starts_with("deny_")
+                && rule_adapters
+                    .iter()
+                    .any(|adapter| *adapter != rule_adapters[0])
+            {
+                // Each protocol matches patterns differently, so the pattern could fail to deny a
+                // topic on one of the listeners.
                 let message = format!("{pattern:?} cannot be denied for several protocols at once");
                 out.error("E051", location, message, ADD_LISTENER_HELP);
             } else if let Some(error) = errors.into_iter().flatten().next() {
                 let help = error.help.as_deref().unwrap_or("correct the pattern");
                 out.error("E051", location, error.message, help);
-            } else if let Some(adapter) = mistyped_for(pattern, &own, adapters) {
+            } else if let Some(adapter) = find_filter_typo(pattern, &rule_adapters, adapters) {
                 report!(out, error "E051" at location,
                     "{pattern:?} is not a valid {} filter, and this rule also applies to a \
                      listener of that protocol", adapter.title;
@@ -133,22 +143,32 @@ fn check_patterns(
     }
 }
 
-/// Returns the adapter among `own` whose wildcard filters `pattern` may be a typo of, if only
-/// adapters without a pattern syntax accept it. A valid path for peers does not count as a typo.
-fn mistyped_for<'a>(
+/// Detects a probable typo in a wildcard filter, and returns the adapter whose filter syntax
+/// `pattern` violates.
+///
+/// Some adapters accept any string as a pattern, which would hide the typo. So the pattern counts
+/// as mistyped if one of `rule_adapters` has wildcard filters, and no adapter that validates its
+/// patterns accepts it. A valid weida path does not count as a typo.
+fn find_filter_typo<'a>(
     pattern: &str,
-    own: &[&'a AnyAdapter],
+    rule_adapters: &[&'a AnyAdapter],
     all: &[AnyAdapter],
 ) -> Option<&'a AnyAdapter> {
     let accepts = |adapter: &AnyAdapter, text: &str| (adapter.check_acl_pattern)(text).is_ok();
-    let has_syntax = |adapter: &AnyAdapter| !(accepts(adapter, "") && accepts(adapter, "#/#"));
+    let validates_patterns =
+        |adapter: &AnyAdapter| !(accepts(adapter, "") && accepts(adapter, "#/#"));
     let has_filters = |adapter: &&AnyAdapter| accepts(adapter, "#") && !accepts(adapter, "#/#");
-    let for_peers = all
+    let peer_adapters = all
         .iter()
         .filter(|adapter| adapter.role == RoleKind::Listener && adapter.end_key.is_some());
-    let mut candidates = own.iter().copied().chain(for_peers);
-    let is_valid = candidates.any(|adapter| has_syntax(adapter) && accepts(adapter, pattern));
-    own.iter().copied().find(has_filters).filter(|_| !is_valid)
+    let mut candidates = rule_adapters.iter().copied().chain(peer_adapters);
+    let is_valid =
+        candidates.any(|adapter| validates_patterns(adapter) && accepts(adapter, pattern));
+    rule_adapters
+        .iter()
+        .copied()
+        .find(has_filters)
+        .filter(|_| !is_valid)
 }
 
 /// Reports keys that a listener would ignore.
@@ -173,7 +193,8 @@ fn check_optional_keys(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Dia
         };
         let help = match listeners.iter().find(enforces) {
             None => format!("remove `{key}`"),
-            // These restrict every client, so ignoring them on one listener would be unsafe.
+            // `client_id` and `rate` restrict every client, so ignoring them on one listener would
+            // be unsafe.
             Some(_) if matches!(key, "client_id" | "rate") => ADD_LISTENER_HELP.to_owned(),
             Some(_) => continue,
         };
@@ -183,7 +204,7 @@ fn check_optional_keys(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Dia
     }
 }
 
-/// Warns of principals that cannot log in, or that an earlier rule always matches first.
+/// Warns about principals that cannot log in, or that an earlier rule always matches first.
 fn check_principals(
     rule: &AclRule,
     earlier: &[AclRule],
@@ -193,24 +214,32 @@ fn check_principals(
     for (index, principal) in rule.principals.iter().enumerate() {
         let location = rule.section.item("principals", index);
         let name = principal.to_string();
-        // `peer:*` beside `anonymous` lets a rule work whether or not peers must identify.
+        // Any weida listener counts as accepting `peer:` principals, so that a rule can list both
+        // `peer:*` and `anonymous` and work whether or not peers must authenticate.
         let is_peer = principal.kind() == PrincipalKind::Peer;
-        let admits = |listener: &&&AnyInstance| {
+        let accepts_principal = |listener: &&&AnyInstance| {
             listener.caps.principals.contains(&principal.kind())
                 || (is_peer && listener.adapter.end_key.is_some())
         };
         let is_shadowed = |listener: &&AnyInstance| {
-            let covers = |rule: &AclRule| rule.principals.iter().any(|wide| wide.covers(principal));
+            let covers = |rule: &AclRule| {
+                rule.principals
+                    .iter()
+                    .any(|earlier_principal| earlier_principal.covers(principal))
+            };
             earlier
                 .iter()
                 .any(|rule| rule.applies_to(&listener.name) && covers(rule))
         };
-        if !listeners.iter().any(|listener| admits(&listener)) {
+        if !listeners
+            .iter()
+            .any(|listener| accepts_principal(&listener))
+        {
             let names: Vec<&str> = listeners.iter().map(|listener| &*listener.name).collect();
             report!(out, warning "W010" at location,
                 "no client of `{}` can log in as {name:?}", names.join("`, `");
-                help: "remove it, or use a listener with {}", requirement(principal.kind()));
-        } else if listeners.iter().filter(admits).all(is_shadowed) {
+                help: "remove it, or use a listener with {}", required_listener_config(principal.kind()));
+        } else if listeners.iter().filter(accepts_principal).all(is_shadowed) {
             report!(out, warning "W016" at location,
                 "this rule never applies to {name:?}, because an earlier rule matches first";
                 help: "merge the two rules, or put the more specific one first");
@@ -218,7 +247,7 @@ fn check_principals(
     }
 }
 
-const fn requirement(kind: PrincipalKind) -> &'static str {
+const fn required_listener_config(kind: PrincipalKind) -> &'static str {
     match kind {
         PrincipalKind::User => "`auth = [\"password\"]`",
         PrincipalKind::Cert | PrincipalKind::CertSubject => "`auth = [\"client-cert\"]`",

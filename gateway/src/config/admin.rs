@@ -1,4 +1,4 @@
-//! `[admin]`.
+//! Reads and validates the `[admin]` table.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ const ADD_TOKEN_HELP: &str = "run `(umask 077; openssl rand -hex 32 > admin.toke
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub(super) struct AdminTable {
-    /// The address to listen on. Other than on loopback, it needs a token or `client_ca_file`.
+    /// The address to listen on. A non-loopback address requires a token or `client_ca_file`.
     #[default(DEFAULT_ADDRESS.to_string())]
     bind: String,
     /// The bearer token, or `sha256:` and its digest, or lines of `ROLE:SHA-256` with the roles
@@ -42,10 +42,10 @@ pub(super) struct AdminTable {
     cert_file: Option<FilePath>,
     /// A PEM file with the key of that certificate.
     key_file: Option<FilePath>,
-    /// A PEM file with the authorities of client certificates, which are accepted in place of a
-    /// token.
+    /// A PEM file with the CA certificates that verify client certificates. A verified client needs
+    /// no token.
     client_ca_file: Option<FilePath>,
-    /// A PEM file with a revocation list for each of those authorities.
+    /// A PEM file with a certificate revocation list for each CA in `client_ca_file`.
     client_crl_file: Option<FilePath>,
     /// The role of a client with a certificate.
     #[default(Role::Admin)]
@@ -86,7 +86,8 @@ impl AdminConfig {
 pub struct AdminSocket {
     /// The socket's path.
     pub path: PathBuf,
-    /// Whether the configuration names it, so that failing to bind it is fatal.
+    /// Whether the path is set explicitly in the configuration. If so, failing to bind the socket
+    /// is fatal.
     pub required: bool,
 }
 
@@ -100,7 +101,7 @@ pub(super) fn read(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> Ad
             out.error("E060", section.value("bind"), message, ADD_TOKEN_HELP);
         }
         if table.metrics_auth {
-            let message = "`metrics_auth` requires a token, but there is none";
+            let message = "`metrics_auth` requires a token, but no token is configured";
             out.error(
                 "E060",
                 section.value("metrics_auth"),
@@ -131,7 +132,7 @@ pub(super) fn read(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> Ad
     }
 }
 
-/// Returns `bind` or its default, unless it is invalid.
+/// Returns `bind` or its default, or `None` if the value is invalid.
 pub(super) fn address(section: &Section, out: &mut Diagnostics) -> Option<SocketAddr> {
     if !section.has("bind") {
         return Some(DEFAULT_ADDRESS);

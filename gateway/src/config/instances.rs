@@ -21,7 +21,7 @@ const BUILD_HINT: &str = "a protocol that is not compiled in needs a build with 
 
 /// A connection that the gateway makes to a broker, a server or a socket.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
-pub(super) struct BrokerHead {
+pub(super) struct BrokerCommonKeys {
     /// The protocol. The default follows from the scheme of `url`.
     protocol: Option<String>,
     /// Makes the gateway ready only after this broker has connected once.
@@ -31,15 +31,15 @@ pub(super) struct BrokerHead {
 
 /// An address at which the gateway accepts clients.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
-pub(super) struct ListenerHead {
+pub(super) struct ListenerCommonKeys {
     /// The protocol that the clients use.
     protocol: Option<String>,
 }
 
-/// The names of the listeners and brokers that the loader treats specially.
+/// The names of the listeners and brokers that need special handling while loading.
 #[derive(Debug, Default)]
 pub(super) struct InstanceNames {
-    /// The instances that have an error.
+    /// The listeners and brokers whose table has an error.
     pub(super) broken: Vec<(RoleKind, Arc<str>)>,
     /// The brokers with `required = true`.
     pub(super) required: Vec<Arc<str>>,
@@ -57,7 +57,7 @@ pub(super) fn read(
         for section in root.sections(table) {
             let errors = out.error_count();
             let name = unique_name(&section, table, &mut taken, out).map(Arc::<str>::from);
-            if lacks_address(&section, role, adapters, out) {
+            if report_missing_address(&section, role, adapters, out) {
                 continue;
             }
             let Some(adapter) = select_adapter(&section, role, adapters, out) else {
@@ -66,7 +66,7 @@ pub(super) fn read(
             };
             let section = legacy::upgrade(&section, table, Some(adapter.protocol), out);
             let mut reader = section.reader();
-            let is_required = read_head(&mut reader, role, out);
+            let is_required = read_common_keys(&mut reader, role, out);
             let label = name.clone().unwrap_or_else(|| table.into());
             let instance = adapter.read_instance(label, &section, &mut reader, settings, out);
             reader.finish(out);
@@ -91,8 +91,9 @@ pub(super) fn read(
     (instances, names)
 }
 
-/// Returns whether `instances` has every table that may belong to `adapter`.
-pub(super) fn are_complete(
+/// Returns whether every table that may belong to `adapter` was read successfully, and so is in
+/// `instances`.
+pub(super) fn all_tables_were_read(
     adapter: &AnyAdapter,
     instances: &[AnyInstance],
     root: &Section,
@@ -110,13 +111,14 @@ pub(super) fn are_complete(
 }
 
 /// Returns the URL schemes that `init` offers for these adapters, with their usual ports.
-fn usual_schemes<'a>(adapters: impl Iterator<Item = &'a AnyAdapter>) -> Vec<&'static UrlScheme> {
+fn default_schemes<'a>(adapters: impl Iterator<Item = &'a AnyAdapter>) -> Vec<&'static UrlScheme> {
     let setups = adapters.filter_map(|adapter| adapter.setup);
     setups.flat_map(|setup| setup.schemes).collect()
 }
 
-/// Reports a table that has `host` or `port`, or no address at all, with the address to write.
-fn lacks_address(
+/// Reports a table that uses `host` or `port` instead of `url` or `bind`, or has no address at all,
+/// and suggests the address to write. Returns whether it reported an error.
+fn report_missing_address(
     section: &Section,
     role: RoleKind,
     adapters: &[AnyAdapter],
@@ -126,11 +128,13 @@ fn lacks_address(
         RoleKind::Broker => "url",
         RoleKind::Listener => "bind",
     };
-    let mut guessed = vec!["host", "port"];
-    guessed.retain(|key| section.has(key));
-    let is_guess = |other: &str| legacy::URL_GUESSES.split(' ').any(|guess| guess == other);
-    let is_address = |other: &str| is_guess(other) || nearest(other, [key]).is_some();
-    if guessed.is_empty() && (role == RoleKind::Listener || section.keys().any(is_address)) {
+    let mut split_address_keys = vec!["host", "port"];
+    split_address_keys.retain(|key| section.has(key));
+    let is_url_alias = |other: &str| legacy::URL_GUESSES.split(' ').any(|guess| guess == other);
+    let is_address = |other: &str| is_url_alias(other) || nearest(other, [key]).is_some();
+    if split_address_keys.is_empty()
+        && (role == RoleKind::Listener || section.keys().any(is_address))
+    {
         return false;
     }
     let (json, host) = (section.to_json(), section.text("host"));
@@ -142,8 +146,9 @@ fn lacks_address(
         format!("{}:{port}", host.unwrap_or("127.0.0.1"))
     } else {
         let protocol = section.text("protocol");
-        let is_own = |adapter: &&AnyAdapter| protocol.is_none_or(|name| name == adapter.protocol);
-        let schemes = usual_schemes(adapters.iter().filter(is_own));
+        let matches_protocol =
+            |adapter: &&AnyAdapter| protocol.is_none_or(|name| name == adapter.protocol);
+        let schemes = default_schemes(adapters.iter().filter(matches_protocol));
         let by_port = schemes
             .iter()
             .find(|scheme| port.is_some() && scheme.port.map(|port| port.to_string()) == port);
@@ -152,12 +157,12 @@ fn lacks_address(
         let port = port.map(|port| format!(":{port}")).unwrap_or_default();
         format!("{scheme}://{}{port}", host.unwrap_or("localhost"))
     };
-    let Some(first) = guessed.first() else {
+    let Some(first) = split_address_keys.first() else {
         report!(out, error "E009" at section.key(key),
             "`url` is missing"; help: "add the broker's address, as in `url = \"{address}\"`");
         return true;
     };
-    let keys = guessed.join("` and `");
+    let keys = split_address_keys.join("` and `");
     let help = match section.has(key) {
         true => format!("remove `{keys}`; the host and port are part of `{key}`"),
         false => format!("replace `{keys}` with `{key} = \"{address}\"`"),
@@ -167,14 +172,15 @@ fn lacks_address(
     true
 }
 
-/// Reads the keys that the gateway itself uses, and returns `required`.
-fn read_head(reader: &mut Reader, role: RoleKind, out: &mut Diagnostics) -> bool {
+/// Reads the keys that the gateway uses rather than the adapter, and returns the value of
+/// `required`.
+fn read_common_keys(reader: &mut Reader, role: RoleKind, out: &mut Diagnostics) -> bool {
     reader.skip(&["name"]);
     if role == RoleKind::Listener {
-        reader.read::<ListenerHead>(out);
+        reader.read::<ListenerCommonKeys>(out);
         return false;
     }
-    let head = reader.read::<BrokerHead>(out);
+    let head = reader.read::<BrokerCommonKeys>(out);
     head.is_some_and(|head| head.required)
 }
 
@@ -233,8 +239,12 @@ fn select_adapter<'a>(
 
 /// Lists the values of `protocol` that select these adapters.
 fn protocol_choices(adapters: &[&AnyAdapter]) -> String {
-    let describe =
-        |one: &&AnyAdapter| format!("`protocol = \"{}\"` for {}", one.protocol, one.title);
+    let describe = |adapter: &&AnyAdapter| {
+        format!(
+            "`protocol = \"{}\"` for {}",
+            adapter.protocol, adapter.title
+        )
+    };
     adapters
         .iter()
         .map(describe)
@@ -249,7 +259,9 @@ fn adapter_for_url<'a>(
 ) -> Option<&'a AnyAdapter> {
     let (url, mut location) = (*section.texts("url").first()?, section.item("url", 0));
     let scheme = url.split_once("://").map(|(scheme, _)| scheme);
-    let handles = |adapter: &&AnyAdapter| scheme.is_some_and(|own| adapter.schemes.contains(&own));
+    let handles = |adapter: &&AnyAdapter| {
+        scheme.is_some_and(|url_scheme| adapter.schemes.contains(&url_scheme))
+    };
     let selected = brokers.iter().copied().find(handles);
     let lacks_keys = |adapter: &AnyAdapter| {
         let required = (adapter.options_schema)()["required"].take();
@@ -260,7 +272,7 @@ fn adapter_for_url<'a>(
     }
     for adapter in brokers.iter().copied().filter(|_| selected.is_none()) {
         let protocol = adapter.protocol;
-        let mut usual = usual_schemes(std::iter::once(adapter)).into_iter();
+        let mut usual = default_schemes(std::iter::once(adapter)).into_iter();
         if let Some(scheme) = scheme
             && let Some(usual) = usual.find(|usual| [usual.name, protocol].contains(&scheme))
         {
@@ -271,7 +283,7 @@ fn adapter_for_url<'a>(
         }
     }
     // Some client libraries write `tcp://HOST:PORT` or `HOST:PORT` for any protocol.
-    let mut usual = usual_schemes(brokers.iter().copied()).into_iter();
+    let mut usual = default_schemes(brokers.iter().copied()).into_iter();
     if !url.contains('@')
         && let Some(authority) = url.rsplit("://").next()
         && let Some(Ok(port)) = authority.rsplit_once(':').map(|(_, port)| port.parse())
@@ -305,7 +317,8 @@ fn adapter_for_url<'a>(
     None
 }
 
-/// Checks a table whose protocol is unknown, ignoring the keys that some protocol has.
+/// Checks a table whose protocol is unknown. Keys that belong to any protocol are not reported as
+/// unknown.
 fn check_without_adapter(
     section: &Section,
     role: RoleKind,
@@ -323,7 +336,7 @@ fn check_without_adapter(
         .chain(old.flat_map(|row| row.key.split(' ')))
         .collect();
     let mut reader = legacy::upgrade(&section.without(&ignored), table, None, out).reader();
-    read_head(&mut reader, role, out);
+    read_common_keys(&mut reader, role, out);
     let errors = out.error_count();
     if role == RoleKind::Listener {
         reader.read::<ListenerConfig>(out);
@@ -368,7 +381,7 @@ fn check_listener(
 
 fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &mut Diagnostics) {
     let (section, addresses) = (&instance.section, &instance.caps.addresses);
-    let lacks_authority = match &listener.tls {
+    let lacks_client_ca = match &listener.tls {
         Some(tls) => tls.client_ca_file.is_none(),
         None => !section.has("tls"),
     };
@@ -391,7 +404,7 @@ fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &m
         if *method == AuthMethod::UnixPeer && addresses.iter().any(|bind| bind.ip().is_some()) {
             report!(out, error "E054" at location, "\"unix-peer\" works only on a Unix socket";
                 help: "write `bind = \"unix:clients.sock\"`, or remove \"unix-peer\"");
-        } else if *method == AuthMethod::ClientCert && lacks_authority {
+        } else if *method == AuthMethod::ClientCert && lacks_client_ca {
             report!(out, error "E028" at location,
                 "client certificates cannot be verified without an authority";
                 help: "add `client_ca_file` to the listener's `tls` table");
@@ -410,7 +423,8 @@ fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &m
 fn check_addresses(listener: &AnyInstance, earlier: &[AnyInstance], out: &mut Diagnostics) {
     for other in earlier {
         let taken = &other.caps.addresses;
-        let is_taken = |address: &&Bind| taken.iter().any(|taken| overlap(address, taken));
+        let is_taken =
+            |address: &&Bind| taken.iter().any(|taken| addresses_overlap(address, taken));
         if other.caps.is_udp == listener.caps.is_udp
             && let Some(address) = listener.caps.addresses.iter().find(is_taken)
         {
@@ -421,7 +435,7 @@ fn check_addresses(listener: &AnyInstance, earlier: &[AnyInstance], out: &mut Di
     }
 }
 
-fn overlap(left: &Bind, right: &Bind) -> bool {
+fn addresses_overlap(left: &Bind, right: &Bind) -> bool {
     let (Some(left), Some(right)) = (left.ip(), right.ip()) else {
         return left == right;
     };

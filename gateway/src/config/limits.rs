@@ -16,9 +16,9 @@ use super::names::{check_reference, names, unique_name};
 use super::{Config, RouteConfig, machine};
 
 /// The file descriptors that are reserved for listeners, the store and the admin API.
-const SPARE_FILES: u64 = 64;
-/// The number of metric series from which `check` warns.
-const MANY_SERIES: usize = 10_000;
+const RESERVED_FILE_DESCRIPTORS: u64 = 64;
+/// `check` warns if there will be more metric series than this.
+const SERIES_WARNING_THRESHOLD: usize = 10_000;
 // The approximate number of metric series of the process, a route, and a broker or listener.
 const PROCESS_SERIES: usize = 320;
 const ROUTE_SERIES: usize = 135;
@@ -59,20 +59,23 @@ pub(super) fn read(
 
     let open_files = machine::open_file_limit().unwrap_or(u64::MAX);
     let sessions = limits.max_sessions.as_u64();
-    let possible = open_files.saturating_sub(SPARE_FILES);
-    if sessions > possible && section.has("max_sessions") && out.error_count() == errors {
-        let needed = sessions + SPARE_FILES;
+    let max_by_open_files = open_files.saturating_sub(RESERVED_FILE_DESCRIPTORS);
+    if sessions > max_by_open_files && section.has("max_sessions") && out.error_count() == errors {
+        let needed = sessions + RESERVED_FILE_DESCRIPTORS;
         report!(out, error "E070" at section.value("max_sessions"),
             "{sessions} sessions need {needed} open files, but the limit is {open_files}";
-            help: "set `max_sessions = {possible}`, or raise the hard limit (`ulimit -Hn`, \
+            help: "set `max_sessions = {max_by_open_files}`, or raise the hard limit (`ulimit -Hn`, \
                    `LimitNOFILE=`)");
     } else {
-        limits.max_sessions = Count::new(sessions.min(possible).max(1));
+        limits.max_sessions = Count::new(sessions.min(max_by_open_files).max(1));
     }
-    (limits, thresholds(&memory, &section, machine_memory, out))
+    (
+        limits,
+        memory_thresholds(&memory, &section, machine_memory, out),
+    )
 }
 
-fn thresholds(
+fn memory_thresholds(
     table: &MemoryTable,
     section: &Section,
     machine_memory: Option<u64>,
@@ -110,11 +113,13 @@ pub struct Tenant {
     /// The tenant's name.
     #[serde(skip)]
     pub name: Arc<str>,
-    /// The most sessions of all its listeners.
+    /// Maximum number of sessions across the tenant's listeners.
     max_sessions: Option<Count<1, 1_000_000>>,
-    /// The most messages per second of all its routes. Others wait, or are dropped by a fan-out.
+    /// Maximum number of messages per second across the tenant's routes. Excess messages wait, or
+    /// are dropped on a fan-out route.
     pub messages_per_second: Option<Count<0, 100_000_000>>,
-    /// The most data that its routes keep in the store. Above it, their sources wait.
+    /// Maximum size of the data that the tenant's routes keep in the store. Above it, their sources
+    /// are paused.
     pub store_bytes: Option<Size<KIB, { 1024 * GIB }>>,
     #[serde(skip)]
     section: Section,
@@ -148,7 +153,7 @@ pub(super) fn tenants(root: &Section, out: &mut Diagnostics) -> Vec<Tenant> {
 /// Sets `max_sessions` of each listener within the limits of the process and its tenant.
 ///
 /// A default is lowered to fit. A value from the file that does not fit is an error.
-pub(super) fn fit_sessions(
+pub(super) fn apply_session_limits(
     instances: &mut [AnyInstance],
     limits: &Limits,
     tenants: &[Tenant],
@@ -200,20 +205,21 @@ pub(super) fn fit_sessions(
     }
 }
 
-/// Sets `max_message_bytes` of each listener so that it admits the messages of its routes.
-pub(super) fn fit_message_sizes(
+/// Sets the default `max_message_bytes` of each listener so that it accepts the largest message
+/// that its routes allow. Warns if an explicit value is too small.
+pub(super) fn apply_message_size_limits(
     instances: &mut [AnyInstance],
     ends: &[RouteEnd<'_>],
     limits: &Limits,
     out: &mut Diagnostics,
 ) {
     for instance in instances {
-        let own = ends.iter().filter(|RouteEnd { end, spec, .. }| {
+        let listener_ends = ends.iter().filter(|RouteEnd { end, spec, .. }| {
             spec.sets_max_message_bytes
                 && end.adapter == instance.adapter
                 && (end.instance.is_empty() || end.instance == instance.name)
         });
-        let routes = own.map(|end| &end.spec.route);
+        let routes = listener_ends.map(|end| &end.spec.route);
         let largest = routes.max_by_key(|route| route.max_message_bytes);
         let needed = largest.map_or(0, |route| route.max_message_bytes as u64);
         let location = instance.section.value("max_message_bytes");
@@ -231,12 +237,13 @@ pub(super) fn fit_message_sizes(
     }
 }
 
-/// Warns if `/metrics` will have more series than monitoring systems usually expect of a target.
+/// Warns if `/metrics` will have more series than monitoring systems usually expect from one
+/// target.
 pub fn check_series(config: &Config, out: &mut Diagnostics) {
     let series = PROCESS_SERIES
         + ROUTE_SERIES * config.routes.len()
         + INSTANCE_SERIES * config.instances.len();
-    if series > MANY_SERIES {
+    if series > SERIES_WARNING_THRESHOLD {
         report!(out, warning "W018" at config.loaded.root.location(),
             "`/metrics` will have about {series} series";
             help: "make sure that your monitoring can store them, or split the routes over several \
@@ -244,7 +251,7 @@ pub fn check_series(config: &Config, out: &mut Diagnostics) {
     }
 }
 
-/// Checks the worst-case memory against that of the machine.
+/// Checks the worst-case memory use against the machine's memory.
 pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
     let (root, settings) = (&config.loaded.root, &config.settings);
     let is_checked = !config.loaded.input.allow_overcommit;
@@ -255,7 +262,8 @@ pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
     let total = sessions.saturating_add(routes);
     let max_held = settings.limits.max_held_bytes.as_u64();
     let available = format!("but this machine has {}", rounded_size(memory));
-    // Only a value from the file is an error. Defaults describe a large machine.
+    // Only an explicit `max_held_bytes` causes an error, because the default is sized for a large
+    // machine.
     if sessions > 0 && max_held > memory && root.has("limits.max_held_bytes") {
         report!(out, error "E071" at root.value("limits.max_held_bytes"),
             "clients may hold {}, {available}", format_size(max_held);
@@ -268,7 +276,7 @@ pub(super) fn check_memory(config: &Config, out: &mut Diagnostics) {
     }
 }
 
-/// Returns the most memory that sessions, and that route buffers, can use.
+/// Returns the maximum memory use of sessions and of route buffers, in bytes.
 fn worst_case_memory(config: &Config) -> (u64, u64) {
     let sessions = config.components.iter().map(AnySpec::max_memory);
     let routes = config.routes.iter().map(RouteConfig::max_buffered_bytes);

@@ -19,11 +19,11 @@ use super::{
 /// The name of the configuration file in the working directory.
 pub const DEFAULT_FILE: &str = "gateway.toml";
 
-/// The start of the names of environment variables that override keys.
+/// Prefix of the environment variables that override configuration keys.
 const OVERRIDE_PREFIX: &str = "WEIDA_GATEWAY__";
-/// The largest configuration file, which holds a few thousand routes.
+/// Maximum size of a configuration file. This is enough for a few thousand routes.
 const MAX_FILE_BYTES: u64 = MIB;
-/// The most files in `conf.d`.
+/// Maximum number of files in `conf.d`.
 const MAX_FILES: usize = 256;
 
 const TABLES: [&str; 6] = [
@@ -36,7 +36,7 @@ const TABLES: [&str; 6] = [
 ];
 const ARRAYS: [&str; 6] = ["broker", "route", "listener", "acl", "credential", "tenant"];
 
-/// The sources of a configuration.
+/// The inputs from which a configuration is loaded.
 #[derive(Clone, Default)]
 pub struct ConfigInput {
     /// The main file. The files `conf.d/*.toml` beside it are merged into it.
@@ -85,10 +85,10 @@ impl ConfigInput {
     }
 }
 
-/// The origin of a [`Config`].
+/// The input that a [`Config`] was loaded from, and its values as written.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigSource {
-    /// The sources, for a reload.
+    /// The input, kept for reloads.
     pub input: ConfigInput,
     /// The values as they were written.
     pub settings: Settings,
@@ -154,7 +154,7 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
 
     let (mut instances, names) = instances::read(&root, &input.adapters, &settings, out);
     let tenants = limits::tenants(&root, out);
-    limits::fit_sessions(&mut instances, &settings.limits, &tenants, out);
+    limits::apply_session_limits(&mut instances, &settings.limits, &tenants, out);
     let scope = route::RouteScope {
         root: &root,
         adapters: &input.adapters,
@@ -163,7 +163,7 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     };
     let (routes, disabled_routes) = route::load(scope, out);
     let mut ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
-    limits::fit_message_sizes(&mut instances, &ends, &settings.limits, out);
+    limits::apply_message_size_limits(&mut instances, &ends, &settings.limits, out);
     ends.extend(disabled_routes.iter().flat_map(RouteConfig::ends));
 
     // A table with an error would only cause follow-up errors from here on.
@@ -172,7 +172,8 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     let acl = acl::read(&root, &instances, &input.adapters, out);
     let adapters = input.adapters.iter();
     let adapters = adapters.filter(|adapter| {
-        !adapter.shared || instances::are_complete(adapter, &instances, &root, &input.adapters)
+        !adapter.shared
+            || instances::all_tables_were_read(adapter, &instances, &root, &input.adapters)
     });
     let components = adapters
         .flat_map(|adapter| adapter.specs(&instances, &ends, &acl, &settings, out))
@@ -333,7 +334,7 @@ pub fn credential_files(input: &ConfigInput) -> Result<Vec<PathBuf>, Diagnostics
 pub struct AdminLocation {
     /// The Unix socket.
     pub socket: Option<PathBuf>,
-    /// The TCP address, or why it is unknown.
+    /// The TCP address, or the diagnostics that explain why it is unknown.
     pub bind: Result<SocketAddr, Diagnostics>,
     /// The token, if it is configured and readable.
     pub token: Option<Secret>,
@@ -346,7 +347,8 @@ pub struct AdminLocation {
 pub fn admin_location(input: &ConfigInput) -> AdminLocation {
     let mut out = Diagnostics::default();
     let root = read(input, None, &mut out);
-    // The unreadable part may have set other values, so defaults would be a guess.
+    // If part of the configuration could not be read, that part may set these keys. Do not fall
+    // back to defaults then.
     let is_known = |key| !out.has_errors() || root.has(key);
     let (is_data_dir_known, is_bind_known) = (is_known("gateway.data_dir"), is_known("admin.bind"));
     let gateway = process::gateway(&root, &input.context(true), &mut Diagnostics::default());

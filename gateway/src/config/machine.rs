@@ -1,4 +1,4 @@
-//! The resources that the machine gives this process.
+//! Reads the memory and open-file limits that the operating system sets for this process.
 
 use std::fs::read_to_string;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::path::Path;
 /// Returns the memory of the machine, or the limit of the control group if that is lower.
 pub(super) fn memory() -> Option<u64> {
     let groups = read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let total = column("/proc/meminfo", "MemTotal:", 0).map(|kib| kib.saturating_mul(1024));
+    let total = read_column("/proc/meminfo", "MemTotal:", 0).map(|kib| kib.saturating_mul(1024));
     cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))
         .into_iter()
         .chain(total)
@@ -15,17 +15,18 @@ pub(super) fn memory() -> Option<u64> {
 
 /// Returns the hard limit on open files, to which the process raises its soft limit at startup.
 pub(super) fn open_file_limit() -> Option<u64> {
-    column("/proc/self/limits", "Max open files", 1)
+    read_column("/proc/self/limits", "Max open files", 1)
 }
 
-/// Reads the number at `index` after `label` on a line of a file.
-fn column(file: &str, label: &str, index: usize) -> Option<u64> {
+/// Finds the line of `file` that starts with `label`, and parses its whitespace-separated column
+/// `index`.
+fn read_column(file: &str, label: &str, index: usize) -> Option<u64> {
     let text = read_to_string(file).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(label))?;
     line.split_whitespace().nth(index)?.parse().ok()
 }
 
-/// Returns the lowest memory limit of the process's groups and their ancestors.
+/// Returns the lowest memory limit of the process's control groups and their ancestors.
 ///
 /// In a container, the group's path may not exist because the group is mounted as the root.
 fn cgroup_limit(groups: &str, mount: &Path) -> Option<u64> {

@@ -53,7 +53,7 @@ pub struct Config {
     pub gateway: GatewayTable,
     /// The settings that adapters depend on, such as limits, identity and password files.
     pub settings: Arc<GatewaySettings>,
-    /// The thresholds of memory pressure. `None` if the size of the memory is unknown.
+    /// The memory pressure thresholds. `None` if the machine's memory size is unknown.
     pub memory: Option<MemoryLimits>,
     /// The listeners in file order, followed by the brokers.
     pub instances: Arc<[AnyInstance]>,
@@ -77,7 +77,7 @@ pub struct Config {
     pub telemetry: Telemetry,
     /// `[telemetry.audit]`.
     pub audit: AuditSettings,
-    /// Where the configuration came from.
+    /// The input that the configuration was loaded from, and its values as written.
     pub loaded: Arc<ConfigSource>,
 }
 
@@ -94,13 +94,13 @@ impl Config {
         instances.filter(|instance| instance.broker().is_some())
     }
 
-    /// Returns the listener of this name, or else the broker.
+    /// Returns the listener with this name, or else the broker with this name.
     #[must_use]
     pub fn instance(&self, name: &str) -> Option<&AnyInstance> {
         self.instances.iter().find(|table| &*table.name == name)
     }
 
-    /// Returns whether the broker of this name has `required = true`.
+    /// Returns whether the broker with this name has `required = true`.
     #[must_use]
     pub fn is_required(&self, broker: &str) -> bool {
         self.required_brokers.iter().any(|name| &**name == broker)

@@ -1,4 +1,4 @@
-//! Names of tables, and references to them.
+//! Validates the `name` keys of configuration tables, and references to those names.
 
 use std::collections::HashSet;
 
@@ -65,7 +65,8 @@ pub(super) fn check_reference(
         "there is no {key} `{name}`"; help: "{help}");
 }
 
-/// Warns of each of these keys that is set, because it has no effect under `condition`.
+/// Warns about each of `keys` that is set. `condition` completes the message "`KEY` has no effect
+/// ...".
 pub(super) fn warn_unused(
     section: &Section,
     keys: &[&str],

@@ -10,9 +10,9 @@ use argon2::password_hash::{PasswordHash, PasswordHasher as _, PasswordVerifier 
 use argon2::{Algorithm, Argon2, Params, Version};
 use weida_bridge::auth::scram;
 
-/// The longest user name.
+/// Maximum length of a user name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
-/// The longest password.
+/// Maximum length of a password, in bytes.
 pub const MAX_PASSWORD_BYTES: usize = 512;
 
 /// The users of a password file with their hashes, in file order.
@@ -40,7 +40,7 @@ pub enum PasswdError {
     Line {
         /// The 1-based line number.
         line: usize,
-        /// The defect in the line.
+        /// Why the line is invalid.
         reason: &'static str,
     },
     /// A user name is invalid.
@@ -48,7 +48,7 @@ pub enum PasswdError {
     Name {
         /// The name.
         name: String,
-        /// The defect in the name.
+        /// Why the name is invalid.
         reason: &'static str,
     },
     /// A password is empty or too long.
@@ -214,7 +214,7 @@ fn check_hash(hash: &str) -> Result<(), &'static str> {
         return Err("the hash is not argon2id version 19");
     }
     let params = Params::try_from(&hash).map_err(|_| "the hash has invalid parameters")?;
-    // One line must not be able to make a login exhaust the machine.
+    // Limit the cost, so that one line of the file cannot make a login exhaust memory or CPU.
     if params.m_cost() > 1024 * 1024 || params.t_cost() > 64 || params.p_cost() > 16 {
         return Err("the parameters of the hash are too large");
     }

@@ -1,4 +1,4 @@
-//! `[gateway]`, `[identity]` and `[store]`.
+//! Reads and validates the `[gateway]`, `[identity]` and `[store]` tables.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -26,7 +26,7 @@ pub struct GatewayTable {
     /// if that is set, and otherwise `data` beside the configuration file.
     #[serde(rename = "data_dir")]
     written_data_dir: Option<FilePath>,
-    /// That folder, or its default.
+    /// The resolved data directory: the configured `data_dir`, or its default.
     #[serde(skip)]
     pub data_dir: PathBuf,
     /// Accepts passwords and tokens that are written in the file, with a warning.
@@ -61,14 +61,16 @@ impl GatewayTable {
         self.readiness == Readiness::Strict
     }
 
-    /// Returns how long a component may take to finish its messages in a shutdown. Components have
-    /// the second half of the time after `drain_delay`, less up to a second for disconnecting.
+    /// Returns how long a component may take to finish its in-flight messages during shutdown.
+    ///
+    /// This is half of `drain_timeout - drain_delay`, minus up to one second that is reserved for
+    /// disconnecting.
     pub(super) fn component_drain_timeout(&self) -> Duration {
-        let left = self
+        let remaining = self
             .drain_timeout
             .get()
             .saturating_sub(self.drain_delay.get());
-        left / 2 - Duration::from_secs(1).min(left / 4)
+        remaining / 2 - Duration::from_secs(1).min(remaining / 4)
     }
 }
 
@@ -98,12 +100,13 @@ pub(super) fn gateway(root: &Section, context: &Context, out: &mut Diagnostics) 
     table
 }
 
-/// The key by which weida peers know this gateway, and the peers that it trusts.
+/// The key that identifies this gateway to weida peers, and the peers that the gateway trusts.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(super) struct IdentityTable {
-    /// The trusted peers, as `sha256:HEX` keys and `ca:FILE` authorities. If the list is empty,
-    /// any key may connect, subject to the ACLs, and the addresses of peers must name their key.
+    /// The trusted peers, as `sha256:HEX` key fingerprints and `ca:FILE` certificate authorities.
+    /// If the list is empty, a peer with any key may connect, subject to the ACLs, and the URL of
+    /// each outgoing connection must include the peer's fingerprint.
     trust: Vec<String>,
     /// A PEM file with the private key. It is created if it does not exist. The default is
     /// `identity.key` in `data_dir`.
@@ -150,7 +153,7 @@ pub(super) fn identity(root: &Section, data_dir: &Path, out: &mut Diagnostics) -
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub(super) struct StoreTable {
-    /// The most data in the store. When it is full, senders wait.
+    /// Maximum size of the stored data. When the store is full, senders wait.
     #[default(Size::new(2 * GIB))]
     max_bytes: Size<MIB, { 1024 * GIB }>,
     /// The free disk space below which the store stops growing.
@@ -167,7 +170,7 @@ pub(super) struct StoreTable {
     /// `group` syncs concurrent writes to disk together, and `each` one by one. With `off`, a power
     /// failure can destroy the store.
     sync: SyncMode,
-    /// How long a write may wait for others to share its sync.
+    /// How long a write may be delayed so that it can be synced together with other writes.
     #[default(Time::new(4))]
     group_max_delay: Time<0, SECOND>,
 }
@@ -190,7 +193,7 @@ pub struct StoreSettings {
     pub path: PathBuf,
     /// When writes are synced to disk.
     pub sync: SyncMode,
-    /// How long a write may wait for others to share its sync.
+    /// How long a write may be delayed so that it can be synced together with other writes.
     pub group_max_delay: Duration,
     /// The limit on the total size of keys and values.
     pub max_bytes: u64,

@@ -1,4 +1,5 @@
-//! The reference page, the manual's keys and the defaults, all generated from the schemas.
+//! Generates the configuration reference page, the key list of the man page and the default values
+//! from the JSON schemas.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -19,7 +20,8 @@ struct Key<'a> {
 }
 
 impl Key<'_> {
-    /// Returns the default, unless it is derived, empty or a table.
+    /// Returns the default value. Returns `None` if the default is derived from other keys, an
+    /// empty array or a table.
     fn default(&self) -> Option<&Value> {
         let is_shown = |value: &&Value| !value.is_object() && **value != Value::Array(Vec::new());
         self.schema.get("default").filter(is_shown)
@@ -46,8 +48,12 @@ fn flatten<'a>(table: &'a Value, prefix: &str) -> Vec<Key<'a>> {
 fn value_type(schema: &Value) -> String {
     let choices = schema::choices(schema).into_iter();
     let mut options: Vec<String> = choices.map(|(value, _)| format!("`{value}`")).collect();
-    let is_open = |option: &&Value| schema::choices(option).is_empty();
-    options.extend(schema::alternatives(schema).filter(is_open).map(value_type));
+    let has_no_choices = |option: &&Value| schema::choices(option).is_empty();
+    options.extend(
+        schema::alternatives(schema)
+            .filter(has_no_choices)
+            .map(value_type),
+    );
     let types = schema["type"].as_array().into_iter().flatten();
     options.extend(types.filter_map(Value::as_str).map(str::to_owned));
     if !options.is_empty() {
@@ -74,8 +80,9 @@ impl TableSchema {
         }
     }
 
-    /// Returns the adapter's title and role between `before` and `after`, or nothing.
-    fn owner(&self, before: &str, after: &str) -> String {
+    /// Returns the adapter's title and role between `before` and `after`, or an empty string if the
+    /// table belongs to no adapter.
+    fn adapter_label(&self, before: &str, after: &str) -> String {
         self.adapter.as_ref().map_or_else(String::new, |adapter| {
             format!("{before}{} {}{after}", adapter.title, adapter.role.as_str())
         })
@@ -94,7 +101,9 @@ pub fn reference(adapters: &[AnyAdapter]) -> String {
         let (header, description) = (table.header(), schema::description(&table.schema));
         page += &match (&table.adapter, table.path.split_once('.')) {
             (None, _) => format!("\n### `{header}`\n\n{description}\n\n"),
-            (Some(_), Some((_, end))) => format!("\n#### `{end}`{}\n\n", table.owner(": ", "")),
+            (Some(_), Some((_, end))) => {
+                format!("\n#### `{end}`{}\n\n", table.adapter_label(": ", ""))
+            }
             (Some(adapter), None) => format!("\n#### `{header}`: {}\n\n", adapter.title),
         };
         page += "| Key | Value | Default | Meaning |\n| --- | --- | --- | --- |\n";
@@ -149,7 +158,7 @@ pub struct KeyDoc {
 pub fn keys(adapters: &[AnyAdapter]) -> Vec<KeyDoc> {
     let mut docs = Vec::new();
     for table in tables(adapters) {
-        let protocol = table.owner("", ": ");
+        let protocol = table.adapter_label("", ": ");
         for key in flatten(&table.schema, &format!("{}.", table.path)) {
             let (meaning, value) = (schema::description(key.schema), value_type(key.schema));
             let default = key.default().map(|value| format!(" Default: {value}."));
@@ -172,7 +181,11 @@ pub fn default_file(adapters: &[AnyAdapter]) -> String {
         let line = |key: &Key<'_>| Some(format!("# {} = {}\n", key.path, key.default()?));
         let lines: String = flatten(&table.schema, "").iter().filter_map(line).collect();
         if !lines.is_empty() {
-            file += &format!("\n# {}{}\n{lines}", table.header(), table.owner(" # ", ""));
+            file += &format!(
+                "\n# {}{}\n{lines}",
+                table.header(),
+                table.adapter_label(" # ", "")
+            );
         }
     }
     file
@@ -183,7 +196,7 @@ pub fn default_file(adapters: &[AnyAdapter]) -> String {
 pub struct DefaultKey {
     /// The path of the key.
     pub path: String,
-    /// Its default.
+    /// The key's default value.
     pub value: Value,
 }
 
@@ -195,7 +208,8 @@ pub fn defaults(config: &Config) -> Vec<DefaultKey> {
         let keys = flatten(&table.schema, "");
         for section in sections_of(&table, config) {
             for key in keys.iter().filter(|key| !section.has(&key.path)) {
-                // A nested table that is absent may switch a whole feature off.
+                // If a nested table is absent, its feature may be disabled, and then its defaults
+                // do not apply.
                 let parent = key.path.rsplit_once('.').map(|(parent, _)| parent);
                 let applies = !table.repeated || parent.is_none_or(|parent| section.has(parent));
                 let path = section.key(&key.path).path().to_owned();
@@ -207,10 +221,15 @@ pub fn defaults(config: &Config) -> Vec<DefaultKey> {
     defaults
 }
 
-/// Returns the written tables that `table` describes.
+/// Returns the sections of the configuration to which the schema `table` applies.
 fn sections_of(table: &TableSchema, config: &Config) -> Vec<Section> {
-    let is_own = |adapter: &AnyAdapter| table.adapter.as_ref().is_none_or(|own| own == adapter);
-    let of_end = |end: &AnyEnd| is_own(&end.adapter).then(|| end.section.clone());
+    let matches_adapter = |adapter: &AnyAdapter| {
+        table
+            .adapter
+            .as_ref()
+            .is_none_or(|table_adapter| table_adapter == adapter)
+    };
+    let end_section = |end: &AnyEnd| matches_adapter(&end.adapter).then(|| end.section.clone());
     let routes = config.routes.iter().filter(|route| route.from.is_some());
     match table.path {
         path if !table.repeated => vec![config.loaded.root.section(path)],
@@ -218,13 +237,16 @@ fn sections_of(table: &TableSchema, config: &Config) -> Vec<Section> {
         "route" => routes.map(|route| route.section.clone()).collect(),
         "route.from" => routes
             .flat_map(|route| &route.from)
-            .filter_map(of_end)
+            .filter_map(end_section)
             .collect(),
-        "route.to" => routes.filter_map(|route| of_end(&route.to)).collect(),
+        "route.to" => routes.filter_map(|route| end_section(&route.to)).collect(),
         path => {
-            let own = config.instances.iter().filter(|one| is_own(&one.adapter));
-            let own = own.filter(|instance| instance.adapter.role.as_str() == path);
-            own.map(|instance| instance.section.clone()).collect()
+            let instances = config
+                .instances
+                .iter()
+                .filter(|instance| matches_adapter(&instance.adapter));
+            let instances = instances.filter(|instance| instance.adapter.role.as_str() == path);
+            instances.map(|instance| instance.section.clone()).collect()
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The schemas of all tables, and the JSON Schema of the whole file.
+//! Builds the schemas of all configuration tables, and the JSON Schema of the whole file.
 
 use serde_json::{Value, json};
 use weida_bridge::adapter::{AnyAdapter, RoleKind};
@@ -7,17 +7,19 @@ use weida_bridge::config::schema::{self, KnownKey, ordered};
 use weida_bridge::config::{BrokerConfig, Limits, ListenerConfig};
 
 use super::admin::AdminTable;
-use super::instances::{BrokerHead, ListenerHead};
+use super::instances::{BrokerCommonKeys, ListenerCommonKeys};
 use super::limits::{MemoryTable, Tenant};
 use super::names::Named;
 use super::process::{GatewayTable, IdentityTable, StoreTable};
 use super::route::{EndTarget, RouteOptions};
 use super::telemetry::TelemetryTable;
 
-/// The keys that lead the reference of a broker, whichever struct has them.
+/// The keys that are listed first in the reference of `[[broker]]`, regardless of which struct
+/// defines them.
 const BROKER_ORDER: [&str; 5] = ["name", "url", "username", "password", "tls"];
 
-/// The keys of one table that all protocols have, or that one adapter adds.
+/// The schema of one table: either the keys that are common to all protocols, or the keys that one
+/// adapter adds.
 #[derive(Debug)]
 pub(super) struct TableSchema {
     /// The dotted path, such as `broker` or `route.from`.
@@ -36,32 +38,36 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
         adapter: None,
         schema,
     };
-    let of_adapter = |path, adapter: &AnyAdapter, schema: fn() -> Value| TableSchema {
+    let adapter_table = |path, adapter: &AnyAdapter, schema: fn() -> Value| TableSchema {
         adapter: Some(adapter.clone()),
         ..table(path, true, schema())
     };
     let instance = |role: RoleKind, mut shared: Value| {
-        let own = || adapters.iter().filter(move |adapter| adapter.role == role);
-        shared["properties"]["protocol"]["enum"] = own().map(|adapter| adapter.protocol).collect();
-        let options =
-            own().map(|adapter| of_adapter(role.as_str(), adapter, adapter.options_schema));
+        let role_adapters = || adapters.iter().filter(move |adapter| adapter.role == role);
+        shared["properties"]["protocol"]["enum"] =
+            role_adapters().map(|adapter| adapter.protocol).collect();
+        let options = role_adapters()
+            .map(|adapter| adapter_table(role.as_str(), adapter, adapter.options_schema));
         let shared = table(role.as_str(), true, shared);
         [shared].into_iter().chain(options).collect::<Vec<_>>()
     };
-    let mut broker = merged(named(&ordered::<BrokerHead>()), &ordered::<BrokerConfig>());
+    let mut broker = merge_schemas(
+        with_name_key(&ordered::<BrokerCommonKeys>()),
+        &ordered::<BrokerConfig>(),
+    );
     if let Some(order) = broker["x-order"].as_array_mut() {
         order.splice(..0, BROKER_ORDER.map(Value::from));
     }
-    let mut listener = ordered::<ListenerHead>();
+    let mut listener = ordered::<ListenerCommonKeys>();
     listener["required"] = json!(["protocol"]);
-    let listener = merged(named(&listener), &ordered::<ListenerConfig>());
-    let limits = merged(ordered::<Limits>(), &ordered::<MemoryTable>());
+    let listener = merge_schemas(with_name_key(&listener), &ordered::<ListenerConfig>());
+    let limits = merge_schemas(ordered::<Limits>(), &ordered::<MemoryTable>());
 
     let mut tables = instance(RoleKind::Broker, broker);
     tables.push(table("route", true, route()));
     for adapter in adapters {
-        tables.push(of_adapter("route.from", adapter, adapter.source_schema));
-        tables.push(of_adapter("route.to", adapter, adapter.sink_schema));
+        tables.push(adapter_table("route.from", adapter, adapter.source_schema));
+        tables.push(adapter_table("route.to", adapter, adapter.sink_schema));
     }
     tables.extend(instance(RoleKind::Listener, listener));
     tables.extend([
@@ -73,34 +79,34 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
         table("telemetry", false, ordered::<TelemetryTable>()),
         table("limits", false, limits),
         table("identity", false, ordered::<IdentityTable>()),
-        table("tenant", true, named(&ordered::<Tenant>())),
+        table("tenant", true, with_name_key(&ordered::<Tenant>())),
     ]);
     tables
 }
 
 fn route() -> Value {
-    let mut head = json!({
+    let mut base_schema = json!({
         "description": "A path for messages from one source to one destination.",
         "required": ["from", "to"],
         "x-order": ["from", "to"],
     });
     for (key, end) in [("from", "source"), ("to", "destination")] {
-        head["properties"][key] = ordered::<EndTarget>();
-        head["properties"][key]["description"] =
+        base_schema["properties"][key] = ordered::<EndTarget>();
+        base_schema["properties"][key]["description"] =
             format!("The {end}. Its other keys depend on the protocol.").into();
     }
-    merged(named(&head), &ordered::<RouteOptions>())
+    merge_schemas(with_name_key(&base_schema), &ordered::<RouteOptions>())
 }
 
-/// Puts the key `name` first in a table.
-fn named(table: &Value) -> Value {
-    let mut named = merged(ordered::<Named>(), table);
+/// Adds the key `name` to a table's schema, as its first key.
+fn with_name_key(table: &Value) -> Value {
+    let mut named = merge_schemas(ordered::<Named>(), table);
     named["description"] = table["description"].clone();
     named
 }
 
 /// Combines the schemas of two structs that are read from the same table.
-fn merged(mut first: Value, second: &Value) -> Value {
+fn merge_schemas(mut first: Value, second: &Value) -> Value {
     for keyword in ["required", "x-order"] {
         let lists = [&first[keyword], &second[keyword]].map(Value::as_array);
         first[keyword] = lists.into_iter().flatten().flatten().cloned().collect();
@@ -109,7 +115,7 @@ fn merged(mut first: Value, second: &Value) -> Value {
     first
 }
 
-/// Adds the keys of `other` to `table`. A key of both accepts the values of either.
+/// Adds the keys of `other` to `table`. A key that is in both accepts the values of either schema.
 fn add_keys(table: &mut Value, other: &Value) {
     for (key, added) in schema::properties(other) {
         let present = &mut table["properties"][key];
@@ -160,7 +166,8 @@ pub fn json_schema(adapters: &[AnyAdapter]) -> Value {
     root
 }
 
-/// Forbids unknown keys in every table, and removes the annotations for the reference.
+/// Forbids unknown keys in every table, and removes the `x-` annotations that only the reference
+/// page uses.
 fn forbid_unknown_keys(schema: &mut Value) {
     match schema {
         Value::Array(items) => items.iter_mut().for_each(forbid_unknown_keys),

@@ -1,4 +1,5 @@
-//! The configuration as a list of written values, for display and for the diff of a reload.
+//! The configuration as a flat list of the values as written. Used to display the configuration,
+//! and to list the changes that a reload makes.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -38,13 +39,15 @@ const RESTART_KEYS: &[&str] = &[
 /// One value of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct Setting {
-    /// The path of the key, with tables of an array by name: `route.readings.timeout`.
+    /// The path of the key. A table in an array is identified by its name, as in
+    /// `route.readings.timeout`.
     pub path: String,
     /// The value as it was written, with secrets hidden.
     pub value: serde_json::Value,
     /// `FILE:LINE`, or `$NAME` for an environment variable.
     pub origin: String,
-    /// The digest of the value, if part of it is hidden.
+    /// A salted digest of the value, if part of the value is redacted. Used to detect a changed
+    /// secret.
     #[serde(skip)]
     secret: Option<[u8; 32]>,
     #[serde(skip)]
@@ -64,9 +67,9 @@ pub struct Change {
     pub before: Option<serde_json::Value>,
     /// The new value, unless the key was removed.
     pub after: Option<serde_json::Value>,
-    /// Where the key is written, or was.
+    /// Where the key is written. For a removed key, where it was written.
     pub origin: String,
-    /// The same position, for diagnostics.
+    /// The same position as `origin`, in the form that diagnostics use.
     #[serde(skip)]
     pub location: Location,
 }
@@ -107,7 +110,7 @@ impl Settings {
         Self(settings.into_iter().map(setting).collect())
     }
 
-    /// Returns a copy in which all secrets are equal, for comparison with
+    /// Returns a copy without the digests of secrets, so that it can be compared with
     /// [`Settings::from_redacted`].
     #[must_use]
     pub fn without_secrets(&self) -> Self {
@@ -169,25 +172,28 @@ fn masked(value: &Json) -> Json {
     }
 }
 
-/// Hashes a secret with a salt of this process, so that the result is useless elsewhere.
+/// Hashes a secret with a random per-process salt, so that the digest is useless outside this
+/// process.
 fn digest(secret: impl AsRef<[u8]>) -> [u8; 32] {
     static SALT: LazyLock<[u8; 32]> = LazyLock::new(rand::random);
     let salted = Sha256::new_with_prefix(*SALT);
     salted.chain_update(secret).finalize().into()
 }
 
-/// Reports error E090 for each change to the process itself that needs a restart.
+/// Reports error E090 for each changed process-level key that requires a restart.
 ///
-/// Adapters decide about changes to their own tables when a reload is prepared.
+/// Changes to a listener's or broker's table are checked by its adapter when the reload is
+/// prepared.
 #[must_use]
 pub fn needs_restart(changes: &[Change]) -> Diagnostics {
     let mut out = Diagnostics::default();
     for change in changes {
         let (path, before, after) = (&change.path, &change.before, &change.after);
-        let is_fixed = |key: &&str| path == key || (key.ends_with('.') && path.starts_with(key));
+        let matches_path =
+            |key: &&str| path == key || (key.ends_with('.') && path.starts_with(key));
         let has_items =
             |list: &Option<Json>| list.as_ref().is_some_and(|list| list.get(0).is_some());
-        let message = if RESTART_KEYS.iter().any(is_fixed) {
+        let message = if RESTART_KEYS.iter().any(matches_path) {
             format!("`{path}` changes only with a restart")
         } else if path == "identity.trust" && has_items(before) != has_items(after) {
             format!("adding the first entry to `{path}`, or removing the last, needs a restart")

@@ -1,4 +1,4 @@
-//! `[telemetry]`: the log, the audit log and the trace collector.
+//! Reads and validates the `[telemetry]` table: the log, the audit log and the trace collector.
 
 use std::path::{Path, PathBuf};
 
@@ -37,7 +37,7 @@ struct LogTable {
     level: String,
     /// The format of each line.
     format: LogFormat,
-    /// The most lines from one log statement, with a burst of ten seconds.
+    /// Maximum rate of lines from one log statement. Bursts of ten seconds' worth are allowed.
     #[default(format!("{LINES_PER_SECOND}/s"))]
     rate_limit_per_site: String,
 }
@@ -63,9 +63,10 @@ struct OtlpTable {
     endpoint: String,
     /// The transport. Collectors usually serve `grpc` on port 4317 and `http/protobuf` on 4318.
     protocol: OtlpProtocol,
-    /// The share of messages without a trace for which the gateway starts one.
+    /// The fraction of messages without trace context for which the gateway starts a trace.
     sample_ratio: Ratio,
-    /// A PEM file with the authorities to trust. The default is the system's.
+    /// A PEM file with the certificate authorities to trust. The default is the system's trust
+    /// store.
     ca_file: Option<FilePath>,
 }
 
@@ -76,7 +77,7 @@ pub struct Telemetry {
     pub format: LogFormat,
     /// The log filter. See [`parse_log_filter`].
     pub level: String,
-    /// The most lines per second from one log statement.
+    /// Maximum number of lines per second from one log statement.
     pub lines_per_second: u32,
     /// The collector for spans, if any.
     pub otlp: Option<Otlp>,
@@ -98,13 +99,14 @@ pub enum LogFormat {
 /// An OpenTelemetry collector.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Otlp {
-    /// Its `http` or `https` URL.
+    /// The collector's `http` or `https` URL.
     pub endpoint: Uri,
-    /// Its transport.
+    /// The OTLP transport.
     pub protocol: OtlpProtocol,
-    /// The share of messages without a trace for which the gateway starts one, from 0 to 1.
+    /// The fraction of messages without trace context for which the gateway starts a trace, from 0
+    /// to 1.
     pub sample_ratio: f64,
-    /// The authorities to trust, or `None` for the system's.
+    /// The certificate authorities to trust, or `None` for the system's trust store.
     pub ca_file: Option<FilePath>,
 }
 
@@ -242,7 +244,7 @@ fn is_collector_url(url: &Uri) -> bool {
     let port = port.unwrap_or_default();
     matches!(url.scheme_str(), Some("http" | "https"))
         && !host.is_empty()
-        // This excludes a login and an invalid port.
+        // Comparing the authority with `HOST:PORT` rejects a URL with a login or an invalid port.
         && url.authority().is_some_and(|authority| *authority == format!("{host}{port}"))
         && url.query().is_none()
 }

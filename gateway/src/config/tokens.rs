@@ -1,4 +1,4 @@
-//! The token file of the admin API.
+//! Parses the token file of the admin API, which assigns roles to bearer tokens.
 
 use data_encoding::HEXLOWER_PERMISSIVE;
 use schemars::JsonSchema;
@@ -37,8 +37,10 @@ pub type TokenLine = (Role, [u8; 32]);
 
 /// Parses a token file.
 ///
-/// The file is either one admin token, or `sha256:` and the digest of one, or lines of
-/// `ROLE:SHA-256` among empty lines and `#` comments.
+/// The file has one of three forms:
+/// - a single admin token;
+/// - `sha256:` followed by the digest of an admin token;
+/// - lines of `ROLE:SHA-256`, with optional empty lines and `#` comments.
 ///
 /// # Errors
 ///
@@ -48,7 +50,8 @@ pub fn parse_tokens(secret: &Secret) -> Result<Vec<TokenLine>, usize> {
         return Ok(vec![(Role::Admin, digest)]);
     }
     let text = secret.expose();
-    // A digest after a misspelled role is an error, not a token.
+    // A single line of the form `WORD:DIGEST` is never a plain token, so that a misspelled role is
+    // reported as an error.
     if text.lines().count() < 2 && split_line(text).is_none() {
         return Ok(vec![(Role::Admin, Sha256::digest(text).into())]);
     }
@@ -68,9 +71,10 @@ pub fn parse_tokens(secret: &Secret) -> Result<Vec<TokenLine>, usize> {
     }
 }
 
-/// Returns the digest if the secret is `sha256:` and 64 hexadecimal digits.
+/// Returns the digest if the secret is `sha256:` followed by 64 hexadecimal digits.
 ///
-/// Digits without that prefix are a token, since that is what random generators print.
+/// Without that prefix, 64 hexadecimal digits are a plain token, because that is what
+/// `openssl rand -hex 32` prints.
 #[must_use]
 pub fn token_digest(secret: &Secret) -> Option<[u8; 32]> {
     parse_digest(secret.expose().strip_prefix("sha256:")?)

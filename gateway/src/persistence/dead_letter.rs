@@ -30,10 +30,10 @@ pub struct DeadLetterQueue {
     index: Mutex<DeadLetterIndex>,
 }
 
-/// The numbers and sizes of a route's dead letters.
+/// In-memory index of a route's dead letters: their row numbers and sizes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DeadLetterIndex {
-    pub(crate) next: u64,
+    pub(crate) next_number: u64,
     pub(crate) rows: BTreeMap<u64, DeadLetterUsage>,
     bytes: u64,
     /// The payload bytes and row numbers of each topic's dead letters, by the topic's hash.
@@ -48,14 +48,15 @@ pub(crate) struct DeadLetterIndex {
 pub(crate) struct DeadLetterUsage {
     bytes: u64,
     topic: u64,
-    /// Whether the source could not read or keep the payload.
+    /// Whether the payload is missing because it was too large or unreadable at the source. Such a
+    /// dead letter cannot be replayed.
     lacks_payload: bool,
 }
 
 /// A stored dead letter, as the admin API shows it.
 #[derive(Clone, Debug)]
 pub struct StoredDeadLetter {
-    /// The number that identifies it within the route.
+    /// The number that identifies the dead letter within its route.
     pub number: u64,
     /// The name of the `DropCause`.
     pub cause: String,
@@ -89,7 +90,7 @@ impl DeadLetterIndex {
     }
 
     pub(crate) fn insert(&mut self, number: u64, usage: DeadLetterUsage) {
-        self.next = self.next.max(number + 1);
+        self.next_number = self.next_number.max(number + 1);
         self.rows.insert(number, usage);
         self.bytes += usage.bytes;
         let (bytes, numbers) = self.topics.entry(usage.topic).or_default();
@@ -109,8 +110,8 @@ impl DeadLetterIndex {
         Some(usage)
     }
 
-    /// Evicts dead letters until `bytes` more fit, and returns them. Returns `None` if the queue is
-    /// full and the route does not evict.
+    /// Evicts dead letters from the index until another one of `bytes` fits, and returns the
+    /// evicted entries. Returns `None` if the queue is full and the route's policy does not evict.
     fn evict_for(
         &mut self,
         bytes: u64,
@@ -191,7 +192,7 @@ impl DeadLetterQueue {
         };
         let (number, evicted) = {
             let mut index = self.index.lock();
-            let (number, usage) = (index.next, index.usage(&row));
+            let (number, usage) = (index.next_number, index.usage(&row));
             let evicted = index.evict_for(usage.bytes, bounds);
             let evicted = evicted.ok_or(StoreUnavailable)?;
             index.insert(number, usage);
@@ -242,7 +243,8 @@ impl DeadLetterQueue {
         Ok(row.map(|row| StoredDeadLetter::new(number, row)))
     }
 
-    /// Returns the lowest number above `after`.
+    /// Returns the lowest dead letter number above `after`, or the lowest of all if `after` is
+    /// `None`.
     #[must_use]
     pub fn number_after(&self, after: Option<u64>) -> Option<u64> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);

@@ -31,7 +31,7 @@ pub(crate) struct ReplayHistory {
     store: Arc<ScopedStore>,
     window: Duration,
     /// Counter that distinguishes messages within one millisecond.
-    next: AtomicU64,
+    next_counter: AtomicU64,
     /// Total size of the stored rows, in bytes.
     stored_bytes: AtomicU64,
     /// Whether the store rejected the last write.
@@ -43,7 +43,7 @@ impl ReplayHistory {
         Arc::new(Self {
             store,
             window,
-            next: AtomicU64::new(0),
+            next_counter: AtomicU64::new(0),
             stored_bytes: AtomicU64::new(0),
             is_full: AtomicBool::new(false),
         })
@@ -63,8 +63,8 @@ impl ReplayHistory {
     /// Returns the row number for a message delivered at `millis`: the timestamp, followed by a
     /// counter.
     fn number(&self, millis: u64) -> u64 {
-        let tie = self.next.fetch_add(1, Ordering::Relaxed);
-        (millis << TIE_BITS) | (tie & ((1 << TIE_BITS) - 1))
+        let counter = self.next_counter.fetch_add(1, Ordering::Relaxed);
+        (millis << COUNTER_BITS) | (counter & ((1 << COUNTER_BITS) - 1))
     }
 
     /// Stores delivered messages, unless the store is short of space.
@@ -109,7 +109,7 @@ impl ReplayHistory {
     fn first_number_within(&self, period: Duration) -> u64 {
         let now = self.store.clock.millis(Instant::now());
         let period = u64::try_from(period.as_millis()).unwrap_or(u64::MAX);
-        now.saturating_sub(period) << TIE_BITS
+        now.saturating_sub(period) << COUNTER_BITS
     }
 
     /// Deletes up to one page of the oldest rows below `number`, and returns how many.
@@ -163,4 +163,4 @@ const fn row_size(key: &[u8], value: &[u8]) -> u64 {
 }
 
 /// Low bits of a row number that distinguish messages within one millisecond.
-const TIE_BITS: u32 = 20;
+const COUNTER_BITS: u32 = 20;

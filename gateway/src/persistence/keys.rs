@@ -7,7 +7,8 @@
 //! X original key                  unreadable row (quarantine)
 //! ```
 //!
-//! The lane is always 0: a spool delivers in arrival order, regardless of ordering keys.
+//! `H(route)` is a 16-byte hash of the route's name. The `lane` field is unused and always 0: a
+//! spool delivers in arrival order, regardless of ordering keys.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use weida_bridge::store::{KeyRange, key_hash};
@@ -15,7 +16,7 @@ use weida_bridge::store::{KeyRange, key_hash};
 /// The hash of a route's name.
 pub(crate) type RouteHash = [u8; 16];
 
-/// The lane field of a spool key, which is constant.
+/// The unused `lane` field of a spool key.
 const LANE: u16 = 0;
 
 /// A table, identified by the first byte of its keys.

@@ -36,7 +36,7 @@ pub struct Persistence {
     store: Arc<dyn Store>,
     clock: RowClock,
     is_durable: bool,
-    failed: CancellationToken,
+    store_failed: CancellationToken,
     /// Records when the store last rejected a write of any route.
     shortage: Arc<SpaceShortage>,
     /// How long delivered messages are retained. `None` disables the history.
@@ -50,7 +50,8 @@ pub struct Persistence {
 struct RouteData {
     /// Data recovered at startup that no route has opened yet.
     recovered: HashMap<RouteHash, RecoveredRoute>,
-    /// The storage of the routes of this process. A route that a reload adds again finds it here.
+    /// The spool of each route that has been opened. The entries of these maps outlive a route, so
+    /// a route that one reload removes and another adds again finds its storage.
     spools: HashMap<RouteHash, Arc<Spool>>,
     dead_letters: HashMap<RouteHash, Arc<DeadLetterQueue>>,
     histories: HashMap<RouteHash, Arc<ReplayHistory>>,
@@ -109,7 +110,7 @@ impl Persistence {
                 Table::DeadLetter,
                 |route, number, row: Option<DeadLetterRow>| {
                     let entry = recovered.entry(route).or_default();
-                    entry.dead_letters.next = entry.dead_letters.next.max(number + 1);
+                    entry.dead_letters.next_number = entry.dead_letters.next_number.max(number + 1);
                     let Some(row) = row else { return };
                     entry
                         .dead_letters
@@ -129,7 +130,7 @@ impl Persistence {
             clock: RowClock::new(start, SystemTime::now()),
             store,
             is_durable: true,
-            failed,
+            store_failed: failed,
             shortage: Arc::default(),
             replay_window: None,
             quotas: HashMap::new(),
@@ -147,7 +148,7 @@ impl Persistence {
         self
     }
 
-    /// Sets whether the store survives a restart, which is the default.
+    /// Sets whether the store survives a restart. The default is `true`.
     #[must_use]
     pub const fn with_durability(mut self, is_durable: bool) -> Self {
         self.is_durable = is_durable;
@@ -176,7 +177,7 @@ impl Persistence {
             return;
         }
         if let Some(previous) = previous {
-            previous.leave(key);
+            previous.remove_route(key);
         }
         self.route_store(&mut routes, route)
             .set_quota(quota.cloned());
@@ -185,13 +186,13 @@ impl Persistence {
             return;
         };
         if let Some(spool) = routes.spools.get(&key) {
-            quota.join(key, QuotaMember::Spool(Arc::downgrade(spool)));
+            quota.add_member(key, QuotaMember::Spool(Arc::downgrade(spool)));
         }
         if let Some(dead_letters) = routes.dead_letters.get(&key) {
-            quota.join(key, QuotaMember::DeadLetters(Arc::downgrade(dead_letters)));
+            quota.add_member(key, QuotaMember::DeadLetters(Arc::downgrade(dead_letters)));
         }
         if let Some(history) = routes.histories.get(&key) {
-            quota.join(key, QuotaMember::History(Arc::downgrade(history)));
+            quota.add_member(key, QuotaMember::History(Arc::downgrade(history)));
         }
         routes.quotas.insert(key, Arc::clone(quota));
     }
@@ -200,17 +201,18 @@ impl Persistence {
         let entry = routes.stores.entry(route_hash(route.as_str()));
         let store = entry.or_insert_with(|| {
             let store = Arc::clone(&self.store);
-            let (failed, shortage) = (self.failed.clone(), Arc::clone(&self.shortage));
+            let (failed, shortage) = (self.store_failed.clone(), Arc::clone(&self.shortage));
             ScopedStore::new(store, self.clock, route.clone(), failed, shortage)
         });
         Arc::clone(store)
     }
 
-    /// Returns the storage for a route's engine. Only one engine of a name may have the spool.
+    /// Returns the storage for a route's engine. At most one engine per route name may be given the
+    /// spool (`with_spool`).
     pub(crate) fn route(&self, route: &RouteId, with_spool: bool) -> Arc<RouteStorage> {
         let store = self.route_store(&mut self.routes.lock(), route);
         Arc::new(RouteStorage {
-            store: store,
+            store,
             spool: with_spool.then(|| self.spool(route)),
             dead_letters: self.dead_letters(route),
             history: self.history(route),
@@ -243,7 +245,7 @@ impl Persistence {
         };
         let spool = Spool::new(self.route_store(&mut routes, route), contents);
         if let Some(quota) = routes.quotas.get(&key) {
-            quota.join(key, QuotaMember::Spool(Arc::downgrade(&spool)));
+            quota.add_member(key, QuotaMember::Spool(Arc::downgrade(&spool)));
         }
         routes.spools.insert(key, Arc::clone(&spool));
         spool
@@ -262,7 +264,7 @@ impl Persistence {
         });
         let dead_letters = DeadLetterQueue::new(self.route_store(&mut routes, route), index);
         if let Some(quota) = routes.quotas.get(&key) {
-            quota.join(key, QuotaMember::DeadLetters(Arc::downgrade(&dead_letters)));
+            quota.add_member(key, QuotaMember::DeadLetters(Arc::downgrade(&dead_letters)));
         }
         routes.dead_letters.insert(key, Arc::clone(&dead_letters));
         dead_letters
@@ -278,7 +280,7 @@ impl Persistence {
         }
         let history = ReplayHistory::new(self.route_store(&mut routes, route), replay_window);
         if let Some(quota) = routes.quotas.get(&key) {
-            quota.join(key, QuotaMember::History(Arc::downgrade(&history)));
+            quota.add_member(key, QuotaMember::History(Arc::downgrade(&history)));
         }
         routes.histories.insert(key, Arc::clone(&history));
         Some(history)

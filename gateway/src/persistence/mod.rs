@@ -1,4 +1,4 @@
-//! The spools, dead letters and histories of routes, on the gateway's store.
+//! Persists the spools, dead letters and replay histories of routes in the gateway's store.
 
 mod clock;
 mod dead_letter;

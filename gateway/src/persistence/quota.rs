@@ -17,7 +17,7 @@ use super::keys::RouteHash;
 use super::spool::Spool;
 
 /// Tracks whether a writer is blocked on store space. A blocked writer retries at least once a
-/// second, so a recent rejection implies one.
+/// second, so a recent rejection means that a writer is still blocked.
 #[derive(Debug, SmartDefault)]
 pub(crate) struct SpaceShortage {
     #[default(Instant::now())]
@@ -78,14 +78,14 @@ impl TenantQuota {
         })
     }
 
-    pub(crate) fn join(&self, route: RouteHash, member: QuotaMember) {
+    pub(crate) fn add_member(&self, route: RouteHash, member: QuotaMember) {
         let mut members = self.members.lock();
         members.retain(|(_, member)| member.stored_bytes().is_some());
         members.push((route, member));
     }
 
     /// Stops counting a route toward this quota.
-    pub(crate) fn leave(&self, route: RouteHash) {
+    pub(crate) fn remove_route(&self, route: RouteHash) {
         self.members.lock().retain(|(hash, _)| *hash != route);
     }
 
@@ -99,21 +99,22 @@ impl TenantQuota {
     /// # Errors
     /// [`StoreError::Full`] if the quota would be exceeded.
     pub(crate) fn admit(&self, batch: &Batch) -> Result<(), StoreError> {
-        self.fits(batch).inspect_err(|_full| self.shortage.record())
+        self.check_fits(batch)
+            .inspect_err(|_full| self.shortage.record())
     }
 
     /// Checks that `batch` fits, for a writer that does not retry.
     ///
     /// # Errors
     /// Same as [`Self::admit`].
-    pub(crate) fn fits(&self, batch: &Batch) -> Result<(), StoreError> {
+    pub(crate) fn check_fits(&self, batch: &Batch) -> Result<(), StoreError> {
         let members = self.members.lock();
         let used: u64 = members
             .iter()
             .filter_map(|(_, member)| member.stored_bytes())
             .sum();
         let needed = used.saturating_add(batch.bytes() as u64);
-        let bound = batch.bound(self.max_bytes);
+        let bound = batch.size_limit(self.max_bytes);
         match needed <= bound {
             true => Ok(()),
             false => Err(StoreError::Full {

@@ -135,7 +135,7 @@ impl ScopedStore {
     pub(crate) async fn write_best_effort(&self, batch: Batch) -> Result<(), StoreError> {
         let quota = self.quota.load_full();
         if let Some(quota) = quota {
-            quota.fits(&batch)?;
+            quota.check_fits(&batch)?;
         }
         self.store.batch(batch).await?.await
     }

@@ -23,11 +23,11 @@ use super::route_store::ScopedStore;
 pub(crate) const VERSION: u8 = 1;
 
 pub(crate) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
-    record::seal(key, VERSION, row)
+    record::encode(key, VERSION, row)
 }
 
 pub(crate) fn decode_row<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
-    record::open(key, VERSION, value)
+    record::decode(key, VERSION, value)
 }
 
 /// A stored message. The peer's identity is stored as plain text, and is not trusted when read
@@ -39,8 +39,9 @@ pub(crate) struct MessageRow {
     pub(crate) route: String,
     #[serde(rename = "t")]
     pub(crate) topic: String,
-    /// The syntax of `topic`. Earlier builds wrote none: their topics are in weida syntax, and are
-    /// already mapped if the route's destination is weida.
+    /// The syntax of `topic`. Absent in rows from earlier versions: those topics are in weida
+    /// syntax, and have already been mapped to the destination topic if the route's destination is
+    /// weida.
     #[serde(rename = "y", default, skip_serializing_if = "Option::is_none")]
     syntax: Option<Cow<'static, str>>,
     #[serde(rename = "p")]

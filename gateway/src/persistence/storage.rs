@@ -1,4 +1,4 @@
-//! The engine's [`RouteStore`] on the gateway's store.
+//! Implements the route engine's [`RouteStore`] trait on top of the gateway's store.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -22,7 +22,7 @@ use crate::config::DeadLetterBounds;
 #[derive(Debug)]
 pub(crate) struct RouteStorage {
     pub(super) store: Arc<ScopedStore>,
-    /// `None` on a request route.
+    /// `None` for a route that carries requests, which are never spooled.
     pub(super) spool: Option<Arc<Spool>>,
     pub(super) dead_letters: Arc<DeadLetterQueue>,
     pub(super) history: Option<Arc<ReplayHistory>>,
@@ -34,10 +34,11 @@ pub(crate) struct RouteStorage {
 #[derive(Debug, Default)]
 pub(crate) struct StorageSettings {
     pub(crate) bounds: DeadLetterBounds,
-    /// The route that carries dead letters to another destination. Those that it does not deliver
-    /// are stored.
+    /// The route that carries dead letters to another destination, if any. Dead letters that it
+    /// does not accept are stored in this route's queue.
     pub(crate) forward: Option<RouteEnds>,
-    /// Whether the destination is weida, for rows that earlier builds wrote.
+    /// Whether the destination is weida. Needed to interpret the topics in rows from earlier
+    /// versions.
     pub(crate) to_weida: bool,
 }
 
@@ -79,11 +80,11 @@ impl RouteStorage {
     }
 
     /// Reads a delivered message.
-    pub(crate) async fn delivered(&self, number: u64) -> Option<Envelope> {
+    pub(crate) async fn read_delivered(&self, number: u64) -> Option<Envelope> {
         self.envelope(self.history.as_ref()?.read(number).await.ok()??)
     }
 
-    /// Removes old messages from the history. Never returns if there is one.
+    /// Removes old messages from the history. Never returns if the route has a history.
     pub(crate) async fn clean_history(&self) {
         if let Some(history) = self.history.clone() {
             Box::pin(history.clean()).await;
@@ -98,7 +99,8 @@ impl RouteStorage {
         self.spool.as_deref().ok_or(StoreUnavailable)
     }
 
-    /// Sends a dead letter through `route`, and returns whether that route took responsibility.
+    /// Sends a dead letter through `route`, and returns whether that route delivered it or
+    /// dead-lettered it in turn.
     async fn forward(&self, route: &RouteEnds, dead_letter: &DeadLetter) -> bool {
         let envelope = Envelope {
             dead_letter: Some(Box::new(DeadLetterInfo {

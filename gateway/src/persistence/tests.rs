@@ -80,7 +80,7 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
             .writes()
             .iter()
             .any(|write| matches!(write, Write::Put(..)));
-        if puts && batch.grace() == 0 && self.is_full.load(Ordering::SeqCst) {
+        if puts && batch.allowed_growth() == 0 && self.is_full.load(Ordering::SeqCst) {
             let full = StoreError::DiskFull {
                 free_bytes: 0,
                 min_free_bytes: 1,

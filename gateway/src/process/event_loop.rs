@@ -19,7 +19,7 @@ use crate::topology::state::{Command, ReloadResult};
 
 /// The drain timeout after a panic, when the process may be unable to finish anything.
 const DRAIN_AFTER_PANIC: Duration = Duration::from_secs(2);
-/// How long brokers have for their first connection with `strict_start`.
+/// Time within which every broker must connect for the first time if `strict_start` is set.
 const STRICT_START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The requested kind of shutdown.
@@ -34,7 +34,7 @@ pub(super) enum ShutdownRequest {
 /// The callers that wait for the result of a reload.
 type Waiters = Vec<oneshot::Sender<ReloadResult>>;
 
-/// A reload in its first phase.
+/// A reload that is being prepared and has not been applied yet.
 struct PendingReload {
     trigger: Trigger,
     preparation: BoxFuture<'static, Preparation>,
@@ -65,7 +65,8 @@ pub(super) async fn run(
     let mut counters = CounterWatch::default();
     let mut commands = gateway.state.commands().take_receiver();
     let mut reload: Option<PendingReload> = None;
-    // A request during a reload gets one of its own, because the files may have changed since.
+    // A request that arrives during a reload triggers another reload, because the files may have
+    // changed in the meantime.
     let mut requested: Option<Waiters> = None;
     loop {
         if reload.is_none()
@@ -80,7 +81,7 @@ pub(super) async fn run(
             () = failed.cancelled() => return ShutdownRequest::Drain(None),
             // After a panic the process could appear idle while doing no work, so exit and let the
             // supervisor restart it.
-            error = gateway.topology.panicked() => {
+            error = gateway.topology.wait_for_panic() => {
                 error!(code = "LIF011", %error, "task panicked");
                 failed.cancel();
                 let timeout = gateway.config.gateway.drain_timeout.get();
@@ -91,17 +92,17 @@ pub(super) async fn run(
                     requested.get_or_insert_default();
                 }
                 SignalAction::Drain(signal) => {
-                    return requested_by(signal, ShutdownRequest::Drain(None));
+                    return log_shutdown_request(signal, ShutdownRequest::Drain(None));
                 }
-                SignalAction::Quit => return requested_by("SIGQUIT", ShutdownRequest::Quit),
+                SignalAction::Quit => return log_shutdown_request("SIGQUIT", ShutdownRequest::Quit),
             },
             Some(command) = next_command(&mut commands) => match command {
                 Command::Reload(waiter) => requested.get_or_insert_default().push(waiter),
                 Command::Drain { timeout } => {
-                    return requested_by("drain", ShutdownRequest::Drain(timeout));
+                    return log_shutdown_request("drain", ShutdownRequest::Drain(timeout));
                 }
             },
-            preparation = prepared(&mut reload) => {
+            preparation = wait_for_preparation(&mut reload) => {
                 let Some(reload) = reload.take() else { continue };
                 let result = gateway.finish_reload(reload.trigger, preparation).await;
                 for waiter in reload.waiters {
@@ -135,7 +136,7 @@ pub(super) async fn run(
     }
 }
 
-fn requested_by(signal: &str, stop: ShutdownRequest) -> ShutdownRequest {
+fn log_shutdown_request(signal: &str, stop: ShutdownRequest) -> ShutdownRequest {
     info!(code = "LIF006", signal, "shutdown requested");
     stop
 }
@@ -144,7 +145,7 @@ async fn next_command(commands: &mut Option<mpsc::Receiver<Command>>) -> Option<
     commands.as_mut()?.recv().await
 }
 
-async fn prepared(reload: &mut Option<PendingReload>) -> Preparation {
+async fn wait_for_preparation(reload: &mut Option<PendingReload>) -> Preparation {
     match reload {
         Some(reload) => (&mut reload.preparation).await,
         None => pending().await,

@@ -20,7 +20,7 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 pub(super) struct FileDigests(BTreeMap<PathBuf, Option<[u8; 32]>>);
 
 impl FileDigests {
-    /// Reads the files that the running process picks up when they change. This blocks.
+    /// Hashes the files that the running process reloads when they change. This blocks.
     pub(super) fn read(config: &Config) -> Self {
         let mut files: Vec<&Path> = Vec::new();
         let mut servers = Vec::from_iter(&config.admin.tls);
@@ -31,7 +31,8 @@ impl FileDigests {
                     .listener()
                     .and_then(|listener| listener.tls.as_ref()),
             );
-            // Every connection reads the client certificate itself, but its expiry has an alarm.
+            // Each new connection rereads the client certificate. The file is still watched, so
+            // that its expiry alarm is updated.
             let client = instance.broker().and_then(|broker| broker.tls.as_ref());
             files.extend(client.and_then(|tls| tls.cert_file.as_deref()));
         }

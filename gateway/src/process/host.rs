@@ -10,12 +10,12 @@ use tracing::warn;
 use crate::config::Config;
 use crate::store::create_private_dir;
 
-/// The file descriptors for everything but sessions, such as listening sockets and logs.
-const SPARE_FILES: u64 = 64;
+/// File descriptors reserved for everything except sessions, such as listening sockets and logs.
+const RESERVED_FILE_DESCRIPTORS: u64 = 64;
 
 /// Raises the limit of open files as far as the system allows, and warns if that is too low.
 pub(super) fn raise_open_files(config: &Config) {
-    let required = config.settings.limits.max_sessions.as_u64() + SPARE_FILES;
+    let required = config.settings.limits.max_sessions.as_u64() + RESERVED_FILE_DESCRIPTORS;
     let mut limit = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     if limit.current != limit.maximum {
         limit.current = limit.maximum;
@@ -120,7 +120,7 @@ pub(super) struct Signals {
 /// The action that a signal requests.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum SignalAction {
-    /// Drain, or abort a running drain. It has the name of the signal.
+    /// Start a drain, or abort a running one. Holds the name of the signal.
     Drain(&'static str),
     /// Log the state and abort.
     Quit,

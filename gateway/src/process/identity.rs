@@ -1,4 +1,5 @@
-//! The identity file: created once with mode 0600, never overwritten.
+//! Creates, loads and rotates the gateway's weida key. The key file is created once with mode 0600,
+//! and is never overwritten.
 
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -87,8 +88,8 @@ const DUE_PREFIX: &str = "due ";
 ///
 /// [`IdentityError::Exists`] if there already is a next key.
 pub fn rotate(path: &Path, due: SystemTime) -> Result<NextKey, IdentityError> {
-    let preamble = format!("{DUE_PREFIX}{}\n", humantime::format_rfc3339_seconds(due));
-    let fingerprint = write(&with_suffix(path, "next"), &preamble)?;
+    let header_line = format!("{DUE_PREFIX}{}\n", humantime::format_rfc3339_seconds(due));
+    let fingerprint = write(&with_suffix(path, "next"), &header_line)?;
     Ok(NextKey { fingerprint, due })
 }
 
@@ -129,7 +130,8 @@ fn activate_next_key(path: &Path) -> Result<(), IdentityError> {
     };
     let old = with_suffix(path, "old");
     let _: std::io::Result<()> = std::fs::remove_file(&old); // The file may not exist.
-    // A key exists at every moment, even if the process is killed here.
+    // Link first and then rename, so that the key file exists at every moment, even if the process
+    // is killed here.
     std::fs::hard_link(path, &old).map_err(io)?;
     std::fs::rename(with_suffix(path, "next"), path).map_err(io)?;
     let fingerprint = weida::Identity::from_pem_file(path).fingerprint();
@@ -152,8 +154,8 @@ pub fn create(path: &Path) -> Result<Fingerprint, IdentityError> {
     write(path, "")
 }
 
-/// Writes a new identity after `preamble`, which PEM readers skip.
-fn write(path: &Path, preamble: &str) -> Result<Fingerprint, IdentityError> {
+/// Writes a new identity to `path`, preceded by `header_line`, which PEM readers skip.
+fn write(path: &Path, header_line: &str) -> Result<Fingerprint, IdentityError> {
     let io = |source| IdentityError::Io {
         path: path.to_owned(),
         source,
@@ -177,7 +179,7 @@ fn write(path: &Path, preamble: &str) -> Result<Fingerprint, IdentityError> {
     let pem = Zeroizing::new(identity.to_pem().map_err(key)?);
     // The temporary file is created with mode 0600, and is renamed only when complete.
     let mut file = tempfile::NamedTempFile::new_in(folder).map_err(io)?;
-    std::io::Write::write_all(&mut file, preamble.as_bytes()).map_err(io)?;
+    std::io::Write::write_all(&mut file, header_line.as_bytes()).map_err(io)?;
     std::io::Write::write_all(&mut file, pem.as_bytes()).map_err(io)?;
     file.as_file().sync_all().map_err(io)?;
     file.persist_noclobber(path)
@@ -253,8 +255,9 @@ fn check_readable(path: &Path) -> Result<(), IdentityError> {
 /// Returns the gateway's ID, which is part of its default client IDs and consumer names.
 ///
 /// The ID is the first eight bytes of the fingerprint of the gateway's first key. It is saved as
-/// `gateway.id` in `data_dir`, so that it outlives that key. If the key was just generated, as in a
-/// copied folder from which the key was removed, the ID is new too.
+/// `gateway.id` in `data_dir`, so that it survives a key rotation. If the key was just generated, a
+/// new ID is derived too. This way a copied data directory whose key was deleted gets a distinct
+/// ID.
 ///
 /// # Errors
 /// Fails if the file cannot be read or written, or does not contain an ID.

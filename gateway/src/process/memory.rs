@@ -1,9 +1,9 @@
 //! Sheds load when memory runs short, before the kernel kills the process.
 //!
-//! | Level | From | Until below | Effect |
+//! | Level | Entered at | Left below | Effect |
 //! | --- | --- | --- | --- |
-//! | 1 | `memory_high` | `memory_high` | new sessions are refused; routes hold half as much |
-//! | 2 | `memory_max` | `memory_high` | routes admit nothing; listeners read only what they need not store |
+//! | 1 | `memory_high` | `memory_high` | new sessions are rejected; route buffers are halved |
+//! | 2 | `memory_max` | `memory_high` | routes accept no messages; listeners read only what they do not have to buffer |
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
@@ -28,11 +28,11 @@ const BYTES_PER_MILLI: u64 = 1_250_000;
 
 /// Returns the time in which a fast network can fill half of the remaining memory.
 fn sample_interval(used: u64, limits: MemoryLimits) -> Duration {
-    let left = limits.max.saturating_sub(used) / 2;
-    Duration::from_millis(left / BYTES_PER_MILLI).clamp(MIN_INTERVAL, MAX_INTERVAL)
+    let headroom = limits.max.saturating_sub(used) / 2;
+    Duration::from_millis(headroom / BYTES_PER_MILLI).clamp(MIN_INTERVAL, MAX_INTERVAL)
 }
 
-/// Returns the level that follows `before` with `used` bytes in use.
+/// Returns the new pressure level, given the previous level and the bytes in use.
 const fn next_level(before: PressureLevel, used: u64, limits: MemoryLimits) -> PressureLevel {
     match before {
         _ if used >= limits.max => PressureLevel::Full,
@@ -66,7 +66,7 @@ fn sample(
     stopped: &Receiver<()>,
 ) {
     let mut until_next = Duration::ZERO;
-    let set_routes = |level| {
+    let set_route_pressure = |level| {
         state
             .routes()
             .iter()
@@ -87,12 +87,12 @@ fn sample(
         }
         // Set again at every check, because a reload may have added routes.
         if level.max(before) > PressureLevel::None {
-            set_routes(level);
+            set_route_pressure(level);
         }
     }
     // Lift the pressure, so that buffered messages can be delivered during the drain.
     pressure.set(PressureLevel::None);
-    set_routes(PressureLevel::None);
+    set_route_pressure(PressureLevel::None);
 }
 
 fn log_level(level: PressureLevel, used: u64, limits: MemoryLimits) {

@@ -52,21 +52,21 @@ use crate::topology::{PrepareError, Topology, TopologyContext};
 
 /// Interval of the event loop's liveness tick.
 const TICK: Duration = Duration::from_secs(1);
-/// How long the last spans may take to reach the collector.
-const LAST_SPANS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for exporting the remaining spans to the collector at shutdown.
+const SPAN_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 const ADDRESS_IN_USE_HELP: &str =
     "; stop the process that uses this address (possibly another weida-gateway) or change `bind`";
 
 /// A gateway that has started.
 #[derive(Clone, Debug)]
 pub struct Started {
-    /// The fingerprint of its weida identity.
+    /// The fingerprint of the gateway's weida identity.
     pub fingerprint: Fingerprint,
-    /// Its listeners, with the ports that the system chose.
+    /// The bound listener addresses, including ports that the system chose.
     pub listeners: Vec<BoundAddress>,
     /// The address of the admin API.
     pub admin: SocketAddr,
-    /// Its routes, components and metrics.
+    /// The gateway's routes, components and metrics.
     pub state: Arc<GatewayState>,
     /// The access control of the admin API.
     pub access: Arc<AccessControl>,
@@ -115,9 +115,9 @@ impl ExitStatus {
 /// The resources that the process inherits from its service manager.
 #[derive(Debug, Default)]
 pub struct Inherited {
-    /// The sockets that already listen.
+    /// The listening sockets from socket activation.
     pub sockets: Sockets,
-    /// The receiver of status notifications.
+    /// The service manager that receives status notifications.
     pub manager: ServiceManager,
 }
 
@@ -187,7 +187,7 @@ struct RunError {
 
 impl RunError {
     fn fatal(mut reason: String) -> Self {
-        // Components report their errors as text.
+        // Components report their errors as text, so the error kind must be matched by its message.
         let in_use = io::Error::from(rustix::io::Errno::ADDRINUSE).to_string();
         if reason.ends_with(&in_use) {
             reason.push_str(ADDRESS_IN_USE_HELP);
@@ -238,7 +238,7 @@ async fn run(
     let tracer = Arc::<Tracer>::default();
     tracer.configure(config.telemetry.otlp.as_ref());
     state.set_tracer(Arc::clone(&tracer));
-    let mut exporter = TaskScope::new(&CancellationToken::new(), LAST_SPANS_TIMEOUT);
+    let mut exporter = TaskScope::new(&CancellationToken::new(), SPAN_FLUSH_TIMEOUT);
     let name = Arc::clone(&config.settings.name);
     exporter.spawn(Arc::clone(&tracer).export(name, exporter.token().clone()));
 
@@ -278,7 +278,7 @@ async fn run(
         tracer,
         access: Arc::clone(admin.access()),
         manager: inherited.manager,
-        preparing: Arc::new(Semaphore::new(1)),
+        prepare_permit: Arc::new(Semaphore::new(1)),
     };
     let stop = event_loop::run(&mut gateway, &mut signals, &stop, &failed).await;
     let abort = CancellationToken::new();
@@ -323,7 +323,7 @@ fn create_state(
         Some((next.fingerprint, next.due))
     });
     state.configure(config);
-    state.reloads().begin(Arc::clone(&config.loaded));
+    state.reloads().set_initial(Arc::clone(&config.loaded));
     state.tick();
     Ok((state, id, identity))
 }
@@ -360,7 +360,7 @@ fn announce_ready(
     admin: &AdminServer,
     manager: &ServiceManager,
 ) -> Started {
-    state.set_ready();
+    state.set_started();
     state.record_lifecycle("start");
     let (fingerprint, listeners) = (state.fingerprint(), state.bound_addresses());
     info!(
@@ -427,7 +427,8 @@ async fn shut_down(
     }
 }
 
-/// Returns the configured delay, but at most half of a timeout that an operator has chosen.
+/// Returns the configured `drain_delay`, limited to half of the timeout that the operator
+/// requested, if any.
 fn drain_delay(configured: Duration, requested_timeout: Option<Duration>) -> Duration {
     requested_timeout.map_or(configured, |requested_timeout| {
         configured.min(requested_timeout / 2)

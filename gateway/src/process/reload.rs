@@ -27,7 +27,8 @@ use crate::topology::{PreparedTopology, ReloadPlanner, Topology};
 
 /// How long the first phase may take, in case a file system hangs.
 const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most keys or diagnostics of one reload in the log. The admin API returns all of them.
+/// Maximum number of changed keys or diagnostics that one reload logs. The admin API returns all of
+/// them.
 const MAX_LOGGED: usize = 20;
 
 /// The parts of the running process that a reload changes.
@@ -43,16 +44,16 @@ pub(super) struct Gateway {
     pub(super) access: Arc<AccessControl>,
     pub(super) manager: ServiceManager,
     /// Held by the thread that prepares a reload.
-    pub(super) preparing: Arc<Semaphore>,
+    pub(super) prepare_permit: Arc<Semaphore>,
 }
 
 /// The cause of a reload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trigger {
-    /// An operator requested it.
+    /// An operator requested the reload, by SIGHUP or through the admin API.
     Request,
-    /// The periodic check of watched files and failed components. It does not read the
-    /// configuration itself.
+    /// The periodic check of watched files and failed components. It does not reread the
+    /// configuration file.
     Timer,
 }
 
@@ -63,7 +64,7 @@ pub(super) type Preparation = Result<Option<Box<NextConfig>>, Vec<Diagnostic>>;
 pub(super) struct NextConfig {
     config: Arc<Config>,
     changes: Vec<Change>,
-    /// Whether it only starts components that had failed.
+    /// Whether nothing has changed, and this reload only restarts failed components.
     is_retry: bool,
     files: FileDigests,
     topology: PreparedTopology,
@@ -90,7 +91,7 @@ impl Preparer {
         };
         let changes = active.loaded.settings.changes(&config.loaded.settings);
         let files = FileDigests::read(&config);
-        // The list of changes does not show secrets that come from files.
+        // Secrets that are read from files do not appear in `changes`, so compare them separately.
         let is_same = changes.is_empty()
             && files == self.files
             && self.planner.is_active(&config)
@@ -127,7 +128,7 @@ impl Preparer {
 impl Gateway {
     /// Runs the first phase of a reload.
     pub(super) fn prepare(&self, trigger: Trigger) -> impl Future<Output = Preparation> + use<> {
-        let permit = Arc::clone(&self.preparing).try_acquire_owned();
+        let permit = Arc::clone(&self.prepare_permit).try_acquire_owned();
         let preparer = Preparer {
             config: Arc::clone(&self.config),
             files: self.files.clone(),
@@ -174,7 +175,7 @@ impl Gateway {
             Ok(None) => self.unchanged(trigger),
             Err(diagnostics) => self.rejected(trigger, diagnostics),
         };
-        self.announce(trigger, &result);
+        self.report_result(trigger, &result);
         result
     }
 
@@ -198,7 +199,7 @@ impl Gateway {
         match trigger {
             Trigger::Timer => info!(code = "LIF023", "certificates and password files reloaded"),
             Trigger::Request => {
-                reloads.applied(Arc::clone(&self.config.loaded));
+                reloads.record_applied(Arc::clone(&self.config.loaded));
                 let keys = changes.iter().map(|change| &*change.path);
                 info!(
                     code = "LIF020",
@@ -218,7 +219,7 @@ impl Gateway {
     fn unchanged(&self, trigger: Trigger) -> ReloadResult {
         let generation = self.state.reloads().generation();
         if trigger == Trigger::Request {
-            self.state.reloads().unchanged();
+            self.state.reloads().record_unchanged();
             info!(code = "LIF021", generation, "configuration unchanged");
         }
         ReloadResult::Unchanged { generation }
@@ -226,7 +227,7 @@ impl Gateway {
 
     fn rejected(&self, trigger: Trigger, diagnostics: Vec<Diagnostic>) -> ReloadResult {
         if trigger == Trigger::Request {
-            self.state.reloads().rejected();
+            self.state.reloads().record_rejected();
         }
         for diagnostic in diagnostics.iter().take(MAX_LOGGED) {
             warn!(
@@ -245,7 +246,7 @@ impl Gateway {
     }
 
     /// Sends the result to the audit log, the event stream and the service manager.
-    fn announce(&self, trigger: Trigger, result: &ReloadResult) {
+    fn report_result(&self, trigger: Trigger, result: &ReloadResult) {
         let is_rejected = matches!(result, ReloadResult::Rejected { .. });
         let event = match trigger {
             Trigger::Request => "reload",

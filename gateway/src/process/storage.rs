@@ -16,7 +16,8 @@ use crate::store::{self, OpenError};
 pub(super) struct Storage {
     /// The spools, dead letters and histories of routes.
     pub(super) routes: Arc<Persistence>,
-    /// The store for the sessions of components, unless it ends with the process.
+    /// The store for the sessions of components. `None` if the store is in memory and does not
+    /// survive a restart.
     pub(super) durable: Option<Arc<dyn Store>>,
 }
 

@@ -22,7 +22,7 @@ const START_EXTENSION_MICROS: u32 = 30_000_000;
 pub struct ServiceManager {
     socket: Option<UnixDatagram>,
     has_watchdog: bool,
-    /// Whether `READY=1` has yet to be sent.
+    /// Whether `READY=1` has not been sent yet.
     is_starting: AtomicBool,
 }
 
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manager_receives_each_state_and_is_never_waited_for() {
+    fn manager_receives_each_state_and_never_blocks_the_caller() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
         let socket = UnixDatagram::bind(&path).unwrap();

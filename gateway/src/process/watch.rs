@@ -17,9 +17,9 @@ use crate::telemetry::logging;
 use crate::topology::route::RouteHandle;
 use crate::topology::state::GatewayState;
 
-/// The shortest time between two lines about one counter.
+/// Minimum interval between two log lines about one counter.
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
-/// The shortest time between two summaries of suppressed log lines.
+/// Minimum interval between two summaries of suppressed log lines.
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The value of a counter when it was last logged.
@@ -44,9 +44,10 @@ impl LoggedCount {
 /// The counters of all routes and listeners.
 #[derive(Debug, Default)]
 pub(super) struct CounterWatch {
-    /// The dropped copies and the dropped reports of each route.
+    /// For each route: the dropped copies for weida subscribers, and the dropped delivery reports
+    /// for weida pushers.
     routes: HashMap<RouteId, (LoggedCount, LoggedCount)>,
-    /// By listener, and position among the counters that its adapter watches.
+    /// Keyed by listener name and by index into the adapter's list of watched counters.
     listeners: HashMap<(Arc<str>, usize), LoggedCount>,
     summarized_at: Option<Instant>,
 }
@@ -97,7 +98,8 @@ impl CounterWatch {
 
 fn check_route(route: &RouteHandle, logged: &mut (LoggedCount, LoggedCount), now: Instant) {
     let topics = route.topic_drops();
-    // A denied subscriber is not slow, and was logged when it subscribed.
+    // Skip copies that the ACL denied: that subscriber is not slow, and the denial was logged when
+    // it subscribed.
     let causes = CopyDropCause::ALL
         .iter()
         .filter(|cause| **cause != CopyDropCause::Declined);

@@ -99,7 +99,8 @@ impl Request {
 /// Collects the requests for one commit, up to the group limits. A single request is not delayed.
 fn collect_group(first: Request, config: &WriterConfig, queue: &Receiver<Request>) -> Vec<Request> {
     let mut operations = first.batch.len().max(1);
-    // The delay counts from arrival, so a request that waited behind a slow commit waits no longer.
+    // The delay is measured from the request's arrival, so a request that already waited behind a
+    // slow commit is not delayed further.
     let close_at = first.arrived + config.group_max_delay;
     let mut group = vec![first];
     while operations < config.group_operations {
@@ -191,8 +192,8 @@ impl SpaceTracker<'_> {
         Ok(Ok(()))
     }
 
-    /// Checks the size limits. Near a limit it computes the net change, because a full store still
-    /// accepts batches that do not grow it.
+    /// Checks the size limits. Near a limit, computes the batch's net change in size, because a
+    /// full store still accepts batches that do not grow it.
     fn admit(
         &self,
         rows: &dyn Transaction,
@@ -204,7 +205,7 @@ impl SpaceTracker<'_> {
             false => self.config.min_free_disk,
         };
         let disk_is_low = self.free < min_free;
-        let max_bytes = batch.bound(self.config.max_bytes);
+        let max_bytes = batch.size_limit(self.config.max_bytes);
         if upper_bound <= max_bytes && !disk_is_low {
             return Ok(Ok(()));
         }
@@ -221,22 +222,24 @@ impl SpaceTracker<'_> {
             bytes += after.map_or(0, size);
             bytes -= rows.get(key)?.map_or(0, |before| size(before.len()));
         }
-        Ok(if bytes <= self.stats.bytes.saturating_add(batch.grace()) {
-            Ok(())
-        } else if bytes > max_bytes {
-            Err(StoreError::Full {
-                needed: bytes,
-                bound: max_bytes,
-                unit: "bytes",
-            })
-        } else if disk_is_low {
-            Err(StoreError::DiskFull {
-                free_bytes: self.free,
-                min_free_bytes: min_free,
-            })
-        } else {
-            Ok(())
-        })
+        Ok(
+            if bytes <= self.stats.bytes.saturating_add(batch.allowed_growth()) {
+                Ok(())
+            } else if bytes > max_bytes {
+                Err(StoreError::Full {
+                    needed: bytes,
+                    bound: max_bytes,
+                    unit: "bytes",
+                })
+            } else if disk_is_low {
+                Err(StoreError::DiskFull {
+                    free_bytes: self.free,
+                    min_free_bytes: min_free,
+                })
+            } else {
+                Ok(())
+            },
+        )
     }
 }
 

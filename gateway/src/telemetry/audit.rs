@@ -4,10 +4,10 @@
 //! detectable. A dedicated thread writes the lines, so a hung disk blocks no caller.
 //!
 //! # Limits
-//! Up to 1024 lines are queued. Further ones are dropped, and the next written line has their
-//! count. A line is at most 8 KiB. At most 60 rejections are written per minute, so that
-//! unauthenticated clients cannot displace operator actions. The next rejection has the count of
-//! the omitted ones.
+//! Up to 1024 lines are queued. Further ones are dropped, and the next written line records how
+//! many. A line is at most 8 KiB. At most 60 rejections are written per minute, so that
+//! unauthenticated clients cannot displace operator actions. The next written rejection records how
+//! many were omitted.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
@@ -174,7 +174,7 @@ impl AuditLog {
         let writer = self.writer.lock().take();
         if let Some(Writer { lines, done }) = writer {
             drop(lines);
-            // Its sender is dropped when the thread ends.
+            // The sender of `done` is dropped when the writer thread ends.
             let _: Result<(), _> = done.recv_timeout(CLOSE_TIMEOUT);
         }
     }

@@ -10,7 +10,7 @@ use weida_bridge::metrics::{Collector, DescriptorEncoder, Kind, Metric};
 
 /// The unit of CPU time in `/proc`, which is fixed for user space.
 const TICKS_PER_SECOND: u64 = 100;
-/// The share of the open-file limit that counts as near it.
+/// Percentage of the open-file limit from which the process counts as close to the limit.
 const NEAR_LIMIT_PERCENT: u64 = 90;
 
 /// Exports the `process_*` metrics. It omits a value that it cannot read.
@@ -80,7 +80,8 @@ pub(crate) fn resident_bytes() -> Option<u64> {
 pub(crate) fn near_file_limit() -> Option<u64> {
     let limit = getrlimit(Resource::Nofile).current?;
     let near = limit.saturating_mul(NEAR_LIMIT_PERCENT) / 100;
-    // Counting is slow with many connections, and a small descriptor table cannot be near.
+    // Counting open files is slow with many connections. Skip it if the descriptor table is too
+    // small to be close to the limit.
     if status_field("FDSize:").is_some_and(|table| table < near) {
         return None;
     }

@@ -123,7 +123,7 @@ impl RouteTracer {
 
     /// Starts the spans of a message if it is sampled, and sets its `send` span as the parent for
     /// the next hop.
-    pub fn begin(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
+    pub fn start_spans(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
         let sample_ratio = self.tracer.config.load().as_ref()?.sample_ratio;
         let incoming = envelope.trace.as_deref();
         let parent = incoming.and_then(|trace| TraceContext::parse_traceparent(&trace.parent).ok());

@@ -1,4 +1,4 @@
-//! A component that has been built, and its task.
+//! A running component (a listener or broker connection), and the lifecycle of its task.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,15 +14,18 @@ use weida_bridge::status::BrokerStatus;
 
 use super::state::ComponentEntry;
 
-/// How long a component may deliver the messages of removed routes while its successor waits.
+/// How long a replaced component may keep delivering the messages of removed routes while its
+/// replacement waits to start.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// One listener or broker connection, or all of them for a shared adapter.
+/// One listener or broker connection. For a shared adapter, one component serves all of that
+/// adapter's tables.
 #[derive(Clone)]
 pub(super) struct RunningComponent {
     pub(super) spec: AnySpec,
     pub(super) handle: Arc<dyn AnyComponent>,
-    /// The owner of its series. Like `status`, it passes to a successor.
+    /// The scope that owns the component's metrics. Like `status`, it is passed on to a replacement
+    /// component.
     pub(super) metrics: MetricsScope,
     pub(super) status: BrokerStatus,
     pub(super) lifetime: TaskLifetime,
@@ -46,8 +49,9 @@ impl TaskLifetime {
         self.failed_to_open.load(Ordering::Relaxed)
     }
 
-    /// Waits until the task has ended, and stops it if that takes too long.
-    async fn hand_over(&self) {
+    /// Waits until the task has ended. Signals it to stop if it is still running after
+    /// [`HANDOVER_TIMEOUT`].
+    async fn wait_for_end(&self) {
         if timeout(HANDOVER_TIMEOUT, self.ended.cancelled())
             .await
             .is_err()
@@ -59,8 +63,8 @@ impl TaskLifetime {
 }
 
 impl RunningComponent {
-    /// Runs `task` in `scope` once its predecessor has ended. If the task returns before it is
-    /// stopped, it cancels `failed`.
+    /// Spawns `task` in `scope`. The task starts once `predecessor`, the component that it
+    /// replaces, has ended. If the task returns without having been stopped, `failed` is cancelled.
     pub(super) fn start(
         &mut self,
         task: Task,
@@ -74,7 +78,7 @@ impl RunningComponent {
         scope.spawn(async move {
             let _ended = ended;
             if let Some(predecessor) = predecessor {
-                predecessor.hand_over().await;
+                predecessor.wait_for_end().await;
                 if lifetime.stop.is_cancelled() {
                     return;
                 }
@@ -87,12 +91,12 @@ impl RunningComponent {
                 }
             };
             let error = task.run(lifetime.stop.clone()).await.err();
-            let is_early = !lifetime.stop.is_cancelled();
-            if is_early || error.is_some() {
+            let exited_early = !lifetime.stop.is_cancelled();
+            if exited_early || error.is_some() {
                 let err = error.as_ref().map(tracing::field::display);
                 error!(code = "LIF014", name, err, "component stopped unexpectedly");
             }
-            if is_early {
+            if exited_early {
                 failed.cancel();
             }
         });
@@ -130,7 +134,7 @@ mod tests {
             lifetime.stop.cancelled().await;
             lifetime.ended.cancel();
         };
-        tokio::join!(lifetime.hand_over(), predecessor);
+        tokio::join!(lifetime.wait_for_end(), predecessor);
         assert_eq!(start.elapsed(), HANDOVER_TIMEOUT);
     }
 }

@@ -2,12 +2,13 @@
 //!
 //! | Step | Until | Action |
 //! | --- | --- | --- |
-//! | 1 | `drain_delay` | The gateway is not ready, but keeps serving. |
-//! | 2 | half of the remaining time | Routes to brokers and clients stop reading, and deliver what they have. |
-//! | 3 | 1 s before the deadline | Listeners and brokers stop reading. Routes to weida deliver what they have. |
+//! | 1 | `drain_delay` | The gateway reports that it is not ready, but keeps serving. |
+//! | 2 | half of the remaining time | Routes to brokers and clients stop reading, and deliver their buffered messages. |
+//! | 3 | 1 s before the deadline | Listeners and brokers stop reading. Routes to weida deliver their buffered messages. |
 //! | 4 | the deadline | Clients are disconnected, the routes close, and weida peers are disconnected. |
 //!
-//! Messages that are left at the deadline are counted. A second signal ends all steps at once.
+//! Messages that are still undelivered at the deadline are counted in the [`DrainReport`]. A second
+//! signal ends all steps at once.
 
 use std::fmt;
 use std::future::Future;
@@ -28,8 +29,8 @@ const DISCONNECT_TIME: Duration = Duration::from_secs(1);
 /// How long the last tasks may take to close their connections, even after the deadline.
 const CLOSE_TIME: Duration = Duration::from_millis(250);
 
-/// The steps of a shutdown, for the component that stops last. It is among the process's shared
-/// values.
+/// Coordinates a shutdown with the weida component, whose sources stop first and whose sinks stop
+/// last. That component gets this value from `Process::shared`.
 #[derive(Debug, Default)]
 pub struct DrainPhases {
     stop_sources: CancellationToken,
@@ -45,7 +46,8 @@ impl DrainPhases {
         self.stop_sources.child_token()
     }
 
-    /// Wraps a source, so that a shutdown waits for it before it stops the other components.
+    /// Wraps a source's future, so that a shutdown waits for it before stopping the other
+    /// components.
     pub fn track<F>(&self, source: F) -> impl Future<Output = ()> + use<F>
     where
         F: Future<Output = ()>,
@@ -56,7 +58,8 @@ impl DrainPhases {
         })
     }
 
-    /// Returns when the component must have stopped, once the routes are closed.
+    /// Returns the time by which the weida component must have stopped. `None` until the routes are
+    /// closed.
     #[must_use]
     pub fn deadline(&self) -> Option<Instant> {
         self.deadline.get().copied()
@@ -78,7 +81,8 @@ pub struct DrainReport {
     pub dropped: u64,
     /// Messages that were unfinished when the routes closed.
     pub unsettled: u64,
-    /// Unfinished messages that neither a source nor the spool has.
+    /// Unfinished messages that are lost, because no source will redeliver them and they are not in
+    /// the spool.
     pub lost: u64,
     /// Tasks that had to be aborted.
     pub tasks_aborted: usize,
@@ -148,54 +152,57 @@ impl Shutdown {
         if !delay.is_zero() {
             abort.run_until_cancelled(sleep(delay)).await;
         }
-        let left = deadline.saturating_duration_since(Instant::now());
+        let remaining = deadline.saturating_duration_since(Instant::now());
         // A slow subscriber must not use up the time needed to deliver what publishers have sent.
-        let halfway = deadline - left / 2;
-        let soft_deadline = deadline - DISCONNECT_TIME.min(left / 2);
+        let halfway = deadline - remaining / 2;
+        let soft_deadline = deadline - DISCONNECT_TIME.min(remaining / 2);
 
         let routes = [&state.routes()[..], &self.removed_routes].concat();
         let (from_peers, others): (Vec<_>, Vec<_>) = routes
             .iter()
             .partition(|route| route.config().is_from_peer());
-        // Both components of such a route stop at the same time, so it must be empty by then.
-        // Dead-letter routes stay open for the routes that feed them.
-        let is_direct = |route: &&&Arc<RouteHandle>| {
+        // A route with no weida end must be empty before the components stop, because its source
+        // and destination stop at the same time. Dead-letter routes stay open for the routes that
+        // feed them.
+        let has_no_weida_end = |route: &&&Arc<RouteHandle>| {
             !route.config().is_to_peer() && !route.config().carries_dead_letters
         };
-        let direct: Vec<_> = others.iter().filter(is_direct).collect();
+        let non_weida_routes: Vec<_> = others.iter().filter(has_no_weida_end).collect();
         routes.iter().for_each(|route| route.engine().drain());
-        for route in &direct {
+        for route in &non_weida_routes {
             route.engine().set_paused(true);
         }
         phases.stop_sources.cancel();
         phases.sources.close();
-        wait(halfway, abort, phases.sources.wait()).await;
+        wait_until(halfway, abort, phases.sources.wait()).await;
         let mut tasks_aborted = if abort.is_cancelled() {
             0
         } else {
             phases.sources.len()
         };
         phases.abort_sources.cancel();
-        wait(halfway, abort, async {
-            finished(&from_peers).await;
-            for route in &direct {
+        wait_until(halfway, abort, async {
+            wait_for_routes(&from_peers).await;
+            for route in &non_weida_routes {
                 route.engine().finished().await;
             }
         })
         .await;
 
         self.components.token().cancel();
-        wait(soft_deadline, abort, finished(&others)).await;
+        wait_until(soft_deadline, abort, wait_for_routes(&others)).await;
         let stopped = abort.run_until_cancelled(self.components.finish_by(deadline));
         tasks_aborted += stopped.await.map_or(1, |finished| finished.aborted);
-        // A component may push messages that it has read until it exits.
-        wait(soft_deadline, abort, finished(&others)).await;
+        // Wait again, because a component may push messages that it has already read until its task
+        // exits.
+        wait_until(soft_deadline, abort, wait_for_routes(&others)).await;
 
         let before_close = state.totals();
         self.close_routes.cancel();
         routes.iter().for_each(|route| route.engine().close());
-        // Closing has ended the waits of senders that asked for a report.
-        wait(deadline, abort, async {
+        // Closing the routes has completed the remaining messages. Now send the delivery reports
+        // that weida senders requested for them.
+        wait_until(deadline, abort, async {
             for route in routes.iter() {
                 route.reports().finished().await;
             }
@@ -204,7 +211,8 @@ impl Shutdown {
         let now = Instant::now();
         phases.deadline.get_or_init(|| match abort.is_cancelled() {
             true => now,
-            // The last receipts need some time even if another component has used it all up.
+            // Leave some time for the last transport receipts, even if another component has used
+            // up the whole timeout.
             false => deadline.max(now + CLOSE_TIME / 2),
         });
         let _: weida_bridge::ShutdownSummary = self
@@ -228,12 +236,12 @@ impl Shutdown {
 }
 
 /// Waits for `work`, at most until `deadline` or `abort`.
-async fn wait(deadline: Instant, abort: &CancellationToken, work: impl Future<Output = ()>) {
+async fn wait_until(deadline: Instant, abort: &CancellationToken, work: impl Future<Output = ()>) {
     abort.run_until_cancelled(timeout_at(deadline, work)).await;
 }
 
 /// Waits until the routes have finished their messages and reports.
-async fn finished(routes: &[&Arc<RouteHandle>]) {
+async fn wait_for_routes(routes: &[&Arc<RouteHandle>]) {
     for route in routes {
         route.engine().finished().await;
         route.reports().finished().await;
@@ -253,7 +261,7 @@ mod tests {
     const DELAY: Duration = Duration::from_secs(5);
 
     /// Returns the shutdown of a gateway with one component that never stops.
-    fn with_stuck_component() -> Shutdown {
+    fn shutdown_with_stuck_component() -> Shutdown {
         let scope = || TaskScope::new(&CancellationToken::new(), TIMEOUT);
         let mut components = scope();
         components.spawn(pending());
@@ -275,7 +283,9 @@ mod tests {
     async fn timeout_includes_the_delay() {
         for delay in [Duration::ZERO, DELAY] {
             let abort = CancellationToken::new();
-            let report = with_stuck_component().run(TIMEOUT, delay, &abort).await;
+            let report = shutdown_with_stuck_component()
+                .run(TIMEOUT, delay, &abort)
+                .await;
             assert_eq!(
                 (report.took, report.tasks_aborted),
                 (TIMEOUT, 1),
@@ -286,7 +296,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn nothing_stops_before_the_delay_has_elapsed() {
-        let shutdown = with_stuck_component();
+        let shutdown = shutdown_with_stuck_component();
         let (state, stop) = (
             Arc::clone(&shutdown.state),
             shutdown.components.token().clone(),

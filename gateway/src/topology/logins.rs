@@ -18,9 +18,9 @@ use zeroize::Zeroizing;
 use crate::config::Config;
 use crate::config::passwd::{HashScheme, PasswordFile};
 
-/// The most passwords that are checked at once. Each takes tens of milliseconds and 19 MiB.
+/// Maximum number of concurrent password checks. Each takes tens of milliseconds and 19 MiB.
 const MAX_CHECKS: usize = 2;
-/// The size of the largest password file.
+/// Maximum size of a password file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The only user of [`Users::dummy`].
 const DUMMY_USER: &str = "nobody";
@@ -32,7 +32,8 @@ type Tenant = Option<Arc<str>>;
 #[derive(Default)]
 struct Users {
     files: Vec<PasswordFile>,
-    /// Checked for unknown users, so that rejecting them takes as long as for known ones.
+    /// A password hash that is verified for unknown users, so that rejecting them takes as long as
+    /// rejecting known ones.
     dummy: PasswordFile,
 }
 
@@ -46,8 +47,9 @@ impl Users {
             PasswordFile::parse(&bytes).map_err(|error| failed(&error))
         };
         let credentials = config.settings.credentials.iter();
-        let own = credentials.filter(|credential| credential.tenant.as_deref() == tenant);
-        let files = own.map(|credential| read(&credential.file));
+        let tenant_credentials =
+            credentials.filter(|credential| credential.tenant.as_deref() == tenant);
+        let files = tenant_credentials.map(|credential| read(&credential.file));
         let files = files.collect::<Result<_, _>>()?;
         let mut dummy = PasswordFile::default();
         let password = format!("{:032x}", rand::random::<u128>());
@@ -56,7 +58,7 @@ impl Users {
     }
 }
 
-/// The users of one tenant. A reload replaces them under the running listeners.
+/// The users of one tenant. A reload replaces them without restarting the listeners.
 #[derive(SmartDefault)]
 struct PasswordFiles {
     users: ArcSwap<Users>,
@@ -68,10 +70,11 @@ struct PasswordFiles {
 #[derive(Debug, Default)]
 pub(super) struct LoginTable(HashMap<Tenant, Arc<PasswordFiles>>);
 
-/// The password files as they are on disk now. Dropping this changes nothing.
+/// Password files that have been read for a reload but not applied yet. Dropping this changes
+/// nothing.
 pub(super) struct PreparedLogins(HashMap<Tenant, (Arc<PasswordFiles>, Users)>);
 
-/// Returns the tenant of a listener whose passwords the gateway checks.
+/// Returns the tenant of `spec` if it is a listener with password logins, and `None` otherwise.
 fn tenant_with_logins(spec: &AnySpec, config: &Config) -> Option<Tenant> {
     let instance = config
         .instance(spec.name())
@@ -99,7 +102,7 @@ impl LoginTable {
 }
 
 impl PreparedLogins {
-    /// Returns the users who can log in at a component.
+    /// Returns the password checker for a component.
     pub(super) fn for_component(&self, spec: &AnySpec, config: &Config) -> Arc<dyn Logins> {
         match tenant_with_logins(spec, config).and_then(|tenant| self.0.get(&tenant)) {
             Some((files, _)) => Arc::<PasswordFiles>::clone(files),
@@ -107,7 +110,7 @@ impl PreparedLogins {
         }
     }
 
-    /// Applies the files, also to the listeners that keep running.
+    /// Activates the files that were read. This also affects the listeners that keep running.
     pub(super) fn commit(self) -> LoginTable {
         let tenants = self.0.into_iter().map(|(tenant, (files, users))| {
             files.users.store(Arc::new(users));

@@ -1,18 +1,19 @@
-//! The running routes and components, and their one lifecycle.
+//! Owns the running routes and components, and applies configurations to them.
 //!
-//! Startup is a reload from an empty configuration. Both have two phases:
+//! A component is a running listener or broker connection. Startup is treated as a reload from an
+//! empty configuration. Both have two phases:
 //!
 //! ```text
-//! Planner::prepare    compare, build, bind      may fail, and changes nothing
-//! Topology::commit    switch, stop, start       cannot fail, and waits for no peer
+//! ReloadPlanner::prepare    compare, build, bind      may fail, and changes nothing
+//! Topology::commit          swap, stop, start         cannot fail, and waits for no peer
 //! ```
 //!
 //! | In the next configuration, a component | Action |
 //! | --- | --- |
 //! | is new | It is built, and starts after the routes are active. |
-//! | can follow the change | It keeps running, and applies the change in the commit. |
-//! | cannot follow it | It stops, and its successor starts after that. TCP sockets stay bound. |
-//! | is gone | It stops when the removed routes have delivered their messages to it. |
+//! | can apply the change in place | It keeps running, and applies the change during the commit. |
+//! | needs a restart | It stops, and then its replacement starts. TCP sockets stay bound. |
+//! | is removed | It stops once the removed routes have delivered their messages to it. |
 //!
 //! `docs/decisions/0036-reload.md` explains the design.
 
@@ -55,15 +56,15 @@ use crate::telemetry::traces::Tracer;
 pub struct TopologyContext {
     /// The state that all components share.
     pub process: Arc<Process>,
-    /// Receives the routes and components after each commit.
+    /// The state that the admin API reads. Each commit updates its routes and components.
     pub state: Arc<GatewayState>,
     /// The routes' data in the store. Without it, routes keep no spool and no dead letters.
     pub persistence: Option<Arc<Persistence>>,
     /// Records the spans of routes.
     pub tracer: Arc<Tracer>,
-    /// The sockets of the service manager, by listener name.
+    /// The sockets inherited from the service manager, by listener name.
     pub inherited: BTreeMap<String, InheritedSocket>,
-    /// Cancelled when a component stops by itself.
+    /// Cancelled when a component's task exits without having been stopped.
     pub failed: CancellationToken,
 }
 
@@ -82,11 +83,12 @@ pub struct Topology {
     state: Arc<GatewayState>,
     routes: Arc<RouteRegistry>,
     active: Arc<Generation>,
-    /// The components that are stopping, until their tasks have ended.
+    /// The components that have been signalled to stop and whose tasks may still be running.
     stopping: Vec<(AnySpec, TaskLifetime)>,
     /// The tasks of the components, except those that [stop last](stops_last).
     components: TaskScope,
-    /// The tasks that run until the routes are closed.
+    /// The tasks that run until the routes are closed: the routes themselves, and the components
+    /// that stop last.
     background: TaskScope,
     failed: CancellationToken,
 }
@@ -103,8 +105,8 @@ fn has_same_name(one: &AnySpec, other: &AnySpec) -> bool {
 }
 
 impl Topology {
-    /// Creates a topology without routes and components. Of `config`, it reads only what a reload
-    /// cannot change.
+    /// Creates a topology without routes and components. Reads only those settings of `config` that
+    /// a reload cannot change.
     #[must_use]
     pub fn new(config: &Config, cx: TopologyContext) -> Self {
         let state = cx.state;
@@ -137,8 +139,8 @@ impl Topology {
         }
     }
 
-    /// Returns a planner for the successor of the active configuration. Its result is only valid
-    /// until the next commit.
+    /// Returns a planner that prepares the next configuration. The planner and its result are valid
+    /// only until the next commit.
     #[must_use]
     pub fn planner(&self) -> ReloadPlanner {
         ReloadPlanner {
@@ -211,7 +213,7 @@ impl Topology {
             match successors.find(|new| new.spec.is_same_component(&old.spec)) {
                 Some(new) if Arc::ptr_eq(&new.handle, &old.handle) => continue,
                 Some(_) => {}
-                None => old.handle.removed(!draining.deliver_to(&old.spec)),
+                None => old.handle.removed(!draining.any_delivers_to(&old.spec)),
             }
             let feeds_active_route = |route: &RouteConfig| {
                 route
@@ -232,7 +234,7 @@ impl Topology {
         }
     }
 
-    /// Spawns a task, whose token is cancelled when a shutdown stops the sources.
+    /// Spawns a task and passes it a token that is cancelled when a shutdown stops the sources.
     pub(crate) fn spawn_until_drain<F>(&mut self, task: impl FnOnce(CancellationToken) -> F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -250,7 +252,7 @@ impl Topology {
     ///
     /// # Cancel safety
     /// This method is cancel safe.
-    pub(crate) async fn panicked(&mut self) -> JoinError {
+    pub(crate) async fn wait_for_panic(&mut self) -> JoinError {
         loop {
             let ended = tokio::select! {
                 Some(ended) = self.components.join_next() => ended,

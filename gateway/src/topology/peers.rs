@@ -28,8 +28,8 @@ pub struct PeerConnection {
 
 type ListFn = Box<dyn Fn() -> Vec<PeerConnection> + Send>;
 
-/// Lists the connections to weida peers. The component that owns them finds this value among the
-/// process's shared ones.
+/// Lists the connections to weida peers. The weida component gets this value from
+/// `Process::shared`, and installs the listing function with [`set`](Self::set).
 #[derive(Default)]
 pub struct Peers(Mutex<Option<ListFn>>);
 

@@ -1,4 +1,8 @@
-//! The first phase of a reload, which builds the next configuration beside the active one.
+//! The first phase of a reload, which builds the next configuration while the active one keeps
+//! running.
+//!
+//! A route is *rebuilt* if it gets new source and sink handles. Its engine and its messages are
+//! kept.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -20,7 +24,7 @@ use super::sockets::{ListenerSockets, check_unix_paths};
 use super::{Generation, has_same_name};
 use crate::config::{CANNOT_APPLY_CODE, Config};
 
-/// Prepares the successor of one configuration.
+/// Prepares the configuration that replaces the active one.
 pub struct ReloadPlanner {
     pub(super) routes: Arc<RouteRegistry>,
     pub(super) active: Arc<Generation>,
@@ -32,9 +36,9 @@ pub struct PreparedTopology {
     pub(super) config: Arc<Config>,
     pub(super) routes: Arc<RouteSet>,
     pub(super) components: Vec<RunningComponent>,
-    /// The changes of the components that keep running.
+    /// The prepared changes of the components that keep running.
     pub(super) updates: Vec<Box<dyn PreparedReload>>,
-    /// The tasks of the other components, with their positions in `components`.
+    /// The tasks of the components that must be started, each with its index in `components`.
     pub(super) tasks: Vec<(usize, Task)>,
     pub(super) logins: PreparedLogins,
     pub(super) sockets: Arc<ListenerSockets>,
@@ -43,7 +47,7 @@ pub struct PreparedTopology {
 /// The reason why a valid configuration cannot run.
 #[derive(Debug)]
 pub struct PrepareError {
-    /// The component that failed, unless a password file did.
+    /// The component that failed. `None` if reading a password file failed.
     component: Option<Box<AnySpec>>,
     error: ComponentError,
 }
@@ -51,11 +55,11 @@ pub struct PrepareError {
 /// The action that a reload takes for one component of the next configuration.
 #[derive(Clone, Copy)]
 enum Action<'a> {
-    /// It is built, as the successor of this component if there is one.
+    /// Build a new component. Holds the component that it replaces, if any.
     Build(Option<&'a RunningComponent>),
-    /// It follows the change in place.
+    /// Keep this component running, and apply the change in place.
     Update(&'a RunningComponent),
-    /// It has failed to open, and stays out of service.
+    /// Leave this component out of service. It failed to open, and its retry has failed too.
     Skip(&'a RunningComponent),
 }
 
@@ -73,11 +77,11 @@ impl ReloadPlanner {
         components.any(|component| component.lifetime.failed_to_open())
     }
 
-    /// Builds everything that `config` needs, and tries again to build the components that have
-    /// failed to open. This blocks, and must run on a blocking thread of the runtime.
+    /// Builds everything that `config` needs, and retries the components that failed to open
+    /// earlier. This blocks, and must run on a blocking thread of the runtime.
     ///
     /// # Errors
-    /// Fails if a component rejects its change, or cannot get a file or an address.
+    /// Fails if a component rejects its change, or cannot read a file or bind an address.
     pub fn prepare(&self, config: &Arc<Config>) -> Result<PreparedTopology, PrepareError> {
         let failed = self.active.components.iter();
         let failed = failed.filter(|component| component.lifetime.failed_to_open());
@@ -99,7 +103,8 @@ impl ReloadPlanner {
         }
     }
 
-    /// Fails early for a retry that cannot succeed, before it renews any route.
+    /// Fails if the retry of a failed component cannot succeed. Checking this first avoids
+    /// rebuilding its routes for nothing.
     fn check_retries(&self, config: &Config, retried: &[&AnySpec]) -> Result<(), PrepareError> {
         let mut unchanged = config
             .components
@@ -110,13 +115,13 @@ impl ReloadPlanner {
         })
     }
 
-    /// Chooses the action for each component, and returns the routes that get new handles.
+    /// Chooses the action for each component, and returns the actions with the routes to rebuild.
     ///
-    /// A new component needs new handles for all of its routes. That can restart the components at
-    /// their other ends, and so on.
+    /// A new component needs new handles for all of its routes. That can force the component at the
+    /// other end of such a route to restart, so this repeats until the set of routes stops growing.
     fn plan(&self, config: &Config, retried: &[&AnySpec]) -> (Vec<Action<'_>>, HashSet<RouteId>) {
-        let mut renewed = self.routes.active().changed(config);
-        let first_action = |spec: &AnySpec| {
+        let mut rebuilt_routes = self.routes.active().changed(config);
+        let initial_action = |spec: &AnySpec| {
             let mut running = self.active.components.iter();
             match running.find(|old| old.spec.is_same_component(spec)) {
                 Some(old) if !old.lifetime.failed_to_open() => Action::Update(old),
@@ -124,26 +129,26 @@ impl ReloadPlanner {
                 old => Action::Build(old),
             }
         };
-        let mut actions: Vec<_> = config.components.iter().map(first_action).collect();
+        let mut actions: Vec<_> = config.components.iter().map(initial_action).collect();
         loop {
-            let known = renewed.len();
+            let previous_count = rebuilt_routes.len();
             for (spec, action) in config.components.iter().zip(&mut actions) {
                 match *action {
                     Action::Update(old) => {
-                        let reload = old.handle.plan_reload(&old.spec, spec, &mut renewed);
+                        let reload = old.handle.plan_reload(&old.spec, spec, &mut rebuilt_routes);
                         if reload == Reload::Restart {
                             *action = Action::Build(Some(old));
                         }
                     }
-                    // It gets new handles when it is retried.
+                    // A skipped component gets new handles when it is retried.
                     Action::Skip(_) | Action::Build(_) => {}
                 }
                 if matches!(action, Action::Build(_)) {
-                    renewed.extend(spec.routes());
+                    rebuilt_routes.extend(spec.routes());
                 }
             }
-            if renewed.len() == known {
-                return (actions, renewed);
+            if rebuilt_routes.len() == previous_count {
+                return (actions, rebuilt_routes);
             }
         }
     }
@@ -153,11 +158,11 @@ impl ReloadPlanner {
         config: &Arc<Config>,
         retried: &[&AnySpec],
     ) -> Result<PreparedTopology, PrepareError> {
-        let (actions, mut renewed) = self.plan(config, retried);
+        let (actions, mut rebuilt_routes) = self.plan(config, retried);
         let logins = self.active.logins.prepare(config);
         let mut prepared = PreparedTopology {
             config: Arc::clone(config),
-            routes: self.routes.prepare(config, &renewed),
+            routes: self.routes.prepare(config, &rebuilt_routes),
             components: Vec::new(),
             updates: Vec::new(),
             tasks: Vec::new(),
@@ -165,27 +170,29 @@ impl ReloadPlanner {
                 component: None,
                 error,
             })?,
-            sockets: Arc::new(ListenerSockets::after(&self.active.sockets)),
+            sockets: Arc::new(ListenerSockets::successor_of(&self.active.sockets)),
         };
         for (spec, action) in config.components.iter().zip(actions) {
-            let added = self.add(&mut prepared, spec, action, &mut renewed).await;
+            let added = self
+                .add_component(&mut prepared, spec, action, &mut rebuilt_routes)
+                .await;
             added.map_err(|error| PrepareError::new(spec, error))?;
         }
         Ok(prepared)
     }
 
-    async fn add(
+    async fn add_component(
         &self,
         prepared: &mut PreparedTopology,
         spec: &AnySpec,
         action: Action<'_>,
-        renewed: &mut HashSet<RouteId>,
+        rebuilt_routes: &mut HashSet<RouteId>,
     ) -> Result<(), ComponentError> {
         let (metrics, status) = match action {
             Action::Build(Some(old)) | Action::Update(old) | Action::Skip(old) => {
                 (old.metrics.clone(), old.status.clone())
             }
-            // A broker that changes its protocol keeps its status and series.
+            // A broker whose protocol changes keeps its status and metrics.
             Action::Build(None) => {
                 let mut active = self.active.components.iter();
                 active
@@ -198,7 +205,7 @@ impl ReloadPlanner {
         };
         let is_startup = self.active.config.is_none();
         let cx = ComponentContext {
-            routes: self.routes.view(&prepared.routes, is_startup),
+            routes: self.routes.component_routes(&prepared.routes, is_startup),
             process: Arc::clone(self.routes.process()),
             sockets: Arc::<ListenerSockets>::clone(&prepared.sockets),
             logins: prepared.logins.for_component(spec, &prepared.config),
@@ -208,12 +215,14 @@ impl ReloadPlanner {
         let (handle, lifetime) = match action {
             Action::Skip(old) => (Arc::clone(&old.handle), old.lifetime.clone()),
             Action::Update(old) => {
-                let update = old.handle.prepare_reload(&old.spec, spec, renewed, cx);
+                let update = old
+                    .handle
+                    .prepare_reload(&old.spec, spec, rebuilt_routes, cx);
                 prepared.updates.extend(update.await?);
                 (Arc::clone(&old.handle), old.lifetime.clone())
             }
             Action::Build(old) => {
-                // At startup, opening the socket reports the same error.
+                // Skip this check at startup, where opening the socket reports the same error.
                 if let Some(active) = &self.active.config {
                     let is_open = old.is_some_and(|old| !old.lifetime.failed_to_open());
                     check_unix_paths(spec, &prepared.config, is_open.then_some(active))?;
@@ -249,7 +258,8 @@ impl PreparedTopology {
         !self.tasks.is_empty()
     }
 
-    /// Opens the components before the commit. This is for startup, where none has a predecessor.
+    /// Opens the components before the commit. Only for startup, where no component has to wait for
+    /// one that it replaces.
     ///
     /// # Errors
     /// Returns the error of the first component that cannot open.

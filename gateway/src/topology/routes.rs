@@ -1,11 +1,11 @@
-//! The routes of the process across configurations.
+//! The registry of all routes, which applies each reload to them.
 //!
 //! | In the next configuration, a route is | Action |
 //! | --- | --- |
 //! | unchanged | Nothing. |
-//! | renewed | Its engine gets new settings and handles, and keeps its messages. |
+//! | rebuilt, because it or one of its components changed | Its engine gets new settings and new source and sink handles, and keeps its messages. |
 //! | removed | It has `drain_timeout` to deliver its messages, and is then closed. |
-//! | renamed | The same, and the route with the new name starts after that. |
+//! | renamed | The old route drains like a removed one. The route with the new name starts after that. |
 
 use std::any::Any;
 use std::collections::{HashMap, HashSet};
@@ -34,7 +34,7 @@ use crate::telemetry::traces::Tracer;
 /// How long a removed route may take to spool the messages that it could not deliver.
 const SPOOL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// All routes that the process has had, and those that are active.
+/// The active routes, and the state of every route that has existed since startup.
 #[derive(Debug)]
 pub(super) struct RouteRegistry {
     process: Arc<Process>,
@@ -42,9 +42,9 @@ pub(super) struct RouteRegistry {
     persistence: Option<Arc<Persistence>>,
     tracer: Arc<Tracer>,
     /// The rate limiter that the routes of each tenant share.
-    rates: HashMap<Arc<str>, Arc<RateLimiter>>,
-    /// The routes by name and whether they carry requests. One that is removed and added again
-    /// continues with the same spool and counters.
+    tenant_rate_limiters: HashMap<Arc<str>, Arc<RateLimiter>>,
+    /// The state of every route since startup, keyed by name and by whether the route carries
+    /// requests. A route that is removed and added again keeps its spool and counters.
     known: Mutex<HashMap<(RouteId, bool), KnownRoute>>,
     active: ArcSwap<RouteSet>,
     /// The removed routes, while they are draining.
@@ -95,7 +95,7 @@ impl RouteRegistry {
         persistence: Option<Arc<Persistence>>,
         tracer: Arc<Tracer>,
     ) -> Arc<Self> {
-        let rates = config.tenants.iter().filter_map(|tenant| {
+        let tenant_rate_limiters = config.tenants.iter().filter_map(|tenant| {
             let per_second = tenant.messages_per_second?.as_u32();
             let burst = (per_second / 10).max(3);
             let limiter = (per_second > 0).then(|| RateLimiter::new(Rate { per_second, burst }))?;
@@ -106,7 +106,7 @@ impl RouteRegistry {
             state: Arc::downgrade(state),
             persistence,
             tracer,
-            rates: rates.collect(),
+            tenant_rate_limiters: tenant_rate_limiters.collect(),
             known: Mutex::default(),
             active: ArcSwap::default(),
             removed: Mutex::default(),
@@ -131,8 +131,8 @@ impl RouteRegistry {
             .collect()
     }
 
-    /// Returns the name of each removed route that has spooled messages or dead letters, and their
-    /// number.
+    /// Returns the name and the number of stored messages of each route that is not active but has
+    /// spooled messages or dead letters.
     pub(super) fn orphaned_spools(&self) -> Vec<(String, u64)> {
         let table = self.active.load();
         let persistence = self.persistence.as_deref();
@@ -147,13 +147,17 @@ impl RouteRegistry {
         spools
     }
 
-    /// Returns the routes of `config`, with new handles for the `renewed` ones.
-    pub(super) fn prepare(&self, config: &Config, renewed: &HashSet<RouteId>) -> Arc<RouteSet> {
+    /// Returns the routes of `config`, with new handles for those in `rebuilt_routes`.
+    pub(super) fn prepare(
+        &self,
+        config: &Config,
+        rebuilt_routes: &HashSet<RouteId>,
+    ) -> Arc<RouteSet> {
         let active = self.active.load();
         let mut table = RouteSet::default();
         for route in &config.routes {
             let id = &route.route.id;
-            let unchanged = active.get(id).filter(|_| !renewed.contains(id));
+            let unchanged = active.get(id).filter(|_| !rebuilt_routes.contains(id));
             table.by_id.insert(id.clone(), table.routes.len());
             table
                 .routes
@@ -170,12 +174,14 @@ impl RouteRegistry {
             is_started: false,
         });
         let tenant = config.route.tenant.as_ref();
-        let rate = tenant.and_then(|tenant| self.rates.get(tenant)).cloned();
+        let rate = tenant
+            .and_then(|tenant| self.tenant_rate_limiters.get(tenant))
+            .cloned();
         RouteHandle::new(config.clone(), Arc::clone(&known.route), rate)
     }
 
-    /// Returns `table` as components see it.
-    pub(super) fn view(
+    /// Wraps `table` in the interface through which components access routes.
+    pub(super) fn component_routes(
         self: &Arc<Self>,
         table: &Arc<RouteSet>,
         is_startup: bool,
@@ -187,7 +193,7 @@ impl RouteRegistry {
         })
     }
 
-    /// Makes `table` the active one, and starts to drain the routes that it lacks.
+    /// Makes `table` the active set of routes, and starts draining the routes that are not in it.
     pub(super) fn activate(
         &self,
         config: &Config,
@@ -197,7 +203,7 @@ impl RouteRegistry {
         let before = self.active.swap(Arc::clone(&table));
         let is_removed = |old: &&Arc<RouteHandle>| table.get(old.id()).is_none();
         for route in table.all() {
-            self.link(route, config, &table);
+            self.update_dependent_state(route, config, &table);
             let old = before.get(route.id());
             let mut removed = before.all().iter().filter(is_removed);
             if old.is_none() && removed.any(|old| route.replaces(old)) {
@@ -216,7 +222,8 @@ impl RouteRegistry {
 
         let mut draining = Vec::new();
         for old in before.all() {
-            // A route that starts or stops carrying requests gets another engine.
+            // A route that changes between requests and one-way messages gets a new engine, so its
+            // old engine drains like a removed route.
             let next = table.get(old.id());
             if next.is_some_and(|next| Arc::ptr_eq(old.shared(), next.shared())) {
                 continue;
@@ -232,7 +239,7 @@ impl RouteRegistry {
             let drained = CancellationToken::new();
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
-                drain(&route, drain_timeout, is_disabled).await;
+                drain_removed_route(&route, drain_timeout, is_disabled).await;
                 successors.iter().for_each(RouteEnds::resume);
                 drop(guard);
             });
@@ -246,7 +253,7 @@ impl RouteRegistry {
     }
 
     /// Updates the parts of a route that depend on the other routes and on its tenant.
-    fn link(&self, route: &RouteHandle, config: &Config, table: &RouteSet) {
+    fn update_dependent_state(&self, route: &RouteHandle, config: &Config, table: &RouteSet) {
         let id = route.id();
         if let Some(persistence) = &self.persistence {
             persistence.set_tenant(id, route.config().route.tenant.as_ref());
@@ -256,7 +263,7 @@ impl RouteRegistry {
         let dead_letter_route = dead_letter_route
             .filter(|_| forwards)
             .map(|dead_letter_route| &**dead_letter_route);
-        route.link(
+        route.update_dependent_state(
             &config.routes,
             self.process.gateway_id,
             &self.tracer,
@@ -266,7 +273,7 @@ impl RouteRegistry {
 }
 
 /// Gives a removed route time to deliver its messages, and then closes it.
-async fn drain(route: &RouteHandle, drain_timeout: Duration, is_disabled: bool) {
+async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration, is_disabled: bool) {
     let (engine, ends) = (route.engine(), route.ends());
     if timeout(drain_timeout, engine.finished()).await.is_ok() {
         info!(code = "RTE011", route = %route.id(), "removed route has no messages left");
@@ -288,27 +295,27 @@ async fn drain(route: &RouteHandle, drain_timeout: Duration, is_disabled: bool) 
     }
 }
 
-/// The routes that a reload has removed, or given another engine.
+/// The routes that are draining because a reload removed them or replaced their engine.
 #[derive(Debug)]
 pub(super) struct DrainingRoutes(Vec<DrainingRoute>);
 
 #[derive(Debug)]
 struct DrainingRoute {
     route: Arc<RouteHandle>,
-    /// Whether no route has its name any more.
+    /// Whether the route was removed, as opposed to having its engine replaced.
     is_removed: bool,
     drained: CancellationToken,
 }
 
 impl DrainingRoutes {
-    fn toward<'a>(&'a self, component: &'a AnySpec) -> impl Iterator<Item = &'a DrainingRoute> {
+    fn routes_to<'a>(&'a self, component: &'a AnySpec) -> impl Iterator<Item = &'a DrainingRoute> {
         let routes = self.0.iter();
         routes.filter(|draining| serves(component, &draining.route.config().to))
     }
 
-    /// Returns whether one of the routes delivers to `component`.
-    pub(super) fn deliver_to(&self, component: &AnySpec) -> bool {
-        self.toward(component).next().is_some()
+    /// Returns whether any of the draining routes delivers to `component`.
+    pub(super) fn any_delivers_to(&self, component: &AnySpec) -> bool {
+        self.routes_to(component).next().is_some()
     }
 
     /// Cancels `stop` when the routes that deliver to `component` have drained.
@@ -318,12 +325,13 @@ impl DrainingRoutes {
         stop: &CancellationToken,
         tasks: &mut TaskScope,
     ) {
-        let routes = self.toward(component);
+        let routes = self.routes_to(component);
         let drained: Vec<_> = routes.map(|route| route.drained.clone()).collect();
         if drained.is_empty() {
             return stop.cancel();
         }
-        // Until then, the component must not feed the removed routes.
+        // While the component keeps running, it must not push more messages into the removed
+        // routes.
         for draining in self.0.iter().filter(|draining| draining.is_removed) {
             let source = draining.route.config().from.as_ref();
             if source.is_some_and(|source| serves(component, source)) {
@@ -340,23 +348,24 @@ impl DrainingRoutes {
     }
 }
 
-/// Returns whether `end` belongs to `component`.
+/// Returns whether `component` serves `end`, the source or destination of a route.
 pub(super) fn serves(component: &AnySpec, end: &AnyEnd) -> bool {
     let adapter = &component.adapter;
     *adapter == end.adapter && (adapter.shared || *component.name() == *end.instance)
 }
 
-/// The routes of one configuration, whether it is active or not.
+/// The routes of one configuration, as components access them. The configuration may not be active
+/// yet.
 #[derive(Debug)]
 pub struct ComponentRoutes {
     registry: Arc<RouteRegistry>,
     table: Arc<RouteSet>,
-    /// Whether this is the first configuration, whose failure ends the process.
+    /// Whether this is the configuration at startup, where a failure ends the process.
     pub is_startup: bool,
 }
 
 impl ComponentRoutes {
-    /// Returns the routes of `cx`, unless it comes from a test.
+    /// Returns the routes of `cx`, or `None` if the context uses another route table, as in tests.
     #[must_use]
     pub fn from_context(cx: &ComponentContext) -> Option<&Self> {
         (&*cx.routes as &dyn Any).downcast_ref()

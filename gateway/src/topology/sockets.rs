@@ -35,8 +35,9 @@ impl ListenerSockets {
         }
     }
 
-    /// Creates the pool for the configuration that follows that of `active`.
-    pub(super) fn after(active: &Arc<Self>) -> Self {
+    /// Creates the socket pool for the next configuration. It reuses the sockets of `active` where
+    /// possible.
+    pub(super) fn successor_of(active: &Arc<Self>) -> Self {
         Self {
             tcp: Mutex::default(),
             inherited: Arc::clone(&active.inherited),
@@ -110,22 +111,22 @@ fn addresses<'a>(config: &'a Config, listener: &str) -> &'a [Bind] {
     instance.map_or(&[], |instance| &instance.caps.addresses)
 }
 
-/// Checks that a listener can create its Unix sockets, which it does only after the commit. The
-/// paths that it has under the `active` configuration count as free.
+/// Checks that a listener will be able to create its Unix sockets, which it does only after the
+/// commit. Paths that the listener already uses in the `active` configuration are skipped.
 ///
-/// A shared adapter binds its sockets while it is prepared, and needs no such check.
+/// A shared adapter binds its sockets while the reload is prepared, and needs no such check.
 pub(super) fn check_unix_paths(
     spec: &AnySpec,
     config: &Config,
     active: Option<&Arc<Config>>,
 ) -> Result<(), ComponentError> {
     let name = spec.name();
-    let own = active.map_or(&[][..], |active| addresses(active, name));
+    let active_addresses = active.map_or(&[][..], |active| addresses(active, name));
     for address in addresses(config, name) {
         if let Bind::Unix(path) = address
             && !spec.adapter.shared
-            && !own.contains(address)
-            && let Err(error) = probe(path)
+            && !active_addresses.contains(address)
+            && let Err(error) = probe_unix_path(path)
         {
             let message = format!("cannot bind {}: {error}", path.display());
             return Err(ComponentError::new(message).with_key(format!("listener.{name}.bind")));
@@ -134,8 +135,8 @@ pub(super) fn check_unix_paths(
     Ok(())
 }
 
-/// Checks that a Unix socket can be created at `path`, and leaves none there.
-fn probe(path: &Path) -> io::Result<()> {
+/// Checks that a Unix socket can be created at `path`, by creating and removing one.
+fn probe_unix_path(path: &Path) -> io::Result<()> {
     let is_abstract = path.as_os_str().as_encoded_bytes().starts_with(b"@");
     if is_abstract {
         return Ok(());
@@ -172,7 +173,7 @@ mod tests {
         };
         let active = Arc::new(ListenerSockets::default());
         let first = port(&active, "a");
-        let next = ListenerSockets::after(&active);
+        let next = ListenerSockets::successor_of(&active);
         assert_eq!(port(&next, "a"), first);
         assert_ne!(port(&next, "b"), first);
     }
@@ -181,7 +182,7 @@ mod tests {
     fn probe_reports_occupied_paths_and_leaves_nothing_behind() {
         let folder = tempfile::tempdir().unwrap();
         let path_of = |name: &str| folder.path().join(name);
-        let result = |path: &Path| probe(path).map_err(|error| error.kind());
+        let result = |path: &Path| probe_unix_path(path).map_err(|error| error.kind());
         assert_eq!(result(&path_of("new")), Ok(()));
         assert!(!path_of("new").exists());
         assert_eq!(result(&path_of("no/folder")), Err(io::ErrorKind::NotFound));

@@ -59,14 +59,15 @@ pub struct GatewayState {
     routes: ArcSwap<Vec<Arc<RouteHandle>>>,
     /// `None` until all components are open.
     components: ArcSwapOption<Vec<ComponentEntry>>,
-    configured: ArcSwap<active_config::ActiveConfig>,
-    /// Whether `strict_start` is still waiting for a broker.
+    active_config: ArcSwap<active_config::ActiveConfig>,
+    /// Whether `strict_start` is still waiting for a broker's first connection.
     awaits_brokers: AtomicBool,
     tracer: ArcSwap<Tracer>,
     peers: ArcSwap<Peers>,
     pressure: OnceLock<Pressure>,
     audit: OnceLock<AuditLog>,
-    /// The client registry, and the session number of its first client.
+    /// The client registry, and the offset that is added to its client numbers to form session
+    /// numbers.
     client_registry: OnceLock<(ClientRegistry, u64)>,
     orphans: OnceLock<Query<Vec<(String, u64)>>>,
     next_key: OnceLock<Query<Option<(Fingerprint, SystemTime)>>>,
@@ -93,7 +94,7 @@ impl GatewayState {
             start_time: SystemTime::now(),
             routes: ArcSwap::default(),
             components: ArcSwapOption::empty(),
-            configured: ArcSwap::default(),
+            active_config: ArcSwap::default(),
             awaits_brokers: AtomicBool::new(false),
             tracer: ArcSwap::default(),
             peers: ArcSwap::default(),
@@ -214,7 +215,7 @@ impl GatewayState {
         self.audit().record(event, "gateway", fields);
     }
 
-    /// Sets the source of [`peers`](Self::peers).
+    /// Sets the value that [`peers`](Self::peers) returns.
     pub fn set_peers(&self, peers: Arc<Peers>) {
         self.peers.store(peers);
     }
@@ -229,7 +230,7 @@ impl GatewayState {
         self.tracer.store(tracer);
     }
 
-    /// Sets the source of [`pressure`](Self::pressure). Later calls have no effect.
+    /// Sets the handle that [`pressure`](Self::pressure) reads. Later calls have no effect.
     pub fn set_pressure(&self, pressure: Pressure) {
         self.pressure.get_or_init(|| pressure);
     }
@@ -250,8 +251,8 @@ impl GatewayState {
         self.orphans.get_or_init(|| Box::new(list));
     }
 
-    /// Returns the name of each route that is not running and has stored messages, with a
-    /// description of them.
+    /// Returns the name of each route that is not running but has stored messages, with a
+    /// description for the operator.
     pub(crate) fn orphans(&self) -> Vec<(String, String)> {
         let config = self.config();
         let describe = |(name, messages): (String, u64)| {
@@ -272,7 +273,7 @@ impl GatewayState {
         spools.map(describe).collect()
     }
 
-    /// Sets the source of [`next_key`](Self::next_key). Later calls have no effect.
+    /// Sets the function that [`next_key`](Self::next_key) calls. Later calls have no effect.
     pub(crate) fn set_next_key(
         &self,
         read: impl Fn() -> Option<(Fingerprint, SystemTime)> + Send + Sync + 'static,
@@ -304,7 +305,7 @@ impl GatewayState {
     }
 
     /// Marks the end of startup.
-    pub fn set_ready(&self) {
+    pub fn set_started(&self) {
         self.is_started.store(true, Ordering::Release);
     }
 
@@ -405,7 +406,7 @@ impl Totals {
         self.delivered += counters.delivered;
         self.not_forwarded += counters.filtered + counters.expired + counters.dead_lettered.total();
         self.dropped += counters.dropped.total();
-        // A message that rests in the spool is safe, even if it is also in memory.
+        // A message that has been written to the spool is safe, even if it is also in memory.
         let unsettled = route.engine().unfinished() as u64;
         self.unsettled += unsettled;
         self.spooled += (counters.in_flight + counters.queued).saturating_sub(unsettled);

@@ -1,13 +1,13 @@
 //! The ACL of a weida listener.
 //!
 //! A decision depends only on the peer's authenticated key and on the path. The first rule that
-//! matches the peer applies, and everything else is denied.
+//! matches the peer applies, and everything that it does not allow is denied.
 //!
 //! | Denied operation | Result for the peer |
 //! | --- | --- |
-//! | subscription | no error: the subscription is recorded, and its copies are dropped and counted |
-//! | push | a stream stopped with REJECTED |
-//! | request | ERROR REJECTED |
+//! | subscription | no error: the subscription is recorded, but its messages are dropped and counted |
+//! | push | the stream is stopped with the code REJECTED |
+//! | request | an ERROR frame with the code REJECTED |
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use weida_core::{Fingerprint, PeerIdentity};
 
 /// The ACL of one listener. Clones share the rules, which a reload replaces.
 #[derive(Clone)]
-pub(super) struct ListenerAcl(Arc<Inner>);
+pub(super) struct ListenerAcl(Arc<AclState>);
 
-struct Inner {
+struct AclState {
     listener: Arc<str>,
     rules: ArcSwap<Vec<Rule>>,
     /// Counters of rejections, indexed by operation and then by cause.
@@ -32,7 +32,8 @@ struct Inner {
     route_table: Arc<dyn RouteTable>,
 }
 
-/// An [`AclRule`] whose principals can be matched without formatting a key.
+/// An [`AclRule`] with pre-parsed principals, so that matching a peer does not have to format its
+/// key.
 #[derive(PartialEq)]
 struct Rule {
     any_key: bool,
@@ -71,11 +72,16 @@ impl Rule {
 
     fn allows(&self, op: RefusedOp, path: &str) -> bool {
         let rule = &self.config;
-        let lists = |paths: &[String]| paths.iter().any(|listed| listed == "*" || listed == path);
+        let contains_path =
+            |paths: &[String]| paths.iter().any(|listed| listed == "*" || listed == path);
         match op {
             RefusedOp::Connect => true,
-            RefusedOp::Publish => lists(&rule.publish) && !lists(&rule.deny_publish),
-            RefusedOp::Subscribe => lists(&rule.subscribe) && !lists(&rule.deny_subscribe),
+            RefusedOp::Publish => {
+                contains_path(&rule.publish) && !contains_path(&rule.deny_publish)
+            }
+            RefusedOp::Subscribe => {
+                contains_path(&rule.subscribe) && !contains_path(&rule.deny_subscribe)
+            }
         }
     }
 }
@@ -94,7 +100,7 @@ impl ListenerAcl {
             };
             RefusedCause::ALL.iter().map(counter).collect()
         };
-        Self(Arc::new(Inner {
+        Self(Arc::new(AclState {
             listener: Arc::clone(listener),
             rules: ArcSwap::default(),
             rejections: RefusedOp::ALL.iter().map(counters).collect(),
@@ -106,10 +112,11 @@ impl ListenerAcl {
         &self.0.listener
     }
 
-    /// Applies those of `rules` that concern this listener, and returns whether they have changed.
+    /// Replaces the rules with those of `rules` that apply to this listener. Returns whether they
+    /// changed.
     pub(super) fn set_rules(&self, rules: &[AclRule]) -> bool {
-        let own = rules.iter().filter(|rule| rule.applies_to(self.listener()));
-        let rules = Arc::new(own.map(Rule::new).collect::<Vec<_>>());
+        let applicable = rules.iter().filter(|rule| rule.applies_to(self.listener()));
+        let rules = Arc::new(applicable.map(Rule::new).collect::<Vec<_>>());
         self.0.rules.swap(Arc::clone(&rules)) != rules
     }
 
@@ -118,7 +125,7 @@ impl ListenerAcl {
         self.0.rejections[op as usize][cause as usize].inc();
     }
 
-    /// Returns whether a subscriber may get copies. A denial is logged and counted.
+    /// Returns whether a subscriber may receive messages. A denial is logged and counted.
     pub(super) fn may_subscribe(&self, request: &SubscriptionRequest<'_>) -> bool {
         let principal = Principal::of(request.peer);
         let allowed = self.allows(RefusedOp::Subscribe, principal, request.path);
@@ -138,7 +145,7 @@ impl ListenerAcl {
     }
 
     /// Returns whether `peer` could subscribe at `path`, without recording a denial.
-    pub(super) fn would_subscribe(&self, peer: Option<&PeerIdentity>, path: &str) -> bool {
+    pub(super) fn is_subscribe_allowed(&self, peer: Option<&PeerIdentity>, path: &str) -> bool {
         self.allows(RefusedOp::Subscribe, Principal::of(peer), path)
     }
 
@@ -193,7 +200,7 @@ impl ListenerAcl {
 pub(super) enum Principal {
     Anonymous,
     Key(Fingerprint),
-    /// A process that the kernel has identified. No rule can name it.
+    /// A local process, identified by the kernel. No ACL rule can match it.
     Local,
 }
 
@@ -227,7 +234,8 @@ mod tests {
         Principal::Key(Fingerprint::of_spki(&[number]))
     }
 
-    /// Returns the ACL of the listener `own`. Each rule is a principal and its other keys.
+    /// Returns the ACL of a listener named "own". Each rule is given as a principal and the rule's
+    /// other keys, as TOML.
     fn acl(rules: &[(&str, &str)]) -> ListenerAcl {
         let parse = |(principal, keys): &(&str, &str)| {
             let text = format!("principals = [\"{principal}\"]\n{keys}");
@@ -240,11 +248,11 @@ mod tests {
     }
 
     impl ListenerAcl {
-        fn publishes(&self, principal: Principal, path: &str) -> bool {
+        fn can_publish(&self, principal: Principal, path: &str) -> bool {
             self.allows(RefusedOp::Publish, principal, path)
         }
 
-        fn subscribes(&self, principal: Principal, path: &str) -> bool {
+        fn can_subscribe(&self, principal: Principal, path: &str) -> bool {
             self.allows(RefusedOp::Subscribe, principal, path)
         }
     }
@@ -252,28 +260,28 @@ mod tests {
     #[test]
     fn everything_is_denied_by_default() {
         let acl = acl(&[]);
-        assert!(!acl.subscribes(key(1), "/a") && !acl.publishes(key(1), "/a"));
-        assert!(!acl.publishes(Principal::Anonymous, "/a"));
+        assert!(!acl.can_subscribe(key(1), "/a") && !acl.can_publish(key(1), "/a"));
+        assert!(!acl.can_publish(Principal::Anonymous, "/a"));
     }
 
     #[test]
     fn access_depends_on_key_and_path() {
         let peer = format!("peer:{}", key(1));
         let acl = acl(&[(&peer, "publish = ['/in']\nsubscribe = ['/out']")]);
-        assert!(acl.publishes(key(1), "/in") && acl.subscribes(key(1), "/out"));
-        assert!(!acl.publishes(key(1), "/out") && !acl.publishes(key(2), "/in"));
-        assert!(!acl.publishes(Principal::Anonymous, "/in"));
+        assert!(acl.can_publish(key(1), "/in") && acl.can_subscribe(key(1), "/out"));
+        assert!(!acl.can_publish(key(1), "/out") && !acl.can_publish(key(2), "/in"));
+        assert!(!acl.can_publish(Principal::Anonymous, "/in"));
     }
 
     #[test]
     fn paths_are_compared_whole() {
         let acl = acl(&[("peer:*", "publish = ['/in', '/a/*']\nsubscribe = ['/out']")]);
-        assert!(acl.publishes(key(1), "/in") && acl.publishes(key(1), "/a/*"));
+        assert!(acl.can_publish(key(1), "/in") && acl.can_publish(key(1), "/a/*"));
         for other in ["/in/", "/in/x", "/IN", "/i", "/a/b", "/a/", "/%69n"] {
-            assert!(!acl.publishes(key(1), other), "{other}");
+            assert!(!acl.can_publish(key(1), other), "{other}");
         }
         for other in ["/out/#", "/out.a", "/outer"] {
-            assert!(!acl.subscribes(key(1), other), "{other}");
+            assert!(!acl.can_subscribe(key(1), other), "{other}");
         }
     }
 
@@ -286,7 +294,7 @@ mod tests {
         ] {
             let acl = acl(&[(pattern, "publish = ['*']")]);
             assert_eq!(
-                principals.map(|principal| acl.publishes(principal, "/a")),
+                principals.map(|principal| acl.can_publish(principal, "/a")),
                 expected
             );
         }
@@ -297,8 +305,8 @@ mod tests {
         let keys = "publish = ['*']\nsubscribe = ['*']\ndeny_publish = ['/admin']\ndeny_subscribe \
             = ['/secret']";
         let acl = acl(&[("peer:*", keys)]);
-        assert!(acl.publishes(key(1), "/in") && !acl.publishes(key(1), "/admin"));
-        assert!(acl.subscribes(key(1), "/admin") && !acl.subscribes(key(1), "/secret"));
+        assert!(acl.can_publish(key(1), "/in") && !acl.can_publish(key(1), "/admin"));
+        assert!(acl.can_subscribe(key(1), "/admin") && !acl.can_subscribe(key(1), "/secret"));
     }
 
     #[test]
@@ -308,7 +316,7 @@ mod tests {
             (&format!("peer:{}", key(1)), ""),
             ("peer:*", "listener = 'own'\npublish = ['/in']"),
         ]);
-        assert!(acl.publishes(key(2), "/in") && !acl.publishes(key(2), "/other"));
-        assert!(!acl.publishes(key(1), "/in"));
+        assert!(acl.can_publish(key(2), "/in") && !acl.can_publish(key(2), "/other"));
+        assert!(!acl.can_publish(key(1), "/in"));
     }
 }

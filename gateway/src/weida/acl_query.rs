@@ -19,9 +19,9 @@ use weida_core::Filter;
 use super::fair_queue::{FairQueue, SenderKey};
 use crate::weida::acl::ListenerAcl;
 
-/// The size of a query with the longest path and filter.
+/// Maximum size of a query, which is enough for the longest path and filter.
 const MAX_QUERY_BYTES: usize = 2048;
-/// The most queries that are read at once. Each peer gets a share of them.
+/// Maximum number of queries that are read at once. One peer can use only part of this limit.
 const MAX_CONCURRENT: usize = 64;
 /// How long a peer may take to send its query and read the reply.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ pub(super) struct AclQueryServer {
     pub(super) replier: Replier,
     pub(super) acl: ListenerAcl,
     /// The paths at which routes publish.
-    pub(super) published: Arc<ArcSwap<Vec<String>>>,
+    pub(super) publish_paths: Arc<ArcSwap<Vec<String>>>,
 }
 
 impl AclQueryServer {
@@ -49,10 +49,10 @@ impl AclQueryServer {
             while replies.len() < MAX_CONCURRENT
                 && let Some((permit, request)) = queue.next()
             {
-                let (acl, published) = (self.acl.clone(), self.published.load_full());
+                let (acl, publish_paths) = (self.acl.clone(), self.publish_paths.load_full());
                 replies.spawn(async move {
                     let _permit = permit;
-                    let replying = reply(request, &acl, &published);
+                    let replying = reply(request, &acl, &publish_paths);
                     if tokio::time::timeout(QUERY_TIMEOUT, replying).await.is_err() {
                         debug!("subscription query timed out");
                     }
@@ -78,13 +78,13 @@ impl AclQueryServer {
     }
 }
 
-async fn reply(mut request: IncomingRequest, acl: &ListenerAcl, published: &[String]) {
+async fn reply(mut request: IncomingRequest, acl: &ListenerAcl, publish_paths: &[String]) {
     let Some(query) = read_query(&mut request).await else {
         return request.refuse(ErrorCode::Rejected).await;
     };
-    let exists = published.contains(&query.path);
+    let exists = publish_paths.contains(&query.path);
     let peer = request.meta().peer;
-    let granted = exists && acl.would_subscribe(peer.as_ref(), &query.path);
+    let granted = exists && acl.is_subscribe_allowed(peer.as_ref(), &query.path);
     let meta = TransferMeta::default().with_content_type("application/json");
     let sent = async {
         let mut transfer = request.reply(meta).await?;

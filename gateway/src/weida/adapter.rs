@@ -1,4 +1,5 @@
-//! The capabilities of weida sources and sinks, and the checks across listeners and routes.
+//! The `Adapter` implementation for weida: the capabilities of weida sources and sinks, and the
+//! checks across listeners and routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +20,7 @@ use super::config::{
 use super::demand::MAX_FILTERS;
 use super::dial::NOT_CONNECTED;
 
-/// The weida listeners and route ends of the gateway.
+/// The adapter for the gateway's weida listeners, sources and sinks.
 #[derive(Debug)]
 pub(super) struct WeidaAdapter;
 
@@ -44,7 +45,7 @@ impl Adapter for WeidaAdapter {
         out: &mut Diagnostics,
     ) -> InstanceCaps {
         let section = &instance.section;
-        let unused = [
+        let unsupported_keys = [
             "auth",
             "tls",
             "allow_plaintext_password",
@@ -52,7 +53,7 @@ impl Adapter for WeidaAdapter {
             "handshake_timeout",
             "tenant",
         ];
-        section.reject(&unused, "a weida listener", out);
+        section.reject(&unsupported_keys, "a weida listener", out);
         if let Some(path) = &instance.options.acl_query_path
             && let Err(error) = validate_endpoint_path(path)
         {
@@ -112,15 +113,16 @@ impl Adapter for WeidaAdapter {
             SourcePattern::Subscribe => SourceCaps {
                 acks: Support::No("a weida publisher does not wait for acknowledgements"),
                 fan_out: true,
-                can_hold: false,
+                can_retain_undeliverable: false,
                 rejections: Rejections::Unsupported,
-                until_connected: Some(NOT_CONNECTED),
+                initial_status: Some(NOT_CONNECTED),
                 ..caps
             },
-            // A pusher that requests no report gets its receipt before the route sees the message.
+            // A pusher that does not request a delivery report gets its transport receipt before
+            // the route sees the message. It then discards the message, so a rejection loses it.
             SourcePattern::Pull => SourceCaps {
                 is_queue: true,
-                can_hold: false,
+                can_retain_undeliverable: false,
                 rejections: Rejections::Lost,
                 streaming: Streaming::Supported,
                 ..caps
@@ -139,7 +141,7 @@ impl Adapter for WeidaAdapter {
         let caps = match pattern {
             SinkPattern::Publish => SinkCaps {
                 fan_out: true,
-                immediate: true,
+                completes_immediately: true,
                 spool: Support::No("weida subscribers get a message at once or never"),
                 unroutable: Unroutable::Filter,
                 ..SinkCaps::unconfirmed(&WEIDA, "weida subscribers do not acknowledge")
@@ -147,7 +149,7 @@ impl Adapter for WeidaAdapter {
             SinkPattern::Push => SinkCaps {
                 fixed_destination: true,
                 confirms: Level::Accepted,
-                max_ack: (Level::Processed, "there is no higher level"),
+                max_ack: (Level::Processed, "`processed` is the highest level"),
                 peer_reports: true,
                 streaming: Streaming::Supported,
                 ..SinkCaps::new(&WEIDA)
@@ -158,7 +160,7 @@ impl Adapter for WeidaAdapter {
                     "a weida replier confirms only the receipt, or replies",
                 ),
                 acks_before_reply: true,
-                limits_attempts: true,
+                times_out_request_attempts: true,
                 ..SinkCaps::new(&WEIDA)
             },
         };
@@ -167,9 +169,10 @@ impl Adapter for WeidaAdapter {
             node: check_address(&mut sink.weida, binds, cx, out),
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
-            // The default is the frame header's limit, which does not apply between gateways.
+            // The default `limits.max_topic_bytes` equals the frame header's limit. Do not enforce
+            // it here, because longer topics can be sent between gateways.
             max_topic_bytes: (max_topic_bytes < WEIDA.max_len()).then_some(max_topic_bytes),
-            until_connected: (!binds).then_some(NOT_CONNECTED),
+            initial_status: (!binds).then_some(NOT_CONNECTED),
             ..caps
         }
     }
@@ -190,11 +193,11 @@ impl Adapter for WeidaAdapter {
     }
 }
 
-/// A route end that binds a path.
+/// A route's source or destination that binds a path on the weida listeners.
 pub(super) struct BoundEnd<'a> {
     pub(super) route: &'a RouteId,
     pub(super) path: &'a str,
-    /// `None` for a publisher.
+    /// The source's pattern, or `None` for a destination, which binds a publisher.
     pub(super) pattern: Option<SourcePattern>,
     section: &'a Section,
 }
@@ -219,16 +222,19 @@ pub(super) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
     sinks.chain(sources).collect()
 }
 
-/// Checks that only publishers share a path.
+/// Checks that routes share a path only if all of them publish at it.
 fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
     let ends = bound_ends(spec);
     for (index, end) in ends.iter().enumerate() {
         let path = end.path;
         let mut listeners = spec.instances.iter();
-        let queried =
+        let query_listener =
             listeners.find(|listener| listener.options.acl_query_path.as_deref() == Some(path));
         let first = ends[..index].iter().find(|first| first.path == path);
-        let message = match (queried, first.map(|first| (first.route, first.pattern))) {
+        let message = match (
+            query_listener,
+            first.map(|first| (first.route, first.pattern)),
+        ) {
             (Some(listener), _) => format!("{path} is the `acl_query_path` of `{}`", listener.name),
             (None, Some((route, pattern))) if pattern != end.pattern => {
                 format!("route `{route}` binds {path} with another pattern")
@@ -243,16 +249,17 @@ fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
     }
 }
 
-/// Checks the filters of the routes that share the connection to one publisher.
+/// Checks that the routes that share the connection to one publisher do not exceed its filter
+/// limit.
 fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
     let mut by_url = BTreeMap::<&str, BTreeSet<_>>::new();
     let sources = spec.sources.iter();
     for source in sources.filter(|source| source.config.path().is_none()) {
         let url = &source.config.weida;
         let filters = by_url.entry(url).or_default();
-        let did_fit = filters.len() <= MAX_FILTERS;
+        let was_within_limit = filters.len() <= MAX_FILTERS;
         filters.extend(source.config.filters());
-        if did_fit && filters.len() > MAX_FILTERS {
+        if was_within_limit && filters.len() > MAX_FILTERS {
             report!(out, error "E043" at source.section.value("topic"),
                 "the routes from `{url}` have more than {MAX_FILTERS} different filters, so the \
                  publisher would close their connection";
@@ -264,7 +271,7 @@ fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
 fn check_acl(spec: &Spec, out: &mut Diagnostics) {
     let ends = bound_ends(spec);
     for rule in &spec.acl {
-        // The paths of a rule for all listeners may be topics of another protocol.
+        // Skip a rule that applies to all listeners: its entries may be topics of another protocol.
         if rule.listener.is_none() {
             continue;
         }
@@ -272,9 +279,15 @@ fn check_acl(spec: &Spec, out: &mut Diagnostics) {
             ("publish", &rule.publish, "receives"),
             ("subscribe", &rule.subscribe, "publishes"),
         ] {
-            let fits = |end: &&BoundEnd<'_>| end.pattern.is_some() == (key == "publish");
+            let matches_direction =
+                |end: &&BoundEnd<'_>| end.pattern.is_some() == (key == "publish");
             for (index, path) in paths.iter().enumerate() {
-                if path.starts_with('/') && !ends.iter().filter(fits).any(|end| end.path == path) {
+                if path.starts_with('/')
+                    && !ends
+                        .iter()
+                        .filter(matches_direction)
+                        .any(|end| end.path == path)
+                {
                     report!(out, warning "W010" at rule.section.item(key, index),
                         "no route {verb} at {path}";
                         help: "write the whole path of a route, or remove this entry");

@@ -1,4 +1,4 @@
-//! The running weida runtime, and its reloads.
+//! The component that runs the weida runtime and applies reloads to it.
 
 use std::collections::HashSet;
 use std::future::ready;
@@ -30,12 +30,12 @@ use crate::topology::drain::DrainPhases;
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The handle to the weida runtime.
-pub(super) struct WeidaComponent(Arc<Shared>);
+pub(super) struct WeidaComponent(Arc<ComponentState>);
 
-struct Shared {
+struct ComponentState {
     context: RuntimeContext,
-    active: Mutex<Active>,
-    /// The tasks of the last reload, until the component's own task spawns them.
+    active: Mutex<ActiveConfig>,
+    /// The tasks that the last reload created, until the component's main task spawns them.
     queued: Mutex<Vec<BoxFuture<'static, ()>>>,
     has_queued: Notify,
     metrics: RuntimeMetrics,
@@ -54,7 +54,7 @@ pub(super) struct RuntimeContext {
 }
 
 #[derive(Default)]
-struct Active {
+struct ActiveConfig {
     listeners: Vec<Listener>,
     routes: ActiveRoutes,
 }
@@ -81,7 +81,8 @@ impl WeidaComponent {
         let phases = cx.shared::<DrainPhases>();
         let context = RuntimeContext {
             runtime: Runtime::new(RuntimeConfig {
-                // Sources wait for receipts, and on an ordered route so does the next message.
+                // Send transport receipts without delay. A route's source is acknowledged only
+                // after the receipt, and on an ordered route the next message waits for it too.
                 prompt_receipts: true,
                 private_capability: Some(super::CAPABILITY),
                 ..RuntimeConfig::default()
@@ -95,18 +96,19 @@ impl WeidaComponent {
             stop_sinks: CancellationToken::new(),
             phases,
         };
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(ComponentState {
             context,
             active: Mutex::default(),
             queued: Mutex::default(),
             has_queued: Notify::new(),
             metrics: RuntimeMetrics::new(&cx.metrics),
         });
-        // No peer can see this, because nothing is served before the task opens.
+        // Apply the first configuration right away. No peer can observe it yet, because the
+        // listeners open only when the task starts.
         let mut update =
             PreparedUpdate::prepare(&shared, spec, &spec.routes().cloned().collect(), cx)?;
-        update.switch();
-        shared.queue(update.tasks);
+        update.apply();
+        shared.queue_tasks(update.tasks);
 
         *cx.shared::<Inspector>().0.lock() = Arc::downgrade(&shared);
         let (component, peers) = (Self(Arc::clone(&shared)), cx.shared::<Peers>());
@@ -123,7 +125,7 @@ impl WeidaComponent {
     }
 }
 
-impl Shared {
+impl ComponentState {
     fn listeners(&self) -> Vec<Listener> {
         self.active.lock().listeners.clone()
     }
@@ -135,7 +137,7 @@ impl Shared {
         Ok(())
     }
 
-    fn queue(&self, tasks: Vec<BoxFuture<'static, ()>>) {
+    fn queue_tasks(&self, tasks: Vec<BoxFuture<'static, ()>>) {
         self.queued.lock().extend(tasks);
         self.has_queued.notify_one();
     }
@@ -166,15 +168,16 @@ impl Shared {
         let deadline = deadline.unwrap_or_else(|| Instant::now() + REMOVAL_TIMEOUT);
         let finished = async { while tasks.join_next().await.is_some() {} };
         let _: Result<(), _> = timeout_at(deadline, finished).await;
-        let left = deadline.saturating_duration_since(Instant::now());
-        let _: weida::Drained = context.runtime.clone().drain(left).await;
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let _: weida::Drained = context.runtime.clone().drain(remaining).await;
         Ok(())
     }
 }
 
 impl Component<WeidaAdapter> for WeidaComponent {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, WeidaAdapter>) -> Reload {
-        // A path is bound on every listener, under that listener's size limit.
+        // A path is bound on every listener, with that listener's size limit. So a route that binds
+        // a path must be rebuilt if the listeners or their limits change.
         let listeners = |spec: &Spec, route_limit: Option<usize>| {
             let listeners = spec.instances.iter().map(|listener| {
                 let limit = route_limit.map(|limit| limit.min(max_message_bytes(listener)));
@@ -196,7 +199,7 @@ impl Component<WeidaAdapter> for WeidaComponent {
         for (route, is_source) in sources.chain(sinks.map(|sink| (&sink.spec.route, false))) {
             let limit = is_source.then_some(route.max_message_bytes);
             if listeners(plan.current, limit) != listeners(plan.next, limit) {
-                plan.renewed.insert(route.id.clone());
+                plan.recreated_routes.insert(route.id.clone());
             }
         }
         Reload::InPlace
@@ -207,11 +210,11 @@ impl Component<WeidaAdapter> for WeidaComponent {
         plan: &ReloadPlan<'_, WeidaAdapter>,
         cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
-        check_fixed_keys(plan.current, plan.next)?;
+        check_restart_only_keys(plan.current, plan.next)?;
         Ok(Some(Box::new(PreparedUpdate::prepare(
             &self.0,
             plan.next,
-            plan.renewed,
+            plan.recreated_routes,
             &cx,
         )?)))
     }
@@ -219,7 +222,7 @@ impl Component<WeidaAdapter> for WeidaComponent {
     fn removed(&self, _routes_moved: bool) {
         self.0.context.stop_sources.cancel();
         let listeners = std::mem::take(&mut self.0.active.lock().listeners);
-        self.0.queue(
+        self.0.queue_tasks(
             listeners
                 .iter()
                 .filter_map(|listener| listener.retire(&[]))
@@ -244,9 +247,9 @@ impl Component<WeidaAdapter> for WeidaComponent {
     }
 }
 
-/// Gives tests access to the running listeners. It is among the process's shared values.
+/// Gives tests access to the running listeners. Tests get this value from `Process::shared`.
 #[derive(Debug, Default)]
-pub struct Inspector(Mutex<Weak<Shared>>);
+pub struct Inspector(Mutex<Weak<ComponentState>>);
 
 impl Inspector {
     /// Returns the paths and the socket of each open listener.
@@ -258,8 +261,9 @@ impl Inspector {
     }
 }
 
-/// Rejects changes to how a running listener authenticates its peers.
-fn check_fixed_keys(current: &Spec, next: &Spec) -> Result<(), ComponentError> {
+/// Rejects changes to the listener settings that require a restart, such as how peers are
+/// authenticated.
+fn check_restart_only_keys(current: &Spec, next: &Spec) -> Result<(), ComponentError> {
     let trusts_all = |spec: &Spec| spec.settings.identity.trust.is_empty();
     for new in &next.instances {
         let Some(old) = current.instances.iter().find(|old| old.name == new.name) else {
@@ -277,16 +281,16 @@ fn check_fixed_keys(current: &Spec, next: &Spec) -> Result<(), ComponentError> {
         };
         return Err(ComponentError::needs_restart(
             key,
-            "it is fixed while the listener runs",
+            "this key cannot change while the listener is running",
         ));
     }
     Ok(())
 }
 
-/// The next configuration of the component. Until it is applied, peers cannot observe it: it
-/// registers no path, and its new sockets do not respond.
+/// The next configuration of the component. Until it is applied, peers cannot observe it: no path
+/// is registered yet, and its new sockets do not respond.
 struct PreparedUpdate {
-    shared: Arc<Shared>,
+    shared: Arc<ComponentState>,
     listeners: Vec<Listener>,
     acl: Vec<AclRule>,
     trust: Trust,
@@ -296,9 +300,9 @@ struct PreparedUpdate {
 
 impl PreparedUpdate {
     fn prepare(
-        shared: &Arc<Shared>,
+        shared: &Arc<ComponentState>,
         spec: &Spec,
-        renewed: &HashSet<RouteId>,
+        rebuilt_routes: &HashSet<RouteId>,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
         let running = shared.listeners();
@@ -318,18 +322,21 @@ impl PreparedUpdate {
             listeners,
             acl: spec.acl.clone(),
             trust: trust(&spec.settings.identity),
-            routes: RouteChanges::prepare(spec, renewed, cx)?,
+            routes: RouteChanges::prepare(spec, rebuilt_routes, cx)?,
             tasks: Vec::new(),
         })
     }
 
-    /// Applies the ACLs before it binds the paths, because binding a publisher authorizes the
-    /// subscriptions that are pending at its path. The new tasks do not run yet.
-    fn switch(&mut self) {
+    /// Applies the new trust list, ACLs and routes. The new tasks are collected in `tasks`, but not
+    /// spawned yet.
+    ///
+    /// The ACLs are applied before the paths are bound, because binding a publisher authorizes the
+    /// subscriptions that are pending at its path.
+    fn apply(&mut self) {
         let (context, tasks) = (&self.shared.context, &mut self.tasks);
         context.trust.update(self.trust.clone());
         for listener in &self.listeners {
-            listener.configure(&self.acl, self.routes.published());
+            listener.configure(&self.acl, self.routes.publish_paths());
             tasks.extend(listener.serve_acl_queries(context));
         }
         let mut active = self.shared.active.lock();
@@ -348,7 +355,7 @@ impl PreparedUpdate {
 
 impl PreparedReload for PreparedUpdate {
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
-        self.switch();
+        self.apply();
         Box::pin(ready(()))
     }
 
@@ -359,7 +366,7 @@ impl PreparedReload for PreparedUpdate {
             tasks,
             ..
         } = *self;
-        shared.queue(tasks);
+        shared.queue_tasks(tasks);
         Box::pin(async move {
             for listener in listeners {
                 if let Err(error) = listener.open().await {

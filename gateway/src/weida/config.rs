@@ -1,4 +1,4 @@
-//! The keys of weida listeners and route ends, and their checks.
+//! The configuration keys of weida listeners, sources and destinations, and their validation.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -43,11 +43,11 @@ pub(super) struct SourceConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum SourcePattern {
-    /// It subscribes at the publisher's URL.
+    /// The gateway subscribes to the publisher at the URL.
     Subscribe,
-    /// Peers push to its path.
+    /// Peers push messages to the gateway's path.
     Pull,
-    /// Peers send requests to its path, and get the destination's replies.
+    /// Peers send requests to the gateway's path, and get the destination's replies.
     Reply,
 }
 
@@ -67,11 +67,11 @@ pub(super) struct SinkConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub(super) enum SinkPattern {
-    /// It publishes to the subscribers of its path.
+    /// The gateway publishes to the subscribers of its path.
     Publish,
-    /// It pushes to the puller at the URL.
+    /// The gateway pushes to the puller at the URL.
     Push,
-    /// It sends requests to the replier at the URL, and returns the replies to the source.
+    /// The gateway sends requests to the replier at the URL, and returns the replies to the source.
     Request,
 }
 
@@ -129,7 +129,8 @@ impl SourceConfig {
     }
 }
 
-/// Returns the weida spelling of an MQTT or NATS filter with wildcards.
+/// Converts an MQTT or NATS filter with wildcards to weida syntax. Returns `None` if `text` needs
+/// no conversion or the result is invalid.
 fn translate_wildcards(text: &str) -> Option<String> {
     let is_mqtt = text.split('/').any(|level| matches!(level, "+" | "#"));
     let separator = if is_mqtt { '/' } else { '.' };
@@ -156,8 +157,8 @@ impl SinkConfig {
     }
 }
 
-/// Checks the `weida` key of an end that binds a path or else connects, and normalizes a URL.
-/// Returns the end's node in the route graph.
+/// Validates the `weida` key of a source or destination: a path if `binds` is set, and otherwise a
+/// URL, which is normalized in place. Returns its node in the route graph.
 pub(super) fn check_address(
     address: &mut String,
     binds: bool,
@@ -227,8 +228,8 @@ fn check_url(
         (_, Ok(address)) => {
             *url = address.to_string();
             let port = address.port.unwrap_or(DEFAULT_PORT);
-            let own = cx.scope.own_listener("weida", &address.host, port);
-            return own.map_or(GraphNode::Unknown, |_| local_node(&address.path));
+            let local_listener = cx.scope.own_listener("weida", &address.host, port);
+            return local_listener.map_or(GraphNode::Unknown, |_| local_node(&address.path));
         }
     }
     GraphNode::Unknown

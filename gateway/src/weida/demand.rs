@@ -1,9 +1,11 @@
-//! Manages the filters that a shared subscriber sends to its publisher.
+//! Manages the filters that a subscriber, shared by several routes, sends to its remote publisher.
 //!
-//! A route subscribes with its configured filters, or with the narrower ones that its sink has
-//! subscribers for. A publisher closes a connection with too many filters. At that limit, the
-//! configured filters replace the narrow ones, and if those do not fit either, further subscribers
-//! are rejected.
+//! A route subscribes with its configured filters. If its destination reports the filters of its
+//! own subscribers, the route subscribes with only those narrower filters.
+//!
+//! A publisher closes a connection that has too many filters. At that limit, the configured filters
+//! replace the narrow ones. If those do not fit either, further subscribers at the destination are
+//! rejected.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
@@ -18,10 +20,10 @@ use weida_core::{Filter, LossCause};
 
 use crate::topology::route::Upstream;
 
-/// The most filters that a publisher accepts on one connection by default.
+/// Maximum number of filters that a publisher accepts on one connection by default.
 pub(super) const MAX_FILTERS: usize = 256;
 /// How long an unused filter is kept, in case its subscriber reconnects.
-const LINGER: Duration = Duration::from_secs(5);
+const UNUSED_FILTER_LINGER: Duration = Duration::from_secs(5);
 
 /// The filters that the routes of one subscriber need.
 #[derive(Debug)]
@@ -30,7 +32,7 @@ pub(super) struct FilterDemand {
     changed: Notify,
 }
 
-/// The subscribed filters, each with the time since which it is unused.
+/// The subscribed filters. An unused filter has the time at which it became unused.
 pub(super) type SubscribedFilters = BTreeMap<Filter, Option<Instant>>;
 
 #[derive(Debug)]
@@ -68,7 +70,7 @@ impl DemandState {
     }
 }
 
-fn sources(
+fn route_demands(
     routes: impl IntoIterator<Item = (RouteId, Vec<Filter>, bool)>,
 ) -> HashMap<RouteId, RouteDemand> {
     let source = |(id, configured, reports_interest): (RouteId, Vec<Filter>, bool)| {
@@ -82,12 +84,12 @@ fn sources(
 }
 
 impl FilterDemand {
-    /// Creates the demand from each route's ID, its filters, and whether its sink reports its
-    /// subscribers' filters.
+    /// Creates the demand. Each item is a route's ID, its configured filters, and whether its
+    /// destination reports its subscribers' filters.
     pub(super) fn new(routes: impl IntoIterator<Item = (RouteId, Vec<Filter>, bool)>) -> Self {
         Self {
             state: Mutex::new(DemandState {
-                sources: sources(routes),
+                sources: route_demands(routes),
                 max: MAX_FILTERS,
             }),
             changed: Notify::new(),
@@ -102,7 +104,7 @@ impl FilterDemand {
     ) {
         let mut state = self.state.lock();
         let mut before = std::mem::take(&mut state.sources);
-        state.sources = sources(routes);
+        state.sources = route_demands(routes);
         for (id, source) in &mut state.sources {
             let reports_interest = source.needed.is_empty();
             if let Some(old) = before
@@ -176,7 +178,7 @@ impl FilterDemand {
         // Remove unused filters at once if the publisher would otherwise close the connection.
         let is_at_limit = subscribed.len() + missing.len() > max;
         let is_expired = |since: &Option<Instant>| {
-            since.is_some_and(|since| is_at_limit || now >= since + LINGER)
+            since.is_some_and(|since| is_at_limit || now >= since + UNUSED_FILTER_LINGER)
         };
         let expired: Vec<_> = subscribed
             .iter()
@@ -204,7 +206,7 @@ impl FilterDemand {
             }
         }
         let unused_since = subscribed.values().flatten().min();
-        unused_since.map(|since| *since + LINGER)
+        unused_since.map(|since| *since + UNUSED_FILTER_LINGER)
     }
 }
 

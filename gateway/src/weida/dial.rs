@@ -1,4 +1,5 @@
-//! Stays connected to a weida address, and reports the state of the connection.
+//! Keeps a connection to a remote weida peer open, and reports its state to the sources or sinks
+//! that use it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,16 +12,17 @@ use tracing::{debug, info, warn};
 use weida::{PeerEvent, PeerEvents, Pusher, Requester, Subscriber};
 use weida_bridge::{Backoff, ConnectionState};
 
-/// The status of a route until its first connection.
+/// The reason that a route's status shows until its first connection.
 pub(super) const NOT_CONNECTED: &str = "the weida peer was not reached yet";
 
-/// How often a peer that is draining, but stays connected, is tried again.
+/// Maximum time for which a peer that is draining, but stays connected, is considered unavailable.
 const DRAINING_RETRY: Duration = Duration::from_secs(30);
 
 /// How long a connection must last to reset the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// The operations common to the runtime's connecting endpoints.
+/// The operations that the runtime's client endpoints (pusher, requester and subscriber) have in
+/// common.
 pub(super) trait ClientEndpoint: Send + Sync + 'static {
     fn connect(&self, url: &str) -> impl Future<Output = Result<(), weida::Error>> + Send;
     fn disconnect(&self, url: &str) -> bool;
@@ -28,7 +30,8 @@ pub(super) trait ClientEndpoint: Send + Sync + 'static {
     fn events(&self) -> PeerEvents;
 }
 
-macro_rules! dials {
+/// Implements [`ClientEndpoint`] for `Arc` of each endpoint type.
+macro_rules! impl_client_endpoint {
     ($($endpoint:ty),+) => {$(
         impl ClientEndpoint for Arc<$endpoint> {
             async fn connect(&self, url: &str) -> Result<(), weida::Error> {
@@ -50,7 +53,7 @@ macro_rules! dials {
     )+};
 }
 
-dials!(Pusher, Requester, Subscriber);
+impl_client_endpoint!(Pusher, Requester, Subscriber);
 
 /// The state of the connection to one remote address. Clones share it.
 #[derive(Clone, Debug)]
@@ -62,23 +65,27 @@ impl LinkState {
         Self(watch::Sender::new(state))
     }
 
-    /// Returns a receiver whose first change is the current state.
+    /// Returns a receiver that reports the current state as its first change.
     pub(super) fn subscribe(&self) -> watch::Receiver<ConnectionState> {
         let mut states = self.0.subscribe();
         states.mark_changed();
         states
     }
 
-    /// Marks the peer as unavailable until it reconnects, or for [`DRAINING_RETRY`]. The transport
-    /// of a draining peer still acknowledges short transfers that its application never reads.
+    /// Marks the peer as unavailable until it reconnects, or for up to [`DRAINING_RETRY`].
+    ///
+    /// Sending must pause because a draining peer's transport still acknowledges short transfers
+    /// that its application never reads.
     pub(super) fn set_draining(&self, url: &str) {
         if self.is_connected() {
             self.set_down(url, "is shutting down");
         }
     }
 
-    /// Opens a stream, or fails when the link goes down. The runtime would wait for the next
-    /// connection instead, where the stream would overtake the resends of earlier messages.
+    /// Runs `open`, but fails if the connection goes down first.
+    ///
+    /// Without this, the runtime would open the stream on the next connection, where it would
+    /// overtake the resends of earlier messages.
     pub(super) async fn while_connected<T>(
         &self,
         open: impl Future<Output = Result<T, weida::Error>>,
@@ -112,11 +119,11 @@ impl LinkState {
     }
 }
 
-/// Keeps `endpoint` connected to `url` until `stop`, and mirrors its state in `link`.
+/// Keeps `endpoint` connected to `url` until `stop` is cancelled, and mirrors its state in `link`.
 ///
-/// The runtime only reconnects after a connection was established. This function also retries the
-/// first attempt, and starts over when the runtime gives up, so that no peer failure requires an
-/// operator.
+/// The runtime reconnects only after a connection has been established once. This function also
+/// retries the first attempt, and starts over when the runtime stops reconnecting, so that no peer
+/// failure requires an operator.
 pub(super) async fn keep_connected(
     endpoint: impl ClientEndpoint,
     url: Arc<str>,
@@ -147,7 +154,7 @@ pub(super) async fn keep_connected(
                     if last_error.as_ref() != Some(&text) {
                         warn!(
                             code = "DST002", %url, err = %text,
-                            "failed to connect to destination, retrying"
+                            "failed to connect to weida peer, retrying"
                         );
                         link.set_down(&url, format_args!("is unreachable: {text}"));
                         last_error = Some(text);
@@ -177,25 +184,25 @@ async fn watch_connection(
         let event = match tokio::time::timeout(DRAINING_RETRY, events.recv()).await {
             Ok(Some(event)) => event,
             Ok(None) => return link.set_down(url, "is disconnected"),
-            // A peer that is draining (`LinkState::set_draining`) and still connected gets another
-            // try.
+            // Check the state periodically. This marks a draining peer (`LinkState::set_draining`)
+            // that is still connected as available again.
             Err(_elapsed) => PeerEvent::Missed(0),
         };
         match event {
             PeerEvent::Connected { .. } => {
-                info!(code = "DST001", url, "destination connected");
+                info!(code = "DST001", url, "weida peer connected");
                 on_connect();
                 link.set_connected();
             }
             PeerEvent::Lost { cause, .. } => {
-                warn!(code = "DST003", url, %cause, "destination connection lost, reconnecting");
+                warn!(code = "DST003", url, %cause, "weida peer connection lost, reconnecting");
                 link.set_down(url, format_args!("is disconnected: {cause}"));
             }
             PeerEvent::Retrying { attempt, delay, .. } => {
                 debug!(url, attempt, ?delay, "reconnect scheduled");
             }
             PeerEvent::GaveUp { why: reason, .. } => {
-                warn!(code = "DST004", url, %reason, "reconnect attempts exhausted, starting over");
+                warn!(code = "DST004", url, %reason, "automatic reconnection to weida peer stopped, starting over");
                 return link.set_down(url, format_args!("is unreachable: {reason}"));
             }
             // A missed event may have been the last transition, so check the peer count.

@@ -3,7 +3,8 @@
 use weida::{Error, StopReason, TransferFailure, codes};
 use weida_bridge::{Completer, DeliveryId, DropCause, Outcome, Refusal};
 
-// Codes that a gateway reports at `weida::REFUSED_LEVEL`, besides the protocol's stop codes.
+// Rejection codes that a gateway sends in a delivery report at `weida::REFUSED_LEVEL`, in addition
+// to the protocol's stream stop codes (`docs/wire-protocol.md#error-codes`).
 pub(super) const TOO_LARGE: u64 = 64;
 const BAD_NAME: u64 = 65;
 const HEADERS_TOO_LARGE: u64 = 66;
@@ -32,7 +33,8 @@ impl SendFailure {
         Self::Final(Outcome::Refused(refusal), reason.into())
     }
 
-    /// Classifies the error of a push, with the reason that the peer gave on the stream.
+    /// Classifies the error of a push. `stop` is the reason with which the peer stopped the stream,
+    /// if it did.
     pub(super) fn from_error(error: &Error, stop: Option<StopReason>) -> Self {
         match error {
             _ if stop == Some(StopReason::ShuttingDown) => Self::Draining,
@@ -40,12 +42,13 @@ impl SendFailure {
             Error::UnknownEndpoint => Self::from_code(codes::UNKNOWN_ENDPOINT),
             Error::Unsupported => Self::from_code(codes::UNSUPPORTED),
             Error::Indeterminate => Self::Lost,
-            // Any other error occurs before the end of the payload was sent, or is a stop.
+            // Any other error means that the peer stopped the stream, or that the payload was not
+            // sent completely. So the message was not delivered.
             other => Self::Unavailable(other.to_string()),
         }
     }
 
-    /// Classifies a stop code, or the code in a report.
+    /// Classifies a stream stop code, or the rejection code in a delivery report.
     pub(super) fn from_code(code: u64) -> Self {
         let unavailable = |reason: &str| Self::Unavailable(reason.to_owned());
         match code {

@@ -1,9 +1,9 @@
 //! Encodes a message's metadata for the weida wire, and decodes it.
 //!
 //! The metadata travels in the frame header: topic, content type and trace context in the
-//! protocol's own fields, and the rest under extension keys, which plain peers skip. Metadata that
-//! does not fit is *wrapped*: it precedes the payload, and only gateways receive the message.
-//! `docs/decisions/0046-between-gateways.md` specifies both formats.
+//! protocol's own fields, and the rest under extension keys, which peers that are not gateways
+//! ignore. Metadata that does not fit is *wrapped*: it is written in front of the payload, and only
+//! gateways receive the message. `docs/decisions/0046-between-gateways.md` specifies both formats.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use weida::{
     ExtensionItem, ExtensionValue, ExtensionsBuf, IncomingMeta, TraceContext, TransferMeta,
 };
 use weida_bridge::limits::{MAX_CONTENT_TYPE_BYTES, MAX_HEADERS_BYTES};
-use weida_bridge::reserved::{Toward, is_reserved};
+use weida_bridge::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{
     DropCause, Envelope, GatewayId, HeaderType, Headers, Reply, ReservedNames, SessionRef, Topic,
     Trace, Via, WEIDA,
@@ -26,9 +26,11 @@ use weida_core::trace::MAX_TRACESTATE_BYTES;
 use super::errors::SendFailure;
 use crate::config::RouteConfig;
 
-/// The HELLO capability by which gateways recognize each other.
+/// The capability value that a gateway announces in its HELLO frame, so that gateways recognize
+/// each other.
 pub const CAPABILITY: u64 = 0x7767_0001;
 
+// Extension keys in the frame header.
 const HOPS: u64 = 64;
 const VIA: u64 = 65;
 const HEADERS: u64 = 66;
@@ -41,7 +43,8 @@ const WRAPPED: u64 = 72;
 
 const WRAPPED_VERSION: u64 = 1;
 const MAX_LABEL_BYTES: usize = 128;
-/// An extension list has at most 64 items.
+/// Maximum number of message headers in a frame header. An extension list has at most 64 items, and
+/// each header takes two.
 const MAX_FRAME_HEADERS: usize = 32;
 /// The space left in a 16 KiB frame header if all its other fields are at their maximum.
 const MAX_FRAME_HEADER_BYTES: usize = 13 << 10;
@@ -52,9 +55,9 @@ const MAX_PREFIX_BYTES: usize = MAX_WRAPPED_TOPIC_BYTES + MAX_HEADERS_BYTES + (6
 /// The position of a transfer among those of one push sink and ordering key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Sequence {
-    /// Identifies the sink and the key.
+    /// Identifies the sending sink and the ordering key.
     pub(super) id: u64,
-    /// Counts from 0, and starts again when the key has no unconfirmed transfer.
+    /// Counts from 0, and restarts when the ordering key has no unconfirmed transfer.
     pub(super) number: u64,
 }
 
@@ -68,7 +71,7 @@ pub(super) struct EncodedMetadata {
 impl EncodedMetadata {
     /// Adds the ordering key and sequence that a receiving gateway needs to keep this message in
     /// order.
-    pub(super) fn order(&mut self, key: u64, sequence: Option<Sequence>) {
+    pub(super) fn set_ordering(&mut self, key: u64, sequence: Option<Sequence>) {
         insert(&mut self.meta.extensions, ORDERING_KEY, key);
         if let Some(Sequence { id, number }) = sequence {
             let items = vec![ExtensionItem::Uint(id), ExtensionItem::Uint(number)];
@@ -76,7 +79,8 @@ impl EncodedMetadata {
         }
     }
 
-    /// Sets the fields that are wrapped if one of them does not fit the frame header.
+    /// Sets the topic, content type and headers. If any of them does not fit the frame header, all
+    /// three are wrapped.
     fn set_fields(&mut self, topic: Option<String>, content_type: Option<&str>, headers: &Headers) {
         let name = topic.as_deref().unwrap_or_default();
         if name.len() <= MAX_TOPIC_BYTES
@@ -100,15 +104,15 @@ impl EncodedMetadata {
 #[derive(Debug)]
 pub(super) struct MetadataEncoder<'a> {
     config: &'a RouteConfig,
-    /// The previous message's loop marks and session, with their encoding.
-    origin: (Via, Option<Arc<SessionRef>>, ExtensionsBuf),
+    /// Cache of the previous message's loop marks and session, with their encoding.
+    cached_origin: (Via, Option<Arc<SessionRef>>, ExtensionsBuf),
 }
 
 impl<'a> MetadataEncoder<'a> {
     pub(super) fn new(config: &'a RouteConfig) -> Self {
         Self {
             config,
-            origin: Default::default(),
+            cached_origin: Default::default(),
         }
     }
 
@@ -125,7 +129,7 @@ impl<'a> MetadataEncoder<'a> {
             tracestate: trace
                 .and_then(|trace| trace.state.clone())
                 .filter(|state| state.len() <= MAX_TRACESTATE_BYTES),
-            extensions: self.origin(envelope),
+            extensions: self.origin_extensions(envelope),
             ..TransferMeta::default()
         };
         let mut encoded = EncodedMetadata { meta, prefix: None };
@@ -138,9 +142,10 @@ impl<'a> MetadataEncoder<'a> {
         }
         encoded.set_fields(Some(topic), envelope.content_type.as_deref(), &headers);
         if let Some(at) = envelope.expires_at {
-            let left = at.saturating_duration_since(Instant::now());
-            // Rounded up, so that a live message does not arrive expired.
-            let millis = u64::try_from(left.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
+            let lifetime = at.saturating_duration_since(Instant::now());
+            // Round up, so that a message that has not expired does not arrive with a lifetime
+            // of 0.
+            let millis = u64::try_from(lifetime.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
             insert(&mut encoded.meta.extensions, LIFETIME, millis);
         }
         Ok(encoded)
@@ -163,8 +168,8 @@ impl<'a> MetadataEncoder<'a> {
         Ok(topic)
     }
 
-    fn origin(&mut self, envelope: &Envelope) -> ExtensionsBuf {
-        let (via, session, extensions) = &mut self.origin;
+    fn origin_extensions(&mut self, envelope: &Envelope) -> ExtensionsBuf {
+        let (via, session, extensions) = &mut self.cached_origin;
         if *via != envelope.via || listener(session) != listener(&envelope.session) {
             *extensions = encode_origin(&envelope.via, listener(&envelope.session));
             via.clone_from(&envelope.via);
@@ -184,8 +189,9 @@ pub(super) fn encode_reply(reply: &Reply) -> EncodedMetadata {
     encoded
 }
 
-/// Rejects a wrapped message whose destination is not a gateway.
-pub(super) fn needs_gateway(envelope: &Envelope) -> SendFailure {
+/// Returns the failure for a message that needs wrapped metadata, but whose destination is not a
+/// gateway.
+pub(super) fn gateway_required_failure(envelope: &Envelope) -> SendFailure {
     let headers = &envelope.headers;
     let (cause, excess) = if headers.len() > MAX_FRAME_HEADERS {
         let excess = format!("{} headers (limit {MAX_FRAME_HEADERS})", headers.len());
@@ -242,8 +248,8 @@ fn insert<'a>(extensions: &mut ExtensionsBuf, key: u64, value: impl Into<Extensi
     inserted.expect("each key is set once, and lists are within their limit");
 }
 
-/// Returns a topic that fits the frame header, against which a publisher matches its subscribers'
-/// filters. Segments that do not fit are replaced, so that wildcards still match them.
+/// Shortens a topic to fit the frame header, where a publisher matches it against its subscribers'
+/// filters. Segments that do not fit are replaced by `%`, so that wildcards still match them.
 fn shorten(topic: &str) -> String {
     if topic.len() <= MAX_TOPIC_BYTES {
         return topic.to_owned();
@@ -286,7 +292,8 @@ pub(super) fn ordering_key(meta: &IncomingMeta) -> Option<u64> {
     meta.extension(ORDERING_KEY)?.as_uint()
 }
 
-/// Returns the position of a transfer whose sender resends it until it is reported.
+/// Returns a transfer's position in its sequence. Only a gateway that resends the transfer until it
+/// gets a delivery report sets one.
 pub(super) fn sequence(meta: &IncomingMeta) -> Option<Sequence> {
     match *meta.extension(SEQUENCE)?.as_list()? {
         [ExtensionItem::Uint(id), ExtensionItem::Uint(number)] => Some(Sequence { id, number }),
@@ -335,7 +342,8 @@ pub(super) fn decode(meta: &IncomingMeta, now: Instant) -> Envelope {
             .chain(std::iter::repeat(&0));
         for (pair, code) in items.chunks_exact(2).zip(codes) {
             if let [ExtensionItem::Text(name), ExtensionItem::Text(value)] = pair {
-                // A frame header is far smaller than the limit for headers.
+                // This cannot fail, because a frame header is far smaller than the size limit for
+                // message headers.
                 let _: Option<()> = push_header(&mut envelope, name, value, *code);
             }
         }
@@ -374,7 +382,7 @@ pub(super) fn set_payload(
 }
 
 fn push_header(envelope: &mut Envelope, name: &str, value: &str, code: u8) -> Option<()> {
-    if is_reserved(name, Toward::External) {
+    if is_reserved(name, HeaderDirection::External) {
         return Some(());
     }
     let kind = HeaderType::from_code(code);

@@ -67,8 +67,8 @@ impl<T> PeerQueue<T> {
 }
 
 impl<K: Copy + Eq + std::hash::Hash, T> FairQueue<K, T> {
-    /// Creates a queue for a route with this `capacity`. One peer can use at most half of it, or
-    /// one if it is smaller.
+    /// Creates a queue for a route with this `capacity`. One peer can read at most half that many
+    /// transfers at once, but always at least one.
     pub(super) fn new(capacity: usize) -> Self {
         Self {
             peers: HashMap::new(),

@@ -18,9 +18,9 @@ use super::extension::{decode, max_prefix_bytes, set_payload};
 use crate::topology::route::RouteHandle;
 use crate::weida::acl::{ListenerAcl, Principal};
 
-/// The most payloads that one source reads at once.
+/// Maximum number of payloads that one source reads at once.
 const MAX_READING: usize = 64;
-/// A sender that takes longer than [`STALL_TIME`] for this many bytes has stalled.
+/// A sender counts as stalled if it takes longer than [`STALL_TIME`] to send this many bytes.
 const STALL_BYTES: usize = 4 << 10;
 const STALL_TIME: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: usize = 64 << 10;
@@ -82,7 +82,7 @@ impl ReadError {
 
 /// A transfer that has been read.
 pub(super) struct ReceivedTransfer<T> {
-    /// Dropping it stops the stream if it was not read to its end.
+    /// The transfer. Dropping it stops the stream if it was not read to its end.
     pub(super) transfer: IncomingTransfer,
     /// The message, or as much of it as is known if there is an `error`.
     pub(super) envelope: Envelope,
@@ -92,11 +92,13 @@ pub(super) struct ReceivedTransfer<T> {
     pub(super) context: T,
 }
 
-/// Reads payloads concurrently, and yields those with the same key in the order they were started.
+/// Reads payloads concurrently. Transfers with the same ordering key on one connection are yielded
+/// in the order in which they were started.
 #[derive(SmartDefault)]
 pub(super) struct PayloadReader<T> {
     reading: FuturesUnordered<BoxFuture<'static, ReceivedTransfer<T>>>,
-    /// For each key, a channel that closes when its latest transfer has been yielded.
+    /// For each connection and ordering key, a channel that closes when its latest transfer has
+    /// been yielded.
     latest: HashMap<(ConnectionId, u64), oneshot::Receiver<()>>,
 }
 
@@ -109,7 +111,8 @@ impl<T: Send + 'static> PayloadReader<T> {
         self.reading.len() >= MAX_READING
     }
 
-    /// Starts to read a transfer, and returns it at once if it is complete and next in order.
+    /// Starts to read a transfer. Returns it at once if it is already complete and no earlier
+    /// transfer with its key is pending. Otherwise [`next`](Self::next) yields it later.
     pub(super) fn start(
         &mut self,
         transfer: IncomingTransfer,
@@ -187,7 +190,8 @@ impl Payload {
         self.first.len() + self.joined.len()
     }
 
-    /// Reads until the payload ends or has `until_bytes`. This method is cancel safe.
+    /// Reads until the payload ends or at least `until_bytes` have been read. This method is cancel
+    /// safe.
     async fn read(&mut self, until_bytes: usize) -> Result<(), ReadError> {
         let announced = self.transfer.meta().content_len;
         if announced.is_some_and(|bytes| bytes > self.max_transfer_bytes as u64) {

@@ -1,7 +1,7 @@
 //! One weida listener: its UDP socket, its ACL and the endpoints at its paths.
 //!
-//! A path stays bound for as long as a task holds its endpoint. A route that needs the path gets
-//! that endpoint, so peers do not notice a reload.
+//! A path stays bound for as long as a task holds its endpoint. After a reload, the new route for
+//! that path reuses the existing endpoint, so peers do not notice the reload.
 
 use std::collections::HashMap;
 use std::io;
@@ -30,15 +30,17 @@ use super::source::PullEndpoint;
 use crate::topology::ComponentRoutes;
 use crate::topology::route::stats::RouteStats;
 
-/// The buffer size that the runtime gives the sockets that it binds itself.
+/// The socket buffer size. It is the same size that the runtime uses for sockets that it binds
+/// itself.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
-/// A listener under one configuration.
+/// One configuration of a listener. Its namespace and port are shared with the next configuration
+/// if possible.
 #[derive(Clone)]
 pub(super) struct Listener {
     namespace: Arc<Namespace>,
     port: Arc<Port>,
-    /// The largest payload that it accepts, whatever the route's limit.
+    /// Maximum payload size at this listener, regardless of the route's limit.
     pub(super) max_message_bytes: usize,
 }
 
@@ -49,15 +51,16 @@ struct Namespace {
     acl: ListenerAcl,
     endpoints: Mutex<HashMap<String, Endpoint>>,
     /// The paths at which routes publish.
-    published: Arc<ArcSwap<Vec<String>>>,
-    /// `acl_query_path`, until it is served.
+    publish_paths: Arc<ArcSwap<Vec<String>>>,
+    /// The `acl_query_path`. It is taken when its server starts.
     query_path: Mutex<Option<String>>,
     metrics: MetricsScope,
     removed: CancellationToken,
 }
 
 enum Endpoint {
-    /// Rejections are counted for the first of the routes that share it.
+    /// A publisher, and the counters in which its rejections are recorded: those of the first route
+    /// that uses it.
     Publisher(Weak<Publisher>, Arc<RouteStats>),
     Puller(Weak<PullEndpoint>),
     Replier(Weak<Replier>),
@@ -66,8 +69,8 @@ enum Endpoint {
 /// The UDP socket of a listener.
 struct Port {
     configured: SocketAddr,
-    /// The address of the reserved socket, or else the configured one.
-    reserved: SocketAddr,
+    /// The local address of the socket if it is already bound, or else the configured address.
+    local_address: SocketAddr,
     /// The socket and TLS settings, until the port is opened.
     unopened: Mutex<Option<(Option<UdpSocket>, ServerTls)>>,
     binding: OnceLock<(Arc<Binding>, BindingMetrics)>,
@@ -86,7 +89,7 @@ fn bind_error(name: &str, address: SocketAddr, error: impl Into<ComponentError>)
 }
 
 /// Binds a socket, which does not respond until the runtime takes it over.
-fn reserve(address: SocketAddr) -> io::Result<UdpSocket> {
+fn bind_udp_socket(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
@@ -108,16 +111,17 @@ impl Port {
         let socket = match cx.sockets.inherited(name) {
             Some(InheritedSocket::Udp(socket)) => Some(socket),
             Some(_) => return Err(io::Error::other("the inherited socket is not a UDP socket")),
-            // On a socket that it has bound itself, the runtime resets the connections of a killed
-            // predecessor at once.
+            // At startup, let the runtime bind the socket. Only on a socket that it has bound
+            // itself can it immediately reset the connections that peers had with a previous,
+            // killed process.
             None if ComponentRoutes::from_context(cx).is_some_and(|routes| routes.is_startup) => {
                 None
             }
-            None => Some(reserve(address)?),
+            None => Some(bind_udp_socket(address)?),
         };
         Ok(Self {
             configured: address,
-            reserved: socket.as_ref().map_or(Ok(address), UdpSocket::local_addr)?,
+            local_address: socket.as_ref().map_or(Ok(address), UdpSocket::local_addr)?,
             unopened: Mutex::new(Some((socket, tls))),
             binding: OnceLock::new(),
         })
@@ -125,7 +129,8 @@ impl Port {
 }
 
 impl Listener {
-    /// Returns the listener for `instance`, which shares what it can with the `old` one.
+    /// Returns the listener for `instance`. It reuses the namespace of `old`, and also its port if
+    /// the address has not changed.
     pub(super) fn prepare(
         instance: &Instance<WeidaAdapter>,
         old: Option<&Self>,
@@ -163,7 +168,7 @@ impl Listener {
                 paths: context.runtime.listener(),
                 acl: ListenerAcl::new(name, &metrics, Arc::clone(&cx.routes)),
                 endpoints: Mutex::default(),
-                published: Arc::default(),
+                publish_paths: Arc::default(),
                 query_path: Mutex::new(instance.options.acl_query_path.clone()),
                 metrics,
                 removed: context.stop_sources.child_token(),
@@ -186,7 +191,7 @@ impl Listener {
 
     pub(super) fn local_address(&self) -> (Arc<str>, Bind) {
         let binding = self.port.binding.get();
-        let address = binding.map_or(self.port.reserved, |(binding, _)| binding.local_addr());
+        let address = binding.map_or(self.port.local_address, |(binding, _)| binding.local_addr());
         (Arc::clone(&self.namespace.name), Bind::Ip(address))
     }
 
@@ -201,7 +206,7 @@ impl Listener {
         }
     }
 
-    /// Starts to accept connections, unless it already does.
+    /// Starts accepting connections, unless the listener is already open.
     pub(super) async fn open(&self) -> Result<(), ComponentError> {
         let (namespace, address) = (&self.namespace, self.port.configured);
         let Some((socket, tls)) = self.port.unopened.lock().take() else {
@@ -218,8 +223,8 @@ impl Listener {
         Ok(())
     }
 
-    /// Stops the parts that none of the `next` listeners shares, and returns the task that closes
-    /// the socket.
+    /// Stops the parts of this listener that none of the `next` listeners reuses. Returns a task
+    /// that closes the socket, if the socket is not reused.
     pub(super) fn retire(&self, next: &[Self]) -> Option<BoxFuture<'static, ()>> {
         let successor = next.iter().find(|next| next.name() == self.name());
         match successor {
@@ -231,10 +236,13 @@ impl Listener {
         Some(Box::pin(async move { binding.close().await }))
     }
 
-    /// Applies the ACL rules, also to the existing subscriptions.
-    pub(super) fn configure(&self, rules: &[AclRule], published: &[String]) {
+    /// Updates the list of publish paths, and applies the ACL rules, including to existing
+    /// subscriptions.
+    pub(super) fn configure(&self, rules: &[AclRule], publish_paths: &[String]) {
         let namespace = &self.namespace;
-        namespace.published.store(Arc::new(published.to_vec()));
+        namespace
+            .publish_paths
+            .store(Arc::new(publish_paths.to_vec()));
         if !namespace.acl.set_rules(rules) {
             return;
         }
@@ -267,16 +275,16 @@ impl Listener {
         let namespace = &self.namespace;
         let path = namespace.query_path.lock().take()?;
         let queries = AclQueryServer {
-            replier: self.registered(&path, namespace.paths.replier(&path))?,
+            replier: self.ok_or_log(&path, namespace.paths.replier(&path))?,
             acl: namespace.acl.clone(),
-            published: Arc::clone(&namespace.published),
+            publish_paths: Arc::clone(&namespace.publish_paths),
         };
         Some(Box::pin(
             context.phases.track(queries.run(namespace.removed.clone())),
         ))
     }
 
-    /// Checks that no endpoint of another pattern occupies the path of `end`.
+    /// Checks that the path of `end` is not bound by an endpoint with another pattern.
     pub(super) fn check_path(&self, end: &BoundEnd<'_>) -> Result<(), ComponentError> {
         let endpoints = self.namespace.endpoints.lock();
         let bound = endpoints
@@ -298,7 +306,7 @@ impl Listener {
         {
             return Some(publisher);
         }
-        let publisher = Arc::new(self.registered(path, self.namespace.paths.publisher(path))?);
+        let publisher = Arc::new(self.ok_or_log(path, self.namespace.paths.publisher(path))?);
         self.enforce_acl(&publisher, stats);
         let endpoint = Endpoint::Publisher(Arc::downgrade(&publisher), Arc::clone(stats));
         endpoints.insert(path.to_owned(), endpoint);
@@ -312,7 +320,7 @@ impl Listener {
         {
             return Some(puller);
         }
-        let puller = self.registered(path, self.namespace.paths.puller(path))?;
+        let puller = self.ok_or_log(path, self.namespace.paths.puller(path))?;
         let puller = Arc::new(PullEndpoint::new(puller));
         endpoints.insert(path.to_owned(), Endpoint::Puller(Arc::downgrade(&puller)));
         Some(puller)
@@ -325,7 +333,7 @@ impl Listener {
         {
             return Some(replier);
         }
-        let replier = Arc::new(self.registered(path, self.namespace.paths.replier(path))?);
+        let replier = Arc::new(self.ok_or_log(path, self.namespace.paths.replier(path))?);
         endpoints.insert(path.to_owned(), Endpoint::Replier(Arc::downgrade(&replier)));
         Some(replier)
     }
@@ -336,8 +344,9 @@ impl Listener {
         endpoints
     }
 
-    /// Logs a failure to bind a path, which [`check_path`](Self::check_path) should have ruled out.
-    fn registered<E>(&self, path: &str, endpoint: Result<E, weida::Error>) -> Option<E> {
+    /// Returns the endpoint, or logs the failure to bind its path. [`check_path`](Self::check_path)
+    /// should have ruled that failure out.
+    fn ok_or_log<E>(&self, path: &str, endpoint: Result<E, weida::Error>) -> Option<E> {
         let log = |error: &weida::Error| {
             error!(
                 code = "WEI008", name = self.name(), path, err = %error,

@@ -48,7 +48,8 @@ pub(super) const WATCHED: &[WatchedCounter] = &[
     },
 ];
 
-/// A counter that follows a total in `T`. Its series may be older than that total.
+/// A counter that mirrors a running total in `T`. It adds increments, because the metric series can
+/// outlive a `T` whose total restarts at 0.
 struct MirroredCounter<T> {
     counter: Counter,
     read: fn(&T) -> u64,
@@ -76,7 +77,7 @@ impl<T> MirroredCounter<T> {
     }
 }
 
-/// The series of one listener's socket.
+/// The metrics of one listener's socket.
 pub(super) struct BindingMetrics {
     sessions: Gauge,
     totals: [MirroredCounter<BindingStats>; 7],
@@ -122,9 +123,10 @@ impl BindingMetrics {
     }
 }
 
-/// The series of all incoming and outgoing connections.
+/// The metrics of all incoming and outgoing connections.
 pub(super) struct RuntimeMetrics {
-    /// The connections and traffic of the outgoing side, and then of the incoming one.
+    /// The connection gauge and traffic counters: first for outgoing connections, then for incoming
+    /// ones.
     sides: [(Gauge, [MirroredCounter<DirectionTotals>; 7]); 2],
     arrivals_lost: MirroredCounter<Runtime>,
 }

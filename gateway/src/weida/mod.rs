@@ -1,14 +1,17 @@
 //! The adapter for weida peers, which runs the weida runtime under the gateway's identity.
 //!
-//! | Route end | Address | The gateway |
+//! A route's source (`from`) or destination (`to`) is either a path that the gateway serves, or the
+//! URL of a remote peer:
+//!
+//! | Side and pattern | Address | The gateway |
 //! | --- | --- | --- |
 //! | to: publish | path | binds one publisher per path and listener, which routes share |
 //! | to: push, request | URL | connects, and stays connected |
 //! | from: subscribe | URL | connects; routes with the same URL share the connection |
 //! | from: pull, reply | path | binds the path on every weida listener |
 //!
-//! One component serves all weida listeners and route ends, and follows every reload in place.
-//! Each listener is a separate namespace with its own ACL.
+//! One component serves all weida listeners, sources and sinks, and applies every reload without
+//! restarting. Each listener is a separate namespace with its own ACL.
 
 mod acl;
 mod acl_query;

@@ -14,10 +14,10 @@ use weida_bridge::{ConnectionState, Delivery, Outcome, Refusal, SinkHandle};
 pub(super) use self::push::PushSink;
 pub(super) use self::request::RequestSink;
 use super::errors::SendFailure;
-use super::extension::{EncodedMetadata, MetadataEncoder, needs_gateway};
+use super::extension::{EncodedMetadata, MetadataEncoder, gateway_required_failure};
 use crate::topology::route::{FanOut, RouteHandle, TopicDrops};
 
-/// The most deliveries that a sink takes from its route at once.
+/// Maximum number of deliveries that a sink takes from its route at once.
 const BATCH: usize = 64;
 
 /// The publishers of one path, one for each weida listener.
@@ -83,7 +83,8 @@ impl PublishSink {
                 }
                 self.sink.complete(outcomes.drain(..));
                 if taken == BATCH {
-                    // The subscribers' writers must run, or their queues overflow.
+                    // Yield so that the tasks that write to subscribers can run. Otherwise their
+                    // queues overflow.
                     tokio::task::yield_now().await;
                 }
             }
@@ -99,14 +100,14 @@ fn publish(
 ) -> Result<Outcome, SendFailure> {
     let envelope = &delivery.envelope;
     let mut encoded = encoder.encode(envelope)?;
-    encoded.order(delivery.key, None);
+    encoded.set_ordering(delivery.key, None);
     let EncodedMetadata { meta, prefix } = encoded;
     let topic = meta.topic.as_deref().unwrap_or_default();
     let payload = match &prefix {
         Some(prefix) => [&prefix[..], &envelope.payload[..]].concat().into(),
         None => envelope.payload.clone(),
     };
-    let overflows = || -> u64 {
+    let overflow_count = || -> u64 {
         let drops = publishers
             .iter()
             .filter_map(|publisher| publisher.dropped_on(topic));
@@ -114,7 +115,7 @@ fn publish(
             .map(|drops| drops.subscriber_budget + drops.subscriber_queue)
             .sum()
     };
-    let overflows_before = prefix.is_some().then(overflows);
+    let overflows_before = prefix.is_some().then(overflow_count);
     let (mut copies, mut dropped) = (0, 0);
     for publisher in publishers {
         let Ok(published) = publisher.publish_with(topic, &meta, payload.clone()) else {
@@ -124,9 +125,13 @@ fn publish(
         copies += published.copies;
         dropped += published.dropped;
     }
-    // Only a gateway's buffer can overflow with a wrapped message.
-    if copies == 0 && dropped > 0 && overflows_before.is_some_and(|before| before == overflows()) {
-        return Err(needs_gateway(envelope));
+    // A wrapped message is sent only to subscribers that are gateways. If no subscriber's buffer
+    // overflowed, the copies were dropped because no subscriber is a gateway.
+    if copies == 0
+        && dropped > 0
+        && overflows_before.is_some_and(|before| before == overflow_count())
+    {
+        return Err(gateway_required_failure(envelope));
     }
     Ok(Outcome::Published { copies, dropped })
 }

@@ -1,4 +1,5 @@
-//! Delivery reports to weida peers that push to a route.
+//! Sends delivery reports to weida peers that push to a route. A report tells the pusher the
+//! outcome of one message (`docs/wire-protocol.md#cursors`).
 
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
@@ -8,15 +9,16 @@ use weida_bridge::{BoxFuture, Level};
 
 use crate::topology::route::DeliveryReports;
 
-/// Maximum number of reports of one source that are blocked by their pushers' flow control. The
-/// runtime abandons each after 10 s.
+/// Maximum number of reports per source that wait for their pushers' flow control. The runtime
+/// abandons each after 10 s.
 const MAX_BLOCKED: usize = 4096;
 
 /// The delivery report for one message.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum DeliveryReport {
-    /// The route has released a transfer of this many bytes, at this level if it was delivered.
-    Released(Option<Level>, u64),
+    /// The route has acknowledged the message. Holds the level that it reached, if it was
+    /// delivered, and the transfer's size in bytes.
+    Acknowledged(Option<Level>, u64),
     /// The route has rejected the message with this code.
     Refused(u64),
 }
@@ -73,7 +75,7 @@ impl<'a> ReportQueue<'a> {
 /// Writes a report. The reporter skips the levels that the pusher did not request.
 async fn write(mut reporter: Reporter, report: DeliveryReport) -> Result<(), weida::Error> {
     match report {
-        DeliveryReport::Released(reached, bytes) => {
+        DeliveryReport::Acknowledged(reached, bytes) => {
             for level in levels(reached) {
                 reporter.report((*level).into(), bytes).await?;
             }
@@ -83,7 +85,7 @@ async fn write(mut reporter: Reporter, report: DeliveryReport) -> Result<(), wei
     reporter.finish().await
 }
 
-/// Returns the levels to report for a released message. A processed message need not be stored.
+/// Returns the levels to report for an acknowledged message. `Processed` does not imply `Stored`.
 const fn levels(reached: Option<Level>) -> &'static [Acknowledgement] {
     use Acknowledgement::{Accepted, Processed, Stored, TransportReceipt};
 

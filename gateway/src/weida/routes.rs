@@ -1,4 +1,5 @@
-//! Starts and stops the tasks of route ends. Outgoing connections survive a reload.
+//! Starts and stops the tasks of weida sources and sinks on each reload. Outgoing connections
+//! survive a reload.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -23,35 +24,36 @@ use crate::topology::route::{RouteHandle, RouteShared};
 
 type Tasks = Vec<BoxFuture<'static, ()>>;
 
-/// The route ends of the next configuration.
+/// The weida sources and sinks that the next configuration adds or replaces.
 #[derive(Default)]
 pub(super) struct RouteChanges {
     /// The routes that keep their tasks.
     unchanged: HashSet<RouteId>,
     sources: Vec<(Arc<RouteHandle>, SourceConfig)>,
     sinks: Vec<(Arc<RouteHandle>, SinkConfig, SinkHandle)>,
-    published: Vec<String>,
+    publish_paths: Vec<String>,
 }
 
 impl RouteChanges {
     pub(super) fn prepare(
         spec: &Spec,
-        renewed: &HashSet<RouteId>,
+        rebuilt_routes: &HashSet<RouteId>,
         cx: &ComponentContext,
     ) -> Result<Self, ComponentError> {
-        let routes = ComponentRoutes::from_context(cx)
-            .ok_or_else(|| ComponentError::new("weida ends need a gateway"))?;
+        let routes = ComponentRoutes::from_context(cx).ok_or_else(|| {
+            ComponentError::new("the weida adapter can only run inside a gateway")
+        })?;
         let mut changes = Self {
             unchanged: spec
                 .routes()
-                .filter(|id| !renewed.contains(id))
+                .filter(|id| !rebuilt_routes.contains(id))
                 .cloned()
                 .collect(),
             ..Self::default()
         };
         for source in &spec.sources {
             let route = routes.route(&source.spec.route.id)?;
-            if renewed.contains(route.id()) {
+            if rebuilt_routes.contains(route.id()) {
                 changes
                     .sources
                     .push((Arc::clone(route), source.config.clone()));
@@ -60,9 +62,9 @@ impl RouteChanges {
         for sink in &spec.sinks {
             let route = routes.route(&sink.spec.route.id)?;
             changes
-                .published
+                .publish_paths
                 .extend(sink.config.path().map(str::to_owned));
-            if renewed.contains(route.id()) {
+            if rebuilt_routes.contains(route.id()) {
                 changes
                     .sinks
                     .push((Arc::clone(route), sink.config.clone(), cx.sink(route.id())?));
@@ -72,22 +74,24 @@ impl RouteChanges {
     }
 
     /// Returns the paths at which routes publish.
-    pub(super) fn published(&self) -> &[String] {
-        &self.published
+    pub(super) fn publish_paths(&self) -> &[String] {
+        &self.publish_paths
     }
 }
 
-/// The route ends of the active configuration. A sink runs until the engine closes its handle.
+/// The weida sources and sinks of the active configuration. A sink runs until the engine closes its
+/// handle.
 #[derive(Default)]
 pub(super) struct ActiveRoutes {
-    /// Stops the sources of each route that binds a path.
+    /// For each route that binds a path, a guard that stops its sources when dropped.
     source_guards: HashMap<RouteId, DropGuard>,
     destinations: HashMap<RouteId, Arc<Destination>>,
-    /// By URL.
+    /// The connections to remote publishers, by URL.
     subscriptions: HashMap<Arc<str>, Subscription>,
 }
 
-/// The connection to a puller or a replier. It reconnects until its last sink has ended.
+/// The connection to a remote puller or replier. It keeps reconnecting until the last sink that
+/// uses it has ended.
 struct Destination {
     url: Arc<str>,
     route: Arc<RouteShared>,
@@ -109,13 +113,14 @@ struct Subscription {
     routes: Vec<Arc<SubscribedRoute>>,
     /// The counters of the subscribed routes.
     stats: Arc<ArcSwap<Vec<Arc<RouteStats>>>>,
-    /// Stops the source of `routes`.
+    /// Stops the task that feeds `routes` when dropped.
     source_guard: Option<DropGuard>,
     _connected: DropGuard,
 }
 
 impl ActiveRoutes {
-    /// Binds the paths of `changes`, stops the sources that it replaces, and adds its tasks.
+    /// Applies `changes`: binds the new paths, stops the sources that are replaced, and appends the
+    /// new tasks to `tasks`.
     pub(super) fn apply(
         &mut self,
         changes: RouteChanges,
@@ -264,9 +269,11 @@ impl Destination {
             }
         };
         tasks.push(match &endpoint {
-            ClientSocket::Pusher(pusher) => dial(Arc::clone(pusher), &url, &link, route, &stop),
+            ClientSocket::Pusher(pusher) => {
+                connection_task(Arc::clone(pusher), &url, &link, route, &stop)
+            }
             ClientSocket::Requester(requester) => {
-                dial(Arc::clone(requester), &url, &link, route, &stop)
+                connection_task(Arc::clone(requester), &url, &link, route, &stop)
             }
         });
         Arc::new(Self {
@@ -314,7 +321,7 @@ impl Destination {
     }
 }
 
-fn dial(
+fn connection_task(
     endpoint: impl ClientEndpoint,
     url: &Arc<str>,
     link: &LinkState,
@@ -322,12 +329,12 @@ fn dial(
     stop: &CancellationToken,
 ) -> BoxFuture<'static, ()> {
     let stats = Arc::clone(route.stats());
-    let count = move || stats.record_connect();
+    let record_connect = move || stats.record_connect();
     Box::pin(keep_connected(
         endpoint,
         Arc::clone(url),
         link.clone(),
-        count,
+        record_connect,
         stop.clone(),
     ))
 }
@@ -356,17 +363,24 @@ impl Subscription {
         tasks.push(Box::pin(async move {
             // The runtime remembers the filters, and sends them on every connection.
             let mut subscribed_filters = demand.subscribe_initial(&subscriber).await;
-            let count = move || stats.load().iter().for_each(|stats| stats.record_connect());
+            let record_connect =
+                move || stats.load().iter().for_each(|stats| stats.record_connect());
             tokio::join!(
-                keep_connected(Arc::clone(&subscriber), url, link, count, stop.clone()),
+                keep_connected(
+                    Arc::clone(&subscriber),
+                    url,
+                    link,
+                    record_connect,
+                    stop.clone()
+                ),
                 stop.run_until_cancelled(demand.maintain(&subscriber, &mut subscribed_filters)),
             );
         }));
         subscription
     }
 
-    /// Subscribes to the routes' filters, stops the previous source, and returns the task of the
-    /// next one.
+    /// Updates the subscribed filters after `routes` has changed, stops the previous source task,
+    /// and returns the new one.
     fn restart_source(&mut self, context: &RuntimeContext) -> BoxFuture<'static, ()> {
         let stats = self
             .routes

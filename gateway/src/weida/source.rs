@@ -1,8 +1,9 @@
 //! The sources of routes that read from weida.
 //!
-//! A source reads payloads only while its backlog is short. Unread transfers fill the flow-control
-//! windows of their connections, which makes their senders wait. Each path has its own connections,
-//! so a stalled route does not stall another.
+//! A source's backlog is the messages that it has read but its route has not accepted yet. A source
+//! reads payloads only while that backlog is short. Unread transfers fill the flow-control windows
+//! of their connections, which makes their senders wait. Each path has its own connections, so a
+//! stalled route does not stall another.
 
 mod pull;
 mod reply;
@@ -15,7 +16,8 @@ pub(super) use self::pull::{PullEndpoint, PullSource};
 pub(super) use self::reply::ReplySource;
 pub(super) use self::subscribe::{SubscribeSource, SubscribedRoute};
 
-/// The most transfers that a source handles between two calls into its route.
+/// Maximum number of transfers that a source handles in one batch. Also the maximum number of
+/// messages in its backlog.
 const BATCH: usize = 64;
 /// The backlog size at which a source stops reading.
 const MAX_BACKLOG_BYTES: usize = 1 << 20;

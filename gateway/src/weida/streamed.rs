@@ -17,8 +17,8 @@ const CHUNK_BYTES: usize = 60 << 10;
 
 /// Writes a body as its chunks arrive.
 ///
-/// The outer error is the reason the body was abandoned, and the inner one is the transfer's. After
-/// either, the caller must drop the transfer, which resets the stream.
+/// The outer error is the reason why the body was abandoned, and the inner error comes from the
+/// transfer. After either, the caller must drop the transfer, which resets the stream.
 pub(super) async fn write(
     body: &Body,
     transfer: &mut OutgoingTransfer,
@@ -37,9 +37,9 @@ pub(super) async fn write(
     }
 }
 
-/// Reserves a streaming slot in the route, and returns it with the payload's length, if the push
-/// can be streamed.
-pub(super) fn reserve_slot(
+/// Reserves one of the route's permits for streamed bodies, and returns it with the payload's
+/// length. Returns `None` if the transfer must be read whole instead.
+pub(super) fn reserve_stream_permit(
     route: &RouteHandle,
     transfer: &IncomingTransfer,
     max_bytes: usize,
@@ -52,8 +52,9 @@ pub(super) fn reserve_slot(
     if bytes > max_bytes || max_prefix_bytes(transfer.meta()) > 0 {
         return None;
     }
-    // A sender without a report discards the message at its receipt. The gateway must then keep the
-    // whole body to be able to resend it.
+    // A sender that requests no delivery report discards the message as soon as it has the
+    // transport receipt. On an at-least-once route, the gateway must then keep the whole body, so
+    // that it can resend it.
     if transfer.meta().report.is_empty()
         && route.config().route.delivery != DeliveryClass::AtMostOnce
     {
@@ -63,7 +64,7 @@ pub(super) fn reserve_slot(
 }
 
 /// Returns a body that reads the transfer on demand. Dropping it early stops the transfer.
-pub(super) fn read(slot: StreamPermit, bytes: usize, transfer: IncomingTransfer) -> Body {
+pub(super) fn read(permit: StreamPermit, bytes: usize, transfer: IncomingTransfer) -> Body {
     let chunks = try_unfold(transfer, |mut transfer| async move {
         let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
         match transfer.read_buf(&mut chunk).await {
@@ -72,5 +73,5 @@ pub(super) fn read(slot: StreamPermit, bytes: usize, transfer: IncomingTransfer)
             Err(_error) => Err(DropCause::BadPayload),
         }
     });
-    slot.body(Length::Exactly(bytes), chunks)
+    permit.body(Length::Exactly(bytes), chunks)
 }

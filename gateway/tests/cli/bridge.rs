@@ -1,4 +1,5 @@
-//! `bridge` and `check --connect`, against the MQTT listeners of another gateway.
+//! Tests of the `bridge` and `check --connect` commands. Another gateway's MQTT listeners act as
+//! the brokers.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -9,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use weida_testkit::{Process, Ready, Signal, free_address};
 
-use super::{gateway, text};
+use super::{run_gateway, text};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_weida-gateway");
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,7 +54,7 @@ subscribe = ["#"]
         std::fs::write(&token, "0123456789abcdef0123456789abcdef").unwrap();
         std::fs::set_permissions(token, std::os::unix::fs::PermissionsExt::from_mode(0o600))
             .unwrap();
-        gateway(
+        run_gateway(
             folder.path(),
             &["passwd", "--file", "users", "set", "gw"],
             "s3cret\n",
@@ -104,8 +105,8 @@ async fn start_bridge(state: &Path, arguments: &str) -> Process {
     process.spawn().await.unwrap()
 }
 
-async fn expect_line(process: &Process, text: &str) {
-    let line = process.line(text, TIMEOUT).await;
+async fn assert_prints(process: &Process, text: &str) {
+    let line = process.wait_for_line(text, TIMEOUT).await;
     assert!(
         line.is_some(),
         "{text}: {:?} {:?}",
@@ -131,7 +132,7 @@ async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
         }
         let mut bridge = start_bridge(state.path(), &arguments).await;
         if topic == "in/a" {
-            expect_line(
+            assert_prints(
                 &bridge,
                 "received 0, delivered 0 (0.0/s), waiting 0, dropped 0",
             )
@@ -141,7 +142,7 @@ async fn bridge_forwards_messages_and_resumes_its_session_after_a_restart() {
         assert_eq!(receive(&mut subscriber).await, b"\x00\x05out/x21.5");
         bridge.signal(Signal::Int).unwrap();
         assert!(bridge.wait(TIMEOUT).await.unwrap().unwrap().success());
-        expect_line(&bridge, "stopped: received 1, delivered 1").await;
+        assert_prints(&bridge, "stopped: received 1, delivered 1").await;
         assert!(
             ![bridge.stdout(), bridge.stderr()]
                 .concat()
@@ -160,7 +161,7 @@ async fn bridges_run_concurrently_and_report_why_a_broker_is_disconnected() {
         |topic| format!("--from mqtt://127.0.0.1:1 --topic {topic} --to nats://127.0.0.1:1");
     let first = start_bridge(state.path(), &arguments("a")).await;
     let mut second = start_bridge(state.path(), &arguments("b")).await;
-    expect_line(
+    assert_prints(
         &first,
         "dropped 0; mqtt://127.0.0.1:1: the broker cannot be reached",
     )
@@ -203,14 +204,14 @@ fn printed_file_passes_check() {
             .into_iter()
             .chain(arguments.split(' '))
             .collect();
-        let printed = gateway(folder.path(), &words, "");
+        let printed = run_gateway(folder.path(), &words, "");
         assert!(
             printed.status.success(),
             "{arguments}: {}",
             text(&printed.stderr)
         );
         std::fs::write(folder.path().join("gateway.toml"), printed.stdout).unwrap();
-        let checked = gateway(folder.path(), &["check", "--strict"], "");
+        let checked = run_gateway(folder.path(), &["check", "--strict"], "");
         assert!(
             checked.status.success(),
             "{arguments}: {}",
@@ -281,7 +282,7 @@ fn errors_name_the_flag_and_never_the_password() {
             .into_iter()
             .chain(arguments.split(' '))
             .collect();
-        let output = gateway(folder.path(), &words, "");
+        let output = run_gateway(folder.path(), &words, "");
         let messages = [text(&output.stdout), text(&output.stderr)].concat();
         assert_eq!(output.status.code(), Some(code), "{arguments}: {messages}");
         assert!(
@@ -297,7 +298,7 @@ async fn check_connect_reports_every_broker_and_fails_if_one_fails() {
     let table = |name, address| format!("[[broker]]\nname = '{name}'\nurl = 'mqtt://{address}'\n");
     let file = table("closed", broker.private) + &table("open", broker.public);
     std::fs::write(folder.path().join("gateway.toml"), file).unwrap();
-    let output = gateway(folder.path(), &["check", "--connect"], "");
+    let output = run_gateway(folder.path(), &["check", "--connect"], "");
     assert_eq!(output.status.code(), Some(6));
     assert!(text(&output.stdout).contains("broker open: connected"));
     assert!(text(&output.stderr).contains("error: broker closed: "));
@@ -307,7 +308,7 @@ async fn check_connect_reports_every_broker_and_fails_if_one_fails() {
 async fn check_diff_uses_the_configured_token() {
     let broker = Broker::start().await;
     let url = format!("http://{}", broker.admin);
-    let output = gateway(broker.folder.path(), &["check", "--diff", &url], "");
+    let output = run_gateway(broker.folder.path(), &["check", "--diff", &url], "");
     assert!(
         text(&output.stdout).contains("no changes"),
         "{}",

@@ -1,14 +1,14 @@
-//! `init`, with flags and with answers from a pipe.
+//! Tests of the `init` command, both with flags and with answers to its prompts piped to stdin.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use super::{gateway, mode, text};
+use super::{mode, run_gateway, text};
 
 /// Runs a command whose arguments contain no spaces. Returns its exit code and its stderr.
 fn run(folder: &Path, command: &str, answers: &str) -> (Option<i32>, String) {
     let words: Vec<&str> = command.split_whitespace().collect();
-    let output = gateway(folder, &words, answers);
+    let output = run_gateway(folder, &words, answers);
     (output.status.code(), text(&output.stderr).to_owned())
 }
 
@@ -181,7 +181,7 @@ fn only_routes_to_subscribers_get_an_exclusive_queue() {
     let folder = tempfile::tempdir().unwrap();
     let (file, _) = generate(folder.path(), "--broker mqtt://a --broker amqps://b", "");
     assert_eq!(file.matches("exclusive = true").count(), 1, "{file}");
-    let checked = gateway(folder.path(), &["check"], "");
+    let checked = run_gateway(folder.path(), &["check"], "");
     let output = [text(&checked.stdout), text(&checked.stderr)].concat();
     let missed: Vec<_> = output
         .lines()
@@ -241,7 +241,7 @@ fn unreachable_broker_still_gets_a_file_and_quoted_commands() {
     let init =
         "init --broker=mqtt://o'neil@127.0.0.1:1 --password-file=secret --weida=0.0.0.0:7 -c";
     let words: Vec<_> = init.split(' ').chain(["my file"]).collect();
-    let output = gateway(folder.path(), &words, "");
+    let output = run_gateway(folder.path(), &words, "");
     let messages = text(&output.stderr);
     assert_eq!(output.status.code(), Some(6), "{messages}");
     for expected in [

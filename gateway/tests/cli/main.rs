@@ -1,4 +1,4 @@
-//! The commands, run as real processes: their output, exit codes and files.
+//! End-to-end tests of the `weida-gateway` commands: their output, exit codes and files.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -11,7 +11,7 @@ use std::process::{Command, Output, Stdio};
 
 use weida_testkit::free_address;
 
-fn gateway(folder: &Path, arguments: &[&str], stdin: &str) -> Output {
+fn run_gateway(folder: &Path, arguments: &[&str], stdin: &str) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_weida-gateway"))
         .args(arguments)
         .current_dir(folder)
@@ -47,7 +47,7 @@ fn identity_init_creates_a_private_key_file_once() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("a/b/identity.key");
     let arguments = ["identity", "init", "--key-file", "a/b/identity.key"];
-    let first = gateway(folder.path(), &arguments, "");
+    let first = run_gateway(folder.path(), &arguments, "");
     assert_eq!(first.status.code(), Some(0), "{}", text(&first.stderr));
     let fingerprint = text(&first.stdout).trim().to_owned();
     assert!(
@@ -57,12 +57,12 @@ fn identity_init_creates_a_private_key_file_once() {
     assert_eq!((mode(&file), mode(file.parent().unwrap())), (0o600, 0o700));
     let before = std::fs::read(&file).unwrap();
 
-    let again = gateway(folder.path(), &arguments, "");
+    let again = run_gateway(folder.path(), &arguments, "");
     assert_eq!(again.status.code(), Some(1));
     assert!(text(&again.stderr).contains("will not be overwritten"));
     assert_eq!(std::fs::read(&file).unwrap(), before);
 
-    let show = gateway(
+    let show = run_gateway(
         folder.path(),
         &["identity", "show", "--key-file", "a/b/identity.key"],
         "",
@@ -70,7 +70,7 @@ fn identity_init_creates_a_private_key_file_once() {
     let lines: Vec<&str> = text(&show.stdout).lines().collect();
     let address = format!("weida://{fingerprint}@HOST:PORT/PATH");
     assert_eq!(lines, [&*fingerprint, &*address]);
-    let json = gateway(
+    let json = run_gateway(
         folder.path(),
         &[
             "identity",
@@ -93,7 +93,7 @@ fn identity_init_creates_a_private_key_file_once() {
 fn identity_init_does_not_follow_a_dangling_link() {
     let folder = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("elsewhere", folder.path().join("identity.key")).unwrap();
-    let output = gateway(
+    let output = run_gateway(
         folder.path(),
         &["identity", "init", "--key-file", "identity.key"],
         "",
@@ -105,7 +105,7 @@ fn identity_init_does_not_follow_a_dangling_link() {
 #[test]
 fn identity_show_fails_without_a_key() {
     let folder = tempfile::tempdir().unwrap();
-    let output = gateway(
+    let output = run_gateway(
         folder.path(),
         &["identity", "show", "--key-file", "no.key"],
         "",
@@ -123,7 +123,7 @@ fn passwd_fails_if_the_file_is_missing() {
     let folder = tempfile::tempdir().unwrap();
     for command in [&["list"][..], &["verify", "ann"]] {
         let arguments = [&["passwd", "--file", "none"], command].concat();
-        let output = gateway(folder.path(), &arguments, "x\n");
+        let output = run_gateway(folder.path(), &arguments, "x\n");
         assert_eq!(output.status.code(), Some(1), "{command:?}");
         assert!(text(&output.stderr).contains("no such file"), "{output:?}");
         assert!(output.stdout.is_empty());
@@ -136,7 +136,7 @@ fn passwd_sets_verifies_lists_and_deletes() {
     let folder = tempfile::tempdir().unwrap();
     let run = |arguments: &[&str], stdin: &str| {
         let all = [&["passwd", "--file", "passwd"], arguments].concat();
-        gateway(folder.path(), &all, stdin)
+        run_gateway(folder.path(), &all, stdin)
     };
     let file = folder.path().join("passwd");
     assert_eq!(run(&["set", "alice"], "s3cret\n").status.code(), Some(0));
@@ -170,7 +170,7 @@ fn passwd_sets_verifies_lists_and_deletes() {
 fn passwd_rejects_invalid_names_and_passwords() {
     let folder = tempfile::tempdir().unwrap();
     let set = |user: &str, password: &str| {
-        gateway(
+        run_gateway(
             folder.path(),
             &["passwd", "--file", "passwd", "set", user],
             password,
@@ -199,7 +199,7 @@ fn passwd_does_not_modify_a_malformed_file() {
     let file = folder.path().join("passwd");
     for bad in ["alice:plain\n", "\n", "# users\n", "alice\n"] {
         std::fs::write(&file, bad).unwrap();
-        let output = gateway(
+        let output = run_gateway(
             folder.path(),
             &["passwd", "--file", "passwd", "set", "bob"],
             "x\n",
@@ -221,7 +221,7 @@ fn passwd_preserves_the_file_mode() {
     let file = folder.path().join("passwd");
     std::fs::write(&file, "").unwrap();
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o640)).unwrap();
-    let output = gateway(
+    let output = run_gateway(
         folder.path(),
         &["passwd", "--file", "passwd", "set", "bob"],
         "x\n",
@@ -233,7 +233,7 @@ fn passwd_preserves_the_file_mode() {
 #[test]
 fn passwd_rejects_a_password_argument() {
     let folder = tempfile::tempdir().unwrap();
-    let output = gateway(
+    let output = run_gateway(
         folder.path(),
         &["passwd", "--file", "passwd", "set", "bob", "s3cret"],
         "",
@@ -249,7 +249,7 @@ fn passwd_finds_the_file_of_the_configuration() {
         "[[credential]]\nfile = \"users\"\n",
     )
     .unwrap();
-    let output = gateway(
+    let output = run_gateway(
         folder.path(),
         &["-c", "gateway.toml", "passwd", "set", "bob"],
         "x\n",
@@ -264,7 +264,7 @@ fn status_reports_an_unreachable_gateway() {
     let url = format!("http://{}", free_address());
     for flags in [&[][..], &["--ready"], &["--live"], &["--json"]] {
         let all = [&["status", "--url", &*url], flags].concat();
-        let output = gateway(folder.path(), &all, "");
+        let output = run_gateway(folder.path(), &all, "");
         assert_eq!(output.status.code(), Some(7), "{flags:?}");
         let stderr = text(&output.stderr);
         assert!(
@@ -278,7 +278,7 @@ fn status_reports_an_unreachable_gateway() {
 fn completions_are_printed_for_every_shell() {
     let folder = tempfile::tempdir().unwrap();
     for shell in ["bash", "zsh", "fish", "powershell", "elvish"] {
-        let output = gateway(folder.path(), &["completions", shell], "");
+        let output = run_gateway(folder.path(), &["completions", shell], "");
         assert_eq!(output.status.code(), Some(0), "{shell}");
         assert!(text(&output.stdout).contains("weida-gateway"), "{shell}");
     }
@@ -294,13 +294,13 @@ fn usage_errors_exit_with_2() {
         &["completions", "cmd.exe"],
     ] {
         assert_eq!(
-            gateway(folder.path(), arguments, "").status.code(),
+            run_gateway(folder.path(), arguments, "").status.code(),
             Some(2),
             "{arguments:?}"
         );
     }
     assert_eq!(
-        gateway(folder.path(), &["--version"], "").status.code(),
+        run_gateway(folder.path(), &["--version"], "").status.code(),
         Some(0)
     );
 }
@@ -317,7 +317,7 @@ fn status_works_with_an_invalid_configuration_file() {
         let (url, server) = fake_admin_server(vec![(200, "ready\n")]);
         let bind = url.strip_prefix("http://").unwrap();
         std::fs::write(&file, format!("[admin]\nbind = \"{bind}\"\n{rest}")).unwrap();
-        let output = gateway(
+        let output = run_gateway(
             folder.path(),
             &["-c", "gateway.toml", "status", "--ready"],
             "",
@@ -328,7 +328,7 @@ fn status_works_with_an_invalid_configuration_file() {
     std::fs::write(&file, "nonsense").unwrap();
     for (command, code) in [(&["status"][..], 3), (&["routes", "list"][..], 1)] {
         let arguments = [&["-c", "gateway.toml"][..], command].concat();
-        let output = gateway(folder.path(), &arguments, "");
+        let output = run_gateway(folder.path(), &arguments, "");
         assert_eq!(output.status.code(), Some(code), "{command:?}");
     }
 }
@@ -338,7 +338,7 @@ fn status_works_with_an_invalid_configuration_file() {
 fn status_never_falls_back_to_a_default_address() {
     let folder = tempfile::tempdir().unwrap();
     let status = |arguments: &[&str]| {
-        let output = gateway(folder.path(), arguments, "");
+        let output = run_gateway(folder.path(), arguments, "");
         (output.status.code(), text(&output.stderr).to_owned())
     };
     let (code, stderr) = status(&["-c", "none.toml", "status"]);
@@ -396,7 +396,7 @@ fn failing_to_write_the_output_is_an_error() {
 #[test]
 fn quickstart_rejects_the_config_flag() {
     let folder = tempfile::tempdir().unwrap();
-    let output = gateway(folder.path(), &["-c", "mine.toml", "quickstart"], "");
+    let output = run_gateway(folder.path(), &["-c", "mine.toml", "quickstart"], "");
     assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).contains("--config mine.toml run"));
     assert!(!folder.path().join("weida-gateway-data").exists());
@@ -405,7 +405,7 @@ fn quickstart_rejects_the_config_flag() {
 #[test]
 fn piped_output_has_no_colors() {
     let folder = tempfile::tempdir().unwrap();
-    let output = gateway(folder.path(), &["-c", "no-such.toml", "check"], "");
+    let output = run_gateway(folder.path(), &["-c", "no-such.toml", "check"], "");
     assert!(text(&output.stderr).contains("error[E001]"));
     assert!(!output.stderr.contains(&0x1b));
 }
@@ -418,12 +418,12 @@ fn concurrent_passwd_changes_are_all_kept() {
         for user in &users {
             scope.spawn(|| {
                 let arguments = ["passwd", "--file", "passwd", "set", user];
-                let set = gateway(folder.path(), &arguments, "s3cret\n");
+                let set = run_gateway(folder.path(), &arguments, "s3cret\n");
                 assert_eq!(set.status.code(), Some(0), "{}", text(&set.stderr));
             });
         }
     });
-    let list = gateway(folder.path(), &["passwd", "--file", "passwd", "list"], "");
+    let list = run_gateway(folder.path(), &["passwd", "--file", "passwd", "list"], "");
     let mut known: Vec<&str> = text(&list.stdout).lines().collect();
     known.sort_unstable();
     assert_eq!(known, users);
@@ -465,7 +465,7 @@ from = { weida = "/down", pattern = "pull" }
 to = { listener = "mqtt" }
 "##;
     std::fs::write(folder.path().join("gateway.toml"), file).unwrap();
-    let init = gateway(
+    let init = run_gateway(
         folder.path(),
         &["-c", "gateway.toml", "identity", "init"],
         "",
@@ -476,7 +476,7 @@ to = { listener = "mqtt" }
     lock.lock().unwrap();
     let show = |flags: &[&str]| {
         let all = [&["-c", "gateway.toml", "identity", "show"], flags].concat();
-        gateway(folder.path(), &all, "")
+        run_gateway(folder.path(), &all, "")
     };
     let output = show(&[]);
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
@@ -499,14 +499,14 @@ to = { listener = "mqtt" }
 fn identity_show_rejects_a_world_readable_key() {
     use std::os::unix::fs::PermissionsExt as _;
     let folder = tempfile::tempdir().unwrap();
-    gateway(
+    run_gateway(
         folder.path(),
         &["identity", "init", "--key-file", "identity.key"],
         "",
     );
     let file = folder.path().join("identity.key");
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
-    let output = gateway(
+    let output = run_gateway(
         folder.path(),
         &["identity", "show", "--key-file", "identity.key"],
         "",
@@ -519,7 +519,7 @@ fn identity_show_rejects_a_world_readable_key() {
     );
     assert!(stderr.contains("chmod o-rwx"), "{stderr}");
     assert!(output.stdout.is_empty());
-    let output = gateway(folder.path(), &["identity", "show", "--key-file", "."], "");
+    let output = run_gateway(folder.path(), &["identity", "show", "--key-file", "."], "");
     assert_eq!(output.status.code(), Some(1), "a folder is not a key file");
 }
 
@@ -561,7 +561,7 @@ fn status_handles_missing_and_wrong_tokens() {
     let responses = |last| vec![(200, "ok\n"), (200, ready), last];
     std::fs::write(folder.path().join("token"), "not-the-token\n").unwrap();
     let run_status = |url: &str, flags: &[&str]| {
-        gateway(
+        run_gateway(
             folder.path(),
             &[&["status", "--url", url], flags].concat(),
             "",
@@ -636,7 +636,7 @@ fn status_reports_a_missing_or_invalid_token_file() {
             "--token-file",
             file,
         ];
-        let output = gateway(folder.path(), &arguments, "");
+        let output = run_gateway(folder.path(), &arguments, "");
         let stderr = text(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(
@@ -652,7 +652,7 @@ fn identity_rotate_makes_the_next_key() {
     let folder = tempfile::tempdir().unwrap();
     let run = |words: &[&str]| {
         let words = [&["identity"], words, &["--key-file", "id.key"]].concat();
-        let output = gateway(folder.path(), &words, "");
+        let output = run_gateway(folder.path(), &words, "");
         let (out, stderr) = (text(&output.stdout), text(&output.stderr));
         (output.status.code(), out.to_owned(), stderr.to_owned())
     };
@@ -671,7 +671,7 @@ fn identity_rotate_makes_the_next_key() {
 #[test]
 fn man_writes_a_page_for_each_command() {
     let folder = tempfile::tempdir().unwrap();
-    let output = gateway(folder.path(), &["man", "pages"], "");
+    let output = run_gateway(folder.path(), &["man", "pages"], "");
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     for (page, word) in [
         ("weida-gateway.1", "weida\\-gateway"),
@@ -687,7 +687,7 @@ fn man_writes_a_page_for_each_command() {
 #[test]
 fn check_prints_a_schema_of_the_file() {
     let folder = tempfile::tempdir().unwrap();
-    let output = gateway(folder.path(), &["check", "--schema"], "");
+    let output = run_gateway(folder.path(), &["check", "--schema"], "");
     let schema: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
     let limits = &schema["properties"]["limits"];
     assert_eq!(limits["additionalProperties"], false);
@@ -715,7 +715,7 @@ fn commands_page_is_up_to_date() {
     let folder = tempfile::tempdir().unwrap();
     let help = |words: &[&str]| {
         let arguments = [words, &["--help"]].concat();
-        let output = gateway(folder.path(), &arguments, "");
+        let output = run_gateway(folder.path(), &arguments, "");
         assert_eq!(output.status.code(), Some(0));
         let lines = text(&output.stdout).lines();
         lines.map(str::trim_end).collect::<Vec<_>>().join("\n")

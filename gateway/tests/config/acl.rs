@@ -1,4 +1,4 @@
-//! The patterns and rate limits of ACL rules.
+//! Tests of the patterns and rate limits of ACL rules.
 
 use crate::{Loaded, codes, diagnostics, load_with};
 

@@ -3,11 +3,11 @@
 
 use weida_gateway::config::{Diagnostic, Severity};
 
-use super::{Loaded, diagnostics, load_with, repository, valid};
+use super::{Loaded, assert_valid, diagnostics, load_with, repository_path};
 
 /// Returns the first example of the configuration page.
-fn bridge() -> String {
-    let page = std::fs::read_to_string(repository("docs/configuration.md")).expect("the page");
+fn example_bridge() -> String {
+    let page = std::fs::read_to_string(repository_path("docs/configuration.md")).expect("the page");
     let example = page
         .split("```toml\n")
         .nth(1)
@@ -21,9 +21,9 @@ fn check(text: &str) -> Loaded {
 
 /// Replaces `good` with `bad` in the bridge, and returns the text and its only error.
 #[track_caller]
-fn mistake(good: &str, bad: &str) -> (String, Diagnostic) {
-    assert!(bridge().contains(good), "{good}");
-    let text = bridge().replacen(good, bad, 1);
+fn error_after_replacing(good: &str, bad: &str) -> (String, Diagnostic) {
+    assert!(example_bridge().contains(good), "{good}");
+    let text = example_bridge().replacen(good, bad, 1);
     let found = diagnostics(check(&text));
     assert_eq!(found.error_count(), 1, "{bad}\n{}", found.to_text(false));
     let error = found.iter().find(|entry| entry.severity == Severity::Error);
@@ -36,8 +36,14 @@ const ROUTE: &str = "name = \"readings\"";
 
 #[test]
 fn twelve_lines_are_a_complete_bridge() {
-    assert_eq!(bridge().lines().filter(|line| !line.is_empty()).count(), 12);
-    let config = valid(check(&bridge()));
+    assert_eq!(
+        example_bridge()
+            .lines()
+            .filter(|line| !line.is_empty())
+            .count(),
+        12
+    );
+    let config = assert_valid(check(&example_bridge()));
     assert_eq!(config.routes[0].route.delivery.to_string(), "at-least-once");
 }
 
@@ -63,7 +69,7 @@ fn assignment_in_the_help_fixes_the_error() {
         (ROUTE, "where = \"temp > 30\""),
         (ROUTE, "enabled = 1"),
     ] {
-        let (text, error) = mistake(line, &format!("{line}\n{wrong}"));
+        let (text, error) = error_after_replacing(line, &format!("{line}\n{wrong}"));
         let advised = error.help.split('`').find(|part| part.contains(" = "));
         let advised = advised.unwrap_or_else(|| panic!("{wrong}: {}", error.help));
         let parent = wrong.split(' ').next().and_then(|key| key.rsplit_once('.'));
@@ -81,7 +87,7 @@ fn assignment_in_the_help_fixes_the_error() {
 
 #[test]
 fn help_names_the_intended_key_or_value() {
-    let with = |line: &str, added: &str| mistake(line, &format!("{line}\n{added}")).1;
+    let with = |line: &str, added: &str| error_after_replacing(line, &format!("{line}\n{added}")).1;
     for (error, expected) in [
         (
             with(AMQP_URL, "protocol = 'amqp'"),
@@ -107,7 +113,7 @@ fn help_names_the_intended_key_or_value() {
             "did you mean \"at-least-once\"?",
         ),
         (
-            mistake(
+            error_after_replacing(
                 "\"readings\" }",
                 "\"readings\", delivery = 'at-least-once' }",
             )
@@ -115,35 +121,41 @@ fn help_names_the_intended_key_or_value() {
             "the `[[route]]` table itself",
         ),
         (
-            mistake("[[broker]]", "data_dir = 'a'\n[[broker]]").1,
+            error_after_replacing("[[broker]]", "data_dir = 'a'\n[[broker]]").1,
             "move it to the table `[gateway]`",
         ),
         (
-            mistake("[[route]]", "[route]").1,
+            error_after_replacing("[[route]]", "[route]").1,
             "`[[route]]`, with double brackets",
         ),
         (
-            mistake("[[route]]", "[[routes]]").1,
+            error_after_replacing("[[route]]", "[[routes]]").1,
             "did you mean `route`?",
         ),
         (
-            mistake("url = \"mqtt", "ulr = \"mqtt").1,
+            error_after_replacing("url = \"mqtt", "ulr = \"mqtt").1,
             "did you mean `url`?",
         ),
-        (mistake("mqtt://", "mqqt://").1, "did you mean `mqtt://`?"),
-        (mistake("mqtt://", "").1, "`mqtt://`"),
         (
-            mistake("password_env", "password").1,
+            error_after_replacing("mqtt://", "mqqt://").1,
+            "did you mean `mqtt://`?",
+        ),
+        (error_after_replacing("mqtt://", "").1, "`mqtt://`"),
+        (
+            error_after_replacing("password_env", "password").1,
             "`password_env = \"PASSWORD\"`",
         ),
-        (mistake("amqp://", "amqp://guest:guest@").1, "`username"),
         (
-            mistake(MQTT_URL, "host = 'plant'\nport = 1883").1,
+            error_after_replacing("amqp://", "amqp://guest:guest@").1,
+            "`username",
+        ),
+        (
+            error_after_replacing(MQTT_URL, "host = 'plant'\nport = 1883").1,
             "`url = \"mqtt://plant:1883\"`",
         ),
         (with(MQTT_URL, "tls = true"), "the scheme of `url`"),
         (
-            mistake("mqtt://localhost", "tcp://plant:1883").1,
+            error_after_replacing("mqtt://localhost", "tcp://plant:1883").1,
             "`url = \"mqtt://plant:1883\"`",
         ),
         (
@@ -151,7 +163,7 @@ fn help_names_the_intended_key_or_value() {
             "rename it to `mqtt.keep_alive`",
         ),
         (
-            mistake("\"RABBIT_", "\"$RABBIT_").1,
+            error_after_replacing("\"RABBIT_", "\"$RABBIT_").1,
             "only its name, without `$`",
         ),
     ] {
@@ -161,8 +173,9 @@ fn help_names_the_intended_key_or_value() {
 
 const TO: &str = "to = { broker = \"rabbit\", queue = \"readings\" }";
 
-/// The line that a case extends or replaces, the mistake, a part of its help, and the result of
-/// following that help. `+` keeps the line.
+/// Cases of the form (line in the example, mistake, expected part of the help, corrected text). The
+/// mistake and the corrected text replace the line, unless they start with `+`, which adds them
+/// after it.
 #[rustfmt::skip]
 const CASES: &[(&str, &str, &str, &str)] = &[
     (TO, "to = { broker = 'nats', subject = 'a', stream = 'S' }",
@@ -203,7 +216,7 @@ const CASES: &[(&str, &str, &str, &str)] = &[
 
 #[test]
 fn advice_fits_the_protocol_and_works() {
-    let base = bridge() + "[[broker]]\nname = 'nats'\nurl = 'nats://localhost'\n";
+    let base = example_bridge() + "[[broker]]\nname = 'nats'\nurl = 'nats://localhost'\n";
     for (line, wrong, expected, fixed) in CASES {
         let with =
             |text: &str| check(&base.replace(line, &text.replace('+', &format!("{line}\n"))));
@@ -217,7 +230,7 @@ fn advice_fits_the_protocol_and_works() {
 
 #[test]
 fn single_brackets_on_two_brokers_are_explained() {
-    let found = diagnostics(check(&bridge().replace("[[broker]]", "[broker]")));
+    let found = diagnostics(check(&example_bridge().replace("[[broker]]", "[broker]")));
     assert!(
         found.entries()[0].help.contains("`[[broker]]`"),
         "{}",
@@ -247,7 +260,7 @@ fn no_diagnostic_shows_a_password() {
         ("password_env = \"RABBIT_PASSWORD\"", "pass = 'hunter2'"),
         ("password_env = \"RABBIT_PASSWORD\"", "password: hunter2"),
     ] {
-        let found = check(&bridge().replace(good, bad)).expect_err(bad);
+        let found = check(&example_bridge().replace(good, bad)).expect_err(bad);
         let printed = found.to_text(false) + &found.to_json();
         assert!(!printed.contains("hunter2"), "{printed}");
     }

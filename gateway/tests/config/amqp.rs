@@ -1,4 +1,4 @@
-//! AMQP brokers and listeners, and the routes that use them.
+//! Tests of the configuration of AMQP brokers and listeners, and of the routes that use them.
 
 use std::time::Duration;
 
@@ -9,9 +9,10 @@ use weida_bridge::adapter::{ComponentSpec, RouteEndSpec};
 use weida_bridge::{AckOn, Adapter, DeliveryClass};
 use weida_gateway::config::Config;
 
-use super::{codes, diagnostics, load_with, valid};
+use super::{assert_valid, codes, diagnostics, load_with};
 
-/// Every kind of AMQP route end, written with the legacy key names.
+/// A configuration with every kind of AMQP source and destination, written with the legacy key
+/// names.
 const EXAMPLE: &str = r##"
 [gateway]
 data_dir = "data"
@@ -120,30 +121,30 @@ fn component<A: Adapter>(config: &Config) -> &ComponentSpec<A> {
         .expect("a component of this adapter")
 }
 
-fn end<'a, T>(ends: &'a [RouteEndSpec<T>], route: &str) -> &'a RouteEndSpec<T> {
+fn end_of_route<'a, T>(ends: &'a [RouteEndSpec<T>], route: &str) -> &'a RouteEndSpec<T> {
     let found = ends.iter().find(|end| end.spec.route.id.as_str() == route);
     found.expect("a route of this name")
 }
 
 #[test]
 fn complete_example_is_valid() {
-    let config = valid(load_with(EXAMPLE, &[]));
+    let config = assert_valid(load_with(EXAMPLE, &[]));
     let rabbit = component::<Amqp091Broker>(&config);
     assert_eq!(
         rabbit.instance().options.amqp.connection_name.as_deref(),
         Some("gw-7")
     );
-    let own = end(&rabbit.sources, "own-queue");
-    let source = QueueSource::from_config(own.spec.source_route(), &own.config);
+    let own_queue = end_of_route(&rabbit.sources, "own-queue");
+    let source = QueueSource::from_config(own_queue.spec.source_route(), &own_queue.config);
     let Topology::Declare(declared) = source.topology else {
         panic!("{:?}", source.topology);
     };
     assert_eq!(declared.queues[0].kind, QueueKind::Quorum);
     assert_eq!(declared.queues[0].arguments.len(), 1);
     assert_eq!(&*declared.bindings[0].routing_key, "eu.*.#");
-    assert_eq!(own.spec.route.filters, ["eu.*.#"]);
+    assert_eq!(own_queue.spec.route.filters, ["eu.*.#"]);
     assert_eq!(
-        end(&rabbit.sinks, "shipments-out")
+        end_of_route(&rabbit.sinks, "shipments-out")
             .spec
             .route
             .topic
@@ -151,7 +152,7 @@ fn complete_example_is_valid() {
         "out.{topic}"
     );
     // The route declares this queue, so the queue is known to be durable.
-    let across = &end(&rabbit.sinks, "across").spec;
+    let across = &end_of_route(&rabbit.sinks, "across").spec;
     assert_eq!(across.route.ack_on, AckOn::Stored);
     assert_eq!(across.sink.attempt_timeout, Duration::from_secs(30));
 
@@ -160,7 +161,7 @@ fn complete_example_is_valid() {
     assert!(listener.options.amqp.reveal_auth_errors);
     assert!((16..=1024).contains(&listener.common.max_sessions.unwrap().get()));
     let bus = component::<Amqp10Broker>(&config);
-    assert_eq!(end(&bus.sources, "bus-in").config.credit.get(), 64);
+    assert_eq!(end_of_route(&bus.sources, "bus-in").config.credit.get(), 64);
 }
 
 #[test]
@@ -249,13 +250,17 @@ fn invalid_settings_have_the_expected_code() {
 
 #[test]
 fn amqp_listener_accepts_messages_up_to_a_gibibyte() {
-    for (protocol, is_refused) in [("amqp10", false), ("mqtt", true)] {
+    for (protocol, is_rejected) in [("amqp10", false), ("mqtt", true)] {
         let text = format!(
             "[[listen]]\nname = \"l\"\nprotocol = \"{protocol}\"\nbind = \"127.0.0.1:0\"\n\
              auth = [\"anonymous\"]\nmax_message_bytes = \"1GiB\"\n"
         );
         let found = codes(load_with(&text, &[]));
-        assert_eq!(found.contains(&"E007"), is_refused, "{protocol}: {found:?}");
+        assert_eq!(
+            found.contains(&"E007"),
+            is_rejected,
+            "{protocol}: {found:?}"
+        );
     }
 }
 
@@ -289,8 +294,8 @@ fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
         let text = format!("{EXAMPLE}{nats}\n[[route]]\nname = 'more'\n{ends}\n{more}");
         let (config, _) = load_with(&text, &[]).unwrap();
         let route = match from.contains("rabbit") {
-            true => &end(&component::<Amqp091Broker>(&config).sources, "more").spec,
-            false => &end(&component::<Amqp10Broker>(&config).sources, "more").spec,
+            true => &end_of_route(&component::<Amqp091Broker>(&config).sources, "more").spec,
+            false => &end_of_route(&component::<Amqp10Broker>(&config).sources, "more").spec,
         };
         assert_eq!(route.route.delivery, DeliveryClass::AtMostOnce);
         assert_eq!(route.source_route().delivery, expected, "{from} {more}");
@@ -425,7 +430,7 @@ fn bridge(from: &str, to: &str) -> String {
 
 #[test]
 fn queue_alone_is_a_lossless_destination() {
-    let config = valid(load_with(
+    let config = assert_valid(load_with(
         &bridge(FROM_MQTT, "broker = 'rabbit', queue = 'q'"),
         &[],
     ));
@@ -435,7 +440,7 @@ fn queue_alone_is_a_lossless_destination() {
         (DeliveryClass::AtLeastOnce, "q")
     );
 
-    let config = valid(load_with(
+    let config = assert_valid(load_with(
         &bridge(FROM_MQTT, "broker = 'bus', queue = 'a b'"),
         &[],
     ));
@@ -446,7 +451,7 @@ fn queue_alone_is_a_lossless_destination() {
 #[test]
 fn subscription_to_an_exchange_gets_a_queue_named_after_the_route() {
     let from = "broker = 'rabbit', exchange = 'amq.topic', topic = ['a.#', 'b.*']";
-    let config = valid(load_with(&bridge(from, "broker = 'plant'"), &[]));
+    let config = assert_valid(load_with(&bridge(from, "broker = 'plant'"), &[]));
     let source = &component::<Amqp091Broker>(&config).sources[0];
     assert_eq!(source.config.queue.as_deref(), Some("weida-ID.readings"));
     assert_eq!(source.spec.route.filters, ["a.#", "b.*"]);
@@ -497,18 +502,18 @@ fn binding_key_with_another_protocols_wildcards_gets_a_warning() {
                 .to_text(false)
                 .contains(&format!("write \"{corrected}\""))
         );
-        valid(load(corrected));
+        assert_valid(load(corrected));
     }
-    valid(load("orders/new.c++"));
+    assert_valid(load("orders/new.c++"));
 }
 
 #[test]
-fn destination_that_is_not_mandatory_names_its_loss_and_ignores_on_unroutable() {
+fn non_mandatory_destination_reports_possible_loss_and_ignores_on_unroutable() {
     let text = bridge(
         FROM_MQTT,
         "broker = 'rabbit', exchange = 'x', mandatory = false",
     );
-    let config = valid(load_with(&text, &[]));
+    let config = assert_valid(load_with(&text, &[]));
     assert_eq!(
         component::<Amqp091Broker>(&config).sinks[0]
             .spec
@@ -533,13 +538,13 @@ fn channel_max_below_the_number_of_routes_is_an_error() {
         )
     };
     let routes: String = (0..70).map(line).collect();
-    valid(load_with(&format!("{BROKERS}{routes}"), &[]));
+    assert_valid(load_with(&format!("{BROKERS}{routes}"), &[]));
     let text = format!("{BROKERS}amqp.channel_max = 64\n{routes}");
     assert_eq!(codes(load_with(&text, &[])), ["E007"]);
 }
 
 #[test]
-fn refused_declarations_and_likely_mistakes_are_reported() {
+fn invalid_declarations_and_likely_mistakes_are_reported() {
     for (from, code) in [
         ("queue = 'amq.topic'", "E035"),
         (
@@ -571,9 +576,9 @@ fn refused_declarations_and_likely_mistakes_are_reported() {
 }
 
 #[test]
-fn exclusive_queue_names_its_loss() {
+fn exclusive_queue_reports_possible_loss() {
     let from = "broker = 'rabbit', queue = 'q', declare = { exclusive = true }";
-    let config = valid(load_with(&bridge(from, "broker = 'plant'"), &[]));
-    let losses = &config.routes[0].route.loss;
+    let config = assert_valid(load_with(&bridge(from, "broker = 'plant'"), &[]));
+    let losses = &config.routes[0].route.losses;
     assert!(losses.iter().any(|loss| loss.name == "temporary-queue"));
 }

@@ -1,4 +1,5 @@
-//! The defaults of a route that has only `from` and `to`, and the keys of older versions.
+//! Tests of the defaults of a route that has only `from` and `to`, and of the keys of older
+//! versions.
 
 use weida_bridge::adapter::{AnyAdapter, DeadLetterOverflow as OnFull};
 use weida_bridge::engine::{Overflow, Unroutable};
@@ -32,7 +33,7 @@ fn route(from: &str, to: &str, keys: &str) -> RouteConfig {
 }
 
 #[test]
-fn weida_peer_defaults_to_accepted_and_receipt_causes_a_warning() {
+fn ack_on_defaults_to_accepted_for_a_weida_peer_and_receipt_warns() {
     for from in [MQTT, QUEUE, SUBJECT, "socket = 'pull'"] {
         assert_eq!(route(from, TO_PEER, "").route.ack_on, AckOn::Accepted);
     }
@@ -51,7 +52,7 @@ fn ordered_at_most_once_route_waits_for_the_weida_peer() {
 }
 
 #[test]
-fn stored_is_not_weaker_than_the_default_at_the_destination() {
+fn ack_on_stored_with_a_spool_keeps_the_default_level_at_the_destination() {
     let spooled = "overflow = 'spill'\nack_on = 'stored'";
     for (to, level) in [
         (TO_PEER, AckOn::Accepted),
@@ -86,7 +87,7 @@ fn full_route_leaves_messages_in_their_queue_instead_of_rejecting_them() {
 }
 
 #[test]
-fn on_unroutable_defaults_by_source_and_is_obeyed() {
+fn on_unroutable_default_depends_on_the_source_and_can_be_overridden() {
     let temporary =
         format!("{QUEUE}, declare = {{ exclusive = true }}, bind = {{ exchange = 'x' }}");
     for (from, to, default) in [
@@ -139,8 +140,8 @@ fn full_dead_letter_store_pauses_only_a_source_that_keeps_its_messages() {
     }
 }
 
-/// Each line of the list sets one key to one value, as version 0.2.0 accepted it. A key of a
-/// broker, listener or route end must load with at least one protocol.
+/// Each line of `keys-0.2.txt` sets one key to one value, as version 0.2.0 accepted it. A key of a
+/// broker, a listener or a route's `from` or `to` table must load with at least one protocol.
 #[test]
 fn every_key_of_version_0_2_still_loads() {
     let adapters = weida_gateway::registry::adapters();

@@ -1,4 +1,5 @@
-//! Routes without a weida end: which pairs are valid, and what they guarantee.
+//! Tests of direct routes, where neither the source nor the destination is weida: which pairs are
+//! valid, and what they guarantee.
 
 use weida_bridge::engine::Overflow;
 use weida_bridge::{AckOn, DeliveryClass};
@@ -31,7 +32,7 @@ subscribe = ["#"]
 
 const SOCKETS: [&str; 7] = ["sub", "pull", "router", "pub", "push", "dealer", "xpub"];
 
-fn with(route: &str) -> String {
+fn config_with_route(route: &str) -> String {
     let mut text = ENDS.to_owned();
     for (index, pattern) in SOCKETS.iter().enumerate() {
         text += &format!(
@@ -43,7 +44,7 @@ fn with(route: &str) -> String {
     format!("{text}[[route]]\nname = \"r\"\n{route}\n")
 }
 
-fn end(name: &str, is_source: bool) -> String {
+fn end_table(name: &str, is_source: bool) -> String {
     match (name, is_source) {
         ("clients", true) => "{ listen = \"clients\", filter = \"a/#\" }".to_owned(),
         ("clients", false) => "{ listen = \"clients\", topic = \"b/{topic}\" }".to_owned(),
@@ -54,20 +55,20 @@ fn end(name: &str, is_source: bool) -> String {
 }
 
 #[test]
-fn every_pair_of_ends_is_a_route_or_an_error() {
+fn every_source_and_destination_pair_is_a_route_or_an_error() {
     let all = ["clients", "mosquitto"].into_iter().chain(SOCKETS);
     let (mut valid_routes, mut request_routes) = (0, 0);
     for from in all.clone() {
         for to in all.clone() {
-            let text = with(&format!(
+            let text = config_with_route(&format!(
                 "from = {}\nto = {}\ndelivery = \"at-most-once\"\noverflow = \"drop-newest\"",
-                end(from, true),
-                end(to, false)
+                end_table(from, true),
+                end_table(to, false)
             ));
             let is_mqtt = |name| matches!(name, "clients" | "mosquitto");
             let can_be_source = is_mqtt(from) || matches!(from, "sub" | "pull" | "router");
             let can_be_sink = is_mqtt(to) || !matches!(to, "sub" | "pull" | "router");
-            let fits = match (from, to) {
+            let is_compatible = match (from, to) {
                 ("router", "dealer") => true,
                 ("router", to) => is_mqtt(to),
                 (from, "dealer") => is_mqtt(from),
@@ -76,7 +77,7 @@ fn every_pair_of_ends_is_a_route_or_an_error() {
             let loaded = load_with(&text, &[]);
             assert_eq!(
                 loaded.is_ok(),
-                can_be_source && can_be_sink && fits,
+                can_be_source && can_be_sink && is_compatible,
                 "{from} to {to}: {:?}",
                 loaded.map(drop).map_err(|report| report.to_text(false))
             );
@@ -91,17 +92,17 @@ fn every_pair_of_ends_is_a_route_or_an_error() {
 }
 
 #[test]
-fn at_least_once_needs_both_ends() {
+fn at_least_once_needs_support_from_source_and_destination() {
     for (from, to, is_valid) in [
         ("mosquitto", "clients", true),
         ("clients", "mosquitto", true),
         ("clients", "push", false),
         ("pull", "mosquitto", false),
     ] {
-        let text = with(&format!(
+        let text = config_with_route(&format!(
             "from = {}\nto = {}\ndelivery = \"at-least-once\"",
-            end(from, true),
-            end(to, false)
+            end_table(from, true),
+            end_table(to, false)
         ));
         match load_with(&text, &[]) {
             Ok((config, _)) => {
@@ -118,19 +119,19 @@ fn at_least_once_needs_both_ends() {
             }
         }
     }
-    let above = with(&format!(
+    let unsupported_ack_level = config_with_route(&format!(
         "from = {}\nto = {}\nack_on = \"accepted\"",
-        end("clients", true),
-        end("mosquitto", false)
+        end_table("clients", true),
+        end_table("mosquitto", false)
     ));
-    assert_eq!(codes(load_with(&above, &[])), ["E037"]);
+    assert_eq!(codes(load_with(&unsupported_ack_level, &[])), ["E037"]);
 }
 
 #[test]
 fn route_from_a_sub_socket_drops_instead_of_blocking() {
     let route = |rest: &str| {
-        let ends = (end("sub", true), end("mosquitto", false));
-        with(&format!(
+        let ends = (end_table("sub", true), end_table("mosquitto", false));
+        config_with_route(&format!(
             "from = {}\nto = {}\ndelivery = \"at-most-once\"\n{rest}",
             ends.0, ends.1
         ))
@@ -145,10 +146,11 @@ fn route_from_a_sub_socket_drops_instead_of_blocking() {
     );
 }
 
-/// In a two-way bridge, loop marks come back from brokers of both MQTT versions.
+/// The markers used for loop detection survive a round trip through brokers of both MQTT versions,
+/// so a two-way bridge is allowed.
 #[test]
 fn two_way_mqtt_bridge_is_not_a_cycle() {
-    let both = |broker: &str, names: &str| {
+    let two_way_codes = |broker: &str, names: &str| {
         let route = format!(
             r##"from = {{ broker = "{broker}", filter = "x/#" }}
 to = {{ listen = "clients" }}
@@ -157,17 +159,17 @@ name = "back"
 from = {{ listen = "clients", filter = "{names}/#" }}
 to = {{ broker = "{broker}" }}"##
         );
-        codes(load_with(&with(&route), &[]))
+        codes(load_with(&config_with_route(&route), &[]))
     };
-    assert_eq!(both("mosquitto", "x"), [""; 0]);
-    assert_eq!(both("old", "x"), [""; 0]);
-    assert_eq!(both("old", "y"), [""; 0]);
+    assert_eq!(two_way_codes("mosquitto", "x"), [""; 0]);
+    assert_eq!(two_way_codes("old", "x"), [""; 0]);
+    assert_eq!(two_way_codes("old", "y"), [""; 0]);
 }
 
 #[test]
 fn one_typo_is_one_error() {
     let text = super::BASE.replacen("bind = ", "bnd = ", 1);
-    let (text, _grant_at_that_listener) = text.rsplit_once("[[grant]]").unwrap();
+    let (text, _acl_of_that_listener) = text.rsplit_once("[[grant]]").unwrap();
     let report = load_with(text, &[]).expect_err("the listener has no address");
     assert_eq!(report.error_count(), 1, "{}", report.to_text(false));
     assert_eq!(report.entries()[0].help, "did you mean `bind`?");

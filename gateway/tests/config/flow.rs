@@ -1,4 +1,4 @@
-//! Ordering keys, tenants, topic mapping and memory limits.
+//! Tests of the configuration of ordering keys, tenants, topic mapping and memory limits.
 
 use weida_bridge::engine::Ordering;
 
@@ -27,7 +27,7 @@ publish = ["#"]
 subscribe = ["#"]
 "##;
 
-fn pushed(rest: &str) -> String {
+fn config_with_push_route(rest: &str) -> String {
     format!(
         r##"{BASE}
 [[route]]
@@ -41,7 +41,11 @@ to = {{ weida = "weida://hub:7443/in", pattern = "push", topic = "{{tenant}}.{{r
 
 #[test]
 fn ordering_key_uses_the_source_topic() {
-    let (config, _) = load_with(&pushed("ordering = \"per-key\"\nkey = \"{1}\""), &[]).unwrap();
+    let (config, _) = load_with(
+        &config_with_push_route("ordering = \"per-key\"\nkey = \"{1}\""),
+        &[],
+    )
+    .unwrap();
     let route = &config.routes[0];
     assert_eq!(route.ordering, Ordering::PerKey);
     assert_eq!(route.route.topic.as_str(), "plant.{rest}");
@@ -51,53 +55,63 @@ fn ordering_key_uses_the_source_topic() {
         ("ordering = \"per-key\"\nkey = \"{2}\"", "E036"),
         ("ordering = \"per-key\"\nkey = \"{user}\"", "E036"),
     ] {
-        assert_eq!(codes(load_with(&pushed(rest), &[])), [code], "{rest}");
+        assert_eq!(
+            codes(load_with(&config_with_push_route(rest), &[])),
+            [code],
+            "{rest}"
+        );
     }
 }
 
 #[test]
 fn route_between_tenants_needs_cross_tenant() {
-    let (config, _) = load_with(&pushed(""), &[]).unwrap();
+    let (config, _) = load_with(&config_with_push_route(""), &[]).unwrap();
     assert_eq!(config.routes[0].route.tenant.as_deref(), Some("plant"));
     assert_eq!(
-        codes(load_with(&pushed("tenant = \"office\""), &[])),
+        codes(load_with(
+            &config_with_push_route("tenant = \"office\""),
+            &[]
+        )),
         ["E049"]
     );
-    let joined = |rest: &str| {
+    let cross_tenant_codes = |rest: &str| {
         let route = "[[route]]\nname = \"r\"\nfrom = { listen = \"a\", filter = \"x/#\" }\n\
             to = { listen = \"b\" }\n";
         codes(load_with(&format!("{BASE}{route}{rest}"), &[]))
     };
-    assert_eq!(joined(""), ["E049"]);
-    assert_eq!(joined("cross_tenant = true"), [""; 0]);
+    assert_eq!(cross_tenant_codes(""), ["E049"]);
+    assert_eq!(cross_tenant_codes("cross_tenant = true"), [""; 0]);
 }
 
 #[test]
 fn dead_letters_stay_with_their_tenant() {
-    let dead = |listen: &str| {
-        pushed(&format!(
+    let with_dead_letter_listener = |listen: &str| {
+        config_with_push_route(&format!(
             "dead_letter = {{ to = {{ listen = \"{listen}\", topic = \"dead/{{topic}}\" }} }}"
         ))
     };
-    let (config, _) = load_with(&dead("a"), &[]).unwrap();
+    let (config, _) = load_with(&with_dead_letter_listener("a"), &[]).unwrap();
     let tenants: Vec<_> = config
         .routes
         .iter()
         .map(|route| route.route.tenant.as_deref())
         .collect();
     assert_eq!(tenants, [Some("plant"); 2]);
-    assert_eq!(codes(load_with(&dead("b"), &[])), ["E049"]);
+    assert_eq!(
+        codes(load_with(&with_dead_letter_listener("b"), &[])),
+        ["E049"]
+    );
 }
 
 #[test]
 fn listener_sessions_fit_the_limit_of_their_tenant() {
-    let with = |most: usize, listener: &str| {
+    let with = |max_sessions: usize, listener: &str| {
         let text = BASE.replace(
             "tenant = \"plant\"\n",
             &format!("tenant = \"plant\"\n{listener}"),
         );
         format!(
-            "{text}[[tenant]]\nname = \"plant\"\nmax_sessions = {most}\n[[tenant]]\n\
+            "{text}[[tenant]]\nname = \"plant\"\nmax_sessions = {max_sessions}\n[[tenant]]\n\
              name = \"office\"\n"
         )
     };
@@ -119,7 +133,10 @@ fn listener_sessions_fit_the_limit_of_their_tenant() {
 #[test]
 fn topic_mapping_needs_exactly_one_mqtt_end() {
     let names = "names = \"nats-server\"";
-    assert_eq!(codes(load_with(&pushed(names), &[])), [""; 0]);
+    assert_eq!(
+        codes(load_with(&config_with_push_route(names), &[])),
+        [""; 0]
+    );
     let both = format!(
         "{BASE}[[route]]\nname = \"r\"\nfrom = {{ listen = \"a\", filter = \"x/#\" }}\n\
          to = {{ listen = \"b\" }}\ncross_tenant = true\n{names}\n"

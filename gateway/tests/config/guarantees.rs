@@ -1,8 +1,10 @@
-//! The guarantees that a route can be configured with, and the losses that it reports.
+//! Tests of the guarantees that a route can be configured with, and of the ways of losing messages
+//! that it reports.
 
 use crate::{BASE, load_with};
 
-/// Returns [`BASE`] with other ends and guarantees for its route.
+/// Returns [`BASE`] with its route's `from` and `to` replaced by `ends`, and its `delivery`
+/// replaced by `guarantees`.
 fn with_route(ends: &str, guarantees: &str) -> String {
     let (head, rest) = BASE.split_once("from = ").expect("the base has one route");
     let (_, acl) = rest
@@ -14,7 +16,8 @@ fn with_route(ends: &str, guarantees: &str) -> String {
 const PUSH: &str = r#"from = { listen = "mqtt-tls", filter = "plant/#" }
 to = { weida = "weida://sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd@hub/in", pattern = "push" }"#;
 
-/// Each end must name its source or destination. Only the weida pattern can be derived.
+/// Both `from` and `to` must name their listener, broker or address. Only the weida `pattern` can
+/// be omitted.
 #[test]
 fn route_requires_both_ends() {
     let whole = with_route(PUSH, "");
@@ -53,61 +56,61 @@ fn unsupported_ack_levels_are_rejected() {
     };
     let remote = &PUSH[PUSH.find("weida = ").unwrap()..PUSH.find(", pattern").unwrap()];
     let to_mqtt = |from: &str| format!("from = {{ {from} }}\nto = {{ listen = \"mqtt-tls\" }}");
-    let once = "at-most-once";
-    let least = "at-least-once";
+    let at_most_once = "at-most-once";
+    let at_least_once = "at-least-once";
     let rows: [(&str, String, &str, &[&str]); 9] = [
         (
             "publish",
             from_mqtt("weida = \"/x\", pattern = \"publish\""),
-            once,
+            at_most_once,
             &["sent"],
         ),
         (
             "publish",
             from_mqtt("weida = \"/x\", pattern = \"publish\""),
-            least,
+            at_least_once,
             &[],
         ),
         (
             "push",
             PUSH.to_owned(),
-            once,
+            at_most_once,
             &["sent", "receipt", "accepted", "stored", "processed"],
         ),
         (
             "push",
             PUSH.to_owned(),
-            least,
+            at_least_once,
             &["receipt", "accepted", "stored", "processed"],
         ),
         (
             "request",
             from_mqtt(&format!("{remote}, pattern = \"request\"")),
-            once,
+            at_most_once,
             &["sent", "receipt", "reply"],
         ),
         (
             "subscribe",
             to_mqtt(&format!("{remote}, pattern = \"subscribe\"")),
-            once,
+            at_most_once,
             &["sent"],
         ),
         (
             "subscribe",
             to_mqtt(&format!("{remote}, pattern = \"subscribe\"")),
-            least,
+            at_least_once,
             &[],
         ),
         (
             "pull",
             to_mqtt("weida = \"/x\", pattern = \"pull\""),
-            least,
+            at_least_once,
             &["receipt", "accepted", "stored"],
         ),
         (
             "reply",
             to_mqtt("weida = \"/x\", pattern = \"reply\""),
-            once,
+            at_most_once,
             &["reply"],
         ),
     ];
@@ -127,7 +130,7 @@ fn unsupported_ack_levels_are_rejected() {
 fn route_reports_the_losses_of_its_configuration() {
     let losses = |guarantees: &str| -> Vec<String> {
         let (config, _) = load_with(&with_route(PUSH, guarantees), &[]).unwrap();
-        let losses = config.routes[0].route.loss.iter();
+        let losses = config.routes[0].route.losses.iter();
         losses.map(|loss| loss.name.to_owned()).collect()
     };
     assert_eq!(losses("ack_on = \"processed\""), [""; 0]);
@@ -138,5 +141,5 @@ fn route_reports_the_losses_of_its_configuration() {
         ["at-most-once", "drop-oldest"]
     );
     let (config, _) = load_with(BASE, &[]).unwrap();
-    assert_eq!(config.routes[0].route.loss[0].name, "fan-out");
+    assert_eq!(config.routes[0].route.losses[0].name, "fan-out");
 }

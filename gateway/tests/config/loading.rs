@@ -1,4 +1,5 @@
-//! Files, `conf.d`, environment overrides, and the tables of the process.
+//! Tests of loading a configuration: files, `conf.d`, environment overrides, and the process-wide
+//! tables such as `[gateway]` and `[limits]`.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,15 +12,17 @@ use weida_gateway::config::{
     Config, ConfigInput, check_series, defaults, load, load_text, needs_restart, summary,
 };
 
-use super::{BASE, codes, input, load_with, repository, valid};
+use super::{BASE, assert_valid, codes, input, load_with, repository_path};
 
-fn good(name: &str) -> Config {
-    valid(load(&input(repository("gateway/tests/good").join(name))))
+fn load_valid_file(name: &str) -> Config {
+    assert_valid(load(&input(
+        repository_path("gateway/tests/good").join(name),
+    )))
 }
 
 #[test]
 fn smallest_file_gets_every_default() {
-    let config = good("smallest.toml");
+    let config = load_valid_file("smallest.toml");
     assert_eq!(config.gateway.drain_timeout.get(), Duration::from_secs(8));
     assert_eq!(
         config.settings.identity.key_file,
@@ -44,7 +47,7 @@ fn smallest_file_gets_every_default() {
 
 #[test]
 fn values_of_a_file_with_old_names_take_effect() {
-    let config = good("every-key.toml");
+    let config = load_valid_file("every-key.toml");
     assert_eq!(
         (&*config.gateway.name, config.gateway.worker_threads.get()),
         ("plant-7", 2)
@@ -284,7 +287,7 @@ fn conf_d_adds_in_order_and_never_overrides() {
 
 #[test]
 fn mangled_files_never_panic() {
-    let bytes = std::fs::read(repository("gateway/tests/good/every-key.toml")).unwrap();
+    let bytes = std::fs::read(repository_path("gateway/tests/good/every-key.toml")).unwrap();
     let folder = tempfile::tempdir().unwrap();
     let input = input(folder.path().join("gateway.toml"));
     for index in (0..bytes.len()).step_by(23) {
@@ -324,21 +327,21 @@ fn worst_case_memory_is_checked_against_the_machine() {
         };
         load_text(&input, format!("{BASE}[limits]\n{limits}"))
     };
-    valid(with("", false));
+    assert_valid(with("", false));
     // 512 sessions of 48 KiB, their queues, and 64 MiB of retained messages.
-    let line = summary(&valid(with(
+    let line = summary(&assert_valid(with(
         "max_sessions = 512\nmax_held_bytes = '64MiB'",
         false,
     )));
     assert!(line.contains("152 MiB for sessions"), "{line}");
     assert_eq!(codes(with("max_held_bytes = '900GiB'", false)), ["E071"]);
-    valid(with("max_held_bytes = '900GiB'", true));
+    assert_valid(with("max_held_bytes = '900GiB'", true));
 }
 
 #[test]
 fn listener_admits_the_largest_message_of_its_routes() {
     let text = BASE.replace("name = \"in\"", "name = \"in\"\nmax_message_bytes = '8MiB'");
-    for table in valid(load_with(&text, &[])).listeners() {
+    for table in assert_valid(load_with(&text, &[])).listeners() {
         assert_eq!(
             table.listener().unwrap().max_message_bytes.unwrap().get(),
             8 << 20
@@ -379,16 +382,16 @@ fn files_of_the_container_image_are_valid() {
     let folder = tempfile::tempdir().unwrap();
     for secret in ["admin_token", "mosquitto_password", "rabbitmq_password"] {
         let copy = folder.path().join(secret);
-        std::fs::copy(repository("docker/secrets").join(secret), &copy).unwrap();
+        std::fs::copy(repository_path("docker/secrets").join(secret), &copy).unwrap();
         std::fs::set_permissions(&copy, std::fs::Permissions::from_mode(0o600)).unwrap();
     }
     for (name, routes) in [("gateway.toml", 8), ("demo.toml", 4)] {
-        let text = std::fs::read_to_string(repository("docker").join(name)).unwrap();
+        let text = std::fs::read_to_string(repository_path("docker").join(name)).unwrap();
         let result = load_text(
             &input(folder.path().join(name)),
             text.replace("/run/secrets/", ""),
         );
-        assert_eq!(valid(result).routes.len(), routes, "{name}");
+        assert_eq!(assert_valid(result).routes.len(), routes, "{name}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Loading and checking configurations through the library.
+//! Tests that load and validate configurations through the library API.
 
 use std::path::{Path, PathBuf};
 
@@ -50,7 +50,7 @@ subscribe = ["/mqtt"]
 type Loaded = Result<(Config, Diagnostics), Diagnostics>;
 
 /// Returns a path relative to the root of the repository.
-fn repository(path: &str) -> PathBuf {
+fn repository_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
@@ -85,7 +85,7 @@ fn codes(result: Loaded) -> Vec<&'static str> {
 
 /// Returns the configuration, which must have no errors or warnings.
 #[track_caller]
-fn valid(result: Loaded) -> Config {
+fn assert_valid(result: Loaded) -> Config {
     match result {
         Ok((config, warnings)) if warnings.is_empty() => config,
         result => panic!("{}", diagnostics(result).to_text(false)),

@@ -1,4 +1,4 @@
-//! NATS brokers and their routes.
+//! Tests of the configuration of NATS brokers and their routes.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use weida_gateway::config::load_text;
 use weida_nats::NatsAdapter;
 use weida_nats::config::{Provision, SourceConfig};
 
-use super::{Loaded, codes, diagnostics, input, load_with, valid};
+use super::{Loaded, assert_valid, codes, diagnostics, input, load_with};
 
 /// The broker `n` comes last, so that tests can append keys to it.
 const BASE: &str = r##"
@@ -92,13 +92,13 @@ fn nats_topic_is_another_name_for_subject() {
         "stream = 'S', topic = ['a.>', 'b.*']",
     ] {
         assert_eq!(
-            valid(source(keys, "")).routes[0].route.filters,
+            assert_valid(source(keys, "")).routes[0].route.filters,
             ["a.>", "b.*"]
         );
     }
-    let config = valid(sink(PULL, "topic = 'in.{topic}'", ""));
+    let config = assert_valid(sink(PULL, "topic = 'in.{topic}'", ""));
     assert_eq!(config.routes[0].route.topic.as_str(), "in.{topic}");
-    let config = valid(load(&route("r", PULL, "broker = 'n'", "")));
+    let config = assert_valid(load(&route("r", PULL, "broker = 'n'", "")));
     assert!(config.routes[0].route.topic.is_identity());
 }
 
@@ -119,7 +119,7 @@ fn wildcards_of_other_protocols_in_a_nats_subject_get_a_correction() {
                 (warning.code, &warning.help),
                 ("W022", &format!("write {corrected:?}"))
             );
-            valid(source(&format!("{keys} = '{corrected}'"), ""));
+            assert_valid(source(&format!("{keys} = '{corrected}'"), ""));
         }
     }
 }
@@ -138,7 +138,7 @@ fn only_nats_streams_and_buckets_give_at_least_once() {
     for keys in ["subject = 'a.*'", "bucket = 'B'"] {
         assert!(codes(source(keys, reliable)).contains(&"E038"), "{keys}");
         assert_eq!(
-            valid(source(keys, "")).routes[0].route.delivery,
+            assert_valid(source(keys, "")).routes[0].route.delivery,
             DeliveryClass::AtMostOnce
         );
     }
@@ -172,13 +172,13 @@ fn nats_requests_need_a_core_subject_or_a_destination() {
         (get, false),
     ] {
         assert_eq!(
-            valid(sink(REPLY, keys, "")).routes[0].sink.ack_only,
+            assert_valid(sink(REPLY, keys, "")).routes[0].sink.ack_only,
             ack_only,
             "{keys}"
         );
     }
     assert_eq!(
-        valid(sink(REPLY, "reply = 'first'", "")).routes[0]
+        assert_valid(sink(REPLY, "reply = 'first'", "")).routes[0]
             .route
             .ack_on,
         AckOn::Reply
@@ -331,7 +331,7 @@ fn nats_broker_spec_ignores_unrelated_changes() {
     };
     let spec = |rest: &str| {
         let other = "[[broker]]\nname = 'm'\nurl = 'nats://localhost:4223'\n";
-        let config = valid(load(&format!("{other}{}{rest}", reader("n", "x"))));
+        let config = assert_valid(load(&format!("{other}{}{rest}", reader("n", "x"))));
         let mut specs = config.components.iter().filter(|spec| spec.name() == "n");
         specs
             .find_map(|spec| spec.downcast::<NatsAdapter>())

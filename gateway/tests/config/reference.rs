@@ -1,4 +1,4 @@
-//! The generated reference, JSON Schema and defaults.
+//! Tests of the generated configuration reference, JSON Schema and default file.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -6,13 +6,13 @@ use std::path::Path;
 use weida_gateway::config::{default_file, json_schema, keys, reference};
 use weida_gateway::registry::adapters;
 
-use super::repository;
+use super::repository_path;
 
 const MARKER: &str = "<!-- Generated from the configuration structs. BLESS=1 rewrites it. -->\n";
 
 #[test]
 fn reference_page_is_up_to_date() {
-    let page = repository("docs/configuration.md");
+    let page = repository_path("docs/configuration.md");
     let text = std::fs::read_to_string(&page).unwrap();
     let (head, written) = text.split_once(MARKER).unwrap();
     let generated = reference(&adapters());
@@ -27,18 +27,19 @@ fn reference_page_is_up_to_date() {
 }
 
 #[test]
-fn every_key_is_described_and_common_keys_come_first() {
+fn every_key_is_described_and_the_list_starts_with_broker_name_and_url() {
     let keys = keys(&adapters());
     assert_eq!(
         [&keys[0].path, &keys[1].path],
         ["broker.name", "broker.url"]
     );
-    let is_bare = |about: &str| about.starts_with(" Value:") || about.contains(":  Value:");
-    let bare: Vec<_> = keys
+    let lacks_description =
+        |about: &str| about.starts_with(" Value:") || about.contains(":  Value:");
+    let undescribed: Vec<_> = keys
         .iter()
-        .filter(|key| is_bare(&key.description))
+        .filter(|key| lacks_description(&key.description))
         .collect();
-    assert!(bare.is_empty(), "{bare:#?}");
+    assert!(undescribed.is_empty(), "{undescribed:#?}");
 }
 
 #[test]
@@ -97,8 +98,11 @@ fn page_explains_exactly_the_codes_in_use() {
         text.len() == 4 && text.starts_with(['E', 'W']) && text[1..].parse::<u16>().is_ok()
     };
     let mut literals = BTreeSet::new();
-    collect_literals(&repository("gateway/src"), &mut literals);
-    for adapter in std::fs::read_dir(repository("adapters")).unwrap().flatten() {
+    collect_literals(&repository_path("gateway/src"), &mut literals);
+    for adapter in std::fs::read_dir(repository_path("adapters"))
+        .unwrap()
+        .flatten()
+    {
         if adapter.path().is_dir() {
             collect_literals(&adapter.path().join("src"), &mut literals);
         }
@@ -108,7 +112,7 @@ fn page_explains_exactly_the_codes_in_use() {
         .map(String::as_str)
         .filter(is_code)
         .collect();
-    let page = std::fs::read_to_string(repository("docs/configuration.md")).unwrap();
+    let page = std::fs::read_to_string(repository_path("docs/configuration.md")).unwrap();
     let rows = page
         .lines()
         .filter_map(|line| line.strip_prefix("| `")?.split('`').next());

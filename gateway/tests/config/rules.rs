@@ -1,4 +1,7 @@
-//! Loop detection, conditions and header changes of routes between real adapters.
+//! Tests of loop detection, conditions and header changes on routes between real adapters.
+//!
+//! An echo is a message that a route wrote to a broker and that another route would carry back to
+//! where it came from. `Via` holds the loop markers that routes add to a message.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -98,7 +101,7 @@ impl Gateway {
         envelope.via
     }
 
-    fn filters(&self, route: &str, topic: &str, via: &Via) -> bool {
+    fn is_filtered(&self, route: &str, topic: &str, via: &Via) -> bool {
         match self.pass(route, topic, via) {
             Ok(_) => false,
             Err(Outcome::Filtered) => true,
@@ -127,9 +130,9 @@ fn two_routes_of_one_gateway_are_a_pipeline() {
 fn entering_a_route_twice_is_filtered_under_any_topic() {
     let gateway = Gateway::new(&[A_TO_B]);
     let via = gateway.publish("ab", "plant/7");
-    assert!(gateway.filters("ab", "plant/7", &via));
-    assert!(gateway.filters("ab", "copy/plant/7", &via));
-    assert!(!Gateway::with_id(2, &[A_TO_B]).filters("ab", "plant/7", &via));
+    assert!(gateway.is_filtered("ab", "plant/7", &via));
+    assert!(gateway.is_filtered("ab", "copy/plant/7", &via));
+    assert!(!Gateway::with_id(2, &[A_TO_B]).is_filtered("ab", "plant/7", &via));
 }
 
 #[test]
@@ -145,9 +148,9 @@ fn exceeding_the_hop_limit_is_rejected() {
 fn two_way_bridge_filters_its_echo_but_not_a_reply_with_copied_headers() {
     let gateway = Gateway::new(&[A_TO_B, B_TO_A]);
     let via = gateway.publish("ab", "jobs/1");
-    assert!(gateway.filters("ba", "jobs/1", &via));
+    assert!(gateway.is_filtered("ba", "jobs/1", &via));
     let reply = gateway.pass("ba", "results/1", &via).unwrap();
-    assert!(gateway.filters("ab", "results/1", &reply));
+    assert!(gateway.is_filtered("ab", "results/1", &reply));
 }
 
 #[test]
@@ -161,8 +164,8 @@ fn bridge_with_prefixes_filters_its_echo() {
         ["in", site, "broker = 'a', topic = 'local/{rest}'", ""],
     ]);
     let via = gateway.publish("out", "local/v1.0/temp");
-    assert!(gateway.filters("in", "site/v1.0/temp", &via));
-    assert!(!gateway.filters("in", "site/answer", &via));
+    assert!(gateway.is_filtered("in", "site/v1.0/temp", &via));
+    assert!(!gateway.is_filtered("in", "site/answer", &via));
 }
 
 #[test]
@@ -171,8 +174,8 @@ fn bridge_that_adds_a_prefix_each_way_filters_its_echo() {
         ["ab", A_TO_B[1], "broker = 'b', topic = 'a/{topic}'", ""],
         ["ba", B_TO_A[1], "broker = 'a', topic = 'b/{topic}'", ""],
     ]);
-    assert!(gateway.filters("ba", "a/x", &gateway.publish("ab", "x")));
-    assert!(!gateway.filters("ba", "results/1", &gateway.publish("ab", "x")));
+    assert!(gateway.is_filtered("ba", "a/x", &gateway.publish("ab", "x")));
+    assert!(!gateway.is_filtered("ba", "results/1", &gateway.publish("ab", "x")));
 }
 
 #[test]
@@ -181,7 +184,7 @@ fn pipeline_may_return_to_its_broker_outside_the_first_filter() {
         ["ab", "broker = 'a', filter = 'raw/#'", "broker = 'b'", ""],
         ["ba", B_TO_A[1], "broker = 'a', topic = 'done/{topic}'", ""],
     ]);
-    assert!(!gateway.filters("ba", "raw/1", &gateway.publish("ab", "raw/1")));
+    assert!(!gateway.is_filtered("ba", "raw/1", &gateway.publish("ab", "raw/1")));
 }
 
 #[test]
@@ -192,7 +195,7 @@ fn echo_through_another_gateway_is_filtered() {
         Gateway::with_id(2, &[B_TO_C]),
     );
     let via = hub.pass("bc", "x", &site.publish("ab", "x")).unwrap();
-    assert!(site.filters("ca", "x", &via));
+    assert!(site.is_filtered("ca", "x", &via));
 }
 
 #[test]
@@ -208,7 +211,7 @@ fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
         ["nb", nats, "broker = 'b'", ""],
     ];
     let chain = Gateway::new(&routes);
-    assert!(!chain.filters("bn", "v1.0/x", &chain.publish("ab", "v1.0/x")));
+    assert!(!chain.is_filtered("bn", "v1.0/x", &chain.publish("ab", "v1.0/x")));
 
     routes.extend([
         ["an", A_TO_B[1], to_nats, ""],
@@ -216,10 +219,10 @@ fn mesh_of_bridges_delivers_one_copy_to_each_broker() {
     ]);
     let mesh = Gateway::new(&routes);
     let (at_b, at_nats) = (mesh.publish("ab", "v1.0/x"), mesh.publish("an", "v1.0/x"));
-    assert!(mesh.filters("bn", "v1.0/x", &at_b));
-    assert!(mesh.filters("nb", "v1%2E0.x", &at_nats));
-    assert!(mesh.filters("na", "v1%2E0.x", &at_nats));
-    assert!(!mesh.filters("bn", "answer", &at_b));
+    assert!(mesh.is_filtered("bn", "v1.0/x", &at_b));
+    assert!(mesh.is_filtered("nb", "v1%2E0.x", &at_nats));
+    assert!(mesh.is_filtered("na", "v1%2E0.x", &at_nats));
+    assert!(!mesh.is_filtered("bn", "answer", &at_b));
 }
 
 #[test]
@@ -241,10 +244,10 @@ fn queue_with_unknown_bindings_filters_only_the_same_exchange_and_key() {
         ["results", far, to_results, ""],
     ]);
     let via = gateway.publish_to_exchange("out", "events", "job.1");
-    assert!(gateway.filters("back", "job.1", &via));
-    assert!(!gateway.filters("back", "result.1", &via));
-    assert!(!gateway.filters("archive", "job.1", &via));
-    assert!(!gateway.filters("results", "job.1", &via));
+    assert!(gateway.is_filtered("back", "job.1", &via));
+    assert!(!gateway.is_filtered("back", "result.1", &via));
+    assert!(!gateway.is_filtered("archive", "job.1", &via));
+    assert!(!gateway.is_filtered("results", "job.1", &via));
 }
 
 #[test]
@@ -259,8 +262,8 @@ fn amqp10_echo_needs_the_same_address() {
         ["results", far, "broker = 'bus', address = '/results'", ""],
     ]);
     let via = gateway.publish("out", "");
-    assert!(gateway.filters("back", "", &via));
-    assert!(!gateway.filters("results", "", &via));
+    assert!(gateway.is_filtered("back", "", &via));
+    assert!(!gateway.is_filtered("results", "", &via));
 }
 
 #[test]
@@ -281,7 +284,7 @@ fn stream_echo_needs_the_same_stream_or_subject() {
     ]);
     let via = gateway.publish("out", "orders.1");
     let routes = ["same", "other", "subject", "renamed"];
-    let filtered = routes.map(|route| gateway.filters(route, "orders.1", &via));
+    let filtered = routes.map(|route| gateway.is_filtered(route, "orders.1", &via));
     assert_eq!(filtered, [true, false, true, false]);
 }
 
@@ -290,7 +293,7 @@ fn dead_letter_that_is_moved_back_is_a_new_attempt() {
     let keys = "dead_letter = { to = { broker = 'c', topic = 'dead/{topic}' } }";
     let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
     let dead_letter = gateway.pass("ab.dead", "x", &gateway.publish("ab", "x"));
-    assert!(!gateway.filters("ab", "x", &dead_letter.unwrap()));
+    assert!(!gateway.is_filtered("ab", "x", &dead_letter.unwrap()));
 }
 
 #[test]
@@ -299,7 +302,7 @@ fn route_does_not_read_its_own_dead_letters() {
     let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
     for via in [gateway.publish("ab", "x"), Via::new()] {
         let dead_letter = gateway.pass("ab.dead", "x", &via).unwrap();
-        assert!(gateway.filters("ab", "dead/x", &dead_letter));
+        assert!(gateway.is_filtered("ab", "dead/x", &dead_letter));
     }
 }
 

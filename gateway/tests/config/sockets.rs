@@ -1,4 +1,4 @@
-//! ZeroMQ sockets and the routes that use them.
+//! Tests of the configuration of ZeroMQ sockets and of the routes that use them.
 
 use std::os::unix::fs::PermissionsExt as _;
 

@@ -1,4 +1,4 @@
-//! The gateway's reaction to a component whose task fails.
+//! Tests that the gateway exits when an adapter's task panics, returns early or fails to start.
 
 use std::time::Duration;
 

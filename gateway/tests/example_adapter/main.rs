@@ -18,8 +18,8 @@ use weida_bridge::config::Diagnostics;
 use weida_gateway::config::{self, Config, ConfigInput};
 use weida_gateway::process::{self, ExitStatus};
 
-/// A server with one queue to read. It reports every other command, and drops the connection at
-/// the first `PUT`.
+/// A toy server with one queue to read. It passes every command except `GET` to the test, and drops
+/// the connection at the first `PUT`.
 struct Server {
     queue: Mutex<VecDeque<&'static str>>,
     has_failed: Mutex<bool>,

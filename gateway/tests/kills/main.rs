@@ -57,7 +57,10 @@ async fn start(folder: &Path) -> (Process, SocketAddr) {
         .spawn()
         .await
         .unwrap();
-    let line = process.line("\"listening\"", TIMEOUT).await.unwrap();
+    let line = process
+        .wait_for_line("\"listening\"", TIMEOUT)
+        .await
+        .unwrap();
     let (_, rest) = line.split_once("127.0.0.1:").unwrap();
     let port: String = rest.chars().take_while(char::is_ascii_digit).collect();
     let address = SocketAddr::from(([127, 0, 0, 1], port.parse().unwrap()));

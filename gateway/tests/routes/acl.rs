@@ -1,10 +1,10 @@
-//! ACL enforcement at the weida listener, over real connections.
+//! Tests of ACL enforcement at the weida listener, over real connections.
 
 use weida::TransferMeta;
 use weida_bridge::Outcome;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 
-use crate::harness::{Peer, TestGateway, message, within};
+use crate::harness::{Peer, TestGateway, message, with_timeout};
 
 fn routes(acl: &str) -> String {
     format!(
@@ -42,21 +42,21 @@ subscribe = [{subscribe}]
     )
 }
 
-fn refused(gateway: &TestGateway, op: RefusedOp) -> u64 {
-    gateway.refused(0, op, RefusedCause::NotAuthorized)
+fn rejection_count(gateway: &TestGateway, op: RefusedOp) -> u64 {
+    gateway.rejection_count(0, op, RefusedCause::NotAuthorized)
 }
 
-/// A denied subscription is recorded, and its copies are dropped and counted. The connection and
-/// other peers' subscriptions are not affected.
+/// A denied subscription stays registered, but its messages are dropped and counted. The connection
+/// and other peers' subscriptions are not affected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_subscription_receives_no_copies() {
     let (allowed, denied) = (Peer::new(), Peer::new());
     let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "", "\"/mqtt\""))).await;
     let mut readers = Vec::new();
     for peer in [&allowed, &denied] {
-        let reader = peer.runtime.subscriber(peer.client(&gateway));
+        let reader = peer.runtime.subscriber(peer.client_tls(&gateway));
         reader.subscribe("#").await.unwrap();
-        within("connect", reader.connect(&gateway.url("/mqtt")))
+        with_timeout("connect", reader.connect(&gateway.url("/mqtt")))
             .await
             .unwrap();
         readers.push(reader);
@@ -73,11 +73,11 @@ async fn denied_subscription_receives_no_copies() {
         );
     }
     for number in 0..10 {
-        let copy = within("a copy", readers[0].recv()).await.unwrap();
+        let copy = with_timeout("a copy", readers[0].recv()).await.unwrap();
         assert_eq!(copy.collect(9).await.unwrap(), [number]);
     }
     assert_eq!(gateway.route("up").topic_drops()[0].declined, 10);
-    assert_eq!(refused(&gateway, RefusedOp::Subscribe), 1);
+    assert_eq!(rejection_count(&gateway, RefusedOp::Subscribe), 1);
     // The denied peer stays connected and receives nothing.
     assert_eq!(readers[1].peer_count(), 1);
     let silence = tokio::time::timeout(std::time::Duration::from_millis(100), readers[1].recv());
@@ -91,15 +91,15 @@ async fn denied_push_is_rejected() {
     let (allowed, denied) = (Peer::new(), Peer::new());
     let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "\"/to-mqtt\"", ""))).await;
     let mut sink = gateway.sink("down");
-    let pusher = denied.runtime.pusher(denied.client(&gateway));
-    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+    let pusher = denied.runtime.pusher(denied.client_tls(&gateway));
+    with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
     let mut transfer = pusher
         .open(TransferMeta::default().with_topic("a"))
         .await
         .unwrap();
-    let error = within("the refusal", async {
+    let error = with_timeout("the rejection", async {
         loop {
             if let Err(error) = transfer.write_all(&[0; 64 << 10]).await {
                 return error;
@@ -108,18 +108,18 @@ async fn denied_push_is_rejected() {
     })
     .await;
     assert!(matches!(error, weida::Error::Rejected), "{error:?}");
-    assert_eq!(refused(&gateway, RefusedOp::Publish), 1);
+    assert_eq!(rejection_count(&gateway, RefusedOp::Publish), 1);
     assert_eq!(pusher.peer_count(), 1, "the connection stays open");
 
-    let pusher = allowed.runtime.pusher(allowed.client(&gateway));
-    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+    let pusher = allowed.runtime.pusher(allowed.client_tls(&gateway));
+    with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
     pusher
         .send_with(TransferMeta::default().with_topic("a"), b"x")
         .await
         .unwrap();
-    let delivery = within("the delivery", sink.next()).await;
+    let delivery = with_timeout("the delivery", sink.next()).await;
     assert_eq!(
         delivery.envelope.peer.and_then(|peer| peer.key()),
         Some(allowed.key())
@@ -133,15 +133,15 @@ async fn denied_request_is_rejected() {
     let (allowed, denied) = (Peer::new(), Peer::new());
     let gateway = TestGateway::start(&routes(&acl_rule(&allowed, "\"/devices\"", ""))).await;
     let _sink = gateway.sink("ask");
-    let requester = denied.runtime.requester(denied.client(&gateway));
-    within("connect", requester.connect(&gateway.url("/devices")))
+    let requester = denied.runtime.requester(denied.client_tls(&gateway));
+    with_timeout("connect", requester.connect(&gateway.url("/devices")))
         .await
         .unwrap();
     let meta = TransferMeta::default().with_topic("7");
-    let error = within("the answer", requester.request_with(meta, b"?"))
+    let error = with_timeout("the reply", requester.request_with(meta, b"?"))
         .await
         .unwrap_err();
     assert!(matches!(error, weida::Error::Rejected), "{error:?}");
-    assert_eq!(refused(&gateway, RefusedOp::Publish), 1);
+    assert_eq!(rejection_count(&gateway, RefusedOp::Publish), 1);
     assert_eq!(gateway.counters("ask").received, 0);
 }

@@ -1,9 +1,9 @@
-//! The ACL query path, at which a peer can ask whether it may subscribe. The wire protocol does not
-//! report denied subscriptions; see `docs/decisions/0007-subscription-verdicts.md`.
+//! Tests of the ACL query path, at which a peer can ask whether it may subscribe. The wire protocol
+//! does not report denied subscriptions; see `docs/decisions/0007-subscription-verdicts.md`.
 
 use weida::Error;
 
-use crate::harness::{Peer, TestGateway, within};
+use crate::harness::{Peer, TestGateway, with_timeout};
 
 const TABLES: &str = r##"
 [[listener]]
@@ -33,12 +33,14 @@ subscribe = ["/events", "/not-there"]
 async fn query_reports_whether_a_peer_may_subscribe() {
     let gateway = TestGateway::start(TABLES).await;
     let peer = Peer::new();
-    let requester = peer.runtime.requester(peer.client(&gateway));
+    let requester = peer.runtime.requester(peer.client_tls(&gateway));
     let url = gateway.url_at(1, "/may-i");
-    within("connect", requester.connect(&url)).await.unwrap();
+    with_timeout("connect", requester.connect(&url))
+        .await
+        .unwrap();
     let query = async |path: &str| {
         let request = format!(r#"{{"path": "{path}", "filter": "plant.*.#"}}"#);
-        let reply = within("the answer", requester.request(request.as_bytes())).await;
+        let reply = with_timeout("the reply", requester.request(request.as_bytes())).await;
         let reply = reply.unwrap();
         assert_eq!(
             reply.meta().content_type.as_deref(),
@@ -51,9 +53,9 @@ async fn query_reports_whether_a_peer_may_subscribe() {
         assert_eq!(query(path).await, r#"{"granted":false}"#, "{path}");
     }
     // A query does not count as a rejected operation.
-    let counted = weida_bridge::metrics::RefusedOp::ALL
-        .iter()
-        .map(|op| gateway.refused(1, *op, weida_bridge::metrics::RefusedCause::NotAuthorized));
+    let counted = weida_bridge::metrics::RefusedOp::ALL.iter().map(|op| {
+        gateway.rejection_count(1, *op, weida_bridge::metrics::RefusedCause::NotAuthorized)
+    });
     assert_eq!(counted.sum::<u64>(), 0);
 }
 
@@ -61,9 +63,11 @@ async fn query_reports_whether_a_peer_may_subscribe() {
 async fn malformed_query_is_rejected_and_the_next_one_succeeds() {
     let gateway = TestGateway::start(TABLES).await;
     let peer = Peer::new();
-    let requester = peer.runtime.requester(peer.client(&gateway));
+    let requester = peer.runtime.requester(peer.client_tls(&gateway));
     let url = gateway.url_at(1, "/may-i");
-    within("connect", requester.connect(&url)).await.unwrap();
+    with_timeout("connect", requester.connect(&url))
+        .await
+        .unwrap();
     let long = "x".repeat(100_000);
     for request in [
         "",
@@ -73,14 +77,16 @@ async fn malformed_query_is_rejected_and_the_next_one_succeeds() {
         r#"{"path": "/events", "filter": "a", "peer": "sha256:00"}"#,
         &long,
     ] {
-        let reply = within("the answer", requester.request(request.as_bytes())).await;
+        let reply = with_timeout("the reply", requester.request(request.as_bytes())).await;
         assert!(
             matches!(reply, Err(Error::Rejected)),
             "{request:.40}: {reply:?}"
         );
     }
     let good = br#"{"path": "/events", "filter": "a"}"#;
-    within("the answer", requester.request(good)).await.unwrap();
+    with_timeout("the reply", requester.request(good))
+        .await
+        .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -88,19 +94,27 @@ async fn unfinished_queries_do_not_block_other_peers() {
     let gateway = TestGateway::start(TABLES).await;
     let (slow_peer, other_peer) = (Peer::new(), Peer::new());
     let url = gateway.url_at(1, "/may-i");
-    let stalling = slow_peer.runtime.requester(slow_peer.client(&gateway));
-    within("connect", stalling.connect(&url)).await.unwrap();
+    let stalling = slow_peer.runtime.requester(slow_peer.client_tls(&gateway));
+    with_timeout("connect", stalling.connect(&url))
+        .await
+        .unwrap();
     let mut unfinished = Vec::new();
     for _ in 0..200 {
         let meta = weida::TransferMeta::default();
-        let (mut request, reply) = within("begin", stalling.open(meta)).await.unwrap();
-        within("a part", request.write_chunk("{")).await.unwrap();
+        let (mut request, reply) = with_timeout("open", stalling.open(meta)).await.unwrap();
+        with_timeout("a partial write", request.write_chunk("{"))
+            .await
+            .unwrap();
         unfinished.push((request, Box::pin(reply.recv())));
     }
-    let requester = other_peer.runtime.requester(other_peer.client(&gateway));
-    within("connect", requester.connect(&url)).await.unwrap();
+    let requester = other_peer
+        .runtime
+        .requester(other_peer.client_tls(&gateway));
+    with_timeout("connect", requester.connect(&url))
+        .await
+        .unwrap();
     let request = br#"{"path": "/events", "filter": "a"}"#;
-    within("the answer", requester.request(request))
+    with_timeout("the reply", requester.request(request))
         .await
         .unwrap();
     // Unfinished queries time out. If the other peer had waited for them, half would have ended by

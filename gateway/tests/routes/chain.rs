@@ -1,4 +1,5 @@
-//! Two gateways in a chain: a site that pushes to a hub.
+//! Tests of two gateways in a chain: one, the site, pushes messages over weida to the other, the
+//! hub.
 
 use std::time::Duration;
 
@@ -7,9 +8,9 @@ use tokio::time::sleep;
 use weida_bridge::body::Length;
 use weida_bridge::{Envelope, Outcome, Refusal};
 
-use crate::harness::{ANY_PEER, TestGateway, TestSink, eventually, message, within};
+use crate::harness::{ANY_PEER, TestGateway, TestSink, eventually, message, with_timeout};
 
-/// Longer than `attempt_timeout` and the backoff of [`site`].
+/// Longer than the `attempt_timeout` and the retry backoff that the site is configured with.
 const OUTAGE: Duration = Duration::from_millis(600);
 
 pub(crate) const AMQP_LISTENER: &str = r#"
@@ -46,12 +47,12 @@ to = {{ weida = "{url}", pattern = "push" }}
     )
 }
 
-async fn hub() -> TestGateway {
+async fn start_hub() -> TestGateway {
     TestGateway::start(&(hub_route("r", "") + ANY_PEER)).await
 }
 
 /// Starts a site with short timers.
-async fn site(hub: &TestGateway) -> TestGateway {
+async fn start_site(hub: &TestGateway) -> TestGateway {
     let timers = r#"attempt_timeout = "50ms"
 retry = { backoff_min = "5ms", backoff_max = "20ms" }"#;
     TestGateway::start(&site_route(hub, "r", timers)).await
@@ -67,20 +68,20 @@ pub(crate) fn numbered(count: u32) -> impl Iterator<Item = Envelope> {
     })
 }
 
-fn number(envelope: &Envelope) -> u32 {
+fn number_of(envelope: &Envelope) -> u32 {
     u32::from_be_bytes(envelope.payload[..4].try_into().unwrap())
 }
 
-pub(crate) async fn expect_in_order(sink: &mut TestSink, count: u32) {
+pub(crate) async fn assert_received_in_order(sink: &mut TestSink, count: u32) {
     for expected in 0..count {
-        assert_eq!(number(&*sink.accept().await), expected);
+        assert_eq!(number_of(&*sink.accept().await), expected);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stalled_destination_behind_the_hub_gets_one_copy() {
-    let hub = hub().await;
-    let site = site(&hub).await;
+async fn stalled_destination_behind_the_hub_gets_no_duplicates() {
+    let hub = start_hub().await;
+    let site = start_site(&hub).await;
     let sent = site.offer("r", numbered(20));
     eventually("delivery to the hub", || hub.counters("r").received == 20).await;
     sleep(OUTAGE).await;
@@ -88,13 +89,13 @@ async fn stalled_destination_behind_the_hub_gets_one_copy() {
         (site.counters("r").in_flight, hub.counters("r").received),
         (20, 20)
     );
-    expect_in_order(&mut hub.sink("r"), 20).await;
+    assert_received_in_order(&mut hub.sink("r"), 20).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn paused_hub_outlasts_connection_losses_without_rejections() {
-    let hub = hub().await;
+async fn paused_hub_survives_connection_losses_without_rejections() {
+    let hub = start_hub().await;
     let mut sink = hub.sink("r");
     hub.route("r").engine().set_paused(true);
     let site = TestGateway::start(&site_route(&hub, "r", "dead_letter.max_attempts = 2")).await;
@@ -121,15 +122,15 @@ async fn paused_hub_outlasts_connection_losses_without_rejections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_route_is_waited_for() {
     let mut hub = TestGateway::start(&(hub_route("other", "") + ANY_PEER)).await;
-    let site = site(&hub).await;
+    let site = start_site(&hub).await;
     let sent = site.offer("r", numbered(200));
     let has_reason = || site.state("r").1.contains("no route at this path");
     eventually("the reason", has_reason).await;
     sleep(OUTAGE).await;
-    let row = site.counters("r");
-    assert_eq!(row.queued + row.in_flight, 200);
+    let counters = site.counters("r");
+    assert_eq!(counters.queued + counters.in_flight, 200);
     hub.reload(&(hub_route("r", "") + ANY_PEER)).await;
-    expect_in_order(&mut hub.sink("r"), 200).await;
+    assert_received_in_order(&mut hub.sink("r"), 200).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
     assert_eq!(hub.counters("r").received, 200);
 }
@@ -138,29 +139,32 @@ async fn missing_route_is_waited_for() {
 async fn missing_acl_rule_rejects_messages_until_it_is_added() {
     let mut hub = TestGateway::start(&hub_route("r", "")).await;
     let mut sink = hub.sink("r");
-    let site = site(&hub).await;
+    let site = start_site(&hub).await;
     let denied = vec![Outcome::Refused(Refusal::NotAuthorized); 20];
     assert_eq!(site.offer("r", numbered(20)).await, denied);
     assert!(site.state("r").1.contains("no ACL rule"));
     hub.reload(&(hub_route("r", "") + ANY_PEER)).await;
     let sent = site.offer("r", numbered(20));
-    expect_in_order(&mut sink, 20).await;
+    assert_received_in_order(&mut sink, 20).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn messages_that_a_stopping_hub_holds_stay_at_the_site() {
-    let hub = hub().await;
-    let site = site(&hub).await;
+async fn messages_pending_at_a_stopping_hub_stay_at_the_site() {
+    let hub = start_hub().await;
+    let site = start_site(&hub).await;
     let _sent = site.offer("r", numbered(20));
     eventually("delivery to the hub", || hub.counters("r").received == 20).await;
     hub.close_routes();
-    eventually("the refusal", || {
+    eventually("the rejection", || {
         site.state("r").1.contains("cannot take messages")
     })
     .await;
-    let row = site.counters("r");
-    assert_eq!((row.delivered, row.queued + row.in_flight), (0, 20));
+    let counters = site.counters("r");
+    assert_eq!(
+        (counters.delivered, counters.queued + counters.in_flight),
+        (0, 20)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -168,7 +172,7 @@ async fn message_that_the_hub_rejects_blocks_no_other() {
     let hub =
         TestGateway::start(&(hub_route("r", "max_message_bytes = \"1KiB\"") + ANY_PEER)).await;
     let mut sink = hub.sink("r");
-    let site = site(&hub).await;
+    let site = start_site(&hub).await;
     let sent = site.offer(
         "r",
         [1 << 20, 1025, 1024].map(|bytes| message("plant.7", vec![0; bytes])),
@@ -182,8 +186,8 @@ async fn message_that_the_hub_rejects_blocks_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ack_level_above_the_hubs_is_settled_when_the_hub_releases_the_message() {
-    let hub = hub().await;
+async fn stored_route_falls_back_to_accepted_if_the_hub_does_not_store() {
+    let hub = start_hub().await;
     let mut sink = hub.sink("r");
     let site = TestGateway::start(&site_route(&hub, "r", "ack_on = \"stored\"")).await;
     for (at_hub, at_site) in [
@@ -192,7 +196,7 @@ async fn ack_level_above_the_hubs_is_settled_when_the_hub_releases_the_message()
         (Outcome::Filtered, Outcome::Accepted),
     ] {
         let sent = site.offer("r", numbered(1));
-        within("a delivery", sink.next()).await.settle(at_hub);
+        with_timeout("a delivery", sink.next()).await.settle(at_hub);
         assert_eq!(sent.await, [at_site]);
     }
 }
@@ -204,23 +208,23 @@ async fn order_is_kept_without_a_round_trip_per_message() {
         "ordering = \"total\"",
         "delivery = \"at-most-once\"\nordering = \"total\"",
     ] {
-        let hub = hub().await;
+        let hub = start_hub().await;
         let site = TestGateway::start(&site_route(&hub, "r", rest)).await;
         let _sent = site.offer("r", numbered(200));
         eventually("delivery to the hub", || hub.counters("r").received == 200).await;
-        expect_in_order(&mut hub.sink("r"), 200).await;
+        assert_received_in_order(&mut hub.sink("r"), 200).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn first_copies_keep_their_order_across_connection_losses() {
-    let hub = hub().await;
+async fn first_deliveries_keep_their_order_across_connection_losses() {
+    let hub = start_hub().await;
     let mut sink = hub.sink("r");
-    let site = site(&hub).await;
+    let site = start_site(&hub).await;
     let receive = async {
         let mut next = 0;
         loop {
-            let received = number(&*sink.accept().await);
+            let received = number_of(&*sink.accept().await);
             assert!(received <= next, "{received} overtook {next}");
             if received == next {
                 next += 1;
@@ -239,7 +243,7 @@ async fn first_copies_keep_their_order_across_connection_losses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reload_of_the_hub_keeps_order_and_makes_no_copies() {
+async fn reload_of_the_hub_keeps_order_and_causes_no_duplicates() {
     let small = |hops| {
         hub_route(
             "r",
@@ -247,7 +251,7 @@ async fn reload_of_the_hub_keeps_order_and_makes_no_copies() {
         ) + ANY_PEER
     };
     let mut hub = TestGateway::start(&small(3)).await;
-    let site = site(&hub).await;
+    let site = start_site(&hub).await;
     let sent = site.offer("r", numbered(200));
     eventually("backpressure", || {
         hub.route("r").engine().blocked_sources() > 0
@@ -255,22 +259,22 @@ async fn reload_of_the_hub_keeps_order_and_makes_no_copies() {
     .await;
     hub.reload(&small(4)).await;
     hub.reload(&small(5)).await;
-    expect_in_order(&mut hub.sink("r"), 200).await;
+    assert_received_in_order(&mut hub.sink("r"), 200).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 200]);
     assert_eq!(hub.counters("r").received, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renaming_the_route_of_the_hub_keeps_order() {
-    let mut hub = hub().await;
-    let site = site(&hub).await;
+    let mut hub = start_hub().await;
+    let site = start_site(&hub).await;
     let mut messages = numbered(20);
     let first = site.offer("r", messages.by_ref().take(10).collect::<Vec<_>>());
     eventually("delivery to the hub", || hub.counters("r").received == 10).await;
     hub.reload(&(hub_route("r", "").replace(r#""r""#, r#""renamed""#) + ANY_PEER))
         .await;
     let _rest = site.offer("r", messages);
-    expect_in_order(&mut hub.sink("renamed"), 20).await;
+    assert_received_in_order(&mut hub.sink("renamed"), 20).await;
     assert_eq!(first.await, vec![Outcome::Accepted; 10]);
 }
 
@@ -292,25 +296,25 @@ async fn stalled_route_does_not_stall_its_neighbour() {
     })
     .await;
     let sent = site.offer("r", numbered(20));
-    expect_in_order(&mut hub.sink("r"), 20).await;
+    assert_received_in_order(&mut hub.sink("r"), 20).await;
     assert_eq!(sent.await, vec![Outcome::Accepted; 20]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refused_message_does_not_wait_for_another_key() {
+async fn resend_of_a_rejected_message_does_not_wait_for_another_ordering_key() {
     let capacity_two = r#"buffer = { messages = 1 }
 in_flight = 1
 delivery = "at-most-once"
 overflow = "reject""#;
     let hub = TestGateway::start(&(hub_route("r", capacity_two) + ANY_PEER)).await;
     let mut sink = hub.sink("r");
-    let site = site(&hub).await;
+    let site = start_site(&hub).await;
     let topics = ["plant.a", "plant.held", "plant.refused"];
     let sent = site.offer("r", topics.map(|topic| message(topic, "x")));
     let is_refused = || site.state("r").1.contains("cannot take messages");
-    eventually("the refusal", is_refused).await;
+    eventually("the rejection", is_refused).await;
     sink.accept().await;
-    let pending = within("a delivery", sink.next()).await;
+    let pending = with_timeout("a delivery", sink.next()).await;
     eventually("the resend", || hub.counters("r").queued == 1).await;
     pending.settle(Outcome::Receipt);
     assert_eq!(sink.accept().await.topic.as_str(), "plant.refused");
@@ -318,8 +322,8 @@ overflow = "reject""#;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn streamed_body_keeps_its_order_and_delays_no_other_key() {
-    let hub = hub().await;
+async fn streamed_body_keeps_its_order_and_delays_no_other_ordering_key() {
+    let hub = start_hub().await;
     let mut sink = hub.sink("r");
     let site = TestGateway::start(&format!(
         r#"{AMQP_LISTENER}
@@ -352,8 +356,8 @@ max_message_bytes = "2MiB"
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_that_expires_at_the_hub_is_expired_at_the_site() {
-    let hub = hub().await;
-    let site = site(&hub).await;
+    let hub = start_hub().await;
+    let site = start_site(&hub).await;
     site.wait_connected("r").await;
     let mut short_lived = message("plant.7", "x");
     short_lived.expires_at = Some(short_lived.received_at + 4 * OUTAGE);
@@ -363,16 +367,16 @@ async fn message_that_expires_at_the_hub_is_expired_at_the_site() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_sites_with_the_same_names_keep_their_own_order() {
-    let hub = hub().await;
+    let hub = start_hub().await;
     let mut sink = hub.sink("r");
-    let sites = [site(&hub).await, site(&hub).await];
+    let sites = [start_site(&hub).await, start_site(&hub).await];
     let _sent = sites.each_ref().map(|site| site.offer("r", numbered(50)));
     let mut next = [0; 2];
     for _ in 0..100 {
         let received = sink.accept().await;
         let key = received.peer.and_then(|peer| peer.key());
         let next = &mut next[usize::from(key == Some(sites[1].key))];
-        assert_eq!(number(&received), *next);
+        assert_eq!(number_of(&received), *next);
         *next += 1;
     }
 }

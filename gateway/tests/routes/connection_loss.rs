@@ -1,4 +1,5 @@
-//! Connection losses and reconnects while messages flow, and draining.
+//! Tests of a push route when its connection is lost or restored while messages flow, and when the
+//! gateway drains.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use tokio::task::JoinSet;
 use weida_bridge::Outcome;
 use weida_bridge::metrics::RouteState;
 
-use crate::harness::{Peer, TestGateway, eventually, message, within};
+use crate::harness::{Peer, TestGateway, eventually, message, with_timeout};
 
 const MESSAGES: u32 = 10_000;
 
@@ -26,7 +27,7 @@ ack_on = "receipt"
 }
 
 /// Counts how often each number arrives.
-fn count(peer: &Peer) -> (Arc<std::sync::Mutex<BTreeMap<u32, u32>>>, JoinSet<()>) {
+fn count_arrivals(peer: &Peer) -> (Arc<std::sync::Mutex<BTreeMap<u32, u32>>>, JoinSet<()>) {
     let seen = Arc::new(std::sync::Mutex::new(BTreeMap::new()));
     let puller = peer.listener.puller("/sink").unwrap();
     let counts = Arc::clone(&seen);
@@ -55,7 +56,7 @@ async fn send_all(gateway: &TestGateway, messages: u32) -> Vec<u32> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pushes_arrive_exactly_once_without_failures() {
     let peer = Peer::new();
-    let (seen, _reader) = count(&peer);
+    let (seen, _reader) = count_arrivals(&peer);
     let binding = peer.bind(0).await;
     let gateway = TestGateway::start(&push_route(&peer.url(&binding, "/sink"), "")).await;
     gateway.wait_connected("up").await;
@@ -83,7 +84,7 @@ async fn pushes_arrive_exactly_once_without_failures() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_losses_lose_no_acknowledged_message() {
     let peer = Peer::new();
-    let (seen, _reader) = count(&peer);
+    let (seen, _reader) = count_arrivals(&peer);
     let binding = Arc::new(peer.bind(0).await);
     let gateway =
         TestGateway::start(&push_route(&peer.url(&binding, "/sink"), "in_flight = 64")).await;
@@ -98,7 +99,7 @@ async fn connection_losses_lose_no_acknowledged_message() {
     });
     let acknowledged = tokio::time::timeout(Duration::from_secs(120), send_all(&gateway, MESSAGES));
     let acknowledged = acknowledged.await.unwrap();
-    within("the disconnects", disconnector.join_all()).await;
+    with_timeout("the disconnects", disconnector.join_all()).await;
     assert_eq!(
         acknowledged.len(),
         MESSAGES as usize,
@@ -148,7 +149,7 @@ async fn route_connects_to_a_destination_that_starts_late() {
     let now = tokio::time::Instant::now();
     assert_eq!(route.state(now).0, RouteState::Retrying);
     assert_eq!(gateway.counters("up").queued, 1);
-    let (seen, _reader) = count(&peer);
+    let (seen, _reader) = count_arrivals(&peer);
     let _binding = peer.bind(port).await;
     assert_eq!(outcome.await, [Outcome::Receipt]);
     eventually("the message", || seen.lock().unwrap().contains_key(&7)).await;

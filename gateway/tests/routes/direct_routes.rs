@@ -1,11 +1,12 @@
-//! Routes without a weida end. The test acts as the adapters at both ends.
+//! Tests of direct routes, where neither the source nor the destination is weida. The test itself
+//! plays the adapters at both ends.
 
 use weida::TransferMeta;
 use weida_bridge::engine::End;
 use weida_bridge::metrics::RouteState;
 use weida_bridge::{ConnectionState, DropCause, Outcome, Refusal, Reply, ReservedNames};
 
-use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, within};
+use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
 
 const BROKERS: &str = r#"
 [[broker]]
@@ -18,7 +19,7 @@ protocol = "mqtt"
 url = "mqtt://127.0.0.1:2"
 "#;
 
-fn archive(rest: &str) -> String {
+fn archive_route(rest: &str) -> String {
     format!(
         r##"{BROKERS}
 [[route]]
@@ -32,7 +33,7 @@ to = {{ broker = "far", topic = "copy/{{1}}/{{rest}}" }}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn source_receives_the_outcome_of_the_destination() {
-    let gateway = TestGateway::start(&archive("")).await;
+    let gateway = TestGateway::start(&archive_route("")).await;
     let mut sink = gateway.sink("archive");
     for outcome in [
         Outcome::Receipt,
@@ -40,7 +41,7 @@ async fn source_receives_the_outcome_of_the_destination() {
         Outcome::Dropped(DropCause::BadName),
     ] {
         let sent = gateway.offer("archive", [message("plant.7.temp.a", "21.5")]);
-        let delivery = within("a delivery", sink.next()).await;
+        let delivery = with_timeout("a delivery", sink.next()).await;
         let route = gateway.route("archive");
         let name = route
             .config()
@@ -50,23 +51,26 @@ async fn source_receives_the_outcome_of_the_destination() {
         delivery.settle(outcome.clone());
         assert_eq!(sent.await, [outcome]);
     }
-    let row = gateway.counters("archive");
-    assert_eq!((row.received, row.delivered, row.difference()), (3, 1, 0));
+    let counters = gateway.counters("archive");
+    assert_eq!(
+        (counters.received, counters.delivered, counters.difference()),
+        (3, 1, 0)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sink_is_handed_out_once() {
-    let gateway = TestGateway::start(&archive("")).await;
+async fn route_sink_can_be_taken_only_once() {
+    let gateway = TestGateway::start(&archive_route("")).await;
     let _sink = gateway.sink("archive");
     assert!(gateway.route("archive").ends().sink().is_none());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn indeterminate_delivery_is_resent() {
-    let gateway = TestGateway::start(&archive("")).await;
+    let gateway = TestGateway::start(&archive_route("")).await;
     let mut sink = gateway.sink("archive");
     let sent = gateway.offer("archive", [message("plant.7.temp", "21.5")]);
-    within("a delivery", sink.next())
+    with_timeout("a delivery", sink.next())
         .await
         .settle(Outcome::Indeterminate);
     sink.accept().await;
@@ -76,9 +80,9 @@ async fn indeterminate_delivery_is_resent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replaced_adapter_does_not_change_the_state_of_its_route() {
-    let mut gateway = TestGateway::start(&archive("")).await;
+    let mut gateway = TestGateway::start(&archive_route("")).await;
     let old = gateway.route("archive");
-    gateway.reload(&archive("max_hops = 3")).await;
+    gateway.reload(&archive_route("max_hops = 3")).await;
     let new = gateway.route("archive");
     for end in [End::Source, End::Sink] {
         new.ends().set_state(end, ConnectionState::Connected);
@@ -90,8 +94,8 @@ async fn replaced_adapter_does_not_change_the_state_of_its_route() {
     assert_eq!(gateway.state("archive").0, RouteState::Retrying);
 }
 
-/// A surviving adapter must not keep the path of a removed route bound, which would prevent adding
-/// the route again.
+/// An adapter that survives a reload must not keep a removed route's weida path registered. That
+/// would prevent adding the route again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_route_can_be_added_again() {
     let routes = format!(
@@ -108,22 +112,22 @@ to = {{ listener = "mqtt", topic = "{{topic}}", qos = 1 }}
 {ANY_PEER}
 "##
     );
-    let mut gateway = TestGateway::start(&archive(&routes)).await;
+    let mut gateway = TestGateway::start(&archive_route(&routes)).await;
     // Components and idle clients may keep the handles of a removed route.
     let (adapter, idle) = (gateway.route("down"), gateway.route("up").ends().source());
-    gateway.reload(&archive(ANY_PEER)).await;
+    gateway.reload(&archive_route(ANY_PEER)).await;
     let listener = gateway.listener(0).0;
     eventually("a free path", || listener.puller("/down").is_ok()).await;
-    gateway.reload(&archive(&routes)).await;
+    gateway.reload(&archive_route(&routes)).await;
 
     let mut queue = gateway.sink("down");
     let peer = Peer::new();
-    let pusher = peer.runtime.pusher(peer.client(&gateway));
-    let connected = within("connect", pusher.connect(&gateway.url("/down"))).await;
+    let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
+    let connected = with_timeout("connect", pusher.connect(&gateway.url("/down"))).await;
     connected.unwrap();
     let meta = TransferMeta::default().with_topic("door");
     pusher.send_with(meta, b"back").await.unwrap();
-    let delivery = within("the delivery", queue.next()).await;
+    let delivery = with_timeout("the delivery", queue.next()).await;
     assert_eq!(delivery.envelope.payload, "back");
     delivery.settle(Outcome::Receipt);
     drop((adapter, idle));
@@ -131,7 +135,7 @@ to = {{ listener = "mqtt", topic = "{{topic}}", qos = 1 }}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_is_forwarded_and_its_reply_returned() {
-    let tables = archive("delivery = \"at-most-once\"\ntimeout = \"5s\"")
+    let tables = archive_route("delivery = \"at-most-once\"\ntimeout = \"5s\"")
         .replace("{rest}\" }", "{rest}\", reply = \"response-topic\" }");
     let gateway = TestGateway::start(&tables).await;
     let mut sink = gateway.sink("archive");
@@ -141,7 +145,7 @@ async fn request_is_forwarded_and_its_reply_returned() {
         ..Reply::default()
     }));
     let reply = async {
-        within("a request", sink.next())
+        with_timeout("a request", sink.next())
             .await
             .settle(expected.clone())
     };

@@ -1,4 +1,4 @@
-//! Messages that a draining weida peer rejects are resent to its successor.
+//! Tests that messages rejected by a draining weida peer are resent to the peer that replaces it.
 
 use tokio::task::JoinSet;
 use weida::{Binding, Drained, Runtime, TransferMeta, Trust};
@@ -6,7 +6,7 @@ use weida_bridge::metrics::RetryCause;
 use weida_bridge::{DropCause, Outcome, Refusal};
 use weida_testkit::UdpRelay;
 
-use crate::harness::{Peer, TIMEOUT, TestGateway, eventually, message, within};
+use crate::harness::{Peer, TIMEOUT, TestGateway, eventually, message, with_timeout};
 
 fn route(pattern: &str, url: &str, rest: &str) -> String {
     format!(
@@ -36,7 +36,9 @@ impl UnackedTransfer {
         let relay = UdpRelay::start(binding.local_addr(), 1).await.unwrap();
         let pusher = runtime.pusher(Trust::by_address());
         let url = format!("weida://{}@{}/sink", sink.key(), relay.addr());
-        within("the sink", pusher.connect(&url)).await.unwrap();
+        with_timeout("the sink", pusher.connect(&url))
+            .await
+            .unwrap();
         relay.cut();
         pusher.send(b"stuck").await.unwrap();
         Self {
@@ -54,7 +56,7 @@ async fn drain_during(runtime: &Runtime, during: impl Future<Output = ()>) -> Dr
         runtime.clone().shutdown().await;
     };
     // The drain is polled first, so it starts before `during` does.
-    let (drained, ()) = within("the drain", async { tokio::join!(draining, ended) }).await;
+    let (drained, ()) = with_timeout("the drain", async { tokio::join!(draining, ended) }).await;
     drained
 }
 
@@ -78,7 +80,7 @@ async fn push_rejected_by_a_draining_peer_reaches_its_successor_once() {
     let mut pending = None;
     let during = async {
         pending = Some(gateway.offer("up", [message("plant.1", body.clone())]));
-        eventually("the refusal", || {
+        eventually("the rejection", || {
             gateway.state("up").1.ends_with("is shutting down")
         })
         .await;
@@ -94,10 +96,12 @@ async fn push_rejected_by_a_draining_peer_reaches_its_successor_once() {
     let puller = successor.listener.puller("/sink").unwrap();
     let _binding = successor.bind(port).await;
     let receive = async {
-        let received = within("the transfer", puller.recv()).await.unwrap();
-        within("its end", received.collect(1 << 20)).await.unwrap()
+        let received = with_timeout("the transfer", puller.recv()).await.unwrap();
+        with_timeout("the body", received.collect(1 << 20))
+            .await
+            .unwrap()
     };
-    let (pending, received) = tokio::join!(within("the receipt", pending), receive);
+    let (pending, received) = tokio::join!(with_timeout("the receipt", pending), receive);
     assert_eq!(pending, [Outcome::Receipt]);
     assert_eq!(received, body);
     let counters = gateway.counters("up");
@@ -108,7 +112,8 @@ async fn push_rejected_by_a_draining_peer_reaches_its_successor_once() {
     );
 }
 
-/// The route never repeats a request, but this one was not executed.
+/// A route normally never resends a request. It does so here because a draining peer rejects the
+/// request without executing it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_rejected_by_a_draining_peer_reaches_its_successor() {
     let peer = Peer::new();
@@ -127,7 +132,7 @@ async fn request_rejected_by_a_draining_peer_reaches_its_successor() {
     let mut pending = None;
     let during = async {
         pending = Some(gateway.offer("up", [message("plant.1", "open")]));
-        eventually("the refusal", || {
+        eventually("the rejection", || {
             gateway.state("up").1.ends_with("is shutting down")
         })
         .await;
@@ -170,7 +175,7 @@ async fn push_rejected_by_a_peer_is_not_retried() {
     gateway.wait_connected("up").await;
     let decline = async {
         // Dropping an unread transfer stops it with REJECTED.
-        drop(within("the transfer", puller.recv()).await.unwrap());
+        drop(with_timeout("the transfer", puller.recv()).await.unwrap());
     };
     // The body exceeds the stream window, so no receipt can arrive first.
     let body = vec![7; 1024 * 1024];

@@ -1,12 +1,16 @@
-//! Metadata between two gateways, and toward plain peers when it exceeds the frame header.
+//! Tests that topics and headers cross two gateways unchanged, and of what happens when they do not
+//! fit in a weida frame header.
+//!
+//! Between gateways, oversized metadata is wrapped into the payload. A plain peer, which is a weida
+//! peer that is not a gateway, does not receive such a message.
 
 use futures_util::FutureExt as _;
 use weida::{Acknowledgement, ExtensionValue, TransferMeta};
 use weida_bridge::{DropCause, Envelope, HeaderType, Headers, Outcome, Reply};
 
-use crate::chain::{expect_in_order, hub_route, numbered, site_route};
-use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, within};
-use crate::reports::report;
+use crate::chain::{assert_received_in_order, hub_route, numbered, site_route};
+use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
+use crate::reports::read_and_report;
 
 fn headers(count: usize, value_bytes: usize) -> Headers {
     let mut headers = Headers::new();
@@ -89,9 +93,9 @@ async fn published_message_reaches_a_gateway_unchanged_and_a_plain_peer_only_if_
     let (publisher, subscriber) = publisher_and_subscriber().await;
     let mut sink = subscriber.sink("down");
     let peer = Peer::new();
-    let plain = peer.runtime.subscriber(peer.client(&publisher));
+    let plain = peer.runtime.subscriber(peer.client_tls(&publisher));
     plain.subscribe("#").await.unwrap();
-    within("connect", plain.connect(&publisher.url("/feed")))
+    with_timeout("connect", plain.connect(&publisher.url("/feed")))
         .await
         .unwrap();
     publisher.wait_for_subscriptions(2).await;
@@ -101,7 +105,7 @@ async fn published_message_reaches_a_gateway_unchanged_and_a_plain_peer_only_if_
         assert_eq!(outcome, Outcome::Published { copies, dropped });
         assert_unchanged(&*sink.accept().await, sample);
     }
-    let copy = within("the copy", plain.recv()).await.unwrap();
+    let copy = with_timeout("the copy", plain.recv()).await.unwrap();
     assert_eq!(copy.collect(1 << 20).await.unwrap(), b"21.5");
 }
 
@@ -109,7 +113,7 @@ async fn published_message_reaches_a_gateway_unchanged_and_a_plain_peer_only_if_
 async fn published_messages_keep_their_order_between_gateways() {
     let (publisher, subscriber) = publisher_and_subscriber().await;
     publisher.offer("up", numbered(200)).await;
-    expect_in_order(&mut subscriber.sink("down"), 200).await;
+    assert_received_in_order(&mut subscriber.sink("down"), 200).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -130,7 +134,7 @@ delivery = "at-most-once"
     site.wait_connected("r").await;
     for sample in samples() {
         let respond = async {
-            let request = within("the request", sink.next()).await;
+            let request = with_timeout("the request", sink.next()).await;
             assert_unchanged(&request.envelope, &sample);
             request.settle(Outcome::Reply(Box::new(Reply {
                 payload: "22".into(),
@@ -163,8 +167,8 @@ to = {{ weida = "{}", pattern = "push" }}
     ))
     .await;
     let sent = gateway.offer("up", samples().map(|sample| sample.1));
-    let transfer = within("the push", puller.recv()).await.unwrap();
-    report(transfer, Acknowledgement::Accepted, None).await;
+    let transfer = with_timeout("the push", puller.recv()).await.unwrap();
+    read_and_report(transfer, Acknowledgement::Accepted, None).await;
     let causes = [
         DropCause::NameTooLong,
         DropCause::HeadersTooLarge,
@@ -182,13 +186,18 @@ async fn malformed_wrapped_message_is_not_delivered() {
     let hub = TestGateway::start(&(hub_route("r", "") + ANY_PEER)).await;
     let mut sink = hub.sink("r");
     let peer = Peer::new();
-    let pusher = peer.runtime.pusher(peer.client(&hub));
-    within("connect", pusher.connect(&hub.url("/r")))
+    let pusher = peer.runtime.pusher(peer.client_tls(&hub));
+    with_timeout("connect", pusher.connect(&hub.url("/r")))
         .await
         .unwrap();
     let valid = b"\0\0\0\x01t\0\0\0\0\0\0\0\0\0payload";
-    let endless = b"\0\0\0\x01t\0\0\0\0\0\xff\xff\xff\xff";
-    for (version, bytes) in [(2, &valid[..]), (1, &valid[..12]), (1, endless), (1, valid)] {
+    let huge_declared_length = b"\0\0\0\x01t\0\0\0\0\0\xff\xff\xff\xff";
+    for (version, bytes) in [
+        (2, &valid[..]),
+        (1, &valid[..12]),
+        (1, huge_declared_length),
+        (1, valid),
+    ] {
         let meta = TransferMeta::default().with_extension(72, &ExtensionValue::from(version));
         pusher.send_with(meta.unwrap(), bytes).await.unwrap();
     }

@@ -45,7 +45,7 @@ pub(crate) async fn eventually(description: &str, condition: impl FnMut() -> boo
 }
 
 /// Awaits `future`, and panics if it exceeds [`TIMEOUT`].
-pub(crate) async fn within<T>(description: &str, future: impl Future<Output = T>) -> T {
+pub(crate) async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
     match tokio::time::timeout(TIMEOUT, future).await {
         Ok(value) => value,
         Err(_) => panic!("{description} took longer than {TIMEOUT:?}"),
@@ -69,7 +69,7 @@ pub(crate) fn fast_reconnect_config() -> RuntimeConfig {
     }
 }
 
-/// A weida peer that can both dial the gateway and accept its connections.
+/// A weida peer that can both connect to the gateway and accept its connections.
 pub(crate) struct Peer {
     pub(crate) runtime: Runtime,
     pub(crate) listener: Listener,
@@ -105,7 +105,7 @@ impl Peer {
     }
 
     /// Returns the TLS settings for dialing the gateway with this peer's identity.
-    pub(crate) fn client(&self, gateway: &TestGateway) -> ClientTls {
+    pub(crate) fn client_tls(&self, gateway: &TestGateway) -> ClientTls {
         ClientTls::new(Trust::pin(gateway.key)).with_identity(self.identity.clone())
     }
 }
@@ -194,13 +194,19 @@ impl TestGateway {
         gateway
     }
 
-    /// Returns the paths and the socket of the weida listener with this index.
+    /// Returns the endpoint registry (`Listener`) and the socket (`Binding`) of the weida listener
+    /// with this index.
     pub(crate) fn listener(&self, index: usize) -> (Listener, Arc<Binding>) {
         self.process.shared::<Inspector>().listeners().remove(index)
     }
 
     /// Returns how often a listener has rejected an operation.
-    pub(crate) fn refused(&self, listener: usize, op: RefusedOp, cause: RefusedCause) -> u64 {
+    pub(crate) fn rejection_count(
+        &self,
+        listener: usize,
+        op: RefusedOp,
+        cause: RefusedCause,
+    ) -> u64 {
         let bound = self.state.bound_addresses();
         let name = &bound[listener].name;
         let labels = [
@@ -261,7 +267,7 @@ impl TestGateway {
         self.route(name).engine().counters()
     }
 
-    /// Returns a route's state and its reason, which is empty if there is none.
+    /// Returns a route's state and the reason for it, or an empty string if it has no reason.
     pub(crate) fn state(&self, name: &str) -> (RouteState, String) {
         let (state, reason) = self.route(name).state(Instant::now());
         (state, reason.unwrap_or_default().into_owned())
@@ -316,7 +322,7 @@ impl TestGateway {
         let _: Option<()> = source.acks(&mut acks).now_or_never();
         async move {
             while source.outstanding() > 0 {
-                within("an outcome", source.acks(&mut acks)).await;
+                with_timeout("an outcome", source.acks(&mut acks)).await;
             }
             acks.sort_by_key(|ack| ack.tag);
             acks.into_iter().map(|ack| ack.outcome).collect()
@@ -357,9 +363,9 @@ impl TestSink {
         self.next().now_or_never()
     }
 
-    /// Receives a message and confirms it.
+    /// Receives a message and settles it with `Outcome::Receipt`.
     pub(crate) async fn accept(&mut self) -> Arc<Envelope> {
-        let delivery = within("a delivery", self.next()).await;
+        let delivery = with_timeout("a delivery", self.next()).await;
         delivery.settle(Outcome::Receipt);
         delivery.envelope
     }

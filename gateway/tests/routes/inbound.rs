@@ -1,11 +1,11 @@
-//! Routes from weida: pull, reply and subscribe.
+//! Tests of routes whose source is weida: the pull, reply and subscribe patterns.
 
 use std::time::Duration;
 
 use weida::{ExtensionItem, ExtensionValue, TransferMeta};
 use weida_bridge::{DropCause, Level, Outcome, Reply};
 
-use crate::harness::{ANY_PEER, Peer, TIMEOUT, TestGateway, eventually, within};
+use crate::harness::{ANY_PEER, Peer, TIMEOUT, TestGateway, eventually, with_timeout};
 
 fn pull_route(rest: &str) -> String {
     format!(
@@ -41,8 +41,8 @@ async fn pull_route_delivers_pushed_transfers() {
     let gateway = TestGateway::start(&pull_route("")).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
-    let pusher = peer.runtime.pusher(peer.client(&gateway));
-    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+    let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
+    with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
     let headers = [
@@ -62,7 +62,7 @@ async fn pull_route_delivers_pushed_transfers() {
         .with_extension(68, &ExtensionValue::Item(ExtensionItem::Uint(60_000)))
         .unwrap();
     pusher.send_with(meta, b"now").await.unwrap();
-    let delivery = within("the delivery", sink.next()).await;
+    let delivery = with_timeout("the delivery", sink.next()).await;
     let envelope = &delivery.envelope;
     assert_eq!(envelope.topic.as_str(), "cmd.7.open");
     assert_eq!(envelope.payload, "now");
@@ -72,12 +72,15 @@ async fn pull_route_delivers_pushed_transfers() {
         [("site", "plant-7")]
     );
     assert_eq!(envelope.peer.and_then(|peer| peer.key()), Some(peer.key()));
-    let left = envelope.expires_at.unwrap() - envelope.received_at;
-    assert_eq!(left, Duration::from_secs(60));
+    let remaining_lifetime = envelope.expires_at.unwrap() - envelope.received_at;
+    assert_eq!(remaining_lifetime, Duration::from_secs(60));
     // The route has added the gateway's own loop marker.
     assert_eq!(envelope.via.len(), 1);
     delivery.settle(Outcome::Receipt);
-    eventually("the end", || gateway.counters("down").delivered == 1).await;
+    eventually("the delivery to be counted", || {
+        gateway.counters("down").delivered == 1
+    })
+    .await;
     assert_eq!(gateway.counters("down").difference(), 0);
 }
 
@@ -86,13 +89,13 @@ async fn pull_route_delivers_pushed_transfers() {
 async fn oversized_message_is_counted_at_its_route() {
     let gateway = TestGateway::start(&pull_route("max_message_bytes = \"1KiB\"")).await;
     let peer = Peer::new();
-    let pusher = peer.runtime.pusher(peer.client(&gateway));
-    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+    let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
+    with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
     let meta = TransferMeta::default().with_topic("a");
     pusher.send_with(meta, &[0; 1025]).await.unwrap();
-    eventually("the count", || {
+    eventually("the drop to be counted", || {
         gateway.counters("down").dropped.of(DropCause::TooLarge) == 1
     })
     .await;
@@ -104,8 +107,8 @@ async fn payload_over_the_limit_is_rejected() {
     let gateway = TestGateway::start(&pull_route("")).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
-    let pusher = peer.runtime.pusher(peer.client(&gateway));
-    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+    let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
+    with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
     let max = gateway.route("down").config().route.max_message_bytes;
@@ -113,13 +116,15 @@ async fn payload_over_the_limit_is_rejected() {
     let mut fits = pusher.open(meta()).await.unwrap();
     fits.write_all(&vec![7; max]).await.unwrap();
     let receipt = fits.finish().unwrap();
-    let delivery = within("the delivery", sink.next()).await;
+    let delivery = with_timeout("the delivery", sink.next()).await;
     assert_eq!(delivery.envelope.payload.len(), max);
     delivery.settle(Outcome::Receipt);
-    within("the receipt", receipt.delivered()).await.unwrap();
+    with_timeout("the receipt", receipt.delivered())
+        .await
+        .unwrap();
 
     let mut over = pusher.open(meta()).await.unwrap();
-    let error = within("the refusal", async {
+    let error = with_timeout("the rejection", async {
         loop {
             if let Err(error) = over.write_all(&vec![7; 256 << 10]).await {
                 return error;
@@ -147,9 +152,9 @@ publish = ["*"]
     let gateway = TestGateway::start(&(pull_route("") + small)).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
-    let pusher = peer.runtime.pusher(peer.client(&gateway));
+    let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
     let url = gateway.url_at(1, "/to-mqtt");
-    within("connect", pusher.connect(&url)).await.unwrap();
+    with_timeout("connect", pusher.connect(&url)).await.unwrap();
     let push = async |bytes: usize| {
         let meta = TransferMeta::default().with_topic("a");
         let meta = meta.with_content_len(bytes as u64);
@@ -157,27 +162,27 @@ publish = ["*"]
     };
     // The message is so short that the send may finish before the rejection arrives.
     let _result: Result<(), weida::Error> = push(1025).await;
-    eventually("the refusal", || {
+    eventually("the rejection", || {
         use weida_bridge::metrics::{RefusedCause, RefusedOp};
-        gateway.refused(1, RefusedOp::Publish, RefusedCause::TooLarge) == 1
+        gateway.rejection_count(1, RefusedOp::Publish, RefusedCause::TooLarge) == 1
     })
     .await;
     push(1024).await.unwrap();
-    let delivery = within("the delivery", sink.next()).await;
+    let delivery = with_timeout("the delivery", sink.next()).await;
     assert_eq!(delivery.envelope.payload.len(), 1024);
     delivery.settle(Outcome::Receipt);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn loop_marks_are_trusted_only_from_peers_with_a_key() {
+async fn loop_markers_are_trusted_only_from_peers_with_a_key() {
     let anonymous = "[[acl]]\nprincipals = [\"anonymous\"]\nlistener = \"open\"\npublish = [\"*\"]\n\
         [[listener]]\nname = \"open\"\nprotocol = \"weida\"\nbind = \"127.0.0.1:0\"\n\
         require_client_identity = false";
     let gateway = TestGateway::start(&(pull_route("") + anonymous)).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
-    let pusher = peer.runtime.pusher(peer.client(&gateway));
-    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+    let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
+    with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
     let marked = |ids: Vec<&[u8]>| {
@@ -191,8 +196,11 @@ async fn loop_marks_are_trusted_only_from_peers_with_a_key() {
         .unwrap();
     let via = sink.accept().await.via.clone();
     assert_eq!(via.len(), 2);
-    let own = via.as_slice()[1].0;
-    pusher.send_with(marked(vec![&own]), b"echo").await.unwrap();
+    let own_marker = via.as_slice()[1].0;
+    pusher
+        .send_with(marked(vec![&own_marker]), b"echo")
+        .await
+        .unwrap();
     eventually("the echo", || gateway.counters("down").filtered == 1).await;
     pusher
         .send_with(marked(vec![&[9; 8]; 17]), b"far")
@@ -207,14 +215,14 @@ async fn loop_marks_are_trusted_only_from_peers_with_a_key() {
     let binding = listener.bind_quic(([127, 0, 0, 1], 0).into(), peer.identity.clone());
     let binding = binding.await.unwrap();
     let anonymous_pusher = peer.runtime.pusher(weida::Trust::by_address());
-    within(
+    with_timeout(
         "connect",
         anonymous_pusher.connect(&peer.url(&binding, "/to-mqtt")),
     )
     .await
     .unwrap();
     anonymous_pusher
-        .send_with(marked(vec![&own]), b"forged")
+        .send_with(marked(vec![&own_marker]), b"forged")
         .await
         .unwrap();
     assert_eq!(sink.accept().await.payload, "forged");
@@ -225,8 +233,8 @@ async fn unfinished_transfers_do_not_block_other_peers() {
     let gateway = TestGateway::start(&pull_route("")).await;
     let mut sink = gateway.sink("down");
     let (slow_peer, other) = (Peer::new(), Peer::new());
-    let pusher = slow_peer.runtime.pusher(slow_peer.client(&gateway));
-    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+    let pusher = slow_peer.runtime.pusher(slow_peer.client_tls(&gateway));
+    with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
     let mut unfinished = Vec::new();
@@ -236,8 +244,8 @@ async fn unfinished_transfers_do_not_block_other_peers() {
         transfer.write_all(b"half of").await.unwrap();
         unfinished.push(transfer);
     }
-    let pusher = other.runtime.pusher(other.client(&gateway));
-    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+    let pusher = other.runtime.pusher(other.client_tls(&gateway));
+    with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
     for _ in 0..100 {
@@ -254,7 +262,7 @@ async fn unfinished_transfers_do_not_block_other_peers() {
         drop(transfer.finish().unwrap());
     }
     for _ in 0..200 {
-        let delivery = within("the rest", sink.next()).await;
+        let delivery = with_timeout("the rest", sink.next()).await;
         assert_eq!(delivery.envelope.payload, "half of it");
         delivery.settle(Outcome::Receipt);
     }
@@ -266,8 +274,8 @@ async fn full_route_applies_backpressure_to_pushers() {
     let gateway = TestGateway::start(&pull_route(rest)).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
-    let pusher = peer.runtime.pusher(peer.client(&gateway));
-    within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+    let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
+    with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
         .await
         .unwrap();
     for number in 0..500_u32 {
@@ -275,20 +283,23 @@ async fn full_route_applies_backpressure_to_pushers() {
         pusher.send_with(meta, &number.to_be_bytes()).await.unwrap();
     }
     let route = gateway.route("down");
-    eventually("the block", || route.engine().blocked_sources() > 0).await;
+    eventually("backpressure", || route.engine().blocked_sources() > 0).await;
     assert!(
         gateway.counters("down").received <= 4,
         "the route holds at most four messages"
     );
     let mut seen = std::collections::BTreeSet::new();
     while seen.len() < 500 {
-        let delivery = within("the next delivery", sink.next()).await;
+        let delivery = with_timeout("the next delivery", sink.next()).await;
         seen.insert(u32::from_be_bytes(
             delivery.envelope.payload[..].try_into().unwrap(),
         ));
         delivery.settle(Outcome::Receipt);
     }
-    eventually("the end", || gateway.counters("down").delivered == 500).await;
+    eventually("all deliveries to be counted", || {
+        gateway.counters("down").delivered == 500
+    })
+    .await;
     let counters = gateway.counters("down");
     assert_eq!(
         (
@@ -305,8 +316,8 @@ async fn reply_route_returns_the_destinations_reply() {
     let gateway = TestGateway::start(&reply_route("timeout = \"5s\"")).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
-    let requester = peer.runtime.requester(peer.client(&gateway));
-    within("connect", requester.connect(&gateway.url("/devices")))
+    let requester = peer.runtime.requester(peer.client_tls(&gateway));
+    with_timeout("connect", requester.connect(&gateway.url("/devices")))
         .await
         .unwrap();
     let request = async {
@@ -327,12 +338,15 @@ async fn reply_route_returns_the_destinations_reply() {
         delivery.settle(Outcome::Reply(Box::new(reply)));
     };
     let ((content_type, payload), ()) =
-        within("the exchange", async { tokio::join!(request, respond) }).await;
+        with_timeout("the exchange", async { tokio::join!(request, respond) }).await;
     assert_eq!(
         (content_type.as_deref(), &payload[..]),
         (Some("text/plain"), &b"open"[..])
     );
-    eventually("the end", || gateway.counters("down").delivered == 1).await;
+    eventually("the delivery to be counted", || {
+        gateway.counters("down").delivered == 1
+    })
+    .await;
 }
 
 /// A failed request ends with an error, either immediately or at its timeout.
@@ -341,8 +355,8 @@ async fn failed_requests_end_with_an_error() {
     let gateway = TestGateway::start(&reply_route("timeout = \"300ms\"")).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
-    let requester = peer.runtime.requester(peer.client(&gateway));
-    within("connect", requester.connect(&gateway.url("/devices")))
+    let requester = peer.runtime.requester(peer.client_tls(&gateway));
+    with_timeout("connect", requester.connect(&gateway.url("/devices")))
         .await
         .unwrap();
     let send_request = || async {
@@ -366,7 +380,7 @@ async fn failed_requests_end_with_an_error() {
         ];
         results.map(|result| result.unwrap_err())
     };
-    let ([first, second, third], _pending) = within("the exchanges", async {
+    let ([first, second, third], _pending) = with_timeout("the exchanges", async {
         tokio::join!(request, fail_requests)
     })
     .await;
@@ -376,13 +390,13 @@ async fn failed_requests_end_with_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_way_reply_route_returns_the_level_and_no_payload() {
+async fn reply_route_without_replies_returns_the_ack_level_and_no_payload() {
     let tables = reply_route("timeout = \"5s\"").replace("\"response-topic\"", "\"none\"");
     let gateway = TestGateway::start(&tables).await;
     let mut sink = gateway.sink("down");
     let peer = Peer::new();
-    let requester = peer.runtime.requester(peer.client(&gateway));
-    within("connect", requester.connect(&gateway.url("/devices")))
+    let requester = peer.runtime.requester(peer.client_tls(&gateway));
+    with_timeout("connect", requester.connect(&gateway.url("/devices")))
         .await
         .unwrap();
     let request = async {
@@ -390,7 +404,7 @@ async fn one_way_reply_route_returns_the_level_and_no_payload() {
         requester.request_with(meta, b"!").await.unwrap()
     };
     let respond = async { sink.next().await.settle(Outcome::Receipt) };
-    let (reply, ()) = within("the exchange", async { tokio::join!(request, respond) }).await;
+    let (reply, ()) = with_timeout("the exchange", async { tokio::join!(request, respond) }).await;
     assert_eq!(
         reply.meta().achieved,
         Some(weida::Acknowledgement::TransportReceipt)
@@ -430,13 +444,13 @@ delivery = "at-most-once"
     assert_eq!(publisher.publish("plant.7.state", "on").unwrap(), 1);
     let mut topics = Vec::new();
     for _ in 0..2 {
-        let delivery = within("a copy", all.next()).await;
+        let delivery = with_timeout("a copy", all.next()).await;
         topics.push(delivery.envelope.topic.as_str().to_owned());
         delivery.settle(Outcome::Receipt);
     }
     topics.sort();
     assert_eq!(topics, ["plant.7.state", "plant.7.temp"]);
-    let delivery = within("a copy", temps.next()).await;
+    let delivery = with_timeout("a copy", temps.next()).await;
     assert_eq!(delivery.envelope.topic.as_str(), "plant.7.temp");
     assert_eq!(
         delivery.envelope.peer.and_then(|peer_id| peer_id.key()),
@@ -456,13 +470,13 @@ async fn paused_route_keeps_the_transfers_of_disconnected_senders() {
     let counts = || std::iter::once(1400).chain([2; SENDERS]);
     for count in counts() {
         let peer = Peer::new();
-        let pusher = peer.runtime.pusher(peer.client(&gateway));
-        within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+        let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
+        with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
             .await
             .unwrap();
         for _ in 0..count {
             let meta = TransferMeta::default().with_topic("a");
-            within("a push", pusher.send_with(meta, b"x"))
+            with_timeout("a push", pusher.send_with(meta, b"x"))
                 .await
                 .unwrap();
         }

@@ -1,5 +1,5 @@
-//! Tests of routes with a weida end, over real QUIC connections. The test acts as the adapter at
-//! the route's other end.
+//! Tests of routes whose source or destination is weida, over real QUIC connections. The test
+//! itself plays the adapter at the route's other end.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 

@@ -1,4 +1,4 @@
-//! Routes to weida: publish, push and request.
+//! Tests of routes whose destination is weida: the publish, push and request patterns.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use weida::{ErrorCode, ExtensionItem, ExtensionValue, TransferMeta};
 use weida_bridge::{DropCause, Level, Outcome, Refusal, Trace};
 
 use crate::chain::AMQP_LISTENER;
-use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, within};
+use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
 
 fn publish_route() -> String {
     format!(
@@ -42,9 +42,9 @@ async fn publish_reaches_weida_subscribers() {
     assert!(unrouted.had_no_subscribers());
 
     let peer = Peer::new();
-    let reader = peer.runtime.subscriber(peer.client(&gateway));
+    let reader = peer.runtime.subscriber(peer.client_tls(&gateway));
     reader.subscribe("plant.*.temp").await.unwrap();
-    within("connect", reader.connect(&gateway.url("/mqtt")))
+    with_timeout("connect", reader.connect(&gateway.url("/mqtt")))
         .await
         .unwrap();
     let route = gateway.route("up");
@@ -68,7 +68,7 @@ async fn publish_reaches_weida_subscribers() {
         }
     );
 
-    let copy = within("the copy", reader.recv()).await.unwrap();
+    let copy = with_timeout("the copy", reader.recv()).await.unwrap();
     let meta = copy.meta().clone();
     assert_eq!(meta.topic.as_deref(), Some("plant.7.temp"));
     assert_eq!(meta.content_type.as_deref(), Some("text/plain"));
@@ -87,10 +87,10 @@ async fn publish_reaches_weida_subscribers() {
     let site = vec![ExtensionItem::Text("site"), ExtensionItem::Text("plant-7")];
     assert_eq!(meta.extension(66), Some(ExtensionValue::List(site)));
     assert_eq!(item(67), Some(ExtensionItem::Text("mqtt/mqtt")));
-    let Some(ExtensionItem::Uint(left)) = item(68) else {
+    let Some(ExtensionItem::Uint(remaining_ms)) = item(68) else {
         panic!("no lifetime")
     };
-    assert!((1..=60_000).contains(&left), "{left} ms");
+    assert!((1..=60_000).contains(&remaining_ms), "{remaining_ms} ms");
     assert_eq!(copy.collect(1024).await.unwrap(), b"21.5");
 
     let counters = gateway.counters("up");
@@ -106,9 +106,9 @@ async fn publish_reaches_weida_subscribers() {
 async fn client_id_never_becomes_the_peer_identity() {
     let gateway = TestGateway::start(&publish_route()).await;
     let peer = Peer::new();
-    let reader = peer.runtime.subscriber(peer.client(&gateway));
+    let reader = peer.runtime.subscriber(peer.client_tls(&gateway));
     reader.subscribe("#").await.unwrap();
-    within("connect", reader.connect(&gateway.url("/mqtt")))
+    with_timeout("connect", reader.connect(&gateway.url("/mqtt")))
         .await
         .unwrap();
     let route = gateway.route("up");
@@ -121,7 +121,7 @@ async fn client_id_never_becomes_the_peer_identity() {
     };
     forged.session = Some(session.into());
     gateway.send("up", forged).await;
-    let copy = within("the copy", reader.recv()).await.unwrap();
+    let copy = with_timeout("the copy", reader.recv()).await.unwrap();
     assert_eq!(
         copy.meta().peer.and_then(|peer| peer.key()),
         Some(gateway.key)
@@ -154,7 +154,7 @@ async fn push_is_acknowledged_by_the_transport_receipt() {
     gateway.wait_connected("up").await;
     let outcome = gateway.send("up", message("plant.7.temp", "21.5")).await;
     assert_eq!(outcome, Outcome::Receipt);
-    let transfer = within("the transfer", puller.recv()).await.unwrap();
+    let transfer = with_timeout("the transfer", puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().topic.as_deref(), Some("plant.7.temp"));
     assert_eq!(transfer.collect(1024).await.unwrap(), b"21.5");
 }
@@ -172,13 +172,14 @@ async fn push_to_an_unknown_path_waits_for_its_endpoint() {
         })
         .await;
         let puller = peer.listener.puller("/late").unwrap();
-        let transfer = within("the push", puller.recv()).await.unwrap();
-        crate::reports::report(transfer, weida::Acknowledgement::Accepted, None).await;
+        let transfer = with_timeout("the push", puller.recv()).await.unwrap();
+        crate::reports::read_and_report(transfer, weida::Acknowledgement::Accepted, None).await;
         assert_eq!(sent.await, [Outcome::Accepted]);
     }
 }
 
-/// Without a report, only the stream's stop code reveals the path, as with earlier builds.
+/// The route requests no delivery report here, so only the stream's stop code shows that the path
+/// is unknown. A transport receipt must not settle the message.
 #[tokio::test]
 async fn short_push_to_an_unknown_path_is_not_settled_by_its_receipt() {
     let peer = Peer::new();
@@ -190,7 +191,7 @@ async fn short_push_to_an_unknown_path_is_not_settled_by_its_receipt() {
     eventually("the reason", has_reason).await;
     let puller = peer.listener.puller("/late").unwrap();
     for _ in 0..3 {
-        let transfer = within("the push", puller.recv()).await.unwrap();
+        let transfer = with_timeout("the push", puller.recv()).await.unwrap();
         assert_eq!(transfer.collect(1).await.unwrap(), b"x");
     }
     assert_eq!(sent.await, vec![Outcome::Receipt; 3]);
@@ -266,7 +267,7 @@ async fn push_with_ack_on_sent_does_not_wait() {
         }
     );
     assert_eq!(
-        within("the transfer", puller.recv())
+        with_timeout("the transfer", puller.recv())
             .await
             .unwrap()
             .collect(9)
@@ -276,11 +277,11 @@ async fn push_with_ack_on_sent_does_not_wait() {
     );
 }
 
-fn request_rest() -> &'static str {
+fn request_route_keys() -> &'static str {
     "delivery = \"at-most-once\"\nack_on = \"reply\"\ntimeout = \"5s\""
 }
 
-/// The reply keeps its content type and the level that the replier reported.
+/// The reply keeps its content type and the acknowledgement level that the replier reported.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_returns_the_reply() {
     let peer = Peer::new();
@@ -289,7 +290,7 @@ async fn request_returns_the_reply() {
     let gateway = TestGateway::start(&remote_route(
         "request",
         &peer.url(&binding, "/ask"),
-        request_rest(),
+        request_route_keys(),
     ))
     .await;
     gateway.wait_connected("up").await;
@@ -324,7 +325,7 @@ async fn rejected_requests_keep_their_error_code() {
     let gateway = TestGateway::start(&remote_route(
         "request",
         &peer.url(&binding, "/ask"),
-        request_rest(),
+        request_route_keys(),
     ))
     .await;
     gateway.wait_connected("up").await;

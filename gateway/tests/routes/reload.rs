@@ -1,4 +1,4 @@
-//! A reload is atomic across routes, ACLs and listeners.
+//! Tests that a reload is atomic across routes, ACLs and listeners.
 
 use std::net::UdpSocket;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use weida::{Subscriber, TransferMeta};
 use weida_bridge::Outcome;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 
-use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, within};
+use crate::harness::{ANY_PEER, Peer, TestGateway, eventually, message, with_timeout};
 
 const PUBLISH: &str = r#"
 [[route]]
@@ -23,22 +23,22 @@ from = { weida = "/orders" }
 to = { listener = "mqtt" }
 "#;
 
-const SERVED: Outcome = Outcome::Published {
+const PUBLISHED_TO_ONE: Outcome = Outcome::Published {
     copies: 1,
     dropped: 0,
 };
 
 async fn subscribe(peer: &Peer, gateway: &TestGateway) -> Subscriber {
-    let subscriber = peer.runtime.subscriber(peer.client(gateway));
+    let subscriber = peer.runtime.subscriber(peer.client_tls(gateway));
     subscriber.subscribe("#").await.unwrap();
-    let connected = within("connect", subscriber.connect(&gateway.url("/events"))).await;
+    let connected = with_timeout("connect", subscriber.connect(&gateway.url("/events"))).await;
     connected.unwrap();
     gateway.wait_for_subscriptions(1).await;
     subscriber
 }
 
 fn denied_subscriptions(gateway: &TestGateway) -> u64 {
-    gateway.refused(0, RefusedOp::Subscribe, RefusedCause::NotAuthorized)
+    gateway.rejection_count(0, RefusedOp::Subscribe, RefusedCause::NotAuthorized)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,8 +46,11 @@ async fn route_and_acl_of_one_reload_serve_a_waiting_subscriber() {
     let (peer, mut gateway) = (Peer::new(), TestGateway::start("").await);
     let subscriber = subscribe(&peer, &gateway).await;
     gateway.reload(&format!("{PUBLISH}{ANY_PEER}")).await;
-    assert_eq!(gateway.send("up", message("plant.1", "tick")).await, SERVED);
-    let copy = within("the copy", subscriber.recv()).await.unwrap();
+    assert_eq!(
+        gateway.send("up", message("plant.1", "tick")).await,
+        PUBLISHED_TO_ONE
+    );
+    let copy = with_timeout("the copy", subscriber.recv()).await.unwrap();
     assert_eq!(copy.collect(4).await.unwrap(), b"tick");
     assert_eq!(denied_subscriptions(&gateway), 0);
 }
@@ -59,7 +62,7 @@ async fn existing_subscription_follows_the_acl() {
     for (acl, is_served) in [("", false), (ANY_PEER, true), ("", false)] {
         gateway.reload(&format!("{PUBLISH}{acl}")).await;
         let outcome = gateway.send("up", message("plant.1", "tick")).await;
-        assert_eq!(outcome == SERVED, is_served, "{outcome:?}");
+        assert_eq!(outcome == PUBLISHED_TO_ONE, is_served, "{outcome:?}");
     }
 }
 
@@ -80,7 +83,10 @@ async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
 
     gateway.reload(&next).await;
     assert_eq!(gateway.listener(1).1.local_addr().port(), port);
-    assert_eq!(gateway.send("up", message("plant.1", "tick")).await, SERVED);
+    assert_eq!(
+        gateway.send("up", message("plant.1", "tick")).await,
+        PUBLISHED_TO_ONE
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -107,8 +113,8 @@ async fn rejected_reload_changes_nothing() {
     }
     assert!(Arc::ptr_eq(&route, &gateway.route("down")));
 
-    let pusher = peer.runtime.pusher(peer.client(&gateway));
-    let connected = within("connect", pusher.connect(&gateway.url("/orders"))).await;
+    let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
+    let connected = with_timeout("connect", pusher.connect(&gateway.url("/orders"))).await;
     connected.unwrap();
     let meta = TransferMeta::default().with_topic("a");
     pusher.send_with(meta, b"order").await.unwrap();

@@ -1,5 +1,8 @@
-//! Delivery reports in both directions: from weida peers to the gateway, and from the gateway to
-//! pushers.
+//! Tests of delivery reports in both directions: from weida peers to the gateway, and from the
+//! gateway to pushers.
+//!
+//! A delivery report is a cursor stream on which a receiver tells the sender which acknowledgement
+//! level a message has reached. See `docs/wire-protocol.md#cursors`.
 
 use std::time::Duration;
 
@@ -8,7 +11,7 @@ use weida::{Acknowledgement, CursorLevel, Cursors, IncomingTransfer, Pusher, Tra
 use weida_bridge::metrics::{RefusedCause, RefusedOp, RouteState};
 use weida_bridge::{DropCause, Outcome, Refusal};
 
-use crate::harness::{ANY_PEER, Peer, TestGateway, TestSink, eventually, message, within};
+use crate::harness::{ANY_PEER, Peer, TestGateway, TestSink, eventually, message, with_timeout};
 
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 const STORED: CursorLevel = CursorLevel::Known(Acknowledgement::Stored);
@@ -25,12 +28,20 @@ to = {{ weida = "{url}", pattern = "push" }}
     )
 }
 
-pub(crate) async fn report(transfer: IncomingTransfer, level: Acknowledgement, bytes: Option<u64>) {
+/// Reads `transfer` and reports `level` for `bytes` bytes, or for the whole body if `bytes` is
+/// `None`.
+pub(crate) async fn read_and_report(
+    transfer: IncomingTransfer,
+    level: Acknowledgement,
+    bytes: Option<u64>,
+) {
     let mut reporter = transfer.reporter().unwrap();
-    let body = within("the body", transfer.collect(1 << 20)).await.unwrap();
+    let body = with_timeout("the body", transfer.collect(1 << 20))
+        .await
+        .unwrap();
     let bytes = bytes.unwrap_or(body.len() as u64);
     reporter.report(level.into(), bytes).await.unwrap();
-    within("the report", reporter.finish()).await.unwrap();
+    with_timeout("the report", reporter.finish()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -47,16 +58,16 @@ async fn push_is_settled_by_the_peers_report_at_the_requested_level() {
         let gateway = TestGateway::start(&route).await;
         gateway.wait_connected("up").await;
         let receive = async {
-            let transfer = within("the push", puller.recv()).await.unwrap();
+            let transfer = with_timeout("the push", puller.recv()).await.unwrap();
             assert!(transfer.meta().report.contains(&level.into()));
-            report(transfer, level, None).await;
+            read_and_report(transfer, level, None).await;
         };
         let (sent, ()) = tokio::join!(gateway.send("up", message("plant.7", "21.5")), receive);
         assert_eq!(sent, outcome);
         // An empty message is reported as well.
         let receive = async {
-            let transfer = within("the push", puller.recv()).await.unwrap();
-            report(transfer, level, None).await;
+            let transfer = with_timeout("the push", puller.recv()).await.unwrap();
+            read_and_report(transfer, level, None).await;
         };
         let (sent, ()) = tokio::join!(gateway.send("up", message("plant.7", "")), receive);
         assert_eq!(sent, outcome);
@@ -66,43 +77,44 @@ async fn push_is_settled_by_the_peers_report_at_the_requested_level() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn silent_peer_is_named_in_the_state_and_gets_one_copy() {
+async fn peer_that_never_reports_is_shown_in_the_route_state_and_gets_no_duplicate() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
     let route = push_route(&peer.url(&binding, "/in"), "attempt_timeout = \"50ms\"");
     let gateway = TestGateway::start(&route).await;
     let sent = gateway.offer("up", [message("plant.7", "21.5")]);
-    let transfer = within("the push", puller.recv()).await.unwrap();
+    let transfer = with_timeout("the push", puller.recv()).await.unwrap();
     eventually("the state", || gateway.state("up").0 == RouteState::Broken).await;
     let reason = gateway.state("up").1;
     assert!(reason.contains("sends no delivery reports"), "{reason}");
     assert!(reason.contains(r#"ack_on = "receipt""#), "{reason}");
     assert!(puller.recv().now_or_never().is_none());
 
-    report(transfer, Acknowledgement::Accepted, None).await;
+    read_and_report(transfer, Acknowledgement::Accepted, None).await;
     assert_eq!(sent.await, [Outcome::Accepted]);
     assert_eq!(gateway.state("up"), (RouteState::Flowing, String::new()));
 }
 
-/// An older gateway ends its reports like this whenever it cannot deliver.
+/// The peer ends its report before it covers the whole payload, as an older gateway does whenever
+/// it cannot deliver.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incomplete_report_is_named_in_the_state_and_never_dead_lettered() {
+async fn incomplete_report_is_shown_in_the_route_state_and_never_dead_lettered() {
     let peer = Peer::new();
     let puller = peer.listener.puller("/in").unwrap();
     let binding = peer.bind(0).await;
     let gateway = TestGateway::start(&push_route(&peer.url(&binding, "/in"), "")).await;
     let sent = gateway.offer("up", [message("plant.7", "21.5")]);
-    let next = async || within("the push", puller.recv()).await.unwrap();
+    let next = async || with_timeout("the push", puller.recv()).await.unwrap();
     for _ in 0..2 {
-        report(next().await, Acknowledgement::Accepted, Some(3)).await;
+        read_and_report(next().await, Acknowledgement::Accepted, Some(3)).await;
     }
     let copy = tokio::time::timeout(Duration::from_millis(500), puller.recv());
     assert!(copy.await.is_err());
     let third = next().await;
     let reason = gateway.state("up").1;
     assert!(reason.contains(r#"ack_on = "receipt""#), "{reason}");
-    report(third, Acknowledgement::Accepted, None).await;
+    read_and_report(third, Acknowledgement::Accepted, None).await;
     assert_eq!(sent.await, [Outcome::Accepted]);
 }
 
@@ -114,13 +126,13 @@ async fn report_below_the_requested_level_causes_no_resend_on_its_connection() {
     let route = push_route(&peer.url(&binding, "/in"), r#"ack_on = "processed""#);
     let gateway = TestGateway::start(&route).await;
     let sent = gateway.offer("up", [message("plant.7", "21.5")]);
-    let next = async || within("the push", puller.recv()).await.unwrap();
-    report(next().await, Acknowledgement::Accepted, None).await;
-    let names_level = || gateway.state("up").1.contains("make it report `processed`");
-    eventually("the state", names_level).await;
+    let next = async || with_timeout("the push", puller.recv()).await.unwrap();
+    read_and_report(next().await, Acknowledgement::Accepted, None).await;
+    let mentions_level = || gateway.state("up").1.contains("make it report `processed`");
+    eventually("the state", mentions_level).await;
     assert!(puller.recv().now_or_never().is_none());
     binding.disconnect(gateway.key);
-    report(next().await, Acknowledgement::Processed, None).await;
+    read_and_report(next().await, Acknowledgement::Processed, None).await;
     assert_eq!(sent.await, [Outcome::Processed]);
 }
 
@@ -182,8 +194,8 @@ impl PushFixture {
         let gateway = TestGateway::start(&format!("{PULL}{acl}")).await;
         let sink = gateway.sink("down");
         let peer = Peer::new();
-        let pusher = peer.runtime.pusher(peer.client(&gateway));
-        within("connect", pusher.connect(&gateway.url("/to-mqtt")))
+        let pusher = peer.runtime.pusher(peer.client_tls(&gateway));
+        with_timeout("connect", pusher.connect(&gateway.url("/to-mqtt")))
             .await
             .unwrap();
         Self {
@@ -197,7 +209,9 @@ impl PushFixture {
     async fn push(&self, topic: Option<&str>, body: &[u8]) -> Cursors {
         let mut meta = TransferMeta::default().with_report([ACCEPTED, STORED]);
         meta.topic = topic.map(str::to_owned);
-        let mut transfer = within("the stream", self.pusher.open(meta)).await.unwrap();
+        let mut transfer = with_timeout("the stream", self.pusher.open(meta))
+            .await
+            .unwrap();
         let cursors = transfer.cursors().unwrap();
         // The gateway may reject the transfer before it is fully written.
         if transfer.write_all(body).await.is_ok() {
@@ -209,7 +223,7 @@ impl PushFixture {
 
 /// Waits for the end of a report, and returns its final cursors.
 async fn final_cursors(mut cursors: Cursors) -> Vec<(CursorLevel, u64)> {
-    within("the end of the report", async {
+    with_timeout("the end of the report", async {
         while cursors.changed().await.is_some() {}
     })
     .await;
@@ -232,12 +246,13 @@ async fn pusher_receives_a_report_of_the_destinations_outcome() {
     for (reached, expected) in [
         ("receipt", &[(ACCEPTED, 3)][..]),
         ("stored", &[(ACCEPTED, 3), (STORED, 3)]),
-        // The route has released it, so the pusher need not keep it.
+        // The route no longer holds the message, so it reports `Accepted` and the pusher need not
+        // keep it.
         ("sent", &[(ACCEPTED, 3)]),
         ("refused", &[]),
     ] {
         let mut cursors = fixture.push(Some("cmd.7"), b"now").await;
-        let delivery = within("the delivery", fixture.sink.next()).await;
+        let delivery = with_timeout("the delivery", fixture.sink.next()).await;
         // There is no report before the destination has responded.
         let early = tokio::time::timeout(Duration::from_millis(100), cursors.changed()).await;
         assert!(early.is_err(), "{reached}: {early:?}");
@@ -256,10 +271,10 @@ async fn oversized_transfer_ends_its_report() {
     assert_eq!(final_cursors(large).await, []);
     // The next transfer is reported normally.
     let good = fixture.push(Some("cmd.7"), b"now").await;
-    let delivery = within("the delivery", fixture.sink.next()).await;
+    let delivery = with_timeout("the delivery", fixture.sink.next()).await;
     delivery.settle(Outcome::Receipt);
     assert_eq!(final_cursors(good).await, [(ACCEPTED, 3)]);
-    eventually("the end", || {
+    eventually("the delivery to be counted", || {
         fixture.gateway.counters("down").delivered == 1
     })
     .await;
@@ -274,8 +289,8 @@ async fn denied_transfer_ends_its_report() {
     let refused = || {
         fixture
             .gateway
-            .refused(0, RefusedOp::Publish, RefusedCause::NotAuthorized)
+            .rejection_count(0, RefusedOp::Publish, RefusedCause::NotAuthorized)
     };
-    eventually("the count", || refused() == 1).await;
+    eventually("the rejection to be counted", || refused() == 1).await;
     assert_eq!(fixture.gateway.counters("down").received, 0);
 }

@@ -1,4 +1,5 @@
-//! Routes that subscribe at a remote weida publisher and share its connection.
+//! Tests of routes that subscribe to the same remote weida publisher and share one connection to
+//! it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -8,7 +9,7 @@ use weida_bridge::metrics::RouteState;
 use weida_bridge::{DropCause, Outcome};
 use weida_gateway::config::load;
 
-use crate::harness::{Peer, TestGateway, eventually, fast_reconnect_config, input, within};
+use crate::harness::{Peer, TestGateway, eventually, fast_reconnect_config, input, with_timeout};
 
 fn route(name: &str, url: &str, filter: &str) -> String {
     format!(
@@ -40,7 +41,7 @@ async fn routes_share_one_connection_and_deduplicate_filters() {
     assert_eq!(publisher.publish("t.199", "last").unwrap(), 1);
     assert_eq!(publisher.publish("t.7", "shared").unwrap(), 1);
     for (sink, payload) in sinks.iter_mut().zip(["last", "shared", "shared"]) {
-        let delivery = within("the copy", sink.next()).await;
+        let delivery = with_timeout("the copy", sink.next()).await;
         assert_eq!(delivery.envelope.payload, payload);
     }
     assert_eq!(
@@ -62,21 +63,24 @@ async fn size_limit_of_one_route_does_not_affect_another() {
     let mut small = gateway.sink("small");
     eventually("both filters", || publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("t.1", vec![7; 3000]).unwrap(), 1);
-    let copy = within("the large copy", large.next()).await;
+    let copy = with_timeout("the large copy", large.next()).await;
     assert_eq!(copy.envelope.payload.len(), 3000);
     copy.settle(Outcome::Receipt);
-    eventually("its loss", || {
+    eventually("the drop to be counted", || {
         gateway.counters("small").dropped.of(DropCause::TooLarge) == 1
     })
     .await;
     assert_eq!(publisher.publish("t.3", "fits").unwrap(), 1);
     for sink in [&mut small, &mut large] {
-        let copy = within("the small copy", sink.next()).await;
+        let copy = with_timeout("the small copy", sink.next()).await;
         assert_eq!(copy.envelope.payload, "fits");
         copy.settle(Outcome::Receipt);
     }
     for name in ["small", "large"] {
-        eventually("the end", || gateway.counters(name).in_flight == 0).await;
+        eventually("the deliveries to settle", || {
+            gateway.counters(name).in_flight == 0
+        })
+        .await;
         let counters = gateway.counters(name);
         assert_eq!((counters.received, counters.difference()), (2, 0), "{name}");
     }
@@ -100,14 +104,18 @@ async fn full_route_does_not_block_other_routes() {
     for n in 0..COPIES {
         assert_eq!(publisher.publish("t.1", format!("{n}")).unwrap(), 1);
         for sink in [&mut before, &mut after] {
-            let copy = within("a copy", sink.next()).await;
+            let copy = with_timeout("a copy", sink.next()).await;
             assert_eq!(copy.envelope.payload, format!("{n}"));
             copy.settle(Outcome::Receipt);
         }
     }
     let lost = || gateway.counters("full").dropped.of(DropCause::QueueFull);
-    // Two copies fit in the route, and sixteen in its backlog.
-    eventually("the rest", || lost() == COPIES - 18).await;
+    // Two messages fit in the route (one in flight, one buffered), and sixteen more wait in front
+    // of it.
+    eventually("the remaining messages to be dropped", || {
+        lost() == COPIES - 18
+    })
+    .await;
 }
 
 /// A publisher accepts 256 filters per connection.
@@ -178,7 +186,7 @@ async fn routes_recover_after_a_publisher_closes_over_its_filter_limit() {
     })
     .await;
     let identity = strict.identity.clone();
-    within("the end", strict.runtime.shutdown()).await;
+    with_timeout("shutdown", strict.runtime.shutdown()).await;
 
     let lenient = Peer {
         identity,
@@ -188,7 +196,7 @@ async fn routes_recover_after_a_publisher_closes_over_its_filter_limit() {
     let _binding = lenient.bind(port).await;
     eventually("both filters", || publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("t.b", "again").unwrap(), 1);
-    let delivery = within("the copy", sink.next()).await;
+    let delivery = with_timeout("the copy", sink.next()).await;
     assert_eq!(delivery.envelope.payload, "again");
     delivery.settle(Outcome::Receipt);
     eventually("the route flows", || state("b") == RouteState::Flowing).await;
@@ -204,7 +212,7 @@ async fn disconnected_publisher_shows_in_the_route_state() {
     let state = || gateway.route("a").state(tokio::time::Instant::now());
     eventually("the connection", || state().0 == RouteState::Idle).await;
     let identity = peer.identity.clone();
-    within("the end", peer.runtime.shutdown()).await;
+    with_timeout("shutdown", peer.runtime.shutdown()).await;
     eventually("the disconnect", || {
         gateway.state("a").1.contains("is disconnected")
     })

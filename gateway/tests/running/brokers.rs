@@ -1,30 +1,31 @@
-//! Brokers that start late, disconnect, reject messages or do not respond. The test acts as the
-//! broker.
+//! Tests with brokers that start late, disconnect, reject messages or do not respond. The test
+//! itself plays the broker.
 
 use std::net::TcpListener;
 
 use weida_testkit::free_address;
 use weida_zmq::{Context, Message, PubSocket, PullSocket, PushSocket, SubSocket};
 
-use crate::harness::{Gateway, MQTT, MqttStream, TIMEOUT, until};
+use crate::harness::{Gateway, MQTT, MqttStream, TIMEOUT, wait_until};
 
 /// Starts a gateway that forwards client messages to a broker. The arguments are extra keys for
 /// `[gateway]` and for the broker.
 fn start_with_broker(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
-    let (mut gateway, socket) = configured(gateway, broker);
+    let (mut gateway, socket) = configure_with_broker(gateway, broker);
     gateway.start();
     (gateway, socket)
 }
 
-/// Like [`start_with_broker`], with more keys of the route, and more text after the broker's table.
+/// Like [`start_with_broker`], but adds `keys` to the route and appends `more` to the broker's
+/// table.
 pub(crate) fn with_route_keys(keys: &str, more: &str) -> (Gateway, TcpListener) {
-    let (mut gateway, socket) = configured("drain_timeout = '1s'", more);
+    let (mut gateway, socket) = configure_with_broker("drain_timeout = '1s'", more);
     gateway.edit("name = 'out'", &format!("name = 'out'\n{keys}"));
     gateway.start();
     (gateway, socket)
 }
 
-fn configured(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
+fn configure_with_broker(gateway: &str, broker: &str) -> (Gateway, TcpListener) {
     // Some tests close this socket and expect connections to be refused.
     let socket = TcpListener::bind(free_address()).unwrap();
     let address = socket.local_addr().unwrap();
@@ -91,10 +92,10 @@ fn readiness_depends_on_brokers_as_configured() {
             "{gateway_keys}{broker}"
         );
         let connection = accept_mqtt(&socket);
-        until(|| gateway.get("brokers/b")["state"] == "running");
+        wait_until(|| gateway.get("brokers/b")["state"] == "running");
         assert_eq!(gateway.get("status")["state"], "ready");
         drop((connection, socket));
-        until(|| gateway.get("brokers/b")["state"] != "running");
+        wait_until(|| gateway.get("brokers/b")["state"] != "running");
         assert_eq!(
             gateway.get("status")["state"],
             after,
@@ -108,7 +109,7 @@ fn strict_start_fails_if_a_broker_is_unreachable() {
     let (mut gateway, socket) = start_with_broker("strict_start = true", "");
     drop(socket);
     assert_eq!(gateway.exit_code(), Some(1));
-    assert_eq!(gateway.logged("LIF013")["broker"], "b");
+    assert_eq!(gateway.wait_for_log("LIF013")["broker"], "b");
 }
 
 #[test]
@@ -122,7 +123,7 @@ fn shutdown_disconnects_a_broker_with_unacknowledged_messages() {
     broker.receive(0xE0);
     drop((broker, client));
     assert_eq!(gateway.exit_code(), Some(0));
-    assert_eq!(gateway.logged("LIF004")["requeued"], 1);
+    assert_eq!(gateway.wait_for_log("LIF004")["requeued"], 1);
 }
 
 #[test]
@@ -131,11 +132,11 @@ fn shutdown_that_loses_a_message_exits_with_status_4() {
     drop(socket);
     let mut client = gateway.client("a");
     client.send(0x30, b"\0\x01t\0x");
-    until(|| gateway.get("routes/out")["received"] == 1);
+    wait_until(|| gateway.get("routes/out")["received"] == 1);
     drop(client);
     gateway.terminate();
     assert_eq!(gateway.exit_code(), Some(4));
-    assert_eq!(gateway.logged("LIF004")["dropped"], 1);
+    assert_eq!(gateway.wait_for_log("LIF004")["dropped"], 1);
 }
 
 #[test]
@@ -149,15 +150,15 @@ fn route_is_failing_when_its_broker_rejects_a_message() {
         gateway.get("routes/out")["state"].clone()
     };
     assert_eq!(state_after(0), "flowing");
-    until(|| gateway.get("routes/out")["last_error"].is_null());
+    wait_until(|| gateway.get("routes/out")["last_error"].is_null());
     assert_eq!(gateway.get("status")["state"], "ready");
     assert_eq!(state_after(0x87), "failing");
     assert_eq!(gateway.get("status")["state"], "degraded");
     let error = || gateway.get("routes/out")["last_error"]["message"].to_string();
-    until(|| error().contains("NotAuthorized (0x87)"));
-    until(|| {
+    wait_until(|| error().contains("NotAuthorized (0x87)"));
+    wait_until(|| {
         gateway
-            .lines("log")
+            .json_lines("log")
             .iter()
             .any(|line| line["code"] == "RTE014" && line["state"] == "failing")
     });
@@ -171,7 +172,7 @@ fn circuit_breaker_stays_open_across_a_reload_unless_its_settings_change() {
     let mut client = gateway.client("a");
     client.publish();
     ack_publish(&mut broker, "t", QUOTA_EXCEEDED);
-    until(|| gateway.get("routes/out")["breaker"] == "open");
+    wait_until(|| gateway.get("routes/out")["breaker"] == "open");
 
     gateway.reload_with("name = 'out'", "name = 'out'\nin_flight = 7");
     let broker = accept_replacement(broker, &socket);
@@ -191,13 +192,13 @@ fn renamed_route_starts_when_its_predecessor_has_drained() {
     let _unanswered = socket.accept().unwrap();
     let mut client = gateway.client("a");
     client.publish();
-    until(|| gateway.get("routes/out")["received"] == 1);
+    wait_until(|| gateway.get("routes/out")["received"] == 1);
     gateway.reload_with("name = 'out'", "name = 'renamed'");
     assert_eq!(gateway.get("routes/renamed")["state"], "paused");
     let mut broker = accept_mqtt(&socket);
     ack_publish(&mut broker, "t", 0);
     client.receive(0x40);
-    until(|| gateway.get("routes/renamed")["state"] != "paused");
+    wait_until(|| gateway.get("routes/renamed")["state"] != "paused");
 }
 
 #[test]
@@ -239,9 +240,9 @@ async fn zeromq_broker_reconnects_on_request() {
         url = '{address}'"
     ));
     let mut client = gateway.client("a");
-    until(|| gateway.get("brokers/b")["connects"] == 1);
+    wait_until(|| gateway.get("brokers/b")["connects"] == 1);
     assert_eq!(gateway.request("POST", "brokers/b:reconnect")["name"], "b");
-    until(|| gateway.get("brokers/b")["connects"] == 2);
+    wait_until(|| gateway.get("brokers/b")["connects"] == 2);
     client.publish();
     tokio::time::timeout(TIMEOUT, pull.recv())
         .await
@@ -254,14 +255,14 @@ async fn zeromq_broker_reconnects_on_request() {
 fn reconnected_broker_shows_its_last_error() {
     let (gateway, socket) = start_with_broker("", "");
     drop(accept_mqtt(&socket));
-    until(|| {
+    wait_until(|| {
         let broker = gateway.get("brokers/b");
         broker["connects"] == 1
             && broker["reason"].is_string()
             && broker["last_error"]["message"] == broker["reason"]
     });
     let _again = accept_mqtt(&socket);
-    until(|| gateway.get("brokers/b")["state"] == "running");
+    wait_until(|| gateway.get("brokers/b")["state"] == "running");
     assert!(gateway.get("brokers/b")["last_error"]["at"].is_string());
 }
 
@@ -291,7 +292,7 @@ fn full_store_raises_an_alarm_for_the_spilling_route() {
     client.receive(0x40);
     assert!(!gateway.has_alarm("store_full", "out"));
     client.send(0x32, &large);
-    until(|| gateway.has_alarm("store_full", "out"));
+    wait_until(|| gateway.has_alarm("store_full", "out"));
 }
 
 /// ZeroMQ peers do not resend, so closing either socket would lose messages.
@@ -330,12 +331,13 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
             producer.send(number.to_string()).await.unwrap();
         }
     };
-    // A socket that a reload has replaced behaves like the first.
+    // Replace the listener's socket first, to check that a replacement is kept across later reloads
+    // too.
     gateway.reload_with("backlog = 100", "backlog = 50");
     send(0).await;
-    until(|| gateway.metric("route_received_total") >= 10.0);
+    wait_until(|| gateway.metric("route_received_total") >= 10.0);
     gateway.reload_with("max_hops = 4", "max_hops = 5");
-    until(|| gateway.get("routes/work")["state"] == "retrying");
+    wait_until(|| gateway.get("routes/work")["state"] == "retrying");
     gateway.reload_with("name = 'work'", "name = 'renamed'");
 
     let worker = PullSocket::new(&Context::new()).unwrap();
@@ -367,7 +369,7 @@ async fn changing_a_route_keeps_its_zeromq_connections_and_their_backlog() {
     assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
 }
 
-/// The edit replaces the NATS adapter, and with it one end of each ZeroMQ route.
+/// The edit replaces the NATS adapter, which is the source or destination of each ZeroMQ route.
 #[tokio::test(flavor = "multi_thread")]
 async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
     let publisher = PubSocket::new(&Context::new()).unwrap();
@@ -409,20 +411,20 @@ async fn editing_another_route_of_the_same_broker_keeps_zeromq_connections() {
     let address = gateway.address();
     let address = address.trim_start_matches("tcp://");
     subscriber.connect(format!("tcp://{address}")).unwrap();
-    let exchange = |prefix: &'static str, subscriptions: f64| {
+    let subscribe_and_wait_for_traffic = |prefix: &'static str, subscriptions: f64| {
         subscriber.subscribe(prefix).unwrap();
-        until(|| gateway.metric(r#"subscriptions{listener="screens"}"#) >= subscriptions);
+        wait_until(|| gateway.metric(r#"subscriptions{listener="screens"}"#) >= subscriptions);
         let before = gateway.metric("route_received_total");
-        until(|| {
+        wait_until(|| {
             publisher
                 .try_send(Message::multipart(["topic", "x"]))
                 .unwrap();
             gateway.metric("route_received_total") > before
         });
     };
-    exchange("out.a", 1.0);
+    subscribe_and_wait_for_traffic("out.a", 1.0);
     gateway.reload_with("subject = 'b'", "subject = 'c'");
-    exchange("out.b", 2.0);
+    subscribe_and_wait_for_traffic("out.b", 2.0);
     assert_eq!(gateway.get("brokers/feed")["connects"], 1);
     assert!((1.0..2.0).contains(&gateway.metric("listener_accepted_total")));
 }

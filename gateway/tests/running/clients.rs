@@ -1,4 +1,4 @@
-//! Client admission: bans, rate limits, session management and key revocation.
+//! Tests of client admission: bans, rate limits, session management and key revocation.
 
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
@@ -6,9 +6,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida_zmq::{Context, PushSocket, Security, SocketOptions, curve_keypair, z85};
 
-use crate::harness::{Gateway, MQTT, MqttStream, until};
+use crate::harness::{Gateway, MQTT, MqttStream, wait_until};
 
-const BALANCER: &str = "proxy_protocol = ['127.0.0.1']";
+const TRUSTED_PROXY: &str = "proxy_protocol = ['127.0.0.1']";
 const BANNED: u8 = 0x8A;
 const AMQP: &str = "[[listener]]\nname = 'in'\nprotocol = 'amqp10'\nbind = '127.0.0.1:0'";
 const ZMQ: &str =
@@ -17,17 +17,17 @@ const ZMQ: &str =
 /// Opens a connection with a PROXY protocol header for this client address.
 fn dial_from(gateway: &Gateway, address: [u8; 4]) -> MqttStream {
     let mut stream = gateway.dial();
-    let head = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
+    let proxy_header = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c";
     stream
         .0
-        .write_all(&[&head[..], &address, &[127, 0, 0, 1, 4, 0, 7, 91]].concat())
+        .write_all(&[&proxy_header[..], &address, &[127, 0, 0, 1, 4, 0, 7, 91]].concat())
         .unwrap();
     stream
 }
 
 #[test]
 fn twenty_violations_ban_an_address() {
-    let gateway = Gateway::run(&format!("{MQTT}{BALANCER}"));
+    let gateway = Gateway::run(&format!("{MQTT}{TRUSTED_PROXY}"));
     for (address, expected) in [([127, 0, 0, 1], 0), ([192, 0, 2, 7], BANNED)] {
         for round in 0..20 {
             let mut violator = dial_from(&gateway, address);
@@ -49,7 +49,7 @@ fn client_id_takeover_is_denied_and_flapping_raises_an_alarm() {
         .replace("auth = [", "auth = ['password', ")
         .replace("principals = [", "principals = ['user:*', ");
     let mut gateway = Gateway::new(&format!(
-        "{listener}{BALANCER}\n[[credential]]\nfile = 'users'"
+        "{listener}{TRUSTED_PROXY}\n[[credential]]\nfile = 'users'"
     ));
     gateway.write("word", "sesame sesame");
     let password = std::fs::File::open(gateway.path("word")).unwrap();
@@ -71,8 +71,8 @@ fn client_id_takeover_is_denied_and_flapping_raises_an_alarm() {
     let codes = rivals.each_mut().map(|client| client.connect("flap"));
     assert_eq!(codes, [0, 0, 0, 0, 0, 0, BANNED]);
     rivals[5].ping();
-    until(|| gateway.has_alarm("clients_banned", "mqtt"));
-    assert_eq!(gateway.logged("ALM001")["alarm"], "clients_banned");
+    wait_until(|| gateway.has_alarm("clients_banned", "mqtt"));
+    assert_eq!(gateway.wait_for_log("ALM001")["alarm"], "clients_banned");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
         let mut stream = gateway.dial();
         stream.0.write_all(&hello).unwrap();
         let session = || gateway.get("sessions")["items"][0].clone();
-        until(|| session()["protocol"] == protocol);
+        wait_until(|| session()["protocol"] == protocol);
         assert_eq!(
             session()["address"],
             stream.0.local_addr().unwrap().to_string()
@@ -124,7 +124,7 @@ fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
             "{received:?}"
         );
         drop(stream);
-        until(|| session().is_null());
+        wait_until(|| session().is_null());
     }
 }
 
@@ -138,11 +138,11 @@ fn session_shows_its_tenant_and_messages_in_flight() {
     let gateway = Gateway::run(&listener);
     let mut client = gateway.client("a");
     let session = || gateway.get("sessions")["items"][0].clone();
-    until(|| session()["silent_seconds"].as_u64() >= Some(1));
+    wait_until(|| session()["silent_seconds"].as_u64() >= Some(1));
     client.send(0x82, b"\0\x01\0\0\x01#\x01");
     client.receive(0x90);
     client.publish();
-    until(|| session()["in_flight"] == 1);
+    wait_until(|| session()["in_flight"] == 1);
     let now = session();
     assert!(now["silent_seconds"].as_u64() < now["for_seconds"].as_u64());
     assert_eq!(now["tenant"], "t");
@@ -172,7 +172,7 @@ fn amqp_client_is_rejected_under_memory_pressure() {
     let gateway = Gateway::run(&format!(
         "{AMQP}\nauth = ['anonymous']\n[limits]\nmemory_high = '1MiB'"
     ));
-    until(|| gateway.has_alarm("memory_high", "process"));
+    wait_until(|| gateway.has_alarm("memory_high", "process"));
     let status = gateway.get("status");
     assert!(status["memory_pressure"] == 1 && status["memory_bytes"].as_u64() > Some(1 << 20));
     let mut stream = gateway.dial();
@@ -195,8 +195,8 @@ async fn removed_curve_key_is_rejected_after_a_reload() {
         principals = ['curve-key:*']
         publish = ['']"
     ));
-    let [(own, server), (secret, client), (_, other)] = [(); 3].map(|()| curve_keypair());
-    gateway.write("secret", &z85::encode(own.as_bytes()).unwrap());
+    let [(server_secret, server), (secret, client), (_, other)] = [(); 3].map(|()| curve_keypair());
+    gateway.write("secret", &z85::encode(server_secret.as_bytes()).unwrap());
     gateway.write("allowed", &z85::encode(&client.0).unwrap());
     gateway.start();
     let mut options = SocketOptions::default();
@@ -204,11 +204,11 @@ async fn removed_curve_key_is_rejected_after_a_reload() {
     let push = PushSocket::with_options(&Context::new(), options).unwrap();
     push.connect(format!("tcp://{}", gateway.address()))
         .unwrap();
-    until(|| gateway.metric("zmq_peers{") == 1.0);
+    wait_until(|| gateway.metric("zmq_peers{") == 1.0);
     assert_eq!(gateway.request("POST", "reload")["result"], "unchanged");
 
     gateway.write("allowed", &z85::encode(&other.0).unwrap());
     assert_eq!(gateway.request("POST", "reload")["result"], "applied");
-    until(|| gateway.metric("not_authenticated") > 0.0);
+    wait_until(|| gateway.metric("not_authenticated") > 0.0);
     assert_eq!(gateway.metric("zmq_peers{"), 0.0);
 }

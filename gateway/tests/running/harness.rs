@@ -30,7 +30,7 @@ auth = ["anonymous"]
 "##;
 
 #[track_caller]
-pub(crate) fn until(mut condition: impl FnMut() -> bool) {
+pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(
@@ -117,7 +117,7 @@ impl Gateway {
 
     pub(crate) fn start_as(&mut self, command: &mut Command) {
         self.child = Some(command.spawn().unwrap());
-        until(|| {
+        wait_until(|| {
             assert_eq!(self.child.as_mut().unwrap().try_wait().unwrap(), None);
             UnixStream::connect(self.path("data/admin.sock")).is_ok()
                 && self.get("status")["state"] != "starting"
@@ -130,7 +130,7 @@ impl Gateway {
 
     pub(crate) fn exit_code(&mut self) -> Option<i32> {
         let child = self.child.as_mut().unwrap();
-        until(|| child.try_wait().unwrap().is_some());
+        wait_until(|| child.try_wait().unwrap().is_some());
         child.wait().unwrap().code()
     }
 
@@ -173,7 +173,7 @@ impl Gateway {
     }
 
     /// Parses the complete lines of a JSON Lines file.
-    pub(crate) fn lines(&self, file: &str) -> Vec<Value> {
+    pub(crate) fn json_lines(&self, file: &str) -> Vec<Value> {
         let text = std::fs::read_to_string(self.path(file)).unwrap();
         let whole = text
             .split_inclusive('\n')
@@ -185,13 +185,13 @@ impl Gateway {
 
     /// Waits for the first line of the log with this code.
     #[track_caller]
-    pub(crate) fn logged(&self, code: &str) -> Value {
+    pub(crate) fn wait_for_log(&self, code: &str) -> Value {
         let find = || {
-            self.lines("log")
+            self.json_lines("log")
                 .into_iter()
                 .find(|line| line["code"] == code)
         };
-        until(|| find().is_some());
+        wait_until(|| find().is_some());
         find().unwrap()
     }
 

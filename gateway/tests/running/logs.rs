@@ -1,9 +1,9 @@
-//! The log format, and that a blocked log output does not block the gateway.
+//! Tests of the log format, and that a blocked log output does not block the gateway.
 
 use std::net::TcpStream;
 use std::process::Stdio;
 
-use crate::harness::{Gateway, MQTT, MqttStream, until};
+use crate::harness::{Gateway, MQTT, MqttStream, wait_until};
 
 #[test]
 fn log_line_is_one_flat_json_object() {
@@ -11,17 +11,17 @@ fn log_line_is_one_flat_json_object() {
         "{MQTT}[telemetry.log]\nrate_limit_per_site = '1/s'"
     ));
     // Repeat until the call site has exceeded its rate limit and logs again.
-    until(|| {
+    wait_until(|| {
         let mut client = gateway.client("rude");
         client.send(0, b"");
         client.receive(0xE0);
         gateway
-            .lines("log")
+            .json_lines("log")
             .iter()
             .any(|line| line["suppressed"].as_u64() > Some(0))
     });
     gateway.stop();
-    let lines = gateway.lines("log");
+    let lines = gateway.json_lines("log");
     for line in &lines {
         let [ts, ..] = ["ts", "level", "target", "msg"].map(|key| line[key].as_str().unwrap());
         assert!(humantime::parse_rfc3339(ts).is_ok(), "{line}");
@@ -57,7 +57,7 @@ fn unread_log_does_not_block_the_gateway() {
     let address = gateway.address();
     // Debug lines are not rate limited, so suppressed lines mean that the log queue is full.
     let mut client_numbers = 0..;
-    until(|| {
+    wait_until(|| {
         for number in client_numbers.by_ref().take(500) {
             let mut client = MqttStream::new(TcpStream::connect(&address).unwrap());
             assert_eq!(client.connect(&format!("{number:0100}")), 0);

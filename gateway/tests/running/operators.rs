@@ -1,4 +1,4 @@
-//! Certificates, keys, files and machine limits of a running gateway.
+//! Tests of how a running gateway handles certificates, keys, files and machine limits.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use serde_json::json;
 
-use crate::harness::{BINARY, Gateway, MQTT, until};
+use crate::harness::{BINARY, Gateway, MQTT, wait_until};
 
 const BROKER: &str = "[[broker]]\nname = 'b'\nprotocol = 'mqtt'\nurl = 'mqtts://127.0.0.1:1'\n";
 
@@ -28,13 +28,13 @@ fn expiring_certificates_raise_alarms() {
     ));
     write_certificate(&gateway, 3);
     gateway.start();
-    until(|| gateway.has_alarm("certificate_ends", "broker.b"));
+    wait_until(|| gateway.has_alarm("certificate_ends", "broker.b"));
     write_certificate(&gateway, 90);
     assert_eq!(gateway.request("POST", "reload")["result"], "applied");
-    assert_eq!(gateway.logged("ALM002")["subject"], "broker.b");
+    assert_eq!(gateway.wait_for_log("ALM002")["subject"], "broker.b");
     assert!(
         gateway.has_alarm("certificate_ends", "identity"),
-        "until a restart"
+        "the identity's alarm stays until a restart"
     );
 }
 
@@ -69,8 +69,12 @@ fn damaged_store_is_counted_and_raises_an_alarm() {
     }
     std::fs::write(file, bytes).unwrap();
     gateway.start();
-    assert_eq!(gateway.metric(corrupt), 2.0, "the file, and the row in it");
-    until(|| gateway.has_alarm("store_repaired", "store"));
+    assert_eq!(
+        gateway.metric(corrupt),
+        2.0,
+        "counts the file and the row in it"
+    );
+    wait_until(|| gateway.has_alarm("store_repaired", "store"));
 }
 
 #[test]
@@ -98,9 +102,9 @@ fn low_open_file_limit_fails_the_start_or_raises_an_alarm() {
     let connections: Vec<_> = (open..95)
         .map(|_| TcpStream::connect(&address).unwrap())
         .collect();
-    until(|| gateway.has_alarm("open_files", "process"));
+    wait_until(|| gateway.has_alarm("open_files", "process"));
     drop(connections);
-    until(|| !gateway.has_alarm("open_files", "process"));
+    wait_until(|| !gateway.has_alarm("open_files", "process"));
     assert!(gateway.get("status")["recent_alarms"][0]["until"].is_string());
 }
 
@@ -122,7 +126,7 @@ fn key_rotation_is_shown_and_audited() {
         gateway.start();
     }
     gateway.stop();
-    let lines = gateway.lines("data/audit.jsonl");
+    let lines = gateway.json_lines("data/audit.jsonl");
     let changes = lines.iter().filter(|line| line["event"] == "identity");
     assert_eq!(
         changes

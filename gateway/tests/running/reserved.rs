@@ -1,8 +1,9 @@
-//! A publisher cannot steer a route into the system or reply topics of an MQTT broker.
+//! Tests that a publisher cannot make a route publish to the system or reply topics of an MQTT
+//! broker.
 
 use std::net::TcpListener;
 
-use crate::harness::{Gateway, MQTT, MqttStream, until};
+use crate::harness::{Gateway, MQTT, MqttStream, wait_until};
 
 #[test]
 fn only_a_route_that_names_a_reserved_namespace_publishes_there() {
@@ -51,8 +52,8 @@ fn only_a_route_that_names_a_reserved_namespace_publishes_there() {
         3,
         "{dead_letters}"
     );
-    until(|| {
-        let mut lines = gateway.lines("log").into_iter();
+    wait_until(|| {
+        let mut lines = gateway.json_lines("log").into_iter();
         lines.any(|line| line.to_string().contains(r#"reserved space \"$CONTROL\""#))
     });
     let mut dry_run = gateway.command("routes test up --topic up/$SYS/x");

@@ -1,11 +1,12 @@
-//! Spools and dead letters as an operator sees them. The test acts as the brokers.
+//! Tests of spools and dead letters, observed through the admin API and the CLI. The test itself
+//! plays the brokers.
 
 use std::net::TcpListener;
 
 use crate::brokers::{
     accept_mqtt, accept_replacement, ack_publish, discard_backlog, with_route_keys,
 };
-use crate::harness::{Gateway, until};
+use crate::harness::{Gateway, wait_until};
 
 const SUCCESS: u8 = 0;
 const NOT_AUTHORIZED: u8 = 0x87;
@@ -20,16 +21,16 @@ fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
     assert!(!gateway.has_alarm("spool_orphaned", "out"));
 
     gateway.reload_with("name = 'out'", "name = 'renamed'");
-    until(|| gateway.has_alarm("spool_orphaned", "out"));
+    wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
     gateway.stop();
     discard_backlog(&socket);
     gateway.start();
-    until(|| gateway.has_alarm("spool_orphaned", "out"));
+    wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
 
     let broker = accept_mqtt(&socket);
     gateway.reload_with("name = 'renamed'", "name = 'out'");
     let mut broker = accept_replacement(broker, &socket);
-    until(|| !gateway.has_alarm("spool_orphaned", "out"));
+    wait_until(|| !gateway.has_alarm("spool_orphaned", "out"));
     assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
 }
 
@@ -45,7 +46,7 @@ fn evicting_a_dead_letter_is_an_alarm() {
         ack_publish(&mut broker, "t", NOT_AUTHORIZED);
         client.receive(0x40);
     }
-    until(|| gateway.has_alarm("dead_letters_evicted", "out"));
+    wait_until(|| gateway.has_alarm("dead_letters_evicted", "out"));
     assert_eq!(gateway.get("routes/out")["dead_letters"], 2);
 }
 
@@ -78,7 +79,7 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
     for _ in 0..10 {
         ack_publish(&mut broker, "fixed", SUCCESS);
     }
-    until(|| gateway.get("routes/out")["delivered"] == 10);
+    wait_until(|| gateway.get("routes/out")["delivered"] == 10);
     let route = gateway.get("routes/out");
     assert_eq!(
         [
@@ -91,7 +92,7 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
 }
 
 /// Starts a route whose dead letters go to a second broker. Returns the sockets of both brokers.
-fn forwarding() -> (Gateway, TcpListener, TcpListener) {
+fn start_with_dead_letter_broker() -> (Gateway, TcpListener, TcpListener) {
     let dead = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = dead.local_addr().unwrap();
     let table = format!("[[broker]]\nname = 'dead'\nprotocol = 'mqtt'\nurl = 'mqtt://{address}'");
@@ -102,11 +103,11 @@ fn forwarding() -> (Gateway, TcpListener, TcpListener) {
 
 #[test]
 fn forwarded_dead_letter_is_acknowledged_only_after_its_destination_is_back() {
-    let (gateway, socket, dead) = forwarding();
+    let (gateway, socket, dead) = start_with_dead_letter_broker();
     let (mut broker, mut client) = (accept_mqtt(&socket), gateway.client("a"));
     client.publish();
     ack_publish(&mut broker, "t", NOT_AUTHORIZED);
-    until(|| gateway.get("routes/out.dead")["received"] == 1);
+    wait_until(|| gateway.get("routes/out.dead")["received"] == 1);
     // A PUBACK would arrive before the PINGRESP.
     client.ping();
 
@@ -128,7 +129,7 @@ fn forwarded_dead_letter_is_acknowledged_only_after_its_destination_is_back() {
 
 #[test]
 fn dead_letter_that_its_destination_rejects_is_stored_once() {
-    let (gateway, socket, dead) = forwarding();
+    let (gateway, socket, dead) = start_with_dead_letter_broker();
     let (mut broker, mut dead) = (accept_mqtt(&socket), accept_mqtt(&dead));
     let mut client = gateway.client("a");
     client.publish();

@@ -50,8 +50,8 @@ pub enum Error {
     /// The peer's endpoint at the path does not support this messaging pattern.
     #[error("the endpoint at the path does not support this messaging pattern")]
     Unsupported,
-    /// A stream to a Unix socket client could not be opened because it had no spare connection
-    /// parked.
+    /// A server could not open a stream to a Unix socket client because the client had no spare
+    /// ("parked") connection open. See `docs/wire-protocol.md#local-transports`.
     #[error("the Unix socket peer has no spare connection to receive on")]
     NoParkedConnection,
     /// The peer accepted the request but will not reply. The request may have had an effect.

@@ -30,10 +30,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_octet_has_two_digits() {
-        let octets: Vec<u8> = (0..=255).collect();
-        let expected: String = octets.iter().map(|octet| format!("{octet:02x}")).collect();
-        assert_eq!(Hex(&octets).to_string(), expected);
+    fn every_byte_has_two_digits() {
+        let bytes: Vec<u8> = (0..=255).collect();
+        let expected: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(Hex(&bytes).to_string(), expected);
         assert_eq!(Hex(&[]).to_string(), "");
     }
 }

@@ -1,4 +1,4 @@
-//! Grouping of remote IP addresses for per-host limits.
+//! Grouping of remote IP addresses by host, for per-host limits.
 
 use std::net::{IpAddr, Ipv6Addr};
 

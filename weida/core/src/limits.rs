@@ -29,16 +29,17 @@ pub struct Limits {
     /// Maximum payload bytes queued for one subscriber. Also limits the size of a buffered
     /// (non-streaming) publish. Default 8 MiB.
     pub subscriber_buffer_bytes: usize,
-    /// Maximum entries in each of the tables of ordering scopes, per-topic drop counts and segment
-    /// topics. Default 1024.
+    /// Maximum entries in each of three tables: sequence counters (one per path and topic),
+    /// per-topic drop counts and latest segment numbers. Default 1024.
     pub max_sequence_scopes: usize,
     /// Maximum out-of-order transfers buffered for reassembly. Default 256.
     pub max_reorder_hold: usize,
     /// Maximum open Unix socket streams; each uses a file descriptor. The same limit applies to a
-    /// peer's pending streams and to its parked connections. Default 255.
+    /// peer's pending streams and to its spare connections. Default 255.
     pub max_local_streams: usize,
-    /// Number of spare connections that a subscriber parks at a Unix socket server. The server
-    /// limits them with `max_local_streams`. Default 8.
+    /// Number of spare connections that a subscriber keeps open to a Unix socket server, so that
+    /// the server can open streams to it. The server limits them with `max_local_streams`.
+    /// Default 8.
     pub max_parked_reverse: usize,
     /// Maximum message IDs stored for bounded deduplication. Default 4096.
     pub max_dedup_entries: usize,
@@ -58,8 +59,8 @@ pub struct Limits {
     pub flow_early_hold: Duration,
     /// Congestion controller. Default CUBIC.
     pub congestion: Congestion,
-    /// Timeout for a stream's preamble, and separately for its header, in milliseconds. Default
-    /// 10 000.
+    /// Timeout in milliseconds for reading a stream's preamble (magic byte, frame kind and header
+    /// length), and separately for reading its header. Default 10 000.
     pub header_timeout_ms: u64,
     /// Maximum streams whose headers are read concurrently; 0 is treated as 1. Default 64.
     pub max_header_streams: usize,
@@ -85,7 +86,7 @@ impl Limits {
         Duration::from_millis(self.hello_timeout_ms)
     }
 
-    /// Returns the timeout for a stream's preamble, which applies separately to its header.
+    /// Returns the timeout for reading a stream's preamble, and separately for reading its header.
     pub const fn header_timeout(&self) -> Duration {
         Duration::from_millis(self.header_timeout_ms)
     }

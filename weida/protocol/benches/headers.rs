@@ -11,11 +11,11 @@ use weida_protocol::{
     DataHeader, FrameKind, HeadDecoder, SubscriptionHeader, decode_head, encode_frame,
 };
 
-fn minimal() -> DataHeader<'static> {
+fn minimal_header() -> DataHeader<'static> {
     DataHeader::addressed("/jobs")
 }
 
-fn published() -> DataHeader<'static> {
+fn pubsub_header() -> DataHeader<'static> {
     DataHeader {
         content_len: Some(64),
         topic: Some("plant.7.temp"),
@@ -24,12 +24,12 @@ fn published() -> DataHeader<'static> {
     }
 }
 
-fn traced() -> DataHeader<'static> {
+fn traced_header() -> DataHeader<'static> {
     DataHeader {
         content_type: Some("application/json"),
         traceparent: Some("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"),
         tracestate: Some("a=b"),
-        ..published()
+        ..pubsub_header()
     }
 }
 
@@ -41,9 +41,9 @@ fn frame(header: &DataHeader<'_>) -> Vec<u8> {
 
 fn headers(criterion: &mut Criterion) {
     for (name, header) in [
-        ("minimal", minimal()),
-        ("published", published()),
-        ("traced", traced()),
+        ("minimal", minimal_header()),
+        ("published", pubsub_header()),
+        ("traced", traced_header()),
     ] {
         let bytes = frame(&header);
         let header_start = bytes.len() - {
@@ -65,7 +65,7 @@ fn headers(criterion: &mut Criterion) {
             });
         });
     }
-    let chunk = Bytes::from([frame(&minimal()), vec![0; 64]].concat());
+    let chunk = Bytes::from([frame(&minimal_header()), vec![0; 64]].concat());
     criterion.bench_function("feed/minimal", |bencher| {
         bencher.iter(|| HeadDecoder::new(16_384).feed(&mut black_box(chunk.clone())));
     });

@@ -35,7 +35,7 @@ pub enum DecodeError {
         /// The local limit.
         max_bytes: u64,
     },
-    /// A stream ended before its preamble was complete.
+    /// A stream ended before its preamble (magic byte, frame kind and header length) was complete.
     #[error("stream ends inside the preamble")]
     EndInsidePreamble,
     /// A stream ended in the middle of a record.

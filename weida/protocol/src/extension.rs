@@ -203,17 +203,17 @@ impl From<Extensions<'_>> for ExtensionsBuf {
 
 /// Estimates the encoded size of an entry. An upper bound if no integer or length exceeds 65 535.
 fn estimated_len(value: &ExtensionValue<'_>) -> usize {
-    const HEAD_BYTES: usize = 3;
+    const ITEM_HEADER_BYTES: usize = 3;
     let items = match value {
         ExtensionValue::Item(item) => std::slice::from_ref(item),
         ExtensionValue::List(items) => items,
     };
     let sizes = items.iter().map(|item| match item {
-        ExtensionItem::Uint(_) => HEAD_BYTES,
-        ExtensionItem::Text(text) => text.len().saturating_add(HEAD_BYTES),
-        ExtensionItem::Bytes(bytes) => bytes.len().saturating_add(HEAD_BYTES),
+        ExtensionItem::Uint(_) => ITEM_HEADER_BYTES,
+        ExtensionItem::Text(text) => text.len().saturating_add(ITEM_HEADER_BYTES),
+        ExtensionItem::Bytes(bytes) => bytes.len().saturating_add(ITEM_HEADER_BYTES),
     });
-    sizes.fold(2 * HEAD_BYTES, usize::saturating_add)
+    sizes.fold(2 * ITEM_HEADER_BYTES, usize::saturating_add)
 }
 
 fn write_pair(out: &mut Vec<u8>, key: u64, value: &ExtensionValue<'_>) {

@@ -14,18 +14,18 @@ use crate::{
     segment_datagram, split_flow_datagram, split_segment_datagram,
 };
 
-const HEADER_CAP: u64 = 16_384;
+const MAX_HEADER_BYTES: u64 = 16_384;
 
 /// Checks that slice and incremental head decoding agree, and that buffering is bounded.
 pub fn frame_head(data: &[u8]) {
-    let whole = decode_head(data, HEADER_CAP);
+    let whole = decode_head(data, MAX_HEADER_BYTES);
     // The first byte doubles as the chunk size, so that splits vary with the input.
     let step = usize::from(data.first().copied().unwrap_or(1) % 7).saturating_add(1);
-    let mut decoder = HeadDecoder::new(HEADER_CAP);
+    let mut decoder = HeadDecoder::new(MAX_HEADER_BYTES);
     let mut chunked = Ok(None);
     for chunk in data.chunks(step) {
         chunked = decoder.feed(&mut Bytes::copy_from_slice(chunk));
-        let bound = usize::try_from(HEADER_CAP)
+        let bound = usize::try_from(MAX_HEADER_BYTES)
             .unwrap_or(usize::MAX)
             .max(MAX_PREAMBLE_LEN);
         assert!(

@@ -3,7 +3,8 @@
 //! The decoders are designed for untrusted input: they check lengths before allocating and limit
 //! nesting. Incomplete input returns [`Decoded::NeedMore`] instead of an error.
 //!
-//! Every stream starts with `0x57 | frame kind | header length | CBOR map`.
+//! Every stream starts with `0x57 | frame kind | header length | CBOR map`. The first three fields
+//! are the *preamble*, the map is the *header*, and both together are the *head*.
 //!
 //! ```
 //! use weida_protocol::{DataHeader, Decoded, FrameKind, decode_head, encode_frame};

@@ -3,7 +3,7 @@
 //! ```text
 //! preface   01                  control: represents the peer
 //!           02 | token (16)     transfer: one stream opened by the client
-//!           03 | token (16)     reverse: parked until the server opens a stream
+//!           03 | token (16)     reverse: idle until the server opens a stream on it
 //! chunk     00 | length u32 LE | bytes
 //!           01                  FIN
 //!           02 | code u64 LE    RESET
@@ -66,7 +66,8 @@ pub enum ConnectionPreface {
     Control,
     /// Carries one stream opened by the client.
     Transfer(GroupToken),
-    /// Parked until the server uses it to open one stream.
+    /// A spare connection that stays idle ("parked") until the server uses it to open one stream to
+    /// the client.
     Reverse(GroupToken),
 }
 

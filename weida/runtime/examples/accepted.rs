@@ -105,7 +105,7 @@ pub(crate) async fn run() -> Result<(Vec<Outcome>, Vec<String>)> {
     Ok((outcomes, orders))
 }
 
-#[cfg_attr(test, expect(dead_code, reason = "the test calls run itself"))]
+#[cfg_attr(test, expect(dead_code, reason = "the test calls `run` directly"))]
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let (outcomes, orders) = run().await?;

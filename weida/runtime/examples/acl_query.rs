@@ -19,9 +19,9 @@ async fn serve_queries(replier: &Replier, allowed: &AccessCheck) -> Result<()> {
     loop {
         let request = replier.accept().await?;
         let peer = request.meta().peer.as_ref().and_then(PeerIdentity::key);
-        let verdict: &[u8] = if allowed(peer) { b"yes" } else { b"no" };
+        let authorized_reply: &[u8] = if allowed(peer) { b"yes" } else { b"no" };
         let mut reply = request.reply(TransferMeta::default()).await?;
-        reply.write_all(verdict).await?;
+        reply.write_all(authorized_reply).await?;
         drop(reply.finish()?);
     }
 }
@@ -63,8 +63,8 @@ pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
             requester
                 .connect(&format!("{address}/prices/may-i"))
                 .await?;
-            let verdict = requester.request(b"#").await?.collect(16).await?;
-            let verdict = String::from_utf8_lossy(&verdict).into_owned();
+            let authorized_reply = requester.request(b"#").await?.collect(16).await?;
+            let authorized_reply = String::from_utf8_lossy(&authorized_reply).into_owned();
 
             let before = publisher.filter_count();
             let subscriber = client.subscriber(tls);
@@ -77,7 +77,7 @@ pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
                     .await;
             }
             // Both subscriptions are recorded, but only the authorized one gets the message.
-            results.push((verdict, publisher.publish("px.eur", "1.08")?));
+            results.push((authorized_reply, publisher.publish("px.eur", "1.08")?));
             client.shutdown().await;
             while publisher.filter_count() != 0 {
                 runtime
@@ -96,13 +96,13 @@ pub(crate) async fn run() -> Result<Vec<(String, usize)>> {
     Ok(results)
 }
 
-#[cfg_attr(test, expect(dead_code, reason = "the test calls run itself"))]
+#[cfg_attr(test, expect(dead_code, reason = "the test calls `run` directly"))]
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
-    for (verdict, copies) in run().await? {
+    for (authorized_reply, sent_count) in run().await? {
         #[expect(clippy::print_stdout, reason = "the example prints its result")]
         {
-            println!("authorized: {verdict}, messages sent: {copies}");
+            println!("authorized: {authorized_reply}, messages sent: {sent_count}");
         }
     }
     Ok(())

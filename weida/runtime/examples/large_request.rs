@@ -47,7 +47,10 @@ pub(crate) async fn echo(replier: &weida::Replier) -> Result<()> {
     reply.finish().map(drop)
 }
 
-#[cfg_attr(test, expect(dead_code, reason = "the test calls the parts"))]
+#[cfg_attr(
+    test,
+    expect(dead_code, reason = "the test calls the other functions directly")
+)]
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let runtime = Runtime::new(small_windows())?;

@@ -42,8 +42,8 @@ pub struct RuntimeConfig {
     /// message. With `PerProducerReassemble`, out-of-order messages are buffered without a timeout,
     /// up to [`Limits::max_reorder_hold`] at a time. A message that its sender cancels leaves a
     /// gap, which is skipped only when that limit is reached or the connection closes. Like the
-    /// published `weida` crate, the receiver tracks each topic of a path separately, so do not set
-    /// topics on ordered pushes: they would appear as gaps.
+    /// released `weida` crate (alpha.11), the receiver tracks each topic of a path separately, so
+    /// do not set topics on ordered pushes: they would appear as gaps.
     ///
     /// `Bounded` deduplication reads and discards a numbered message that repeats within the
     /// window; see [`Runtime::suppressed_duplicates`](crate::Runtime::suppressed_duplicates). It
@@ -67,14 +67,15 @@ pub struct RuntimeConfig {
     /// delays the receipt of a single transfer by up to 25 ms. Enable it if the application waits
     /// for [receipts](crate::Delivery). Has no effect on peers without the extension.
     pub prompt_receipts: bool,
-    /// A capability code that this runtime lists in its HELLO, by which two instances of one
-    /// application recognize each other. None by default. Other peers ignore it. Choose a random
-    /// number above 2^16: the protocol allocates the small ones.
+    /// An application-defined capability code that this runtime lists in its HELLO, so that two
+    /// instances of the same application can detect each other. `None` by default. Other peers
+    /// ignore it. Choose a random number above 2^16, because the protocol reserves the small ones.
     ///
-    /// If both ends of a QUIC connection list the same code, it carries transfers that set
-    /// [`TransferMeta::needs_capability`](crate::TransferMeta::needs_capability), and one-way
-    /// transfers reach their endpoint in the order in which they were opened. Later transfers
-    /// wait at most [`Limits::header_timeout_ms`] for a missing header.
+    /// If both ends of a QUIC connection list the same code, the connection can carry transfers
+    /// that set [`TransferMeta::needs_capability`](crate::TransferMeta::needs_capability), and
+    /// one-way transfers reach their endpoint in the order in which they were opened. If the header
+    /// of one transfer is delayed, later transfers wait for it for at most
+    /// [`Limits::header_timeout_ms`].
     pub private_capability: Option<u64>,
     /// Maximum number of messages that an outbox buffers while no peer is connected. Defaults
     /// to 1000.
@@ -84,8 +85,8 @@ pub struct RuntimeConfig {
     /// Behavior of `send` when the outbox is full. By default it waits.
     pub outbox_full: OutboxFull,
     /// Maximum number of concurrent handshakes per binding. On a Unix socket, this limits both the
-    /// sockets that have not sent their opening bytes and, separately, the peers waiting for a slot
-    /// under `max_connections`. Defaults to 256.
+    /// sockets that have not sent their connection preface and, separately, the peers waiting for a
+    /// slot under `max_connections`. Defaults to 256.
     pub max_handshakes: usize,
     /// Number of concurrent handshakes at which a binding starts sending Retry packets to
     /// unvalidated addresses (RFC 9000 §8.1.2). Zero means always and `usize::MAX` never. Defaults

@@ -321,7 +321,7 @@ impl ClientSockets {
         Ok(endpoint)
     }
 
-    fn all(&self) -> Vec<ClientEndpoint> {
+    fn endpoints(&self) -> Vec<ClientEndpoint> {
         let sockets = self.open.lock();
         sockets.v4.iter().chain(&sockets.v6).cloned().collect()
     }
@@ -329,7 +329,7 @@ impl ClientSockets {
     /// Closes all dialed connections and rejects further dials.
     pub(crate) fn close_now(&self) {
         self.open.lock().closed = true;
-        for client in self.all() {
+        for client in self.endpoints() {
             client
                 .endpoint
                 .close(varint(codes::SHUTDOWN), b"runtime shut down");
@@ -339,14 +339,14 @@ impl ClientSockets {
     /// Closes all connections and waits until the endpoints are idle.
     pub(crate) async fn close_and_wait(&self) {
         self.close_now();
-        for client in self.all() {
+        for client in self.endpoints() {
             client.endpoint.wait_idle().await;
         }
     }
 
     /// Closes the file descriptors, even if handles to the sockets still exist.
     pub(crate) fn free_ports(&self) {
-        for client in self.all() {
+        for client in self.endpoints() {
             client.socket.close();
         }
     }

@@ -23,7 +23,8 @@ pub struct Drained {
     pub outstanding: u64,
 }
 
-/// Stops accepting new work, waits for pending receipts, then closes all connections.
+/// Stops accepting new work, waits until the peers have acknowledged all finished transfers, then
+/// closes all connections.
 pub(crate) async fn drain(runtime: &RuntimeGuard, limit: Duration) -> Drained {
     let shared = &runtime.shared;
     let start = shared.exec.now();
@@ -100,8 +101,8 @@ pub(crate) async fn close(runtime: &RuntimeGuard, mut limit: Duration) {
         .await;
     let connections = runtime.connections.all();
     if connections.is_empty() {
-        // An unanswered dial would keep its endpoint busy for three seconds, and no peer is waiting
-        // for its close.
+        // With no connections, no peer waits for a close. Shorten the wait, because a pending
+        // connection attempt would keep its QUIC endpoint busy for three seconds.
         limit = limit.min(CLOSE_FLUSH_TIMEOUT);
     }
     for connection in &connections {

@@ -20,7 +20,7 @@ use weida_core::{Error, Result};
 
 mod drivers;
 
-pub(crate) use drivers::note_message;
+pub(crate) use drivers::count_written_message;
 
 /// The executor on which a runtime runs its background work.
 ///

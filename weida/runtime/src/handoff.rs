@@ -18,12 +18,12 @@ use weida_core::{Error, Result};
 #[cfg(feature = "test-util")]
 pub mod fuzzing;
 
-/// Maximum number of datagrams in a handoff. Further clients learn of the restart from a stateless
+/// Maximum number of datagrams in a handoff. Further clients detect the restart through a stateless
 /// reset.
-pub(crate) const MAX_HELD_DATAGRAMS: usize = 4096;
+pub(crate) const MAX_HANDOFF_DATAGRAMS: usize = 4096;
 
 /// Maximum size of a datagram in a handoff. Close packets are much smaller.
-pub(crate) const MAX_HELD_BYTES: usize = 1500;
+pub(crate) const MAX_HANDOFF_DATAGRAM_BYTES: usize = 1500;
 
 /// Version of the encoding.
 const FORMAT: u8 = 1;
@@ -41,21 +41,25 @@ const FORMAT: u8 = 1;
 pub struct Handoff {
     socket: UdpSocket,
     local_addr: SocketAddr,
-    closes: ClosePackets,
+    close_packets: ClosePackets,
 }
 
 impl Handoff {
-    pub(crate) fn new(socket: UdpSocket, local_addr: SocketAddr, closes: ClosePackets) -> Self {
+    pub(crate) fn new(
+        socket: UdpSocket,
+        local_addr: SocketAddr,
+        close_packets: ClosePackets,
+    ) -> Self {
         Self {
             socket,
             local_addr,
-            closes,
+            close_packets,
         }
     }
 
     /// Returns the number of datagrams for the successor to send; at most 4096.
     pub fn held(&self) -> usize {
-        self.closes.count
+        self.close_packets.count
     }
 
     /// Returns the address to which the socket is bound.
@@ -68,7 +72,7 @@ impl Handoff {
     pub fn into_parts(self) -> (UdpSocket, Vec<u8>) {
         let mut bytes = vec![FORMAT];
         put_addr(&mut bytes, self.local_addr);
-        bytes.extend_from_slice(&self.closes.encoded);
+        bytes.extend_from_slice(&self.close_packets.encoded);
         (self.socket, bytes)
     }
 }
@@ -94,7 +98,10 @@ impl ClosePackets {
     pub(crate) fn push(&mut self, transmit: &Transmit<'_>) {
         let bytes = transmit.contents;
         let segmented = transmit.segment_size.is_some_and(|size| size < bytes.len());
-        if segmented || bytes.len() > MAX_HELD_BYTES || self.count == MAX_HELD_DATAGRAMS {
+        if segmented
+            || bytes.len() > MAX_HANDOFF_DATAGRAM_BYTES
+            || self.count == MAX_HANDOFF_DATAGRAMS
+        {
             return;
         }
         self.count += 1;
@@ -109,7 +116,7 @@ impl ClosePackets {
 
 /// One datagram of a handoff.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct HeldDatagram<'a> {
+pub(crate) struct HandoffDatagram<'a> {
     pub(crate) to: SocketAddr,
     /// The source address to use, if the socket has several.
     pub(crate) from: Option<IpAddr>,
@@ -122,7 +129,7 @@ pub(crate) struct HeldDatagram<'a> {
 ///
 /// Returns [`Error::Io`] with kind `InvalidData` if the bytes are malformed or exceed a limit, or
 /// with kind `InvalidInput` if they belong to a different socket address.
-pub(crate) fn decode(mut bytes: &[u8], local: SocketAddr) -> Result<Vec<HeldDatagram<'_>>> {
+pub(crate) fn decode(mut bytes: &[u8], local: SocketAddr) -> Result<Vec<HandoffDatagram<'_>>> {
     let input = &mut bytes;
     if take(input, 1)? != [FORMAT] {
         return Err(invalid("unknown handoff format or version"));
@@ -136,7 +143,7 @@ pub(crate) fn decode(mut bytes: &[u8], local: SocketAddr) -> Result<Vec<HeldData
     }
     let mut datagrams = Vec::new();
     while !input.is_empty() {
-        if datagrams.len() == MAX_HELD_DATAGRAMS {
+        if datagrams.len() == MAX_HANDOFF_DATAGRAMS {
             return Err(invalid("more than 4096 datagrams"));
         }
         let to = take_addr(input)?;
@@ -145,11 +152,11 @@ pub(crate) fn decode(mut bytes: &[u8], local: SocketAddr) -> Result<Vec<HeldData
         }
         let from = take_ip(input)?;
         let len = usize::from(u16::from_be_bytes(take_array(input)?));
-        if len == 0 || len > MAX_HELD_BYTES {
+        if len == 0 || len > MAX_HANDOFF_DATAGRAM_BYTES {
             return Err(invalid("datagram is empty or larger than 1500 bytes"));
         }
         let bytes = take(input, len)?;
-        datagrams.push(HeldDatagram { to, from, bytes });
+        datagrams.push(HandoffDatagram { to, from, bytes });
     }
     Ok(datagrams)
 }

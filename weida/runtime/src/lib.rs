@@ -17,7 +17,8 @@
 //! - A *binding* is a socket on which a [`Listener`] accepts connections.
 //! - A *path*, such as `/echo`, identifies an endpoint on a listener.
 //! - A *transfer* is one message on its own stream: a frame head (preamble and header), then the
-//!   payload.
+//!   payload. Its receiver can report progress with *cursors*: the number of bytes that have
+//!   reached a level such as accepted or stored.
 //! - An *exchange* is a request and its reply on one bidirectional stream.
 //! - A *flow* is a sequence of unreliable datagrams.
 //!

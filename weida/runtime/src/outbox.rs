@@ -42,7 +42,7 @@ struct OutboxQueue {
 
 #[derive(Debug, Default)]
 struct State {
-    bodies: VecDeque<(TransferMeta, Bytes)>,
+    messages: VecDeque<(TransferMeta, Bytes)>,
     bytes: usize,
     /// Whether the flush task is running. New messages must queue behind it to preserve order.
     flushing: bool,
@@ -68,7 +68,7 @@ impl Outbox {
     /// Returns the number of queued messages and their total size in bytes.
     pub(crate) fn depth(&self) -> (usize, usize) {
         let state = self.queue.state.lock();
-        (state.bodies.len(), state.bytes)
+        (state.messages.len(), state.bytes)
     }
 
     /// Sends `body` as one transfer, or queues it if no peer is connected.
@@ -120,11 +120,13 @@ impl Outbox {
             }
             {
                 let mut state = self.queue.state.lock();
-                if state.bodies.len() < config.outbox_messages
+                if state.messages.len() < config.outbox_messages
                     && state.bytes + body.len() <= config.outbox_bytes
                 {
                     state.bytes += body.len();
-                    state.bodies.push_back((meta, Bytes::copy_from_slice(body)));
+                    state
+                        .messages
+                        .push_back((meta, Bytes::copy_from_slice(body)));
                     shared.pending_writes.add();
                     let is_idle = !std::mem::replace(&mut state.flushing, true);
                     drop(state);
@@ -164,7 +166,7 @@ impl OutboxQueue {
     /// Removes the oldest message. Marks the flush task as stopped if the queue is empty.
     fn next(&self) -> Option<(TransferMeta, Bytes)> {
         let mut state = self.state.lock();
-        let Some((meta, body)) = state.bodies.pop_front() else {
+        let Some((meta, body)) = state.messages.pop_front() else {
             state.flushing = false;
             return None;
         };
@@ -177,8 +179,8 @@ impl OutboxQueue {
     /// Discards all queued messages, including the one that the flush task holds.
     fn abandon(&self, shared: &RuntimeShared) {
         let mut state = self.state.lock();
-        let count = state.bodies.len() + 1;
-        state.bodies.clear();
+        let count = state.messages.len() + 1;
+        state.messages.clear();
         state.bytes = 0;
         state.flushing = false;
         drop(state);
@@ -194,7 +196,7 @@ impl OutboxQueue {
 
     /// Waits for the next connected peer. After the endpoint is dropped or a drain starts, returns
     /// `None` instead of waiting.
-    async fn peer(
+    async fn wait_for_peer(
         &self,
         selector: &mut PeerSelector,
         shared: &RuntimeShared,
@@ -214,7 +216,7 @@ async fn flush(queue: Arc<OutboxQueue>, dialer: Arc<Dialer>) {
     let mut selector = dialer.selector_without_timeout();
     while let Some((meta, body)) = queue.next() {
         loop {
-            let Some((connection, slot)) = queue.peer(&mut selector, shared).await else {
+            let Some((connection, slot)) = queue.wait_for_peer(&mut selector, shared).await else {
                 return queue.abandon(shared);
             };
             match write(&connection, &slot, &meta, &body).await {

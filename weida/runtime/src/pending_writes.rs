@@ -1,6 +1,6 @@
-//! Counts messages that were accepted for sending but not yet written to the transport: published
-//! copies, outbox messages, and the remainders of requests that were answered early. A drain waits
-//! for them before it waits for receipts.
+//! Counts messages that were accepted for sending but not yet written to the transport: pub/sub
+//! messages (one per subscriber), outbox messages, and the rest of a request whose reply arrived
+//! early. A drain waits for them before it waits for transport acknowledgements.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
@@ -22,18 +22,18 @@ impl PendingWrites {
         self.count.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// Removes `copies` messages that were written, lost or discarded.
-    pub(crate) fn complete(&self, copies: usize) {
-        let before = self.count.fetch_sub(copies, Ordering::AcqRel);
-        if before == copies && self.has_waiter.load(Ordering::Acquire) {
+    /// Removes `messages` messages that were written, lost or discarded.
+    pub(crate) fn complete(&self, messages: usize) {
+        let before = self.count.fetch_sub(messages, Ordering::AcqRel);
+        if before == messages && self.has_waiter.load(Ordering::Acquire) {
             self.emptied.notify_waiters();
         }
     }
 
-    /// Removes `bodies` outbox messages and counts them as abandoned.
-    pub(crate) fn abandon(&self, bodies: usize) {
-        self.abandoned.fetch_add(bodies as u64, Ordering::AcqRel);
-        self.complete(bodies);
+    /// Removes `messages` outbox messages and counts them as abandoned.
+    pub(crate) fn abandon(&self, messages: usize) {
+        self.abandoned.fetch_add(messages as u64, Ordering::AcqRel);
+        self.complete(messages);
     }
 
     /// Returns the total number of abandoned outbox messages.

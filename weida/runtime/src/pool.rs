@@ -27,9 +27,13 @@ pub(crate) struct ConnectionPool {
 type Entries = HashMap<DialTarget, Arc<PooledConnection>>;
 
 /// Removes `pooled`, unless a newer connection has replaced it.
+#[expect(
+    clippy::mutable_key_type,
+    reason = "a reloadable trust or identity source is hashed by its address"
+)]
 fn remove(entries: &mut Entries, target: &DialTarget, pooled: &Arc<PooledConnection>) {
-    let known = entries.get(target);
-    if known.is_some_and(|known| Arc::ptr_eq(known, pooled)) {
+    let existing = entries.get(target);
+    if existing.is_some_and(|existing| Arc::ptr_eq(existing, pooled)) {
         entries.remove(target);
     }
 }
@@ -37,11 +41,11 @@ fn remove(entries: &mut Entries, target: &DialTarget, pooled: &Arc<PooledConnect
 /// One dialed connection.
 struct PooledConnection {
     connection: ServedConnection,
-    /// Segment numbers of all peers that share the connection.
+    /// Radio segment numbers per topic, shared by all `Peer`s that use this connection.
     segment_topics: Arc<Mutex<TopicTable>>,
     tls_version: TlsVersion,
-    /// Number of leases, and number of times that it has dropped to zero. Both change only under
-    /// the pool's lock.
+    /// Number of leases (`users`), and number of times that it has dropped to zero (`releases`).
+    /// Both change only under the pool's lock.
     users: AtomicUsize,
     releases: AtomicUsize,
 }
@@ -104,8 +108,8 @@ impl ConnectionPool {
             connection.close(codes::SHUTDOWN, "duplicate connection");
             return Ok(lease);
         }
-        let key_mismatch = entries.iter().any(|(known, entry)| {
-            known.is_same_peer(target)
+        let key_mismatch = entries.iter().any(|(existing, entry)| {
+            existing.is_same_peer(target)
                 && entry.connection.is_live()
                 && entry.connection.peer() != peer
         });
@@ -141,12 +145,16 @@ impl ConnectionPool {
         previous_key: Option<Fingerprint>,
     ) -> Option<Lease> {
         let entries = self.entries.lock();
-        let known = entries.get(target)?;
-        let peer = known.connection.peer().as_ref().and_then(PeerIdentity::key);
-        let reusable = known.connection.is_live()
-            && known.tls_version == tls_version
+        let existing = entries.get(target)?;
+        let peer = existing
+            .connection
+            .peer()
+            .as_ref()
+            .and_then(PeerIdentity::key);
+        let reusable = existing.connection.is_live()
+            && existing.tls_version == tls_version
             && (previous_key.is_none() || previous_key == peer);
-        reusable.then(|| Lease::new(self, target, known))
+        reusable.then(|| Lease::new(self, target, existing))
     }
 
     /// Releases a lease. Releasing the last one starts the idle timer.
@@ -180,14 +188,14 @@ impl ConnectionPool {
         let shared = self.connector.shared();
         let idle = shared.config.limits.idle_timeout;
         let connection = &pooled.connection;
-        let mut last_activity = connection.activity();
+        let mut last_activity = connection.activity_counter();
         loop {
             tokio::select! {
                 biased;
                 _ = connection.closed() => {}
                 () = shared.exec.sleep(idle) => {}
             }
-            let activity = connection.activity();
+            let activity = connection.activity_counter();
             let mut entries = self.entries.lock();
             if pooled.users.load(Ordering::Relaxed) > 0
                 || pooled.releases.load(Ordering::Relaxed) != release

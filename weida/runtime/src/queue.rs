@@ -5,8 +5,8 @@
 //! to the sender.
 //!
 //! Items that do not fit wait in FIFO order, and each pop admits the next one. The wait list has no
-//! limit of its own: every entry has a [`QueueWaiter`], and the owners of those handles are
-//! bounded.
+//! limit of its own: every entry has a [`QueueWaiter`], and each waiter belongs to an open stream
+//! or connection, whose number is limited.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
@@ -22,7 +22,8 @@ use tokio::sync::Notify;
 pub(crate) struct EndpointQueue<T> {
     state: Mutex<State<T>>,
     items: Notify,
-    /// Highest ticket that has left the wait list.
+    /// Highest ticket that has left the wait list. Tickets number the waiting items in arrival
+    /// order.
     admitted: AtomicU64,
     capacity: usize,
 }

@@ -90,11 +90,11 @@ pub(crate) fn grant_all_streams(quic: &quinn::Connection, limits: &Limits) {
     }
 }
 
-/// Initial stream limit for each direction type.
+/// Initial limit for unidirectional streams, and separately for bidirectional ones.
 const INITIAL_STREAM_LIMIT: u32 = 128;
 
-/// Number of streams after which a peer gets the full limits. It is low enough that they arrive
-/// before the initial credit is used up.
+/// Number of accepted streams after which the peer gets the full stream limits. It is low enough
+/// that the new limits arrive before the initial ones are used up.
 pub(crate) const FULL_LIMIT_THRESHOLD: u32 = 16;
 
 /// Builds quinn's endpoint configuration. Bindings pass their stateless reset key.

@@ -69,7 +69,7 @@ impl Runtime {
 
     /// Returns the number of outgoing transfers that were reset because their deadline passed.
     pub fn expired_transfers(&self) -> u64 {
-        self.shared().expired.load(Ordering::Relaxed)
+        self.shared().expired_transfers.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages from lost connections that were still waiting for queue
@@ -92,7 +92,7 @@ impl Runtime {
     /// Returns the number of duplicate messages discarded by bounded deduplication. Always 0
     /// without that guarantee.
     pub fn suppressed_duplicates(&self) -> u64 {
-        self.shared().suppressed.load(Ordering::Relaxed)
+        self.shared().suppressed_duplicates.load(Ordering::Relaxed)
     }
 
     /// Returns the number of datagrams discarded because their flow was unknown or not registered
@@ -102,7 +102,8 @@ impl Runtime {
         let flows = connections
             .iter()
             .filter_map(|connection| connection.flows());
-        self.shared().strays.load(Ordering::Relaxed) + flows.map(FlowTable::strays).sum::<u64>()
+        self.shared().stray_datagrams.load(Ordering::Relaxed)
+            + flows.map(FlowTable::unmatched_datagrams).sum::<u64>()
     }
 
     /// Returns cumulative transport counters for dialed and accepted connections, including closed

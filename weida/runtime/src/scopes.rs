@@ -1,4 +1,5 @@
-//! A bounded LRU table for per-scope state, such as the next sequence number of a topic.
+//! A bounded LRU table of state per *scope*, an opaque byte key such as a path and topic. An
+//! example value is the next expected sequence number of a topic.
 //!
 //! ```text
 //!           get_or_insert               pin
@@ -210,19 +211,19 @@ mod tests {
                 let known = scopes.find(&[name]);
                 match (step, known) {
                     (0, _) => {
-                        let entered = scopes.get_or_insert(&[name], || u32::from(name));
+                        let inserted = scopes.get_or_insert(&[name], || u32::from(name));
                         if pinned.contains(&name) {
-                            prop_assert!(entered.is_some());
+                            prop_assert!(inserted.is_some());
                         } else {
                             order.retain(|known| *known != name);
                             if known.is_none() && order.len() + pinned.len() >= max {
-                                prop_assert_eq!(entered.is_some(), order.pop_front().is_some());
+                                prop_assert_eq!(inserted.is_some(), order.pop_front().is_some());
                             }
-                            if entered.is_some() {
+                            if inserted.is_some() {
                                 order.push_back(name);
                             }
                         }
-                        if let Some(id) = entered {
+                        if let Some(id) = inserted {
                             prop_assert_eq!(*scopes.get_mut(id), u32::from(name));
                         }
                     }

@@ -34,9 +34,9 @@ pub(crate) struct RuntimeShared {
     pub(crate) drain_started: CancellationToken,
     /// Mirrors `drain_started` for cheap checks on the hot path.
     draining: AtomicBool,
-    pub(crate) expired: AtomicU64,
-    pub(crate) suppressed: AtomicU64,
-    pub(crate) strays: AtomicU64,
+    pub(crate) expired_transfers: AtomicU64,
+    pub(crate) suppressed_duplicates: AtomicU64,
+    pub(crate) stray_datagrams: AtomicU64,
     bindings: Mutex<Vec<Weak<dyn BindingControl>>>,
 }
 
@@ -53,9 +53,9 @@ impl RuntimeShared {
             stop: CancellationToken::new(),
             drain_started: CancellationToken::new(),
             draining: AtomicBool::new(false),
-            expired: AtomicU64::new(0),
-            suppressed: AtomicU64::new(0),
-            strays: AtomicU64::new(0),
+            expired_transfers: AtomicU64::new(0),
+            suppressed_duplicates: AtomicU64::new(0),
+            stray_datagrams: AtomicU64::new(0),
             bindings: Mutex::default(),
         })
     }
@@ -80,15 +80,15 @@ impl RuntimeShared {
     }
 
     pub(crate) fn count_expired(&self) {
-        self.expired.fetch_add(1, Ordering::Relaxed);
+        self.expired_transfers.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn count_suppressed(&self) {
-        self.suppressed.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn count_suppressed_duplicate(&self) {
+        self.suppressed_duplicates.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn count_strays(&self, datagrams: u64) {
-        self.strays.fetch_add(datagrams, Ordering::Relaxed);
+    pub(crate) fn count_stray_datagrams(&self, datagrams: u64) {
+        self.stray_datagrams.fetch_add(datagrams, Ordering::Relaxed);
     }
 
     pub(crate) fn track_binding(&self, binding: Weak<dyn BindingControl>) {

@@ -1,8 +1,8 @@
 //! A UDP socket for quinn that can be closed while handles to it exist.
 //!
 //! quinn keeps its socket open as long as any connection handle exists, which would keep the port
-//! bound after a shutdown. [`Socket`] can close the descriptor earlier. For a handoff it can also
-//! be paused: it stops reading and captures the packets that quinn sends.
+//! bound after a shutdown. [`ClosableUdpSocket`] can close the descriptor earlier. For a handoff it
+//! can also be paused: it stops reading and captures the packets that quinn sends.
 
 use std::fmt;
 use std::future::Future;
@@ -20,7 +20,7 @@ use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
 use crate::exec::Exec;
-use crate::handoff::{ClosePackets, HeldDatagram};
+use crate::handoff::{ClosePackets, HandoffDatagram};
 use crate::quic_config;
 
 /// Requested kernel buffer size per direction. It holds a full congestion window while the process
@@ -38,7 +38,7 @@ pub(crate) struct ClosableUdpSocket {
     local_addr: SocketAddr,
 }
 
-/// The state of a [`Socket`].
+/// The state of a [`ClosableUdpSocket`].
 enum SocketState {
     Open(Arc<UdpSocket>),
     /// Nothing is read, and sent packets are captured for the successor.
@@ -104,8 +104,8 @@ impl ClosableUdpSocket {
         true
     }
 
-    /// Returns the descriptor and the packets captured since [`Socket::pause`], or `None` if the
-    /// socket is not paused.
+    /// Returns the descriptor and the packets captured since [`ClosableUdpSocket::pause`], or
+    /// `None` if the socket is not paused.
     ///
     /// # Errors
     ///
@@ -130,7 +130,7 @@ impl ClosableUdpSocket {
     }
 
     /// Sends one datagram, waiting until the socket is writable.
-    pub(crate) async fn send(&self, datagram: &HeldDatagram<'_>) -> io::Result<()> {
+    pub(crate) async fn send(&self, datagram: &HandoffDatagram<'_>) -> io::Result<()> {
         let transmit = Transmit {
             destination: datagram.to,
             ecn: None,
@@ -141,7 +141,7 @@ impl ClosableUdpSocket {
         loop {
             match self.try_send(&transmit) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let Some(io) = self.open() else {
+                    let Some(io) = self.socket_if_open() else {
                         return Ok(());
                     };
                     io.writable().await?;
@@ -151,7 +151,7 @@ impl ClosableUdpSocket {
         }
     }
 
-    fn open(&self) -> Option<Arc<UdpSocket>> {
+    fn socket_if_open(&self) -> Option<Arc<UdpSocket>> {
         match &*self.io.read() {
             SocketState::Open(socket) => Some(Arc::clone(socket)),
             SocketState::Paused(..) | SocketState::Closed => None,
@@ -241,14 +241,14 @@ struct WritablePoller {
 impl UdpPoller for WritablePoller {
     fn poll_writable(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
-        if this.waiting.is_some() && this.socket.open().is_none() {
+        if this.waiting.is_some() && this.socket.socket_if_open().is_none() {
             // Release the descriptor, because the socket was closed or paused.
             this.waiting = None;
         }
         let waiting = match &mut this.waiting {
             Some(waiting) => waiting,
             None => {
-                let Some(io) = this.socket.open() else {
+                let Some(io) = this.socket.socket_if_open() else {
                     return Poll::Ready(Ok(()));
                 };
                 this.waiting

@@ -255,7 +255,7 @@ pub(crate) fn client_crypto(dial: DialTlsParams<'_>) -> Result<DialCrypto> {
     let mut config = match &dial.tls.identity {
         None => builder.with_no_client_auth(),
         Some(source) => {
-            let presented = source.material()?.certified;
+            let presented = source.loaded_identity()?.certified;
             builder.with_client_cert_resolver(Arc::new(FixedClientCert(presented)))
         }
     };
@@ -276,7 +276,7 @@ pub(crate) fn client_crypto(dial: DialTlsParams<'_>) -> Result<DialCrypto> {
 ///
 /// Returns [`Error::Tls`] if credentials fail to load or the client trust is empty.
 pub(crate) fn server_crypto(tls: &ServerTls) -> Result<Arc<QuicServerConfig>> {
-    tls.identity.material()?;
+    tls.identity.loaded_identity()?;
     let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(invalid_config)?;
@@ -429,6 +429,9 @@ struct CurrentServerCert(IdentitySource);
 
 impl rustls::server::ResolvesServerCert for CurrentServerCert {
     fn resolve(&self, _hello: rustls::server::ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.0.material().ok().map(|material| material.certified)
+        self.0
+            .loaded_identity()
+            .ok()
+            .map(|material| material.certified)
     }
 }

@@ -11,7 +11,7 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{BrokerConfig, Count, Diagnostics, MIB, format_size};
 use weida_bridge::engine::Unroutable;
-use weida_bridge::{Adapter, ComponentContext, NamedLoss, report};
+use weida_bridge::{Adapter, ComponentContext, LossDescription, report};
 
 use super::config::{Broker, BrokerOptions, Mechanism, ReplyMode, SinkConfig, SourceConfig};
 use super::connector::{Connector, ConnectorConfig};
@@ -76,13 +76,13 @@ impl Adapter for Amqp091Broker {
     ) -> SourceCaps {
         if source.exchange.is_some() && source.queue.is_none() {
             // The gateway's ID is not known before it runs. `build` completes the name.
-            source.queue = Some(own_queue("ID", cx.scope.route));
+            source.queue = Some(default_queue_name("ID", cx.scope.route));
         }
         source.check(cx.section, out);
         let mut caps = broker::source_caps(&cx.instance().name);
         caps.namespace = Some(source.exchange.as_deref().unwrap_or_default().into());
         caps.namespace_header = Some("amqp.exchange");
-        caps.filters = keys(source.bindings());
+        caps.filters = binding_keys(source.bindings());
         // Templates cannot capture from a key with `#` in the middle.
         let has_inner_wildcard = |key: &String| key.trim_end_matches('#').contains('#');
         if caps.filters.iter().any(has_inner_wildcard) {
@@ -93,7 +93,8 @@ impl Adapter for Amqp091Broker {
                 caps.is_temporary = source.exchange.is_some();
                 let detail = "the broker deletes the queue and its messages when the gateway \
                               disconnects";
-                caps.losses.push(NamedLoss::new("temporary-queue", detail));
+                caps.losses
+                    .push(LossDescription::new("temporary-queue", detail));
             }
             if queue.dead_letter_exchange.is_some() {
                 caps.native_dead_letters = NativeDeadLetters::Yes;
@@ -116,7 +117,7 @@ impl Adapter for Amqp091Broker {
         let (exchange, mut losses) = (sink.exchange_name(), Vec::new());
         if !sink.mandatory {
             let detail = "the broker discards a message that reaches no queue";
-            losses.push(NamedLoss::new("not-mandatory", detail));
+            losses.push(LossDescription::new("not-mandatory", detail));
         }
         if !sink.persistent {
             losses.push(broker::transient_loss());
@@ -127,7 +128,8 @@ impl Adapter for Amqp091Broker {
             fixed_destination: sink.fixed_queue().is_some(),
             reserved: reserved_routing_keys(exchange),
             ack_only: sink.reply == Some(ReplyMode::None),
-            // A key without a binding may never get one, and waiting for it would stall the source.
+            // A routing key without a binding may never get one, and retrying the message would
+            // stall the source.
             unroutable: match exchange.is_empty() {
                 true => Unroutable::Retry,
                 false => Unroutable::DeadLetter,
@@ -149,17 +151,17 @@ impl Adapter for Amqp091Broker {
         Some(Subscriptions {
             filters: match exchange.is_empty() {
                 true => vec![queue.to_owned()],
-                false => keys(bindings),
+                false => binding_keys(bindings),
             },
-            may_read_more: !exchange.is_empty(),
+            may_have_other_bindings: !exchange.is_empty(),
         })
     }
 
-    fn receive_same(one: &SourceConfig, other: &SourceConfig) -> bool {
+    fn receive_same_messages(one: &SourceConfig, other: &SourceConfig) -> bool {
         one.exchange.is_some()
             && one.exchange == other.exchange
             && one.queue != other.queue
-            && keys(one.bindings()) == keys(other.bindings())
+            && binding_keys(one.bindings()) == binding_keys(other.bindings())
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
@@ -178,7 +180,7 @@ impl Adapter for Amqp091Broker {
                 let size = route.route.max_message_bytes as u64;
                 if size > MAX_MESSAGE_BYTES {
                     report!(out, error "E007" at route.section.value("max_message_bytes"),
-                        "route `{}` allows {}, but AMQP 0-9-1 ends allow 128MiB",
+                        "route `{}` allows {}, but the limit for AMQP 0-9-1 is 128MiB",
                         route.route.id, format_size(size);
                         help: "set `max_message_bytes = \"128MiB\"` or less on this route");
                 }
@@ -214,14 +216,14 @@ impl Adapter for Amqp091Broker {
     }
 }
 
-fn keys(bindings: Vec<super::Binding>) -> Vec<String> {
+fn binding_keys(bindings: Vec<super::Binding>) -> Vec<String> {
     let keys = bindings.into_iter().map(|binding| binding.routing_key);
     keys.map(String::from).collect()
 }
 
 /// Returns the default queue of a route that subscribes to an exchange. Each gateway has its own,
 /// so that two of them do not split the messages.
-fn own_queue(gateway_id: impl Display, route: &str) -> String {
+fn default_queue_name(gateway_id: impl Display, route: &str) -> String {
     format!("weida-{gateway_id}.{route}")
 }
 
@@ -233,7 +235,7 @@ fn connector_config(
     let sources = sources.map(|end| {
         let mut config = end.config.clone();
         if !end.section.has("queue") {
-            config.queue = Some(own_queue(&gateway_id, end.spec.route.id.as_str()));
+            config.queue = Some(default_queue_name(&gateway_id, end.spec.route.id.as_str()));
         }
         QueueSource::from_config(end.spec.source_route(), &config)
     });
@@ -250,7 +252,7 @@ fn connector_config(
 
 fn check_channels(spec: &ComponentSpec<Amqp091Broker>, out: &mut Diagnostics) {
     let instance = spec.instance();
-    let needed = connector_config(spec, "ID").channels();
+    let needed = connector_config(spec, "ID").channel_count();
     let limit = instance.options.amqp.channel_max.map(Count::get);
     if let Some(limit) = limit.filter(|limit| *limit < needed) {
         report!(out, error "E007" at instance.section.value("amqp.channel_max"),

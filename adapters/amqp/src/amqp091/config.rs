@@ -1,4 +1,4 @@
-//! The configuration tables of an AMQP 0-9-1 broker and its route ends.
+//! The `[[broker]]`, `from` and `to` configuration tables for AMQP 0-9-1.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,7 +40,8 @@ pub struct AmqpOptions {
     /// The largest frame. The headers of a message must fit into one.
     #[default(Size::new(128 * KIB))]
     pub frame_max: Size<{ 4 * KIB }, { 16 * MIB }>,
-    /// The most channels of one connection. The default is enough for the broker's routes.
+    /// The maximum number of channels per connection. The default is enough for the broker's
+    /// routes.
     pub channel_max: Option<Count<2, 65_535>>,
 }
 
@@ -69,7 +70,7 @@ pub struct SourceConfig {
     /// The binding keys for `exchange`: `*` matches one word and `#` any number. The default is
     /// `"#"`.
     pub topic: OneOrMany<String>,
-    /// The most unacknowledged deliveries.
+    /// The maximum number of unacknowledged deliveries.
     #[default(Count::new(128))]
     pub prefetch: Count<1, 65_535>,
     /// The properties to declare the queue with.
@@ -118,11 +119,11 @@ pub struct SinkConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum TopologyMode {
-    /// Declares it unless it exists, and uses an existing one as it is.
+    /// Declares the queue or exchange unless it exists, and uses an existing one as it is.
     IfMissing,
-    /// Declares it, which fails if it exists with other properties.
+    /// Declares the queue or exchange, which fails if it exists with other properties.
     Declare,
-    /// Only checks that it exists.
+    /// Only checks that the queue or exchange exists.
     Passive,
     /// Does nothing.
     Off,
@@ -136,7 +137,8 @@ pub enum ReplyMode {
     Direct,
     /// Through an exclusive queue of the connection.
     Exclusive,
-    /// Not at all. The requester gets an empty reply once the broker has confirmed the request.
+    /// No reply is awaited. The requester gets an empty reply once the broker has confirmed the
+    /// request.
     None,
     /// Through the queue in [`SinkConfig::reply_queue`].
     #[serde(skip)]
@@ -162,7 +164,7 @@ pub struct Queue {
     pub auto_delete: bool,
     /// The exchange for rejected and expired messages.
     pub dead_letter_exchange: Option<String>,
-    /// Their routing key at that exchange. The default is their own.
+    /// The routing key for dead-lettered messages. By default they keep their original key.
     pub dead_letter_routing_key: Option<String>,
     /// Further arguments, such as `x-max-length`.
     pub arguments: BTreeMap<String, Argument>,
@@ -192,10 +194,10 @@ pub struct Exchange {
     /// a queue `classic` (the default), `quorum` or `stream`.
     #[serde(rename = "type")]
     pub kind: Option<String>,
-    /// Whether it survives a restart of the broker.
+    /// Whether the exchange or queue survives a restart of the broker.
     #[default(true)]
     pub durable: bool,
-    /// Whether it is deleted with its last binding or consumer.
+    /// Whether the exchange or queue is deleted with its last binding or consumer.
     pub auto_delete: bool,
     /// The exchange for messages that match no binding.
     pub alternate_exchange: Option<String>,

@@ -35,14 +35,14 @@ pub struct ConnectorConfig {
 
 impl ConnectorConfig {
     /// Returns the number of routes that publish, including those that only publish replies.
-    fn publishers(&self) -> usize {
+    fn publisher_count(&self) -> usize {
         let repliers = self.sources.iter().filter(|source| source.route.is_request);
         self.sinks.len() + repliers.count()
     }
 
     /// Returns the number of channels that the routes keep open on the busier connection.
-    pub(super) fn channels(&self) -> usize {
-        self.sources.len().max(self.publishers())
+    pub(super) fn channel_count(&self) -> usize {
+        self.sources.len().max(self.publisher_count())
     }
 }
 
@@ -59,23 +59,24 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Takes the route ends from `cx`. Nothing connects until [`run`](Self::run).
+    /// Creates the connector and takes its routes' sources and sinks from `cx`. Nothing connects
+    /// until [`run`](Self::run).
     ///
     /// # Errors
     ///
-    /// Fails if `cx` lacks one of the route ends.
+    /// Fails if `cx` lacks the source or sink of a configured route.
     pub fn new(
         mut config: ConnectorConfig,
         cx: &ComponentContext,
     ) -> Result<Self, RouteTableError> {
         // A route may have a second channel open while it declares a queue.
-        let channels = (2 * config.channels()).clamp(MIN_CHANNELS, u16::MAX.into());
+        let channels = (2 * config.channel_count()).clamp(MIN_CHANNELS, u16::MAX.into());
         config
             .broker
             .amqp
             .channel_max
             .get_or_insert_with(|| Count::new(channels as u64));
-        let publishers = config.publishers();
+        let publishers = config.publisher_count();
         let broker = Arc::new(config.broker);
         let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
         let new_connection = |purpose| ManagedConnection {
@@ -85,7 +86,7 @@ impl Connector {
             purpose,
         };
         let (consuming, publishing) = (new_connection("reads"), new_connection("writes"));
-        let (mut sources, mut sinks, origin) = (Vec::new(), Vec::new(), broker.session());
+        let (mut sources, mut sinks, origin) = (Vec::new(), Vec::new(), broker.session_ref());
         for source in config.sources {
             let replies = Arc::new(ReplyPublisher::new(publishing.subscribe()));
             let (state, origin) = (consuming.subscribe(), Arc::clone(&origin));
@@ -94,13 +95,14 @@ impl Connector {
             )?);
         }
         for sink in config.sinks {
-            let own_connection = (publishers > 1).then(|| new_connection("writes for one route"));
+            let dedicated_connection =
+                (publishers > 1).then(|| new_connection("writes for one route"));
             sinks.push(ExchangePublisher::new(
                 sink,
                 cx,
                 &metrics,
                 publishing.subscribe(),
-                own_connection,
+                dedicated_connection,
                 &broker,
             )?);
         }

@@ -17,7 +17,8 @@ const MAX_NAME: usize = 255;
 pub struct QueueSource {
     /// The route.
     pub route: Route,
-    /// The queue. If it is empty, the broker names the first queue of `topology`.
+    /// The queue name. If it is empty, the source consumes the first queue of `topology`, whose
+    /// name the broker generates.
     pub queue: Box<str>,
     /// The queues, exchanges and bindings that must exist at the broker.
     pub topology: Topology,
@@ -210,7 +211,7 @@ impl SinkConfig {
     pub(super) fn is_durable(&self) -> bool {
         let is_stored = match (self.sink_durability, self.topology()) {
             (Some(durability), _) => durability == Durability::Stored,
-            // Only a declaration proves the properties of a queue.
+            // The queue is known to be durable only if the gateway declares it.
             (None, Topology::Declare(declared)) => {
                 self.fixed_queue().is_some() && declared.queues.iter().all(Queue::is_durable)
             }

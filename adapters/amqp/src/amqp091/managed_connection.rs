@@ -25,7 +25,7 @@ use crate::metrics::BrokerMetrics;
 
 const BLOCKED: &str = "the broker has blocked publishing; check its memory and disk alarms";
 
-/// The state of a connection as published to the routes.
+/// The state of a connection, as the routes observe it.
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionSnapshot {
     /// The number of connections opened so far.
@@ -61,7 +61,7 @@ pub(crate) struct ManagedConnection {
 }
 
 impl ManagedConnection {
-    /// Returns the state of the connections that the next run opens.
+    /// Resets the connection state and returns a receiver for it. Call this before each run.
     pub(crate) fn subscribe(&self) -> watch::Receiver<ConnectionSnapshot> {
         self.state.send_replace(ConnectionSnapshot::INITIAL);
         self.state.subscribe()
@@ -147,7 +147,7 @@ impl weida_net::Connector for &ManagedConnection {
                 }
                 ConnectionEvent::Closed(error) => {
                     self.metrics.set_blocked(false, Instant::now());
-                    return error.disconnect().with_progress(true);
+                    return error.to_disconnect().with_progress(true);
                 }
             }
         };

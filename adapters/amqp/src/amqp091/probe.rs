@@ -73,7 +73,8 @@ async fn verify(
     let failure =
         |help: String| Err(ComponentError::new(format!("{object}: {error}")).with_help(help));
     match error {
-        // The gateway would declare it, but nothing would feed it. This is usually a typo.
+        // The gateway would declare the queue, but no binding would route messages to it. The name
+        // is usually a typo.
         ClientError::Exception { code: 404, .. } if is_unbound_source => {
             let help = "correct its name, or add `declare = {}` to `from` to read a new queue";
             Err(ComponentError::new(format!("{object} does not exist")).with_help(help))

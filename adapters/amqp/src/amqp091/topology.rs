@@ -16,7 +16,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 pub enum Topology {
     /// No setup.
     Off,
-    /// Checks that its queue or exchange exists.
+    /// Checks that the route's queue or exchange exists.
     Passive,
     /// Declares everything.
     Declare(Declarations),
@@ -74,7 +74,7 @@ impl Exchange {
 
     fn arguments(&self) -> Table {
         let alternate = ("alternate-exchange", self.alternate_exchange.as_deref());
-        table(&self.arguments, &[alternate])
+        argument_table(&self.arguments, &[alternate])
     }
 }
 
@@ -117,11 +117,11 @@ impl Queue {
             ("x-dead-letter-exchange", exchange.as_deref()),
             ("x-dead-letter-routing-key", key.as_deref()),
         ];
-        table(&self.arguments, &named)
+        argument_table(&self.arguments, &named)
     }
 }
 
-fn table(arguments: &BTreeMap<String, Argument>, named: &[(&str, Option<&str>)]) -> Table {
+fn argument_table(arguments: &BTreeMap<String, Argument>, named: &[(&str, Option<&str>)]) -> Table {
     let arguments = arguments.iter().map(|(name, argument)| {
         let value = match argument {
             Argument::Text(text) => text.as_str().into(),

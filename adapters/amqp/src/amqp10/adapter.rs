@@ -24,7 +24,7 @@ use super::server::Server;
 use super::termini::TerminusRegistry;
 use crate::{AMQP, check};
 
-/// The bounds of the default of `max_sessions`.
+/// The lower and upper bounds for the default `max_sessions`.
 const MIN_SESSIONS: u64 = 16;
 const MAX_SESSIONS: u64 = 1024;
 const MAX_ADDRESS: usize = 511;
@@ -73,7 +73,8 @@ impl Adapter for Amqp10Listener {
                 }
             }
         }
-        // The loader would report it again, and suggest a Unix socket.
+        // Otherwise the configuration loader would report `unix-peer` a second time, and suggest a
+        // Unix socket.
         common.auth.retain(|method| *method != AuthMethod::UnixPeer);
         check::length(section, "amqp.container_id", 1..=1024, "E007", out);
         check_durable_links(instance, settings, out);
@@ -82,7 +83,7 @@ impl Adapter for Amqp10Listener {
         InstanceCaps {
             addresses: Vec::from_iter(bind),
             principals,
-            default_max_sessions: Some(affordable_sessions(instance, settings).get()),
+            default_max_sessions: Some(sessions_for_memory(instance, settings).get()),
             ..InstanceCaps::default()
         }
     }
@@ -117,7 +118,7 @@ impl Adapter for Amqp10Listener {
         }
         SourceCaps {
             is_queue: true,
-            has_logins: cx.instance().common.auth.contains(&AuthMethod::Password),
+            has_user_names: cx.instance().common.auth.contains(&AuthMethod::Password),
             streaming: Streaming::Above(source.stream_above.get()),
             ..SourceCaps::new(&AMQP)
         }
@@ -159,12 +160,12 @@ impl Adapter for Amqp10Listener {
             check_unique(&spec.sources, |source| &source.address, out);
             check_unique(&spec.sinks, |sink| &sink.address, out);
             // The routes may have raised `max_message_bytes`, and with it the cost of a session.
-            let affordable = affordable_sessions(spec.instance(), &spec.settings);
+            let memory_limit = sessions_for_memory(spec.instance(), &spec.settings);
             let instance = &mut spec.instances[0];
             if !instance.section.has("max_sessions") {
                 let sessions = &mut instance.common.max_sessions;
-                let lower = sessions.filter(|sessions| sessions.get() < affordable.get());
-                *sessions = lower.or(Some(affordable));
+                let lower = sessions.filter(|sessions| sessions.get() < memory_limit.get());
+                *sessions = lower.or(Some(memory_limit));
             }
         }
     }
@@ -265,7 +266,7 @@ fn server_config(
 }
 
 /// Returns how many sessions fit into an eighth of the machine's memory.
-fn affordable_sessions(
+fn sessions_for_memory(
     instance: &Instance<Amqp10Listener>,
     settings: &GatewaySettings,
 ) -> Count<1, 1_000_000> {
@@ -284,7 +285,7 @@ fn check_durable_links(
     if options.amqp.durable_terminus == DurableTerminus::Refuse {
         if options.anonymous_sessions {
             report!(out, warning "W015" at section.key("anonymous_sessions"),
-                "`anonymous_sessions` has no effect, because the listener keeps no links";
+                "`anonymous_sessions` has no effect, because the listener does not store durable links";
                 help: "remove it, or set `amqp.durable_terminus = \"store\"`");
         }
     } else if !settings.store_is_durable {
@@ -307,7 +308,7 @@ fn check_address(address: &str, section: &Section, out: &mut Diagnostics) {
     }
 }
 
-/// Reports route ends of one direction that have the same address.
+/// Reports two sources, or two sinks, that have the same address.
 fn check_unique<T>(ends: &[RouteEndSpec<T>], address: fn(&T) -> &String, out: &mut Diagnostics) {
     let mut routes = HashMap::new();
     for end in ends {

@@ -14,7 +14,8 @@ use weida_net::ServerTls;
 use super::adapter::Amqp10Listener;
 use super::termini::TerminusRegistry;
 
-/// The handle to a running listener. Any change except new certificates restarts it.
+/// The handle to a running listener. Any configuration change except new certificates restarts the
+/// listener.
 #[derive(Debug)]
 pub struct ListenerHandle {
     pub(super) name: Arc<str>,
@@ -43,8 +44,8 @@ impl Component<Amqp10Listener> for ListenerHandle {
     /// Returns the durable links.
     fn sessions(&self) -> Vec<ClientSession> {
         let links = self.termini.iter().flat_map(|termini| termini.links());
-        let own = links.filter(|link| *link.listener == *self.name);
-        let sessions = own.map(|link| ClientSession {
+        let listener_links = links.filter(|link| *link.listener == *self.name);
+        let sessions = listener_links.map(|link| ClientSession {
             number: link.number,
             listener: Some(link.listener.into()),
             client_id: link.container_id.into(),

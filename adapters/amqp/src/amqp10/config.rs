@@ -1,4 +1,5 @@
-//! The configuration tables of an AMQP 1.0 listener and its route ends.
+//! The `[[listener]]`, `from` and `to` configuration tables for AMQP 1.0, and the settings derived
+//! from them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,10 +46,10 @@ pub struct ListenerOptions {
 pub struct AmqpOptions {
     /// The handling of a link that requests a durable terminus.
     pub durable_terminus: DurableTerminus,
-    /// The silence after which a connection is closed.
+    /// How long a client may be silent before its connection is closed.
     #[default(Time::new(30 * SECOND))]
     pub idle_timeout: Time<SECOND, HOUR>,
-    /// The most connections of one user or certificate.
+    /// The maximum number of connections per user or certificate.
     #[default(Count::new(64))]
     pub max_connections_per_principal: Count<1, 1_000_000>,
     /// Accepts links without an address, whose messages each name one in `to`. Otherwise such a
@@ -71,10 +72,10 @@ pub struct AmqpOptions {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DurableTerminus {
-    /// It ends with its connection.
+    /// The link is not made durable, and ends with its connection.
     #[default]
     Refuse,
-    /// Its unsettled messages wait in the store, also across restarts.
+    /// The link's unsettled messages wait in the store, also across restarts.
     Store,
 }
 
@@ -83,7 +84,7 @@ pub enum DurableTerminus {
 pub struct SourceConfig {
     /// The address that clients send to. A leading `/` is optional.
     pub address: String,
-    /// The most unsettled messages on one link.
+    /// The maximum number of unsettled messages on one link.
     #[serde(default = "credit")]
     pub credit: Count<1, 65_535>,
     /// How a message's body becomes the payload.
@@ -145,11 +146,11 @@ pub enum SettleMode {
 pub struct Config {
     /// The listener.
     pub listener: ListenerSettings,
-    /// The routes from its clients.
+    /// The routes from the listener's clients.
     pub ingress: Vec<IngressRoute>,
-    /// The routes to its clients.
+    /// The routes to the listener's clients.
     pub egress: Vec<EgressRoute>,
-    /// The ACL rules that apply to it, in file order.
+    /// The listener's ACL rules, in file order.
     pub acl: Vec<AclRule>,
     /// How long messages in flight may take to finish on shutdown.
     pub drain_timeout: Duration,
@@ -164,11 +165,11 @@ pub struct ListenerSettings {
     pub name: Arc<str>,
     /// The keys that all listeners have.
     pub common: ListenerConfig,
-    /// The keys of AMQP.
+    /// The AMQP-specific keys.
     pub options: ListenerOptions,
     /// The limits of the process.
     pub limits: Limits,
-    /// The most connections that have not logged in yet.
+    /// The maximum number of connections that have not logged in yet.
     pub max_handshakes: usize,
 }
 
@@ -232,7 +233,7 @@ pub struct IngressRoute {
 }
 
 impl IngressRoute {
-    /// Creates a route end with default settings.
+    /// Creates an ingress route with default settings.
     #[must_use]
     pub fn new(route: Route, address: &str) -> Self {
         Self {
@@ -259,13 +260,13 @@ pub struct EgressRoute {
     pub address: Box<str>,
     /// Whether every receiver gets each message, instead of one of them.
     pub fans_out: bool,
-    /// Whether messages may be stored for a durable link. False if undeliverable messages go back
-    /// to the source, which must then still have them.
+    /// Whether messages may be stored for a durable link. This is false if the route dead-letters
+    /// at its source, because storing a message acknowledges it there.
     pub allows_durable: bool,
 }
 
 impl EgressRoute {
-    /// Creates a route end with default settings.
+    /// Creates an egress route with default settings.
     #[must_use]
     pub fn new(route: Route, address: &str) -> Self {
         Self {

@@ -103,7 +103,7 @@ impl Intake<'_> {
         if let Some(subject) = subject {
             envelope.topic = Topic::new(&AMQP, subject);
         }
-        let labels = match (self.route.add_client_headers, is_client) {
+        let client_headers = match (self.route.add_client_headers, is_client) {
             (false, _) => Vec::new(),
             (true, true) => {
                 let principal = self.session.principal.as_ref();
@@ -120,7 +120,7 @@ impl Intake<'_> {
         };
         let mapper = PropertyMapper {
             text_body: self.text_body,
-            labels: &labels,
+            client_headers: &client_headers,
             removed_headers: self.removed_headers,
             trusts_via: !is_client,
         };

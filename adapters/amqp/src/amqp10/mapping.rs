@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
-use weida_bridge::reserved::{Toward, is_protocol_field, is_reserved};
+use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_bridge::{
     Ack, AckAction, DeliveryClass, DropCause, Envelope, HeaderNames, HeaderType, Headers,
     HeadersError, Outcome, Refusal, Reply, RequestFailure, Route, Template, Topic, Trace, Via,
@@ -32,7 +32,7 @@ pub(super) struct PropertyMapper<'a> {
     /// Whether a string or binary `amqp-value` body becomes its plain bytes.
     pub(super) text_body: bool,
     /// Headers that describe the client.
-    pub(super) labels: &'a [(&'static str, &'a str)],
+    pub(super) client_headers: &'a [(&'static str, &'a str)],
     /// The headers that the route removes.
     pub(super) removed_headers: &'a HeaderNames,
     /// Whether the sender's loop-detection header is kept. Clients of a listener could forge one.
@@ -120,13 +120,13 @@ impl PropertyMapper<'_> {
         // limit.
         let to = properties.to.as_deref();
         let reply_to = properties.reply_to.as_deref();
-        let labels = self
-            .labels
+        let client_headers = self
+            .client_headers
             .iter()
             .map(|(name, value)| (*name, Some(*value)));
         for (name, value) in [("amqp.to", to), ("amqp.reply-to", reply_to)]
             .into_iter()
-            .chain(labels)
+            .chain(client_headers)
         {
             if let Some(value) = value.filter(|_| !is_removed(name)) {
                 let _: Result<(), HeadersError> = headers.push(name, value);
@@ -179,13 +179,13 @@ fn expiry_time(message: &Message, now: Instant) -> Option<Instant> {
 pub(super) fn from_envelope(
     envelope: &Envelope,
     subject: &str,
-    failed: u32,
+    delivery_count: u32,
     now: Instant,
 ) -> Message {
     let mut message = from_headers(&envelope.headers, envelope.payload.clone());
     message.properties.subject = (!subject.is_empty()).then(|| subject.into());
     message.properties.content_type = envelope.content_type.clone();
-    message.header.delivery_count = failed;
+    message.header.delivery_count = delivery_count;
     message.header.ttl_millis = envelope.expires_at.map(|at| {
         let remaining = at.saturating_duration_since(now).as_millis().max(1);
         u32::try_from(remaining).unwrap_or(u32::MAX)
@@ -221,7 +221,7 @@ pub(super) fn to_outcome(mut reply: Message, max_bytes: usize) -> Outcome {
     let no_headers = HeaderNames::default();
     let mapper = PropertyMapper {
         text_body: false,
-        labels: &[],
+        client_headers: &[],
         removed_headers: &no_headers,
         trusts_via: false,
     };
@@ -271,13 +271,13 @@ fn from_headers(headers: &Headers, payload: Bytes) -> Message {
         body: vec![Section::Data(payload)],
         ..Message::default()
     };
-    // Earlier builds stored and sent each type as a header of its own.
-    let has_tags = headers
+    // Earlier versions stored and sent each header's type as a separate header.
+    let has_legacy_types = headers
         .iter()
         .any(|(name, _)| name.starts_with(LEGACY_TYPE_PREFIX));
     for (name, value, value_type) in headers.iter_typed() {
         let typed = || {
-            let tag = has_tags
+            let tag = has_legacy_types
                 .then(|| headers.get(&format!("{LEGACY_TYPE_PREFIX}{name}")))
                 .flatten();
             let code = tag
@@ -291,7 +291,7 @@ fn from_headers(headers: &Headers, payload: Bytes) -> Message {
             GROUP_ID => message.properties.group_id = Some(value.into()),
             DURABLE => message.header.durable = value == "1",
             PRIORITY => message.header.priority = value.parse().ok(),
-            _ if is_reserved(name, Toward::External) || is_protocol_field(name) => {}
+            _ if is_reserved(name, HeaderDirection::External) || is_protocol_field(name) => {}
             _ => add_property(&mut message, name, typed()),
         }
     }
@@ -319,21 +319,21 @@ impl ReplyTo {
 
     /// Encodes the reply, or an empty message with the reason for the failure.
     pub(super) fn encode(&self, outcome: &Outcome) -> Bytes {
-        encoded(&match outcome {
+        encode_message(&match outcome {
             Outcome::Reply(reply) => from_reply(reply, &self.correlation),
             failed => error_reply(RequestFailure::of(failed).as_str(), &self.correlation),
         })
     }
 }
 
-pub(super) fn encoded(message: &Message) -> Bytes {
+pub(super) fn encode_message(message: &Message) -> Bytes {
     let mut encoded = BytesMut::with_capacity(message.body_bytes() + 256);
     message.encode(&mut encoded);
     encoded.freeze()
 }
 
 /// Returns whether a message that may have been processed must not be sent again.
-pub(super) fn is_sent_once(route: &Route, envelope: &Envelope) -> bool {
+pub(super) fn must_not_resend(route: &Route, envelope: &Envelope) -> bool {
     route.is_request || route.delivery == DeliveryClass::AtMostOnce || envelope.at_most_once
 }
 
@@ -344,7 +344,7 @@ pub(super) fn allow_long_subjects(route: &mut Route) {
     }
 }
 
-/// Returns the outcome for the sender of a message that its route has finished with.
+/// Converts a route's acknowledgement into the disposition for the message's sender.
 pub(super) fn disposition(ack: &Ack) -> DeliveryState {
     match ack.action {
         AckAction::Acknowledge => DeliveryState::Accepted,
@@ -463,7 +463,7 @@ mod tests {
         let mut envelope = Envelope::new(Topic::default(), Bytes::new(), Instant::now());
         let mapper = PropertyMapper {
             text_body,
-            labels: &[],
+            client_headers: &[],
             removed_headers: &NO_HEADERS,
             trusts_via: true,
         };

@@ -1,4 +1,5 @@
-//! AMQP 1.0: the listener, and the [`client`] for brokers. A listener's addresses are its routes.
+//! AMQP 1.0: the listener, and the [`client`] for brokers. Each address of a listener belongs to a
+//! route.
 //!
 //! | Module | Purpose |
 //! | --- | --- |

@@ -29,11 +29,11 @@ pub struct Server {
 }
 
 impl Server {
-    /// Reads the certificates and takes the route ends from `cx`.
+    /// Reads the certificates, and takes the routes' sources and sinks from `cx`.
     ///
     /// # Errors
     ///
-    /// Fails if a TLS file is unusable, or if `cx` lacks one of the route ends.
+    /// Fails if a TLS file is unusable, or if `cx` lacks the source or sink of a configured route.
     pub fn new(config: Config, cx: &ComponentContext) -> Result<Self, ComponentError> {
         let listener = config.listener;
         let tls = listener.common.tls.as_ref();
@@ -92,7 +92,7 @@ impl Server {
         stop: CancellationToken,
     ) -> Result<usize, RunError> {
         let (shared, stop) = (self.shared, stop.child_token());
-        // An aborted predecessor did not decrement the gauge.
+        // If the previous run of this listener was aborted, it did not decrement the gauge.
         shared.metrics.sessions.set(0);
         let mut tasks = JoinSet::new();
         for sink in shared.outgoing.iter().filter(|sink| !sink.is_queue()) {
@@ -101,7 +101,7 @@ impl Server {
         // These tasks outlive the connections, whose last settlements must still be stored.
         let closed = CancellationToken::new();
         if let Some(termini) = self.termini {
-            review_links(&shared, &termini);
+            validate_durable_links(&shared, &termini);
             for sink in shared
                 .outgoing
                 .iter()
@@ -140,7 +140,7 @@ impl fmt::Debug for Server {
 
 /// Deletes the durable links that this configuration no longer allows, and warns about those that
 /// their clients can no longer resume.
-fn review_links(shared: &ListenerShared, termini: &TerminusRegistry) {
+fn validate_durable_links(shared: &ListenerShared, termini: &TerminusRegistry) {
     let listener = &*shared.config.name;
     termini.delete_disallowed(listener, |principal| shared.allows_durable_links(principal));
     for link in termini
@@ -216,7 +216,7 @@ mod tests {
             ("user:ann", "secret", false),
             ("user:bob", "out", false),
             ("anonymous", "out", false),
-            // A rule may name its subject, which is not stored.
+            // An ACL rule may match the certificate's subject, which is not stored.
             ("cert:00", "out", true),
         ] {
             let may_read = server.shared.may_read(principal, address);

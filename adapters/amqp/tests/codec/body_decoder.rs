@@ -8,7 +8,7 @@ const HEADER: &[u8] = b"\x00\x53\x70\x45";
 /// Returns the payload, and whether it is AMQP-encoded.
 fn decode(body: &[u8], text_body: bool) -> Option<(Vec<u8>, bool)> {
     let mut message = Bytes::from([HEADER, body].concat());
-    let (mut decoder, head) = BodyDecoder::begin(&mut message, text_body).ok()?;
+    let (mut decoder, head) = BodyDecoder::split_leading_sections(&mut message, text_body).ok()?;
     assert_eq!(head, HEADER);
     let mut payload = BytesMut::new();
     while !message.is_empty() {

@@ -101,7 +101,7 @@ fn values_interoperate() {
         let wire = [&[0x00, 0x53, 0x77][..], &written].concat();
         let message = weida_amqp::amqp10::codec::Message::decode(&wire.into()).unwrap();
         let weida_amqp::amqp10::codec::Section::Value(decoded, _) = &message.body[0] else {
-            panic!("a value");
+            panic!("expected an amqp-value section");
         };
         assert_eq!(*decoded, value);
     }

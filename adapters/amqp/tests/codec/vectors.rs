@@ -19,7 +19,7 @@ fn bytes(hex: &str) -> Bytes {
 }
 
 /// Checks that `hex` decodes to `expected` and encodes back, and that every prefix is an error.
-fn check(hex: &str, expected: &Performative) {
+fn assert_round_trip(hex: &str, expected: &Performative) {
     let body = bytes(hex);
     let (decoded, rest) = Performative::decode(&body).unwrap();
     assert_eq!((&decoded, rest.len()), (expected, 0));
@@ -43,7 +43,7 @@ fn open_with_limits() {
         idle_timeout_millis: Some(15_000),
         ..Open::new("gw")
     };
-    check(
+    assert_round_trip(
         "00 53 10 c0 13 05 a1 02 67 77 40 70 00 01 00 00 60 00 1f 70 00 00 3a 98",
         &Performative::Open(open),
     );
@@ -57,7 +57,7 @@ fn attach_of_a_sender() {
         target: Some(Target::node(Some("q"))),
         ..Attach::new("l", 0, Role::Sender)
     };
-    check(
+    assert_round_trip(
         "00 53 12 c0 18 0a a1 01 6c 43 42 40 40 00 53 28 45 00 53 29 c0 04 01 a1 01 71 40 40 43",
         &Performative::Attach(Box::new(attach)),
     );
@@ -73,7 +73,7 @@ fn disposition_of_a_range() {
         settled: true,
         state: Some(DeliveryState::Accepted),
     };
-    check(
+    assert_round_trip(
         "00 53 15 c0 0e 05 41 52 01 70 00 00 01 2c 41 00 53 24 45",
         &Performative::Disposition(disposition),
     );

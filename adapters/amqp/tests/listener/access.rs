@@ -44,7 +44,10 @@ async fn wrong_password_and_unknown_user_fail_alike() {
     for wrong in [&b"\0ann\0px"[..], b"\0bob\0pw", b"pw"] {
         let (mut client, code) = Client::login(harness.addr, wrong).await;
         assert_eq!(code, Some(SaslCode::Auth));
-        assert!(client.is_disconnected().await, "the connection stays open");
+        assert!(
+            client.wait_for_disconnect().await,
+            "the connection stays open"
+        );
     }
     let rejected = harness
         .metrics
@@ -84,7 +87,7 @@ async fn denied_and_unknown_addresses_get_the_same_error() {
 
 #[tokio::test]
 async fn address_has_one_distribution_mode() {
-    for (pattern, own, other) in [
+    for (pattern, supported, unsupported) in [
         (Pattern::Pull, "move", "copy"),
         (Pattern::Subscribe, "copy", "move"),
     ] {
@@ -97,9 +100,12 @@ async fn address_has_one_distribution_mode() {
             distribution_mode: Some(mode.into()),
             ..Source::default()
         };
-        let rejected = client.receiver_of(0, source(other)).await.unwrap_err();
+        let rejected = client
+            .receiver_of(0, source(unsupported))
+            .await
+            .unwrap_err();
         assert_eq!(&*rejected, "amqp:not-implemented");
-        client.receiver_of(1, source(own)).await.unwrap();
+        client.receiver_of(1, source(supported)).await.unwrap();
         harness.stop().await;
     }
 }
@@ -133,7 +139,7 @@ async fn silent_connection_times_out() {
     let harness = Harness::start(route_table, config).await;
     let mut silent = Client::dial(harness.addr).await;
     let mut other = Client::dial(harness.addr).await;
-    assert!(silent.is_disconnected().await && other.is_disconnected().await);
+    assert!(silent.wait_for_disconnect().await && other.wait_for_disconnect().await);
     let closed = || harness.metrics.closed(CloseReason::Handshake).get() >= 2;
     assert!(eventually(closed, TIMEOUT).await);
     harness.stop().await;
@@ -155,7 +161,7 @@ async fn silent_connections_do_not_block_new_clients() {
     assert!(eventually(all_accepted, TIMEOUT).await);
     let mut client = Client::connect(harness.addr).await;
     client.sender(0, "in").await.unwrap();
-    assert!(silent[0].is_disconnected().await);
+    assert!(silent[0].wait_for_disconnect().await);
     harness.stop().await;
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct Client {
     input: BytesMut,
     /// Frames that arrived while the test waited for another one.
     buffered: VecDeque<(Performative, Bytes)>,
-    next: u32,
+    next_delivery_id: u32,
 }
 
 impl Client {
@@ -51,7 +51,7 @@ impl Client {
             stream,
             input: BytesMut::new(),
             buffered: VecDeque::new(),
-            next: 0,
+            next_delivery_id: 0,
         }
     }
 
@@ -175,7 +175,7 @@ impl Client {
     }
 
     /// Waits until the listener closes the connection.
-    pub(crate) async fn is_disconnected(&mut self) -> bool {
+    pub(crate) async fn wait_for_disconnect(&mut self) -> bool {
         self.wait(|_| false).await.is_none()
     }
 
@@ -227,7 +227,7 @@ impl Client {
             ..Source::default()
         };
         let attached = self.receiver_of(handle, source).await?;
-        self.grant(handle, credit).await;
+        self.grant_credit(handle, credit).await;
         Ok(attached)
     }
 
@@ -244,7 +244,7 @@ impl Client {
         .await
     }
 
-    pub(crate) async fn grant(&mut self, handle: u32, credit: u32) {
+    pub(crate) async fn grant_credit(&mut self, handle: u32, credit: u32) {
         self.send_frame(Performative::Flow(Flow {
             next_incoming_id: Some(0),
             incoming_window: 10_000,
@@ -261,8 +261,8 @@ impl Client {
     pub(crate) async fn send(&mut self, handle: u32, message: &Message) -> u32 {
         let mut encoded = BytesMut::new();
         message.encode(&mut encoded);
-        let id = self.next;
-        self.next += 1;
+        let id = self.next_delivery_id;
+        self.next_delivery_id += 1;
         let transfer = Transfer {
             handle,
             delivery_id: Some(id),
@@ -401,7 +401,7 @@ impl Client {
         }
     }
 
-    pub(crate) async fn dispose(&mut self, id: u32, state: DeliveryState) {
+    pub(crate) async fn settle(&mut self, id: u32, state: DeliveryState) {
         self.send_frame(Performative::Disposition(Disposition {
             role: Role::Receiver,
             first: id,

@@ -20,7 +20,7 @@ use crate::client::{Client, message, payload};
 use crate::harness::{Harness, TIMEOUT, config, time};
 use crate::limits::route_table;
 use crate::receiving::envelope;
-use crate::resuming::{durable, run, store};
+use crate::resuming::{durable_attach, start_listener, store};
 
 const IDLE: Duration = Duration::from_secs(2);
 
@@ -40,18 +40,18 @@ async fn idle_timeout_releases_or_stores_unsettled_messages() {
         config.termini = Some(TerminusRegistry::load(store()).await.unwrap());
         let harness = Harness::start(route_table, config).await;
         let mut silent = Client::connect(harness.addr).await;
-        silent.attach(durable("l", None)).await.unwrap();
-        silent.grant(0, 1).await;
+        silent.attach(durable_attach("l", None)).await.unwrap();
+        silent.grant_credit(0, 1).await;
         let settled = out.push(envelope("1"));
         silent.receive().await;
-        assert!(silent.is_disconnected().await);
+        assert!(silent.wait_for_disconnect().await);
         let mut next = Client::connect(harness.addr).await;
-        next.attach(durable("other", None)).await.unwrap();
+        next.attach(durable_attach("other", None)).await.unwrap();
         if is_durable {
             assert!(next.drain(0, 1).await.is_empty());
             next.detach(0, true).await;
-            next.attach(durable("l", None)).await.unwrap();
-            next.grant(0, 1).await;
+            next.attach(durable_attach("l", None)).await.unwrap();
+            next.grant_credit(0, 1).await;
             assert_eq!(payload(&next.receive().await.1), b"1");
         }
         let expected = if is_durable {
@@ -69,9 +69,9 @@ async fn idle_timeout_releases_or_stores_unsettled_messages() {
 /// (`docs/decisions/0042-amqp10-engine.md`).
 #[tokio::test]
 async fn shutdown_closes_the_connection_but_not_its_links() {
-    let (harness, _out) = run(&store()).await;
+    let (harness, _out) = start_listener(&store()).await;
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
+    client.attach(durable_attach("l", None)).await.unwrap();
     client.receiver(1, "out", 1).await.unwrap();
     harness.begin_stop();
     let end =
@@ -118,15 +118,15 @@ async fn password_change_keeps_existing_connections() {
 
 #[tokio::test]
 async fn full_store_rejects_only_new_durable_links() {
-    let (harness, _out) = run(&Arc::new(MemoryStore::new(1000, 1))).await;
+    let (harness, _out) = start_listener(&Arc::new(MemoryStore::new(1000, 1))).await;
     let mut client = Client::connect(harness.addr).await;
-    let refused = client.attach(durable("l", None)).await.unwrap_err();
+    let refused = client.attach(durable_attach("l", None)).await.unwrap_err();
     assert_eq!(&*refused, "amqp:resource-limit-exceeded");
     client.receiver(1, "out", 1).await.unwrap();
     harness.stop().await;
 }
 
-/// The client stays alive, but keeps its session window closed. The source is released, and the
+/// The client stays alive, but keeps its session window closed. The source gets an outcome, and the
 /// client never sees a truncated message as complete.
 #[tokio::test]
 async fn streamed_body_is_aborted_if_the_window_stays_closed() {

@@ -12,11 +12,11 @@ use crate::harness::{Harness, TIMEOUT, config};
 /// header only if the route enables it.
 #[tokio::test]
 async fn client_chosen_names_are_not_identities() {
-    for labels in [false, true] {
+    for add_client_headers in [false, true] {
         let route_table = MemoryRouteTable::new();
         let probe = route_table.add_ingress("in", Outcome::Receipt);
         let mut config = config(&[("in", Pattern::Push)]);
-        config.ingress[0].route.add_client_headers = labels;
+        config.ingress[0].route.add_client_headers = add_client_headers;
         let harness = Harness::start(route_table, config).await;
         let mut client = Client::connect(harness.addr).await;
         client.sender(0, "in").await.unwrap();
@@ -26,9 +26,9 @@ async fn client_chosen_names_are_not_identities() {
         let arrived = timeout(TIMEOUT, probe.next()).await.unwrap();
         assert!(arrived.peer.is_none());
         let container_id = arrived.headers.get("amqp.container-id");
-        assert_eq!(container_id, labels.then_some("test"));
+        assert_eq!(container_id, add_client_headers.then_some("test"));
         let principal = arrived.headers.get("gateway.principal");
-        assert_eq!(principal, labels.then_some("anonymous"));
+        assert_eq!(principal, add_client_headers.then_some("anonymous"));
         let mut headers = arrived.headers.iter();
         assert!(headers.all(|(_, value)| value != "root"));
         let session = arrived.session.unwrap();

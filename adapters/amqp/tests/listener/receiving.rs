@@ -52,7 +52,7 @@ async fn outcome_is_the_receivers_disposition() {
         let (id, message) = client.receive().await;
         assert_eq!(payload(&message), b"1");
         assert_eq!(message.properties.subject.as_deref(), Some("eu.new"));
-        client.dispose(id, state).await;
+        client.settle(id, state).await;
         assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), expected);
     }
     drop(client);
@@ -87,7 +87,7 @@ async fn start_route(payloads: &[&str], idle_timeout: Duration) -> (Harness, Sou
     (Harness::start(route_table, config).await, source)
 }
 
-async fn all_delivered(harness: &Harness, source: &mut SourceHandle) {
+async fn assert_all_delivered(harness: &Harness, source: &mut SourceHandle) {
     let mut acks = Vec::new();
     while source.outstanding() > 0 {
         timeout(TIMEOUT, source.acks(&mut acks)).await.unwrap();
@@ -116,9 +116,9 @@ async fn messages_of_a_dead_receiver_go_to_the_next_one_in_order() {
         let (id, message) = second.receive().await;
         assert_eq!(payload(&message), expected.as_bytes());
         assert_eq!(message.header.delivery_count, u32::from(index < 5));
-        second.dispose(id, DeliveryState::Accepted).await;
+        second.settle(id, DeliveryState::Accepted).await;
     }
-    all_delivered(&harness, &mut source).await;
+    assert_all_delivered(&harness, &mut source).await;
     harness.stop().await;
 }
 
@@ -130,7 +130,7 @@ async fn receive_all(harness: &Harness, payloads: &[&str], accepts: bool) -> Cli
         let (id, message) = client.receive().await;
         assert_eq!(payload(&message), expected.as_bytes());
         if accepts {
-            client.dispose(id, DeliveryState::Accepted).await;
+            client.settle(id, DeliveryState::Accepted).await;
         }
     }
     client
@@ -167,14 +167,14 @@ async fn reload_gives_the_unsettled_messages_to_the_next_receiver_in_order() {
     harness.begin_stop();
     source.push(Some(3), envelope("4"));
     source.acks(&mut Vec::new()).now_or_never();
-    old.dispose(0, DeliveryState::Accepted).await;
+    old.settle(0, DeliveryState::Accepted).await;
     assert!(eventually(|| route_table.counters("out").delivered == 1, TIMEOUT).await);
     drop(old);
     harness.stop().await;
 
     let harness = Harness::start_on(route_table, context, config(&[("out", Pattern::Pull)])).await;
     let _client = receive_all(&harness, &["2", "3", "4"], true).await;
-    all_delivered(&harness, &mut source).await;
+    assert_all_delivered(&harness, &mut source).await;
 }
 
 #[tokio::test]
@@ -194,27 +194,27 @@ async fn failed_delivery_increments_the_delivery_count() {
     ] {
         let (id, message) = client.receive().await;
         assert_eq!(message.header.delivery_count, count);
-        client.dispose(id, state).await;
+        client.settle(id, state).await;
     }
-    all_delivered(&harness, &mut source).await;
+    assert_all_delivered(&harness, &mut source).await;
     harness.stop().await;
 }
 
 #[tokio::test]
-async fn releasing_or_detaching_spends_no_attempts() {
+async fn releasing_or_detaching_does_not_count_as_an_attempt() {
     let (harness, mut source) = start_route(&["1"], TIMEOUT).await;
     let mut client = Client::connect(harness.addr).await;
     for _ in 0..20 {
         client.receiver(0, "out", 2).await.unwrap();
         let (id, _) = client.receive().await;
-        client.dispose(id, DeliveryState::Released).await;
+        client.settle(id, DeliveryState::Released).await;
         client.receive().await;
         client.detach(0, true).await;
     }
     client.receiver(0, "out", 1).await.unwrap();
     let (id, _) = client.receive().await;
-    client.dispose(id, DeliveryState::Accepted).await;
-    all_delivered(&harness, &mut source).await;
+    client.settle(id, DeliveryState::Accepted).await;
+    assert_all_delivered(&harness, &mut source).await;
     harness.stop().await;
 }
 
@@ -239,13 +239,13 @@ async fn receiver_that_settles_nothing_does_not_stall_the_other_links() {
     let settled = fast.push(long);
     let (id, message) = client.receive().await;
     assert_eq!(message.properties.subject.unwrap().len(), 1000);
-    client.dispose(id, DeliveryState::Accepted).await;
+    client.settle(id, DeliveryState::Accepted).await;
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Accepted);
     drop(client);
     harness.stop().await;
 }
 
-/// Its messages go to the next client.
+/// The client's messages go to the next client.
 #[tokio::test]
 async fn client_that_stops_reading_is_disconnected() {
     const COUNT: usize = 3;
@@ -261,9 +261,9 @@ async fn client_that_stops_reading_is_disconnected() {
     next.receiver(0, "out", 1000).await.unwrap();
     for _ in 0..COUNT {
         let (id, _) = next.receive().await;
-        next.dispose(id, DeliveryState::Accepted).await;
+        next.settle(id, DeliveryState::Accepted).await;
     }
-    all_delivered(&harness, &mut source).await;
+    assert_all_delivered(&harness, &mut source).await;
     drop(stuck);
     harness.stop().await;
 }
@@ -315,7 +315,7 @@ async fn a_topic_filter_is_applied() {
     };
     let response = client.receiver_of(0, source).await.unwrap();
     assert_eq!(response.source.unwrap().filter, Value::Map(vec![topics]));
-    client.grant(0, 10).await;
+    client.grant_credit(0, 10).await;
     for topic in ["us.new", "eu.new", "us.old", "eu.old"] {
         let mut message = envelope(topic);
         message.topic = Topic::new(&WEIDA, topic);

@@ -21,7 +21,7 @@ async fn reply_arrives_on_the_dynamic_link_with_its_correlation_id() {
     let attached = client.receiver_of(0, dynamic).await.unwrap();
     let address = attached.source.unwrap().address.unwrap();
     assert!(address.len() > 32, "the address is unguessable");
-    client.grant(0, 10).await;
+    client.grant_credit(0, 10).await;
     client.sender(1, "ask").await.unwrap();
     let reply = Reply {
         payload: "4.2".into(),
@@ -80,7 +80,7 @@ async fn client_replies_to_a_request_from_a_route() {
         let address = request.properties.reply_to.unwrap();
         assert!(address.len() > 32, "the address is unguessable");
         // Accepting the request does not complete it. The reply does.
-        client.dispose(id, DeliveryState::Accepted).await;
+        client.settle(id, DeliveryState::Accepted).await;
         let mut response = message("", "4.2");
         response.properties.correlation_id = request.properties.correlation_id;
         if handle == 1 {
@@ -103,7 +103,7 @@ async fn client_replies_to_a_request_from_a_route() {
         2,
         "only the first reply counts"
     );
-    // The route may repeat only a request that the receiver did not touch.
+    // The route may repeat only a request that the receiver did not process.
     let failed = DeliveryState::Modified {
         delivery_failed: true,
         undeliverable_here: false,
@@ -118,7 +118,7 @@ async fn client_replies_to_a_request_from_a_route() {
     ] {
         let pending = out.request(envelope("?"), until);
         let (id, _) = client.receive().await;
-        client.dispose(id, state).await;
+        client.settle(id, state).await;
         assert_eq!(timeout(TIMEOUT, pending).await.unwrap(), expected);
     }
     harness.stop().await;

@@ -20,12 +20,12 @@ use crate::harness::{Harness, TIMEOUT, config};
 use crate::receiving::envelope;
 
 /// Starts a listener on `store`, with the route `out`.
-pub(crate) async fn run(store: &Arc<MemoryStore>) -> (Harness, EgressProbe) {
+pub(crate) async fn start_listener(store: &Arc<MemoryStore>) -> (Harness, EgressProbe) {
     let store = Arc::clone(store) as Arc<dyn Store>;
-    run_with(TerminusRegistry::load(store).await.unwrap()).await
+    start_listener_with(TerminusRegistry::load(store).await.unwrap()).await
 }
 
-async fn run_with(termini: Arc<TerminusRegistry>) -> (Harness, EgressProbe) {
+async fn start_listener_with(termini: Arc<TerminusRegistry>) -> (Harness, EgressProbe) {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let mut config = config(&[("out", Pattern::Pull)]);
@@ -41,7 +41,7 @@ pub(crate) fn store() -> Arc<MemoryStore> {
 
 /// Returns the `attach` of a durable link that never expires. `unsettled` is the client's unsettled
 /// state.
-pub(crate) fn durable(name: &str, unsettled: Option<Value>) -> Attach {
+pub(crate) fn durable_attach(name: &str, unsettled: Option<Value>) -> Attach {
     Attach {
         unsettled,
         source: Some(Source {
@@ -67,19 +67,19 @@ fn payloads(transfers: Vec<(Bytes, bool, Bytes)>) -> Vec<Bytes> {
 #[tokio::test]
 async fn durable_link_resumes_after_a_restart() {
     let store = store();
-    let (harness, out) = run(&store).await;
+    let (harness, out) = start_listener(&store).await;
     let mut client = Client::connect(harness.addr).await;
-    let response = client.attach(durable("l", None)).await.unwrap();
+    let response = client.attach(durable_attach("l", None)).await.unwrap();
     let source = response.source.unwrap();
     assert_eq!((source.durable, source.expiry), (2, ExpiryPolicy::Never));
-    client.grant(0, 10).await;
+    client.grant_credit(0, 10).await;
     for number in ["1", "2", "3"] {
         let settled = out.push(envelope(number));
         assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
         let (id, message) = client.receive().await;
         assert_eq!(payload(&message), number.as_bytes());
         if number == "2" {
-            client.dispose(id, DeliveryState::Accepted).await;
+            client.settle(id, DeliveryState::Accepted).await;
         }
     }
     // The detach round trip ensures that the dispositions were processed.
@@ -87,28 +87,28 @@ async fn durable_link_resumes_after_a_restart() {
     drop(client);
     assert_eq!(harness.stop().await, 0);
 
-    let (harness, out) = run(&store).await;
+    let (harness, out) = start_listener(&store).await;
     let mut other = Client::connect(harness.addr).await;
-    other.attach(durable("other", None)).await.unwrap();
+    other.attach(durable_attach("other", None)).await.unwrap();
     assert!(
         other.drain(0, 10).await.is_empty(),
         "the messages belong to another link"
     );
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
+    client.attach(durable_attach("l", None)).await.unwrap();
     assert_eq!(payloads(client.drain(0, 10).await), ["1", "3"]);
     client.detach(0, false).await;
-    client.attach(durable("l", None)).await.unwrap();
-    client.grant(0, 10).await;
+    client.attach(durable_attach("l", None)).await.unwrap();
+    client.grant_credit(0, 10).await;
     for number in ["1", "3"] {
         let (id, message) = client.receive().await;
         assert_eq!(payload(&message), number.as_bytes());
-        client.dispose(id, DeliveryState::Accepted).await;
+        client.settle(id, DeliveryState::Accepted).await;
     }
     client.detach(0, false).await;
-    client.attach(durable("l", None)).await.unwrap();
+    client.attach(durable_attach("l", None)).await.unwrap();
     let settled = out.push(envelope("4"));
-    client.grant(0, 10).await;
+    client.grant_credit(0, 10).await;
     assert_eq!(
         payload(&client.receive().await.1),
         b"4",
@@ -123,9 +123,9 @@ async fn durable_link_resumes_after_a_restart() {
 #[tokio::test]
 async fn unsettled_maps_are_reconciled() {
     let store = store();
-    let (harness, out) = run(&store).await;
+    let (harness, out) = start_listener(&store).await;
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
+    client.attach(durable_attach("l", None)).await.unwrap();
     let mut settled = Vec::new();
     for payload in ["accepted", "begun", "unseen"] {
         settled.push(out.push(envelope(payload)));
@@ -143,7 +143,10 @@ async fn unsettled_maps_are_reconciled() {
         (Value::Binary(tags[1].clone()), Value::Null),
         (Value::Binary("ours".into()), Value::Null),
     ]);
-    let response = client.attach(durable("l", Some(unsettled))).await.unwrap();
+    let response = client
+        .attach(durable_attach("l", Some(unsettled)))
+        .await
+        .unwrap();
     let Some(Value::Map(server_tags)) = response.unsettled else {
         panic!("{response:?}");
     };
@@ -160,7 +163,7 @@ async fn unsettled_maps_are_reconciled() {
     ];
     assert_eq!(transfers, expected);
     // This link never existed.
-    let mut other = durable("other", Some(Value::Map(Vec::new())));
+    let mut other = durable_attach("other", Some(Value::Map(Vec::new())));
     other.handle = 1;
     let refused = client.attach(other).await.unwrap_err();
     assert_eq!(&*refused, Condition::NotFound.as_str());
@@ -170,10 +173,10 @@ async fn unsettled_maps_are_reconciled() {
 /// The next receiver gets the messages, with an incremented delivery count.
 #[tokio::test]
 async fn closed_link_releases_its_messages() {
-    let (harness, out) = run(&store()).await;
+    let (harness, out) = start_listener(&store()).await;
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
-    client.grant(0, 10).await;
+    client.attach(durable_attach("l", None)).await.unwrap();
+    client.grant_credit(0, 10).await;
     let settled = out.push(envelope("1"));
     client.receive().await;
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
@@ -185,22 +188,22 @@ async fn closed_link_releases_its_messages() {
         (payload(&message), message.header.delivery_count),
         (&b"1"[..], 1)
     );
-    next.dispose(id, DeliveryState::Accepted).await;
+    next.settle(id, DeliveryState::Accepted).await;
     harness.stop().await;
 }
 
 /// The source was already acknowledged, so the listener itself dead-letters the message.
 #[tokio::test]
 async fn rejected_stored_message_is_dead_lettered() {
-    let (harness, out) = run(&store()).await;
+    let (harness, out) = start_listener(&store()).await;
     harness.route_table.store_dead_letters();
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
-    client.grant(0, 10).await;
+    client.attach(durable_attach("l", None)).await.unwrap();
+    client.grant_credit(0, 10).await;
     let settled = out.push(envelope("bad"));
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
     let (id, _) = client.receive().await;
-    client.dispose(id, DeliveryState::Rejected(None)).await;
+    client.settle(id, DeliveryState::Rejected(None)).await;
     let is_dead_lettered = || harness.route_table.dead_letters().len() == 1;
     assert!(eventually(is_dead_lettered, TIMEOUT).await);
     let (dead_letter, cause) = harness.route_table.dead_letters().remove(0);
@@ -209,7 +212,7 @@ async fn rejected_stored_message_is_dead_lettered() {
         (&b"bad"[..], DropCause::RefusedByDestination)
     );
     client.detach(0, false).await;
-    client.attach(durable("l", None)).await.unwrap();
+    client.attach(durable_attach("l", None)).await.unwrap();
     assert!(
         client.drain(0, 10).await.is_empty(),
         "the message is no longer stored"
@@ -220,10 +223,10 @@ async fn rejected_stored_message_is_dead_lettered() {
 #[tokio::test]
 async fn disabling_durable_links_releases_their_messages() {
     let store = store();
-    let (harness, out) = run(&store).await;
+    let (harness, out) = start_listener(&store).await;
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
-    client.grant(0, 10).await;
+    client.attach(durable_attach("l", None)).await.unwrap();
+    client.grant_credit(0, 10).await;
     let settled = out.push(envelope("1"));
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
     client.receive().await;
@@ -245,10 +248,10 @@ async fn disabling_durable_links_releases_their_messages() {
 #[tokio::test]
 async fn full_store_detaches_the_link() {
     let store = Arc::new(MemoryStore::new(1000, 4096));
-    let (harness, out) = run(&store).await;
+    let (harness, out) = start_listener(&store).await;
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
-    client.grant(0, 10).await;
+    client.attach(durable_attach("l", None)).await.unwrap();
+    client.grant_credit(0, 10).await;
     let large = "x".repeat(8000);
     let settled = out.push(envelope(&large));
     let detached = client
@@ -269,15 +272,15 @@ async fn full_store_detaches_the_link() {
 /// same names stay independent.
 #[tokio::test]
 async fn link_is_stolen_only_by_its_owner() {
-    let (harness, out) = run(&store()).await;
+    let (harness, out) = start_listener(&store()).await;
     let mut older = Client::connect(harness.addr).await;
-    older.attach(durable("l", None)).await.unwrap();
-    older.grant(0, 10).await;
+    older.attach(durable_attach("l", None)).await.unwrap();
+    older.grant_credit(0, 10).await;
     let settled = out.push(envelope("1"));
     older.receive().await;
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
     let mut newer = Client::connect(harness.addr).await;
-    newer.attach(durable("l", None)).await.unwrap();
+    newer.attach(durable_attach("l", None)).await.unwrap();
     let detached = older
         .wait(|frame| matches!(frame, Performative::Detach(_)))
         .await;
@@ -299,7 +302,7 @@ async fn link_is_stolen_only_by_its_owner() {
     let _second = out.push(envelope("1"));
     for client in [&mut one, &mut other] {
         let (id, _) = client.receive().await;
-        client.dispose(id, DeliveryState::Accepted).await;
+        client.settle(id, DeliveryState::Accepted).await;
     }
     harness.stop().await;
 }
@@ -319,20 +322,20 @@ async fn undeliverable_here_goes_to_another_receiver() {
         delivery_failed: true,
         undeliverable_here: true,
     };
-    client.dispose(id, undeliverable.clone()).await;
+    client.settle(id, undeliverable.clone()).await;
     let good = out.push(envelope("good"));
     let (id, message) = client.receive().await;
     assert_eq!(payload(&message), b"good");
-    client.dispose(id, DeliveryState::Accepted).await;
+    client.settle(id, DeliveryState::Accepted).await;
     assert_eq!(timeout(TIMEOUT, good).await.unwrap(), Outcome::Accepted);
-    other.grant(0, 1).await;
+    other.grant_credit(0, 1).await;
     let (id, message) = other.receive().await;
     assert_eq!(
         (payload(&message), message.header.delivery_count),
         (&b"bad"[..], 1)
     );
     // No remaining receiver accepts it.
-    other.dispose(id, undeliverable).await;
+    other.settle(id, undeliverable).await;
     let rejected = Outcome::Refused(Refusal::Rejected);
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), rejected);
     harness.stop().await;
@@ -341,16 +344,16 @@ async fn undeliverable_here_goes_to_another_receiver() {
 #[tokio::test]
 async fn link_can_be_closed_before_the_attach_completes() {
     let termini = TerminusRegistry::load(store()).await.unwrap();
-    let (harness, out) = run_with(Arc::clone(&termini)).await;
+    let (harness, out) = start_listener_with(Arc::clone(&termini)).await;
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
-    client.grant(0, 10).await;
+    client.attach(durable_attach("l", None)).await.unwrap();
+    client.grant_credit(0, 10).await;
     let settled = out.push(envelope("1"));
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Stored);
     client.receive().await;
     client.detach(0, false).await;
-    client.attach_and_close(durable("l", None)).await;
-    client.attach_and_close(durable("other", None)).await;
+    client.attach_and_close(durable_attach("l", None)).await;
+    client.attach_and_close(durable_attach("other", None)).await;
     assert!(eventually(|| termini.links().is_empty(), TIMEOUT).await);
     client.receiver(0, "out", 10).await.unwrap();
     assert_eq!(
@@ -365,12 +368,14 @@ async fn link_can_be_closed_before_the_attach_completes() {
 #[tokio::test]
 async fn pipelined_attach_detach_and_close_deletes_the_link() {
     let termini = TerminusRegistry::load(store()).await.unwrap();
-    let (harness, _out) = run_with(Arc::clone(&termini)).await;
+    let (harness, _out) = start_listener_with(Arc::clone(&termini)).await;
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
+    client.attach(durable_attach("l", None)).await.unwrap();
     client.detach(0, false).await;
     assert_eq!(termini.links().len(), 1);
-    client.attach_close_and_disconnect(durable("l", None)).await;
+    client
+        .attach_close_and_disconnect(durable_attach("l", None))
+        .await;
     assert!(eventually(|| termini.links().is_empty(), TIMEOUT).await);
     harness.stop().await;
 }
@@ -379,16 +384,16 @@ async fn pipelined_attach_detach_and_close_deletes_the_link() {
 async fn released_messages_are_redelivered() {
     const BYTES: usize = 512 << 10;
     /// The number of messages that fill the address's limit for returned bytes.
-    const FULL: usize = 8;
-    const ALL: usize = 10;
+    const MESSAGES_AT_LIMIT: usize = 8;
+    const TOTAL_MESSAGES: usize = 10;
     let store = Arc::new(MemoryStore::new(1000, 1 << 30));
-    let (harness, out) = run(&store).await;
+    let (harness, out) = start_listener(&store).await;
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
-    client.grant(0, 1000).await;
+    client.attach(durable_attach("l", None)).await.unwrap();
+    client.grant_credit(0, 1000).await;
     let large = "x".repeat(BYTES);
     let feed = async {
-        for number in 0..ALL {
+        for number in 0..TOTAL_MESSAGES {
             let next = out.push(envelope(&format!("{number}{large}")));
             let settled = timeout(TIMEOUT, next).await;
             assert_eq!(settled.unwrap(), Outcome::Stored);
@@ -396,11 +401,11 @@ async fn released_messages_are_redelivered() {
     };
     let read = async {
         let (mut seen, mut accepted) = (BTreeSet::new(), BTreeSet::new());
-        while accepted.len() < ALL {
+        while accepted.len() < TOTAL_MESSAGES {
             let (id, message) = client.receive().await;
             let number = payload(&message)[0];
             // The client starts to accept once it has returned as many as the limit allows.
-            let state = match seen.len() < FULL {
+            let state = match seen.len() < MESSAGES_AT_LIMIT {
                 true => DeliveryState::Released,
                 false => {
                     assert!(accepted.insert(number), "duplicate delivery");
@@ -408,7 +413,7 @@ async fn released_messages_are_redelivered() {
                 }
             };
             seen.insert(number);
-            client.dispose(id, state).await;
+            client.settle(id, state).await;
         }
     };
     tokio::join!(feed, read);
@@ -421,10 +426,10 @@ async fn released_messages_are_redelivered() {
 async fn returned_messages_apply_backpressure() {
     const BYTES: usize = 512 << 10;
     let store = Arc::new(MemoryStore::new(1000, 1 << 30));
-    let (harness, out) = run(&store).await;
+    let (harness, out) = start_listener(&store).await;
     let mut client = Client::connect(harness.addr).await;
-    client.attach(durable("l", None)).await.unwrap();
-    client.grant(0, 1000).await;
+    client.attach(durable_attach("l", None)).await.unwrap();
+    client.grant_credit(0, 1000).await;
     let large = "x".repeat(BYTES);
     let mut without_credit = Client::connect(harness.addr).await;
     without_credit.receiver(0, "out", 0).await.unwrap();
@@ -437,13 +442,13 @@ async fn returned_messages_apply_backpressure() {
             delivery_failed: false,
             undeliverable_here: true,
         };
-        client.dispose(id, undeliverable).await;
+        client.settle(id, undeliverable).await;
         stored += 1;
     }
     assert!((4..=9).contains(&stored), "{stored}");
     client.detach(0, true).await;
-    client.attach(durable("next", None)).await.unwrap();
-    client.grant(0, 1000).await;
+    client.attach(durable_attach("next", None)).await.unwrap();
+    client.grant_credit(0, 1000).await;
     let settled = out.push(envelope("more"));
     let more = timeout(Duration::from_millis(200), settled).await;
     assert!(more.is_err(), "{more:?}");

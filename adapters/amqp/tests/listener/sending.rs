@@ -157,7 +157,7 @@ async fn pre_settled_messages_are_delivered_on_any_route() {
             };
             assert_eq!(client.attach(attach).await.unwrap().snd_settle_mode, mode);
             client.send_and_close(0, &vec![message("a", "1"); 50]).await;
-            assert!(client.is_disconnected().await);
+            assert!(client.wait_for_disconnect().await);
             let has_all = eventually(|| probe.seen() == 50, TIMEOUT).await;
             assert!(has_all, "{pattern:?} {mode:?}");
             harness.stop().await;
@@ -188,7 +188,7 @@ async fn shutdown_starts_no_new_deliveries() {
     assert!(client.wait(is_credit_withdrawn).await.is_some());
     let late = client.send(0, &message("a", "1")).await;
     assert_eq!(client.outcome(late).await, DeliveryState::Released);
-    client.dispose(unsettled, DeliveryState::Accepted).await;
+    client.settle(unsettled, DeliveryState::Accepted).await;
     let is_forced_close = |frame: &Performative| match frame {
         Performative::Close(Some(error)) => error.is(Condition::ConnectionForced),
         _ => false,
@@ -211,7 +211,7 @@ async fn shutdown_completes_deliveries_in_flight() {
     harness.begin_stop();
     probe.release_all();
     assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
-    assert!(client.is_disconnected().await);
+    assert!(client.wait_for_disconnect().await);
     assert_eq!(harness.stop().await, 0);
 }
 

@@ -27,7 +27,7 @@ impl Broker {
     }
 
     /// Accepts the next TCP connection, without a handshake.
-    pub(crate) async fn raw(&self) -> TcpStream {
+    pub(crate) async fn accept_tcp(&self) -> TcpStream {
         let accepted = timeout(TIMEOUT, self.0.accept()).await;
         let (stream, _) = accepted
             .expect("timed out waiting for a connection")
@@ -48,7 +48,7 @@ impl Broker {
             ..ConnectionLimits::default()
         };
         let mut peer = Peer {
-            stream: self.raw().await,
+            stream: self.accept_tcp().await,
             input: BytesMut::new(),
             machine: Connection::new(limits, Instant::now()),
         };
@@ -109,7 +109,7 @@ impl Peer {
     }
 
     /// Waits for the client's next `attach`, and accepts it.
-    pub(crate) async fn attached(&mut self) -> (LinkId, Box<Attach>) {
+    pub(crate) async fn accept_next_link(&mut self) -> (LinkId, Box<Attach>) {
         let (link, attach) = self.next_attach().await;
         self.accept(link, &attach).await;
         (link, attach)
@@ -168,7 +168,7 @@ impl Peer {
     }
 
     /// Waits until the client has withdrawn the link's credit.
-    pub(crate) async fn credit_withdrawn(&mut self, link: LinkId) {
+    pub(crate) async fn wait_for_credit_withdrawal(&mut self, link: LinkId) {
         while self.machine.credit(link) > 0 {
             let event = self.event().await;
             assert!(matches!(event, Event::Credit(_)), "{event:?}");
@@ -176,7 +176,7 @@ impl Peer {
     }
 
     /// Returns the client's next message.
-    pub(crate) async fn delivered(&mut self) -> (LinkId, Delivery, Message) {
+    pub(crate) async fn next_delivery(&mut self) -> (LinkId, Delivery, Message) {
         loop {
             match self.event().await {
                 Event::Delivered(link, delivery) => {

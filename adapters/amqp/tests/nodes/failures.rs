@@ -20,7 +20,7 @@ async fn source_reconnects_after_the_broker_closes() {
     let broker = Broker::start().await;
     let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
     let mut old = broker.accept().await;
-    let (link, _) = old.attached().await;
+    let (link, _) = old.accept_next_link().await;
     old.send(link, &message("a", "1")).await;
     assert!(eventually(|| probe.held() == 1, TIMEOUT).await);
     old.machine.close(Some(ErrorBody::new(
@@ -29,7 +29,7 @@ async fn source_reconnects_after_the_broker_closes() {
     )));
     old.flush().await;
     let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (link, _) = peer.accept_next_link().await;
     probe.release_all();
     let id = peer.send(link, &message("a", "1")).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
@@ -50,7 +50,7 @@ async fn sink_reconnects_after_the_idle_timeout() {
         config.amqp.idle_timeout = Time::new(IDLE.as_secs() * 1000)
     });
     let mut silent = broker.accept().await;
-    silent.attached().await;
+    silent.accept_next_link().await;
     let settled = probe.push(envelope("a", "1"));
     assert_eq!(
         timeout(TIMEOUT, settled).await.unwrap(),
@@ -58,9 +58,9 @@ async fn sink_reconnects_after_the_idle_timeout() {
     );
     assert!(start.elapsed() >= IDLE);
     let mut peer = broker.accept().await;
-    peer.attached().await;
+    peer.accept_next_link().await;
     let settled = probe.push(envelope("a", "2"));
-    let (link, delivery, _) = peer.delivered().await;
+    let (link, delivery, _) = peer.next_delivery().await;
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Accepted);
     drop(peer);
@@ -74,7 +74,7 @@ async fn deleted_node_fails_its_route_until_it_is_recreated() {
     let broker = Broker::start().await;
     let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
     let mut old = broker.accept().await;
-    let (link, _) = old.attached().await;
+    let (link, _) = old.accept_next_link().await;
     old.machine.detach(
         link,
         Some(ErrorBody::new(Condition::ResourceDeleted, "by an operator")),
@@ -86,7 +86,7 @@ async fn deleted_node_fails_its_route_until_it_is_recreated() {
     assert!(eventually(|| harness.route_table.state_of("in") == failed, TIMEOUT).await);
     assert_eq!(harness.metrics.consumer_cancelled.get(), 1);
     let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (link, _) = peer.accept_next_link().await;
     let id = peer.send(link, &message("a", "1")).await;
     assert_eq!(peer.outcome(id).await, DeliveryState::Accepted);
     drop(peer);

@@ -79,7 +79,7 @@ impl Harness {
         let broker = broker::Broker::start().await;
         let mut harness = Self::start(route_table, &broker, vec![source], vec![]);
         let mut peer = broker.accept().await;
-        let (link, _) = peer.attached().await;
+        let (link, _) = peer.accept_next_link().await;
         harness.broker = Some(broker);
         (harness, peer, link)
     }
@@ -89,10 +89,10 @@ impl Harness {
         broker: &broker::Broker,
         sources: Vec<NodeSource>,
         sinks: Vec<NodeSink>,
-        change: fn(&mut Broker),
+        configure: fn(&mut Broker),
     ) -> Self {
         let context = route_table.context();
-        Self::start_on(route_table, context, broker, (sources, sinks), change)
+        Self::start_on(route_table, context, broker, (sources, sinks), configure)
     }
 
     /// Starts a connector in `context`, which may be a later configuration of the route table.
@@ -101,13 +101,13 @@ impl Harness {
         context: ComponentContext,
         broker: &broker::Broker,
         (sources, sinks): (Vec<NodeSource>, Vec<NodeSink>),
-        change: fn(&mut Broker),
+        configure: fn(&mut Broker),
     ) -> Self {
         let mut hub = Broker::new("hub", broker.addr());
         hub.amqp.attach_timeout = Time::new(300);
         hub.common.reconnect.min = Time::new(1);
         hub.common.reconnect.max = Time::new(10);
-        change(&mut hub);
+        configure(&mut hub);
         let config = ConnectorConfig {
             broker: hub,
             sources,

@@ -51,7 +51,7 @@ async fn refused_link_fails_its_route_and_is_retried() {
     peer.next_attach().await;
     assert!(eventually(|| problem_contains("did not respond"), TIMEOUT).await);
     let mut peer = broker.accept().await;
-    peer.attached().await;
+    peer.accept_next_link().await;
     let is_recovered = || harness.metrics.problem(&route).is_none();
     assert!(eventually(is_recovered, TIMEOUT).await);
     drop(peer);
@@ -66,12 +66,12 @@ async fn stolen_link_is_not_reattached() {
     let broker = Broker::start().await;
     let harness = Harness::start(route_table, &broker, vec![], vec![sink(Pattern::Pull)]);
     let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (link, _) = peer.accept_next_link().await;
     let idle = ErrorBody::new(Condition::DetachForced, "idle for ten minutes");
     peer.machine.detach(link, Some(idle));
     peer.flush().await;
     let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (link, _) = peer.accept_next_link().await;
     assert!(harness.metrics.problem(&RouteId::new("out")).is_none());
     let stolen = ErrorBody::new(Condition::Stolen, "another attach took the link over");
     peer.machine.detach(link, Some(stolen));
@@ -83,14 +83,14 @@ async fn stolen_link_is_not_reattached() {
         )
     };
     assert!(eventually(has_failed, TIMEOUT).await);
-    let again = timeout(Duration::from_millis(200), broker.raw()).await;
+    let again = timeout(Duration::from_millis(200), broker.accept_tcp()).await;
     assert!(again.is_err(), "the client reconnected");
     // An operator's reconnect request applies to both a halted and a running route.
     let mut peers = vec![peer];
     for _ in 0..2 {
         harness.metrics.status.request_reconnect();
         let mut peer = broker.accept().await;
-        peer.attached().await;
+        peer.accept_next_link().await;
         let is_recovered =
             || harness.route_table.state_of("out") == Some(ConnectionState::Connected);
         assert!(eventually(is_recovered, TIMEOUT).await);
@@ -109,7 +109,7 @@ async fn rejected_login_is_reported_and_retried_slowly() {
     drop(broker.accept_with(SaslCode::Auth).await);
     let has_failed = || harness.metrics.status.snapshot().state == BrokerState::Broken;
     assert!(eventually(has_failed, TIMEOUT).await);
-    let again = timeout(Duration::from_millis(200), broker.raw()).await;
+    let again = timeout(Duration::from_millis(200), broker.accept_tcp()).await;
     assert!(again.is_err(), "the client reconnected without a delay");
     harness.stop().await;
 }
@@ -125,7 +125,7 @@ async fn peer_with_another_protocol_is_retried() {
         b"AMQP\x00\x00\x09\x01",
         b"AMQP\x03\x01\x00\x00\xff\xff\xff\xff\x02\x01\x00\x00",
     ] {
-        let mut stream = broker.raw().await;
+        let mut stream = broker.accept_tcp().await;
         stream.write_all(response).await.unwrap();
         // The socket stays open, so only its content can cause the disconnect.
         let ended = harness.metrics.status.disconnects("lost").get();
@@ -133,7 +133,7 @@ async fn peer_with_another_protocol_is_retried() {
         assert!(eventually(more, TIMEOUT).await, "{response:?}");
     }
     let mut peer = broker.accept().await;
-    peer.attached().await;
+    peer.accept_next_link().await;
     drop(peer);
     harness.stop().await;
 }

@@ -1,4 +1,5 @@
-//! Tests of the AMQP 1.0 broker client, with scripted brokers and an in-memory route table.
+//! Tests of the AMQP 1.0 broker client, with scripted brokers and an in-memory route table. A node
+//! is AMQP 1.0's term for a queue or topic at the broker.
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 

@@ -30,11 +30,11 @@ async fn requester_at_the_broker_gets_its_reply() {
         let id = peer.send(link, &request).await;
         // The second reply reuses the link of the first.
         if nth == 0 {
-            let (_, attach) = peer.attached().await;
+            let (_, attach) = peer.accept_next_link().await;
             assert_eq!(attach.role, Role::Sender);
             assert_eq!(attach.target.unwrap().address(), Some("mine"));
         }
-        let (reply_link, delivery, response) = peer.delivered().await;
+        let (reply_link, delivery, response) = peer.next_delivery().await;
         assert_eq!(payload(&response), b"4.2");
         assert_eq!(response.properties.correlation_id, Value::Ulong(7));
         peer.settle(reply_link, &delivery, DeliveryState::Accepted)
@@ -73,12 +73,12 @@ async fn responder_at_the_broker_replies_to_a_route() {
     let broker = Broker::start().await;
     let harness = Harness::start(route_table, &broker, vec![], vec![sink(Pattern::Reply)]);
     let mut peer = broker.accept().await;
-    let (reply_link, attach) = peer.attached().await;
+    let (reply_link, attach) = peer.accept_next_link().await;
     assert!(attach.role == Role::Receiver && attach.source.unwrap().dynamic);
-    peer.attached().await;
+    peer.accept_next_link().await;
     let until = Instant::now() + Duration::from_secs(10);
     let pending = probe.request(envelope("price", "?"), until);
-    let (link, delivery, request) = peer.delivered().await;
+    let (link, delivery, request) = peer.next_delivery().await;
     let address = request.properties.reply_to.as_deref();
     assert_eq!(address, Some("made/for-answers"));
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
@@ -95,7 +95,7 @@ async fn responder_at_the_broker_replies_to_a_route() {
     assert!(weida_testkit::eventually(orphan, TIMEOUT).await);
     // Without a consumer the request fails immediately, not at its timeout.
     let pending = probe.request(envelope("price", "?"), until);
-    let (link, delivery, _) = peer.delivered().await;
+    let (link, delivery, _) = peer.next_delivery().await;
     peer.settle(link, &delivery, DeliveryState::Released).await;
     let absent = Outcome::Dropped(DropCause::NoSubscriber);
     assert_eq!(timeout(TIMEOUT, pending).await.unwrap(), absent);
@@ -113,8 +113,8 @@ async fn invalid_reply_address_affects_only_its_own_reply() {
     let mut request = message("price", "?");
     request.properties.reply_to = Some("honest".into());
     let valid = peer.send(link, &request).await;
-    let (reply_link, _) = peer.attached().await;
-    let (_, delivery, _) = peer.delivered().await;
+    let (reply_link, _) = peer.accept_next_link().await;
+    let (_, delivery, _) = peer.next_delivery().await;
     request.properties.reply_to = Some("made-up".into());
     let other = peer.send(link, &request).await;
     let (_, attach) = peer.next_attach().await;
@@ -147,7 +147,7 @@ async fn more_requesters_than_channels_get_their_replies() {
         config.route.timeout = Some(Duration::from_secs(2));
         let harness = Harness::start(route_table, &broker, vec![config], vec![]);
         let mut peer = broker.accept().await;
-        let (link, _) = peer.attached().await;
+        let (link, _) = peer.accept_next_link().await;
         let mut send_requests = async |accepts_links: bool, requesters: usize| {
             let (mut unsent, mut settled, mut replied) = (0..requesters, 0, 0);
             while settled < requesters {
@@ -244,16 +244,16 @@ async fn pending_requests_are_limited() {
     let broker = Broker::start().await;
     let harness = Harness::start(route_table, &broker, vec![], vec![sink(Pattern::Reply)]);
     let mut peer = broker.accept().await;
-    peer.attached().await;
-    peer.attached().await;
+    peer.accept_next_link().await;
+    peer.accept_next_link().await;
     let until = Instant::now() + TIMEOUT;
     let first = probe.request(envelope("price", "1"), until);
     let second = probe.request(envelope("price", "2"), until);
-    let (link, delivery, _) = peer.delivered().await;
-    let early = timeout(Duration::from_millis(200), peer.delivered()).await;
+    let (link, delivery, _) = peer.next_delivery().await;
+    let early = timeout(Duration::from_millis(200), peer.next_delivery()).await;
     assert!(early.is_err(), "the second request stays in its route");
     peer.settle(link, &delivery, DeliveryState::Released).await;
-    let (link, delivery, _) = peer.delivered().await;
+    let (link, delivery, _) = peer.next_delivery().await;
     peer.settle(link, &delivery, DeliveryState::Released).await;
     for pending in [first, second] {
         assert_eq!(pending.await, Outcome::Dropped(DropCause::NoSubscriber));

@@ -17,7 +17,7 @@ use crate::broker::{Broker, Peer, payload};
 use crate::harness::{Harness, TIMEOUT, envelope, sink};
 use crate::reload::reload;
 
-/// The level of an accepted message is the configured `sink_durability`.
+/// The outcome of an accepted message follows the configured `sink_durability`.
 #[tokio::test]
 async fn broker_outcomes_map_to_route_outcomes() {
     let route_table = MemoryRouteTable::new();
@@ -27,7 +27,7 @@ async fn broker_outcomes_map_to_route_outcomes() {
     config.table.sink_durability = Some(weida_amqp::Durability::Stored);
     let harness = Harness::start(route_table, &broker, vec![], vec![config]);
     let mut peer = broker.accept().await;
-    let (_, attach) = peer.attached().await;
+    let (_, attach) = peer.accept_next_link().await;
     assert_eq!(attach.role, Role::Sender);
     assert_eq!(&*attach.name, "weida-gateway.out.sender");
     assert_eq!(attach.target.unwrap().address(), Some("events"));
@@ -56,7 +56,7 @@ async fn broker_outcomes_map_to_route_outcomes() {
         ),
     ] {
         let settled = probe.push(envelope("eu.new", "1"));
-        let (link, delivery, message) = peer.delivered().await;
+        let (link, delivery, message) = peer.next_delivery().await;
         assert_eq!(message.properties.subject.as_deref(), Some("eu.new"));
         assert!(message.header.durable && !delivery.settled);
         peer.settle(link, &delivery, state.clone()).await;
@@ -79,10 +79,10 @@ async fn subject_placeholder_uses_the_anonymous_relay() {
     };
     let harness = Harness::start(route_table, &broker, vec![], vec![config]);
     let mut peer = broker.accept().await;
-    let (_, attach) = peer.attached().await;
+    let (_, attach) = peer.accept_next_link().await;
     assert_eq!(attach.target.unwrap().address(), None);
     let settled = probe.push(envelope("eu.new", "1"));
-    let (link, delivery, message) = peer.delivered().await;
+    let (link, delivery, message) = peer.next_delivery().await;
     let to = message.properties.to.as_deref();
     assert_eq!(to, Some("/exchanges/events/eu.new"));
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
@@ -112,7 +112,7 @@ fn start_route(broker: &Broker, messages: &[(&str, &str)]) -> (Harness, SourceHa
     )
 }
 
-async fn all_acknowledged(source: &mut SourceHandle) {
+async fn assert_all_acknowledged(source: &mut SourceHandle) {
     let mut acks = Vec::new();
     while source.outstanding() > 0 {
         timeout(TIMEOUT, source.acks(&mut acks)).await.unwrap();
@@ -123,27 +123,27 @@ async fn all_acknowledged(source: &mut SourceHandle) {
     );
 }
 
-async fn accept(peer: &mut Peer, expected: &str) {
-    let (link, delivery, message) = peer.delivered().await;
+async fn accept_delivery(peer: &mut Peer, expected: &str) {
+    let (link, delivery, message) = peer.next_delivery().await;
     assert_eq!(payload(&message), expected.as_bytes());
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
 }
 
 #[tokio::test]
-async fn full_queue_spends_no_attempts() {
+async fn full_queue_does_not_count_as_an_attempt() {
     let broker = Broker::start().await;
     let (harness, mut source) = start_route(&broker, &[("a", "1")]);
     let mut peer = broker.accept().await;
-    peer.attached().await;
+    peer.accept_next_link().await;
     let full = ErrorBody::new(Condition::ResourceLimitExceeded, "full");
     for state in [DeliveryState::Released, DeliveryState::Rejected(Some(full))] {
         for _ in 0..20 {
-            let (link, delivery, _) = peer.delivered().await;
+            let (link, delivery, _) = peer.next_delivery().await;
             peer.settle(link, &delivery, state.clone()).await;
         }
     }
-    accept(&mut peer, "1").await;
-    all_acknowledged(&mut source).await;
+    accept_delivery(&mut peer, "1").await;
+    assert_all_acknowledged(&mut source).await;
     assert!(harness.route_table.dead_letters().is_empty());
     drop(peer);
     harness.stop().await;
@@ -154,13 +154,13 @@ async fn rejected_message_is_dead_lettered_with_the_brokers_error() {
     let broker = Broker::start().await;
     let (harness, mut source) = start_route(&broker, &[("a", "bad"), ("a", "good")]);
     let mut peer = broker.accept().await;
-    peer.attached().await;
-    let (link, delivery, _) = peer.delivered().await;
+    peer.accept_next_link().await;
+    let (link, delivery, _) = peer.next_delivery().await;
     let error = ErrorBody::new(Condition::DecodeError, "not JSON");
     peer.settle(link, &delivery, DeliveryState::Rejected(Some(error)))
         .await;
-    accept(&mut peer, "good").await;
-    all_acknowledged(&mut source).await;
+    accept_delivery(&mut peer, "good").await;
+    assert_all_acknowledged(&mut source).await;
     assert_eq!(harness.route_table.dead_letters()[0].0.payload, "bad");
     let reason = harness
         .route_table
@@ -181,8 +181,8 @@ async fn missing_node_does_not_make_messages_poison() {
     let (harness, mut source) = start_route(&broker, &[("a", "1")]);
     for _ in 0..10 {
         let mut peer = broker.accept().await;
-        peer.attached().await;
-        let (link, ..) = peer.delivered().await;
+        peer.accept_next_link().await;
+        let (link, ..) = peer.next_delivery().await;
         peer.machine.detach(
             link,
             Some(ErrorBody::new(Condition::NotFound, "no exchange")),
@@ -191,9 +191,9 @@ async fn missing_node_does_not_make_messages_poison() {
         while peer.next().await.is_some() {}
     }
     let mut peer = broker.accept().await;
-    peer.attached().await;
-    accept(&mut peer, "1").await;
-    all_acknowledged(&mut source).await;
+    peer.accept_next_link().await;
+    accept_delivery(&mut peer, "1").await;
+    assert_all_acknowledged(&mut source).await;
     assert!(harness.route_table.dead_letters().is_empty());
     drop(peer);
     harness.stop().await;
@@ -205,8 +205,8 @@ async fn denied_topic_is_dead_lettered_and_ends_only_one_session() {
     let messages = [("secret", "1"), ("a", "2"), ("secret", "3"), ("a", "4")];
     let (harness, mut source) = start_route(&broker, &messages);
     let mut first = broker.accept().await;
-    let (link, _) = first.attached().await;
-    first.delivered().await;
+    let (link, _) = first.accept_next_link().await;
+    first.next_delivery().await;
     let description = "write access to topic 'secret' in exchange 'events' in vhost '/' refused";
     first.machine.detach(
         link,
@@ -214,17 +214,17 @@ async fn denied_topic_is_dead_lettered_and_ends_only_one_session() {
     );
     first.flush().await;
     let mut peer = broker.accept().await;
-    peer.attached().await;
-    let (link, delivery, _) = peer.delivered().await;
-    let early = timeout(Duration::from_millis(100), peer.delivered()).await;
+    peer.accept_next_link().await;
+    let (link, delivery, _) = peer.next_delivery().await;
+    let early = timeout(Duration::from_millis(100), peer.next_delivery()).await;
     assert!(
         early.is_err(),
         "another denial would duplicate a pipelined message"
     );
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
-    accept(&mut peer, "4").await;
+    accept_delivery(&mut peer, "4").await;
     source.push(Some(4), envelope("secret", "5"));
-    all_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
     let causes = harness
         .route_table
         .dead_letters()
@@ -241,17 +241,17 @@ async fn unsettled_message_is_resent_on_the_next_connection() {
     let broker = Broker::start().await;
     let (harness, mut source) = start_route(&broker, &[("a", "1")]);
     let mut peer = broker.accept().await;
-    peer.attached().await;
-    let (_, _, first) = peer.delivered().await;
+    peer.accept_next_link().await;
+    let (_, _, first) = peer.next_delivery().await;
     assert_ne!(first.properties.message_id, Value::Null);
     drop(peer);
     let mut peer = broker.accept().await;
-    peer.attached().await;
-    let (link, delivery, resent) = peer.delivered().await;
+    peer.accept_next_link().await;
+    let (link, delivery, resent) = peer.next_delivery().await;
     assert_eq!(payload(&resent), b"1");
     assert_eq!(resent.properties.message_id, first.properties.message_id);
     peer.settle(link, &delivery, DeliveryState::Accepted).await;
-    all_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
     assert_eq!(harness.metrics.republished.get(), 1);
     assert_eq!(harness.metrics.status.snapshot().connects, 2);
     drop(peer);
@@ -287,15 +287,15 @@ async fn sink_waits_for_link_credit() {
     harness.stop().await;
 }
 
-async fn attached(broker: &Broker) -> Peer {
+async fn accept_connection_and_link(broker: &Broker) -> Peer {
     let mut peer = broker.accept().await;
-    peer.attached().await;
+    peer.accept_next_link().await;
     peer
 }
 
-async fn expect_unsettled(peer: &mut Peer, payloads: &[&str]) {
+async fn assert_delivered(peer: &mut Peer, payloads: &[&str]) {
     for expected in payloads {
-        assert_eq!(payload(&peer.delivered().await.2), expected.as_bytes());
+        assert_eq!(payload(&peer.next_delivery().await.2), expected.as_bytes());
     }
 }
 
@@ -304,12 +304,12 @@ async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
     let broker = Broker::start().await;
     let (harness, mut source) = start_route(&broker, &[("a", "1"), ("a", "2"), ("a", "3")]);
     for payloads in [&["1", "2", "3"][..], &["1", "2", "3"], &["1"], &["1"]] {
-        expect_unsettled(&mut attached(&broker).await, payloads).await;
+        assert_delivered(&mut accept_connection_and_link(&broker).await, payloads).await;
     }
-    let mut peer = attached(&broker).await;
-    accept(&mut peer, "2").await;
-    accept(&mut peer, "3").await;
-    all_acknowledged(&mut source).await;
+    let mut peer = accept_connection_and_link(&broker).await;
+    accept_delivery(&mut peer, "2").await;
+    accept_delivery(&mut peer, "3").await;
+    assert_all_acknowledged(&mut source).await;
     let [(dead_letter, cause)] = &*harness.route_table.dead_letters() else {
         panic!("{:?}", harness.route_table.dead_letters());
     };
@@ -321,27 +321,27 @@ async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
 async fn broker_that_withdraws_its_credit_gets_no_second_copy() {
     let broker = Broker::start().await;
     let (harness, mut source) = start_route(&broker, &[("a", "1")]);
-    let mut peer = attached(&broker).await;
-    let (link, first, _) = peer.delivered().await;
+    let mut peer = accept_connection_and_link(&broker).await;
+    let (link, first, _) = peer.next_delivery().await;
     peer.machine.withdraw_credit(link);
     peer.flush().await;
     assert!(eventually(|| !harness.route_table.route("out").is_connected(), TIMEOUT).await);
     source.push(Some(1), envelope("a", "2"));
     source.acks(&mut Vec::new()).now_or_never();
     peer.machine.restore_credit(link);
-    accept(&mut peer, "2").await;
+    accept_delivery(&mut peer, "2").await;
     peer.settle(link, &first, DeliveryState::Accepted).await;
-    all_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
     assert_eq!(harness.metrics.status.snapshot().connects, 1);
 }
 
 #[tokio::test]
-async fn reload_resends_only_the_unsettled_and_keeps_the_order() {
+async fn reload_resends_only_unsettled_messages_in_order() {
     let broker = Broker::start().await;
     let (harness, mut source) = start_route(&broker, &[("a", "1"), ("a", "2"), ("a", "3")]);
-    let mut old = attached(&broker).await;
-    let (link, first, _) = old.delivered().await;
-    expect_unsettled(&mut old, &["2", "3"]).await;
+    let mut old = accept_connection_and_link(&broker).await;
+    let (link, first, _) = old.next_delivery().await;
+    assert_delivered(&mut old, &["2", "3"]).await;
     let route_table = harness.route_table.clone();
     let context = reload(&route_table, "out");
     harness.begin_stop();
@@ -352,32 +352,32 @@ async fn reload_resends_only_the_unsettled_and_keeps_the_order() {
     drop(old);
     harness.stop().await;
 
-    let ends = (vec![], vec![sink(Pattern::Pull)]);
-    let _world = Harness::start_on(route_table, context, &broker, ends, |_| {});
-    let mut peer = attached(&broker).await;
+    let routes = (vec![], vec![sink(Pattern::Pull)]);
+    let _harness = Harness::start_on(route_table, context, &broker, routes, |_| {});
+    let mut peer = accept_connection_and_link(&broker).await;
     for expected in ["2", "3", "4"] {
-        accept(&mut peer, expected).await;
+        accept_delivery(&mut peer, expected).await;
     }
-    all_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
 }
 
 #[tokio::test]
-async fn full_queue_keeps_its_order_and_holds_up_no_other_subject() {
+async fn full_queue_keeps_its_order_and_does_not_block_other_subjects() {
     let broker = Broker::start().await;
-    let (_world, mut source) = start_route(&broker, &[("full", "1"), ("full", "2")]);
-    let mut peer = attached(&broker).await;
+    let (_harness, mut source) = start_route(&broker, &[("full", "1"), ("full", "2")]);
+    let mut peer = accept_connection_and_link(&broker).await;
     let error = ErrorBody::new(Condition::ResourceLimitExceeded, "full");
     for expected in ["1", "2", "1", "1"] {
-        let (link, delivery, message) = peer.delivered().await;
+        let (link, delivery, message) = peer.next_delivery().await;
         assert_eq!(payload(&message), expected.as_bytes());
         let full = DeliveryState::Rejected(Some(error.clone()));
         peer.settle(link, &delivery, full).await;
     }
-    let (link, probe, _) = peer.delivered().await;
+    let (link, probe, _) = peer.next_delivery().await;
     source.push(Some(2), envelope("free", "3"));
     source.acks(&mut Vec::new()).now_or_never();
-    accept(&mut peer, "3").await;
+    accept_delivery(&mut peer, "3").await;
     peer.settle(link, &probe, DeliveryState::Accepted).await;
-    accept(&mut peer, "2").await;
-    all_acknowledged(&mut source).await;
+    accept_delivery(&mut peer, "2").await;
+    assert_all_acknowledged(&mut source).await;
 }

@@ -25,7 +25,7 @@ async fn message_is_accepted_only_after_the_route_delivers_it() {
     let broker = Broker::start().await;
     let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
     let mut peer = broker.accept().await;
-    let (link, attach) = peer.attached().await;
+    let (link, attach) = peer.accept_next_link().await;
     assert_eq!(attach.role, Role::Receiver);
     assert_eq!(attach.snd_settle_mode, SenderSettleMode::Unsettled);
     // Some brokers confuse a sender and a receiver of the same name.
@@ -108,7 +108,7 @@ async fn paused_route_releases_its_messages_once_and_in_order() {
     assert!(eventually(|| harness.metrics.prefetch_used.get() == 4, TIMEOUT).await);
 
     probe.pause(true);
-    peer.credit_withdrawn(link).await;
+    peer.wait_for_credit_withdrawal(link).await;
     let early = timeout(Duration::from_millis(100), peer.event()).await;
     assert!(
         early.is_err(),
@@ -203,7 +203,7 @@ async fn settle_mode_second_is_requested_if_configured() {
     config.table.settle = weida_amqp::amqp10::config::SettleMode::Second;
     let harness = Harness::start(route_table, &broker, vec![config], vec![]);
     let mut peer = broker.accept().await;
-    let (link, attach) = peer.attached().await;
+    let (link, attach) = peer.accept_next_link().await;
     assert_eq!(attach.rcv_settle_mode, ReceiverSettleMode::Second);
     for payload in ["1", "2", "3"] {
         let id = peer.send(link, &message("a", payload)).await;
@@ -228,7 +228,7 @@ async fn shutdown_completes_deliveries_in_flight() {
     let has_both = || harness.metrics.prefetch_used.get() == 2;
     assert!(eventually(has_both, TIMEOUT).await);
     harness.begin_stop();
-    peer.credit_withdrawn(link).await;
+    peer.wait_for_credit_withdrawal(link).await;
     probe.release_all();
     assert_eq!(peer.outcome(in_flight).await, DeliveryState::Accepted);
     assert_eq!(peer.outcome(queued).await, DeliveryState::Released);
@@ -318,14 +318,14 @@ async fn lost_connection_relies_on_redelivery() {
     let broker = Broker::start().await;
     let harness = Harness::start(route_table, &broker, vec![source(Pattern::Push)], vec![]);
     let mut old = broker.accept().await;
-    let (link, _) = old.attached().await;
+    let (link, _) = old.accept_next_link().await;
     for payload in ["1", "2"] {
         old.send(link, &message("a", payload)).await;
     }
     assert!(eventually(|| harness.metrics.prefetch_used.get() == 2, TIMEOUT).await);
     drop(old);
     let mut peer = broker.accept().await;
-    let (link, _) = peer.attached().await;
+    let (link, _) = peer.accept_next_link().await;
     probe.resume();
     for payload in ["1", "2"] {
         let id = peer.send(link, &message("a", payload)).await;

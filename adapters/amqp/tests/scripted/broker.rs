@@ -39,29 +39,30 @@ pub(crate) const ACK: Method = (60, 80);
 pub(crate) const NACK: Method = (60, 120);
 pub(crate) const SELECT: Method = (85, 10);
 
-/// Passes on each connection once a route starts to consume or publish on it. Rejects new
-/// connections while `is_full` is set.
+/// Accepts connections, and sends each to `ready` once a route starts to consume or publish on it.
+/// Rejects new connections while `rejects_connections` is set.
 pub(crate) async fn serve(
     listener: TcpListener,
     ready: mpsc::Sender<Peer>,
-    is_full: Arc<AtomicBool>,
+    rejects_connections: Arc<AtomicBool>,
 ) {
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
-        let (ready, is_full) = (ready.clone(), is_full.load(Ordering::SeqCst));
+        let (ready, rejects_connections) =
+            (ready.clone(), rejects_connections.load(Ordering::SeqCst));
         connections.spawn(async move {
             stream.set_nodelay(true).ok()?;
             let mut peer = Peer {
                 stream,
                 channel: 0,
-                tuned: Vec::new(),
+                tune_ok: Vec::new(),
                 prefetch: 0,
             };
             peer.stream.read_u64().await.ok()?;
             peer.send_method(START, b"\0\x09\0\0\0\0\0\0\0\x05PLAIN\0\0\0\x05en_US")
                 .await;
-            if is_full {
-                peer.until(&[TUNE_OK]).await?;
+            if rejects_connections {
+                peer.read_until(&[TUNE_OK]).await?;
                 peer.stream.peek(&mut [0]).await.ok()?;
                 peer.close_with(CLOSE, 530, "connection limit is reached")
                     .await;
@@ -72,7 +73,7 @@ pub(crate) async fn serve(
                     .ok()
                     .map(drop);
             }
-            peer.until(&[CONSUME, SELECT]).await?;
+            peer.read_until(&[CONSUME, SELECT]).await?;
             ready.send(peer).await.ok()
         });
     }
@@ -99,13 +100,19 @@ pub(crate) struct Peer {
     /// The channel that was opened last.
     channel: u16,
     /// The arguments of the client's `tune-ok`. The broker proposes no limits.
-    pub(crate) tuned: Vec<u8>,
+    pub(crate) tune_ok: Vec<u8>,
     pub(crate) prefetch: u16,
 }
 
 impl Peer {
     async fn write(&mut self, kind: u8, channel: u16, payload: &[u8]) {
-        let frame = [&[kind][..], &channel.to_be_bytes(), &long(payload), b"\xce"].concat();
+        let frame = [
+            &[kind][..],
+            &channel.to_be_bytes(),
+            &long_string(payload),
+            b"\xce",
+        ]
+        .concat();
         // Some tests write to a client that has disconnected.
         let _: std::io::Result<()> = self.stream.write_all(&frame).await;
     }
@@ -126,7 +133,7 @@ impl Peer {
     }
 
     pub(crate) async fn close_with(&mut self, method: Method, code: u16, text: &str) {
-        let fields = [&code.to_be_bytes()[..], &short(text), &[0; 4]].concat();
+        let fields = [&code.to_be_bytes()[..], &short_string(text), &[0; 4]].concat();
         self.send_method(method, &fields).await;
     }
 
@@ -141,7 +148,7 @@ impl Peer {
             let ok = (*class, number + 1);
             match (*class, *number) {
                 START_OK => self.send_method(TUNE, &[0; 8]).await,
-                TUNE_OK => self.tuned = fields.to_vec(),
+                TUNE_OK => self.tune_ok = fields.to_vec(),
                 OPEN => self.send_method(ok, &[0]).await,
                 CHANNEL_OPEN => {
                     self.channel = channel;
@@ -162,7 +169,7 @@ impl Peer {
     }
 
     /// Returns the next of these methods with its arguments, or `None` if the client disconnects.
-    pub(crate) async fn until(&mut self, methods: &[Method]) -> Option<(Method, Vec<u8>)> {
+    pub(crate) async fn read_until(&mut self, methods: &[Method]) -> Option<(Method, Vec<u8>)> {
         loop {
             let (kind, payload) = self.read_frame().await?;
             if kind == METHOD && methods.contains(&(payload[1], payload[3])) {
@@ -183,7 +190,7 @@ impl Peer {
             &[0, 60, 0, 0][..],
             &bytes.to_be_bytes(),
             &[0x20, 0],
-            &long(headers),
+            &long_string(headers),
         ];
         self.frame(HEADER, &header.concat()).await;
     }
@@ -193,8 +200,10 @@ impl Peer {
         self.frame(BODY, b"whole").await;
     }
 
-    pub(crate) async fn settled(&mut self) -> Settlement {
-        let received = timeout(TIMEOUT, self.until(&[ACK, NACK])).await.unwrap();
+    pub(crate) async fn next_settlement(&mut self) -> Settlement {
+        let received = timeout(TIMEOUT, self.read_until(&[ACK, NACK]))
+            .await
+            .unwrap();
         match received.expect("the connection is open") {
             (ACK, fields) => Settlement::Ack(fields[7]),
             (_, fields) if fields[8] & 2 != 0 => Settlement::Requeue(fields[7]),
@@ -203,7 +212,7 @@ impl Peer {
     }
 
     /// Returns the encoded properties of the next published message, including its ID.
-    pub(crate) async fn published(&mut self) -> Vec<u8> {
+    pub(crate) async fn next_published_header(&mut self) -> Vec<u8> {
         loop {
             if let (HEADER, header) = timeout(TIMEOUT, self.read_frame()).await.unwrap().unwrap() {
                 assert_eq!(self.read_frame().await.unwrap().0, BODY);
@@ -213,16 +222,16 @@ impl Peer {
     }
 
     /// Waits for one of these methods, and returns the one that arrived.
-    pub(crate) async fn expect(&mut self, methods: &[Method]) -> Method {
-        let received = timeout(TIMEOUT, self.until(methods)).await.unwrap();
+    pub(crate) async fn wait_for_method(&mut self, methods: &[Method]) -> Method {
+        let received = timeout(TIMEOUT, self.read_until(methods)).await.unwrap();
         received.expect("the connection is open").0
     }
 
     /// Returns the next message to exchange `events`, whose body must fit into one frame.
-    pub(crate) async fn message(&mut self) -> Message {
-        let publish = timeout(TIMEOUT, self.until(&[PUBLISH])).await.unwrap();
+    pub(crate) async fn next_message(&mut self) -> Message {
+        let publish = timeout(TIMEOUT, self.read_until(&[PUBLISH])).await.unwrap();
         let fields = publish.unwrap().1;
-        let key = &fields[2 + short("events").len() + 1..fields.len() - 1];
+        let key = &fields[2 + short_string("events").len() + 1..fields.len() - 1];
         Message {
             routing_key: String::from_utf8(key.to_vec()).unwrap(),
             header: self.read_frame().await.unwrap().1,
@@ -240,9 +249,9 @@ impl Peer {
     /// Returns a message as unroutable.
     pub(crate) async fn return_message(&mut self, message: &Message) {
         let names = [
-            short("NO_ROUTE"),
-            short("events"),
-            short(&message.routing_key),
+            short_string("NO_ROUTE"),
+            short_string("events"),
+            short_string(&message.routing_key),
         ];
         self.send_method(
             RETURN,
@@ -272,7 +281,7 @@ impl Peer {
             &[&b"\x01c"[..], &tag.to_be_bytes(), b"\0\0\x01k"].concat(),
         )
         .await;
-        let header = [&[0, 60, 0, 0][..], &[0; 8], &[0x01, 0], &short("1")];
+        let header = [&[0, 60, 0, 0][..], &[0; 8], &[0x01, 0], &short_string("1")];
         self.frame(HEADER, &header.concat()).await;
     }
 
@@ -283,11 +292,11 @@ impl Peer {
     }
 }
 
-fn short(text: &str) -> Vec<u8> {
+fn short_string(text: &str) -> Vec<u8> {
     [&[u8::try_from(text.len()).unwrap()], text.as_bytes()].concat()
 }
 
 /// Encodes `bytes` with a four-byte length prefix.
-pub(crate) fn long(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn long_string(bytes: &[u8]) -> Vec<u8> {
     [&u32::try_from(bytes.len()).unwrap().to_be_bytes(), bytes].concat()
 }

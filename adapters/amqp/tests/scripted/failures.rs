@@ -13,7 +13,7 @@ use crate::broker::{
     ACK, BLOCKED, CHANNEL_CLOSE, CLOSE, CONSUME, DECLARE, NACK, SELECT, Settlement,
 };
 use crate::harness::{Harness, QUIET_PERIOD, TIMEOUT, message};
-use crate::sink::{expect_acknowledged, push_all};
+use crate::sink::{assert_all_acknowledged, push_all};
 
 fn envelope() -> Envelope {
     message("a", "1")
@@ -26,9 +26,9 @@ fn short_heartbeat(broker: &mut Broker) {
 #[tokio::test]
 async fn tuning_and_prefetch_are_sent_to_the_broker() {
     let (mut harness, _probe) = Harness::consuming(|_| {}).await;
-    let peer = harness.peer().await;
+    let peer = harness.next_peer().await;
     // 64 channels, frames of 128 KiB, a heartbeat of 10 s.
-    assert_eq!(peer.tuned, [0, 64, 0, 2, 0, 0, 0, 10]);
+    assert_eq!(peer.tune_ok, [0, 64, 0, 2, 0, 0, 0, 10]);
     assert_eq!(peer.prefetch, 128);
     harness.shutdown(peer).await;
 }
@@ -37,23 +37,27 @@ async fn tuning_and_prefetch_are_sent_to_the_broker() {
 #[tokio::test]
 async fn unconfirmed_messages_are_resent_after_a_disconnect() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     push_all(&mut source, (0..257).map(|_| envelope()));
     let mut sent = Vec::new();
     for _ in 0..256 {
-        sent.push(peer.published().await);
+        sent.push(peer.next_published_header().await);
     }
-    assert_ne!(sent[0], sent[1], "each has an id");
-    assert!(timeout(QUIET_PERIOD, peer.published()).await.is_err());
+    assert_ne!(sent[0], sent[1], "each message has its own ID");
+    assert!(
+        timeout(QUIET_PERIOD, peer.next_published_header())
+            .await
+            .is_err()
+    );
     drop(peer);
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     for before in sent {
-        assert_eq!(peer.published().await, before);
+        assert_eq!(peer.next_published_header().await, before);
     }
     peer.confirm(256).await;
-    peer.published().await;
+    peer.next_published_header().await;
     peer.confirm(257).await;
-    expect_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
     assert_eq!(harness.metrics.republished.get(), 256);
     harness.shutdown(peer).await;
 }
@@ -63,17 +67,17 @@ async fn unconfirmed_messages_are_resent_after_a_disconnect() {
 #[tokio::test]
 async fn old_connection_does_not_affect_the_new_one() {
     let (mut harness, probe) = Harness::consuming(|_| {}).await;
-    let mut old = harness.peer().await;
+    let mut old = harness.next_peer().await;
     probe.hold();
     old.deliver(1, &[]).await;
     assert!(eventually(|| probe.held() == 1, TIMEOUT).await);
     old.close(CLOSE, 320).await;
     old.send_method(BLOCKED, b"\x03why").await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     probe.release_all();
-    assert!(timeout(QUIET_PERIOD, peer.settled()).await.is_err());
+    assert!(timeout(QUIET_PERIOD, peer.next_settlement()).await.is_err());
     peer.deliver(1, &[]).await;
-    assert_eq!(peer.settled().await, Settlement::Ack(1));
+    assert_eq!(peer.next_settlement().await, Settlement::Ack(1));
     assert_eq!((probe.seen(), harness.metrics.settle_stale.get()), (2, 1));
     assert_eq!(
         harness.metrics.status.snapshot().state,
@@ -85,22 +89,22 @@ async fn old_connection_does_not_affect_the_new_one() {
 #[tokio::test]
 async fn publish_is_resent_after_the_broker_closes() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut old = harness.peer().await;
+    let mut old = harness.next_peer().await;
     push_all(&mut source, [envelope()]);
-    let sent = old.published().await;
+    let sent = old.next_published_header().await;
     old.close(CLOSE, 320).await;
-    let mut peer = harness.peer().await;
-    assert_eq!(peer.published().await, sent);
+    let mut peer = harness.next_peer().await;
+    assert_eq!(peer.next_published_header().await, sent);
     peer.confirm(1).await;
-    expect_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
     harness.shutdown(peer).await;
 }
 
 #[tokio::test]
 async fn idle_consumer_detects_a_silent_broker() {
     let (mut harness, _probe) = Harness::consuming(short_heartbeat).await;
-    let _silent = harness.peer().await;
-    let peer = harness.peer().await;
+    let _silent = harness.next_peer().await;
+    let peer = harness.next_peer().await;
     assert!(harness.metrics.status.disconnects("lost").get() >= 1);
     harness.shutdown(peer).await;
 }
@@ -110,15 +114,15 @@ async fn idle_consumer_detects_a_silent_broker() {
 #[tokio::test]
 async fn publisher_reconnects_repeatedly() {
     let (mut harness, mut source) = Harness::with_sink(short_heartbeat).await;
-    let mut silent = harness.peer().await;
+    let mut silent = harness.next_peer().await;
     let mut expiring = envelope();
     expiring.expires_at = Some(Instant::now() + Duration::from_secs(1));
     push_all(&mut source, [envelope(), expiring]);
-    let sent = silent.published().await;
-    drop(harness.peer().await);
-    let _silent_too = harness.peer().await;
-    let mut peer = harness.peer().await;
-    assert_eq!(peer.published().await, sent);
+    let sent = silent.next_published_header().await;
+    drop(harness.next_peer().await);
+    let _silent_too = harness.next_peer().await;
+    let mut peer = harness.next_peer().await;
+    assert_eq!(peer.next_published_header().await, sent);
     peer.confirm(1).await;
     let counters = || harness.route_table.counters("r");
     assert!(eventually(|| counters().delivered == 1, TIMEOUT).await);
@@ -129,12 +133,12 @@ async fn publisher_reconnects_repeatedly() {
 #[tokio::test]
 async fn shutdown_waits_for_confirms() {
     let (mut harness, probe) = Harness::publishing(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     let settled = probe.push(envelope());
-    peer.published().await;
+    peer.next_published_header().await;
     harness.stop.cancel();
     assert!(
-        timeout(QUIET_PERIOD, peer.until(&[CLOSE, CHANNEL_CLOSE]))
+        timeout(QUIET_PERIOD, peer.read_until(&[CLOSE, CHANNEL_CLOSE]))
             .await
             .is_err()
     );
@@ -147,16 +151,16 @@ async fn shutdown_waits_for_confirms() {
 #[tokio::test]
 async fn channel_exception_fails_its_message_immediately() {
     let (mut harness, probe) = Harness::publishing(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     for (code, outcome) in [
         (404, Outcome::Unavailable),
         (406, Outcome::Refused(Refusal::Rejected)),
     ] {
         let settled = probe.push(envelope());
-        peer.published().await;
+        peer.next_published_header().await;
         peer.close(CHANNEL_CLOSE, code).await;
         assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), outcome);
-        timeout(TIMEOUT, peer.until(&[SELECT]))
+        timeout(TIMEOUT, peer.read_until(&[SELECT]))
             .await
             .unwrap()
             .unwrap();
@@ -167,12 +171,12 @@ async fn channel_exception_fails_its_message_immediately() {
 #[tokio::test]
 async fn unencodable_header_fails_only_its_own_message() {
     let (mut harness, probe) = Harness::publishing(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     let mut invalid = envelope();
     invalid.headers.push("x".repeat(256), "1").unwrap();
     let invalid = probe.push(invalid);
     let good = probe.push(envelope());
-    peer.published().await;
+    peer.next_published_header().await;
     peer.confirm(1).await;
     assert_eq!(timeout(TIMEOUT, good).await.unwrap(), Outcome::Accepted);
     assert_eq!(invalid.await, Outcome::Dropped(DropCause::BadPayload));
@@ -180,23 +184,23 @@ async fn unencodable_header_fails_only_its_own_message() {
 }
 
 #[tokio::test]
-async fn only_what_may_succeed_is_requeued() {
+async fn only_retryable_failures_are_requeued() {
     let (mut harness, probe) = Harness::consuming(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     probe
         .then(Outcome::Refused(Refusal::Rejected))
         .then(Outcome::Accepted)
         .then(Outcome::Unavailable);
     for (tag, expected) in (1..).zip([Settlement::Reject, Settlement::Ack]) {
         peer.deliver(tag, &[]).await;
-        assert_eq!(peer.settled().await, expected(tag));
+        assert_eq!(peer.next_settlement().await, expected(tag));
     }
     peer.deliver(3, &[]).await;
     assert_eq!(
-        peer.expect(&[ACK, NACK, CHANNEL_CLOSE]).await,
+        peer.wait_for_method(&[ACK, NACK, CHANNEL_CLOSE]).await,
         CHANNEL_CLOSE
     );
-    peer.expect(&[CONSUME]).await;
+    peer.wait_for_method(&[CONSUME]).await;
     harness.shutdown(peer).await;
 }
 
@@ -204,17 +208,21 @@ async fn only_what_may_succeed_is_requeued() {
 #[tokio::test]
 async fn exclusive_reply_queue_does_not_survive_a_reconnect() {
     let (mut harness, probe) = Harness::requesting().await;
-    let mut old = harness.peer().await;
+    let mut old = harness.next_peer().await;
     let pending = probe.request(envelope(), Instant::now() + TIMEOUT);
-    old.published().await;
+    old.next_published_header().await;
     drop(old);
     assert_eq!(pending.await, Outcome::Indeterminate);
-    let mut peer = harness.peer().await;
-    let (_, fields) = timeout(TIMEOUT, peer.until(&[DECLARE]))
+    let mut peer = harness.next_peer().await;
+    let (_, fields) = timeout(TIMEOUT, peer.read_until(&[DECLARE]))
         .await
         .unwrap()
         .unwrap();
-    assert_eq!(fields[2], 0, "without its old name");
-    assert!(timeout(QUIET_PERIOD, peer.published()).await.is_err());
+    assert_eq!(fields[2], 0, "the queue is declared without its old name");
+    assert!(
+        timeout(QUIET_PERIOD, peer.next_published_header())
+            .await
+            .is_err()
+    );
     harness.shutdown(peer).await;
 }

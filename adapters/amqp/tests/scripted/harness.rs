@@ -33,7 +33,7 @@ pub(crate) struct Harness {
     pub(crate) metrics: Arc<BrokerMetrics>,
     pub(crate) stop: CancellationToken,
     /// Makes the broker reject new connections.
-    pub(crate) is_full: Arc<AtomicBool>,
+    pub(crate) rejects_connections: Arc<AtomicBool>,
     peers: mpsc::Receiver<Peer>,
     tasks: JoinSet<()>,
 }
@@ -59,10 +59,10 @@ pub(crate) fn message(routing_key: &str, body: &str) -> Envelope {
 
 type Endpoints = (Vec<QueueSource>, Vec<ExchangeSink>);
 
-fn source_config(change: fn(&mut QueueSource)) -> Endpoints {
+fn source_config(configure: fn(&mut QueueSource)) -> Endpoints {
     let mut source = QueueSource::new(route(), "orders");
     source.topology = Topology::Off;
-    change(&mut source);
+    configure(&mut source);
     (vec![source], Vec::new())
 }
 
@@ -73,13 +73,13 @@ fn sink_config() -> Endpoints {
 }
 
 /// Returns a route table with a route that retries and stores dead letters.
-fn real_route() -> MemoryRouteTable {
+fn retrying_route() -> MemoryRouteTable {
     let route_table = MemoryRouteTable::new();
-    add_real_route(&route_table, "r");
+    add_retrying_route(&route_table, "r");
     route_table
 }
 
-fn add_real_route(route_table: &MemoryRouteTable, name: &str) {
+fn add_retrying_route(route_table: &MemoryRouteTable, name: &str) {
     let settings = RouteSettings {
         dead_letter: DeadLetterTarget::Store,
         backoff: (Duration::from_millis(50), Duration::from_millis(100)),
@@ -89,45 +89,48 @@ fn add_real_route(route_table: &MemoryRouteTable, name: &str) {
 }
 
 impl Harness {
-    pub(crate) async fn consuming(change: fn(&mut Broker)) -> (Self, IngressProbe) {
+    pub(crate) async fn consuming(configure: fn(&mut Broker)) -> (Self, IngressProbe) {
         let route_table = MemoryRouteTable::new();
         let probe = route_table.add_ingress("r", Outcome::Accepted);
         (
-            Self::start(route_table, source_config(|_| {}), change).await,
+            Self::start(route_table, source_config(|_| {}), configure).await,
             probe,
         )
     }
 
-    pub(crate) async fn publishing(change: fn(&mut Broker)) -> (Self, EgressProbe) {
+    pub(crate) async fn publishing(configure: fn(&mut Broker)) -> (Self, EgressProbe) {
         let route_table = MemoryRouteTable::new();
         let probe = route_table.add_egress("r", 512);
-        (Self::start(route_table, sink_config(), change).await, probe)
+        (
+            Self::start(route_table, sink_config(), configure).await,
+            probe,
+        )
     }
 
-    /// Consumes queue `orders` into a real route, and returns that route's sink.
-    pub(crate) async fn with_source(change: fn(&mut QueueSource)) -> (Self, SinkHandle) {
-        let route_table = real_route();
+    /// Consumes queue `orders` into a retrying route, and returns that route's sink.
+    pub(crate) async fn with_source(configure: fn(&mut QueueSource)) -> (Self, SinkHandle) {
+        let route_table = retrying_route();
         let sink = route_table.sink(&"r".into()).unwrap();
         (
-            Self::start(route_table, source_config(change), |_| {}).await,
+            Self::start(route_table, source_config(configure), |_| {}).await,
             sink,
         )
     }
 
-    /// Publishes a real route to exchange `events`, and returns that route's source.
-    pub(crate) async fn with_sink(change: fn(&mut Broker)) -> (Self, SourceHandle) {
-        let route_table = real_route();
+    /// Publishes from a retrying route to exchange `events`, and returns that route's source.
+    pub(crate) async fn with_sink(configure: fn(&mut Broker)) -> (Self, SourceHandle) {
+        let route_table = retrying_route();
         let source = route_table.source(&"r".into()).unwrap();
         (
-            Self::start(route_table, sink_config(), change).await,
+            Self::start(route_table, sink_config(), configure).await,
             source,
         )
     }
 
     /// Like [`with_sink`](Self::with_sink), with a second route, `other`, to the same exchange.
     pub(crate) async fn with_two_sinks() -> (Self, [SourceHandle; 2]) {
-        let (route_table, mut config) = (real_route(), sink_config());
-        add_real_route(&route_table, "other");
+        let (route_table, mut config) = (retrying_route(), sink_config());
+        add_retrying_route(&route_table, "other");
         let mut other = config.1[0].clone();
         other.route.id = RouteId::new("other");
         config.1.push(other);
@@ -136,7 +139,7 @@ impl Harness {
     }
 
     /// Waits until the reason in the route's status contains `text`.
-    pub(crate) async fn expect_reason(&self, text: &str) {
+    pub(crate) async fn wait_for_reason(&self, text: &str) {
         let status = || self.route_table.route("r").status(Instant::now());
         let has_text = || status().reason.is_some_and(|reason| reason.contains(text));
         assert!(eventually(has_text, TIMEOUT).await, "{:?}", status());
@@ -160,8 +163,8 @@ impl Harness {
         (Self::start(route_table, config, |_| {}).await, probe)
     }
 
-    /// Replaces the connector of [`with_sink`](Self::with_sink), as a reload does. `old`
-    /// plays the broker while the previous connector drains.
+    /// Replaces the connector of [`with_sink`](Self::with_sink), as a reload does. The future `old`
+    /// acts as the broker while the previous connector drains.
     pub(crate) async fn reload_sink(mut self, old: impl Future<Output = ()>) -> Self {
         let context = reload(&self.route_table, "r");
         self.stop.cancel();
@@ -174,21 +177,27 @@ impl Harness {
     async fn start(
         route_table: MemoryRouteTable,
         config: Endpoints,
-        change: fn(&mut Broker),
+        configure: fn(&mut Broker),
     ) -> Self {
-        Self::start_on(route_table.clone(), route_table.context(), config, change).await
+        Self::start_on(
+            route_table.clone(),
+            route_table.context(),
+            config,
+            configure,
+        )
+        .await
     }
 
     async fn start_on(
         route_table: MemoryRouteTable,
         cx: ComponentContext,
         (sources, sinks): Endpoints,
-        change: fn(&mut Broker),
+        configure: fn(&mut Broker),
     ) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("amqp://{}", listener.local_addr().unwrap());
         let mut broker = Broker::new("b", URLS.parse(&url).unwrap());
-        change(&mut broker);
+        configure(&mut broker);
         let config = ConnectorConfig {
             broker,
             sources,
@@ -200,21 +209,21 @@ impl Harness {
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
         let (ready, peers) = mpsc::channel(1);
         let token = stop.clone();
-        let is_full = Arc::default();
-        tasks.spawn(serve(listener, ready, Arc::clone(&is_full)));
+        let rejects_connections = Arc::default();
+        tasks.spawn(serve(listener, ready, Arc::clone(&rejects_connections)));
         tasks.spawn(async move { connector.run(token).await.unwrap() });
         Self {
             route_table,
             metrics,
             stop,
-            is_full,
+            rejects_connections,
             peers,
             tasks,
         }
     }
 
     /// Returns the next connection that the route uses.
-    pub(crate) async fn peer(&mut self) -> Peer {
+    pub(crate) async fn next_peer(&mut self) -> Peer {
         timeout(TIMEOUT, self.peers.recv()).await.unwrap().unwrap()
     }
 
@@ -222,7 +231,7 @@ impl Harness {
     pub(crate) async fn shutdown(mut self, mut peer: Peer) {
         self.stop.cancel();
         self.tasks.spawn(async move {
-            peer.until(&[]).await;
+            peer.read_until(&[]).await;
             std::future::pending().await
         });
         let ended = timeout(TIMEOUT, self.tasks.join_next()).await;

@@ -1,4 +1,4 @@
-//! The exchange sink on a real route.
+//! Tests of the AMQP 0-9-1 exchange sink, behind a route that retries and stores dead letters.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +22,7 @@ pub(crate) fn push_all(source: &mut SourceHandle, envelopes: impl IntoIterator<I
     let _: Poll<()> = source.poll_acks(&mut cx, &mut Vec::new());
 }
 
-pub(crate) async fn expect_acknowledged(source: &mut SourceHandle) {
+pub(crate) async fn assert_all_acknowledged(source: &mut SourceHandle) {
     let mut acks = Vec::new();
     while source.outstanding() > 0 {
         timeout(TIMEOUT, source.acks(&mut acks)).await.unwrap();
@@ -55,11 +55,11 @@ async fn serve(
     let broker = async {
         let mut nth = 0;
         loop {
-            let message = peer.message().await;
+            let message = peer.next_message().await;
             if let Some((code, text)) = reject(&message) {
                 peer.close_with(CHANNEL_CLOSE, code, &text).await;
                 (nth, closed) = (0, closed + 1);
-                peer.expect(&[SELECT]).await;
+                peer.wait_for_method(&[SELECT]).await;
                 continue;
             }
             nth += 1;
@@ -70,7 +70,7 @@ async fn serve(
         }
     };
     tokio::select! {
-        () = expect_acknowledged(source) => {}
+        () = assert_all_acknowledged(source) => {}
         () = broker => {}
     }
     (accepted, closed)
@@ -84,7 +84,7 @@ async fn reject_every_tenth(
     cause: DropCause,
 ) -> usize {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     let body = |number: usize| format!("{number:02}{}", if number % 10 == 5 { "!" } else { "" });
     push_all(
         &mut source,
@@ -97,7 +97,7 @@ async fn reject_every_tenth(
     let copies = accepted.len() - good.len();
     assert!(
         copies <= 5,
-        "only those before the first refusal: {accepted:?}"
+        "only messages before the first rejection are duplicated: {accepted:?}"
     );
     assert_eq!(accepted[copies..], good);
     let expected: Vec<_> = bad.into_iter().map(|body| (body, cause)).collect();
@@ -115,14 +115,14 @@ fn deny_topic(message: &Message) -> (u16, String) {
 }
 
 #[tokio::test]
-async fn denied_routing_key_is_dead_lettered_without_asking_every_time() {
+async fn denied_routing_key_is_dead_lettered_without_resending_it() {
     let key = |number| if number % 10 == 5 { "no" } else { "ok" }.to_owned();
     let closed = reject_every_tenth(key, deny_topic, DropCause::NotAuthorized).await;
     assert!(closed < 10, "{closed}");
 }
 
 #[tokio::test]
-async fn many_denied_routing_keys_hold_up_no_other_message() {
+async fn many_denied_routing_keys_do_not_block_other_messages() {
     let key = |number| format!("key.{number}");
     assert_eq!(
         reject_every_tenth(key, deny_topic, DropCause::NotAuthorized).await,
@@ -157,16 +157,16 @@ async fn message_that_the_error_does_not_identify_is_found_by_sending_it_alone()
 #[tokio::test]
 async fn missing_or_forbidden_exchange_is_waited_for() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     push_all(&mut source, numbers(3));
     for (code, text) in [
         (404, "no exchange 'events'"),
         (403, "access to exchange 'events' refused"),
     ] {
-        assert_eq!(peer.message().await.body, "0");
+        assert_eq!(peer.next_message().await.body, "0");
         peer.close_with(CHANNEL_CLOSE, code, text).await;
-        harness.expect_reason(text).await;
-        peer.expect(&[SELECT]).await;
+        harness.wait_for_reason(text).await;
+        peer.wait_for_method(&[SELECT]).await;
     }
     assert_eq!(
         serve(&mut peer, &mut source, |_| None).await.0,
@@ -179,24 +179,24 @@ async fn missing_or_forbidden_exchange_is_waited_for() {
 #[tokio::test]
 async fn nacked_messages_wait_and_keep_their_order() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     push_all(&mut source, numbers(3));
     for _ in 0..3 {
-        peer.message().await;
+        peer.next_message().await;
     }
     peer.nack(3).await;
-    harness.expect_reason("basic.nack").await;
+    harness.wait_for_reason("basic.nack").await;
     // More nacks than a message has attempts.
     let nacks = 4..24;
     for nth in nacks.clone() {
-        assert_eq!(peer.message().await.body, "0");
+        assert_eq!(peer.next_message().await.body, "0");
         peer.nack(nth).await;
     }
     for (nth, body) in (nacks.end..).zip(["0", "1", "2"]) {
-        assert_eq!(peer.message().await.body, body);
+        assert_eq!(peer.next_message().await.body, body);
         peer.confirm(nth).await;
     }
-    expect_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
     assert_eq!(dead_letters(&harness), []);
     harness.shutdown(peer).await;
 }
@@ -204,36 +204,36 @@ async fn nacked_messages_wait_and_keep_their_order() {
 #[tokio::test]
 async fn returned_message_waits_for_a_binding() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     push_all(&mut source, numbers(1));
-    let first = peer.message().await;
+    let first = peer.next_message().await;
     peer.return_message(&first).await;
     peer.confirm(1).await;
     harness
-        .expect_reason("exchange \"events\" has no queue for routing key \"a\"")
+        .wait_for_reason("exchange \"events\" has no queue for routing key \"a\"")
         .await;
-    assert_eq!(peer.message().await.body, "0");
+    assert_eq!(peer.next_message().await.body, "0");
     peer.confirm(2).await;
-    expect_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
     harness.shutdown(peer).await;
 }
 
 #[tokio::test]
-async fn blocked_connection_gets_no_second_copy() {
+async fn blocked_connection_does_not_cause_a_resend() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     push_all(&mut source, [message("a", "first")]);
-    peer.message().await;
+    peer.next_message().await;
     peer.send_method(BLOCKED, b"\x0dlow on memory").await;
     harness
-        .expect_reason("broker \"b\" has blocked publishing: low on memory")
+        .wait_for_reason("broker \"b\" has blocked publishing: low on memory")
         .await;
     push_all(&mut source, [message("a", "second")]);
-    assert!(timeout(QUIET_PERIOD, peer.message()).await.is_err());
+    assert!(timeout(QUIET_PERIOD, peer.next_message()).await.is_err());
     peer.send_method(UNBLOCKED, &[]).await;
-    assert_eq!(peer.message().await.body, "second");
+    assert_eq!(peer.next_message().await.body, "second");
     peer.confirm(2).await;
-    expect_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
     harness.shutdown(peer).await;
 }
 
@@ -242,7 +242,7 @@ async fn blocked_connection_gets_no_second_copy() {
 async fn headers_larger_than_a_frame_are_dead_lettered() {
     let (mut harness, mut source) =
         Harness::with_sink(|broker| broker.amqp.frame_max = Size::new(8192)).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     let with_header = |body, size| {
         let mut envelope = message("a", body);
         envelope.headers.push("message-id", "1").unwrap();
@@ -265,15 +265,15 @@ async fn headers_larger_than_a_frame_are_dead_lettered() {
     harness.shutdown(peer).await;
 }
 
-async fn expect_bodies(peer: &mut Peer, bodies: &[&str]) {
+async fn assert_next_bodies(peer: &mut Peer, bodies: &[&str]) {
     for body in bodies {
-        assert_eq!(peer.message().await.body, *body);
+        assert_eq!(peer.next_message().await.body, *body);
     }
 }
 
-async fn block(harness: &Harness, peer: &mut Peer) {
+async fn block_connection(harness: &Harness, peer: &mut Peer) {
     peer.send_method(BLOCKED, b"\x0dlow on memory").await;
-    harness.expect_reason("has blocked publishing").await;
+    harness.wait_for_reason("has blocked publishing").await;
 }
 
 #[tokio::test]
@@ -281,17 +281,17 @@ async fn message_that_keeps_ending_the_connection_is_dead_lettered_alone() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
     push_all(&mut source, numbers(3));
     for bodies in [&["0", "1", "2"][..], &["0", "1", "2"], &["0"], &["0"]] {
-        expect_bodies(&mut harness.peer().await, bodies).await;
+        assert_next_bodies(&mut harness.next_peer().await, bodies).await;
     }
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["1", "2"]);
     let poison = ("0".to_owned(), DropCause::AttemptsExhausted);
     assert_eq!(dead_letters(&harness), [poison]);
     harness.shutdown(peer).await;
 }
 
-/// Ends the connection over `poison` once `slow` is in flight on any connection, and confirms
-/// `slow` only after a message has been dead-lettered.
+/// Closes the connection that carries the message `poison` once the message `slow` is in flight on
+/// any connection. Confirms `slow` only after a message has been dead-lettered.
 async fn serve_poison(
     mut peer: Peer,
     slow_in_flight: Arc<AtomicBool>,
@@ -300,13 +300,13 @@ async fn serve_poison(
     let (mut has_poison, mut has_slow) = (false, false);
     while !(has_poison && slow_in_flight.load(Ordering::SeqCst)) {
         if !peer.is_idle().await {
-            let is_poison = peer.message().await.body == "poison";
+            let is_poison = peer.next_message().await.body == "poison";
             has_poison |= is_poison;
             has_slow |= !is_poison;
             slow_in_flight.fetch_or(has_slow, Ordering::SeqCst);
         } else if has_slow && route_table.counters("r").dead_lettered.total() > 0 {
             peer.confirm(1).await;
-            peer.until(&[]).await;
+            peer.read_until(&[]).await;
             return;
         }
     }
@@ -314,20 +314,20 @@ async fn serve_poison(
 }
 
 #[tokio::test]
-async fn poison_message_gets_no_message_of_another_route_dead_lettered() {
+async fn poison_message_does_not_dead_letter_messages_of_other_routes() {
     let (mut harness, [mut source, mut other]) = Harness::with_two_sinks().await;
     push_all(&mut source, [message("a", "poison")]);
     push_all(&mut other, [message("b", "slow")]);
     let (slow_in_flight, mut peers) = (Arc::default(), JoinSet::new());
     let broker = async {
         loop {
-            let (peer, route_table) = (harness.peer().await, harness.route_table.clone());
+            let (peer, route_table) = (harness.next_peer().await, harness.route_table.clone());
             peers.spawn(serve_poison(peer, Arc::clone(&slow_in_flight), route_table));
         }
     };
     tokio::select! {
         () = broker => {}
-        () = expect_acknowledged(&mut other) => {}
+        () = assert_all_acknowledged(&mut other) => {}
     }
     assert_eq!(harness.route_table.counters("other").delivered, 1);
     let poison = ("poison".to_owned(), DropCause::AttemptsExhausted);
@@ -338,19 +338,20 @@ async fn poison_message_gets_no_message_of_another_route_dead_lettered() {
 async fn route_returns_to_the_shared_connection_if_the_broker_allows_no_other() {
     let (mut harness, [mut source, _other]) = Harness::with_two_sinks().await;
     push_all(&mut source, numbers(1));
-    expect_bodies(&mut harness.peer().await, &["0"]).await;
-    expect_bodies(&mut harness.peer().await, &["0"]).await;
-    // The two connections open in any order. The route's own is the one that gets the message.
-    let (mut shared, mut own) = (harness.peer().await, harness.peer().await);
-    let find_own = async {
-        while own.is_idle().await {
-            std::mem::swap(&mut shared, &mut own);
+    assert_next_bodies(&mut harness.next_peer().await, &["0"]).await;
+    assert_next_bodies(&mut harness.next_peer().await, &["0"]).await;
+    // The two connections open in any order. The route's dedicated connection is the one that gets
+    // the message.
+    let (mut shared, mut dedicated) = (harness.next_peer().await, harness.next_peer().await);
+    let find_dedicated = async {
+        while dedicated.is_idle().await {
+            std::mem::swap(&mut shared, &mut dedicated);
         }
     };
-    timeout(TIMEOUT, find_own).await.unwrap();
-    expect_bodies(&mut own, &["0"]).await;
-    harness.is_full.store(true, Ordering::SeqCst);
-    drop(own);
+    timeout(TIMEOUT, find_dedicated).await.unwrap();
+    assert_next_bodies(&mut dedicated, &["0"]).await;
+    harness.rejects_connections.store(true, Ordering::SeqCst);
+    drop(dedicated);
     assert_eq!(serve(&mut shared, &mut source, |_| None).await.0, ["0"]);
     assert_eq!(
         harness.metrics.status.snapshot().state,
@@ -359,29 +360,29 @@ async fn route_returns_to_the_shared_connection_if_the_broker_allows_no_other() 
     harness.shutdown(shared).await;
 }
 
-/// A proxy or an operator may close a blocked connection.
+/// A proxy or an operator may close a connection that a memory alarm has blocked.
 #[tokio::test]
 async fn disconnects_during_an_alarm_do_not_make_messages_poison() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
     push_all(&mut source, numbers(2));
     for _ in 0..4 {
-        let mut peer = harness.peer().await;
-        expect_bodies(&mut peer, &["0"]).await;
-        block(&harness, &mut peer).await;
+        let mut peer = harness.next_peer().await;
+        assert_next_bodies(&mut peer, &["0"]).await;
+        block_connection(&harness, &mut peer).await;
     }
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["0", "1"]);
     assert_eq!(dead_letters(&harness), []);
     harness.shutdown(peer).await;
 }
 
 #[tokio::test]
-async fn reload_during_an_alarm_resends_only_the_unconfirmed_and_keeps_the_order() {
+async fn reload_during_an_alarm_resends_only_unconfirmed_messages_in_order() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut old = harness.peer().await;
+    let mut old = harness.next_peer().await;
     push_all(&mut source, numbers(3));
-    expect_bodies(&mut old, &["0", "1", "2"]).await;
-    block(&harness, &mut old).await;
+    assert_next_bodies(&mut old, &["0", "1", "2"]).await;
+    block_connection(&harness, &mut old).await;
     push_all(&mut source, [message("a", "3")]);
     let route_table = harness.route_table.clone();
     let confirm_one = async move {
@@ -389,20 +390,20 @@ async fn reload_during_an_alarm_resends_only_the_unconfirmed_and_keeps_the_order
         assert!(eventually(|| route_table.counters("r").delivered == 1, TIMEOUT).await);
     };
     let mut harness = harness.reload_sink(confirm_one).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     let (accepted, _) = serve(&mut peer, &mut source, |_| None).await;
     assert_eq!(accepted, ["1", "2", "3"]);
     harness.shutdown(peer).await;
 }
 
 #[tokio::test]
-async fn full_queue_holds_up_no_other_routing_key() {
+async fn full_queue_does_not_block_other_routing_keys() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     let full = (0..300).map(|_| message("full", "x"));
     push_all(&mut source, full.chain([message("free", "x")]));
     let mut nth = 1;
-    while peer.message().await.routing_key == "full" {
+    while peer.next_message().await.routing_key == "full" {
         assert!(nth < 300, "the other key is not sent");
         peer.respond(NACK, nth).await;
         nth += 1;
@@ -416,31 +417,31 @@ async fn full_queue_holds_up_no_other_routing_key() {
 #[tokio::test]
 async fn returned_message_is_not_lost_to_another_with_the_same_id() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     let with_id = |mut envelope: Envelope| {
         envelope.headers.push("message-id", "1").unwrap();
         envelope
     };
     push_all(&mut source, numbers(2).map(with_id));
-    peer.message().await;
-    let second = peer.message().await;
+    peer.next_message().await;
+    let second = peer.next_message().await;
     peer.return_message(&second).await;
     peer.respond(ACK, 1).await;
     // The sink cannot determine which one was returned.
-    harness.expect_reason("basic.return").await;
+    harness.wait_for_reason("basic.return").await;
     peer.respond(ACK, 2).await;
     for (nth, body) in [(3, "0"), (4, "1")] {
-        expect_bodies(&mut peer, &[body]).await;
+        assert_next_bodies(&mut peer, &[body]).await;
         peer.respond(ACK, nth).await;
     }
-    expect_acknowledged(&mut source).await;
+    assert_all_acknowledged(&mut source).await;
     harness.shutdown(peer).await;
 }
 
 #[tokio::test]
 async fn routing_key_above_255_bytes_is_dead_lettered_and_not_truncated() {
     let (mut harness, mut source) = Harness::with_sink(|_| {}).await;
-    let mut peer = harness.peer().await;
+    let mut peer = harness.next_peer().await;
     let sized = |size: usize| message(&"k".repeat(size), &size.to_string());
     push_all(&mut source, [256, 255].map(sized));
     assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["255"]);

@@ -116,7 +116,7 @@ async fn connection_error_closes_with_a_condition() {
         };
         assert!(error.is(expected));
         assert!(client.machine.is_closed());
-        assert!(client.bytes(b"anything").unwrap().is_empty());
+        assert!(client.feed(b"anything").unwrap().is_empty());
     }
 }
 
@@ -134,7 +134,7 @@ async fn open_with_invalid_limits_is_rejected() {
     for open in [Open::new(&"c".repeat(1025)), small, short_idle] {
         let mut client = Client::new(crate::harness::default_limits());
         let header = weida_amqp::amqp10::codec::ProtocolHeader::Amqp;
-        client.bytes(header.as_bytes()).unwrap();
+        client.feed(header.as_bytes()).unwrap();
         let violation = client.send(0, Performative::Open(open)).unwrap_err();
         assert_eq!(violation.condition, Condition::InvalidField);
         let frames = client.received();
@@ -159,7 +159,7 @@ async fn invalid_frame_closes_the_connection() {
         ),
     ] {
         let mut client = Client::open();
-        assert_eq!(client.bytes(bytes).unwrap_err().condition, expected);
+        assert_eq!(client.feed(bytes).unwrap_err().condition, expected);
     }
 }
 

@@ -130,7 +130,7 @@ async fn sender_respects_credit_and_drain() {
     let payloads: Vec<_> = frames.iter().map(|(_, payload)| &**payload).collect();
     assert_eq!(payloads, [b"a", b"b"]);
     // The client grants three more after seeing one of the two, which leaves two.
-    client.grant(0, 1, 3, true);
+    client.grant_credit(0, 1, 3, true);
     assert_eq!(client.machine.credit(link), 2);
     assert!(client.machine.drain_requested(link));
     client.machine.complete_drain(link);
@@ -179,7 +179,7 @@ async fn disposition_can_cover_the_whole_id_range() {
 async fn multi_frame_message_has_one_delivery_id() {
     let mut client = Client::new(crate::harness::default_limits());
     client
-        .bytes(weida_amqp::amqp10::codec::ProtocolHeader::Amqp.as_bytes())
+        .feed(weida_amqp::amqp10::codec::ProtocolHeader::Amqp.as_bytes())
         .unwrap();
     let open = weida_amqp::amqp10::codec::Open {
         max_frame_size: 512,

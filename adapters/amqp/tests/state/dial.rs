@@ -37,7 +37,7 @@ impl Broker {
         }
     }
 
-    fn bytes(&mut self, bytes: &[u8]) -> Result<Vec<Event>, ProtocolViolation> {
+    fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Event>, ProtocolViolation> {
         self.input.extend_from_slice(bytes);
         let mut events = Vec::new();
         while let Some(event) = self.machine.receive(&mut self.input, self.now)? {
@@ -49,7 +49,7 @@ impl Broker {
     fn sasl(&mut self, frame: &SaslFrame) -> Result<Vec<Event>, ProtocolViolation> {
         let mut bytes = BytesMut::new();
         frame.encode(&mut bytes);
-        self.bytes(&bytes)
+        self.feed(&bytes)
     }
 
     fn send(&mut self, performative: Performative) -> Vec<Event> {
@@ -59,7 +59,7 @@ impl Broker {
     fn send_with(&mut self, performative: Performative, payload: &[u8]) -> Vec<Event> {
         let mut frame = BytesMut::new();
         performative.encode(CHANNEL, payload, &mut frame);
-        self.bytes(&frame).unwrap()
+        self.feed(&frame).unwrap()
     }
 
     fn frames(&mut self) -> Vec<Frame> {
@@ -92,7 +92,7 @@ impl Broker {
             &broker.machine.output().split()[..],
             ProtocolHeader::Sasl.as_bytes()
         );
-        broker.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
+        broker.feed(ProtocolHeader::Sasl.as_bytes()).unwrap();
         let offered = vec!["EXTERNAL".into(), "PLAIN".into()];
         broker.sasl(&SaslFrame::Mechanisms(offered)).unwrap();
         let login = broker.frames();
@@ -107,7 +107,7 @@ impl Broker {
             &broker.machine.output().split()[..],
             ProtocolHeader::Amqp.as_bytes()
         );
-        broker.bytes(ProtocolHeader::Amqp.as_bytes()).unwrap();
+        broker.feed(ProtocolHeader::Amqp.as_bytes()).unwrap();
         let received = broker.received();
         let [(0, Performative::Open(open))] = &*received else {
             panic!("{received:?}")
@@ -119,7 +119,7 @@ impl Broker {
             ..Open::new("broker")
         };
         Performative::Open(broker_open).encode(0, &[], &mut open);
-        let opened = broker.bytes(&open).unwrap();
+        let opened = broker.feed(&open).unwrap();
         assert!(matches!(&*opened, [Event::Opened(_)]));
         broker
     }
@@ -127,7 +127,7 @@ impl Broker {
     /// Returns a connection with a session and a pending attach.
     fn attaching(role: Role) -> (Self, u16) {
         let mut broker = Self::open();
-        let channel = broker.machine.begin().unwrap();
+        let channel = broker.machine.begin_session().unwrap();
         let attach = Attach {
             source: Some(Source::default()),
             target: Some(Target::node(Some("q"))),
@@ -285,9 +285,9 @@ async fn sessions_are_limited_by_channel_max() {
     ] {
         let mut broker = Broker::open_with(channel_max);
         for channel in 0..sessions {
-            assert_eq!(broker.machine.begin(), Some(channel));
+            assert_eq!(broker.machine.begin_session(), Some(channel));
         }
-        assert!(!broker.machine.can_begin() && broker.machine.begin().is_none());
+        assert!(!broker.machine.can_begin_session() && broker.machine.begin_session().is_none());
         let events = broker.send(Performative::Begin(Begin {
             remote_channel: Some(1),
             next_outgoing_id: 0,
@@ -297,10 +297,14 @@ async fn sessions_are_limited_by_channel_max() {
         }));
         assert!(events.is_empty());
         broker.machine.close_session(1);
-        assert_eq!(broker.machine.begin(), None, "the broker still has it");
+        assert_eq!(
+            broker.machine.begin_session(),
+            None,
+            "the broker has not confirmed the end of the session"
+        );
         let ended = broker.send(Performative::End(None));
         assert_eq!(ended, [Event::SessionEnded]);
-        assert_eq!(broker.machine.begin(), Some(1));
+        assert_eq!(broker.machine.begin_session(), Some(1));
     }
 }
 
@@ -311,7 +315,7 @@ async fn sessions_without_a_receiver_use_no_window_budget() {
     let window_bytes = broker.machine.window_bytes(None);
     assert!(window_bytes > 0);
     for _ in 0..20 {
-        broker.machine.begin().unwrap();
+        broker.machine.begin_session().unwrap();
     }
     assert_eq!(broker.machine.window_bytes(None), window_bytes);
 }
@@ -326,7 +330,7 @@ async fn sasl_mechanism_is_never_downgraded() {
         ],
     ] {
         let mut broker = Broker::dialed();
-        broker.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
+        broker.feed(ProtocolHeader::Sasl.as_bytes()).unwrap();
         let mut events = Vec::new();
         for frame in &frames {
             events.extend(broker.sasl(frame).unwrap());
@@ -339,7 +343,7 @@ async fn sasl_mechanism_is_never_downgraded() {
     }
     // An outcome before `sasl-init` is a protocol error.
     let mut broker = Broker::dialed();
-    broker.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
+    broker.feed(ProtocolHeader::Sasl.as_bytes()).unwrap();
     let early = broker.sasl(&SaslFrame::Outcome(SaslCode::Ok));
     assert!(early.is_err() && broker.machine.is_closed());
 }

@@ -52,7 +52,7 @@ impl Client {
 
     pub(crate) fn open_with(limits: ConnectionLimits) -> Self {
         let mut client = Self::new(limits);
-        client.bytes(ProtocolHeader::Amqp.as_bytes()).unwrap();
+        client.feed(ProtocolHeader::Amqp.as_bytes()).unwrap();
         let opened = client.send(0, Performative::Open(Open::new("c"))).unwrap();
         assert!(matches!(&*opened, [Event::Opened(_)]));
         client.begin(0);
@@ -72,7 +72,7 @@ impl Client {
     }
 
     /// Feeds bytes to the state machine, and returns its events.
-    pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<Vec<Event>, ProtocolViolation> {
+    pub(crate) fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Event>, ProtocolViolation> {
         self.input.extend_from_slice(bytes);
         let mut events = Vec::new();
         while let Some(event) = self.machine.receive(&mut self.input, self.now)? {
@@ -97,7 +97,7 @@ impl Client {
     ) -> Result<Vec<Event>, ProtocolViolation> {
         let mut frame = BytesMut::new();
         performative.encode(channel, payload, &mut frame);
-        self.bytes(&frame)
+        self.feed(&frame)
     }
 
     /// Returns the frames sent since the last call, without protocol headers and heartbeats.
@@ -145,11 +145,11 @@ impl Client {
         let link = self.attach(handle, Role::Receiver);
         self.machine.accept(link, link_params(0));
         self.received();
-        self.grant(handle, 0, credit, false);
+        self.grant_credit(handle, 0, credit, false);
         link
     }
 
-    pub(crate) fn grant(&mut self, handle: u32, count: u32, credit: u32, drain: bool) {
+    pub(crate) fn grant_credit(&mut self, handle: u32, count: u32, credit: u32, drain: bool) {
         let flow = Flow {
             next_incoming_id: Some(0),
             incoming_window: 100,

@@ -49,10 +49,10 @@ async fn pipelined_open_is_ignored_after_a_failed_login() {
         pipelined.extend_from_slice(&init("PLAIN"));
         pipelined.extend_from_slice(ProtocolHeader::Amqp.as_bytes());
         Performative::Open(Open::new("c")).encode(0, &[], &mut pipelined);
-        let events = client.bytes(&pipelined).unwrap();
+        let events = client.feed(&pipelined).unwrap();
         assert!(matches!(&*events, [Event::Login { .. }]), "{events:?}");
         client.machine.finish_login(code);
-        let events = client.bytes(&[]).unwrap();
+        let events = client.feed(&[]).unwrap();
         assert_eq!(client.machine.is_closed(), is_closed);
         assert_eq!(events.is_empty(), is_closed);
         assert!(
@@ -67,8 +67,8 @@ async fn pipelined_open_is_ignored_after_a_failed_login() {
 #[tokio::test]
 async fn unknown_mechanism_fails_the_login() {
     let mut client = Client::new(sasl_limits());
-    client.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
-    let events = client.bytes(&init("ANONYMOUS")).unwrap();
+    client.feed(ProtocolHeader::Sasl.as_bytes()).unwrap();
+    let events = client.feed(&init("ANONYMOUS")).unwrap();
     assert!(events.is_empty() && client.machine.is_closed());
     assert_eq!(outcome(&mut client), Some(SaslCode::Auth));
 }
@@ -77,8 +77,8 @@ async fn unknown_mechanism_fails_the_login() {
 #[tokio::test]
 async fn oversized_sasl_frame_fails_the_login() {
     let mut client = Client::new(sasl_limits());
-    client.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
-    client.bytes(b"\x7f\xff\xff\xff\x02\x01\0\0").unwrap();
+    client.feed(ProtocolHeader::Sasl.as_bytes()).unwrap();
+    client.feed(b"\x7f\xff\xff\xff\x02\x01\0\0").unwrap();
     assert!(client.machine.is_closed());
     assert_eq!(outcome(&mut client), Some(SaslCode::Sys));
 }
@@ -96,7 +96,7 @@ async fn unsupported_protocol_gets_a_supported_header() {
             b"\x16\x03\x01\x02\0",
         ] {
             let mut client = Client::new(limits.clone());
-            assert!(client.bytes(other).unwrap().is_empty());
+            assert!(client.feed(other).unwrap().is_empty());
             assert_eq!(&client.machine.output()[..], expected.as_bytes());
             assert!(client.machine.is_closed());
         }
@@ -106,7 +106,7 @@ async fn unsupported_protocol_gets_a_supported_header() {
 #[tokio::test]
 async fn amqp_header_cannot_bypass_sasl() {
     let mut client = Client::new(sasl_limits());
-    client.bytes(ProtocolHeader::Amqp.as_bytes()).unwrap();
+    client.feed(ProtocolHeader::Amqp.as_bytes()).unwrap();
     assert_eq!(
         &client.machine.output()[..],
         ProtocolHeader::Sasl.as_bytes()
@@ -117,16 +117,16 @@ async fn amqp_header_cannot_bypass_sasl() {
 #[tokio::test]
 async fn empty_or_repeated_sasl_frame_closes_the_connection() {
     let mut client = Client::new(sasl_limits());
-    client.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
-    client.bytes(b"\0\0\0\x08\x02\x01\0\0").unwrap();
+    client.feed(ProtocolHeader::Sasl.as_bytes()).unwrap();
+    client.feed(b"\0\0\0\x08\x02\x01\0\0").unwrap();
     assert!(client.machine.is_closed());
     assert_eq!(outcome(&mut client), Some(SaslCode::Sys));
     for code in [SaslCode::Auth, SaslCode::Ok] {
         let mut client = Client::new(sasl_limits());
-        client.bytes(ProtocolHeader::Sasl.as_bytes()).unwrap();
-        assert_eq!(client.bytes(&init("PLAIN").repeat(2)).unwrap().len(), 1);
+        client.feed(ProtocolHeader::Sasl.as_bytes()).unwrap();
+        assert_eq!(client.feed(&init("PLAIN").repeat(2)).unwrap().len(), 1);
         client.machine.finish_login(code);
-        assert!(client.bytes(&[]).unwrap().is_empty());
+        assert!(client.feed(&[]).unwrap().is_empty());
         assert!(client.machine.is_closed());
     }
 }

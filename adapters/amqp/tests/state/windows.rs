@@ -39,7 +39,7 @@ async fn closed_window_blocks_only_transfers() {
         delivered(client.transfer(0, id, false, b"x"));
     }
     assert!(client.received().is_empty(), "the window was reopened");
-    client.grant(1, 0, 7, false);
+    client.grant_credit(1, 0, 7, false);
     assert_eq!(client.machine.credit(out), 7);
     client.machine.set_full(false);
     let frames = client.received();
@@ -90,7 +90,7 @@ async fn echo_gets_one_response_without_echo() {
 #[tokio::test]
 async fn heartbeats_are_sent_and_idle_timeout_is_enforced() {
     let mut client = Client::new(default_limits());
-    client.bytes(ProtocolHeader::Amqp.as_bytes()).unwrap();
+    client.feed(ProtocolHeader::Amqp.as_bytes()).unwrap();
     let open = Open {
         idle_timeout_millis: Some(4000),
         ..Open::new("c")

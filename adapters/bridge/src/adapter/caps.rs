@@ -1,6 +1,9 @@
-//! Capabilities that an adapter declares for its brokers, listeners and route ends.
+//! Capabilities that an adapter declares for its brokers and listeners, and for each route's source
+//! and sink (the two *ends* of a route).
 //!
-//! The gateway derives a route's guarantee and defaults from this data alone.
+//! The gateway uses only this data to validate a route's configuration and to derive its delivery
+//! guarantee and defaults. Configuration keys such as `ack_on` and `overflow` are explained in
+//! `docs/delivery.md`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,9 +11,9 @@ use std::time::Duration;
 use crate::auth::PrincipalKind;
 use crate::config::Bind;
 use crate::engine::Unroutable;
-use crate::{Level, NamedLoss, ReservedNames, TopicSyntax};
+use crate::{Level, LossDescription, ReservedNames, TopicSyntax};
 
-/// Whether an end has a capability.
+/// Whether a source or sink has a capability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Support {
     /// The capability is supported.
@@ -21,13 +24,13 @@ pub enum Support {
 }
 
 impl Support {
-    /// Returns whether the end has the capability.
+    /// Returns whether the capability is supported.
     #[must_use]
     pub const fn is_yes(self) -> bool {
         matches!(self, Self::Yes)
     }
 
-    /// Returns why the end lacks the capability.
+    /// Returns why the capability is not supported, or `None` if it is.
     #[must_use]
     pub const fn reason(self) -> Option<&'static str> {
         match self {
@@ -37,18 +40,22 @@ impl Support {
     }
 }
 
-/// The message exchange pattern of a route end. A route carries requests if one end requires them.
+/// The message exchange pattern of a source or sink. A route carries requests if its source or its
+/// sink requires them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exchange {
     /// Only messages without a reply.
     OneWay,
     /// Only requests.
     Request,
-    /// Either pattern, as required by the other end.
+    /// Either pattern. The other end of the route decides.
     Either,
 }
 
-/// A node of the route graph: one route can read there what another wrote.
+/// A broker or endpoint in the graph that loop detection builds from all routes.
+///
+/// If one route's sink and another route's source have the same node, the second route may receive
+/// the messages that the first one sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GraphNode {
     /// The broker of this name.
@@ -60,9 +67,10 @@ pub enum GraphNode {
 }
 
 impl GraphNode {
-    /// Returns whether both are the same known node.
+    /// Returns whether `self` and `other` are the same node. `Unknown` matches no node, not even
+    /// itself.
     #[must_use]
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn is_same_node(&self, other: &Self) -> bool {
         *self != Self::Unknown && self == other
     }
 }
@@ -78,7 +86,7 @@ pub enum Rejections {
     Unsupported,
 }
 
-/// Whether a source's broker has dead-lettering of its own.
+/// Whether a source's broker has built-in dead-lettering, such as a RabbitMQ dead-letter exchange.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NativeDeadLetters {
     /// The broker has no dead-lettering.
@@ -95,7 +103,7 @@ pub enum NativeDeadLetters {
 pub enum DeadLetterOverflow {
     /// Block the route until an operator frees space.
     Block,
-    /// Reject the message to its sender and continue.
+    /// Reject the undeliverable message at the source, and continue with the next one.
     Refuse,
     /// Remove the oldest dead letter.
     DropOldest,
@@ -103,75 +111,85 @@ pub enum DeadLetterOverflow {
     EvictLargestTopic,
 }
 
-/// Whether an end can stream large bodies. See `docs/decisions/0045-streamed-bodies.md`.
+/// Whether a source or sink can forward large payloads chunk by chunk. See
+/// `docs/decisions/0045-streamed-bodies.md`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Streaming {
-    /// The end needs whole messages.
+    /// Only complete messages are supported.
     No,
-    /// The end streams if the other end requests it.
+    /// Streaming is supported, but used only if the other end of the route enables it.
     Supported,
-    /// The end requests streaming for bodies above this many bytes.
+    /// Streaming is enabled for payloads larger than this many bytes.
     Above(usize),
 }
 
-/// The description of a route's source.
+/// The capabilities and defaults of a route's source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SourceCaps {
-    /// The syntax of its topics.
+    /// The syntax of the source's topics.
     pub syntax: &'static TopicSyntax,
-    /// Its topic filters, whose wildcards a template can use. Empty if it has none.
+    /// The source's topic filters. Templates can refer to the text that their wildcards match.
+    /// Empty if the source has no filters.
     pub filters: Vec<String>,
-    /// The prefixes that it subscribes to, for a protocol without wildcards. Empty means all.
+    /// The topic prefixes that the source subscribes to, for a protocol without wildcards. Empty
+    /// means all topics.
     pub prefixes: Vec<String>,
     /// Whether the sender waits for an acknowledgement.
     pub acks: Support,
     /// Whether an unacknowledged message is redelivered after a reconnect.
     pub redelivers: Support,
-    /// Whether a message can stay at the source while the route is full.
+    /// Whether the source can pause receiving while the route is full, without losing messages.
     pub backpressure: bool,
-    /// Whether it keeps each message until a consumer has acknowledged it.
+    /// Whether the source is a queue, which keeps each message until a consumer has acknowledged
+    /// it.
     pub is_queue: bool,
-    /// Whether that queue only backs a subscription, so that it keeps no messages without a
-    /// consumer.
+    /// Whether the queue exists only for the gateway's subscription, so that it collects no
+    /// messages while the gateway is disconnected.
     pub is_temporary: bool,
-    /// Whether its messages are fan-out copies that must be forwarded immediately, so that `ack_on`
-    /// is always `sent`.
+    /// Whether the source is a pub/sub subscription whose publisher does not wait for subscribers.
+    /// If so, `ack_on` is always `sent`.
     pub fan_out: bool,
-    /// Whether a message that stops the route can stay at the source, given that it
-    /// [`acks`](Self::acks).
-    pub can_hold: bool,
+    /// Whether the source can keep an undeliverable message unacknowledged for as long as that
+    /// message blocks the route. Applies only if [`acks`](Self::acks) is supported.
+    pub can_retain_undeliverable: bool,
     /// The handling of a message that a full route rejects.
     pub rejections: Rejections,
-    /// Whether its broker has dead-lettering of its own.
+    /// Whether the source's broker has built-in dead-lettering.
     pub native_dead_letters: NativeDeadLetters,
-    /// The default for a full dead-letter queue.
+    /// The default policy for a full dead-letter queue.
     pub dead_letter_overflow: DeadLetterOverflow,
-    /// Whether messages carry the sender's login, for `{user}`.
-    pub has_logins: bool,
-    /// The case in which messages arrive out of order, such as `across the members of a group`.
-    pub unordered: Option<&'static str>,
+    /// Whether messages carry the sender's user name, which the `{user}` template placeholder
+    /// needs.
+    pub has_user_names: bool,
+    /// Describes when messages can arrive out of order, such as `across the members of a group`.
+    /// `None` if they always arrive in order.
+    pub out_of_order_reason: Option<&'static str>,
     /// The default size of the route's buffer, in messages and bytes.
     pub buffer: (usize, usize),
-    /// The exchange that it is bound to, where topics are only unique within one.
+    /// The AMQP exchange that the source is bound to. The same topic in another exchange is a
+    /// different topic. `None` for protocols without exchanges.
     pub namespace: Option<Box<str>>,
     /// The header that names the exchange to which a message was published.
     pub namespace_header: Option<&'static str>,
-    /// The node that it reads from.
+    /// The broker or endpoint that the source reads from.
     pub node: GraphNode,
-    /// The address to show for an end that names no table.
+    /// The address to display for a source that is configured by address, without a `[[broker]]` or
+    /// `[[listener]]` table.
     pub address: Option<String>,
-    /// The route's status until the adapter reports a connection state. `None` if it never does.
-    pub until_connected: Option<&'static str>,
-    /// Whether peers may take arbitrarily long, so that one-way messages have no default timeout.
-    pub slow_peers: bool,
-    /// Whether it can stream large bodies.
+    /// The status text, such as `not connected`, that the route shows until the adapter first
+    /// reports a connection state. `None` if the adapter reports no connection state.
+    pub initial_status: Option<&'static str>,
+    /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
+    /// have no default timeout, and requests have a longer one.
+    pub unbounded_peer_latency: bool,
+    /// Whether the source can stream large payloads.
     pub streaming: Streaming,
-    /// The ways in which this end can lose messages, for display.
-    pub losses: Vec<NamedLoss>,
+    /// The ways in which the source can lose messages. They are only displayed to the operator.
+    pub losses: Vec<LossDescription>,
 }
 
 impl SourceCaps {
-    /// Describes a source that waits for acknowledgements, redelivers and applies backpressure.
+    /// Returns the defaults: a source that has acknowledgements, redelivery and backpressure.
     #[must_use]
     pub const fn new(syntax: &'static TopicSyntax) -> Self {
         Self {
@@ -184,31 +202,32 @@ impl SourceCaps {
             is_queue: false,
             is_temporary: false,
             fan_out: false,
-            can_hold: true,
+            can_retain_undeliverable: true,
             rejections: Rejections::Reported,
             native_dead_letters: NativeDeadLetters::No,
             dead_letter_overflow: DeadLetterOverflow::Refuse,
-            has_logins: false,
-            unordered: None,
+            has_user_names: false,
+            out_of_order_reason: None,
             buffer: (4096, 16 << 20),
             namespace: None,
             namespace_header: None,
             node: GraphNode::Unknown,
             address: None,
-            until_connected: None,
-            slow_peers: false,
+            initial_status: None,
+            unbounded_peer_latency: false,
             streaming: Streaming::No,
             losses: Vec::new(),
         }
     }
 }
 
-/// The description of a route's destination.
+/// The capabilities and defaults of a route's sink, which is called the destination in diagnostics.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SinkCaps {
-    /// The syntax of its topics.
+    /// The syntax of the sink's topics.
     pub syntax: &'static TopicSyntax,
-    /// The template for a message's name. `None` keeps the source's topic.
+    /// The template for the outgoing topic, subject or routing key. `None` keeps the source's
+    /// topic.
     pub template: Option<String>,
     /// The key of the `to` table that holds the template.
     pub template_key: &'static str,
@@ -218,57 +237,68 @@ pub struct SinkCaps {
     pub reserved: ReservedNames,
     /// The longest topic in bytes, if the route must enforce one.
     pub max_topic_bytes: Option<usize>,
-    /// Whether it confirms every message.
+    /// Whether the destination confirms every message.
     pub reliable: Support,
-    /// The level of that confirmation.
+    /// The level at which the destination confirms a message.
     pub confirms: Level,
-    /// The highest `ack_on`, and why there is none above it.
+    /// The highest `ack_on` level that the sink supports, and the reason that diagnostics give for
+    /// rejecting a higher one.
     pub max_ack: (Level, &'static str),
-    /// Whether levels above [`confirms`](Self::confirms) come from the gateway's store.
+    /// Whether the sink provides the levels above [`confirms`](Self::confirms) by writing the
+    /// message to the gateway's store.
     pub acks_from_store: bool,
-    /// Whether levels above `receipt` are reports from the peer's application.
+    /// Whether the levels above `receipt` depend on the remote application reporting its progress.
     pub peer_reports: bool,
     /// Whether a request gets only a confirmation, and no reply.
     pub ack_only: bool,
-    /// Whether a request can be acknowledged before its reply arrives.
+    /// Whether a request can be acknowledged to the source before its reply arrives.
     pub acks_before_reply: bool,
-    /// Whether it copies messages to its current subscribers, so that `ack_on` is always `sent`.
+    /// Whether the sink copies each message to its current subscribers without waiting for them. If
+    /// so, `ack_on` is always `sent`.
     pub fan_out: bool,
-    /// Whether it completes every message at once, so that nothing queues or is retried.
-    pub immediate: bool,
-    /// Whether messages for it can wait on disk.
+    /// Whether the sink accepts or drops every message immediately, so that the route never queues
+    /// or retries one.
+    pub completes_immediately: bool,
+    /// Whether the route can spool messages for this sink to disk.
     pub spool: Support,
-    /// The default for a message without a subscriber. [`Unroutable::DeadLetter`] applies only to
-    /// an at-least-once route.
+    /// The default policy for a message without a subscriber. [`Unroutable::DeadLetter`] applies
+    /// only to an at-least-once route.
     pub unroutable: Unroutable,
-    /// The default of `attempt_timeout`.
+    /// The default of the route's `attempt_timeout` key.
     pub attempt_timeout: Duration,
-    /// Whether that default also ends one attempt of an idempotent request.
-    pub limits_attempts: bool,
-    /// Whether it reports its subscribers' topic filters to the route.
+    /// Whether the default `attempt_timeout` also limits each attempt of an idempotent request.
+    /// Otherwise such attempts are limited only if the route sets `attempt_timeout` explicitly.
+    pub times_out_request_attempts: bool,
+    /// Whether the sink reports its subscribers' topic filters to the route.
     pub reports_interest: bool,
-    /// Whether loop detection recognises a message that re-enters the gateway from it.
-    pub loop_marks: Support,
-    /// Whether a cycle of routes through this broker is an error, instead of being cut at run time.
+    /// Whether messages sent to this sink keep the loop detection headers, so that the gateway
+    /// recognises them if they come back.
+    pub keeps_loop_headers: Support,
+    /// Whether a cycle of routes through this broker is a configuration error. Otherwise looping
+    /// messages are dropped at run time.
     pub rejects_cycles: bool,
-    /// The exchange that it publishes to, where topics are only unique within one.
+    /// The AMQP exchange that the sink publishes to. The same topic in another exchange is a
+    /// different topic. `None` for protocols without exchanges.
     pub namespace: Option<Box<str>>,
-    /// The node that it writes to.
+    /// The broker or endpoint that the sink writes to.
     pub node: GraphNode,
-    /// The address to show for an end that names no table.
+    /// The address to display for a sink that is configured by address, without a `[[broker]]` or
+    /// `[[listener]]` table.
     pub address: Option<String>,
-    /// The route's status until the adapter reports a connection state. `None` if it never does.
-    pub until_connected: Option<&'static str>,
-    /// Whether peers may take arbitrarily long, so that one-way messages have no default timeout.
-    pub slow_peers: bool,
-    /// Whether it can stream large bodies.
+    /// The status text, such as `not connected`, that the route shows until the adapter first
+    /// reports a connection state. `None` if the adapter reports no connection state.
+    pub initial_status: Option<&'static str>,
+    /// Whether the remote peers may legitimately take arbitrarily long. If so, one-way messages
+    /// have no default timeout, and requests have a longer one.
+    pub unbounded_peer_latency: bool,
+    /// Whether the sink can stream large payloads.
     pub streaming: Streaming,
-    /// The ways in which this end can lose messages, for display.
-    pub losses: Vec<NamedLoss>,
+    /// The ways in which the sink can lose messages. They are only displayed to the operator.
+    pub losses: Vec<LossDescription>,
 }
 
 impl SinkCaps {
-    /// Describes a sink that confirms the receipt of every message.
+    /// Returns the defaults: a sink whose destination confirms the receipt of every message.
     #[must_use]
     pub const fn new(syntax: &'static TopicSyntax) -> Self {
         Self {
@@ -286,25 +316,25 @@ impl SinkCaps {
             ack_only: false,
             acks_before_reply: false,
             fan_out: false,
-            immediate: false,
+            completes_immediately: false,
             spool: Support::Yes,
             unroutable: Unroutable::Retry,
             attempt_timeout: Duration::from_secs(2),
-            limits_attempts: false,
+            times_out_request_attempts: false,
             reports_interest: false,
-            loop_marks: Support::Yes,
+            keeps_loop_headers: Support::Yes,
             rejects_cycles: false,
             namespace: None,
             node: GraphNode::Unknown,
             address: None,
-            until_connected: None,
-            slow_peers: false,
+            initial_status: None,
+            unbounded_peer_latency: false,
             streaming: Streaming::No,
             losses: Vec::new(),
         }
     }
 
-    /// Describes a sink that confirms nothing, for the given reason.
+    /// Returns the defaults for a sink without confirmations. Diagnostics show `reason`.
     #[must_use]
     pub fn unconfirmed(syntax: &'static TopicSyntax, reason: &'static str) -> Self {
         Self {
@@ -316,17 +346,19 @@ impl SinkCaps {
     }
 }
 
-/// The filters with which a source receives what a sink sends.
+/// The topic filters that decide which of a sink's messages a source at the same broker receives.
+/// Loop detection uses them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subscriptions {
-    /// The filters, in the source's syntax. An empty one matches everything.
+    /// The filters, in the source's topic syntax. An empty string matches every topic.
     pub filters: Vec<String>,
-    /// Whether the broker may have bindings that the configuration does not show.
-    pub may_read_more: bool,
+    /// Whether the broker may have bindings that the configuration does not show, so that the
+    /// source may also receive topics that `filters` does not match.
+    pub may_have_other_bindings: bool,
 }
 
 impl Subscriptions {
-    /// Returns the filters of `source` itself.
+    /// Returns the configured filters of `source`, or a match-all filter if it has none.
     #[must_use]
     pub fn of(source: &SourceCaps) -> Self {
         let mut filters = source.filters.clone();
@@ -335,19 +367,19 @@ impl Subscriptions {
         }
         Self {
             filters,
-            may_read_more: false,
+            may_have_other_bindings: false,
         }
     }
 }
 
-/// The description of one `[[broker]]` or `[[listener]]` table.
+/// The properties of one configured `[[broker]]` or `[[listener]]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InstanceCaps {
-    /// The addresses that it binds.
+    /// The addresses that a listener binds.
     pub addresses: Vec<Bind>,
-    /// Whether those are UDP addresses.
+    /// Whether `addresses` are UDP addresses.
     pub is_udp: bool,
-    /// Files besides those of `tls` whose changes the gateway watches.
+    /// The files that the gateway watches for changes, in addition to the TLS files.
     pub files: Vec<PathBuf>,
     /// The kinds of principals that can log in.
     pub principals: Vec<PrincipalKind>,

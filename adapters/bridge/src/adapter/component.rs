@@ -1,4 +1,5 @@
-//! A running broker connection or listener.
+//! The runtime side of an adapter: the handle to a running broker connection or listener, its task,
+//! and how it handles configuration reloads.
 
 use std::collections::HashSet;
 use std::error::Error;
@@ -18,10 +19,10 @@ use crate::{BoxFuture, RouteId};
 /// Every method has a default, and `()` is a component that restarts whenever it changes. No
 /// method except [`prepare_reload`](Self::prepare_reload) may block.
 pub trait Component<A: Adapter>: Send + Sync + 'static {
-    /// Decides how the component follows a reload.
+    /// Decides whether the component applies a reload in place or restarts.
     ///
-    /// The gateway calls this repeatedly, until no component renews another route. A restart renews
-    /// all routes of the component.
+    /// The gateway calls this repeatedly, until no component adds a route to
+    /// [`ReloadPlan::recreated_routes`]. A restart adds all routes of the component.
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, A>) -> Reload {
         match plan.is_unchanged() {
             true => Reload::InPlace,
@@ -29,10 +30,10 @@ pub trait Component<A: Adapter>: Send + Sync + 'static {
         }
     }
 
-    /// Prepares a reload in place, which includes reading certificates again.
+    /// Prepares an in-place reload, which includes reading certificates again.
     ///
-    /// `cx` has the route ends of the next configuration. This runs on a thread that may block on
-    /// files. Dropping the result must change nothing.
+    /// `cx` provides the source and sink handles of the next configuration. This runs on a thread
+    /// that may block on files. Dropping the result must change nothing.
     ///
     /// # Errors
     /// An error rejects the whole reload.
@@ -80,12 +81,12 @@ pub trait Component<A: Adapter>: Send + Sync + 'static {
 
 impl<A: Adapter> Component<A> for () {}
 
-/// How a component follows a reload.
+/// How a component applies a configuration reload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reload {
-    /// It keeps running, and applies any change through [`Component::prepare_reload`].
+    /// The component keeps running, and applies any change through [`Component::prepare_reload`].
     InPlace,
-    /// It is stopped and replaced.
+    /// The component is stopped and replaced.
     Restart,
 }
 
@@ -95,28 +96,32 @@ pub struct ReloadPlan<'a, A: Adapter> {
     pub current: &'a ComponentSpec<A>,
     /// The next configuration.
     pub next: &'a ComponentSpec<A>,
-    /// The routes whose handles must be taken again from the next context. A component adds the
-    /// routes for which it needs new handles.
-    pub renewed: &'a mut HashSet<RouteId>,
+    /// The routes whose source and sink handles the reload replaces, so that they must be taken
+    /// again from the next context. A component adds the routes for which it needs new handles.
+    pub recreated_routes: &'a mut HashSet<RouteId>,
 }
 
 impl<A: Adapter> ReloadPlan<'_, A> {
     /// Returns whether the configuration is the same and all route handles stay valid.
     #[must_use]
     pub fn is_unchanged(&self) -> bool {
-        self.current == self.next && !self.next.routes().any(|id| self.renewed.contains(id))
+        self.current == self.next
+            && !self
+                .next
+                .routes()
+                .any(|id| self.recreated_routes.contains(id))
     }
 }
 
 impl<A: Adapter> fmt::Debug for ReloadPlan<'_, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("ReloadPlan")
-            .field(&self.renewed)
+            .field(&self.recreated_routes)
             .finish_non_exhaustive()
     }
 }
 
-/// The second phase of a reload in place. It cannot fail.
+/// The second phase of an in-place reload. It cannot fail.
 pub trait PreparedReload: Send {
     /// Runs after all components are prepared, and before the next routes become active.
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
@@ -153,7 +158,8 @@ impl Task {
         Self(Box::pin(ready(Ok(run))))
     }
 
-    /// Creates a task that first opens what its predecessor must release, such as a Unix socket.
+    /// Creates a task that first awaits `open`. Use this for resources that the replaced component
+    /// must release first, such as a Unix socket.
     ///
     /// A failure ends the process at startup. After a reload, the gateway builds the component
     /// again every minute.
@@ -163,10 +169,10 @@ impl Task {
         Self(Box::pin(async move { open.await?.0.await }))
     }
 
-    /// Performs the opening step, if there is one.
+    /// Awaits the future that was passed to [`after`](Self::after), if there is one.
     ///
     /// # Errors
-    /// Returns the error of that step.
+    /// Returns the error of that future.
     pub async fn open(self) -> Result<Self, ComponentError> {
         let run = self.0.await?;
         Ok(Self(Box::pin(ready(Ok(run)))))
@@ -199,9 +205,9 @@ pub struct ComponentError {
     pub message: String,
     /// A suggested fix.
     pub help: Option<String>,
-    /// The key that it concerns, such as `listener.devices.bind`.
+    /// The configuration key that the error concerns, such as `listener.devices.bind`.
     pub key: Option<String>,
-    /// Whether a reload cannot make the change, and a restart can.
+    /// Whether the change needs a restart of the gateway, because a reload cannot apply it.
     pub needs_restart: bool,
 }
 
@@ -293,6 +299,6 @@ pub struct ClientSession {
     pub connected: bool,
     /// The time since the client connected, and since it last sent data.
     pub ages: Option<(Duration, Duration)>,
-    /// Its subscriptions and messages.
+    /// The client's subscription and message counts.
     pub load: crate::clients::ClientLoad,
 }

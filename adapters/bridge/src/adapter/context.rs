@@ -35,8 +35,8 @@ pub trait SocketPool: Send + Sync + fmt::Debug {
     /// Takes the socket that the service manager passed for `listener`.
     fn inherited(&self, listener: &str) -> Option<InheritedSocket>;
 
-    /// Returns the TCP socket of `listener` for the configured `address`: a duplicate of its
-    /// predecessor's, an inherited one, or the result of `bind`.
+    /// Returns the TCP socket of `listener` for the configured `address`: a duplicate of the socket
+    /// from before the reload, an inherited one, or the result of `bind`.
     ///
     /// # Errors
     /// Returns the error of `bind`.
@@ -103,15 +103,16 @@ impl fmt::Debug for Process {
 /// Tests get one from `MemoryRouteTable::context`.
 #[derive(Debug, Clone)]
 pub struct ComponentContext {
-    /// The route ends of this configuration.
+    /// The source and sink handles of this configuration's routes.
     pub routes: Arc<dyn RouteTable>,
     /// State shared by all components.
     pub process: Arc<Process>,
     /// The listening sockets.
     pub sockets: Arc<dyn SocketPool>,
-    /// The users of the listener's password files. They follow reloads. Not for shared adapters.
+    /// The users of the listener's password files, updated on reload. Not available to shared
+    /// adapters.
     pub logins: Arc<dyn Logins>,
-    /// Creates metrics. It has no labels yet.
+    /// The factory for the component's metrics. It has no labels yet.
     pub metrics: MetricsScope,
     /// The state of the broker connection. It outlives a restart of the component.
     pub status: BrokerStatus,
@@ -178,8 +179,8 @@ impl ComponentContext {
         self.process.client_registry.clone()
     }
 
-    /// Returns state that several components of an adapter share, such as what it read from the
-    /// store. It outlives reloads.
+    /// Returns state that several components of an adapter share, such as data loaded from the
+    /// store. The state outlives reloads.
     #[must_use]
     pub fn shared<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
         self.process.shared()

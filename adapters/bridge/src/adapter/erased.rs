@@ -1,4 +1,8 @@
-//! Adapters with their types erased, as the gateway uses them.
+//! Type-erased wrappers around [`Adapter`] and its associated types, so that the gateway can keep
+//! all protocols in one list.
+//!
+//! A *route end* is the `from` or `to` table of a route. An *instance* is a `[[broker]]` or
+//! `[[listener]]` table.
 
 use std::any::{Any, TypeId};
 use std::collections::HashSet;
@@ -24,7 +28,7 @@ pub struct AdapterInfo {
     pub protocol: &'static str,
     /// [`Adapter::TITLE`].
     pub title: &'static str,
-    /// The kind of table that configures it.
+    /// The kind of table that configures the adapter.
     pub role: RoleKind,
     /// [`Adapter::SCHEMES`].
     pub schemes: &'static [&'static str],
@@ -106,7 +110,8 @@ impl AnyAdapter {
         })
     }
 
-    /// Reads the keys of a route end at the table named `instance`. The caller finishes `reader`.
+    /// Reads the keys of a route's `from` or `to` table, which refers to the broker or listener
+    /// named `instance`. The caller finishes `reader`.
     pub fn read_end(
         &self,
         end: End,
@@ -134,15 +139,17 @@ impl AnyAdapter {
         settings: &Arc<GatewaySettings>,
         out: &mut Diagnostics,
     ) -> Vec<AnySpec> {
-        let own = instances
+        let adapter_instances = instances
             .iter()
             .filter(|instance| instance.adapter == *self);
-        let own: Vec<&AnyInstance> = own.collect();
+        let adapter_instances: Vec<&AnyInstance> = adapter_instances.collect();
         let ends: Vec<_> = ends.iter().filter(|end| end.end.adapter == *self).collect();
         let groups = match self.shared {
-            true if own.is_empty() && !ends.iter().any(|end| end.enabled) => Vec::new(),
-            true => vec![&own[..]],
-            false => own.chunks(1).collect(),
+            true if adapter_instances.is_empty() && !ends.iter().any(|end| end.enabled) => {
+                Vec::new()
+            }
+            true => vec![&adapter_instances[..]],
+            false => adapter_instances.chunks(1).collect(),
         };
         let typed = self.0.2.specs(&groups, &ends, acl, settings, out);
         let specs = groups.iter().zip(typed).map(|(group, typed)| AnySpec {
@@ -180,11 +187,11 @@ impl fmt::Debug for AnyAdapter {
 /// An [`Instance`] of any adapter.
 #[derive(Debug)]
 pub struct AnyInstance {
-    /// Its adapter.
+    /// The adapter that the table configures.
     pub adapter: AnyAdapter,
-    /// Its name.
+    /// The name of the broker or listener.
     pub name: Arc<str>,
-    /// The capabilities that the adapter declared for it.
+    /// The capabilities that the adapter declared for this broker or listener.
     pub caps: InstanceCaps,
     /// The table as written.
     pub section: Section,
@@ -217,7 +224,7 @@ impl AnyInstance {
 /// The `from` or `to` table of a route, for any adapter.
 #[derive(Debug, Clone)]
 pub struct AnyEnd {
-    /// Its adapter.
+    /// The adapter that serves this end.
     pub adapter: AnyAdapter,
     /// The name of the broker or listener. Empty for an end that uses [`Adapter::END_KEY`].
     pub instance: Arc<str>,
@@ -277,12 +284,12 @@ impl AnyEnd {
         }
     }
 
-    /// See [`Adapter::receive_same`]. Both must be sources.
+    /// See [`Adapter::receive_same_messages`]. Both must be sources.
     #[must_use]
-    pub fn receives_same(&self, other: &Self) -> bool {
+    pub fn receives_same_messages(&self, other: &Self) -> bool {
         self.adapter == other.adapter
             && self.instance == other.instance
-            && self.adapter.0.2.receive_same(self, other)
+            && self.adapter.0.2.receive_same_messages(self, other)
     }
 
     fn typed<T: Config>(&self) -> &T {
@@ -323,7 +330,7 @@ pub struct RouteEnd<'a> {
     pub end: &'a AnyEnd,
     /// The route.
     pub spec: &'a Arc<RouteSpec>,
-    /// Whether the route runs.
+    /// Whether the route is enabled.
     pub enabled: bool,
 }
 
@@ -341,15 +348,15 @@ impl RouteEnd<'_> {
 /// A [`ComponentSpec`] of any adapter. Clones are cheap.
 #[derive(Debug, Clone)]
 pub struct AnySpec {
-    /// Its adapter.
+    /// The adapter that builds the component.
     pub adapter: AnyAdapter,
-    /// The names of its tables.
+    /// The names of the component's brokers or listeners.
     pub instances: Vec<Arc<str>>,
     typed: Arc<dyn DynSpec>,
 }
 
 impl AnySpec {
-    /// Returns the name of its table, or the protocol if the adapter is shared.
+    /// Returns the name of the broker or listener, or the protocol if the adapter is shared.
     #[must_use]
     pub fn name(&self) -> &str {
         match &self.instances[..] {
@@ -412,7 +419,7 @@ pub trait AnyComponent: Send + Sync {
         &self,
         current: &AnySpec,
         next: &AnySpec,
-        renewed: &mut HashSet<RouteId>,
+        recreated_routes: &mut HashSet<RouteId>,
     ) -> Reload;
 
     /// See [`Component::prepare_reload`].
@@ -420,7 +427,7 @@ pub trait AnyComponent: Send + Sync {
         &'a self,
         current: &'a AnySpec,
         next: &'a AnySpec,
-        renewed: &'a mut HashSet<RouteId>,
+        recreated_routes: &'a mut HashSet<RouteId>,
         cx: ComponentContext,
     ) -> BoxFuture<'a, Result<Option<Box<dyn PreparedReload>>, ComponentError>>;
 
@@ -448,16 +455,16 @@ pub trait AnyComponent: Send + Sync {
 
 struct Erased<A: Adapter>(A::Component);
 
-fn plan<'a, A: Adapter>(
+fn typed_reload_plan<'a, A: Adapter>(
     current: &'a AnySpec,
     next: &'a AnySpec,
-    renewed: &'a mut HashSet<RouteId>,
+    recreated_routes: &'a mut HashSet<RouteId>,
 ) -> ReloadPlan<'a, A> {
     let typed = |spec: &'a AnySpec| spec.downcast().expect("a component keeps its adapter");
     ReloadPlan {
         current: typed(current),
         next: typed(next),
-        renewed,
+        recreated_routes,
     }
 }
 
@@ -466,21 +473,22 @@ impl<A: Adapter> AnyComponent for Erased<A> {
         &self,
         current: &AnySpec,
         next: &AnySpec,
-        renewed: &mut HashSet<RouteId>,
+        recreated_routes: &mut HashSet<RouteId>,
     ) -> Reload {
-        self.0.plan_reload(&mut plan(current, next, renewed))
+        self.0
+            .plan_reload(&mut typed_reload_plan(current, next, recreated_routes))
     }
 
     fn prepare_reload<'a>(
         &'a self,
         current: &'a AnySpec,
         next: &'a AnySpec,
-        renewed: &'a mut HashSet<RouteId>,
+        recreated_routes: &'a mut HashSet<RouteId>,
         cx: ComponentContext,
     ) -> BoxFuture<'a, Result<Option<Box<dyn PreparedReload>>, ComponentError>> {
         Box::pin(async move {
             self.0
-                .prepare_reload(&plan(current, next, renewed), cx)
+                .prepare_reload(&typed_reload_plan(current, next, recreated_routes), cx)
                 .await
         })
     }
@@ -619,7 +627,7 @@ trait DynAdapter: Send + Sync {
         sink: &AnyEnd,
     ) -> Option<Subscriptions>;
 
-    fn receive_same(&self, one: &AnyEnd, other: &AnyEnd) -> bool;
+    fn receive_same_messages(&self, one: &AnyEnd, other: &AnyEnd) -> bool;
 
     fn specs(
         &self,
@@ -706,8 +714,8 @@ impl<A: Adapter> DynAdapter for PhantomData<A> {
         A::subscriptions(source.typed(), caps, sink.typed())
     }
 
-    fn receive_same(&self, one: &AnyEnd, other: &AnyEnd) -> bool {
-        A::receive_same(one.typed(), other.typed())
+    fn receive_same_messages(&self, one: &AnyEnd, other: &AnyEnd) -> bool {
+        A::receive_same_messages(one.typed(), other.typed())
     }
 
     fn specs(
@@ -719,7 +727,7 @@ impl<A: Adapter> DynAdapter for PhantomData<A> {
         out: &mut Diagnostics,
     ) -> Vec<Arc<dyn DynSpec>> {
         let spec = |group: &&[&AnyInstance]| {
-            let own = |end, enabled| {
+            let ends_of = |end, enabled| {
                 ends.iter().filter(move |route| {
                     route.end.end == end
                         && route.enabled == enabled
@@ -741,9 +749,9 @@ impl<A: Adapter> DynAdapter for PhantomData<A> {
                     .iter()
                     .filter_map(|instance| instance.downcast().cloned())
                     .collect(),
-                sources: own(End::Source, true).map(|end| end.typed()).collect(),
-                disabled_sources: own(End::Source, false).map(|end| end.typed()).collect(),
-                sinks: own(End::Sink, true).map(|end| end.typed()).collect(),
+                sources: ends_of(End::Source, true).map(|end| end.typed()).collect(),
+                disabled_sources: ends_of(End::Source, false).map(|end| end.typed()).collect(),
+                sinks: ends_of(End::Sink, true).map(|end| end.typed()).collect(),
                 acl: acl.iter().filter(applies).cloned().collect(),
                 settings: Arc::clone(settings),
             }

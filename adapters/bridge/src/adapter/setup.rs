@@ -7,36 +7,37 @@ pub struct BrokerSetup {
     pub name: &'static str,
     /// The product name shown to users, such as `NATS server`.
     pub product: &'static str,
-    /// An example of its URL, for help texts.
+    /// An example URL, for help texts.
     pub example: &'static str,
     /// The URL schemes that the command line accepts. The first is the usual one.
     pub schemes: &'static [UrlScheme],
     /// Whether a URL can have a path, such as a virtual host.
     pub has_path: bool,
-    /// Whether it accepts a user name and password.
+    /// Whether the broker accepts a user name and password.
     pub has_login: bool,
     /// How to recognize a broker on the default port of the first scheme.
     pub greeting: Option<Greeting>,
-    /// Returns extra lines for `[[broker]]`, given whether routes read and write there.
+    /// Returns extra lines for `[[broker]]`, given whether any route reads from or writes to the
+    /// broker.
     pub broker_keys: fn(reads: bool, writes: bool) -> &'static str,
-    /// How to read from it.
+    /// How to generate the `from` table of a route that reads from the broker.
     pub source: EndSetup,
-    /// How to write to it.
+    /// How to generate the `to` table of a route that writes to the broker.
     pub sink: EndSetup,
-    /// How `init --broker` joins it to other brokers.
+    /// How `init --broker` connects this broker to other brokers with routes.
     pub join: JoinSetup,
     /// The gateway's listener for the same protocol, if `init` offers one.
     pub listener: Option<ListenerSetup>,
-    /// Where to get the programs that the client commands run.
+    /// Where to get the command-line clients that the suggested test commands use.
     pub clients: &'static str,
 }
 
 /// A URL scheme on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UrlScheme {
-    /// The scheme as typed.
+    /// The scheme as typed on the command line.
     pub name: &'static str,
-    /// The scheme in the file.
+    /// The scheme as written to the generated file.
     pub written: &'static str,
     /// The default port.
     pub port: Option<u16>,
@@ -66,7 +67,7 @@ impl UrlScheme {
     }
 }
 
-/// The first bytes of a connection.
+/// The first bytes that client and broker exchange, which identify the protocol.
 #[derive(Debug, Clone, Copy)]
 pub struct Greeting {
     /// The bytes that a client sends.
@@ -88,7 +89,8 @@ pub enum Field {
     Stream,
 }
 
-/// Where a route reads or writes. Only [`Field::Topic`] may occur more than once.
+/// The topics, queue, exchange or stream that a route reads from or writes to. Only
+/// [`Field::Topic`] may occur more than once.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selection(pub Vec<(Field, String)>);
 
@@ -113,14 +115,14 @@ impl Selection {
     }
 }
 
-/// How to write one end of a route.
+/// How to generate the `from` or `to` table of a route.
 #[derive(Debug)]
 pub struct EndSetup {
-    /// The fields that it accepts, each with its key in `from` or `to`.
+    /// The accepted fields, each with its key in `from` or `to`.
     pub keys: &'static [(Field, &'static str)],
-    /// The fields of which it needs at least one. Empty if it needs none.
-    pub needs: &'static [Field],
-    /// Adds the values that the others imply.
+    /// The fields of which at least one is required. Empty if none is required.
+    pub required_fields: &'static [Field],
+    /// Fills in the fields that can be derived from the given ones.
     pub complete: fn(&mut Selection),
     /// The prompts of `init`, in order.
     pub questions: &'static [Question],
@@ -151,18 +153,18 @@ impl Question {
     }
 }
 
-/// How `init --broker URL#VALUE` joins a broker to the others.
+/// How `init --broker URL#VALUE` generates the routes between a broker and the other brokers.
 #[derive(Debug)]
 pub struct JoinSetup {
     /// The field that `VALUE` sets.
     pub field: Field,
-    /// Its default. `None` if the URL must have a value.
+    /// The default of `VALUE`. `None` if the URL must have a value.
     pub default: Option<&'static str>,
     /// Whether several routes can each read a copy of the same messages.
-    pub has_copies: bool,
+    pub supports_fan_out: bool,
     /// The extra keys of `from` in routes to the gateway's own subscribers.
     pub source_keys: &'static [&'static str],
-    /// Returns the extra keys of `to`, given `VALUE`. `None` if no route writes there.
+    /// Returns the extra keys of `to`, given `VALUE`. `None` if no route writes to the broker.
     pub sink_keys: Option<fn(&str) -> Vec<String>>,
     /// The extra keys of `to` in the route from weida peers.
     pub peer_keys: &'static [&'static str],
@@ -171,15 +173,16 @@ pub struct JoinSetup {
 /// A listener that `init` can add.
 #[derive(Debug)]
 pub struct ListenerSetup {
-    /// The flag of `init` that adds it, without the dashes.
+    /// The flag of `init` that adds the listener, without the dashes.
     pub flag: &'static str,
-    /// Its port in a container. It differs from the port of a broker on the same machine.
+    /// The listener's port in a container. It differs from the port of a broker on the same
+    /// machine.
     pub port: u16,
-    /// A container image that has the programs of the client commands.
+    /// A container image with the command-line clients that the suggested test commands use.
     pub client_image: &'static str,
 }
 
-/// The parameters that a stock client needs to test one end of a route.
+/// The parameters for a standard command-line client that tests a route's source or destination.
 #[derive(Debug, Clone, Copy)]
 pub struct ClientTarget<'a> {
     /// The host, without brackets.
@@ -192,7 +195,7 @@ pub struct ClientTarget<'a> {
     pub url: &'a str,
     /// The user name and the password, each as a shell word.
     pub login: Option<(&'a str, &'a str)>,
-    /// Where the route reads or writes.
+    /// The topics, queue, exchange or stream that the route uses.
     pub selection: &'a Selection,
     /// The topic to publish, or the filter to subscribe to.
     pub topic: &'a str,

@@ -1,4 +1,8 @@
-//! The checked configuration that an adapter receives.
+//! The validated configuration that an adapter receives: its brokers or listeners, and the routes
+//! that use them.
+//!
+//! A *route end* is the `from` or `to` table of a route. A *table* is a TOML table of the
+//! configuration.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -70,7 +74,7 @@ pub struct GatewaySettings {
 
 /// One `[[broker]]` or `[[listener]]` table.
 pub struct Instance<A: Adapter> {
-    /// Its name.
+    /// The name of the broker or listener.
     pub name: Arc<str>,
     /// The keys that all brokers, or all listeners, have.
     pub common: A::Role,
@@ -80,28 +84,30 @@ pub struct Instance<A: Adapter> {
     pub section: Section,
 }
 
-/// One component with everything that it serves.
+/// The configuration of one component, with its routes and ACL rules.
 pub struct ComponentSpec<A: Adapter> {
-    /// Its tables: exactly one, unless the adapter is [shared](Adapter::SHARED).
+    /// The component's brokers or listeners: exactly one, unless the adapter is
+    /// [shared](Adapter::SHARED).
     pub instances: Vec<Instance<A>>,
-    /// The routes that it feeds, in file order.
+    /// The routes that have this component as their source, in file order.
     pub sources: Vec<RouteEndSpec<A::Source>>,
-    /// The disabled routes that it would feed. They still own their queues and subscriptions at the
-    /// broker.
+    /// The disabled routes that have this component as their source. They still own their queues
+    /// and subscriptions at the broker.
     pub disabled_sources: Vec<RouteEndSpec<A::Source>>,
-    /// The routes that it delivers, in file order.
+    /// The routes that have this component as their sink, in file order.
     pub sinks: Vec<RouteEndSpec<A::Sink>>,
-    /// The ACL rules that apply to its listeners and can match their principals, in file order.
+    /// The ACL rules that apply to the component's listeners and can match their principals, in
+    /// file order.
     pub acl: Vec<AclRule>,
     /// The settings of the process.
     pub settings: Arc<GatewaySettings>,
 }
 
 impl<A: Adapter> ComponentSpec<A> {
-    /// Returns the component's table.
+    /// Returns the component's broker or listener.
     ///
     /// # Panics
-    /// Panics for a shared adapter without any table.
+    /// Panics for a shared adapter without any broker or listener.
     #[must_use]
     pub fn instance(&self) -> &Instance<A> {
         &self.instances[0]
@@ -129,7 +135,7 @@ pub struct RouteEndSpec<T> {
     pub instance: Arc<str>,
     /// The protocol's keys in `from` or `to`.
     pub config: T,
-    /// That table as written, for diagnostics.
+    /// The `from` or `to` table as written, for diagnostics.
     pub section: Section,
     /// The route.
     pub spec: Arc<RouteSpec>,
@@ -140,11 +146,12 @@ pub struct RouteEndSpec<T> {
 pub struct RouteSpec {
     /// The settings that both ends need for each message.
     pub route: Route,
-    /// The description of its source.
+    /// The capabilities of the route's source.
     pub source: SourceCaps,
-    /// The description of its destination.
+    /// The capabilities of the route's sink.
     pub sink: SinkCaps,
-    /// A text that differs between routes with different `to` tables.
+    /// An opaque identifier of the destination. It differs between routes with different `to`
+    /// tables.
     pub destination: String,
     /// Whether the file sets `delivery = "at-most-once"`.
     pub accepts_loss: bool,
@@ -160,15 +167,15 @@ pub struct RouteSpec {
     pub dead_letter: DeadLetterTarget,
     /// Which messages keep their order.
     pub ordering: Ordering,
-    /// The most messages at the destination at once.
+    /// The maximum number of messages in flight to the destination.
     pub max_in_flight: usize,
-    /// The most requests that wait for a reply.
+    /// The maximum number of requests that wait for a reply.
     pub max_pending_replies: usize,
     /// The size of the route's buffer, in messages and bytes.
     pub buffer: (usize, usize),
     /// Whether a request may be retried.
     pub idempotent: bool,
-    /// Whether another route runs between the same two nodes in the opposite direction.
+    /// Whether another route connects the same two brokers or endpoints in the opposite direction.
     pub is_two_way: bool,
     /// Whether the route carries the dead letters of another route.
     pub carries_dead_letters: bool,
@@ -188,10 +195,10 @@ impl RouteSpec {
         self.overflow == Overflow::Spill && by_store
     }
 
-    /// Returns the route for a source that reads from a broker.
+    /// Returns the route settings as a source that reads from a broker should apply them.
     ///
-    /// If only the destination makes the route at-most-once, the broker still keeps each message
-    /// until the route has sent it.
+    /// If the route is at-most-once only because of its destination, the source still uses
+    /// at-least-once delivery, so that the broker keeps each message until the route has sent it.
     #[must_use]
     pub fn source_route(&self) -> Route {
         let mut route = self.route.clone();
@@ -205,10 +212,10 @@ impl RouteSpec {
         route
     }
 
-    /// Returns the route for the sink.
+    /// Returns the route settings as the sink should apply them.
     ///
-    /// If the spool provides `ack_on`, the sink is asked for its own confirmation instead, because
-    /// that deletes the message from the spool.
+    /// If writing to the spool satisfies `ack_on`, the level is replaced with the one at which the
+    /// destination confirms. That confirmation deletes the message from the spool.
     #[must_use]
     pub fn sink_route(&self) -> Route {
         let mut route = self.route.clone();
@@ -228,7 +235,7 @@ impl RouteSpec {
 pub struct ListenerAddresses {
     /// The listener's name.
     pub name: Arc<str>,
-    /// Its protocol.
+    /// The listener's protocol.
     pub protocol: &'static str,
     /// The addresses that it binds.
     pub addresses: Vec<Bind>,
@@ -239,8 +246,8 @@ pub struct ListenerAddresses {
 pub struct EndScope<'a> {
     /// The route's name.
     pub route: &'a str,
-    /// Whether the route carries requests. False until both ends have named their
-    /// [`Exchange`](super::Exchange).
+    /// Whether the route carries requests. False until the [`Exchange`](super::Exchange) of both
+    /// ends is known.
     pub is_request: bool,
     /// The route's source, while its destination is checked.
     pub source: Option<&'a SourceCaps>,
@@ -251,8 +258,8 @@ pub struct EndScope<'a> {
 }
 
 impl EndScope<'_> {
-    /// Returns the name of the gateway's own listener that a connection to `host` and `port`
-    /// reaches.
+    /// Returns the name of this gateway's listener that would accept a connection to `host` and
+    /// `port`, if any.
     #[must_use]
     pub fn own_listener(&self, protocol: &str, host: &str, port: u16) -> Option<&str> {
         let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
@@ -273,7 +280,8 @@ impl EndScope<'_> {
 
 /// The context in which a route end is checked.
 pub struct EndContext<'a, A: Adapter> {
-    /// The table that the end names, or all tables of the adapter if it uses [`Adapter::END_KEY`].
+    /// The broker or listener that the end refers to, or all those of the adapter if the end uses
+    /// [`Adapter::END_KEY`].
     pub instances: Vec<&'a Instance<A>>,
     /// The `from` or `to` table as written, for diagnostics.
     pub section: &'a Section,
@@ -282,10 +290,10 @@ pub struct EndContext<'a, A: Adapter> {
 }
 
 impl<'a, A: Adapter> EndContext<'a, A> {
-    /// Returns the table that the end names.
+    /// Returns the broker or listener that the end refers to.
     ///
     /// # Panics
-    /// Panics for an end that uses [`Adapter::END_KEY`] if the adapter has no table.
+    /// Panics for an end that uses [`Adapter::END_KEY`] if the adapter has no broker or listener.
     #[must_use]
     pub fn instance(&self) -> &'a Instance<A> {
         self.instances[0]
@@ -307,7 +315,8 @@ impl<A: Adapter> Clone for Instance<A> {
 
 impl<A: Adapter> PartialEq for Instance<A> {
     fn eq(&self, other: &Self) -> bool {
-        // A secret compares by value, but adapters read its file again for each connection.
+        // Secrets compare by value. Their file paths must match too, because adapters read the file
+        // again for each connection.
         let same_file = |key| self.section.text(key) == other.section.text(key);
         let keys = self.section.keys().chain(other.section.keys());
         self.name == other.name

@@ -11,7 +11,8 @@ use sha2::{Digest, Sha256};
 const ALGORITHM: &str = "scram-sha-256";
 /// The iterations of a new verifier, which cost a client about 10 ms.
 const ITERATIONS: NonZeroU32 = NonZeroU32::new(15_000).unwrap();
-/// From the standard's minimum to more than a client would wait for.
+/// The accepted iteration counts. The lower bound is the minimum of RFC 7677, and clients would
+/// time out above the upper bound.
 const ACCEPTED_ITERATIONS: RangeInclusive<u32> = 4096..=10_000_000;
 
 /// A SHA-256 digest or HMAC key.

@@ -6,12 +6,15 @@ use serde_json::Value as Json;
 
 use super::de::{InvalidNode, Problem, SEPARATOR};
 use super::mask::{is_secret, mask_urls};
-use super::reader::OWN;
 use super::schema::{self, KnownKey};
 use super::tree::Value;
 use super::{Diagnostics, Section, nearest};
 
-/// The codes that [`invalid`](super::invalid) accepts are `E000` to `E099`.
+/// The marker in `KnownKey::protocol` for keys that belong to the table being read.
+pub(super) const CURRENT_TABLE: &str = "";
+
+/// Converts a diagnostic code to a static string. [`invalid`](super::invalid) accepts `E000` to
+/// `E099`.
 fn static_code(code: &str) -> &'static str {
     static CODES: LazyLock<Vec<String>> =
         LazyLock::new(|| (0..100).map(|number| format!("E{number:03}")).collect());
@@ -19,7 +22,7 @@ fn static_code(code: &str) -> &'static str {
     known.map_or("E008", String::as_str)
 }
 
-/// Reports an invalid value. `schema` describes its key, and `guess` is its help from `legacy`.
+/// Reports an invalid value. `schema` describes its key, and `guess` is a help text from `legacy`.
 pub(super) fn report_value(
     problem: &Problem,
     invalid: &InvalidNode,
@@ -91,7 +94,7 @@ fn type_help(key: &str, invalid: &InvalidNode, schema: &Json, guess: Option<&str
     let help = match (converted, guess, &invalid.value) {
         (Some(value), ..) => format!("write `{key} = {value}`"),
         (None, Some(guess), _) => return guess.to_owned(),
-        // An empty table could turn on what `false` was meant to turn off.
+        // Suggesting an empty table could enable a feature that `false` was meant to disable.
         (.., Value::Bool(false)) if schema["type"] == "object" => "remove it".to_owned(),
         _ if may_be_empty && !keys.is_empty() => format!("write `{key} = {{}}`"),
         _ => format!("write `{key} = {}`", schema::example(schema)),
@@ -186,11 +189,12 @@ pub(super) fn misplaced(
     let protocol_at = |target: &str| protocol.filter(|_| !is_end(section) || !is_end(target));
     let matching = || known.iter().filter(|known| known.key == key);
     let elsewhere = || matching().filter(|known| known.table != table);
-    let mut targets = Vec::from_iter(elsewhere().filter(|known| known.protocol == Some(OWN)));
+    let mut targets =
+        Vec::from_iter(elsewhere().filter(|known| known.protocol == Some(CURRENT_TABLE)));
     if targets.is_empty() {
         let in_section = |known: &&KnownKey| match section {
             "" => false,
-            // A route's own keys are read apart from those of its `from` and `to`.
+            // A route's own keys are read separately from those of its `from` and `to`.
             "route" => known.table == section,
             _ => known.table.starts_with(section),
         };
@@ -225,7 +229,7 @@ pub(super) fn misplaced(
             None => format!("the `[[{table}]]` table itself"),
         };
         let owners = targets.iter().filter(|known| known.table == *table);
-        let owners = owners.map(|known| known.protocol.filter(|owner| *owner != OWN));
+        let owners = owners.map(|known| known.protocol.filter(|owner| *owner != CURRENT_TABLE));
         if let Some(mut owners) = owners.collect::<Option<Vec<_>>>()
             && (is_end(table) || protocol.is_none())
         {

@@ -99,13 +99,16 @@ impl InvalidNode {
 #[error("{problem}")]
 pub(super) struct Error {
     pub(super) problem: Problem,
-    pub(super) culprit: Option<Box<InvalidNode>>,
+    pub(super) invalid_node: Option<Box<InvalidNode>>,
 }
 
 impl From<Problem> for Error {
     fn from(problem: Problem) -> Self {
-        let culprit = None;
-        Self { problem, culprit }
+        let invalid_node = None;
+        Self {
+            problem,
+            invalid_node,
+        }
     }
 }
 
@@ -353,7 +356,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_> {
         };
         seed.deserialize(item).map(Some).map_err(|mut error| {
             let locate = || InvalidNode::new(node, array.path, id(node) != id(array.node));
-            error.culprit.get_or_insert_with(locate);
+            error.invalid_node.get_or_insert_with(locate);
             error
         })
     }
@@ -395,11 +398,11 @@ impl<'de> de::MapAccess<'de> for Entries<'_> {
         }
         result.map_err(|mut error| {
             let locate = || InvalidNode::new(value.node, value.path, false);
-            let culprit = error.culprit.get_or_insert_with(locate);
-            if culprit.keys.is_empty() {
-                culprit.location.written.clone_from(&entry.written);
+            let invalid_node = error.invalid_node.get_or_insert_with(locate);
+            if invalid_node.keys.is_empty() {
+                invalid_node.location.written.clone_from(&entry.written);
             }
-            culprit.keys.insert(0, entry.key.clone());
+            invalid_node.keys.insert(0, entry.key.clone());
             error
         })
     }

@@ -1,4 +1,4 @@
-//! Keys and values of earlier versions, and keys that new users often guess.
+//! Keys and values of earlier configuration versions, and wrong keys that new users often try.
 //!
 //! [`upgrade`] rewrites a table before it is parsed, so that no other code handles an old name.
 
@@ -22,7 +22,7 @@ const AMQP: &[&str] = &["amqp091", "amqp10"];
 /// The names that other tools use for a broker's `url`, separated by spaces.
 pub const URL_GUESSES: &str = "address addresses server servers uris endpoint connection_string";
 
-/// The rows apply in order. Each names a table and a dotted key path within that table.
+/// The rewrite rules, applied in order. Each names a table and a dotted key path within that table.
 #[rustfmt::skip]
 const ROWS: &[Row] = &[
     // Top-level tables
@@ -277,7 +277,7 @@ impl Row {
     }
 }
 
-/// Returns every row, for the reference.
+/// Returns every row, for generating the configuration reference.
 #[must_use]
 pub fn rows() -> &'static [Row] {
     ROWS
@@ -322,7 +322,7 @@ pub(super) fn top_level_name(key: &str) -> &str {
     renamed.unwrap_or(key)
 }
 
-/// Returns the help for a key that is a common guess.
+/// Returns the help for a key that is a common mistake.
 pub(super) fn help_for(table: &str, key: &str, protocol: Option<&str>) -> Option<&'static str> {
     let table = table.replace("route.dead_letter.to", "route.to");
     let mut rows = ROWS.iter().filter(|row| row.applies(&table, protocol));

@@ -59,18 +59,26 @@ impl Reader {
                 context: &self.section.context,
                 progress: &self.progress,
             });
-            let Error { problem, culprit } = match result {
+            let Error {
+                problem,
+                invalid_node,
+            } = match result {
                 Ok(parsed) => {
                     value = Some(parsed);
                     break;
                 }
                 Err(error) => error,
             };
-            let can_retry = culprit.is_some();
-            let culprit =
-                culprit.unwrap_or_else(|| InvalidNode::new(&root, &self.section.path, false));
-            self.report(&problem, &culprit, schema.get_or_init(schema::of::<T>), out);
-            if !can_retry || !self.progress.get_mut().dropped.insert(culprit.id) {
+            let can_retry = invalid_node.is_some();
+            let invalid_node =
+                invalid_node.unwrap_or_else(|| InvalidNode::new(&root, &self.section.path, false));
+            self.report(
+                &problem,
+                &invalid_node,
+                schema.get_or_init(schema::of::<T>),
+                out,
+            );
+            if !can_retry || !self.progress.get_mut().dropped.insert(invalid_node.id) {
                 break;
             }
         }
@@ -87,19 +95,19 @@ impl Reader {
     fn report(
         &mut self,
         problem: &Problem,
-        culprit: &InvalidNode,
+        invalid_node: &InvalidNode,
         root: &Json,
         out: &mut Diagnostics,
     ) {
-        let schema = culprit.keys.iter().fold(root, |outer, key| {
+        let schema = invalid_node.keys.iter().fold(root, |outer, key| {
             schema::table(outer).map_or(&outer["additionalProperties"], |table| {
                 &table["properties"][key]
             })
         });
-        let (Problem::Missing(first), Value::Table(table)) = (problem, &culprit.value) else {
+        let (Problem::Missing(first), Value::Table(table)) = (problem, &invalid_node.value) else {
             let Section { kind, protocol, .. } = &self.section;
-            let guess = legacy::help_for(kind, &culprit.keys.join("."), *protocol);
-            return advice::report_value(problem, culprit, schema, guess, out);
+            let guess = legacy::help_for(kind, &invalid_node.keys.join("."), *protocol);
+            return advice::report_value(problem, invalid_node, schema, guess, out);
         };
         // Serde names only the first missing key. The schema has the others.
         let schema = schema::table(schema).unwrap_or(schema);
@@ -109,7 +117,7 @@ impl Reader {
             if table.get(key).is_some() || (is_secret && !table.secret_forms(key).is_empty()) {
                 continue;
             }
-            let outer = &culprit.location;
+            let outer = &invalid_node.location;
             let location = Location::new(&outer.origin, join(&outer.path, key));
             let message = format!("`{key}` is missing");
             let help = advice::missing(key, &schema["properties"][key]);
@@ -133,7 +141,8 @@ impl Reader {
         }
     }
 
-    /// Checks the table at `path` within the section, and collects the keys that were meant.
+    /// Reports unknown keys in the table at `path` within the section. Adds the key that each was
+    /// probably meant to be to `misspelled`.
     fn check_keys(
         &self,
         table: &Table,
@@ -180,8 +189,11 @@ impl Reader {
             return (help.to_owned(), help.split('`').nth(1).map(str::to_owned));
         }
         let known = self.known_keys.get_or_init(|| self.list_known_keys());
-        let own = known.iter().filter(|known| known.protocol == Some(OWN));
-        let (in_table, nested): (Vec<_>, Vec<_>) = own.partition(|known| known.table == kind);
+        let current_table_keys = known
+            .iter()
+            .filter(|known| known.protocol == Some(advice::CURRENT_TABLE));
+        let (in_table, nested): (Vec<_>, Vec<_>) =
+            current_table_keys.partition(|known| known.table == kind);
         let in_table = in_table.iter().map(|known| known.key.as_str());
         // A second `[[route]]` is fine, but a second value for a key is not.
         let is_table = entry.node.tables().next().is_some();
@@ -209,17 +221,14 @@ impl Reader {
     fn list_known_keys(&self) -> Vec<KnownKey> {
         let Section { kind, context, .. } = &self.section;
         let keys = |schema: &fn() -> Json| schema::keys(&schema(), kind);
-        let own = |(table, key)| KnownKey {
+        let to_known_key = |(table, key)| KnownKey {
             table,
             key,
-            protocol: Some(OWN),
+            protocol: Some(advice::CURRENT_TABLE),
             repeated: false,
         };
-        let own = self.schemas.iter().flat_map(keys).map(own);
+        let current_table_keys = self.schemas.iter().flat_map(keys).map(to_known_key);
         let others = context.known_keys.iter().flat_map(|list| list());
-        own.chain(others).collect()
+        current_table_keys.chain(others).collect()
     }
 }
-
-/// The `protocol` of the known keys that belong to the table being read.
-pub(super) const OWN: &str = "";

@@ -1,4 +1,5 @@
-//! JSON Schemas of configuration tables, from which advice and the reference are generated.
+//! JSON Schemas of configuration tables, from which help texts and the configuration reference are
+//! generated.
 
 use std::sync::Arc;
 

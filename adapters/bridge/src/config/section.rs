@@ -62,9 +62,10 @@ pub struct Section {
     pub(super) origin: Origin,
     /// The path with the names of array items: `route.readings.from`.
     pub(super) path: Arc<str>,
-    /// The path without them: `route.from`.
+    /// The path without the names of array items: `route.from`.
     pub(super) kind: Arc<str>,
-    /// The protocol that [`upgrade`](super::legacy::upgrade) was given, which advice must fit.
+    /// The protocol that [`upgrade`](super::legacy::upgrade) was given. Help texts suggest only
+    /// keys of this protocol.
     pub(super) protocol: Option<&'static str>,
     pub(super) context: Arc<Context>,
 }

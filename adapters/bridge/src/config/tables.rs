@@ -145,12 +145,12 @@ impl ServerTlsConfig {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum ClientAuth {
-    /// It does not ask.
+    /// The listener does not ask for a certificate.
     #[default]
     None,
-    /// It verifies a certificate if the client presents one.
+    /// The listener verifies a certificate if the client presents one.
     Optional,
-    /// It rejects clients without a valid certificate.
+    /// The listener rejects clients without a valid certificate.
     Required,
 }
 
@@ -269,9 +269,11 @@ impl Bind {
         }
     }
 
-    /// Reads the one address in the `bind` key of `section`, and reports what is wrong with it.
+    /// Parses the `bind` key of `section`, which must hold exactly one address, and reports any
+    /// error.
     ///
-    /// Host names other than `localhost` are rejected, so that DNS never decides what is exposed.
+    /// Host names other than `localhost` are rejected, so that the exposed interfaces never depend
+    /// on DNS.
     pub fn check(
         addresses: &[String],
         allow_unix: bool,

@@ -97,9 +97,10 @@ schema!([const MIN: u64, const MAX: u64] Count<MIN, MAX>, |_| {
 struct Notation {
     parse: fn(&str) -> Result<u64, UnitError>,
     format: fn(u64) -> String,
-    /// The amounts that a bare number most likely counts, best guess first.
+    /// The likely units of a number without a unit, as factors, most likely first.
     guesses: &'static [u64],
-    /// The starts of misspelled units in lower case, with their amounts. A space ends the unit.
+    /// Lower-case prefixes of misspelled units, with their factors. A trailing space marks the end
+    /// of the unit.
     prefixes: &'static [(&'static [&'static str], u64)],
     units: &'static str,
 }

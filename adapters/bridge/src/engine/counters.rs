@@ -3,7 +3,8 @@
 use crate::metrics::RetryCause;
 use crate::outcome::{DropCause, Outcome};
 
-/// A snapshot of a route's counters. Every received message is in exactly one of the others:
+/// A snapshot of a route's counters. Every received message is counted in exactly one other
+/// counter:
 ///
 /// ```text
 /// received = delivered + filtered + expired + requeued + dropped + dead_lettered
@@ -13,15 +14,15 @@ use crate::outcome::{DropCause, Outcome};
 pub struct Counters {
     /// Messages that the route admitted, or found in its spool at startup.
     pub received: u64,
-    /// Their payload bytes.
+    /// The payload bytes of the received messages.
     pub received_bytes: u64,
     /// Messages that the destination accepted.
     pub delivered: u64,
-    /// Their payload bytes.
+    /// The payload bytes of the delivered messages.
     pub delivered_bytes: u64,
     /// Messages removed by a filter, as an echo or duplicate, or for having no subscriber.
     pub filtered: u64,
-    /// Messages whose own lifetime ended.
+    /// Messages whose expiry time passed.
     pub expired: u64,
     /// Messages returned to a source that will redeliver them.
     pub requeued: u64,
@@ -29,21 +30,21 @@ pub struct Counters {
     pub dropped: CauseCounts,
     /// Dead-lettered messages, by cause.
     pub dead_lettered: CauseCounts,
-    /// Messages at the sink.
+    /// Messages handed to the sink that have no outcome yet.
     pub in_flight: u64,
     /// Messages that wait in memory or in the spool.
     pub queued: u64,
-    /// Their payload bytes.
+    /// The payload bytes of the queued messages.
     pub queued_bytes: u64,
     /// The queued messages that are only in the spool.
     pub spooled: u64,
-    /// Their payload bytes.
+    /// The payload bytes of the spooled messages.
     pub spooled_bytes: u64,
     /// Attempts with an unknown outcome. A message can have several.
     pub indeterminate: u64,
     /// Resends of a message that may already have arrived.
     pub duplicates_possible: u64,
-    /// Messages filtered because their ID had been delivered.
+    /// Messages filtered because a message with the same ID was already delivered.
     pub duplicates_suppressed: u64,
     pub(super) retries: [u64; RetryCause::ALL.len()],
 }

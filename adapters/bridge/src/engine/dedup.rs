@@ -56,11 +56,11 @@ impl DedupCache {
         self.in_flight.contains(&id)
     }
 
-    pub(super) fn sent(&mut self, id: DedupId) {
+    pub(super) fn record_sent(&mut self, id: DedupId) {
         self.in_flight.insert(id);
     }
 
-    pub(super) fn completed(&mut self, id: DedupId, delivered: bool, now: Instant) {
+    pub(super) fn record_completed(&mut self, id: DedupId, delivered: bool, now: Instant) {
         self.in_flight.remove(&id);
         if delivered && self.delivered.insert(id) {
             self.by_age.push_back((now, id));

@@ -5,14 +5,21 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::settings::Rate;
+/// A rate limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rate {
+    /// Messages per second, at least 1.
+    pub per_second: u32,
+    /// Messages that may be sent at once after a pause, at least 1.
+    pub burst: u32,
+}
 
 /// How late a permit may be used without lowering the rate. Timers are not exact.
 const TIMER_SLACK: Duration = Duration::from_millis(5);
 
 /// A rate limit that several routes can share.
 ///
-/// A route reserves one permit at a time, so routes that share a limiter take turns.
+/// A route reserves one permit at a time, so routes that share a limiter get equal shares.
 #[derive(Debug)]
 pub struct RateLimiter {
     interval: Duration,
@@ -36,9 +43,9 @@ impl RateLimiter {
     /// Reserves a permit and returns when it may be used.
     pub(super) fn reserve(&self, now: Instant) -> Instant {
         let mut next = self.next.lock();
-        let even = next.filter(|at| *at + TIMER_SLACK >= now).unwrap_or(now);
-        *next = Some(even + self.interval);
-        now + even
+        let scheduled_at = next.filter(|at| *at + TIMER_SLACK >= now).unwrap_or(now);
+        *next = Some(scheduled_at + self.interval);
+        now + scheduled_at
             .saturating_duration_since(now)
             .saturating_sub(self.burst)
     }

@@ -40,7 +40,7 @@ pub(super) struct Request {
     attempts: AtomicU32,
     /// Whether an attempt was cancelled while the sink had it.
     interrupted: AtomicBool,
-    /// Set by the source, to end the request unless it has reached the sink.
+    /// Set by the source to cancel the request, unless it has already reached the sink.
     recalled: Arc<AtomicBool>,
 }
 
@@ -92,7 +92,7 @@ impl Policy<Arc<Request>, Outcome, BoxError> for RetryPolicy {
             .map_or(OutcomeClass::Indeterminate, classify);
         let should_retry = match class {
             _ if request.recalled.load(Relaxed) || self.engine.lock().core.is_closed() => false,
-            // It was never sent.
+            // The request was never sent, so a retry is always safe.
             OutcomeClass::Unavailable if matches!(result, Ok(Outcome::Unavailable)) => true,
             OutcomeClass::Unavailable => idempotent,
             OutcomeClass::Indeterminate => {
@@ -129,9 +129,9 @@ struct Attempt {
 }
 
 async fn attempt(engine: Engine, request: Arc<Request>) -> Result<Outcome, BoxError> {
-    let mut offer = PendingMessage::shared(Some(0), Arc::clone(&request.envelope));
-    offer.deadline = Some(request.deadline);
-    let Some(id) = engine.update(|shared, now| shared.core.start_attempt(offer, now)) else {
+    let mut message = PendingMessage::shared(Some(0), Arc::clone(&request.envelope));
+    message.deadline = Some(request.deadline);
+    let Some(id) = engine.update(|shared, now| shared.core.start_attempt(message, now)) else {
         return Ok(Outcome::Dropped(DropCause::Internal));
     };
     let mut attempt = Attempt {
@@ -177,7 +177,7 @@ impl Drop for Attempt {
     }
 }
 
-/// The requests that one source has open.
+/// The pending requests of one source.
 #[derive(Default)]
 pub(crate) struct OpenRequests {
     /// The mutex only makes the handle `Sync`. It is never locked.
@@ -185,37 +185,40 @@ pub(crate) struct OpenRequests {
     recalled: Arc<AtomicBool>,
 }
 
-/// Counts a request when it ends, even if it is cancelled.
+/// A guard that records a request's outcome in the counters when dropped, even if the request is
+/// cancelled.
 struct OpenRequest {
     engine: Engine,
-    offer: PendingMessage,
+    message: PendingMessage,
     outcome: Outcome,
 }
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
         self.engine.update(|shared, now| {
-            shared.core.finish_request(&self.offer, &self.outcome, now);
+            shared
+                .core
+                .finish_request(&self.message, &self.outcome, now);
         });
     }
 }
 
 impl OpenRequests {
-    pub(crate) fn start(&mut self, ends: &RouteEnds, mut offer: PendingMessage) {
+    pub(crate) fn start(&mut self, ends: &RouteEnds, mut message: PendingMessage) {
         let (engine, recalled) = (ends.engine().clone(), Arc::clone(&self.recalled));
         let service = engine.lock().requests.clone();
-        let (verdict, span) = (offer.verdict.take(), offer.span.take());
-        let cancelled = match offer.envelope.redeliverable {
+        let (verdict, span) = (message.verdict.take(), message.span.take());
+        let cancelled = match message.envelope.redeliverable {
             true => Outcome::Unavailable,
             false => Outcome::Dropped(DropCause::Expired),
         };
         let mut open = OpenRequest {
             engine,
-            offer,
+            message,
             outcome: cancelled,
         };
         self.calls.get_mut().push(Box::pin(async move {
-            let envelope = Arc::clone(&open.offer.envelope);
+            let envelope = Arc::clone(&open.message.envelope);
             let at_most_once =
                 envelope.at_most_once || service.as_ref().is_some_and(|s| !s.1.idempotent);
             let mut attempts = 0;
@@ -244,10 +247,10 @@ impl OpenRequests {
             if let Some(span) = span {
                 span.end(&outcome, attempts, None);
             }
-            open.outcome = counted(&outcome);
+            open.outcome = outcome_for_counters(&outcome);
             let open = open;
             Some(Ack {
-                tag: open.offer.tag?,
+                tag: open.message.tag?,
                 action: action(&outcome, at_most_once),
                 outcome,
             })
@@ -260,7 +263,8 @@ impl OpenRequests {
         }
     }
 
-    /// Ends the open requests that have not reached the sink, when they are next polled.
+    /// Cancels the pending requests that have not reached the sink. This takes effect when they are
+    /// next polled.
     pub(crate) fn recall(&mut self) {
         std::mem::take(&mut self.recalled).store(true, Relaxed);
         let calls = std::mem::take(self.calls.get_mut());
@@ -269,7 +273,7 @@ impl OpenRequests {
 }
 
 /// Returns the outcome that a request is counted under.
-fn counted(outcome: &Outcome) -> Outcome {
+fn outcome_for_counters(outcome: &Outcome) -> Outcome {
     match outcome {
         Outcome::Reply(_) => Outcome::Receipt,
         // A request without a responder has failed, unlike a publish without a subscriber.

@@ -6,23 +6,25 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::rate::RateLimiter;
+use super::rate::{Rate, RateLimiter};
 
 /// The settings of a route's engine. The default is a one-way, at-least-once route that blocks.
 #[derive(Debug, Clone)]
 pub struct RouteSettings {
-    /// Set on a request/reply route.
+    /// The request/reply settings. `None` for a one-way route.
     pub requests: Option<RequestSettings>,
     /// Whether a message that may have arrived is dropped instead of resent.
     pub at_most_once: bool,
-    /// Whether an at-most-once route is responsible for a message until it has been sent, because
-    /// only the destination keeps it from being at-least-once. It then spools like any other route.
+    /// Whether an at-most-once route keeps and spools each message until it has been sent, like an
+    /// at-least-once route. This is set if the route is at-most-once only because its destination
+    /// has no confirmations.
     pub keeps_until_sent: bool,
-    /// The most messages in memory, besides those in flight.
+    /// The maximum number of messages in memory, besides those in flight.
     pub buffer_messages: usize,
-    /// The most bytes in memory. One larger message is admitted when the route is empty.
+    /// The maximum number of bytes in memory. One larger message is admitted when the route is
+    /// empty.
     pub buffer_bytes: usize,
-    /// The most messages at the sink.
+    /// The maximum number of messages in flight to the sink.
     pub max_in_flight: usize,
     /// The policy for a message that arrives while the buffer is full.
     pub overflow: Overflow,
@@ -42,8 +44,8 @@ pub struct RouteSettings {
     /// How long a one-way message may wait. Time does not count while the destination is
     /// disconnected or accepts no messages.
     pub timeout: Option<Duration>,
-    /// How long the sink may be unresponsive before the status reports it.
-    pub silent_after: Duration,
+    /// How long the sink may be unresponsive before the route's status reports it.
+    pub unresponsive_after: Duration,
     /// The first and the longest wait between retries.
     pub backoff: (Duration, Duration),
     /// The policy for a message that has no subscriber.
@@ -52,8 +54,8 @@ pub struct RouteSettings {
     pub dead_letter: DeadLetterTarget,
     /// Whether a message is rejected when the dead-letter store is full. Otherwise the route waits.
     pub refuse_when_dead_letters_full: bool,
-    /// The most connection losses that a message may be in flight for before it counts as poison.
-    /// The engine usually identifies a poison message after four.
+    /// The maximum number of connection losses with a message in flight before it counts as a
+    /// poison message. The engine usually identifies one after four.
     pub max_attempts: u32,
     /// The route's rate limit.
     pub rate: Option<Rate>,
@@ -85,7 +87,7 @@ impl Default for RouteSettings {
             keep_history: false,
             ordering: Ordering::None,
             timeout: None,
-            silent_after: Duration::from_secs(2),
+            unresponsive_after: Duration::from_secs(2),
             backoff: (Duration::from_millis(50), Duration::from_secs(5)),
             on_unroutable: Unroutable::Retry,
             dead_letter: DeadLetterTarget::Discard,
@@ -116,15 +118,15 @@ pub struct RequestSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Overflow {
-    /// It waits at the source.
+    /// The message waits at the source.
     Block,
-    /// It is refused.
+    /// The message is rejected.
     Reject,
-    /// It is dropped.
+    /// The new message is dropped.
     DropNewest,
     /// The oldest queued message is dropped.
     DropOldest,
-    /// It is written to the spool, as is any message that is not delivered promptly.
+    /// The message is written to the spool, as is any message that is not delivered promptly.
     Spill,
 }
 
@@ -145,14 +147,14 @@ pub enum Ordering {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Unroutable {
-    /// It waits for a subscriber.
+    /// The message waits for a subscriber.
     Retry,
-    /// It is dead-lettered.
+    /// The message is dead-lettered.
     DeadLetter,
-    /// It is dropped.
+    /// The message is dropped.
     Drop,
-    /// It is counted as filtered, which is normal for publish/subscribe. A message that was spooled
-    /// or already sent to a subscriber waits instead.
+    /// The message is counted as filtered, which is normal for publish/subscribe. A message that
+    /// was spooled or already sent to a subscriber waits instead.
     #[serde(skip)]
     Filter,
 }
@@ -160,23 +162,14 @@ pub enum Unroutable {
 /// The destination of rejected messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeadLetterTarget {
-    /// Write it to [`RouteStore::dead_letter`](super::RouteStore::dead_letter).
+    /// Write the message to [`RouteStore::dead_letter`](super::RouteStore::dead_letter).
     Store,
-    /// Reject it to its source. A message that no longer has a source goes to the store.
+    /// Reject the message to its source. If that source is gone, the message goes to the store.
     Source,
     /// Stop the route until an operator resumes it.
     Stop,
-    /// Count it as dropped and reject it to its source.
+    /// Count the message as dropped and reject it to its source.
     Discard,
-}
-
-/// A rate limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rate {
-    /// Messages per second, at least 1.
-    pub per_second: u32,
-    /// Messages that may be sent at once after a pause, at least 1.
-    pub burst: u32,
 }
 
 /// The settings of a circuit breaker.

@@ -1,4 +1,4 @@
-//! The sink's end of a route.
+//! The handles through which an adapter receives a route's messages and reports their outcomes.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -36,11 +36,11 @@ pub struct Delivery {
 ///
 /// | Outcome | The route |
 /// | --- | --- |
-/// | a level, a reply, `Published` with copies | acknowledges the source |
+/// | a confirmation, a reply, `Published` with copies | acknowledges the source |
 /// | `Unavailable`, or `Refused` for a limit | retries with backoff, without a limit |
 /// | no subscriber, unknown endpoint | follows `on_unroutable` |
 /// | any other `Refused` or `Dropped` | dead-letters the message |
-/// | `Indeterminate` | resends it, and dead-letters it if it keeps ending connections |
+/// | `Indeterminate` | resends it, and dead-letters it if connections keep failing on it |
 ///
 /// The route sends several messages of one key at once. To keep them in order, a sink sends them as
 /// received, and when it fails one it also fails the later ones of that key that it has not sent.
@@ -68,8 +68,9 @@ impl SinkHandle {
 
     /// Appends up to `max` messages to `out` and returns how many.
     ///
-    /// Returns `None` once the route has been closed or has another sink. Outstanding deliveries
-    /// can still be completed then. With `max` 0 it only waits for that.
+    /// Returns `None` once the route has been closed or a reload has replaced this sink.
+    /// Outstanding deliveries can still be completed then. With `max` 0, this only waits for
+    /// `None`.
     pub fn poll_recv_many(
         &mut self,
         cx: &mut Context<'_>,
@@ -141,8 +142,8 @@ impl Completer {
         self.ends.engine().lock().core.is_pending(id)
     }
 
-    /// Adds one to the `attempt` of a message's next delivery. Call this before reporting as
-    /// unavailable a message that a consumer has received and failed to process.
+    /// Increments the `attempt` count of a message's next delivery. Call this before reporting
+    /// `Unavailable` for a message that a consumer received and failed to process.
     pub fn count_attempt(&self, id: DeliveryId) {
         self.ends.engine().lock().core.count_attempt(id);
     }
@@ -175,8 +176,9 @@ impl Completer {
         engine.update(|shared, now| shared.core.retry_now(now));
     }
 
-    /// Reports whether any consumer could take messages now. If so, messages that wait for another
-    /// consumer move to the spool, where they do not fill the source's window.
+    /// Reports whether any consumer could take messages now. If so, messages that wait for a
+    /// different consumer move to the spool, so that they do not fill the source's flow control
+    /// window.
     pub fn set_has_consumers(&self, any: bool) {
         self.ends.edit_sink(|sink| sink.has_consumers = Some(any));
     }

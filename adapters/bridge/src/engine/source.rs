@@ -1,4 +1,5 @@
-//! The source's end of a route.
+//! The handle through which an adapter feeds messages into a route and receives their
+//! acknowledgements.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -17,8 +18,9 @@ use crate::outcome::{DropCause, Outcome, Reason};
 /// A number that a source chooses to identify a message until it is acknowledged.
 pub type AckTag = u64;
 
-/// The end of the reason for rejecting a message that a broker queued for a removed route. A replay
-/// sends such a dead letter through every route that reads its topic.
+/// The suffix of the dead-letter reason for a message that a broker had queued for a route that was
+/// since removed. Replaying such a dead letter sends it through every route whose source matches
+/// its topic.
 pub const REMOVED_FILTER: &str = "was queued for a filter that no route has any more";
 
 /// The result for one tagged message.
@@ -35,11 +37,13 @@ pub struct Ack {
 /// The action that a source takes for a message that its route has finished with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AckAction {
-    /// Acknowledge it. It was delivered, stored, dead-lettered, or removed by a configured rule.
+    /// Acknowledge the message. It was delivered, stored, dead-lettered, or removed by a configured
+    /// rule.
     Acknowledge,
-    /// Reject it to the sender. A queue's own dead-lettering applies.
+    /// Reject the message to the sender. If the source is a queue, the broker's dead-lettering
+    /// applies.
     Reject,
-    /// Do not acknowledge it. The sender still owns it and should send it again.
+    /// Do not acknowledge the message. The sender still owns it and should send it again.
     Requeue,
 }
 
@@ -54,17 +58,17 @@ pub enum AckAction {
 pub struct SourceHandle {
     ends: RouteEnds,
     /// Allocated on first use, because most sessions use few of their listener's routes.
-    active: Option<Box<Active>>,
+    active: Option<Box<ActiveSource>>,
     options: SourceOptions,
     suspended: bool,
 }
 
-struct Active {
+struct ActiveSource {
     id: SourceId,
     filter: (u64, Option<Arc<dyn RouteFilter>>),
     /// Messages pushed since the last call into the route.
     pushed: VecDeque<PendingMessage>,
-    /// Counts and payload bytes of `pushed` and of the backlog inside the route.
+    /// The message count and payload bytes of `pushed` plus the backlog inside the route.
     backlog: (usize, usize),
     outstanding: usize,
     requests: Option<OpenRequests>,
@@ -88,32 +92,33 @@ impl SourceHandle {
 
     /// Adds a message to the backlog. Its `tag`, if any, is reported exactly once.
     pub fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {
-        let offer = self.filter(tag, envelope);
-        self.enqueue(offer);
+        let message = self.filter(tag, envelope);
+        self.enqueue(message);
     }
 
-    /// Adds a message that the adapter could not convert. The route counts it and dead-letters
-    /// `remains` before it reports `tag`, unless its filter removes the message.
+    /// Adds a message that the adapter could not convert. `partial` holds the parts that could be
+    /// converted. The route counts and dead-letters it before reporting `tag`, unless the route's
+    /// filter removes it.
     pub fn reject(
         &mut self,
         tag: Option<AckTag>,
-        remains: Envelope,
+        partial: Envelope,
         cause: DropCause,
         reason: impl Into<Reason>,
     ) {
-        // The filter cannot rule out a message that could not be read, or is meant for another
-        // route.
+        // The filter's result is ignored for a message that could not be read, or is meant for
+        // another route.
         let is_readable = !matches!(cause, DropCause::BadPayload | DropCause::BadName)
-            && !remains.payload.is_empty();
-        let mut offer = self.filter(tag, remains);
-        let is_filtered = matches!(offer.verdict.as_deref(), Some((Outcome::Filtered, _)));
+            && !partial.payload.is_empty();
+        let mut message = self.filter(tag, partial);
+        let is_filtered = matches!(message.verdict.as_deref(), Some((Outcome::Filtered, _)));
         if !(is_readable && is_filtered) {
-            offer.verdict = Some(Box::new((Outcome::Dropped(cause), reason.into())));
+            message.verdict = Some(Box::new((Outcome::Dropped(cause), reason.into())));
         }
-        self.enqueue(offer);
+        self.enqueue(message);
     }
 
-    /// Counts a message that ended in the adapter.
+    /// Counts a message that the adapter dropped or rejected without pushing it.
     pub fn discard(&self, payload_bytes: usize, outcome: &Outcome) {
         self.ends.engine().discard(payload_bytes, outcome);
     }
@@ -127,7 +132,9 @@ impl SourceHandle {
         let (acks_before, backlog_before) = (out.len(), active.backlog.0);
         let mut admitted = Vec::new();
         let polled = engine.update(|shared, now| {
-            shared.core.offer(active.id, &mut active.pushed, now);
+            shared
+                .core
+                .append_to_backlog(active.id, &mut active.pushed, now);
             shared.register_source(active.id, cx.waker());
             let backlog = shared.core.poll_source(active.id, out, &mut admitted);
             (backlog, shared.core.is_suspended())
@@ -137,9 +144,9 @@ impl SourceHandle {
             return Poll::Pending;
         };
         active.backlog = backlog;
-        for offer in admitted {
+        for message in admitted {
             let requests = active.requests.get_or_insert_default();
-            requests.start(&self.ends, offer);
+            requests.start(&self.ends, message);
         }
         if let Some(requests) = &mut active.requests {
             requests.poll(cx, out);
@@ -181,14 +188,16 @@ impl SourceHandle {
         self.active.as_ref().map_or(0, |active| active.outstanding)
     }
 
-    /// Drops the at-most-once messages in the backlog that are never acknowledged, except the
+    /// Drops the at-most-once messages in the backlog that need no acknowledgement, except the
     /// oldest `keep`, and returns how many it dropped. They are counted as `queue_full`.
     pub fn shed(&mut self, keep: usize) -> usize {
         let Some(active) = &mut self.active else {
             return 0;
         };
         let shed = self.ends.engine().update(|shared, now| {
-            shared.core.offer(active.id, &mut active.pushed, now);
+            shared
+                .core
+                .append_to_backlog(active.id, &mut active.pushed, now);
             let shed = shared.core.shed(active.id, keep, now);
             active.backlog = shared.core.backlog(active.id);
             shed
@@ -206,8 +215,8 @@ impl SourceHandle {
         self.suspended
     }
 
-    /// Takes back the redeliverable messages that are not at the sink, and reports them as
-    /// [`AckAction::Requeue`]. Those at the sink finish, but are not retried.
+    /// Takes back the redeliverable messages that are not in flight, and reports them as
+    /// [`AckAction::Requeue`]. Those in flight finish, but are not retried.
     pub fn recall(&mut self) {
         let Some(active) = &mut self.active else {
             return;
@@ -227,9 +236,11 @@ impl SourceHandle {
         self.release();
     }
 
-    /// Makes the route spool this source's messages, and acknowledge them as stored, whenever it
-    /// cannot deliver them promptly. This is for a source whose acknowledgements hold up another
-    /// route's. It has no effect without a durable store.
+    /// Enables or disables *parking*: the route spools this source's messages, and acknowledges
+    /// them as stored, whenever it cannot deliver them promptly.
+    ///
+    /// Use this if a late acknowledgement would delay the acknowledgements of another route on the
+    /// same connection. It has no effect without a durable store.
     pub fn set_parking(&mut self, on: bool) {
         if std::mem::replace(&mut self.options.parking, on) == on {
             return;
@@ -270,27 +281,27 @@ impl SourceHandle {
             let outcome = Outcome::Dropped(DropCause::Internal);
             (None, Err((outcome, "the route's filter panicked".into())))
         });
-        let mut offer = PendingMessage::new(tag, envelope);
-        offer.verdict = verdict.err().map(Box::new);
-        offer.span = span;
-        offer
+        let mut message = PendingMessage::new(tag, envelope);
+        message.verdict = verdict.err().map(Box::new);
+        message.span = span;
+        message
     }
 
-    pub(crate) fn enqueue(&mut self, offer: PendingMessage) {
+    pub(crate) fn enqueue(&mut self, message: PendingMessage) {
         let (_, active) = Self::activate(&self.ends, &mut self.active, self.options);
-        active.outstanding += usize::from(offer.tag.is_some());
+        active.outstanding += usize::from(message.tag.is_some());
         active.backlog.0 += 1;
-        active.backlog.1 += offer.size;
-        active.pushed.push_back(offer);
+        active.backlog.1 += message.size;
+        active.pushed.push_back(message);
     }
 
     fn activate<'a>(
         ends: &'a RouteEnds,
-        active: &'a mut Option<Box<Active>>,
+        active: &'a mut Option<Box<ActiveSource>>,
         options: SourceOptions,
-    ) -> (&'a crate::Engine, &'a mut Active) {
+    ) -> (&'a crate::Engine, &'a mut ActiveSource) {
         let active = active.get_or_insert_with(|| {
-            Box::new(Active {
+            Box::new(ActiveSource {
                 id: ends.engine().lock().core.add_source(options),
                 filter: (0, None),
                 pushed: VecDeque::new(),
@@ -307,7 +318,9 @@ impl SourceHandle {
             return;
         };
         self.ends.engine().update(|shared, now| {
-            shared.core.offer(active.id, &mut active.pushed, now);
+            shared
+                .core
+                .append_to_backlog(active.id, &mut active.pushed, now);
             shared.remove_source(active.id, now);
         });
     }

@@ -9,8 +9,10 @@
 //! ```
 //!
 //! Every admitted message gets a sequence number, and messages are sent in that order. They wait in
-//! one queue until their key needs special treatment, for example after a failure. The key then
-//! gets its own queue (see [`keys`]), so that it does not hold up other keys.
+//! one queue until their ordering key needs special treatment, for example after a failure. The key
+//! then gets its own queue (see [`keys`]), so that it does not hold up other keys.
+//!
+//! An *entry* is a message in memory, and a *row* is its copy in the on-disk spool.
 
 mod admit;
 mod complete;
@@ -58,14 +60,15 @@ const ENTRY_OVERHEAD: usize = 512;
 pub(crate) struct RouteCore {
     id: RouteId,
     settings: RouteSettings,
-    /// Identifies the configuration, and so the sink, that is active. 0 before the first.
+    /// The number of the active configuration, which also identifies its sink. 0 before the first
+    /// activation.
     epoch: u64,
     sink: SinkState,
     phase: Phase,
     paused: bool,
-    /// Whether an undeliverable message has stopped the route.
+    /// Whether the route is halted because a message was undeliverable.
     halted: bool,
-    /// A lower buffer size while memory is short.
+    /// A lower limit on the number of messages in memory, set under memory pressure.
     memory_limit: Option<usize>,
 
     sources: Slab<Source>,
@@ -86,9 +89,10 @@ pub(crate) struct RouteCore {
     parked: usize,
     parked_bytes: usize,
     next_serial: u64,
-    /// Messages in flight at the sinks of earlier configurations, and until when they may be.
+    /// After a reload: the number of messages still in flight at previous sinks, and how long the
+    /// new sink waits for them.
     handover: Option<(usize, Instant)>,
-    /// Whether a suspected poison message is in flight alone.
+    /// Whether a suspected poison message is in flight. No other message is sent meanwhile.
     isolating: bool,
     /// Whether no message has been delivered since the last poison message.
     after_poison: bool,
@@ -175,7 +179,7 @@ pub(crate) struct PendingMessage {
     pub(crate) tag: Option<AckTag>,
     pub(crate) envelope: Arc<Envelope>,
     pub(crate) size: usize,
-    /// Set if the filter or the adapter has already decided the outcome.
+    /// The outcome, if the filter or the adapter has already decided it.
     pub(crate) verdict: Option<Box<(Outcome, Reason)>>,
     pub(crate) span: Option<Box<dyn Span>>,
     /// When a request times out.
@@ -214,17 +218,17 @@ struct Entry {
     recalled: bool,
     /// See [`Completer::park`](crate::Completer::park).
     parked: bool,
-    /// Whether the destination has failed the message before.
+    /// Whether an earlier delivery attempt failed.
     retried: bool,
     /// Whether the last attempt had an unknown outcome.
     may_have_arrived: bool,
     /// Attempts that may have reached the destination.
     attempts: u32,
-    /// Connection losses with this message in flight.
-    losses: u32,
+    /// The number of connection losses while this message was in flight.
+    connection_losses: u32,
     admitted_at: Instant,
     sent_at: Option<Instant>,
-    /// The reading of the route's clock at admission.
+    /// The value of the route's `RouteClock` at admission.
     clock: Duration,
     deadline: Option<Instant>,
     span: Option<Box<dyn Span>>,
@@ -232,7 +236,7 @@ struct Entry {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Waiting to be written to the spool, behind all rows in it.
+    /// Waiting to be appended to the spool.
     Spilling,
     /// In `ready`, or in the queue of its key.
     Queued,
@@ -267,9 +271,9 @@ enum DeadLetterStep {
     New,
     Writing,
     Refused,
-    /// Refused before, and being written again.
+    /// Rejected by the store before, and being written again.
     Rewriting,
-    /// The route has stopped at this message, which cannot be retried.
+    /// This message has halted the route and cannot be retried.
     Halted,
 }
 
@@ -495,7 +499,8 @@ impl RouteCore {
         self.settings.at_most_once || envelope.at_most_once
     }
 
-    /// Returns whether a restart must lose this message rather than send it a second time.
+    /// Returns whether this message must not be sent twice, so that it is better lost in a restart
+    /// than spooled.
     fn is_expendable(&self, envelope: &Envelope) -> bool {
         envelope.at_most_once || (self.settings.at_most_once && !self.settings.keeps_until_sent)
     }
@@ -503,19 +508,23 @@ impl RouteCore {
     /// Adds an entry that is in no queue yet.
     fn insert(
         &mut self,
-        offer: PendingMessage,
+        message: PendingMessage,
         source: Option<SourceId>,
         seq: u64,
         now: Instant,
     ) -> usize {
-        let source = source.zip(offer.tag);
+        let source = source.zip(message.tag);
         if let Some((id, _)) = source {
             self.sources[id].entries += 1;
         }
-        let envelope = offer.envelope;
-        let deadline = offer.deadline.into_iter().chain(envelope.expires_at).min();
+        let envelope = message.envelope;
+        let deadline = message
+            .deadline
+            .into_iter()
+            .chain(envelope.expires_at)
+            .min();
         self.may_expire |= deadline.is_some() || self.settings.timeout.is_some();
-        let size = offer.size + ENTRY_OVERHEAD;
+        let size = message.size + ENTRY_OVERHEAD;
         self.bytes += size;
         self.entries.insert(Entry {
             key: self.key_of(&envelope),
@@ -530,16 +539,16 @@ impl RouteCore {
             retried: false,
             may_have_arrived: false,
             attempts: 0,
-            losses: 0,
+            connection_losses: 0,
             admitted_at: now,
             sent_at: None,
             clock: self.clock.elapsed,
             deadline,
-            span: offer.span,
+            span: message.span,
         })
     }
 
-    /// Returns the indices of the entries that satisfy `wanted`, oldest first.
+    /// Returns the indices of the entries that satisfy `predicate`, oldest first.
     fn select(&self, predicate: impl Fn(&Entry) -> bool) -> Vec<usize> {
         let entries = self.entries.iter().filter(|(_, entry)| predicate(entry));
         let mut indices: Vec<_> = entries.map(|(index, _)| index).collect();

@@ -16,7 +16,8 @@ pub trait RouteStore: Send + Sync + fmt::Debug + 'static {
     /// Describes the rows that were in the spool when the process started.
     fn recovered(&self) -> SpoolContents;
 
-    /// Receives the payload bytes of the messages that are only in the spool, for a quota.
+    /// Reports the payload bytes of the messages that are only in the spool, so that the store can
+    /// enforce a quota.
     fn set_spooled_bytes(&self, bytes: u64) {
         let _: u64 = bytes;
     }
@@ -48,11 +49,11 @@ pub struct StoreUnavailable;
 /// A summary of a spool's rows.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SpoolContents {
-    /// A range that contains all their sequence numbers.
+    /// A range that contains the sequence numbers of all rows.
     pub range: Range<u64>,
     /// The number of rows.
     pub messages: u64,
-    /// Their payload bytes.
+    /// The payload bytes of all rows.
     pub bytes: u64,
 }
 
@@ -68,9 +69,9 @@ pub enum Rows {
 /// A row that was read.
 #[derive(Debug, Clone)]
 pub struct SpoolRow {
-    /// Its sequence number.
+    /// The message's sequence number.
     pub seq: u64,
-    /// Its message, or `None` if the row is damaged.
+    /// The message, or `None` if the row is corrupt.
     pub envelope: Option<Envelope>,
 }
 
@@ -83,9 +84,9 @@ pub struct DeadLetter {
     pub cause: DropCause,
     /// The error, for operators.
     pub reason: Reason,
-    /// How often it was sent.
+    /// The number of delivery attempts.
     pub attempts: u32,
-    /// Its row in the spool. The store may remove it in the same write to make room.
+    /// The message's row in the spool. The store may remove it in the same write to free space.
     pub row: Option<u64>,
 }
 

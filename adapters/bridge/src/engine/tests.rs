@@ -45,16 +45,16 @@ fn numbers(deliveries: &[Delivery]) -> Vec<u8> {
         .collect()
 }
 
-fn down() -> ConnectionState {
+fn disconnected() -> ConnectionState {
     ConnectionState::Reconnecting("connection refused".into())
 }
 
 impl Route {
     fn new(edit: impl FnOnce(&mut RouteSettings)) -> Self {
-        Self::on(Arc::default(), edit)
+        Self::with_store(Arc::default(), edit)
     }
 
-    fn on(store: Arc<MemoryRouteStore>, edit: impl FnOnce(&mut RouteSettings)) -> Self {
+    fn with_store(store: Arc<MemoryRouteStore>, edit: impl FnOnce(&mut RouteSettings)) -> Self {
         let mut settings = RouteSettings {
             dead_letter: DeadLetterTarget::Store,
             can_spool: true,
@@ -290,7 +290,7 @@ async fn messages_without_a_subscriber_are_dead_lettered_only_if_they_block_othe
             [1]
         );
     }
-    // The new consumer may be the one that they wait for.
+    // The new consumer may be the one that these messages wait for.
     route.sink.set_has_consumers(true);
     sleep(SECOND).await;
     assert_eq!(route.engine.counters().queued, 2);
@@ -351,7 +351,7 @@ async fn stopped_route_retries_its_message_first_when_resumed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stopping_route_never_evicts_messages_without_a_subscriber() {
+async fn route_that_halts_on_failure_never_evicts_messages_without_a_subscriber() {
     let mut route = Route::new(|settings| {
         (
             settings.buffer_messages,
@@ -388,7 +388,7 @@ async fn reload_dead_letters_the_message_that_stopped_the_route() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejected_replay_is_stored_even_if_dead_letters_belong_to_the_source() {
+async fn rejected_replay_is_stored_even_if_the_dead_letter_target_is_the_source() {
     let mut route = Route::new(|settings| settings.dead_letter = DeadLetterTarget::Source);
     route.source = route.ends.replay_source();
     route.send("a", [1]);
@@ -402,7 +402,7 @@ async fn rejected_replay_is_stored_even_if_dead_letters_belong_to_the_source() {
 #[tokio::test(start_paused = true)]
 async fn outage_pauses_the_timeout_but_not_message_expiry() {
     let mut route = Route::new(|settings| settings.timeout = Some(SECOND * 5));
-    route.sink.set_state(down());
+    route.sink.set_state(disconnected());
     route.send("a", [1]);
     route.push(Envelope {
         expires_at: Some(Instant::now() + SECOND),
@@ -427,7 +427,7 @@ async fn flapping_destination_suspends_its_source_once() {
     route.send("a", 1..=2);
     let mut suspensions = 0;
     for _ in 0..10 {
-        route.sink.set_state(down());
+        route.sink.set_state(disconnected());
         sleep(SECOND * 30).await;
         route.acks().await;
         suspensions += u32::from(route.source.is_suspended());
@@ -470,7 +470,7 @@ async fn long_stall_does_not_move_the_source_queue_into_the_spool() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn route_looks_behind_messages_that_wait_for_one_of_several_consumers() {
+async fn route_spools_waiting_messages_only_if_other_consumers_may_exist() {
     for (fixed_destination, outcome, spooled) in [
         (false, Outcome::Dropped(DropCause::NoSubscriber), 3),
         (false, Outcome::Refused(Refusal::QueueFull), 3),
@@ -511,8 +511,8 @@ async fn spool_survives_a_restart_in_order() {
     let stored = (1..=20).map(|tag| (tag, AckAction::Acknowledge, Outcome::Stored));
     assert_eq!(route.acks().await, stored.collect::<Vec<_>>());
 
-    // The new configuration no longer spills, so its messages wait for the old ones.
-    let mut route = Route::on(route.store, |_| {});
+    // The new configuration no longer spools, so new messages wait for the spooled ones.
+    let mut route = Route::with_store(route.store, |_| {});
     route.send("a", [21]);
     assert_eq!(route.accept_all().await, (1..=21).collect::<Vec<_>>());
     assert_eq!(route.store.recovered().messages, 0);
@@ -531,10 +531,10 @@ async fn spilling_route_with_a_full_store_blocks_and_still_delivers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn spooled_at_most_once_message_loses_its_row_before_it_is_sent() {
+async fn spooled_at_most_once_message_is_deleted_from_the_spool_before_it_is_sent() {
     let mut route =
         Route::new(|settings| (settings.overflow, settings.at_most_once) = (Overflow::Spill, true));
-    route.sink.set_state(down());
+    route.sink.set_state(disconnected());
     route.send("a", 1..=2);
     route.acks().await;
     assert_eq!(route.store.recovered().messages, 2);
@@ -546,7 +546,7 @@ async fn spooled_at_most_once_message_loses_its_row_before_it_is_sent() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_spools_messages_that_are_not_redeliverable() {
     let mut route = Route::new(|_| {});
-    route.sink.set_state(down());
+    route.sink.set_state(disconnected());
     route.send("a", [1]);
     route.source.push(
         None,
@@ -590,7 +590,7 @@ async fn new_sink_starts_after_the_old_one_has_finished() {
     ends.activate();
     let mut old = std::mem::replace(&mut route.sink, ends.sink().unwrap());
     assert_eq!(old.recv_many(&mut Vec::new(), 1).await, None);
-    old.set_state(down());
+    old.set_state(disconnected());
     old.complete([(sent[0].id, Outcome::Accepted)]);
     assert!(route.take_within(SECOND).await.is_empty());
     drop(old);
@@ -628,10 +628,10 @@ async fn routes_of_a_tenant_share_its_rate() {
         }
         (started.elapsed().as_millis() + 500) / 1000
     };
-    let own = |settings: &mut RouteSettings| settings.rate = Some(rate);
+    let route_limit = |settings: &mut RouteSettings| settings.rate = Some(rate);
     let tenant = |settings: &mut RouteSettings| settings.tenant_rate = Some(Arc::clone(&shared));
     assert_eq!(
-        tokio::join!(run(&own), run(&tenant), run(&tenant)),
+        tokio::join!(run(&route_limit), run(&tenant), run(&tenant)),
         (2, 4, 4)
     );
 }
@@ -697,7 +697,7 @@ async fn route_returns_its_messages_and_restarts_after_a_panic() {
     assert_eq!(route.accept_all().await, [2]);
 }
 
-fn requests(idempotent: bool) -> Route {
+fn request_route(idempotent: bool) -> Route {
     Route::new(|settings| {
         (settings.max_in_flight, settings.at_most_once) = (1, !idempotent);
         settings.requests = Some(RequestSettings {
@@ -710,7 +710,7 @@ fn requests(idempotent: bool) -> Route {
 
 #[tokio::test(start_paused = true)]
 async fn request_times_out_whether_it_was_sent_or_still_waiting() {
-    let mut route = requests(false);
+    let mut route = request_route(false);
     route.send("a", 1..=2);
     assert_eq!(numbers(&route.take().await), [1]);
     sleep(SECOND * 10).await;
@@ -732,7 +732,7 @@ async fn request_times_out_whether_it_was_sent_or_still_waiting() {
 
 #[tokio::test(start_paused = true)]
 async fn idempotent_request_is_retried_and_counted_once() {
-    let mut route = requests(true);
+    let mut route = request_route(true);
     route.send("a", [1]);
     let first_attempt = route.take().await;
     for _ in 0..2 {

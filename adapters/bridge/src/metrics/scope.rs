@@ -20,12 +20,12 @@ pub type Labels = Vec<(&'static str, Cow<'static, str>)>;
 
 /// A handle that creates time series with a set of labels.
 ///
-/// Asking twice for the same metric with the same labels returns the same series. A component
-/// that replaces another one in a reload therefore continues its counters.
+/// Requesting the same metric with the same labels twice returns the same series. A component that
+/// replaces another one in a reload therefore continues its counters.
 ///
-/// A scope, its clones and the scopes returned by [`with_label`](Self::with_label) are one
-/// *owner*; [`child`](Self::child) starts another. A series is exported until every owner that
-/// asked for it has been dropped. Creating a series takes a lock, so keep the returned handle.
+/// A scope, its clones and the scopes returned by [`with_label`](Self::with_label) are one *owner*;
+/// [`child`](Self::child) starts another. A series is exported until every owner that requested it
+/// has been dropped. Creating a series takes a lock, so keep the returned handle.
 ///
 /// # Panics
 ///

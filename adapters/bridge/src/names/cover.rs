@@ -1,4 +1,5 @@
-//! Maps filters between syntaxes, widening them where the target cannot express them exactly.
+//! Maps topic filters between syntaxes. Where the target syntax cannot express a filter exactly,
+//! the result is a wider filter that *covers* it, plus a check that removes the extra matches.
 
 use super::{NameError, TopicSyntax};
 
@@ -16,7 +17,7 @@ pub struct MappedFilter {
 pub enum PostFilter {
     /// No check is needed, because both filters match the same names.
     None,
-    /// Drop the name that ends where the multi-level wildcard begins.
+    /// Drop the parent topic: for the filter `a.#`, the name `a`.
     DropParent,
     /// Match every message against the original filter.
     Refilter,

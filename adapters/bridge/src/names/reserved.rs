@@ -69,8 +69,8 @@ impl ReservedNames {
         ends.max().map(|end| &name[..end])
     }
 
-    /// Checks that `name` is outside all reserved namespaces, or in one that the route names
-    /// literally.
+    /// Checks that `name` is outside all reserved namespaces, or in one that the route's
+    /// configuration spells out.
     ///
     /// `literal_prefix` returns the start of the name that no message can influence; see
     /// [`Template::literal_prefix`](super::Template::literal_prefix). It is called only for a name
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn route_can_name_a_reserved_namespace() {
+    fn reserved_namespace_is_allowed_if_the_route_spells_it_out() {
         for (filter, template, topic, name) in [
             ("#", "$JS.API.INFO", "x", "$JS.API.INFO"),
             ("#", "$x", "x", "$x"),
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn similar_names_are_data() {
+    fn names_similar_to_reserved_ones_are_allowed() {
         for topic in ["", "a.$JS", "a$", "%24JS.x", "_R_x.1", "app", "app.inboxes"] {
             assert_eq!(allowed("#", "{topic}", topic).as_deref(), Some(topic));
         }

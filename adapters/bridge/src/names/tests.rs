@@ -8,7 +8,7 @@ use super::*;
 const SYNTAXES: [&TopicSyntax; 5] = [&WEIDA, &MQTT, &NATS, &AMQP, &ZEROMQ];
 
 /// Checks that `name` in `source` maps to `mapped` in `target`, and back.
-fn check(source: &TopicSyntax, name: &str, target: &TopicSyntax, encoded: &str) {
+fn assert_round_trip(source: &TopicSyntax, name: &str, target: &TopicSyntax, encoded: &str) {
     assert_eq!(
         source.name_to(target, name).as_deref(),
         Ok(encoded),
@@ -44,7 +44,7 @@ fn mqtt_vectors() {
         ("ä/💡", "ä.💡"),
     ];
     for (mqtt, weida) in rows {
-        check(&MQTT, mqtt, &WEIDA, weida);
+        assert_round_trip(&MQTT, mqtt, &WEIDA, weida);
     }
 }
 
@@ -64,13 +64,13 @@ fn unescaped_wildcard_segment_does_not_round_trip() {
 }
 
 /// Checks the mapping of `name` to each of three other syntaxes.
-fn check_row(source: &TopicSyntax, name: &str, others: [(&TopicSyntax, &str); 3]) {
+fn assert_mappings(source: &TopicSyntax, name: &str, others: [(&TopicSyntax, &str); 3]) {
     for (target, encoded) in others {
         if encoded == "bad_name" {
             let error = source.name_to(target, name).unwrap_err();
             assert_eq!(error.cause(), DropCause::BadName, "{name:?}");
         } else {
-            check(source, name, target, encoded);
+            assert_round_trip(source, name, target, encoded);
         }
     }
 }
@@ -99,7 +99,7 @@ fn amqp_routing_key_vectors() {
         ("a.%%", "a.%%", "a/%%", "a.%25%"),
     ];
     for (amqp, weida, mqtt, nats) in rows {
-        check_row(&AMQP, amqp, [(&WEIDA, weida), (&MQTT, mqtt), (&NATS, nats)]);
+        assert_mappings(&AMQP, amqp, [(&WEIDA, weida), (&MQTT, mqtt), (&NATS, nats)]);
     }
 }
 
@@ -124,7 +124,7 @@ fn nats_subject_vectors() {
         ("a.%253E", "a.%3E", "a/%3E", "a.%3E"),
     ];
     for (nats, weida, mqtt, amqp) in rows {
-        check_row(&NATS, nats, [(&WEIDA, weida), (&MQTT, mqtt), (&AMQP, amqp)]);
+        assert_mappings(&NATS, nats, [(&WEIDA, weida), (&MQTT, mqtt), (&AMQP, amqp)]);
     }
 }
 
@@ -148,7 +148,7 @@ fn zeromq_topic_vectors() {
         ("a b", "a b", "a b", "a%20b"),
     ];
     for (zmq, weida, mqtt, nats) in rows {
-        check_row(
+        assert_mappings(
             &ZEROMQ,
             zmq,
             [(&WEIDA, weida), (&MQTT, mqtt), (&NATS, nats)],

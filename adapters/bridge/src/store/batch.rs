@@ -3,7 +3,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 /// The number of bytes by which a row may exceed the one that it replaces in a full store.
-const GRACE_BYTES: u64 = 1024;
+const ALLOWED_GROWTH_BYTES: u64 = 1024;
 
 /// A list of writes that are applied atomically.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl Batch {
 
     /// Returns the size limit that applies to this batch in a store of `max_bytes`.
     #[must_use]
-    pub const fn bound(&self, max_bytes: u64) -> u64 {
+    pub const fn size_limit(&self, max_bytes: u64) -> u64 {
         match self.may_use_reserve {
             true => max_bytes.saturating_add(max_bytes / 16),
             false => max_bytes,
@@ -60,13 +60,13 @@ impl Batch {
     /// letter replace its slightly smaller spooled message. It is zero unless the batch removes a
     /// row and may use the reserve.
     #[must_use]
-    pub fn grace(&self) -> u64 {
+    pub fn allowed_growth(&self) -> u64 {
         let removes = self
             .writes
             .iter()
             .any(|write| matches!(write, Write::Delete(_)));
         match self.may_use_reserve && removes {
-            true => GRACE_BYTES,
+            true => ALLOWED_GROWTH_BYTES,
             false => 0,
         }
     }

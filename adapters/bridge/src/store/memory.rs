@@ -124,7 +124,7 @@ impl MemoryStore {
         if bytes
             > self
                 .max_bytes
-                .max(state.bytes.saturating_add(batch.grace()))
+                .max(state.bytes.saturating_add(batch.allowed_growth()))
         {
             return Err(StoreError::Full {
                 needed: bytes,

@@ -1,4 +1,5 @@
-//! The encoding of stored values: a version byte, CBOR, and a CRC32C over the key and both.
+//! The encoding of stored values: a version byte, the value in CBOR, and a CRC32C over the key, the
+//! version and the value.
 //!
 //! ```text
 //! +---------+------------------+-----------------+
@@ -21,7 +22,7 @@ const CRC_BYTES: usize = 4;
 /// # Panics
 /// Panics if the value's `Serialize` implementation fails. Derived implementations do not.
 #[must_use]
-pub fn seal<T: Serialize + ?Sized>(key: &[u8], version: u8, value: &T) -> Bytes {
+pub fn encode<T: Serialize + ?Sized>(key: &[u8], version: u8, value: &T) -> Bytes {
     let mut record = vec![version];
     ciborium::into_writer(value, &mut record).expect("a derived value is written into memory");
     let sum = checksum(key, &record);
@@ -51,7 +52,11 @@ pub fn check<'a>(key: &[u8], record: &'a [u8]) -> Result<(u8, &'a [u8]), StoreEr
 /// # Errors
 /// Returns [`StoreError::Corrupt`] if the record is damaged, and [`StoreError::Version`] if it has
 /// another version.
-pub fn open<T: DeserializeOwned>(key: &[u8], version: u8, record: &[u8]) -> Result<T, StoreError> {
+pub fn decode<T: DeserializeOwned>(
+    key: &[u8],
+    version: u8,
+    record: &[u8],
+) -> Result<T, StoreError> {
     let (got, value) = check(key, record)?;
     if got != version {
         return Err(StoreError::Version {
@@ -79,26 +84,26 @@ mod tests {
     #[test]
     fn a_record_is_version_cbor_checksum() {
         assert_eq!(crc32c::crc32c(b"123456789"), 0xe306_9283);
-        let record = seal(b"k", 1, &(7u8, "a"));
+        let record = encode(b"k", 1, &(7u8, "a"));
         // An array of two items: 7 and a one-byte text.
         assert_eq!(&record[..5], [0x01, 0x82, 0x07, 0x61, b'a']);
         let sum = crc32c::crc32c(b"k\x01\x82\x07\x61a").to_be_bytes();
         assert_eq!(record[5..], sum);
         assert_eq!(
-            open::<(u8, String)>(b"k", 1, &record).unwrap(),
+            decode::<(u8, String)>(b"k", 1, &record).unwrap(),
             (7, "a".to_owned())
         );
     }
 
     #[test]
     fn wrong_key_or_version_is_detected() {
-        let record = seal(b"k", 1, &7u8);
+        let record = encode(b"k", 1, &7u8);
         assert!(matches!(
-            open::<u8>(b"l", 1, &record),
+            decode::<u8>(b"l", 1, &record),
             Err(StoreError::Corrupt { .. })
         ));
         assert!(matches!(
-            open::<u8>(b"k", 2, &record),
+            decode::<u8>(b"k", 2, &record),
             Err(StoreError::Version {
                 got: 1,
                 supported: 2,
@@ -106,7 +111,7 @@ mod tests {
             })
         ));
         assert!(matches!(
-            open::<String>(b"k", 1, &record),
+            decode::<String>(b"k", 1, &record),
             Err(StoreError::Corrupt { .. })
         ));
     }
@@ -118,13 +123,13 @@ mod tests {
             bit in any::<prop::sample::Index>(),
             cut in any::<prop::sample::Index>(),
         ) {
-            let record = seal(b"key", 1, &value);
+            let record = encode(b"key", 1, &value);
             let mut flipped = record.to_vec();
             let bit = bit.index(flipped.len() * 8);
             flipped[bit / 8] ^= 1 << (bit % 8);
             prop_assert!(check(b"key", &flipped).is_err());
             prop_assert!(check(b"key", &record[..cut.index(record.len())]).is_err());
-            prop_assert_eq!(open::<Vec<u8>>(b"key", 1, &record).unwrap(), value);
+            prop_assert_eq!(decode::<Vec<u8>>(b"key", 1, &record).unwrap(), value);
         }
     }
 }

@@ -99,10 +99,11 @@ impl Adapter for MqttBroker {
             check_shared(group, &filters, cx.section, out);
         }
         let mut caps = SourceCaps {
-            // A paused route would make the broker discard messages for all routes.
+            // Evict dead letters instead of pausing the route. The routes share a connection, so a
+            // pause would make the broker discard messages for all of them.
             dead_letter_overflow: DeadLetterOverflow::EvictLargestTopic,
             node: GraphNode::Broker(cx.instance().name.to_string()),
-            until_connected: Some(NOT_CONNECTED),
+            initial_status: Some(NOT_CONNECTED),
             ..super::source_caps(filters, source.qos.as_u8())
         };
         if cx.instance().options.mqtt.clean_start {
@@ -120,14 +121,15 @@ impl Adapter for MqttBroker {
         check_requests(cx, out);
         let mut caps = super::sink_caps(sink);
         caps.node = GraphNode::Broker(cx.instance().name.to_string());
-        caps.until_connected = Some(NOT_CONNECTED);
+        caps.initial_status = Some(NOT_CONNECTED);
         if caps.reliable.is_yes() {
             caps.max_ack.1 = "an MQTT broker only acknowledges the packet";
         }
         let mqtt = &cx.instance().options.mqtt;
         if mqtt.version != VersionChoice::V5 && mqtt.connections.get() > 1 {
-            // A connection restores the loop markers only of the messages that it published itself.
-            caps.loop_marks = Support::No(
+            // MQTT 3.1.1 has no properties for loop markers. Each connection remembers the markers
+            // of the messages that it published, so another connection cannot restore them.
+            caps.keeps_loop_headers = Support::No(
                 "MQTT 3.1.1 cannot mark messages across several `mqtt.connections`; set \
                  `mqtt.version = \"5\"`",
             );
@@ -135,7 +137,7 @@ impl Adapter for MqttBroker {
         caps
     }
 
-    fn receive_same(one: &BrokerSourceConfig, other: &BrokerSourceConfig) -> bool {
+    fn receive_same_messages(one: &BrokerSourceConfig, other: &BrokerSourceConfig) -> bool {
         one == other && one.shared.is_none()
     }
 
@@ -193,7 +195,7 @@ impl Component<MqttBroker> for MqttClient {
             return Ok(None);
         }
         let routes = plan.current.routes();
-        let unchanged = routes.filter(|route| !plan.renewed.contains(route));
+        let unchanged = routes.filter(|route| !plan.recreated_routes.contains(route));
         let apply = self.prepare(&config(plan.next), &cx, unchanged.cloned().collect())?;
         Ok(Some(Box::new(apply)))
     }
@@ -221,12 +223,13 @@ fn check_shared(group: &str, filters: &[String], section: &Section, out: &mut Di
             "{group:?} is not a valid name for a shared subscription";
             help: "use 1 to 64 bytes without `/`, `+` and `#`");
     }
-    // The broker chooses a member for each filter separately, so no member can detect a duplicate.
-    for (index, second) in filters.iter().enumerate() {
+    // The broker chooses a group member for each filter separately. Two overlapping filters can
+    // deliver one message to two members, and neither can detect the duplicate.
+    for (index, later) in filters.iter().enumerate() {
         let mut earlier = filters[..index].iter();
-        if let Some(first) = earlier.find(|first| intersects(first.as_bytes(), second.as_bytes())) {
+        if let Some(first) = earlier.find(|first| intersects(first.as_bytes(), later.as_bytes())) {
             report!(out, error "E035" at section.item("topic", index),
-                "{first:?} and {second:?} overlap, so the shared subscription would deliver some \
+                "{first:?} and {later:?} overlap, so the shared subscription would deliver some \
                  messages twice";
                 help: "change the filters so that no topic matches both, or remove `shared`");
         }

@@ -20,7 +20,8 @@ use crate::config::{
 };
 use crate::{MqttServer, PreparedConfig, metrics};
 
-/// The memory of a session outside `limits.max_held_bytes`: its task, tables and small buffers.
+/// Memory per session that `limits.max_held_bytes` does not count: its task, tables and small
+/// buffers.
 const SESSION_BYTES: u64 = 48 * KIB;
 /// The additional memory of a TLS connection, which buffers whole records in both directions.
 const TLS_BYTES: u64 = 48 * KIB;
@@ -69,7 +70,7 @@ impl Adapter for MqttListener {
         out: &mut Diagnostics,
     ) -> InstanceCaps {
         let bind = Bind::check(&instance.common.bind, true, &instance.section, out);
-        // The parsed form has the resolved path of a Unix socket.
+        // Write the parsed address back, because it has the resolved path of a Unix socket.
         instance.common.bind = Vec::from_iter(bind.iter().map(Bind::to_string)).into();
         validate::listener(instance, settings, out);
         let kinds = instance.common.auth.iter().flat_map(|method| match method {
@@ -108,11 +109,11 @@ impl Adapter for MqttListener {
     ) -> SourceCaps {
         let share_help = "remove `$share/GROUP/`; a route receives every matching message";
         let filters = filter::check_all(&source.topic, cx.section, share_help, out);
-        validate::filters_fit(source, cx, out);
+        validate::filter_limits(source, cx, out);
         let has_login = |method| !matches!(method, &AuthMethod::Anonymous | &AuthMethod::UnixPeer);
         SourceCaps {
-            has_logins: cx.instance().common.auth.iter().any(has_login),
-            node: node(cx.instance()),
+            has_user_names: cx.instance().common.auth.iter().any(has_login),
+            node: graph_node(cx.instance()),
             ..super::source_caps(filters, source.qos.as_u8())
         }
     }
@@ -122,9 +123,9 @@ impl Adapter for MqttListener {
         cx: &EndContext<'_, Self>,
         out: &mut Diagnostics,
     ) -> SinkCaps {
-        validate::sink_fits(sink, cx, out);
+        validate::sink_features(sink, cx, out);
         let mut caps = super::sink_caps(sink);
-        caps.node = node(cx.instance());
+        caps.node = graph_node(cx.instance());
         if caps.reliable.is_yes() {
             // The queues of persistent sessions are in the store.
             caps.acks_from_store = true;
@@ -133,7 +134,7 @@ impl Adapter for MqttListener {
         caps
     }
 
-    fn receive_same(one: &ListenerSourceConfig, other: &ListenerSourceConfig) -> bool {
+    fn receive_same_messages(one: &ListenerSourceConfig, other: &ListenerSourceConfig) -> bool {
         one == other
     }
 
@@ -165,7 +166,7 @@ impl Adapter for MqttListener {
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
     ) -> Result<(MqttServer, Task), ComponentError> {
-        let (server, task) = MqttServer::new(&config(spec), &cx).await?;
+        let (server, task) = MqttServer::new(&server_config(spec), &cx).await?;
         let task = Task::new(async move |shutdown| {
             let result = Box::pin(task.run(shutdown)).await;
             result.map(drop).map_err(|error| {
@@ -180,7 +181,8 @@ impl Adapter for MqttListener {
 
 impl Component<MqttListener> for MqttServer {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, MqttListener>) -> Reload {
-        // A running sink has a copy of these settings of its listener.
+        // A running sink has a copy of these settings of its listener, so its route must be rebuilt
+        // if they change.
         let settings = |spec: &ComponentSpec<MqttListener>, name: &str| {
             let mut listeners = spec.instances.iter();
             let found = listeners.find(|listener| *listener.name == *name)?;
@@ -188,7 +190,7 @@ impl Component<MqttListener> for MqttServer {
         };
         for sink in &plan.next.sinks {
             if settings(plan.current, &sink.instance) != settings(plan.next, &sink.instance) {
-                plan.renewed.insert(sink.spec.route.id.clone());
+                plan.recreated_routes.insert(sink.spec.route.id.clone());
             }
         }
         Reload::InPlace
@@ -199,7 +201,9 @@ impl Component<MqttListener> for MqttServer {
         plan: &ReloadPlan<'_, MqttListener>,
         cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
-        Ok(Some(Box::new(self.prepare(&config(plan.next), &cx)?)))
+        Ok(Some(Box::new(
+            self.prepare(&server_config(plan.next), &cx)?,
+        )))
     }
 
     fn local_addresses(&self) -> Vec<(std::sync::Arc<str>, Bind)> {
@@ -237,13 +241,14 @@ impl PreparedReload for PreparedConfig {
     }
 }
 
-/// Returns the listener's group. Groups of different tenants are separate.
-fn node(listener: &Instance<MqttListener>) -> GraphNode {
+/// Returns the loop-detection graph node of the listener's group. Groups of different tenants are
+/// separate nodes.
+fn graph_node(listener: &Instance<MqttListener>) -> GraphNode {
     let tenant = listener.common.tenant.as_deref().unwrap_or_default();
     GraphNode::Local(format!("mqtt:{tenant}/{}", listener.options.mqtt.group))
 }
 
-fn config(spec: &ComponentSpec<MqttListener>) -> Config {
+fn server_config(spec: &ComponentSpec<MqttListener>) -> Config {
     let listeners = spec.instances.iter().filter_map(|instance| {
         Some(Listener {
             name: instance.name.clone(),

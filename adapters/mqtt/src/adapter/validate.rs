@@ -1,4 +1,4 @@
-//! The checks that are specific to MQTT listeners.
+//! Configuration checks that are specific to MQTT listeners.
 
 use std::time::Duration;
 
@@ -51,15 +51,15 @@ pub(super) fn listener(
 }
 
 fn websocket(rules: &WebSocket, section: &Section, out: &mut Diagnostics) {
-    const PATHS: &str = "write the path of the clients' URL, as in `paths = [\"/mqtt\"]`";
+    const PATHS_HELP: &str = "write the path of the clients' URL, as in `paths = [\"/mqtt\"]`";
     if rules.paths.is_empty() {
         let message = "`paths` is empty, so no client could connect";
-        out.error("E020", section.value("paths"), message, PATHS);
+        out.error("E020", section.value("paths"), message, PATHS_HELP);
     }
     for (index, path) in rules.paths.iter().enumerate() {
         if !path.starts_with('/') || path.contains(['?', '#', ' ']) {
             let message = format!("{path:?} is not a URL path");
-            out.error("E020", section.item("paths", index), message, PATHS);
+            out.error("E020", section.item("paths", index), message, PATHS_HELP);
         }
     }
     for (index, origin) in rules.origins.iter().enumerate() {
@@ -134,7 +134,7 @@ fn sessions(
 }
 
 /// Warns of a filter that only matches topics which the listener rejects.
-pub(super) fn filters_fit(
+pub(super) fn filter_limits(
     source: &ListenerSourceConfig,
     cx: &EndContext<'_, MqttListener>,
     out: &mut Diagnostics,
@@ -160,7 +160,7 @@ pub(super) fn filters_fit(
 }
 
 /// Checks a `to` table against the features of its listener.
-pub(super) fn sink_fits(
+pub(super) fn sink_features(
     sink: &SinkConfig,
     cx: &EndContext<'_, MqttListener>,
     out: &mut Diagnostics,

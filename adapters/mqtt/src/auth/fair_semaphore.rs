@@ -55,7 +55,7 @@ impl FairSemaphore {
                 state.running += 1;
                 return Some(Permit(Arc::clone(self)));
             }
-            let from = source_of(from);
+            let from = queue_key(from);
             if state.waiting >= self.max_waiting {
                 state.remove_cancelled();
             }
@@ -119,9 +119,9 @@ impl State {
     /// Rejects the last waiter of the longest queue, if that is longer than the queue of `from`
     /// would become.
     fn displace_for(&mut self, from: IpAddr) -> bool {
-        let own = self.queues.get(&from).map_or(0, VecDeque::len);
+        let own_len = self.queues.get(&from).map_or(0, VecDeque::len);
         let longest = self.queues.values_mut().max_by_key(|queue| queue.len());
-        let Some(queue) = longest.filter(|queue| queue.len() > own + 1) else {
+        let Some(queue) = longest.filter(|queue| queue.len() > own_len + 1) else {
             return false;
         };
         // The queue has at least two waiters, so it stays non-empty.
@@ -150,7 +150,7 @@ impl Drop for Permit {
 }
 
 /// Maps an address to its queue key. IPv6 addresses are grouped by /64.
-fn source_of(ip: IpAddr) -> IpAddr {
+fn queue_key(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V4(v4) => v4.into(),
         IpAddr::V6(v6) => {
@@ -242,8 +242,8 @@ mod tests {
     fn ipv6_addresses_are_grouped_by_prefix() {
         let a: IpAddr = "2001:db8:1:2::1".parse().unwrap();
         let b: IpAddr = "2001:db8:1:2:ffff::9".parse().unwrap();
-        assert_eq!(source_of(a), source_of(b));
+        assert_eq!(queue_key(a), queue_key(b));
         let mapped: IpAddr = "::ffff:192.0.2.1".parse().unwrap();
-        assert_eq!(source_of(mapped), ip(1));
+        assert_eq!(queue_key(mapped), ip(1));
     }
 }

@@ -83,7 +83,7 @@ pub(crate) async fn authenticate(
             }
             AuthMethod::ClientCert => {
                 if let Some(certificate) = credentials.certificate {
-                    return by_certificate(certificate, credentials.user_name);
+                    return authenticate_certificate(certificate, credentials.user_name);
                 }
             }
             AuthMethod::Password => match (credentials.user_name, credentials.password) {
@@ -111,7 +111,7 @@ pub(crate) async fn authenticate(
     Err(AuthError::NotAuthenticated)
 }
 
-fn by_certificate(
+fn authenticate_certificate(
     certificate: &ClientCertificate,
     user_name: Option<&str>,
 ) -> Result<ClientIdentity, AuthError> {

@@ -259,7 +259,7 @@ impl PasswordVerifier {
     #[cfg(feature = "scram")]
     pub(crate) fn challenge(&self, first: &[u8]) -> Option<(Challenge, String)> {
         let nonce = data_encoding::BASE64.encode(&rand::random::<[u8; 18]>());
-        Challenge::begin(first, &nonce, |user| {
+        Challenge::start(first, &nonce, |user| {
             let known = self.file.verifier(user);
             known.unwrap_or_else(|| {
                 let decoy = Verifier::parse(self.decoy_for(user));
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn right_and_wrong_password() {
+    async fn only_the_correct_password_is_accepted() {
         let passwords = passwords(&format!("ann:{}\n", hash("s3cret")), 256);
         assert_eq!(passwords.verify("ann", b"s3cret", FROM).await, Ok(()));
         assert_eq!(
@@ -372,7 +372,7 @@ mod tests {
         let cheap = hash("x");
         let expensive = cheap.replace("m=8,t=1", "m=16,t=3");
         let file = format!("ann:{cheap}\nbob:{expensive}\n");
-        let (one, next) = (passwords(&file, 1), passwords(&file, 1));
+        let (one, restarted) = (passwords(&file, 1), passwords(&file, 1));
         let names: Vec<_> = (0..400).map(|n| format!("unknown {n}")).collect();
         let decoys_for = |passwords: &PasswordVerifier| -> Vec<Arc<str>> {
             names
@@ -381,7 +381,7 @@ mod tests {
                 .collect()
         };
         let found = decoys_for(&one);
-        assert_eq!(found, decoys_for(&next), "after a restart");
+        assert_eq!(found, decoys_for(&restarted), "after a restart");
         let expensive = found.iter().filter(|hash| ***hash == *expensive).count();
         assert!(
             (100..300).contains(&expensive),
@@ -412,16 +412,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_full_queue_is_busy() {
+    async fn full_queue_returns_busy() {
         let passwords = passwords(&format!("ann:{}\n", hash("x")), 0);
         let max_running = std::thread::available_parallelism().unwrap().get() * 2;
-        let mut held = Vec::new();
+        let mut permits = Vec::new();
         for _ in 0..max_running {
-            held.push(passwords.permits.acquire(FROM).await.unwrap());
+            permits.push(passwords.permits.acquire(FROM).await.unwrap());
         }
         let result = passwords.verify("ann", b"x", FROM).await;
         assert_eq!(result, Err(AuthError::Busy));
-        drop(held);
+        drop(permits);
         assert_eq!(passwords.verify("ann", b"x", FROM).await, Ok(()));
     }
 
@@ -434,8 +434,8 @@ mod tests {
             let wrong = format!("wrong {index}");
             logins.spawn(async move { passwords.verify("ann", wrong.as_bytes(), FROM).await });
         }
-        while let Some(ended) = logins.join_next().await {
-            assert_eq!(ended.unwrap(), Err(AuthError::NotAuthenticated));
+        while let Some(result) = logins.join_next().await {
+            assert_eq!(result.unwrap(), Err(AuthError::NotAuthenticated));
         }
         let max_running = std::thread::available_parallelism().unwrap().get() * 2;
         let pooled = passwords.memory_pool.idle_count();

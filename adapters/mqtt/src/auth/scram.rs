@@ -36,12 +36,12 @@ pub(crate) struct ScramSuccess {
 impl Challenge {
     /// Parses the client-first message and returns the server-first message. `find` returns the
     /// user's verifier or a decoy.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         first: &[u8],
         server_nonce: &str,
         find: impl FnOnce(&str) -> Verifier,
     ) -> Option<(Self, String)> {
-        let first = text(first)?;
+        let first = parse_text(first)?;
         // `n`: no channel binding. `y`: the client supports it and correctly assumes that the
         // server does not.
         let (header, bare) = match first.split_at_checked(2)? {
@@ -78,7 +78,7 @@ impl Challenge {
 
     /// Verifies the client-final message.
     pub(crate) fn finish(self, last: &[u8]) -> Option<ScramSuccess> {
-        let (without_proof, proof) = text(last)?.rsplit_once(",p=")?;
+        let (without_proof, proof) = parse_text(last)?.rsplit_once(",p=")?;
         let mut fields = without_proof.split(',');
         let binding = fields.next()?.strip_prefix("c=")?;
         let nonce = fields.next()?.strip_prefix("r=")?;
@@ -99,7 +99,7 @@ impl Challenge {
     }
 }
 
-fn text(bytes: &[u8]) -> Option<&str> {
+fn parse_text(bytes: &[u8]) -> Option<&str> {
     let short = bytes.len() <= MAX_TEXT_BYTES;
     std::str::from_utf8(bytes).ok().filter(|_| short)
 }
@@ -131,18 +131,19 @@ mod tests {
     const CLIENT_FINAL: &str = "c=biws,r=rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0,\
                         p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=";
 
-    fn pencil(_: &str) -> Verifier {
+    fn pencil_verifier(_: &str) -> Verifier {
         let salt = BASE64.decode(SALT.as_bytes()).unwrap();
         Verifier::new("pencil", salt, 4096.try_into().unwrap()).unwrap()
     }
 
-    fn begin(first: &str) -> Option<(Challenge, String)> {
-        Challenge::begin(first.as_bytes(), SERVER_NONCE, pencil)
+    fn start_challenge(first: &str) -> Option<(Challenge, String)> {
+        Challenge::start(first.as_bytes(), SERVER_NONCE, pencil_verifier)
     }
 
     #[test]
     fn matches_the_rfc_7677_example() {
-        let (challenge, server_first) = begin("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
+        let (challenge, server_first) =
+            start_challenge("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
         let expected = format!("r=rOprNGfwEbeRWgbNEkqO{SERVER_NONCE},s={SALT},i=4096");
         assert_eq!(server_first, expected);
         let success = challenge.finish(CLIENT_FINAL.as_bytes()).unwrap();
@@ -156,11 +157,11 @@ mod tests {
     #[test]
     fn corrupt_or_malformed_messages_are_rejected() {
         for at in 0..CLIENT_FINAL.len() {
-            let (challenge, _) = begin("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
+            let (challenge, _) = start_challenge("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
             let mut corrupt = CLIENT_FINAL.as_bytes().to_vec();
             corrupt[at] ^= 1;
             assert!(challenge.finish(&corrupt).is_none(), "{at}");
-            let (challenge, _) = begin("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
+            let (challenge, _) = start_challenge("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
             assert!(challenge.finish(&corrupt[..at]).is_none(), "{at}");
         }
         for first in [
@@ -175,9 +176,9 @@ mod tests {
             "n,,n=us=2Xer,r=x",
             "n,,n=,r=x",
         ] {
-            assert!(begin(first).is_none(), "{first}");
+            assert!(start_challenge(first).is_none(), "{first}");
         }
-        let (escaped, _) = begin("y,,n=a=2Cb=3D,r=x").unwrap();
+        let (escaped, _) = start_challenge("y,,n=a=2Cb=3D,r=x").unwrap();
         assert_eq!(escaped.user(), "a,b=");
     }
 

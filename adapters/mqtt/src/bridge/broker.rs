@@ -29,7 +29,7 @@ pub(crate) struct RouteAssignment {
     pub(crate) sinks: Vec<BrokerSink>,
     /// The sources that are assigned to the broker's other connections.
     pub(crate) other_sources: Vec<BrokerSource>,
-    /// On a reload, the routes whose handles remain in use.
+    /// The routes that a reload left unchanged. They keep their existing source and sink handles.
     pub(crate) unchanged: Vec<RouteId>,
 }
 
@@ -67,10 +67,10 @@ impl BrokerEndpoints {
                 filter,
                 qos: QoS::AtLeastOnce,
             })));
-        let own = routes.sources.into_iter().map(|config| (config, true));
+        let assigned = routes.sources.into_iter().map(|config| (config, true));
         let others = routes.other_sources.into_iter();
         let mut sources = Vec::new();
-        for (config, subscribes) in own.chain(others.map(|config| (config, false))) {
+        for (config, subscribes) in assigned.chain(others.map(|config| (config, false))) {
             let id = &config.route.id;
             let handle = cx.source(id).map_err(|error| route_error(id, error))?;
             sources.push(BrokerRouteSource::new(config, handle, subscribes));
@@ -119,7 +119,8 @@ impl BrokerEndpoints {
         self.sinks.on_disconnected(state);
     }
 
-    /// Reports the result of a subscription. The one for replies follows those of the sources.
+    /// Reports the result of subscription `index`. The subscription for replies is numbered after
+    /// those of the sources.
     pub(crate) fn subscribed(
         &mut self,
         index: usize,
@@ -178,7 +179,8 @@ impl BrokerEndpoints {
         self.sources.poll(cx, now, &mut self.requests, settle)
     }
 
-    /// Returns the next message for the broker. A reply to one of its clients has no delivery.
+    /// Returns the next PUBLISH for the broker. The `PendingDelivery` is `None` for a reply to a
+    /// client of the broker.
     pub(crate) fn next(
         &mut self,
         cx: &Context<'_>,

@@ -1,11 +1,16 @@
-//! The sink of a route that ends at a listener.
+//! The sink of a route that delivers to the clients of a listener.
 //!
-//! A message is published to the listener group like that of a client. It completes when no
-//! responsive subscriber delays it any more and its copies are in the session store;
-//! [`CopySummary::outcome`] gives the result. If a slow or stalled subscriber delays a message and
-//! there are other subscribers, the message is returned to the route as unavailable, to free its
-//! in-flight slot. That subscriber keeps its copy and gets no second one. A message that waits for
-//! a stalled member of a shared subscription is parked instead, because returning it would block
+//! A message is published to the listener group like a client's message, and each matching
+//! subscriber gets a copy in its queue. The message completes when no responsive subscriber still
+//! has to acknowledge it and its copies are in the session store. [`CopySummary::outcome`] gives
+//! the result.
+//!
+//! If a slow or stalled subscriber delays a message and there are other subscribers, the message is
+//! *overdue*: it is returned to the route as unavailable, to free its in-flight slot. That
+//! subscriber keeps its copy and gets no second one when the route retries.
+//!
+//! A message that waits for a stalled member of a shared subscription is *parked* instead: it stays
+//! in the sink, but no longer counts against the route's in-flight limit. Returning it would block
 //! its topic for the other members.
 
 mod copies;
@@ -45,8 +50,8 @@ const BATCH_SIZE: usize = 256;
 const ROUNDS_PER_POLL: usize = 4;
 /// How long a slow subscriber may keep a message in flight.
 const OVERDUE_AFTER: Duration = Duration::from_secs(2);
-/// The interval of the check for such messages.
-const OVERDUE_CHECK: Duration = Duration::from_millis(500);
+/// Interval between checks for overdue messages.
+const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Size of the overdue table above which resolved entries are removed.
 const MAX_OVERDUE: usize = 16_384;
 /// Minimum interval between warnings about dropped copies.
@@ -73,9 +78,9 @@ pub(crate) struct Egress {
     store: CommitWaiter,
     batch: Vec<Delivery>,
     /// Messages that wait for subscribers.
-    awaited: VecDeque<PublishedMessage>,
-    /// Messages that wait for a stalled member of a shared subscription, outside the route's
-    /// limits. The queues that hold their copies bound them.
+    awaiting_subscribers: VecDeque<PublishedMessage>,
+    /// Messages that wait for a stalled member of a shared subscription. They do not count against
+    /// the route's limits; the subscriber queues that hold their copies bound their number.
     parked: Vec<PublishedMessage>,
     /// Delivered messages that wait for the session store.
     uncommitted: VecDeque<(JournalToken, DeliveryId, Outcome)>,
@@ -84,10 +89,11 @@ pub(crate) struct Egress {
     overdue: FxHashMap<MessageId, OverdueMessage>,
     overdue_check: Option<Pin<Box<Sleep>>>,
     requests: FuturesUnordered<BoxFuture<'static, (DeliveryId, Outcome)>>,
-    /// Ordering keys whose messages were returned in this round, with the reason. Their later
-    /// messages must not overtake.
+    /// Ordering keys whose messages were returned to the route in this round of polling, with the
+    /// reason. Later messages with the same key are returned too, so that they do not overtake.
     blocked_keys: FxHashMap<u64, Reason>,
-    /// Topics without a subscriber in this round, for the same purpose.
+    /// Topics without a subscriber in this round of polling. Later messages on them are not
+    /// published either, so that they do not overtake.
     unroutable: HashMap<TopicName, Option<Reason>>,
     has_consumers: Option<bool>,
     warned_at: Option<Instant>,
@@ -105,7 +111,7 @@ struct PublishedMessage {
     published_at: Instant,
 }
 
-/// The state of a [`PublishedMessage`] message between its return to the route and the retry.
+/// The state of a [`PublishedMessage`] between its return to the route and the retry.
 #[derive(Debug)]
 struct OverdueMessage {
     copies: CopySummary,
@@ -129,12 +135,12 @@ impl PublishedMessage {
     fn is_pending(
         &self,
         status: SettlementStatus,
-        other_subscribers: impl FnOnce() -> bool,
+        has_other_subscribers: impl FnOnce() -> bool,
     ) -> bool {
         status.is_awaited()
             || (status.is_open()
                 && self.copies.outcome(status).is_err()
-                && (status.any_shared() || !other_subscribers()))
+                && (status.any_shared() || !has_other_subscribers()))
     }
 }
 
@@ -158,7 +164,7 @@ impl Egress {
             store: CommitWaiter::new(&shared.journal),
             shared,
             batch: Vec::new(),
-            awaited: VecDeque::new(),
+            awaiting_subscribers: VecDeque::new(),
             parked: Vec::new(),
             uncommitted: VecDeque::new(),
             completed: Vec::new(),
@@ -194,7 +200,10 @@ impl Egress {
     }
 
     fn in_flight(&self) -> usize {
-        self.awaited.len() + self.parked.len() + self.uncommitted.len() + self.requests.len()
+        self.awaiting_subscribers.len()
+            + self.parked.len()
+            + self.uncommitted.len()
+            + self.requests.len()
     }
 
     /// Returns `Ready` when the route has closed.
@@ -215,7 +224,7 @@ impl Egress {
             if should_yield || round == ROUNDS_PER_POLL {
                 break;
             }
-            let version = self.shared.router.demand().version();
+            let version = self.shared.router.waiting_sinks().version();
             let received = self.sink.poll_recv_many(cx, &mut self.batch, BATCH_SIZE);
             if std::task::ready!(received).is_none() {
                 return Poll::Ready(());
@@ -225,7 +234,7 @@ impl Egress {
                 self.wait_for_demand(version);
             }
         }
-        // Subscribers share our worker threads and need their turn.
+        // Yield, so that the subscribers' tasks can run on the shared worker threads.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
@@ -234,16 +243,18 @@ impl Egress {
     fn poll_in_flight(&mut self, cx: &mut Context<'_>) {
         self.blocked_keys.clear();
         self.unroutable.clear();
-        let version = self.shared.router.demand().version();
+        let version = self.shared.router.waiting_sinks().version();
         let (mut index, mut overdue, mut parked) = (0, false, Vec::new());
-        while let Some(published) = self.awaited.get(index) {
+        while let Some(published) = self.awaiting_subscribers.get(index) {
             let status = published.status();
-            let other_subscribers = || self.shared.router.len() > 1;
-            let is_pending = published.is_pending(status, other_subscribers);
-            if is_pending && (status.is_awaited() || !status.any_shared() || !other_subscribers()) {
+            let has_other_subscribers = || self.shared.router.len() > 1;
+            let is_pending = published.is_pending(status, has_other_subscribers);
+            if is_pending
+                && (status.is_awaited() || !status.any_shared() || !has_other_subscribers())
+            {
                 overdue |= !status.is_awaited();
                 index += 1;
-            } else if let Some(published) = self.awaited.remove(index) {
+            } else if let Some(published) = self.awaiting_subscribers.remove(index) {
                 if is_pending {
                     parked.push(published.delivery.id);
                     self.parked.push(published);
@@ -259,7 +270,7 @@ impl Egress {
             self.wait_for_demand(version);
         }
         if !self.blocked_keys.is_empty() {
-            // A subscriber left or stalled, and its successor may be here already.
+            // A subscriber left or stalled, and a replacement may already have subscribed.
             self.blocked_keys.clear();
             self.waker.request_retry();
         }
@@ -277,20 +288,20 @@ impl Egress {
         self.sink.complete(self.completed.drain(..));
     }
 
-    /// Moves the parked messages whose outcome is known to the front of those that are checked.
+    /// Moves the parked messages whose outcome is known to the front of `awaiting_subscribers`.
     fn unpark(&mut self) {
         let is_resolved =
             |parked: &mut PublishedMessage| !parked.is_pending(parked.status(), || true);
         let resolved: Vec<_> = self.parked.extract_if(.., is_resolved).collect();
         for published in resolved.into_iter().rev() {
-            self.awaited.push_front(published);
+            self.awaiting_subscribers.push_front(published);
         }
     }
 
     /// Checks for overdue messages for as long as any message waits for a subscriber.
     fn poll_overdue(&mut self, cx: &mut Context<'_>) {
-        while !self.awaited.is_empty() {
-            let start = || Box::pin(sleep(OVERDUE_CHECK));
+        while !self.awaiting_subscribers.is_empty() {
+            let start = || Box::pin(sleep(OVERDUE_CHECK_INTERVAL));
             let check = self.overdue_check.get_or_insert_with(start);
             if check.as_mut().poll(cx).is_pending() {
                 return;
@@ -302,12 +313,14 @@ impl Egress {
         }
     }
 
-    /// Frees the route of the messages that slow subscribers have delayed for too long.
+    /// Completes, or returns to the route, the messages that slow subscribers have delayed for too
+    /// long.
     ///
-    /// Those of a shared subscription stay: one busy member would block its topic for the others.
+    /// Messages of a shared subscription stay in flight. Returning them because of one busy member
+    /// would block the topic for the other members.
     fn release_overdue(&mut self, now: Instant) {
         let mut newest = FxHashMap::default();
-        for published in std::mem::take(&mut self.awaited) {
+        for published in std::mem::take(&mut self.awaiting_subscribers) {
             let (status, key) = (published.status(), published.delivery.key);
             let is_overdue = published.published_at + OVERDUE_AFTER <= now
                 && published.copies.reliable
@@ -317,7 +330,7 @@ impl Egress {
                 && !status.any_congested()
                 && let Ok(outcome) = published.copies.outcome(status)
             {
-                self.delivered(&published, outcome);
+                self.complete_delivered(&published, outcome);
                 continue;
             }
             if (is_overdue || newest.contains_key(&key))
@@ -325,21 +338,22 @@ impl Egress {
             {
                 newest.insert(key, Arc::clone(settlement));
             }
-            self.awaited.push_back(published);
+            self.awaiting_subscribers.push_back(published);
         }
         self.sink.complete(self.completed.drain(..));
         if newest.is_empty() {
             return;
         }
         self.report_consumers();
-        // With a fixed topic, the route has nothing for other subscribers.
+        // With a fixed topic, the route has no other messages that other subscribers could receive,
+        // so returning these would not help.
         if self.has_consumers != Some(true) {
             return;
         }
-        for published in std::mem::take(&mut self.awaited) {
+        for published in std::mem::take(&mut self.awaiting_subscribers) {
             match newest.get(&published.delivery.key) {
                 Some(newest) if published.copies.reliable => self.defer(&published, newest),
-                Some(_) | None => self.awaited.push_back(published),
+                Some(_) | None => self.awaiting_subscribers.push_back(published),
             }
         }
         self.blocked_keys.clear();
@@ -355,7 +369,10 @@ impl Egress {
     }
 
     fn wait_for_demand(&mut self, version: u64) {
-        self.shared.router.demand().wait(version, &self.waker);
+        self.shared
+            .router
+            .waiting_sinks()
+            .wait(version, &self.waker);
         self.report_consumers();
     }
 
@@ -426,7 +443,7 @@ impl Egress {
                 return false;
             }
             if let Ok(outcome) = published.copies.outcome(published.status()) {
-                self.delivered(&published, outcome);
+                self.complete_delivered(&published, outcome);
                 return false;
             }
             earlier = published.settlement;
@@ -484,7 +501,7 @@ impl Egress {
         };
         let status = published.status();
         if published.is_pending(status, || router.len() > 1) {
-            self.awaited.push_back(published);
+            self.awaiting_subscribers.push_back(published);
         } else {
             self.settle(published, status);
         }
@@ -502,7 +519,7 @@ impl Egress {
             delivery, topic, ..
         } = &published;
         let (outcome, problem) = match published.copies.outcome(status) {
-            Ok(outcome) => return self.delivered(&published, outcome),
+            Ok(outcome) => return self.complete_delivered(&published, outcome),
             Err(failure) => failure,
         };
         let describe = || Reason::from(format!("topic {:?}: {problem}", Untrusted(topic.as_str())));
@@ -518,7 +535,8 @@ impl Egress {
                 let reason = reason.get_or_insert_with(describe).clone();
                 self.sink.fail(delivery.id, outcome, reason);
             }
-            // Normal for a feed, so it is completed with the batch.
+            // Having no subscriber is normal for at-most-once messages, so complete it with the
+            // batch and build no reason.
             Outcome::Dropped(DropCause::NoSubscriber) => {
                 self.unroutable.entry(topic.clone()).or_default();
                 self.completed.push((delivery.id, outcome));
@@ -534,7 +552,7 @@ impl Egress {
         }
     }
 
-    fn delivered(&mut self, published: &PublishedMessage, mut outcome: Outcome) {
+    fn complete_delivered(&mut self, published: &PublishedMessage, mut outcome: Outcome) {
         self.count_dropped(published);
         if self.config.route.is_request {
             // The route has no responder, so the reply only reports the delivery level reached.
@@ -575,8 +593,8 @@ impl Egress {
         let Some(settlement) = &published.settlement else {
             return;
         };
-        // A message that expired or was dead-lettered meanwhile is not retried. The open ones are
-        // bounded by the queues that hold their copies.
+        // A message that expired or was dead-lettered meanwhile is never retried, so remove
+        // resolved entries. The subscriber queues bound the number of unresolved ones.
         if self.overdue.len() >= MAX_OVERDUE && self.overdue.len() == self.overdue.capacity() {
             self.overdue
                 .retain(|_, earlier| earlier.settlement.status().is_open());

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use data_encoding::BASE64URL_NOPAD;
 use tokio::time::Instant;
 use tracing::debug;
-use weida_bridge::reserved::{Toward, is_protocol_field, is_reserved};
+use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_bridge::{Envelope, Headers, HeadersError, Reply, Trace, Via};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
@@ -32,7 +32,7 @@ pub(super) fn remove_reserved(properties: &mut UserProperties) -> u64 {
 /// Like [`remove_reserved`], but also removes `weida-via`. By forging it, a client could keep its
 /// message out of a route.
 pub(super) fn remove_untrusted(properties: &mut UserProperties) -> u64 {
-    remove(properties, |name| is_reserved(name, Toward::Weida))
+    remove(properties, |name| is_reserved(name, HeaderDirection::Weida))
 }
 
 fn remove(properties: &mut UserProperties, is_removed: impl Fn(&str) -> bool) -> u64 {
@@ -45,9 +45,11 @@ fn remove(properties: &mut UserProperties, is_removed: impl Fn(&str) -> bool) ->
     removed
 }
 
-/// The headers of a publisher's last message without properties, which its next one can share.
+/// Caches the headers of a publisher's last message without properties, so that the next such
+/// message can reuse them.
 ///
-/// Use one cache per route and publisher, because it does not compare labels.
+/// Use one cache per route and publisher, because the cache key does not include the client
+/// headers.
 #[derive(Debug, Default)]
 pub(super) struct HeaderCache(Option<((QoS, bool), Headers)>);
 
@@ -170,8 +172,9 @@ pub(super) struct ConvertedProperties {
 /// properties.
 pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedProperties {
     let mut builder = PropertiesBuilder::default();
-    builder.properties.message_expiry_secs =
-        envelope.expires_at.map(|index| seconds_left(index, now));
+    builder.properties.message_expiry_secs = envelope
+        .expires_at
+        .map(|expires_at| seconds_left(expires_at, now));
     builder.content_type(envelope.content_type.as_deref());
     builder.restore(&envelope.headers, &envelope.payload);
     if let Some(trace) = &envelope.trace {
@@ -275,7 +278,7 @@ impl<'a> PropertiesBuilder<'a> {
                     self.omitted += u32::from(self.properties.response_topic.is_none());
                 }
                 CONTENT_TYPE => self.content_type(Some(value)),
-                _ if is_reserved(name, Toward::External) || is_protocol_field(name) => {}
+                _ if is_reserved(name, HeaderDirection::External) || is_protocol_field(name) => {}
                 _ => self.push(name, value),
             }
         }
@@ -328,7 +331,7 @@ mod tests {
         mapping(message, qos).fill(envelope)
     }
 
-    fn user(pairs: &[(&str, &str)]) -> UserProperties {
+    fn user_properties(pairs: &[(&str, &str)]) -> UserProperties {
         UserProperties::from_valid(pairs.iter().copied())
     }
 
@@ -348,7 +351,7 @@ mod tests {
             content_type: Utf8Bytes::parse("text/plain").ok(),
             response_topic: Some(TopicName::parse("back/here").unwrap()),
             correlation_data: Some(Bytes::from_static(b"\x00\xff\x10")),
-            user_properties: user(&pairs),
+            user_properties: user_properties(&pairs),
         };
         let mut mapped = envelope();
         map_into(&sent, QoS::AtLeastOnce, &mut mapped).unwrap();
@@ -371,15 +374,15 @@ mod tests {
 
     #[test]
     fn headers_are_limited_by_size_only() {
-        let with = |count| MessageProperties {
-            user_properties: user(&vec![("k", "v"); count]),
+        let with_properties = |count| MessageProperties {
+            user_properties: user_properties(&vec![("k", "v"); count]),
             ..MessageProperties::default()
         };
         let mut mapped = envelope();
-        map_into(&with(1000), QoS::AtLeastOnce, &mut mapped).unwrap();
+        map_into(&with_properties(1000), QoS::AtLeastOnce, &mut mapped).unwrap();
         let back = from_envelope(&mapped, mapped.received_at).properties;
-        assert_eq!(back, with(1000));
-        let too_many = with(weida_bridge::limits::MAX_HEADERS_BYTES);
+        assert_eq!(back, with_properties(1000));
+        let too_many = with_properties(weida_bridge::limits::MAX_HEADERS_BYTES);
         assert!(map_into(&too_many, QoS::AtLeastOnce, &mut envelope()).is_err());
     }
 
@@ -387,7 +390,7 @@ mod tests {
     fn cached_headers_follow_qos_retain_and_properties() {
         let plain = MessageProperties::default();
         let tagged = MessageProperties {
-            user_properties: user(&[("k", "v")]),
+            user_properties: user_properties(&[("k", "v")]),
             ..MessageProperties::default()
         };
         let mut cache = HeaderCache::default();
@@ -417,7 +420,7 @@ mod tests {
             ("MQTT.retain", "1"),
             ("a", "2"),
         ];
-        let mut properties = user(&sent);
+        let mut properties = user_properties(&sent);
         assert_eq!(remove_reserved(&mut properties), 2);
         assert_eq!(
             properties.iter().collect::<Vec<_>>(),
@@ -425,13 +428,13 @@ mod tests {
         );
     }
 
-    /// An overlong list stays overlong, so that the route can detect it. A malformed one is
-    /// ignored.
+    /// An overlong `weida-via` list stays overlong, so that the route can detect it. A malformed
+    /// list is ignored.
     #[test]
     fn via_markers_are_forwarded_without_evaluation() {
         let read = |text: &str| {
             let sent = MessageProperties {
-                user_properties: user(&[("weida-via", text)]),
+                user_properties: user_properties(&[("weida-via", text)]),
                 ..MessageProperties::default()
             };
             let mut mapped = envelope();

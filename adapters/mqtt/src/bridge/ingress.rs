@@ -43,7 +43,7 @@ pub(crate) struct IngressRoutes {
     /// Indices into `routes`, by filter.
     filters: Trie<usize>,
     /// Whether a route has several filters, so that a topic can match it more than once.
-    has_lists: bool,
+    has_multi_filter_route: bool,
     replies: Arc<PendingReplies>,
     router: Arc<Router>,
     metrics: Arc<ListenerMetrics>,
@@ -65,7 +65,7 @@ impl IngressRoutes {
             }
         }
         Self {
-            has_lists: routes.iter().any(|route| route.config.filters.len() > 1),
+            has_multi_filter_route: routes.iter().any(|route| route.config.filters.len() > 1),
             routes: routes.into_iter().map(Arc::new).collect(),
             filters,
             replies,
@@ -79,10 +79,10 @@ impl IngressRoutes {
 impl PublishHandlerFactory for IngressRoutes {
     type PublishHandler = SessionIngress;
 
-    fn open(self: &Arc<Self>, attachment: &Arc<ConnectionHandle>) -> SessionIngress {
+    fn open(self: &Arc<Self>, client_handle: &Arc<ConnectionHandle>) -> SessionIngress {
         SessionIngress {
             routes: Arc::clone(self),
-            attachment: Arc::clone(attachment),
+            client_handle: Arc::clone(client_handle),
             links: None,
         }
     }
@@ -103,7 +103,7 @@ impl PublishHandlerFactory for IngressRoutes {
 /// Passes the publishes of one connection to its routes, and tracks those in flight.
 pub(crate) struct SessionIngress {
     routes: Arc<IngressRoutes>,
-    attachment: Arc<ConnectionHandle>,
+    client_handle: Arc<ConnectionHandle>,
     /// `None` until the client publishes to a route.
     links: Option<Box<RouteLinks>>,
 }
@@ -117,13 +117,14 @@ struct RouteLinks {
     busy: Vec<RouteLink>,
     /// By route index.
     idle: FxHashMap<usize, RouteLink>,
-    /// Verdicts that did not have to wait for a route.
+    /// Results of publishes that were decided without waiting for a route.
     ready: Vec<(u64, PublishVerdict)>,
-    /// The first route that the client has waited for an acknowledgement from.
+    /// The first route to which the client sent a publish that needs an acknowledgement.
     first_route: Option<usize>,
-    /// Whether it has waited for another one too. Acknowledgements leave in order, so a route that
-    /// stalls must then park its messages.
-    is_contended: bool,
+    /// Whether the client has sent such publishes to more than one route. MQTT acknowledgements are
+    /// sent in order, so a stalled route would delay those of the others. Each route then spools
+    /// ("parks") and acknowledges the messages that it cannot deliver promptly.
+    uses_several_routes: bool,
     /// Totals over `busy`, as of the last poll.
     backlog_bytes: usize,
     qos0_deadline: Option<Instant>,
@@ -171,7 +172,11 @@ impl SessionIngress {
             if !matched {
                 return;
             }
-            if let Some(links) = self.links.as_mut().filter(|_| self.routes.has_lists) {
+            if let Some(links) = self
+                .links
+                .as_mut()
+                .filter(|_| self.routes.has_multi_filter_route)
+            {
                 links.matches.sort_unstable();
                 links.matches.dedup();
             }
@@ -180,7 +185,7 @@ impl SessionIngress {
         for match_index in 0..links.matches.len() {
             let index = links.matches[match_index];
             if serial.is_some() {
-                links.is_contended |= *links.first_route.get_or_insert(index) != index;
+                links.uses_several_routes |= *links.first_route.get_or_insert(index) != index;
             }
             let position = links.activate(&self.routes, index);
             let Some(topic) = links.topic.clone() else {
@@ -189,7 +194,7 @@ impl SessionIngress {
             let message = ClientMessage {
                 publish,
                 topic,
-                client: &self.attachment,
+                client: &self.client_handle,
                 serial,
                 now,
             };
@@ -234,7 +239,7 @@ impl PublishHandler for SessionIngress {
     fn handle_reply(&mut self, publish: &Publish) -> PublishVerdict {
         self.routes.replies.on_reply(
             publish,
-            self.attachment.session().number(),
+            self.client_handle.session().number(),
             &self.routes.metrics.late_reply,
         )
     }
@@ -298,7 +303,7 @@ impl PublishHandler for SessionIngress {
         (links.backlog_bytes, links.qos0_deadline, links.qos0_full) = (0, None, false);
         let routes = &*self.routes;
         let finished = links.busy.extract_if(.., |link| {
-            link.set_parking(links.is_contended);
+            link.set_parking(links.uses_several_routes);
             link.poll(cx, routes, now, &mut settled);
             links.backlog_bytes += link.backlog_bytes();
             links.qos0_full |= link.blocks_reading();
@@ -321,7 +326,7 @@ impl PublishHandler for SessionIngress {
         self.links.as_ref().is_some_and(|links| links.qos0_full)
     }
 
-    fn parked_bytes(&self) -> usize {
+    fn backlog_bytes(&self) -> usize {
         self.links.as_ref().map_or(0, |links| links.backlog_bytes)
     }
 

@@ -1,6 +1,6 @@
 //! MQTT topic syntax, reserved topics and reserved header names.
 
-use weida_bridge::reserved::{Toward, is_reserved};
+use weida_bridge::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{ReservedNames, Topic, TopicSyntax};
 
 use crate::codec::TopicName;
@@ -17,8 +17,8 @@ use crate::codec::TopicName;
 /// ```
 pub const MQTT: TopicSyntax = weida_bridge::names::syntax::MQTT;
 
-/// Topics that a route publishes to only if it names them: those of the server (MQTT 5.0 §4.7.2),
-/// and the response topics of gateways at a broker.
+/// Topics that a route publishes to only if its topic template contains them literally: the
+/// server's `$` topics (MQTT 5.0 §4.7.2), and the response topics of gateways at a broker.
 pub const RESERVED_TOPICS: ReservedNames = ReservedNames::new(&['/'], &["$*", "weida-reply"]);
 
 /// The loop-prevention marker: the gateways that a message has passed.
@@ -32,10 +32,11 @@ pub(crate) const ERROR: &str = "weida-error";
 
 /// Returns whether only a gateway may set this name, because subscribers trust its value.
 pub(super) fn is_gateway_only(name: &str) -> bool {
-    name != VIA && is_reserved(name, Toward::Weida)
+    name != VIA && is_reserved(name, HeaderDirection::Weida)
 }
 
-/// The last topic of a source, so that a run of messages on one topic shares one allocation.
+/// Caches the last topic of a source, so that consecutive messages on one topic share an
+/// allocation.
 #[derive(Debug, Default)]
 pub(super) struct TopicCache(Option<Topic>);
 

@@ -11,7 +11,7 @@ use super::headers::{self, ConvertedProperties};
 use super::names::RESERVED_TOPICS;
 use crate::codec::{BoxedProperties, Publish, PublishProperties, QoS, TopicName};
 
-/// The limits of the receiver.
+/// The limits of the listener or broker that receives the PUBLISH.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ReceiverLimits {
     pub(super) qos: QoS,
@@ -23,7 +23,7 @@ pub(super) struct ReceiverLimits {
 #[derive(Debug)]
 pub(super) struct PublishConverter {
     route: Route,
-    /// Whether every message is retained, whatever its source did.
+    /// Whether every message is published with the RETAIN flag, even if it arrived without it.
     retain_all: bool,
     last_name: Option<(Topic, TopicName)>,
     last_properties: Option<CachedProperties>,
@@ -76,7 +76,7 @@ impl PublishConverter {
         Ok(Publish {
             qos: limits.qos,
             retain,
-            topic: self.name(envelope)?,
+            topic: self.topic_name(envelope)?,
             properties: PublishProperties {
                 message: self.properties(envelope, now),
                 ..PublishProperties::default()
@@ -86,7 +86,7 @@ impl PublishConverter {
         })
     }
 
-    fn name(&mut self, envelope: &Envelope) -> Result<TopicName, (Outcome, Reason)> {
+    fn topic_name(&mut self, envelope: &Envelope) -> Result<TopicName, (Outcome, Reason)> {
         if let Some((topic, name)) = &self.last_name
             && *topic == envelope.topic
         {

@@ -1,4 +1,4 @@
-//! Tracks requests of weida peers that await a reply on `$reply/<gateway>/<token>`.
+//! Tracks routed requests that wait for a listener's client to reply on `$reply/<gateway>/<token>`.
 //!
 //! Only a session that received the request may reply, once, with the matching Correlation Data.
 
@@ -16,7 +16,7 @@ use crate::codec::{Publish, QoS, ReasonCode, TopicName};
 use crate::io::PublishVerdict;
 use crate::metrics::{Counter, RejectionCause};
 
-/// The pending requests of one listener group. Each route bounds its own share.
+/// The pending requests of one listener group. Each route limits the number of its own requests.
 #[derive(Debug)]
 pub(crate) struct PendingReplies {
     prefix: String,
@@ -105,12 +105,12 @@ impl PendingReplies {
         };
         let (sender, receiver) = oneshot::channel();
         // Hold the lock during the fan-out, because a reply may arrive before it has finished.
-        let mut open = self.pending.lock();
+        let mut pending = self.pending.lock();
         let receivers = publish(&address);
         if receivers.is_empty() {
             return None;
         }
-        open.insert(
+        pending.insert(
             address.token.clone(),
             PendingRequest {
                 correlation,
@@ -118,7 +118,7 @@ impl PendingReplies {
                 sender,
             },
         );
-        drop(open);
+        drop(pending);
         Some((address, receiver))
     }
 
@@ -139,8 +139,8 @@ impl PendingReplies {
         let Some(token) = topic.strip_prefix(&*self.prefix) else {
             return denied;
         };
-        let mut open = self.pending.lock();
-        let Some(request) = open.get(token) else {
+        let mut pending = self.pending.lock();
+        let Some(request) = pending.get(token) else {
             late.add(1);
             return PublishVerdict::NoSubscribers;
         };
@@ -149,10 +149,10 @@ impl PendingReplies {
         if !request.receivers.contains(&number) || !is_correlated {
             return denied;
         }
-        let Some(request) = open.remove(token) else {
+        let Some(request) = pending.remove(token) else {
             return denied;
         };
-        drop(open);
+        drop(pending);
         let payload = Bytes::copy_from_slice(&publish.payload);
         match request.sender.send(to_reply(message, payload)) {
             Ok(()) => PublishVerdict::Accepted,

@@ -37,7 +37,7 @@ struct PendingRequest {
 
 /// The open requests of one broker session. They survive reconnects and reloads.
 ///
-/// Each route's `max_pending_replies` bounds its share.
+/// Each route's `max_pending_replies` limits the number of its requests.
 pub(crate) struct BrokerRequests {
     gateway: GatewayId,
     /// The start of our Response Topics. Topics that start with `$` belong to the broker.
@@ -67,8 +67,8 @@ impl BrokerRequests {
     /// Queues the reply to a client of the broker, or an error reply.
     pub(super) fn reply(&mut self, requester: Requester, outcome: &Outcome) {
         let mut publish = requester.into_reply(outcome);
-        // A request route that reads the Response Topic ignores a reply with our `weida-via`
-        // marker.
+        // Add our `weida-via` marker, so that a request route that subscribes to the Response Topic
+        // ignores this reply.
         if let Ok(marker) = Utf8Bytes::parse(&self.gateway.to_string()) {
             let properties = &mut publish.properties.message.user_properties;
             properties.push(&Utf8Bytes::from_static(VIA), &marker);

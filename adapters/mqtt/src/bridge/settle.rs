@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn action_decides_and_outcome_picks_the_reason_code() {
+    fn ack_action_and_outcome_determine_the_reason_code() {
         use AckAction::{Acknowledge, Reject, Requeue};
         let rows = [
             (Acknowledge, Outcome::Receipt, Some(0x00)),

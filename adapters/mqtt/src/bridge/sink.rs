@@ -22,7 +22,7 @@ use crate::state::NegotiatedParams;
 /// Maximum number of messages from one route before the next route is served.
 const MAX_BATCH: usize = 128;
 /// After this many attempts with an unknown outcome, a route suspects a message of being poison.
-const SUSPECT_AFTER: u32 = 2;
+const SUSPECT_AFTER_ATTEMPTS: u32 = 2;
 /// How long a request waits for its reply if it has no deadline.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -55,7 +55,7 @@ pub(super) struct BrokerRouteSink {
     qos: Option<QoS>,
     /// Outcomes that have not been reported to the route.
     results: Vec<(DeliveryId, Outcome)>,
-    /// Whether the route has been closed or has another sink.
+    /// Whether the route has been closed or has switched to another sink.
     is_closed: bool,
 }
 
@@ -149,8 +149,9 @@ impl PendingDelivery {
         self.delivery.envelope.topic.as_str()
     }
 
-    /// Returns whether both must reach the broker in order.
-    pub(crate) const fn has_key_of(&self, other: &Self) -> bool {
+    /// Returns whether both deliveries have the same route and ordering key, so that they must
+    /// reach the broker in order.
+    pub(crate) const fn has_same_key(&self, other: &Self) -> bool {
         self.sink == other.sink && self.delivery.key == other.delivery.key
     }
 
@@ -189,7 +190,7 @@ pub(crate) struct BrokerSinks {
     dirty: Vec<usize>,
     /// The number of deliveries that the connection has taken and not completed.
     pending: usize,
-    /// Whether the last of them is a suspected poison message.
+    /// Whether the delivery that was taken last is a suspected poison message.
     is_suspect_pending: bool,
     retain_available: bool,
 }
@@ -207,7 +208,7 @@ impl BrokerSinks {
         }
     }
 
-    /// Switches to another configuration. A previous sink works until its route closes it.
+    /// Adds the sinks of a new configuration. An old sink keeps running until its route closes it.
     pub(super) fn reload(&mut self, next: Self) {
         self.sinks.extend(next.sinks);
     }
@@ -278,8 +279,9 @@ impl BrokerSinks {
             if capacity == 0 && sink.qos > Some(QoS::AtMostOnce) {
                 return None;
             }
-            // A suspect is sent alone, or the messages of other routes would be blamed with it.
-            let is_suspect = self.batch.last()?.attempt >= SUSPECT_AFTER;
+            // Send a suspected poison message alone. If it ends the connection, other messages in
+            // flight would become suspects too.
+            let is_suspect = self.batch.last()?.attempt >= SUSPECT_AFTER_ATTEMPTS;
             if self.pending > 0 && (is_suspect || self.is_suspect_pending) {
                 return None;
             }
@@ -343,7 +345,8 @@ impl BrokerSinks {
         }
     }
 
-    /// Records the outcome of a delivery. [`flush`](Self::flush) reports those without a reason.
+    /// Records the outcome of a delivery. An outcome with a `reason` is reported at once; the
+    /// others are batched until [`flush`](Self::flush).
     pub(super) fn complete(
         &mut self,
         pending: &PendingDelivery,

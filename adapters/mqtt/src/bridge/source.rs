@@ -1,13 +1,15 @@
-//! Passes the messages of an external broker to the routes that read it.
+//! Passes the messages of an external broker to the routes that subscribe to them.
 //!
 //! The routes of a connection share one socket and one ordered sequence of acknowledgements, so a
 //! route that cannot keep up must not hold its messages for long:
 //!
 //! | Message | While its route is full or paused |
 //! | --- | --- |
-//! | at-least-once, only subscription | stays unacknowledged, and the broker queues the rest |
-//! | at-least-once, several subscriptions | is parked in the route's spool and acknowledged |
+//! | at-least-once, one subscribing route | stays unacknowledged; the broker queues the rest |
+//! | at-least-once, several routes | is written to the route's spool ("parked") and acknowledged |
 //! | at-most-once | suspends reading briefly, then waits in a bounded backlog, then is dropped |
+//!
+//! An *orphan* is a message that the broker queued for a subscription that no route has any more.
 
 mod filters;
 
@@ -30,16 +32,17 @@ use super::requests::{BrokerRequests, NEEDS_MQTT_5};
 use crate::client::{Broker, BrokerSource, Disposition, SubscriptionStatus, subscription_id};
 use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName};
 
-/// The largest backlog of a route, in bytes. Further messages stay at the broker.
+/// Maximum size of a route's backlog, in bytes. Further messages are left unacknowledged, so that
+/// the broker redelivers them.
 const MAX_BACKLOG_BYTES: usize = 16 << 20;
 /// The backlog, in messages and bytes, at which an at-most-once message suspends reading.
-const BLOCK_AT: (usize, usize) = (1024, 4 << 20);
+const BLOCK_THRESHOLD: (usize, usize) = (1024, 4 << 20);
 /// The backlog, in messages and bytes, at which an at-most-once message is dropped.
-const DROP_AT: (usize, usize) = (16_384, 8 << 20);
+const DROP_THRESHOLD: (usize, usize) = (16_384, 8 << 20);
 /// How long at-most-once messages may suspend reading if their route has the connection to itself.
-const BLOCK_ALONE: Duration = Duration::from_secs(1);
-/// The same, if other routes use the connection.
-const BLOCK_SHARED: Duration = Duration::from_millis(250);
+const MAX_BLOCK_EXCLUSIVE: Duration = Duration::from_secs(1);
+/// How long at-most-once messages may suspend reading if other routes use the connection.
+const MAX_BLOCK_SHARED: Duration = Duration::from_millis(250);
 
 /// A message from the broker.
 pub(crate) struct IncomingPublish<'a> {
@@ -48,7 +51,8 @@ pub(crate) struct IncomingPublish<'a> {
     pub(crate) tag: Option<AckTag>,
     /// The size of the payload, if it was too large to be read.
     pub(crate) skipped_bytes: Option<usize>,
-    /// The loop markers of our own message, which MQTT 3.1.1 could not carry.
+    /// The loop markers to restore, if this is the gateway's own message coming back from an MQTT
+    /// 3.1.1 broker, which cannot carry them.
     pub(crate) via: Option<Via>,
     /// Whether an MQTT 3.1.1 broker sent this retained message only because we subscribed again.
     pub(crate) is_resent_retained: bool,
@@ -60,7 +64,7 @@ pub(crate) struct IncomingPublish<'a> {
 pub(crate) struct RoutingResult {
     /// The number of routes that will report a result for the tag.
     pub(crate) pending: u32,
-    /// The result of the other routes.
+    /// The combined result of the routes that have already decided.
     pub(crate) disposition: Disposition,
     /// Whether a full route dropped it.
     pub(crate) dropped: bool,
@@ -79,8 +83,8 @@ impl From<Disposition> for RoutingResult {
 /// How a route keeps up with at-most-once messages.
 ///
 /// ```text
-/// Flowing -- BLOCK_AT --> Blocking -- timeout --> Lagging
-///    ^------------- backlog is empty ----'-----------'
+/// Flowing -- BLOCK_THRESHOLD --> Blocking -- timeout --> Lagging
+///    ^---------------- backlog is empty -----'--------------'
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Qos0Flow {
@@ -94,15 +98,16 @@ pub(super) struct BrokerRouteSource {
     config: BrokerSource,
     handle: SourceHandle,
     /// Whether this connection subscribes for the route. If another connection to the broker does,
-    /// the route gets only what this session queued under an earlier configuration.
+    /// this one delivers only the messages that its session queued under an earlier configuration.
     subscribes: bool,
-    /// Whether the broker is acknowledged only after the route has finished with a message.
-    holds_acks: bool,
+    /// Whether a message is acknowledged to the broker only after the route has finished with it.
+    defers_acks: bool,
     filters: SourceFilters,
     topics: TopicCache,
     headers: HeaderCache,
     flow: Qos0Flow,
-    /// Whether a message was left at the broker. So are all later ones, to keep their order.
+    /// Whether a message was left unacknowledged because the backlog was full. All later messages
+    /// are then left too, so that the broker redelivers them in order.
     overflowed: bool,
     is_active: bool,
     state: Option<ConnectionState>,
@@ -117,7 +122,7 @@ impl BrokerRouteSource {
             config,
             handle,
             subscribes,
-            holds_acks: false,
+            defers_acks: false,
             topics: TopicCache::default(),
             headers: HeaderCache::default(),
             flow: Qos0Flow::Flowing,
@@ -164,7 +169,7 @@ impl BrokerRouteSource {
             routed.disposition = routed.disposition.max(self.request(incoming, shared));
             return;
         }
-        let tag = incoming.tag.filter(|_| self.holds_acks);
+        let tag = incoming.tag.filter(|_| self.defers_acks);
         if tag.is_some() {
             self.overflowed |= self.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
             if self.overflowed {
@@ -172,12 +177,13 @@ impl BrokerRouteSource {
                 return;
             }
             routed.pending += 1;
-        } else if self.flow == Qos0Flow::Lagging && self.backlog_reaches(DROP_AT) {
+        } else if self.flow == Qos0Flow::Lagging && self.backlog_reaches(DROP_THRESHOLD) {
             routed.dropped = true;
             return self.discard(publish, &Outcome::Dropped(DropCause::QueueFull));
         }
         self.push(tag, incoming, shared, is_orphan);
-        if tag.is_none() && self.flow == Qos0Flow::Flowing && self.backlog_reaches(BLOCK_AT) {
+        if tag.is_none() && self.flow == Qos0Flow::Flowing && self.backlog_reaches(BLOCK_THRESHOLD)
+        {
             let until = incoming.now + shared.max_block;
             self.flow = Qos0Flow::Blocking { until };
         }
@@ -187,15 +193,16 @@ impl BrokerRouteSource {
         self.handle.discard(publish.payload.len(), outcome);
     }
 
-    /// Starts a request. The broker is acknowledged at once, because the reply reports the result.
+    /// Starts a request. Its PUBLISH is acknowledged at once, because the reply reports the result.
     fn request(&mut self, incoming: &IncomingPublish<'_>, shared: &SourceShared) -> Disposition {
         let publish = incoming.publish;
-        // The gateway does not publish to the broker's own topics.
+        // The gateway does not publish replies to `$` topics, which belong to the broker.
         let is_allowed = |requester: &Requester| !requester.response_topic().is_reserved();
         let Some(requester) = Requester::new(publish).filter(is_allowed) else {
             let mut properties = publish.properties.message.user_properties.iter();
             if properties.any(|(name, _)| name == VIA) {
-                // A gateway's reply on a topic that this route reads.
+                // This is a gateway's reply on a topic that this route subscribes to, not a
+                // request.
                 self.discard(publish, &Outcome::Filtered);
                 return Disposition::Accepted;
             }
@@ -304,8 +311,9 @@ pub(crate) struct BrokerSources {
     /// Sources of an earlier configuration, until their messages have finished.
     retired: Vec<BrokerRouteSource>,
     shared: SourceShared,
-    /// Whether more than one route needs the broker to keep sending.
-    is_contended: bool,
+    /// Whether the connection has more than one subscriber, counting each route and the
+    /// subscription for replies.
+    has_several_subscribers: bool,
     blocked_until: Option<Instant>,
     is_full: bool,
     acks: Vec<Ack>,
@@ -313,7 +321,7 @@ pub(crate) struct BrokerSources {
 }
 
 impl BrokerSources {
-    /// `replies` is the subscription for replies to our own requests, if any.
+    /// Creates the sources. `replies` is the subscription for replies to our own requests, if any.
     pub(super) fn new(
         mut sources: Vec<BrokerRouteSource>,
         broker: &Broker,
@@ -331,10 +339,11 @@ impl BrokerSources {
                 subscribers += 1;
             }
         }
-        let is_contended = subscribers > 1;
+        let has_several_subscribers = subscribers > 1;
         for source in &mut sources {
             let at_least_once = source.config.route.delivery == DeliveryClass::AtLeastOnce;
-            source.holds_acks = source.config.qos > 0 && (at_least_once || !is_contended);
+            source.defers_acks =
+                source.config.qos > 0 && (at_least_once || !has_several_subscribers);
         }
         let session = Arc::new(SessionRef {
             adapter: "mqtt",
@@ -343,9 +352,9 @@ impl BrokerSources {
             client_id: (&*broker.name).into(),
             address: broker.urls.first().map(ToString::to_string),
         });
-        let max_block = match is_contended || has_sinks {
-            true => BLOCK_SHARED,
-            false => BLOCK_ALONE,
+        let max_block = match has_several_subscribers || has_sinks {
+            true => MAX_BLOCK_SHARED,
+            false => MAX_BLOCK_EXCLUSIVE,
         };
         Self {
             sources,
@@ -357,7 +366,7 @@ impl BrokerSources {
                 max_block,
                 unsent_replies: 0,
             },
-            is_contended,
+            has_several_subscribers,
             blocked_until: None,
             is_full: false,
             acks: Vec::new(),
@@ -388,7 +397,7 @@ impl BrokerSources {
     pub(super) fn on_connected(&mut self, session_present: bool) {
         for source in &mut self.sources {
             source.overflowed = false;
-            let parks = source.holds_acks && (self.is_contended || !source.subscribes);
+            let parks = source.defers_acks && (self.has_several_subscribers || !source.subscribes);
             source.handle.set_parking(parks);
             source.filters.reset(match session_present {
                 true => SubscriptionStatus::Granted,
@@ -453,14 +462,15 @@ impl BrokerSources {
         sources.any(|source| source.subscribes && source.filters.matches(topic))
     }
 
-    /// Finds the routes for one copy of a message.
+    /// Finds the routes for one copy of a message, and stores them in `self.matches`.
     ///
-    /// A broker may send one copy per matching subscription, so a copy goes to the routes of the
-    /// subscriptions that it names. If it names a subscription that no route has any more, the
-    /// broker queued it before the routes were edited. It then goes to every route that matches,
-    /// except those that were subscribed at the time and so have their own copy.
+    /// A broker may send one copy per matching subscription, so a copy goes to the routes that own
+    /// its Subscription Identifiers. If no route has one of these subscriptions any more, the
+    /// broker queued the copy before the routes were edited. It then goes to every route that
+    /// matches the topic, except those that were subscribed at the time and so have their own copy.
     ///
-    /// Returns whether a route skips this copy because it takes the one for another of its filters.
+    /// Returns whether a route skips this copy because it receives another copy for another of its
+    /// filters.
     fn find_routes(&mut self, publish: &Publish) -> bool {
         self.matches.clear();
         let (ids, topic) = (
@@ -497,16 +507,16 @@ impl BrokerSources {
         is_duplicate
     }
 
-    /// Returns the route that dead-letters the messages of removed subscriptions. The newest filter
-    /// is the most likely to have replaced one.
+    /// Returns the route that dead-letters orphans. It is the route with the newest filter, which
+    /// is the most likely to have replaced the removed subscription.
     ///
-    /// A route that reads the same topic does not make this unnecessary: it has another
+    /// An orphan is dead-lettered even if another route now reads its topic. That route has another
     /// destination, and may have subscribed only after the message was queued.
     fn orphan_route(&self) -> Option<usize> {
         let sources = self.sources.iter().enumerate();
         let candidates = sources.filter(|(_, source)| {
             let route = &source.config.route;
-            source.holds_acks && route.delivery == DeliveryClass::AtLeastOnce && !route.is_request
+            source.defers_acks && route.delivery == DeliveryClass::AtLeastOnce && !route.is_request
         });
         let newest = candidates.min_by_key(|(_, source)| source.filters.fewest_outlived());
         newest.map(|(index, _)| index)
@@ -526,7 +536,8 @@ impl BrokerSources {
         let mut routed = RoutingResult::from(Disposition::Unmatched);
         let is_orphan = self.matches.is_empty() && incoming.tag.is_some();
         if is_orphan && self.is_unused() {
-            // No route needs the broker's window, so the backlog can wait there for one.
+            // No route reads this connection, so unacknowledged messages block nothing. Leave them
+            // at the broker until a route is added.
             return Disposition::Requeue.into();
         }
         if is_orphan {
@@ -541,7 +552,8 @@ impl BrokerSources {
             if let Qos0Flow::Blocking { until } = source.flow {
                 self.blocked_until.get_or_insert(until);
             }
-            self.is_full |= source.holds_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
+            self.is_full |=
+                source.defers_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
         }
         routed
     }
@@ -570,7 +582,8 @@ impl BrokerSources {
                 Qos0Flow::Blocking { until } => self.blocked_until = Some(until),
                 Qos0Flow::Flowing | Qos0Flow::Lagging => {}
             }
-            self.is_full |= source.holds_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
+            self.is_full |=
+                source.defers_acks && source.handle.backlog_bytes() >= MAX_BACKLOG_BYTES;
             source.is_active = !source.is_idle();
             source.is_active
         });
@@ -584,7 +597,7 @@ impl BrokerSources {
 
     /// Returns whether the only route that reads the connection is full.
     pub(crate) const fn is_full(&self) -> bool {
-        self.is_full && !self.is_contended
+        self.is_full && !self.has_several_subscribers
     }
 
     /// Returns whether the routes have capacity for the messages that were left at the broker.
@@ -613,7 +626,8 @@ impl BrokerSources {
         names.join(", ")
     }
 
-    /// Reports to the other routes why the broker sends them nothing, or clears that state.
+    /// Reports `reason` to the routes that receive nothing because other routes withhold
+    /// acknowledgements. `None` clears that state.
     pub(crate) fn set_starved(&self, reason: Option<&Reason>) {
         for source in &self.sources {
             if source.state != Some(ConnectionState::Connected) {

@@ -43,7 +43,7 @@ impl CloseReason {
         self
     }
 
-    /// Returns whether a message that we sent can have ended the connection.
+    /// Returns whether a message that we sent may have caused the connection to end.
     pub(super) const fn may_be_caused_by_message(&self) -> bool {
         match self.kind {
             DisconnectKind::Lost | DisconnectKind::Stalled | DisconnectKind::ProtocolError => true,

@@ -78,9 +78,9 @@ impl MqttClient {
         let client_ids = client_ids(broker, cx, stored.as_deref())?;
         let mut links = Vec::new();
         for (number, client_id) in client_ids.iter().enumerate() {
-            let routes = assign(config, &client_ids, number, stored.as_deref());
-            // A session that has lost its own routes may still hold a backlog, of a removed route
-            // or of another connection's.
+            let routes = assign_routes(config, &client_ids, number, stored.as_deref());
+            // A session without routes of its own may still hold a backlog, for a route that was
+            // removed or moved to another connection.
             let has_session = stored
                 .as_deref()
                 .is_some_and(|stored| stored.client_ids().any(|id| id == client_id.as_str()));
@@ -90,7 +90,8 @@ impl MqttClient {
                 needs_session(&routes.sources, &routes.sinks) || (has_session && may_have_backlog);
             let is_unused = routes.sources.is_empty() && routes.sinks.is_empty();
             let mut broker = broker.clone();
-            // With several connections, one could overwrite the availability of the others.
+            // Only the first connection publishes availability, so that the connections do not
+            // overwrite each other's value.
             broker.options.mqtt.availability.take_if(|_| number > 0);
             let (endpoints, subscriptions) =
                 BrokerEndpoints::new(cx, &broker, &metrics, number, routes)?;
@@ -270,9 +271,10 @@ fn client_ids(
     Ok(ids.collect::<Result<_, _>>()?)
 }
 
-/// Returns the routes of one connection. A route stays with the session that has one of its
-/// filters, and with the backlog there. Other routes are distributed round-robin.
-fn assign(
+/// Returns the routes of connection `number`. A source stays with the stored session that has one
+/// of its filters, because the broker holds its backlog there. Other routes are distributed
+/// round-robin.
+fn assign_routes(
     config: &ClientConfig,
     client_ids: &[ClientId],
     number: usize,

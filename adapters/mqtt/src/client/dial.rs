@@ -29,7 +29,7 @@ impl Dial for Tcp {
 
     async fn dial(&self, broker: &Broker, url: &BrokerUrl) -> Result<Self::Stream, Disconnect> {
         let (tls, timeout) = (broker.common.tls.as_ref(), broker.common.connect_timeout);
-        // Brokers that expect other ALPN names would reject this one.
+        // ALPN is opt-in, because brokers that expect another protocol name would reject `mqtt`.
         let alpn: &[&[u8]] = if tls.is_some_and(|tls| tls.alpn) {
             &[b"mqtt"]
         } else {

@@ -122,7 +122,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         }
         session.retry_rejected();
         session.endpoints.on_connected(&granted);
-        let waiter = CommitWaiter::new(session.record.keeper().journal());
+        let waiter = CommitWaiter::new(session.outbox_store.persister().journal());
         let mut driver = Self {
             session,
             status: link.status,
@@ -152,7 +152,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             made_progress: false,
             subscribed: false,
         };
-        // Process recalled messages before the broker redelivers them.
+        // Process the messages that were withdrawn from removed routes before the broker redelivers
+        // them.
         driver.poll_routes(&mut Context::from_waker(Waker::noop()));
         driver.publish_availability(true);
         driver
@@ -246,8 +247,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         outbox.unfinished() == 0 && inbox.len() == 0 && endpoints.is_idle() && is_flushed
     }
 
-    /// Returns whether reading is paused. No condition depends on further input from the broker to
-    /// clear.
+    /// Returns whether reading is paused. Each condition can clear without further input from the
+    /// broker, so a pause cannot deadlock.
     fn is_paused(&self) -> bool {
         let max_unacked =
             usize::from(self.session.broker.mqtt().receive_maximum.as_u16()).max(64) * 16;

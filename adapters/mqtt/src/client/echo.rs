@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_window_is_bounded() {
+    async fn echo_window_is_bounded() {
         let (mut window, now) = (EchoWindow::default(), Instant::now());
         window.sent(&publish("first", ""), &Via::new(), now);
         for _ in 0..MAX_SENT {

@@ -1,4 +1,8 @@
-//! The subscriptions that our session has at a broker, across connections and restarts.
+//! Tracks the subscriptions that our session has at a broker, across connections and restarts.
+//!
+//! The broker may queue one copy of a message per matching subscription. To deliver each message
+//! once after the routes were edited, every filter records its *generation* (the order in which
+//! filters were added) and the removed subscriptions that it has *outlived*.
 
 use std::hash::{BuildHasher, RandomState};
 
@@ -11,15 +15,17 @@ use crate::store::rows::FilterRow;
 /// Maximum length of a filter's `outlived` list. Dropping an entry can cause duplicates.
 const MAX_OUTLIVED: usize = 64;
 
-/// The filters that the broker's session may have. Without a store, they last until the next start.
+/// The filters that the broker's session may have. Without a store, they are forgotten when the
+/// process exits.
 #[derive(Debug, Default)]
 pub(super) struct SessionFilters {
     filters: Vec<SessionFilter>,
     rows: Option<BrokerRows>,
     /// The store write that SUBSCRIBE and UNSUBSCRIBE wait for.
     commit_token: JournalToken,
-    /// Whether this run has tried to turn No Local off. A broker may disconnect over the attempt.
-    has_replaced: bool,
+    /// Whether this process has tried to recreate subscriptions without No Local. It tries only
+    /// once, because a broker may disconnect over the attempt.
+    has_replaced_no_local: bool,
 }
 
 #[derive(Debug)]
@@ -106,15 +112,15 @@ impl SessionFilters {
         entry.map_or(&[], |entry| &entry.outlived)
     }
 
-    /// Returns the age of a filter. For every queued message that matches two filters, the broker
-    /// has a copy for the one with the lower generation.
+    /// Returns the generation of a filter. For every queued message that matches two filters, the
+    /// broker has a copy for the one with the lower generation.
     pub(super) fn generation(&self, filter: &TopicFilter) -> Option<u32> {
         let entry = self.filters.iter().find(|entry| entry.filter == *filter);
         entry?.generation
     }
 
-    /// Makes a filter that the broker refused the newest, because it has no copies of the messages
-    /// that are queued until it is granted.
+    /// Gives a filter that the broker refused the highest generation, because the broker queues no
+    /// copies for it until it is granted.
     pub(super) fn refused(&mut self, filter: &TopicFilter) {
         let others = self.filters.iter().filter(|entry| entry.filter != *filter);
         let Some(newest) = others.map(|entry| entry.generation).max() else {
@@ -185,7 +191,7 @@ impl SessionFilters {
     /// Returns the subscriptions to create again because they may have No Local. Mosquitto 2.0
     /// keeps that option when a filter is subscribed a second time.
     pub(super) fn replace_no_local(&mut self) -> Vec<Replacement> {
-        if std::mem::replace(&mut self.has_replaced, true) {
+        if std::mem::replace(&mut self.has_replaced_no_local, true) {
             return Vec::new();
         }
         // No other client may share the temporary subscription's messages.

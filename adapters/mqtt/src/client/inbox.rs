@@ -41,7 +41,7 @@ pub(super) struct Inbox {
 
 #[derive(Debug)]
 struct Unacked {
-    /// The arrival count, followed by the 16 bits of the packet identifier.
+    /// The arrival count in the upper bits, and the packet identifier in the lower 16 bits.
     tag: AckTag,
     qos: QoS,
     /// A hash of topic and payload, in case the broker has forgotten the message and reuses its
@@ -53,9 +53,9 @@ struct Unacked {
 }
 
 impl Inbox {
-    /// Stores QoS 2 identifiers from now on. `ids` are those of an earlier run.
-    pub(super) fn restore(&mut self, keeper: Persister, ids: Vec<PacketId>) {
-        let mut received = InboundQos2::for_broker(keeper);
+    /// Starts persisting QoS 2 identifiers, and restores the `ids` of an earlier run.
+    pub(super) fn restore(&mut self, persister: Persister, ids: Vec<PacketId>) {
+        let mut received = InboundQos2::for_broker(persister);
         received.restore(ids.iter().copied());
         for packet_id in ids {
             received.resolve(packet_id, Some(Qos2State::Accepted(ReasonCode::Success)));
@@ -74,8 +74,9 @@ impl Inbox {
 
     /// Records a message. Returns its tag, or `None` if the routes already have it.
     ///
-    /// The caller must follow a tag with [`routed`](Self::routed).
-    pub(super) fn arrive(&mut self, packet_id: PacketId, publish: &Publish) -> Option<AckTag> {
+    /// If a tag is returned, the caller must dispatch the message and then call
+    /// [`routed`](Self::routed).
+    pub(super) fn insert(&mut self, packet_id: PacketId, publish: &Publish) -> Option<AckTag> {
         let qos = publish.qos;
         let digest = FxBuildHasher.hash_one((publish.topic.as_bytes(), &publish.payload[..]));
         self.order.push_back(packet_id);
@@ -104,7 +105,8 @@ impl Inbox {
         (!is_duplicate).then_some(tag)
     }
 
-    /// Records how many routes will report a result, and the result of the others.
+    /// Records how many routes will report a result later, and the combined result of the other
+    /// routes.
     pub(super) fn routed(&mut self, tag: AckTag, pending: u32, disposition: Disposition) {
         if let Some(message) = self.find(tag) {
             (message.pending, message.disposition) = (pending, disposition);

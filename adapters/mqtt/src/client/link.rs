@@ -30,16 +30,17 @@ use crate::store::BrokerRows;
 
 /// How long MQTT 3.1.1 is tried first at a broker that does not support MQTT 5.
 const V311_FALLBACK_TTL: Duration = Duration::from_secs(600);
-/// The longest delay after a connection that a message may have ended. The route needs several
-/// connections to identify a poison message, and the other messages wait for that.
+/// Maximum reconnect delay after a disconnect that a message may have caused. The route needs
+/// several connections to identify a poison message, and its other messages wait meanwhile.
 const MAX_DELAY_AFTER_INTERRUPT: Duration = Duration::from_secs(2);
 /// This many takeovers within [`TAKEOVER_WINDOW`] mean that another process has our client ID.
 const TAKEOVER_THRESHOLD: usize = 3;
 const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
-/// The delay that stops the two processes from disconnecting each other in turn.
+/// The reconnect delay after repeated takeovers, which stops the two processes from continually
+/// disconnecting each other.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
 
-const RELOADED: &str = "the configuration has changed";
+const RELOAD_REASON: &str = "the configuration has changed";
 
 /// One of a broker's connections, with its share of the routes.
 pub(super) struct BrokerLink<D> {
@@ -51,7 +52,7 @@ pub(super) struct BrokerLink<D> {
     pub(super) has_persistent_routes: bool,
     /// Whether the connection started without a route.
     pub(super) is_unused: bool,
-    /// Where the session is stored once a reload adds a route that needs one.
+    /// The store rows to use for the session if a reload adds a route that needs a persistent one.
     pub(super) spare_rows: Option<BrokerRows>,
     /// The largest payload that a route accepts from the broker.
     pub(super) max_message_bytes: usize,
@@ -70,7 +71,7 @@ pub(super) struct ConnectionHistory {
     /// Whether the last connection used MQTT 5.
     used_v5: bool,
     /// MQTT 5 attempts that were closed without a CONNACK since the last connection.
-    closes: u32,
+    closes_before_connack: u32,
     /// Until when MQTT 3.1.1 is tried first.
     v311_until: Option<Instant>,
     /// Whether the broker had our session at the last disconnect.
@@ -93,7 +94,7 @@ impl ConnectionHistory {
 }
 
 impl<D: Dial> BrokerLink<D> {
-    /// Stays connected until `shutdown`, and then gives messages in flight `drain` to finish.
+    /// Stays connected until `shutdown`, and then waits up to `drain` for the messages in flight.
     pub(super) async fn run(mut self, shutdown: CancellationToken) {
         let (pool, status) = (self.pool.clone(), self.session.metrics.status.connection());
         keep_connected(&mut self, &pool, status, &shutdown).await;
@@ -123,10 +124,12 @@ impl<D: Dial> BrokerLink<D> {
         let history = &mut self.history;
         // Some 3.1.1 brokers just close the connection, but so does a proxy during an outage.
         let is_closed = close_reason.kind == DisconnectKind::Handshake && version == Version::V5;
-        history.closes = history.closes.saturating_add(is_closed.into());
+        history.closes_before_connack = history
+            .closes_before_connack
+            .saturating_add(is_closed.into());
         let closes_needed = if history.used_v5 { 16 } else { 2 };
         let is_unsupported = close_reason.code == Some(ReasonCode::UnsupportedProtocolVersion)
-            || (is_closed && history.closes >= closes_needed);
+            || (is_closed && history.closes_before_connack >= closes_needed);
         let is_auto = self.session.broker.mqtt().version == VersionChoice::Auto;
         is_unsupported && is_auto && version == Version::V5
     }
@@ -168,7 +171,7 @@ impl<D: Dial> BrokerLink<D> {
     fn connected(&mut self, accepted: &AcceptedConnection<D::Stream>) {
         let (granted, is_persistent) = (&accepted.granted, self.is_persistent());
         let history = &mut self.history;
-        (history.used_v5, history.closes) = (granted.version == Version::V5, 0);
+        (history.used_v5, history.closes_before_connack) = (granted.version == Version::V5, 0);
         if granted.version == Version::V311 {
             history.v311_until = Some(Instant::now() + V311_FALLBACK_TTL);
         }
@@ -206,7 +209,7 @@ impl<D: Dial> Connector for BrokerLink<D> {
         let result: Result<_, Disconnect> = tokio::select! {
             biased;
             () = self.updates.available() => {
-                Err(Disconnect::new(DisconnectKind::Requested, RELOADED))
+                Err(Disconnect::new(DisconnectKind::Requested, RELOAD_REASON))
             }
             result = attempt => result,
         };
@@ -238,7 +241,7 @@ impl<D: Dial> Connector for BrokerLink<D> {
             () = drained => CloseReason::planned(&Disconnect::SHUTDOWN),
             () = link.status.reconnect_requested() => CloseReason::planned(&Disconnect::REQUESTED),
             () = updates.available() => {
-                driver.close_after_acks(CloseReason::new(DisconnectKind::Requested, RELOADED));
+                driver.close_after_acks(CloseReason::new(DisconnectKind::Requested, RELOAD_REASON));
                 driver.serve().await
             }
         };
@@ -257,7 +260,7 @@ impl<D: Dial> Connector for BrokerLink<D> {
         if close_reason.send_code.is_some() {
             close(stream, write).await;
         }
-        // A takeover must back off however well the connection worked.
+        // Back off after a takeover even if the connection made progress.
         disconnect.with_progress(made_progress && close_reason.kind != DisconnectKind::TakenOver)
     }
 

@@ -1,5 +1,5 @@
-//! Persists in-flight messages to a broker, using the same store rows as the sessions of the
-//! listener.
+//! Persists the messages in flight to and from a broker, in the same row format as the listener's
+//! sessions.
 //!
 //! | Direction | Stored | Reason |
 //! | --- | --- | --- |
@@ -21,7 +21,7 @@ use crate::session::{JournalToken, MessageCopy, Persister};
 /// are no-ops.
 #[derive(Debug)]
 pub(super) struct OutboxStore {
-    keeper: Persister,
+    persister: Persister,
     /// Placeholder content for messages of which only the identifier is stored.
     placeholder: Arc<Message>,
 }
@@ -31,8 +31,9 @@ pub(super) struct OutboxStore {
 pub(super) struct OutboxItem {
     /// `None` for a reply, and for a message that was restored from the store.
     pub(super) pending: Option<PendingDelivery>,
-    /// Without `pending`, the number of connections that this message may have ended.
-    pub(super) losses: u8,
+    /// The number of disconnects that this message may have caused. Counted only if `pending` is
+    /// `None`; otherwise the route detects poison messages.
+    pub(super) suspected_disconnects: u8,
     pub(super) expires_at: Option<Instant>,
     pub(super) stored: Option<StoredOutgoing>,
 }
@@ -80,19 +81,19 @@ impl Default for OutboxStore {
 }
 
 impl OutboxStore {
-    pub(super) fn new(keeper: Persister) -> Self {
+    pub(super) fn new(persister: Persister) -> Self {
         Self {
-            keeper,
+            persister,
             placeholder: Arc::new(Message::new(Publish::default(), Instant::now())),
         }
     }
 
-    pub(super) const fn keeper(&self) -> &Persister {
-        &self.keeper
+    pub(super) const fn persister(&self) -> &Persister {
+        &self.persister
     }
 
-    /// Stores a QoS 1 or 2 message with sequence number `seq`, as far as necessary. `is_only_copy`
-    /// means that its source does not redeliver it.
+    /// Stores as much of a QoS 1 or 2 message as the module's table requires, under sequence number
+    /// `seq`. `is_only_copy` means that its source does not redeliver it.
     pub(super) fn store(
         &self,
         publish: &Publish,
@@ -101,7 +102,7 @@ impl OutboxStore {
         expires_at: Option<Instant>,
         now: Instant,
     ) -> Option<StoredOutgoing> {
-        if !self.keeper.is_durable() || (publish.qos == QoS::AtLeastOnce && !is_only_copy) {
+        if !self.persister.is_durable() || (publish.qos == QoS::AtLeastOnce && !is_only_copy) {
             return None;
         }
         let message = match is_only_copy {
@@ -121,8 +122,8 @@ impl OutboxStore {
         let mut copy = MessageCopy::new(message, qos);
         let token = match has_content {
             // The broker may acknowledge it before the write is committed.
-            true => self.keeper.store_copy(&mut copy, seq, true),
-            false => self.keeper.store_seq_only(&mut copy, seq),
+            true => self.persister.store_copy(&mut copy, seq, true),
+            false => self.persister.store_seq_only(&mut copy, seq),
         };
         if qos == QoS::ExactlyOnce {
             copy.commit = token;
@@ -134,7 +135,7 @@ impl OutboxStore {
     /// message.
     pub(super) fn record_pubrec(&self, stored: &mut StoredOutgoing) {
         if stored.has_content {
-            stored.copy.commit = self.keeper.save_pubrec(&stored.copy);
+            stored.copy.commit = self.persister.save_pubrec(&stored.copy);
         }
     }
 
@@ -143,14 +144,14 @@ impl OutboxStore {
         if stored.copy.seq == seq {
             return;
         }
-        let journal = Arc::clone(self.keeper.journal());
+        let journal = Arc::clone(self.persister.journal());
         let _transaction = journal.atomic_batch();
         if !stored.has_content {
             self.delete(stored);
         }
         let token = match stored.has_content {
-            true => self.keeper.store_copy(&mut stored.copy, seq, true),
-            false => self.keeper.store_seq_only(&mut stored.copy, seq),
+            true => self.persister.store_copy(&mut stored.copy, seq, true),
+            false => self.persister.store_seq_only(&mut stored.copy, seq),
         };
         if stored.copy.qos == QoS::ExactlyOnce {
             stored.copy.commit = token;
@@ -159,6 +160,6 @@ impl OutboxStore {
 
     /// Deletes the row of a completed message.
     pub(super) fn delete(&self, stored: &StoredOutgoing) {
-        self.keeper.delete_copy(&stored.copy, false);
+        self.persister.delete_copy(&stored.copy, false);
     }
 }

@@ -1,5 +1,5 @@
-//! Reloads a running client. A link applies the change between two connections, and keeps its
-//! session and unfinished exchanges.
+//! Applies a new configuration to a running broker client. Each `BrokerLink` reconnects to apply
+//! it, and keeps its session and unfinished exchanges.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ impl MqttClient {
             return needs_restart("", reason);
         }
         if mqtt.client_id != self.client_id {
-            return needs_restart(".mqtt.client_id", "it names the session at the broker");
+            return needs_restart(".mqtt.client_id", "it identifies the session at the broker");
         }
         if has_persistent_routes && !self.supports_persistence {
             return needs_restart("", "a route is the first to need a persistent session");

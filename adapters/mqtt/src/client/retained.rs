@@ -26,7 +26,7 @@ pub(super) struct RetainedTracker {
     /// Total number of topics in `values`.
     topics: usize,
     /// Sequence number of the current set.
-    set: u64,
+    set_number: u64,
     progress: SetProgress,
 }
 
@@ -55,8 +55,8 @@ struct LastValue {
 
 impl RetainedTracker {
     /// Starts a new set after subscribing.
-    pub(super) fn begin(&mut self, now: Instant) {
-        self.set += 1;
+    pub(super) fn start_set(&mut self, now: Instant) {
+        self.set_number += 1;
         self.restart_quiet_period(now);
     }
 
@@ -85,7 +85,7 @@ impl RetainedTracker {
             return false;
         }
         let value = Some(self.hasher.hash_one(&publish.payload));
-        let (retained, set) = (publish.retain, self.set);
+        let (retained, set) = (publish.retain, self.set_number);
         let may_be_in_set = retained && self.progress != SetProgress::Idle;
         let topics = self.values.get_mut(&subscription);
         let Some(entry) = topics.and_then(|entry| entry.get_mut(topic)) else {
@@ -156,7 +156,7 @@ impl RetainedTracker {
             return Vec::new();
         }
         self.progress = SetProgress::Idle;
-        let set = self.set;
+        let set = self.set_number;
         let mut removed = Vec::new();
         for (subscription, topics) in &mut self.values {
             topics.retain(|topic, entry| {
@@ -189,7 +189,7 @@ mod tests {
         }
     }
 
-    fn finish(retained: &mut RetainedTracker) -> Vec<TopicName> {
+    fn finish_set(retained: &mut RetainedTracker) -> Vec<TopicName> {
         retained.ping_sent();
         let removed = retained.on_pingresp(|_, _| true);
         removed.into_iter().map(|(_, topic)| topic).collect()
@@ -199,16 +199,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn unchanged_retained_value_is_a_duplicate() {
         let (mut retained, now) = (RetainedTracker::default(), Instant::now());
-        retained.begin(now);
+        retained.start_set(now);
         assert!(!retained.is_duplicate(&publish("a", "1", true), now));
-        assert!(finish(&mut retained).is_empty());
+        assert!(finish_set(&mut retained).is_empty());
         assert!(
             !retained.is_duplicate(&publish("a", "1", true), now),
             "live"
         );
-        retained.begin(now);
+        retained.start_set(now);
         assert!(retained.is_duplicate(&publish("a", "1", true), now));
-        retained.begin(now);
+        retained.start_set(now);
         assert!(!retained.is_duplicate(&publish("a", "2", true), now));
     }
 
@@ -216,31 +216,31 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn value_that_arrived_live_is_a_duplicate_in_the_next_set() {
         let (mut retained, now) = (RetainedTracker::default(), Instant::now());
-        retained.begin(now);
+        retained.start_set(now);
         retained.is_duplicate(&publish("a", "1", true), now);
-        finish(&mut retained);
+        finish_set(&mut retained);
         assert!(!retained.is_duplicate(&publish("a", "2", false), now));
-        retained.begin(now);
+        retained.start_set(now);
         assert!(retained.is_duplicate(&publish("a", "2", true), now));
     }
 
     #[tokio::test(start_paused = true)]
     async fn topics_deleted_during_an_outage_are_reported() {
         let (mut retained, now) = (RetainedTracker::default(), Instant::now());
-        retained.begin(now);
+        retained.start_set(now);
         for topic in ["a", "b", "c"] {
             retained.is_duplicate(&publish(topic, "1", true), now);
         }
-        assert!(finish(&mut retained).is_empty());
+        assert!(finish_set(&mut retained).is_empty());
         retained.is_duplicate(&publish("c", "", true), now);
-        retained.begin(now);
+        retained.start_set(now);
         retained.is_duplicate(&publish("a", "1", true), now + QUIET_PERIOD / 2);
         assert_eq!(
             retained.ping_at(),
             Some(now + QUIET_PERIOD / 2 + QUIET_PERIOD)
         );
         let removed = [TopicName::parse("b").unwrap()];
-        assert_eq!(finish(&mut retained), removed);
+        assert_eq!(finish_set(&mut retained), removed);
         assert_eq!(retained.ping_at(), None);
     }
 
@@ -248,12 +248,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn slow_set_reports_no_missing_topics() {
         let (mut retained, now) = (RetainedTracker::default(), Instant::now());
-        retained.begin(now);
+        retained.start_set(now);
         for topic in ["a", "b"] {
             retained.is_duplicate(&publish(topic, "1", true), now);
         }
-        finish(&mut retained);
-        retained.begin(now);
+        finish_set(&mut retained);
+        retained.start_set(now);
         assert!(
             retained.on_pingresp(|_, _| true).is_empty(),
             "an ordinary keep-alive response"
@@ -265,36 +265,36 @@ mod tests {
             "the set continues"
         );
         retained.is_duplicate(&publish("b", "1", true), now);
-        assert!(finish(&mut retained).is_empty());
+        assert!(finish_set(&mut retained).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn value_restored_during_an_outage_is_forwarded() {
         let (mut retained, now) = (RetainedTracker::default(), Instant::now());
-        retained.begin(now);
+        retained.start_set(now);
         retained.is_duplicate(&publish("a", "off", true), now);
-        finish(&mut retained);
+        finish_set(&mut retained);
         retained.is_duplicate(&publish("a", "on", false), now);
-        retained.begin(now);
+        retained.start_set(now);
         assert!(!retained.is_duplicate(&publish("a", "off", true), now));
     }
 
     #[tokio::test(start_paused = true)]
     async fn dropped_or_redelivered_values_are_not_duplicates() {
         let (mut retained, now) = (RetainedTracker::default(), Instant::now());
-        retained.begin(now);
+        retained.start_set(now);
         retained.is_duplicate(&publish("a", "1", true), now);
         retained.forget(&publish("a", "1", true));
-        retained.begin(now);
+        retained.start_set(now);
         assert!(!retained.is_duplicate(&publish("a", "1", true), now));
-        retained.begin(now);
+        retained.start_set(now);
         let redelivery = Publish {
             dup: true,
             ..publish("a", "1", true)
         };
         assert!(!retained.is_duplicate(&redelivery, now));
         // Topics of a filter that the broker now rejects are not reported as missing.
-        retained.begin(now);
+        retained.start_set(now);
         retained.ping_sent();
         assert!(retained.on_pingresp(|_, _| false).is_empty());
     }
@@ -302,17 +302,17 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn live_repetition_is_forwarded_and_does_not_extend_the_set() {
         let (mut retained, now) = (RetainedTracker::default(), Instant::now());
-        retained.begin(now);
+        retained.start_set(now);
         retained.is_duplicate(&publish("a", "1", true), now);
-        finish(&mut retained);
-        retained.begin(now);
+        finish_set(&mut retained);
+        retained.start_set(now);
         assert!(retained.is_duplicate(&publish("a", "1", true), now));
         for n in 1..5 {
             let later = now + Duration::from_secs(n);
             assert!(!retained.is_duplicate(&publish("a", "1", true), later));
         }
         assert_eq!(retained.ping_at(), Some(now + QUIET_PERIOD));
-        assert!(finish(&mut retained).is_empty());
+        assert!(finish_set(&mut retained).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -324,10 +324,10 @@ mod tests {
             publish.properties.subscription_ids = std::iter::once(id).collect();
             publish
         };
-        retained.begin(now);
+        retained.start_set(now);
         assert!(!retained.is_duplicate(&copy(1), now) && !retained.is_duplicate(&copy(2), now));
-        finish(&mut retained);
-        retained.begin(now);
+        finish_set(&mut retained);
+        retained.start_set(now);
         assert!(retained.is_duplicate(&copy(1), now));
         retained.ping_sent();
         let removed = [(SubscriptionId::new(2), TopicName::parse("a").unwrap())];

@@ -27,8 +27,8 @@ use crate::store::{BrokerRows, StoredSession};
 
 /// How long after a reconnect an interrupted QoS 2 exchange waits for its route to resend it.
 const QOS2_RESUME_TIMEOUT: Duration = Duration::from_secs(10);
-/// The number of connections that a message without a route may end before it is dropped.
-const MAX_LOSSES: u8 = 4;
+/// The number of disconnects that a message without a route may cause before it is dropped.
+const MAX_SUSPECTED_DISCONNECTS: u8 = 4;
 
 /// The session state of one broker link.
 pub(super) struct ClientSession {
@@ -36,7 +36,7 @@ pub(super) struct ClientSession {
     pub(super) metrics: Arc<BrokerMetrics>,
     pub(super) subscriptions: Arc<Subscriptions>,
     pub(super) endpoints: BrokerEndpoints,
-    pub(super) record: OutboxStore,
+    pub(super) outbox_store: OutboxStore,
     pub(super) filters: SessionFilters,
     /// Outgoing QoS 1 and 2 messages.
     pub(super) outbox: Outbox<OutboxItem>,
@@ -46,7 +46,7 @@ pub(super) struct ClientSession {
     pub(super) inbox: Inbox,
     /// Whether the broker's session was started by an earlier process, which may have left QoS 2
     /// exchanges unfinished. `None` before the first connection.
-    pub(super) inherited: Option<bool>,
+    pub(super) is_inherited: Option<bool>,
     pub(super) retained: RetainedTracker,
     pub(super) echo: EchoWindow,
     /// Interrupted QoS 2 exchanges. A resent message continues its exchange, so that the broker
@@ -71,12 +71,12 @@ impl ClientSession {
             metrics,
             subscriptions,
             endpoints,
-            record: OutboxStore::default(),
+            outbox_store: OutboxStore::default(),
             filters: SessionFilters::default(),
             outbox: Outbox::default(),
             retry_queue: Vec::new(),
             inbox: Inbox::default(),
-            inherited: None,
+            is_inherited: None,
             retained: RetainedTracker::default(),
             echo: EchoWindow::default(),
             interrupted_qos2: HashMap::new(),
@@ -88,12 +88,12 @@ impl ClientSession {
 
     /// Restores the session from the store and persists all later changes.
     pub(super) fn restore(&mut self, rows: BrokerRows, stored: Option<StoredSession>) {
-        let keeper = rows.persister();
-        self.record = OutboxStore::new(rows.persister());
+        let persister = rows.persister();
+        self.outbox_store = OutboxStore::new(rows.persister());
         let filters = stored.as_ref().map_or(&[][..], |stored| &stored.filters);
         self.filters = SessionFilters::restore(rows, filters);
         let Some(stored) = stored else {
-            self.inbox.restore(keeper, Vec::new());
+            self.inbox.restore(persister, Vec::new());
             return;
         };
         let (received, unfinished) = (stored.received.len(), stored.copies.len());
@@ -103,7 +103,7 @@ impl ClientSession {
                 unfinished, "restored in-flight messages from the store"
             );
         }
-        self.inbox.restore(keeper, stored.received);
+        self.inbox.restore(persister, stored.received);
         for (entry, released) in stored.copies {
             // A client session is never paged out, so all of its entries are in memory.
             let BacklogEntry::InMemory(copy) = entry else {
@@ -117,7 +117,7 @@ impl ClientSession {
             let stored_copy = StoredOutgoing::restored(copy, !released);
             let sent = OutboxItem {
                 pending: None,
-                losses: 0,
+                suspected_disconnects: 0,
                 expires_at,
                 stored: Some(stored_copy),
             };
@@ -129,7 +129,7 @@ impl ClientSession {
 
     /// Takes over the unfinished messages of a stored session whose client ID is no longer in use.
     pub(super) fn adopt(&mut self, old_session: StoredSession) {
-        let journal = Arc::clone(self.record.keeper().journal());
+        let journal = Arc::clone(self.outbox_store.persister().journal());
         for (entry, released) in &old_session.copies {
             if let BacklogEntry::InMemory(copy) = entry
                 && !released
@@ -148,10 +148,10 @@ impl ClientSession {
         let (seq, expires_at) = (self.outbox.next_seq(), message.expires_at());
         let sent = OutboxItem {
             pending: None,
-            losses: 0,
+            suspected_disconnects: 0,
             expires_at,
             stored: self
-                .record
+                .outbox_store
                 .store(&publish, seq, true, expires_at, Instant::now()),
         };
         self.outbox.push(publish, sent);
@@ -180,11 +180,11 @@ impl ClientSession {
         let is_only_copy = pending.as_ref().is_some_and(PendingDelivery::is_only_copy);
         let seq = self.outbox.next_seq();
         let stored_copy = self
-            .record
+            .outbox_store
             .store(&publish, seq, is_only_copy, expires_at, now);
         let sent = OutboxItem {
             pending,
-            losses: 0,
+            suspected_disconnects: 0,
             expires_at,
             stored: stored_copy,
         };
@@ -211,11 +211,11 @@ impl ClientSession {
         let follows = |sent: &OutboxItem| {
             sent.pending
                 .as_ref()
-                .is_some_and(|next| next.has_key_of(first))
+                .is_some_and(|next| next.has_same_key(first))
         };
         for sent in self.outbox.discard_unsent(follows) {
             if let Some(stored_copy) = &sent.stored {
-                self.record.delete(stored_copy);
+                self.outbox_store.delete(stored_copy);
             }
             if let Some(pending) = &sent.pending {
                 self.endpoints.complete(pending, Outcome::Unavailable, None);
@@ -227,7 +227,7 @@ impl ClientSession {
 
     /// Returns all unfinished deliveries to their routes, which decide what is resent.
     ///
-    /// `is_removed` means that the routes continue with another broker.
+    /// `is_removed` means that a reload removed this broker and its routes now use another one.
     pub(super) fn disconnected(
         &mut self,
         close_reason: &CloseReason,
@@ -245,8 +245,8 @@ impl ClientSession {
         let removed = self.outbox.interrupt(|message| {
             let is_oldest_suspect = message.is_on_wire && std::mem::take(&mut is_suspect);
             let Some(pending) = message.item.pending.take() else {
-                message.item.losses += u8::from(is_oldest_suspect);
-                if message.item.losses >= MAX_LOSSES {
+                message.item.suspected_disconnects += u8::from(is_oldest_suspect);
+                if message.item.suspected_disconnects >= MAX_SUSPECTED_DISCONNECTS {
                     warn!(%reason, "dropped a stored message that keeps ending the connection");
                     poison = message.item.stored.take();
                     return Resend::Never;
@@ -270,7 +270,7 @@ impl ClientSession {
         let keeps_rows = close_reason.kind == DisconnectKind::Shutdown && !is_removed;
         let rows = removed.into_iter().filter_map(|sent| sent.stored);
         for stored_copy in rows.filter(|_| !keeps_rows).chain(poison) {
-            self.record.delete(&stored_copy);
+            self.outbox_store.delete(&stored_copy);
         }
     }
 
@@ -297,7 +297,7 @@ impl ClientSession {
             // so they cannot be resent.
             let unknown = self.outbox.discard(OutboxItem::is_id_only);
             for stored_copy in unknown.into_iter().filter_map(|sent| sent.stored) {
-                self.record.delete(&stored_copy);
+                self.outbox_store.delete(&stored_copy);
             }
         }
         self.release_interrupted_at =
@@ -305,15 +305,15 @@ impl ClientSession {
         self.outbox.resume(session_present, granted.send_window);
         for (seq, sent) in self.outbox.iter_with_seq() {
             if let Some(stored_copy) = &mut sent.stored {
-                self.record.renumber(stored_copy, seq);
+                self.outbox_store.renumber(stored_copy, seq);
             }
         }
-        self.inherited.get_or_insert(session_present);
+        self.is_inherited.get_or_insert(session_present);
         if !session_present {
-            self.inherited = Some(false);
+            self.is_inherited = Some(false);
         }
         if !session_present || self.broker.mqtt().retain_sync || !granted.version.is_v5() {
-            self.retained.begin(now);
+            self.retained.start_set(now);
         }
         self.metrics
             .status
@@ -340,7 +340,7 @@ impl ClientSession {
             if let Some(message) = stored_copy.message() {
                 self.enqueue_stored(&Arc::clone(message));
             }
-            self.record.delete(&stored_copy);
+            self.outbox_store.delete(&stored_copy);
         }
     }
 }

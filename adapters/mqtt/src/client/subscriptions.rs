@@ -27,7 +27,7 @@ const MAX_PENDING_REQUESTS: usize = 64;
 /// Delay before retrying a filter that the broker rejected.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-const LOWER_QOS: &str =
+const QOS_NOT_GRANTED: &str =
     "the broker does not grant the route's QoS; lower from.qos or set mqtt.qos_cap = \"lower\"";
 
 /// The filter and QoS that a source subscribes with.
@@ -90,9 +90,9 @@ impl Subscriptions {
 
 /// Returns the Subscription Identifier of a filter.
 ///
-/// The broker keeps identifiers with the messages that it queues. An identifier therefore depends
-/// only on its filter, and keeps its meaning when other routes change. Bit 27 separates it from
-/// the small identifiers that earlier builds counted up.
+/// The broker stores identifiers with the messages that it queues. An identifier is therefore a
+/// hash of its filter, so that it stays the same when other routes change. Bit 27 is always set, to
+/// avoid the small sequential identifiers that earlier builds assigned.
 pub(crate) fn subscription_id(filter: &TopicFilter) -> SubscriptionId {
     let hash = key_hash(&[b"mqtt-subscription", filter.as_bytes()]);
     let hash = u32::from_be_bytes([hash[0], hash[1], hash[2], hash[3]]);
@@ -139,10 +139,10 @@ enum Request {
     Resubscribe(usize),
 }
 
-/// A subscription to unsubscribe and subscribe again.
+/// A subscription whose options are changed by unsubscribing and subscribing again.
 ///
-/// Meanwhile a shared subscription with the same identifier receives its messages, so that the
-/// change can duplicate a few of them but loses none.
+/// Meanwhile a temporary shared subscription with the same identifier receives its messages. The
+/// change can duplicate a few messages, but loses none.
 #[derive(Debug)]
 pub(super) struct Replacement {
     pub(super) filter: TopicFilter,
@@ -217,7 +217,7 @@ impl BrokerSubscriber {
         let SubscriptionSpec { filter, .. } = &self.subscriptions.entries[index].spec;
         let granted = &self.granted;
         if self.qos(index) > granted.max_qos && !self.options.lower_qos {
-            Some(LOWER_QOS)
+            Some(QOS_NOT_GRANTED)
         } else if filter.is_shared() && !granted.shared {
             Some("the broker does not support shared subscriptions")
         } else if filter.has_wildcard() && !granted.wildcards {
@@ -304,13 +304,13 @@ impl BrokerSubscriber {
 
     fn subscribe_options(&self, index: usize) -> SubscribeOptions {
         let shared = self.subscriptions.entries[index].spec.filter.is_shared();
-        let has_retained = self.granted.session_present && !self.options.retain_sync;
+        let already_has_retained = self.granted.session_present && !self.options.retain_sync;
         SubscribeOptions {
             max_qos: self.qos(index).min(self.granted.max_qos),
             // No Local on a shared subscription is a protocol error. [MQTT-3.8.3-4]
             no_local: self.options.no_local && !shared,
             retain_as_published: self.options.retain_as_published,
-            retain_handling: match has_retained {
+            retain_handling: match already_has_retained {
                 true => RetainHandling::SendIfNew,
                 false => RetainHandling::Send,
             },
@@ -347,7 +347,7 @@ impl BrokerSubscriber {
             self.statuses[*index] = match granted_qos {
                 Some(granted_qos) if granted_qos < self.qos(*index) && !self.options.lower_qos => {
                     too_low.push(self.subscriptions.entries[*index].spec.filter.clone());
-                    SubscriptionStatus::Refused(LOWER_QOS)
+                    SubscriptionStatus::Refused(QOS_NOT_GRANTED)
                 }
                 Some(_) => SubscriptionStatus::Granted,
                 None => SubscriptionStatus::Refused(rejection_reason(*code)),
@@ -491,8 +491,8 @@ fn widest_cover(
     index: usize,
     is_eligible: impl Fn(usize) -> bool,
 ) -> usize {
-    let own = &entries[index].spec.filter;
-    if own.is_shared() {
+    let target = &entries[index].spec.filter;
+    if target.is_shared() {
         return index;
     }
     let mut best = index;

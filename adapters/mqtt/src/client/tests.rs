@@ -53,14 +53,14 @@ impl Dial for MemoryDial {
 
     async fn dial(&self, _: &Broker, addr: &BrokerUrl) -> Result<DuplexStream, Disconnect> {
         self.dials.fetch_add(1, Ordering::Relaxed);
-        let (ours, theirs) = tokio::io::duplex(1 << 20);
+        let (client_side, broker_side) = tokio::io::duplex(1 << 20);
         let to_error =
             |_| Disconnect::new(DisconnectKind::Unreachable, "the broker cannot be reached");
         self.streams
-            .send((addr.clone(), theirs))
+            .send((addr.clone(), broker_side))
             .await
             .map_err(to_error)?;
-        Ok(ours)
+        Ok(client_side)
     }
 }
 
@@ -135,7 +135,7 @@ fn context(route_table: &MemoryRouteTable, store: Option<&Arc<MemoryStore>>) -> 
 }
 
 /// Reads the sessions with broker `b`, as a new process does.
-async fn stored(store: &Arc<MemoryStore>) -> StoredBroker {
+async fn load_stored_broker(store: &Arc<MemoryStore>) -> StoredBroker {
     let cx = context(&MemoryRouteTable::new(), Some(store));
     lease_broker(&cx, &"b".into()).await.unwrap().unwrap().0
 }
@@ -199,7 +199,7 @@ impl Fixture {
         sources: Vec<BrokerSource>,
         sinks: Vec<BrokerSink>,
     ) -> Self {
-        let stored = stored(store).await;
+        let stored = load_stored_broker(store).await;
         Self::start_with(broker, route_table, sources, sinks, Some(stored))
     }
 
@@ -279,7 +279,7 @@ impl Fixture {
     }
 
     /// Accepts the next connection.
-    async fn connected(&mut self, session_present: bool) -> ScriptedBroker {
+    async fn accept_connection(&mut self, session_present: bool) -> ScriptedBroker {
         let (_, mut peer) = self.next_dial().await;
         peer.accept(session_present).await;
         peer

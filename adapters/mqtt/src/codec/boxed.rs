@@ -13,7 +13,7 @@ use super::{MessageProperties, UserProperties};
 #[derive(Debug, Clone, Default)]
 pub struct BoxedProperties(Option<Box<MessageProperties>>);
 
-static NONE: MessageProperties = MessageProperties {
+static EMPTY: MessageProperties = MessageProperties {
     payload_is_utf8: None,
     message_expiry_secs: None,
     content_type: None,
@@ -39,7 +39,7 @@ impl Deref for BoxedProperties {
     type Target = MessageProperties;
 
     fn deref(&self) -> &MessageProperties {
-        self.0.as_deref().unwrap_or(&NONE)
+        self.0.as_deref().unwrap_or(&EMPTY)
     }
 }
 
@@ -52,7 +52,7 @@ impl DerefMut for BoxedProperties {
 
 impl From<MessageProperties> for BoxedProperties {
     fn from(properties: MessageProperties) -> Self {
-        Self((properties != NONE).then(|| Box::new(properties)))
+        Self((properties != EMPTY).then(|| Box::new(properties)))
     }
 }
 

@@ -247,7 +247,8 @@ impl WillProperties {
 /// Properties of CONNECT. [MQTT5 3.1.2.11]
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ConnectProperties {
-    /// Session Expiry Interval in seconds; absent means 0, `u32::MAX_TOPICS` never.
+    /// Session Expiry Interval in seconds. Absent means 0, and `u32::MAX` means that the session
+    /// never expires.
     pub session_expiry_secs: Option<u32>,
     /// Receive Maximum; absent means 65 535.
     pub receive_maximum: Option<NonZeroU16>,

@@ -102,7 +102,7 @@ pub enum Violation {
     /// An unknown property identifier.
     #[error("unknown property {id}")]
     UnknownProperty {
-        /// The number.
+        /// The property identifier.
         id: u32,
     },
     /// A property that is not allowed in this packet type.
@@ -213,7 +213,7 @@ pub enum Violation {
     /// CONNACK with reserved flags set, or with Session Present and an error code.
     #[error("invalid CONNACK flags {flags:#010b}")]
     ConnackFlags {
-        /// The byte.
+        /// The Connect Acknowledge Flags byte.
         flags: u8,
     },
     /// A packet type that the peer's role may not send.

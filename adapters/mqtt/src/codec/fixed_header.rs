@@ -41,7 +41,7 @@ pub enum PacketType {
 }
 
 impl PacketType {
-    /// All of them, in wire order.
+    /// All packet types, ordered by their type number.
     pub const ALL: [Self; 15] = [
         Self::Connect,
         Self::Connack,

@@ -63,29 +63,29 @@ impl PayloadSkipper {
             return SizeCheck::Unchanged;
         }
         let body = src.get(fixed_bytes..).unwrap_or_default();
-        let Some(head_bytes) = self.head_bytes(first, body) else {
+        let Some(header_bytes) = self.variable_header_bytes(first, body) else {
             return SizeCheck::Incomplete;
         };
         // Let the decoder reject a header that exceeds its packet or the limit.
-        if head_bytes > body_bytes || head_bytes > self.max_packet_bytes {
+        if header_bytes > body_bytes || header_bytes > self.max_packet_bytes {
             return SizeCheck::Unchanged;
         }
-        if body.len() < head_bytes {
+        if body.len() < header_bytes {
             return SizeCheck::Incomplete;
         }
         src.advance(fixed_bytes);
-        let head = src.split_to(head_bytes);
-        let (length, count) = varint::encode(u32::try_from(head_bytes).unwrap_or_default());
-        let mut packet = BytesMut::with_capacity(head_bytes.saturating_add(5));
+        let header = src.split_to(header_bytes);
+        let (length, count) = varint::encode(u32::try_from(header_bytes).unwrap_or_default());
+        let mut packet = BytesMut::with_capacity(header_bytes.saturating_add(5));
         packet.extend_from_slice(&[first]);
         packet.extend_from_slice(length.get(..count).unwrap_or_default());
-        packet.extend_from_slice(&head);
-        self.remaining = body_bytes.saturating_sub(head_bytes);
+        packet.extend_from_slice(&header);
+        self.remaining = body_bytes.saturating_sub(header_bytes);
         SizeCheck::Oversized(packet, self.remaining)
     }
 
     /// Returns the size of the variable header, or `None` if more bytes are needed. [MQTT5 3.3.2]
-    fn head_bytes(&self, first: u8, body: &[u8]) -> Option<usize> {
+    fn variable_header_bytes(&self, first: u8, body: &[u8]) -> Option<usize> {
         let topic_bytes = u16::from_be_bytes(*body.first_chunk()?);
         let mut end = usize::from(topic_bytes).saturating_add(2);
         if first & 0b0110 != 0 {
@@ -140,26 +140,26 @@ mod tests {
                 encoder.encode(&packet, &mut wire).unwrap();
                 encoder.encode(&Packet::Pingresp, &mut wire).unwrap();
                 let mut skipper = PayloadSkipper::new(version, 100);
-                let (mut src, mut heads) = (BytesMut::new(), Vec::new());
+                let (mut src, mut headers) = (BytesMut::new(), Vec::new());
                 for byte in wire {
                     src.extend_from_slice(&[byte]);
                     if skipper.skip(&mut src)
-                        && let SizeCheck::Oversized(head, payload_bytes) =
+                        && let SizeCheck::Oversized(header, payload_bytes) =
                             skipper.check_next(&mut src)
                     {
-                        heads.push((head, payload_bytes));
+                        headers.push((header, payload_bytes));
                     }
                 }
                 assert_eq!(&src[..], b"\xd0\x00");
-                let (mut head, payload_bytes) = heads.pop().unwrap();
-                assert!(heads.is_empty());
+                let (mut header, payload_bytes) = headers.pop().unwrap();
+                assert!(headers.is_empty());
                 assert_eq!(payload_bytes, 300);
                 let mut decoder = Decoder::client(version, Limits::default());
                 large.payload.clear();
                 if !version.is_v5() {
                     large.properties = PublishProperties::default();
                 }
-                let decoded = decoder.decode(&mut head).unwrap();
+                let decoded = decoder.decode(&mut header).unwrap();
                 assert_eq!(decoded, Decoded::Packet(Packet::Publish(large)));
             }
         }

@@ -71,7 +71,7 @@ impl Publish {
 
 /// Properties of a PUBLISH. [MQTT5 3.3.2.3]
 ///
-/// Nothing is allocated when they are absent, nor for the usual ones.
+/// A Topic Alias and a single Subscription Identifier need no allocation.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PublishProperties {
     /// Topic Alias, never 0; belongs to one direction of one connection.

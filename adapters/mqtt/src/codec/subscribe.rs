@@ -183,7 +183,7 @@ pub enum RetainHandling {
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct SubscribeFilters {
-    /// Any number of `filter, options`, the options as 5.0 writes them.
+    /// A sequence of `filter, options` entries, with the options in MQTT 5.0 format.
     wire: Bytes,
     count: usize,
 }

@@ -151,7 +151,7 @@ pub enum TextError {
     /// Longer than 65 535 bytes.
     #[error("string of {got_bytes} bytes exceeds the maximum of 65535")]
     TooLong {
-        /// Its length.
+        /// Length of the string.
         got_bytes: usize,
     },
 }

@@ -285,7 +285,7 @@ fn matches(pattern: &[u8], topic: &[u8]) -> bool {
     let mut levels = split(topic);
     for filter_level in split(pattern) {
         if filter_level == b"#" {
-            // Also with no level left: `sport/#` matches `sport`.
+            // `#` matches even if no level is left: `sport/#` matches `sport`.
             return true;
         }
         match levels.next() {
@@ -351,7 +351,7 @@ pub enum FilterError {
     /// Longer than 64 bytes.
     #[error("share name of {got_bytes} bytes exceeds the maximum of 64")]
     ShareNameTooLong {
-        /// Its length.
+        /// Length of the share name.
         got_bytes: usize,
     },
     /// `+` or `#` in the share name.
@@ -363,9 +363,9 @@ pub enum FilterError {
     /// More than [`MAX_LEVELS`] levels.
     #[error("filter of {levels} levels exceeds the maximum of {max_levels}")]
     TooDeep {
-        /// Levels counted.
+        /// Number of levels in the filter.
         levels: usize,
-        /// The cap.
+        /// The maximum number of levels.
         max_levels: usize,
     },
     /// Not a valid MQTT string.

@@ -3,17 +3,17 @@
 
 use super::Violation;
 
-/// Largest value four groups can hold.
+/// The largest value of a Variable Byte Integer.
 pub const MAX_VARINT: u32 = 268_435_455;
 
-/// Reads an integer from the front of `bytes`.
+/// Reads an integer from the front of `bytes`, and returns it with its encoded size.
 ///
-/// `Ok(None)` means that the bytes so far are a legal beginning and more are needed.
+/// `Ok(None)` means that the integer is incomplete and more bytes are needed.
 ///
 /// # Errors
 ///
 /// [`Violation::VarintTooLong`] as soon as the fourth byte has its continuation bit set,
-/// [`Violation::VarintNotMinimal`] when the last group adds nothing. [MQTT-1.5.5-1]
+/// [`Violation::VarintNotMinimal`] if the last of several bytes is zero. [MQTT-1.5.5-1]
 pub(super) fn decode(bytes: &[u8]) -> Result<Option<(u32, usize)>, Violation> {
     let mut value = 0u32;
     let mut shift = 0u32;

@@ -4,30 +4,30 @@ use weida_bridge::auth::{AclRule, PrincipalPattern, PublishRate};
 
 use crate::codec::{FilterError, TopicFilter};
 
-/// An [`AclRule`] in the form in which connections evaluate it.
+/// An [`AclRule`] with its patterns parsed, ready to be evaluated for a connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ParsedAclRule {
-    /// The clients that it applies to.
+    /// The clients that the rule applies to.
     pub principals: Vec<PrincipalPattern>,
-    /// The listener that it applies to, or `None` for all.
+    /// The listener that the rule applies to, or `None` for all.
     pub listener: Option<String>,
-    /// Topics that they may publish to.
+    /// Topics that the clients may publish to.
     pub publish: Vec<AclFilter>,
     /// Exceptions from `publish`.
     pub deny_publish: Vec<AclFilter>,
-    /// Filters that they may subscribe to.
+    /// Filters that the clients may subscribe to.
     pub subscribe: Vec<AclFilter>,
     /// Exceptions from `subscribe`. They also withhold messages from wider subscriptions.
     pub deny_subscribe: Vec<AclFilter>,
-    /// Topics on which they may retain messages. The default is `publish`.
+    /// Topics on which the clients may retain messages. The default is `publish`.
     pub retain: Option<Vec<AclFilter>>,
-    /// Topics that their wills may use. The default is `publish`.
+    /// Topics that the clients' wills may use. The default is `publish`.
     pub will: Option<Vec<AclFilter>>,
-    /// The client IDs that they may use. The default is any.
+    /// The allowed client IDs. The default is any.
     pub client_id: Option<Vec<ClientIdGlob>>,
     /// The publish rate limit of each session.
     pub rate: Option<PublishRate>,
-    /// Whether they get one message at a time.
+    /// Whether each client has only one message in flight at a time.
     pub ordered: bool,
 }
 
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn client_id_globs() {
+    fn client_id_globs_match_wildcards_and_variables() {
         assert!(ClientIdGlob::new("{user}-*").matches("press-7-a", &user("press-7")));
         assert!(ClientIdGlob::new("{user}").matches("press-7", &user("press-7")));
         assert!(!ClientIdGlob::new("{user}").matches("press-8", &user("press-7")));

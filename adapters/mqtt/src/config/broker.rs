@@ -13,11 +13,13 @@ use super::listener::choice;
 pub struct BrokerOptions {
     /// Further MQTT settings.
     pub mqtt: BrokerMqtt,
-    /// How long the broker may acknowledge nothing before the routes report it. The gateway then
-    /// reconnects only if the broker has skipped a message or a subscription, or pings are off.
+    /// How long the broker may leave messages unacknowledged before the routes report it as
+    /// stalled. The gateway then reconnects only if the broker has acknowledged messages out of
+    /// order, a subscription is unacknowledged, or pings are off.
     #[default(Time::new(20 * SECOND))]
     pub stall_timeout: Time<100, HOUR>,
-    /// Whether an earlier table would use the same default client ID at the same server.
+    /// Whether an earlier `[[broker]]` table has the same server and would get the same default
+    /// client ID.
     #[serde(skip)]
     pub shares_server: bool,
 }
@@ -26,8 +28,8 @@ pub struct BrokerOptions {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct BrokerMqtt {
-    /// The client ID, which names the session at the broker. The default is the ID of the stored
-    /// session with this broker, or else `weida-` and the gateway's ID.
+    /// The client ID, which identifies the session at the broker. The default is the ID of the
+    /// stored session with this broker, or else `weida-` and the gateway's ID.
     pub client_id: Option<String>,
     /// The protocol version.
     pub version: VersionChoice,
@@ -41,7 +43,7 @@ pub struct BrokerMqtt {
     pub keep_alive: Time<0, { 65_535 * SECOND }>,
     /// A topic for a retained `online` or `offline` message.
     pub availability: Option<String>,
-    /// The most unacknowledged messages from the broker. MQTT 5 only.
+    /// Maximum number of unacknowledged messages from the broker. MQTT 5 only.
     #[default(Count::new(256))]
     pub receive_maximum: Count<1, 65_535>,
     /// The number of connections that share the routes. Their client IDs end in `-1`, `-2`, ...
@@ -54,8 +56,9 @@ pub struct BrokerMqtt {
     /// Asks the broker to keep the RETAIN flag of live messages. MQTT 5 only.
     #[default(true)]
     pub retain_as_published: bool,
-    /// Asks the broker not to send the gateway's own messages back. This saves traffic, but no
-    /// route can then read what another route wrote. MQTT 5 only.
+    /// Asks the broker not to send the gateway's own messages back. This saves traffic, but a route
+    /// that subscribes at this broker then misses the messages that other routes publish to it.
+    /// MQTT 5 only.
     pub no_local: bool,
     /// Connects to the server that the broker names in a redirect. MQTT 5 only.
     pub follow_redirect: bool,

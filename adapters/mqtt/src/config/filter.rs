@@ -5,7 +5,7 @@ use weida_bridge::report;
 
 use super::TopicFilter;
 
-const SYNTAX: &str =
+const SYNTAX_HELP: &str =
     "separate levels with `/`, and use `+` for one whole level or a final `#` for all the rest";
 
 /// Parses the filters of a `from` table, and skips invalid and repeated ones.
@@ -55,8 +55,8 @@ pub(crate) fn check_all(
 /// Returns the advice for a text that is not a filter.
 pub(crate) fn help_for_invalid(text: &str) -> String {
     list_help(text).unwrap_or_else(|| match translate_wildcards(text) {
-        Some(corrected) => format!("write {corrected:?}: {SYNTAX}"),
-        None => SYNTAX.to_owned(),
+        Some(corrected) => format!("write {corrected:?}: {SYNTAX_HELP}"),
+        None => SYNTAX_HELP.to_owned(),
     })
 }
 
@@ -94,7 +94,7 @@ pub(crate) fn warn_of_non_mqtt_wildcards(
     if let Some(corrected) = translate_wildcards(text).filter(|text| !siblings.contains(text)) {
         report!(out, warning "W022" at location,
             "{text:?} uses another protocol's wildcard, which MQTT matches literally";
-            help: "write {corrected:?}: {SYNTAX}");
+            help: "write {corrected:?}: {SYNTAX_HELP}");
     }
 }
 

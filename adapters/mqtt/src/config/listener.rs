@@ -18,7 +18,7 @@ pub struct ListenerOptions {
     /// Lets the sessions of anonymous clients outlast their connections. Any client that uses the
     /// same client ID then gets the session's messages.
     pub anonymous_sessions: bool,
-    /// The longest keep-alive interval that a client gets.
+    /// The maximum keep-alive interval of a client.
     #[default(Time::new(1200 * SECOND))]
     pub keep_alive_max: Time<SECOND, { 65_535 * SECOND }>,
     /// The IP addresses of load balancers that send a PROXY v2 header.
@@ -37,10 +37,10 @@ pub struct ListenerOptions {
 pub struct ListenerMqtt {
     /// Serves MQTT over WebSocket instead of plain MQTT. Write `{}` for the defaults.
     pub websocket: Option<WebSocket>,
-    /// The most messages of QoS 1 and 2 in one session's queue.
+    /// Maximum number of QoS 1 and 2 messages in one session's queue.
     #[default(Count::new(1000))]
     pub queue_messages: Count<1, 1_000_000>,
-    /// The total size of those messages.
+    /// Maximum total size of the QoS 1 and 2 messages in one session's queue.
     #[default(Size::new(8 * MIB))]
     pub queue_bytes: Size<KIB, GIB>,
     /// The overflow policy of a full queue.
@@ -63,14 +63,15 @@ pub struct ListenerMqtt {
     pub max_qos: Count<0, 2>,
     /// Publishes statistics under `$SYS/gateway/`.
     pub sys_topics: bool,
-    /// The most unacknowledged messages from one client.
+    /// Maximum number of unacknowledged messages from one client.
     #[default(Count::new(64))]
     pub receive_maximum: Count<1, 65_535>,
-    /// The most unacknowledged messages to one client. The default is 64, or 20 for MQTT 3.1.1.
+    /// Maximum number of unacknowledged messages to one client. The default is 64, or 20 for MQTT
+    /// 3.1.1.
     pub max_inflight_out: Option<Count<1, 65_534>>,
     /// Whether sessions can outlast their connections.
     pub sessions: SessionRetention,
-    /// The failures that such sessions survive.
+    /// The failures that a disconnected client's session survives.
     pub durable_sessions: DurableSessions,
     /// The session expiry of MQTT 3.1.1 clients without Clean Session. The default is
     /// `session_expiry_max`.
@@ -79,17 +80,18 @@ pub struct ListenerMqtt {
     pub will_on_shutdown: WillOnShutdown,
     /// Which member of a shared subscription gets a message.
     pub share_strategy: ShareStrategy,
-    /// When a member's unacknowledged QoS 1 messages go to the other members.
+    /// When a shared subscription passes a member's unacknowledged QoS 1 messages to the other
+    /// members.
     pub reassign: Reassign,
     /// Gives each client its own response topics under `$reply/`.
     pub response_information: bool,
-    /// The most topic aliases in each direction.
+    /// Maximum number of topic aliases in each direction.
     #[default(Count::new(16))]
     pub topic_alias_max: Count<0, 65_535>,
     /// The longest topic or filter, in bytes.
     #[default(Count::new(1024))]
     pub max_topic_bytes: Count<1, 65_535>,
-    /// The most levels in a topic or filter.
+    /// Maximum number of levels in a topic or filter.
     #[default(Count::new(32))]
     pub max_levels: Count<1, 128>,
     /// The longest client ID, in bytes.

@@ -71,7 +71,7 @@ pub struct IngressRoute {
     pub listener: Arc<str>,
     /// The filters. A message that matches several of them enters the route once.
     pub filters: Vec<TopicFilter>,
-    /// A message with a higher QoS enters the route with this one.
+    /// The highest QoS in the route. A message with a higher QoS is downgraded to it.
     pub qos_cap: u8,
 }
 

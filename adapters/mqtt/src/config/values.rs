@@ -26,9 +26,9 @@ impl SessionExpiry {
 
 impl<'de> Deserialize<'de> for SessionExpiry {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Expiry;
+        struct ExpiryVisitor;
 
-        impl Visitor<'_> for Expiry {
+        impl Visitor<'_> for ExpiryVisitor {
             type Value = SessionExpiry;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -48,7 +48,7 @@ impl<'de> Deserialize<'de> for SessionExpiry {
             }
         }
 
-        deserializer.deserialize_any(Expiry)
+        deserializer.deserialize_any(ExpiryVisitor)
     }
 }
 
@@ -73,9 +73,9 @@ pub struct ProxyProtocol(pub Vec<IpAddr>);
 impl<'de> Deserialize<'de> for ProxyProtocol {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         const HELP: &str = "list the load balancers, as in `$KEY = [\"10.0.0.5\"]`";
-        struct Addresses;
+        struct AddressesVisitor;
 
-        impl<'de> Visitor<'de> for Addresses {
+        impl<'de> Visitor<'de> for AddressesVisitor {
             type Value = Vec<IpAddr>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -103,7 +103,7 @@ impl<'de> Deserialize<'de> for ProxyProtocol {
             }
         }
 
-        deserializer.deserialize_any(Addresses).map(Self)
+        deserializer.deserialize_any(AddressesVisitor).map(Self)
     }
 }
 

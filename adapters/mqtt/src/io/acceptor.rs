@@ -30,7 +30,7 @@ pub(super) enum Acceptor {
 impl Acceptor {
     pub(super) fn open(bind: &Bind) -> io::Result<Self> {
         match bind {
-            Bind::Ip(addr) => tcp(*addr).map(Self::Tcp),
+            Bind::Ip(addr) => bind_tcp(*addr).map(Self::Tcp),
             Bind::Unix(path) => {
                 let (listener, file) = SocketFile::bind(path)?;
                 Ok(Self::Unix(listener, Some(file)))
@@ -83,16 +83,16 @@ impl Acceptor {
                 let (socket, _) = listener.accept().await?;
                 // Peer credentials are unavailable only if the client has already disconnected.
                 let aborted = |error| io::Error::new(io::ErrorKind::ConnectionAborted, error);
-                let caller = ClientAddr::Local {
+                let peer = ClientAddr::Local {
                     uid: socket.peer_cred().map_err(aborted)?.uid(),
                 };
-                Ok((Stream::Unix(socket), caller))
+                Ok((Stream::Unix(socket), peer))
             }
         }
     }
 }
 
-fn tcp(addr: SocketAddr) -> io::Result<TcpListener> {
+fn bind_tcp(addr: SocketAddr) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(addr), Type::STREAM, Some(Protocol::TCP))?;
     socket.set_nonblocking(true)?;
     socket.set_reuse_address(true)?;
@@ -114,7 +114,8 @@ fn tcp(addr: SocketAddr) -> io::Result<TcpListener> {
 #[derive(Debug)]
 pub(super) struct SocketFile {
     path: PathBuf,
-    /// Device and inode, to avoid removing a file that a successor has created.
+    /// Device and inode, to avoid removing a file that a newer process has created at the same
+    /// path.
     file_id: (u64, u64),
 }
 
@@ -158,7 +159,7 @@ fn remove_stale(path: &Path) -> io::Result<()> {
     if !is_socket {
         return Ok(());
     }
-    // Non-blocking, because a full backlog also means a live listener.
+    // Connect without blocking, because a live listener with a full backlog would block the call.
     let probe = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     probe.set_nonblocking(true)?;
     match probe.connect(&SockAddr::unix(path)?) {

@@ -57,12 +57,13 @@ pub(crate) struct ServerContext<I> {
     pub(crate) rejection_slots: Arc<Semaphore>,
     /// Whether a store is configured.
     pub(crate) durable: bool,
-    /// Whether any message can reach a subscriber of this listener.
+    /// Whether a subscriber of this listener can receive anything, from other clients or from a
+    /// route.
     pub(crate) can_deliver: bool,
     pub(crate) finisher: Arc<PublishFinisher>,
     pub(crate) cx: ComponentContext,
     pub(crate) handlers: Arc<I>,
-    /// The holder of the listener's current context.
+    /// The listener's state, which points to its current context after a reload.
     pub(crate) state: Weak<ListenerState<I>>,
     /// Whether a reload has replaced this context.
     pub(crate) replaced: AtomicBool,
@@ -87,13 +88,13 @@ impl<I> ServerContext<I> {
     /// # Errors
     ///
     /// Fails if no ACL rule admits the client.
-    pub(crate) fn access_of(
+    pub(crate) fn permissions_of(
         &self,
-        attachment: &ConnectionHandle,
+        client_handle: &ConnectionHandle,
     ) -> Result<Permissions, AccessDenied> {
-        let key = attachment.session().key();
+        let key = client_handle.session().key();
         let tenant = self.config.tenant();
-        let login = attachment.login();
+        let login = client_handle.identity();
         let access = Permissions::resolve(&self.acl, &self.name, tenant, login, &key.client_id)?;
         let has_response_info = self.mqtt().response_information;
         Ok(
@@ -203,7 +204,7 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
             address: remote.map(ClientAddr::to_text),
         };
         ConnectionInfo {
-            login: Arc::new(login),
+            identity: Arc::new(login),
             access: Arc::new(access.with_response_topics(response_prefix)),
             session_ref: Arc::new(session_ref),
             peer_addr: remote.unwrap_or_else(|| ClientAddr::Net((Ipv4Addr::UNSPECIFIED, 0).into())),
@@ -261,7 +262,7 @@ impl PublishFinisher {
         &self,
         handler: &impl PublishHandler,
     ) -> Option<[OwnedSemaphorePermit; 2]> {
-        let kib = u32::try_from(handler.parked_bytes().div_ceil(1 << 10)).ok()?;
+        let kib = u32::try_from(handler.backlog_bytes().div_ceil(1 << 10)).ok()?;
         let publishes = Arc::clone(&self.publishes).try_acquire_many_owned(handler.in_flight());
         let kib = Arc::clone(&self.kib).try_acquire_many_owned(kib);
         Some([publishes.ok()?, kib.ok()?])

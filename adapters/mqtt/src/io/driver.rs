@@ -59,7 +59,7 @@ const BATCH_BYTES: usize = 64 << 10;
 /// Reading pauses while more than this many bytes of control packets are unsent.
 const MAX_CONTROL_BYTES: usize = 64 << 10;
 /// Reading pauses while more than this many bytes are waiting for full routes.
-const MAX_PARKED_BYTES: usize = 2 << 20;
+const MAX_BACKLOG_BYTES: usize = 2 << 20;
 /// Reading pauses while this many acknowledgements are waiting for a store commit.
 const MAX_DEFERRED_ACKS: usize = 1024;
 /// Memory charged for each unacknowledged publish of the client.
@@ -75,7 +75,7 @@ const WITHHELD_ACK_TIMEOUT: Duration = Duration::from_secs(20);
 /// one pass must fit into their queues.
 const BATCH_PACKETS: usize = 256;
 /// Number of passes before the task yields.
-const ROUNDS_PER_POLL: usize = 8;
+const PASSES_PER_POLL: usize = 8;
 
 /// Driver of one client connection.
 pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
@@ -84,14 +84,14 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     read: ReadBuffer,
     write: WriteBuffer,
     connection: Connection,
-    attachment: Arc<ConnectionHandle>,
+    client_handle: Arc<ConnectionHandle>,
     session: Arc<Session>,
     outgoing: OutgoingMessages,
     acks: UnackedPublishes,
     handler: I::PublishHandler,
     /// Duplicate QoS 2 publishes whose first copy has no result yet, with their serial numbers in
     /// the acknowledgement queue.
-    repeated: Vec<(PacketId, u64)>,
+    pending_duplicates: Vec<(PacketId, u64)>,
     /// Acknowledgements that wait for space in a subscriber's queue, oldest first.
     blocked_acks: VecDeque<BlockedAck>,
     /// Acknowledgements that wait for a store commit, in sending order.
@@ -131,7 +131,8 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     /// Whether reading is paused because the memory budget is exceeded and this connection
     /// contributes to it.
     is_over_budget: bool,
-    /// Whether messages are waiting that the session's queue could not accept yet.
+    /// Whether shared subscriptions or retained replays have messages that did not fit into the
+    /// session's queue yet.
     has_backlog: bool,
 }
 
@@ -150,11 +151,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         stream: Stream,
         read: ReadBuffer,
         connection: Connection,
-        attachment: Arc<ConnectionHandle>,
+        client_handle: Arc<ConnectionHandle>,
     ) -> Self {
         let now = Instant::now();
-        let session = Arc::clone(attachment.session());
-        let handler = server.handlers.open(&attachment);
+        let session = Arc::clone(client_handle.session());
+        let handler = server.handlers.open(&client_handle);
         let has_buffered_input = !read.bytes.is_empty();
         let outgoing = OutgoingMessages::new(&session);
         if let Some(peer) = connection.peer() {
@@ -167,7 +168,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let share = server.sessions.budget().reservation();
         let waiter = CommitWaiter::new(server.sessions.journal());
         Self {
-            rate_limiter: RateLimiter::new(attachment.access().rate(), now),
+            rate_limiter: RateLimiter::new(client_handle.access().rate(), now),
             handler,
             outgoing,
             acks: UnackedPublishes::new(&session, &server.metrics),
@@ -176,9 +177,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             read,
             write: WriteBuffer::default(),
             connection,
-            attachment,
+            client_handle,
             session,
-            repeated: Vec::new(),
+            pending_duplicates: Vec::new(),
             blocked_acks: VecDeque::new(),
             deferred_acks: VecDeque::new(),
             counters: LocalCounters::default(),
@@ -230,7 +231,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             self.session.persister().save_will(None);
             will::publish(
                 &self.server,
-                &self.attachment,
+                &self.client_handle,
                 &mut self.handler,
                 will,
                 Instant::now(),
@@ -248,12 +249,12 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         self.session.waker().register(cx.waker());
-        let polled = self.poll_rounds(cx);
+        let polled = self.poll_passes(cx);
         self.wakes.wake();
         self.counters.flush(&self.server.metrics);
         self.acks.report();
         let in_flight = self.outgoing.in_flight.len();
-        self.attachment
+        self.client_handle
             .in_flight
             .store(in_flight, Ordering::Relaxed);
         match polled {
@@ -263,12 +264,12 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     }
 
     /// Runs passes until one makes no progress. On `Ok`, a waker is registered for the next event.
-    fn poll_rounds(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+    fn poll_passes(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
         let journal = Arc::clone(self.session.persister().journal());
-        for _ in 0..ROUNDS_PER_POLL {
+        for _ in 0..PASSES_PER_POLL {
             self.now = Instant::now();
-            if let Some(ending) = self.attachment.close_reason() {
-                return Err(ending.into());
+            if let Some(request) = self.client_handle.close_reason() {
+                return Err(request.into());
             }
             self.apply_reload()?;
             let paused = self.is_paused();
@@ -332,7 +333,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                     ));
                 }
                 Poll::Ready(Ok(0) | Err(_)) => return Err(CloseReason::LOST),
-                Poll::Ready(Ok(_)) => self.attachment.activity.touch(self.now),
+                Poll::Ready(Ok(_)) => self.client_handle.activity.touch(self.now),
             }
         }
         self.has_buffered_input = true;
@@ -456,13 +457,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         Ok(())
     }
 
-    /// Returns whether reading is paused. No condition depends on further input from the client to
-    /// clear.
+    /// Returns whether reading is paused. Each condition can clear without further input from the
+    /// client, so a pause cannot deadlock.
     fn is_paused(&self) -> bool {
         self.is_over_budget
             || self.write.control_bytes() > MAX_CONTROL_BYTES
             || self.handler.is_full()
-            || self.handler.parked_bytes() > MAX_PARKED_BYTES
+            || self.handler.backlog_bytes() > MAX_BACKLOG_BYTES
             || self.acks.queue.len() >= self.max_unacknowledged()
             || self.deferred_acks.len() >= MAX_DEFERRED_ACKS
             || self.rate_limiter.paused_until().is_some()
@@ -476,7 +477,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     fn charge_budget(&mut self) -> Result<(), CloseReason> {
         let buffered = self.read.bytes.len()
             + self.write.pending_bytes()
-            + self.handler.parked_bytes()
+            + self.handler.backlog_bytes()
             + self.connection.unacknowledged() * EXCHANGE_BYTES;
         // Rounded, so that the shared counter does not change with every packet.
         self.share

@@ -177,8 +177,8 @@ fn unmask(bytes: &mut [u8], mask: &mut [u8; 4]) {
 mod tests {
     use super::*;
 
-    fn frame(head: u8, payload: &[u8]) -> Vec<u8> {
-        let mut bytes = vec![head, MASKED | payload.len() as u8, 1, 2, 3, 4];
+    fn frame(first_byte: u8, payload: &[u8]) -> Vec<u8> {
+        let mut bytes = vec![first_byte, MASKED | payload.len() as u8, 1, 2, 3, 4];
         let keys = [1, 2, 3, 4].into_iter().cycle();
         bytes.extend(payload.iter().zip(keys).map(|(byte, key)| byte ^ key));
         bytes

@@ -1,7 +1,8 @@
-//! The interface through which the network layer reaches the routes.
+//! The interface between the network layer and the routes.
 //!
-//! The driver passes every accepted publish to an [`PublishHandler`], and later polls it for the
-//! results.
+//! The driver passes every accepted publish to a [`PublishHandler`], and later polls it for the
+//! results. A QoS 1 or 2 publish is identified by a `serial` number that is unique on its
+//! connection.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::session::ConnectionHandle;
 pub(crate) trait PublishHandlerFactory: Send + Sync + 'static {
     type PublishHandler: PublishHandler;
 
-    fn open(self: &Arc<Self>, attachment: &Arc<ConnectionHandle>) -> Self::PublishHandler;
+    fn open(self: &Arc<Self>, client_handle: &Arc<ConnectionHandle>) -> Self::PublishHandler;
 
     /// Moves a connection's handler, with its publishes in flight, to this configuration after a
     /// reload.
@@ -65,11 +66,11 @@ pub(crate) trait PublishHandler: Send + 'static {
     /// QoS 0 has no serial number and no results.
     fn dispatch(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> DispatchResult;
 
-    /// Has every matching route dead-letter a publish that exceeds the listener's limit. Returns
-    /// the number of those routes; each reports a verdict for `serial`.
+    /// Makes every matching route dead-letter a publish that exceeds the listener's limit. Returns
+    /// the number of those routes; each reports a result for `serial`.
     fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32;
 
-    /// Hands offered publishes to their routes and reports the verdicts that are ready. `cx` is
+    /// Passes waiting publishes to their routes and reports the results that are ready. `cx` is
     /// woken when there is more to do.
     fn poll_settled(
         &mut self,
@@ -87,7 +88,7 @@ pub(crate) trait PublishHandler: Send + 'static {
     fn is_full(&self) -> bool;
 
     /// Returns the number of bytes that are waiting for full routes.
-    fn parked_bytes(&self) -> usize;
+    fn backlog_bytes(&self) -> usize;
 
     /// Like [`poll_settled`](Self::poll_settled), for a connection that has ended.
     fn flush(&mut self, settled: impl FnMut(u64, PublishVerdict));

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info_span};
 
-use self::authorize::Admitted;
+use self::authorize::AcquiredSession;
 use self::teardown::{AdmittedClient, SessionGaugeGuard, run};
 use self::transport::{HandshakeSlot, Transport};
 use super::close::close;
@@ -48,7 +48,7 @@ pub(crate) async fn serve_connection<I: PublishHandlerFactory>(
         server.metrics.count_closed(CloseCause::Handshake);
         return;
     };
-    let session = connected.claim.attached.session();
+    let session = connected.session_guard.client_handle.session();
     let claimed_id = &session.key().client_id;
     let span = info_span!("session", session = session.number(), ?claimed_id);
     Box::pin(run(server, connected, driver, stop))
@@ -146,15 +146,18 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         mut self,
         stream: Stream,
         connect: &Connect,
-        admitted: Admitted,
+        admitted: AcquiredSession,
         permit: ConnectionPermit,
     ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
-        let Admitted { claim, assigned } = admitted;
-        let access = claim.attached.access();
+        let AcquiredSession {
+            session_guard,
+            assigned_id: assigned,
+        } = admitted;
+        let access = session_guard.client_handle.access();
         let response_prefix = access.response_topics();
         let admission = AcceptParams {
-            session_present: claim.resumed,
-            session_expiry_secs: claim.on_disconnect.expiry_secs,
+            session_present: session_guard.resumed,
+            session_expiry_secs: session_guard.on_disconnect.expiry_secs,
             assigned_client_id: assigned.and_then(|id| ClientId::parse(&id).ok()),
             authentication_data: self.server_proof.take(),
             ordered: access.is_ordered(),
@@ -166,7 +169,7 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         self.server.metrics.packets_in(PacketType::Connect).add(1);
         self.server.metrics.connected(connect.version).add(1);
         debug!(
-            claimed_id = ?claim.attached.session().key().client_id,
+            claimed_id = ?session_guard.client_handle.session().key().client_id,
             version = ?connect.version,
             labels = ?LoggedProperties(&connect.properties.user_properties),
             "client connected"
@@ -182,16 +185,19 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             stream,
             self.read,
             self.connection,
-            Arc::clone(&claim.attached),
+            Arc::clone(&session_guard.client_handle),
         ));
         let connected = AdmittedClient {
-            claim,
+            session_guard,
             gauge,
             permit,
         };
         if driver.send_connack(&connack).is_err() {
             // The CONNACK exceeds the client's Maximum Packet Size, so the connection is unusable.
-            connected.claim.attached.close(DisconnectRequest::Shutdown);
+            connected
+                .session_guard
+                .client_handle
+                .close(DisconnectRequest::Shutdown);
         }
         Some((driver, connected))
     }

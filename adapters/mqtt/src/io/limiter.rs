@@ -38,7 +38,7 @@ struct LimiterState {
     /// Failed logins per user and address.
     users: HashMap<(IpAddr, Box<str>), FailureCounter>,
     /// Takeover bans per address and client ID.
-    banned_keys: HashMap<(IpAddr, Box<str>), Instant>,
+    banned_client_ids: HashMap<(IpAddr, Box<str>), Instant>,
 }
 
 #[derive(Debug)]
@@ -209,30 +209,30 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Temporarily bans `ip` from using the client ID `key`. Other addresses are not affected.
-    pub(crate) fn ban_key(&self, ip: IpAddr, key: &str, now: Instant) {
+    /// Temporarily bans `ip` from using `client_id`. Other addresses are not affected.
+    pub(crate) fn ban_client_id(&self, ip: IpAddr, client_id: &str, now: Instant) {
         let Some(ip) = self.limit_key(ip) else { return };
         let mut state = self.state.lock();
-        if state.banned_keys.len() >= MAX_PAIRS {
-            state.banned_keys.retain(|_, until| *until > now);
+        if state.banned_client_ids.len() >= MAX_PAIRS {
+            state.banned_client_ids.retain(|_, until| *until > now);
         }
-        if state.banned_keys.len() < MAX_PAIRS {
-            state.banned_keys.insert(
-                (ip, key.into()),
+        if state.banned_client_ids.len() < MAX_PAIRS {
+            state.banned_client_ids.insert(
+                (ip, client_id.into()),
                 now + self.limits.load().takeover_ban.get(),
             );
         }
     }
 
-    pub(crate) fn is_key_banned(&self, ip: IpAddr, key: &str, now: Instant) -> bool {
+    pub(crate) fn is_client_id_banned(&self, ip: IpAddr, client_id: &str, now: Instant) -> bool {
         let Some(ip) = self.limit_key(ip) else {
             return false;
         };
         let until = self
             .state
             .lock()
-            .banned_keys
-            .get(&(ip, key.into()))
+            .banned_client_ids
+            .get(&(ip, client_id.into()))
             .copied();
         until.is_some_and(|until| until > now)
     }
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_address_cannot_use_up_the_common_rate() {
+    async fn one_address_cannot_exhaust_the_global_rate() {
         let limiter = limiter(|limits| limits.new_connections_per_second = Count::new(100));
         let now = Instant::now();
         for _ in 0..10_000 {
@@ -376,7 +376,11 @@ mod tests {
         let admitted = others.take_while(|other| {
             limiter.accept_delay(now).is_none() && limiter.admit(*other, now).is_ok()
         });
-        assert_eq!(admitted.count(), 160, "a burst of 200, of which one had 40");
+        assert_eq!(
+            admitted.count(),
+            160,
+            "a burst of 200, minus 40 used by the first address"
+        );
         let delay = limiter.accept_delay(now).unwrap();
         assert!(delay <= Duration::from_millis(10));
         assert_eq!(limiter.accept_delay(now + delay), None);
@@ -407,11 +411,11 @@ mod tests {
     async fn takeover_ban_applies_to_one_client_id_and_address() {
         let limiter = limiter(|_| {});
         let now = Instant::now();
-        limiter.ban_key(REMOTE, "sensor-7", now);
-        assert!(limiter.is_key_banned(REMOTE, "sensor-7", now));
-        assert!(!limiter.is_key_banned(REMOTE, "sensor-8", now));
-        assert!(!limiter.is_key_banned(IpAddr::from([192, 0, 2, 8]), "sensor-7", now));
-        assert!(!limiter.is_key_banned(REMOTE, "sensor-7", now + Duration::from_secs(31)));
+        limiter.ban_client_id(REMOTE, "sensor-7", now);
+        assert!(limiter.is_client_id_banned(REMOTE, "sensor-7", now));
+        assert!(!limiter.is_client_id_banned(REMOTE, "sensor-8", now));
+        assert!(!limiter.is_client_id_banned(IpAddr::from([192, 0, 2, 8]), "sensor-7", now));
+        assert!(!limiter.is_client_id_banned(REMOTE, "sensor-7", now + Duration::from_secs(31)));
     }
 
     #[tokio::test(start_paused = true)]

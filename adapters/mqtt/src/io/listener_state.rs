@@ -1,5 +1,5 @@
-//! Holds a listener's current [`ServerContext`] across reloads. The accept loop and wills read it
-//! here, and connections switch to it on their next pass.
+//! Holds a listener's current [`ServerContext`] across reloads. The accept loop and delayed wills
+//! read it from here, and each connection switches to it on the next pass of its event loop.
 
 use std::fmt;
 use std::sync::Arc;

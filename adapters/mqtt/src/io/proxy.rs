@@ -30,11 +30,11 @@ pub(crate) fn parse(bytes: &mut BytesMut) -> ProxyHeader {
     if bytes[..len] != SIGNATURE[..len] {
         return ProxyHeader::Malformed;
     }
-    let Some(head) = bytes.get(..16) else {
+    let Some(fixed_header) = bytes.get(..16) else {
         return ProxyHeader::NeedMore(16 - bytes.len());
     };
-    let (version_command, family) = (head[12], head[13]);
-    let length = usize::from(u16::from_be_bytes([head[14], head[15]]));
+    let (version_command, family) = (fixed_header[12], fixed_header[13]);
+    let length = usize::from(u16::from_be_bytes([fixed_header[14], fixed_header[15]]));
     if version_command >> 4 != 2 || length > MAX_BODY_BYTES {
         return ProxyHeader::Malformed;
     }

@@ -43,10 +43,10 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
     let (mut unmatched, mut revoked) = (0, RevokedCounts::default());
     let mut shared: Vec<Vec<SharedMember>> = servers.iter().map(|_| Vec::new()).collect();
     for session in sessions {
-        let is_owner = |server: &Arc<ServerContext<I>>| {
+        let owns_session = |server: &Arc<ServerContext<I>>| {
             *server.group == *session.row.group && server.persists_sessions()
         };
-        if let Some(index) = servers.iter().position(is_owner) {
+        if let Some(index) = servers.iter().position(owns_session) {
             shared[index].extend(servers[index].restore(session, clock, &mut revoked));
         } else if let Some(server) = servers.first()
             && is_expired(&session, clock)
@@ -183,11 +183,11 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         session.inbound_qos2().restore(stored.received);
         let owner = ConnectionHandle::new(Arc::new(session), &info);
         revoked.subscriptions += self.restore_filters(&owner, stored.filters);
-        let pending_will = DisconnectPolicy {
+        let policy = DisconnectPolicy {
             expiry_secs,
             ..DisconnectPolicy::default()
         };
-        let ends_at = pending_will
+        let ends_at = policy
             .expiry()
             .map(|expiry| clock(stored.left_at.saturating_add(millis(expiry))));
         let will = stored.will.and_then(|will| {

@@ -21,7 +21,7 @@ use crate::config;
 use crate::metrics::RejectionCause;
 
 /// Maximum size of the request, including headers.
-const MAX_HEAD_BYTES: usize = 8 << 10;
+const MAX_REQUEST_BYTES: usize = 8 << 10;
 /// The standard subprotocol name, and the one that MQTT 3.1 clients still offer.
 const SUBPROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
 
@@ -127,10 +127,10 @@ fn handle_request(
             RejectionCause::Malformed,
         )))
     };
-    let head = &read.bytes[..read.bytes.len().min(MAX_HEAD_BYTES)];
-    let (length, request) = match Request::try_parse(head) {
+    let request_bytes = &read.bytes[..read.bytes.len().min(MAX_REQUEST_BYTES)];
+    let (length, request) = match Request::try_parse(request_bytes) {
         Ok(Some(parsed)) => parsed,
-        Ok(None) if head.len() == MAX_HEAD_BYTES => {
+        Ok(None) if request_bytes.len() == MAX_REQUEST_BYTES => {
             let too_large = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
             return reject(too_large, "the request is larger than 8 KiB");
         }

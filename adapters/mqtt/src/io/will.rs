@@ -49,7 +49,7 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     now: Instant,
 ) {
     let qos = will.qos;
-    let published = |result| server.metrics.published_in(qos, result).add(1);
+    let count_result = |result| server.metrics.published_in(qos, result).add(1);
     let access = owner.access();
     let allowed = access.may_set_will(&will.topic)
         && !will.topic.is_reserved()
@@ -65,7 +65,7 @@ pub(super) fn publish<I: PublishHandlerFactory>(
             topic = ?Untrusted(will.topic.as_str()),
             "will message refused"
         );
-        return published(PublishResult::Refused);
+        return count_result(PublishResult::Refused);
     }
     handler.sanitize(&mut will);
     let message = Arc::new(Message::new(will.clone(), now));
@@ -79,22 +79,22 @@ pub(super) fn publish<I: PublishHandlerFactory>(
             .metrics
             .refused(Operation::Publish, RejectionCause::Limit)
             .add(1);
-        return published(PublishResult::Refused);
+        return count_result(PublishResult::Refused);
     }
     let dispatched = handler.dispatch(&will, None, now);
-    let mut reached = usize::from(retains);
+    let mut receivers = usize::from(retains);
     if !server.mqtt().routes_only {
         let publication = PublishContext {
             origin: Some(owner.session().number()),
             ..PublishContext::default()
         };
         let topic = will.topic.as_bytes();
-        reached += server
+        receivers += server
             .router
             .publish(topic, publication, || message)
             .matched;
     }
-    published(match reached {
+    count_result(match receivers {
         0 => dispatched.result(),
         _ => PublishResult::Ok,
     });

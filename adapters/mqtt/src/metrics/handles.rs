@@ -1,5 +1,5 @@
-//! Handles to series. They skip changes of zero, which are common on the per-message paths and
-//! would still contend for the cache line.
+//! Counter and gauge handles for the MQTT metrics. They skip updates by zero, which are common on
+//! the per-message paths and would still contend for the cache line.
 
 use weida_bridge::metrics::{self, Metric, MetricsScope};
 

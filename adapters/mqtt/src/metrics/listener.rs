@@ -11,7 +11,7 @@ use super::{CloseCause, Counter, Gauge, Operation, PublishResult, RejectionCause
 use crate::codec::{ReasonCode, Version};
 use crate::config::QueueFull;
 
-/// In the order of their discriminants.
+/// The overflow policies, in the order of their discriminants.
 const POLICIES: [QueueFull; 5] = [
     QueueFull::DropNewest,
     QueueFull::DropOldest,
@@ -22,17 +22,17 @@ const POLICIES: [QueueFull; 5] = [
 
 /// The counters of one listener. It dereferences to its [`Traffic`].
 ///
-/// The figures of a listener group are counted at its first listener.
+/// The metrics of a listener group are counted at its first listener.
 #[derive(Debug)]
 pub struct ListenerMetrics {
     /// Weak, because sessions can outlast the listener, and its series must disappear with it.
     scope: Weak<MetricsScope>,
     traffic: Traffic,
-    /// By reason code, from its first use.
+    /// SUBACK counters by reason code, each created on first use.
     subacks: Mutex<BTreeMap<u8, Counter>>,
     /// Sessions with a connection.
     pub sessions: Gauge,
-    /// The same value under the name `mqtt_sessions`.
+    /// The value of `sessions` again, exported as `mqtt_sessions`.
     sessions_connected: Gauge,
     /// Sessions without a connection.
     pub sessions_offline: Gauge,
@@ -41,7 +41,8 @@ pub struct ListenerMetrics {
     /// Successful logins with MQTT 3.1.1 and MQTT 5.
     connected: [Counter; 2],
     refused: [[Counter; RejectionCause::ALL.len()]; Operation::ALL.len()],
-    /// Each reason is exported under the general name and under MQTT's.
+    /// Each reason is exported twice: in the metric common to all listeners, and in
+    /// `mqtt_disconnects_total`.
     closed: [[Counter; 2]; CloseCause::ALL.len()],
     queue_dropped: [Counter; POLICIES.len()],
     /// QoS 0 messages dropped because their client reads too slowly.
@@ -50,7 +51,7 @@ pub struct ListenerMetrics {
     pub qos0_offline: Counter,
     /// Messages of QoS 1 and 2 that are queued or in flight.
     pub queue_messages: Gauge,
-    /// The size of those messages.
+    /// Total size of the QoS 1 and 2 messages that are queued or in flight.
     pub queue_bytes: Gauge,
     /// Queued messages that expired.
     pub expired: Counter,
@@ -58,7 +59,7 @@ pub struct ListenerMetrics {
     pub share_messages: Gauge,
     /// Retained messages.
     pub retained_messages: Gauge,
-    /// The size of those messages.
+    /// Total size of the retained messages.
     pub retained_bytes: Gauge,
     /// Retained messages that expired.
     pub retained_expired: Counter,

@@ -27,15 +27,15 @@ const PACKET_TYPES: [&str; 15] = [
 ];
 
 /// Counters by QoS and result.
-type Published = [[Counter; PublishResult::ALL.len()]; 3];
+type PublishCounters = [[Counter; PublishResult::ALL.len()]; 3];
 
 /// The packets and messages of a listener or broker.
 #[derive(Debug)]
 pub struct Traffic {
     packets_in: [Counter; PACKET_TYPES.len()],
     packets_out: [Counter; PACKET_TYPES.len()],
-    pub(super) published_in: Published,
-    pub(super) published_out: Published,
+    pub(super) published_in: PublishCounters,
+    pub(super) published_out: PublishCounters,
     /// Received messages with the DUP flag.
     pub dup_in: Counter,
     /// Messages sent again after a reconnect.

@@ -55,7 +55,7 @@ impl<K: Hash + Eq + Clone, V: Clone> CowMap<K, V> {
     /// Inserts `value` and returns the previous value for `key`.
     pub(crate) fn insert(&mut self, hasher: &impl BuildHasher, key: K, value: V) -> Option<V> {
         if self.entries >= self.capacity() {
-            self.regrow(hasher);
+            self.grow(hasher);
         }
         let index = self.bucket_of(hasher, &key)?;
         let bucket = Arc::make_mut(self.buckets.get_mut(index)?);
@@ -94,8 +94,8 @@ impl<K: Hash + Eq + Clone, V: Clone> CowMap<K, V> {
             0 => None,
             1 => Some(0),
             count => {
-                let spread = count as u64;
-                usize::try_from(hasher.hash_one(key) % spread).ok()
+                let bucket_count = count as u64;
+                usize::try_from(hasher.hash_one(key) % bucket_count).ok()
             }
         }
     }
@@ -107,7 +107,7 @@ impl<K: Hash + Eq + Clone, V: Clone> CowMap<K, V> {
         count * count.max(8)
     }
 
-    fn regrow(&mut self, hasher: &impl BuildHasher) {
+    fn grow(&mut self, hasher: &impl BuildHasher) {
         let count = (self.buckets.len() * 2).max(1);
         let old = std::mem::take(&mut self.buckets);
         let mut grown: Vec<Vec<(K, V)>> = (0..count).map(|_| Vec::new()).collect();
@@ -140,13 +140,13 @@ mod tests {
             let (mut table, mut model) = (CowMap::default(), HashMap::new());
             for (index, (put, key)) in ops.into_iter().enumerate() {
                 let before: Vec<_> = table.iter().map(|(k, v)| (*k, *v)).collect();
-                let origin = table.clone();
+                let snapshot = table.clone();
                 if put {
                     prop_assert_eq!(table.insert(&hasher, key, index), model.insert(key, index));
                 } else {
                     prop_assert_eq!(table.remove(&hasher, &key), model.remove(&key));
                 }
-                let after: Vec<_> = origin.iter().map(|(k, v)| (*k, *v)).collect();
+                let after: Vec<_> = snapshot.iter().map(|(k, v)| (*k, *v)).collect();
                 prop_assert_eq!(before, after);
                 prop_assert_eq!(table.len(), model.len());
             }

@@ -5,13 +5,13 @@
 //! sessions' queues.
 
 mod cow_map;
-mod demand;
 mod message;
 mod replay;
 mod retained;
 mod settlement;
 mod shared;
 mod trie;
+mod waiting_sinks;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +20,6 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 
 use cow_map::CowMap;
-pub(crate) use demand::{SinkWaker, WaitingSinks};
 pub(crate) use message::{ContentLocation, Message, seconds_left};
 pub(crate) use replay::RetainedReplays;
 pub(crate) use retained::{RetainedMessages, RetainedQuota, RetainedQuotaExceeded};
@@ -31,6 +30,7 @@ pub(crate) use settlement::{
 use shared::{Dispatch, SharedSubscriptions};
 pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, return_to_groups};
 pub(crate) use trie::Trie;
+pub(crate) use waiting_sinks::{SinkWaker, WaitingSinks};
 
 use crate::codec::{QoS, SubscribeOptions, SubscriptionId, SubscriptionIds, TopicFilter};
 use crate::session::{
@@ -59,7 +59,7 @@ pub(crate) struct Router {
     write_lock: Mutex<()>,
     shares: SharedSubscriptions,
     retained: RetainedMessages,
-    demand: WaitingSinks,
+    waiting_sinks: WaitingSinks,
 }
 
 /// The context of one call of [`Router::publish`].
@@ -105,13 +105,13 @@ impl Router {
             write_lock: Mutex::default(),
             shares: SharedSubscriptions::new(shares),
             retained,
-            demand: WaitingSinks::default(),
+            waiting_sinks: WaitingSinks::default(),
         }
     }
 
-    /// Returns the list of route sinks that wait for a subscriber or for room.
-    pub(crate) fn demand(&self) -> &WaitingSinks {
-        &self.demand
+    /// Returns the route sinks that wait for a subscriber or for queue space.
+    pub(crate) fn waiting_sinks(&self) -> &WaitingSinks {
+        &self.waiting_sinks
     }
 
     /// Returns whether any subscription can match a topic that starts with `prefix`, which is
@@ -139,7 +139,7 @@ impl Router {
         if filter.is_shared() {
             let max_members = max_total.saturating_sub(self.trie.load().len());
             let joined = self.shares.join(filter, subscription, max_members);
-            self.demand.notify();
+            self.waiting_sinks.notify();
             return joined;
         }
         let _write_lock = self.write_lock.lock();
@@ -151,7 +151,7 @@ impl Router {
             return Err(TooManySubscriptions);
         }
         self.trie.store(Arc::new(trie));
-        self.demand.notify();
+        self.waiting_sinks.notify();
         Ok(old.is_none())
     }
 
@@ -175,7 +175,7 @@ impl Router {
         for filter in shared {
             self.shares.leave(filter, session);
         }
-        self.demand.notify();
+        self.waiting_sinks.notify();
     }
 
     /// Moves restored messages from `queues` to their shared subscriptions.
@@ -225,12 +225,12 @@ impl Router {
 
     /// Queues one copy for each matching session and each matching shared subscription.
     ///
-    /// `make` is called at most once, and only if there is a match.
+    /// `make_message` is called at most once, and only if there is a match.
     pub(crate) fn publish(
         &self,
         topic: &[u8],
         context: PublishContext<'_>,
-        make: impl FnOnce() -> Arc<Message>,
+        make_message: impl FnOnce() -> Arc<Message>,
     ) -> FanOutResult {
         let trie = self.trie.load();
         let mut first_table: Option<&CowMap<u64, Subscription>> = None;
@@ -241,7 +241,7 @@ impl Router {
         });
         let mut fan_out = FanOut {
             message: None,
-            make: Some(make),
+            make_message: Some(make_message),
             context,
             result: FanOutResult::default(),
         };
@@ -281,15 +281,15 @@ impl Router {
 /// The state of one fan-out.
 struct FanOut<'a, M> {
     message: Option<Arc<Message>>,
-    make: Option<M>,
+    make_message: Option<M>,
     context: PublishContext<'a>,
     result: FanOutResult,
 }
 
 impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
     fn message(&mut self) -> Option<&Arc<Message>> {
-        if let Some(make) = self.make.take() {
-            self.message = Some(make());
+        if let Some(make_message) = self.make_message.take() {
+            self.message = Some(make_message());
         }
         self.message.as_ref()
     }
@@ -306,8 +306,8 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         let Some(message) = self.message().cloned() else {
             return;
         };
-        let acknowledged = message.publish().qos != QoS::AtMostOnce;
-        let durable = usize::from(acknowledged && group.is_durable());
+        let needs_ack = message.publish().qos != QoS::AtMostOnce;
+        let durable = usize::from(needs_ack && group.is_durable());
         let (dispatch, commit) = group.dispatch(&message, &self.context);
         self.result.commit = self.result.commit.max(commit);
         match dispatch {

@@ -26,7 +26,7 @@ struct Replay {
 
 impl RetainedReplays {
     /// Starts a replay for `filter`, restarting any existing one.
-    pub(crate) fn begin(&mut self, filter: &TopicFilter, subscription: Subscription) {
+    pub(crate) fn start(&mut self, filter: &TopicFilter, subscription: Subscription) {
         self.cancel(filter);
         self.0.push_back(Replay {
             filter: filter.detached(),

@@ -2,6 +2,10 @@
 //!
 //! A [`FanOutTracker`] records what each queue did with its copy. A copy that the route waits for
 //! carries a [`DeliveryTicket`], and all tickets of a message report to one [`Settlement`].
+//!
+//! A ticket is *open* until it is resolved or dropped. An open ticket is *awaited* while its
+//! subscriber is responsive, and becomes *overdue* when the subscriber stalls or disconnects. The
+//! route waits only for awaited tickets.
 
 use std::cell::{Cell, OnceCell};
 use std::num::NonZeroU64;
@@ -105,8 +109,8 @@ impl<'a> FanOutTracker<'a> {
         self.outcomes.set(counts);
     }
 
-    /// Returns a ticket that the acknowledgement of `recipient` resolves. `delays` means that it
-    /// also serves as a [`delay`](Self::delay).
+    /// Returns a ticket that the acknowledgement of `recipient` resolves. If `delays` is set, the
+    /// ticket also applies backpressure, like one from [`delay`](Self::delay).
     pub(crate) fn confirmation(&self, recipient: Recipient, delays: bool) -> DeliveryTicket {
         let flags = if delays { CONGESTED } else { 0 };
         match recipient {
@@ -222,13 +226,15 @@ impl SettlementStatus {
     }
 }
 
-/// A route's interest in one copy. Dropping an unresolved ticket reports the copy as lost.
+/// A handle that reports the result of one copy to its route. Dropping an unresolved ticket reports
+/// the copy as lost.
 #[derive(Debug)]
 pub(crate) struct DeliveryTicket {
     settlement: Arc<Settlement>,
     /// `None` for a shared subscription.
     session: Option<NonZeroU64>,
-    /// False if the ticket only delays the route.
+    /// Whether the ticket reports a delivery result. If not, it only applies backpressure to the
+    /// route.
     confirms: bool,
     overdue: bool,
     /// The result to report on drop.

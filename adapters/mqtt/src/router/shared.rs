@@ -167,7 +167,7 @@ pub(crate) fn return_to_groups(copies: Vec<MessageCopy>) {
 /// The shared subscriptions of one session.
 #[derive(Debug, Default)]
 pub(crate) struct Memberships {
-    any: AtomicBool,
+    has_groups: AtomicBool,
     groups: Mutex<Vec<Arc<ShareGroup>>>,
 }
 
@@ -175,7 +175,7 @@ impl Memberships {
     /// Moves queued messages from the groups to the session, up to its send window. Returns `true`
     /// if the memory budget stopped it, so that the caller should retry soon.
     pub(crate) fn pull(&self, session: &Session) -> bool {
-        if !self.any.load(Ordering::Relaxed) {
+        if !self.has_groups.load(Ordering::Relaxed) {
             return false;
         }
         let groups = self.groups.lock();
@@ -195,13 +195,13 @@ impl Memberships {
     fn add(&self, group: Arc<ShareGroup>) {
         let mut groups = self.groups.lock();
         groups.push(group);
-        self.any.store(true, Ordering::Relaxed);
+        self.has_groups.store(true, Ordering::Relaxed);
     }
 
     fn remove(&self, group: &Arc<ShareGroup>) {
         let mut groups = self.groups.lock();
         groups.retain(|existing| !Arc::ptr_eq(existing, group));
-        self.any.store(!groups.is_empty(), Ordering::Relaxed);
+        self.has_groups.store(!groups.is_empty(), Ordering::Relaxed);
     }
 }
 

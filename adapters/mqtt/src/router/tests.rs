@@ -198,7 +198,7 @@ fn total_subscriptions_are_bounded() {
     assert_eq!(
         router.subscribe(&filter("x"), subscription(&a), 1),
         Ok(false),
-        "replacing is free"
+        "replacing does not count against the limit"
     );
     assert_eq!(
         router.subscribe(&filter("y"), subscription(&a), 1),

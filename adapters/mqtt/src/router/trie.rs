@@ -86,7 +86,7 @@ impl<S: Clone> Trie<S> {
     /// Calls `hit` with each set of subscriptions whose filter matches `topic`.
     ///
     /// A leading wildcard does not match `$` topics. [MQTT-4.7.2-1]
-    pub(crate) fn visit<'a>(&'a self, topic: &[u8], mut hit: impl FnMut(&'a CowMap<u64, S>)) {
+    pub(crate) fn visit<'a>(&'a self, topic: &[u8], mut on_match: impl FnMut(&'a CowMap<u64, S>)) {
         let dollar = topic.first() == Some(&b'$');
         // A node, and where its level begins in the topic (`None` if the topic is used up). The
         // stack allocates only where both a literal level and `+` match.
@@ -95,11 +95,11 @@ impl<S: Clone> Trie<S> {
         while let Some((node, offset)) = current.take().or_else(|| stack.pop()) {
             let wildcards = !(dollar && offset == Some(0));
             if wildcards && !node.multi_level.is_empty() {
-                hit(&node.multi_level);
+                on_match(&node.multi_level);
             }
             let Some(offset) = offset else {
                 if !node.exact.is_empty() {
-                    hit(&node.exact);
+                    on_match(&node.exact);
                 }
                 continue;
             };
@@ -158,7 +158,7 @@ impl<S: Clone> Node<S> {
             self.children.insert(hasher, level.into(), Arc::default());
         }
         let child = self.children.get_mut(hasher, level);
-        Arc::make_mut(child.expect("inserted two lines above"))
+        Arc::make_mut(child.expect("the child was just inserted"))
     }
 
     fn set_child(&mut self, hasher: &RandomState, level: &[u8], child: Option<Arc<Self>>) {

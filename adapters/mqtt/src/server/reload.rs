@@ -26,8 +26,9 @@ pub struct PreparedConfig {
 }
 
 impl MqttServer {
-    /// Reads the files of the next configuration, binds its new addresses, and takes its route ends
-    /// from `cx`. A route whose sink is already taken keeps running as it is.
+    /// Reads the files of the next configuration, binds its new addresses, and takes the routes'
+    /// source and sink handles from `cx`. A route whose sink is already taken keeps running
+    /// unchanged.
     ///
     /// # Errors
     ///

@@ -63,7 +63,8 @@ pub(super) struct ListenerHandle {
 }
 
 impl ListenerHandle {
-    /// Pairs a listener with its socket. It accepts connections once the second value runs.
+    /// Creates the handle and the task of a listener. The listener accepts connections once the
+    /// task runs.
     pub(super) fn new(
         state: Arc<ListenerState<IngressRoutes>>,
         socket: BoundSocket,
@@ -91,7 +92,7 @@ pub(super) struct ReloadTasks {
     pub(super) egress: Vec<Egress>,
 }
 
-/// Name and tenant.
+/// The name and tenant of a listener group.
 type GroupKey = (String, Option<String>);
 
 /// The state shared by the listeners of one group and tenant.
@@ -408,7 +409,7 @@ fn passwords(
             })?);
         }
     }
-    // The same users keep their cache of verified passwords.
+    // If the users are unchanged, keep the verifier and its cache of verified passwords.
     let unchanged = previous.and_then(|previous| previous.passwords.clone());
     let unchanged = unchanged.filter(|passwords| passwords.has_same_users(&users));
     let create = || {

@@ -78,7 +78,7 @@ impl MemoryBudget {
     /// Returns an empty reservation for a queue.
     pub(crate) fn queue_reservation(self: &Arc<Self>) -> QueueReservation {
         QueueReservation {
-            own: self.reservation(),
+            overhead: self.reservation(),
             referenced: 0,
         }
     }
@@ -157,7 +157,7 @@ impl Drop for Reservation {
 #[derive(Debug)]
 pub(crate) struct QueueReservation {
     /// The per-copy costs.
-    own: Reservation,
+    overhead: Reservation,
     /// Total size of the messages that the queue references.
     referenced: usize,
 }
@@ -168,18 +168,18 @@ impl QueueReservation {
     #[must_use = "dropping this releases the reserved bytes"]
     pub(crate) fn try_reserve(&mut self, message: &Message) -> Option<PayloadReservation> {
         let referenced = self.referenced + message.cost();
-        let (own, content) = split_cost(message);
-        let new = self.own.bytes + own;
+        let (per_copy, content) = split_cost(message);
+        let new = self.overhead.bytes + per_copy;
         let mut payload_reservation = PayloadReservation::default();
         if referenced > FREE_BYTES {
-            let extra = charge(new) - charge(self.own.bytes);
-            let (budget, is_only_message) = (&self.own.budget, self.referenced == 0);
+            let extra = charge(new) - charge(self.overhead.bytes);
+            let (budget, is_only_message) = (&self.overhead.budget, self.referenced == 0);
             let reserve =
                 |content| budget.reserve(extra + content, charge(referenced), is_only_message);
             payload_reservation = message.charge.acquire(budget, content, reserve)?;
         }
         // `reserve` has already charged the budget.
-        self.own.bytes = new;
+        self.overhead.bytes = new;
         self.referenced = referenced;
         Some(payload_reservation)
     }
@@ -187,13 +187,13 @@ impl QueueReservation {
     /// Reserves memory for a previously accepted copy, ignoring the limit.
     #[must_use = "dropping this releases the reserved bytes"]
     pub(crate) fn force_reserve(&mut self, message: &Message) -> PayloadReservation {
-        let (own, content) = split_cost(message);
+        let (per_copy, content) = split_cost(message);
         self.referenced += message.cost();
-        self.own.set(self.own.bytes + own);
+        self.overhead.set(self.overhead.bytes + per_copy);
         if self.referenced <= FREE_BYTES {
             return PayloadReservation::default();
         }
-        let budget = &self.own.budget;
+        let budget = &self.overhead.budget;
         let reserve = |content| {
             budget.used.fetch_add(content, Ordering::Relaxed);
             true
@@ -206,14 +206,14 @@ impl QueueReservation {
     /// [`PayloadReservation`].
     pub(crate) fn release(&mut self, message: &Message) {
         self.referenced = self.referenced.saturating_sub(message.cost());
-        let own = self.own.bytes.saturating_sub(split_cost(message).0);
-        self.own.set(own);
+        let remaining = self.overhead.bytes.saturating_sub(split_cost(message).0);
+        self.overhead.set(remaining);
     }
 
     /// Releases the per-copy costs of all copies.
     pub(crate) fn clear(&mut self) {
         self.referenced = 0;
-        self.own.set(0);
+        self.overhead.set(0);
     }
 }
 
@@ -316,7 +316,10 @@ mod tests {
         assert_eq!(budget.used.load(Ordering::Relaxed), 0);
         let largest = message(3071 * KIB);
         let reserved = budget.queue_reservation().try_reserve(&largest);
-        assert!(reserved.is_some(), "one message may need all of it");
+        assert!(
+            reserved.is_some(),
+            "a single message may use the queues' whole share"
+        );
         assert!(
             budget
                 .queue_reservation()

@@ -32,7 +32,7 @@ pub(crate) struct ConnectionHandle {
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionInfo {
     /// The authenticated identity.
-    pub(crate) login: Arc<ClientIdentity>,
+    pub(crate) identity: Arc<ClientIdentity>,
     pub(crate) access: Arc<Permissions>,
     pub(crate) session_ref: Arc<SessionRef>,
     pub(crate) peer_addr: ClientAddr,
@@ -90,8 +90,8 @@ impl ConnectionHandle {
     }
 
     /// Returns the authenticated identity.
-    pub(crate) fn login(&self) -> &ClientIdentity {
-        &self.info.login
+    pub(crate) fn identity(&self) -> &ClientIdentity {
+        &self.info.identity
     }
 
     pub(crate) fn session_ref(&self) -> &Arc<SessionRef> {
@@ -113,7 +113,7 @@ impl ConnectionHandle {
         SessionRecord {
             group: &key.listener,
             client_id: &key.client_id,
-            login: &self.info.login,
+            login: &self.info.identity,
             expiry_secs,
             disconnected,
         }
@@ -122,7 +122,7 @@ impl ConnectionHandle {
     /// Returns the client's identity as a publisher.
     pub(crate) fn publisher(&self) -> PublisherIdentity<'_> {
         PublisherIdentity {
-            login: &self.info.login,
+            login: &self.info.identity,
             client_id: &self.session.key().client_id,
             listener: &self.info.session_ref.listener,
         }

@@ -50,7 +50,7 @@ pub(crate) fn payload_digest(publish: &Publish) -> PayloadDigest {
 }
 
 /// Memory charged per identifier.
-const OPEN_BYTES: usize = 16;
+const BYTES_PER_ID: usize = 16;
 
 /// The state of an incoming QoS 2 message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,8 +80,8 @@ impl InboundQos2 {
         }
     }
 
-    /// Takes over the identifiers of the client's previous non-persistent session, and arranges to
-    /// pass this session's on.
+    /// Takes over the identifiers of the client's previous non-persistent session. When this
+    /// session ends, its own open identifiers go to `orphans` in turn.
     pub(super) fn inherit(&mut self, orphans: &Arc<OrphanedPacketIds>, key: StoredKey) {
         self.persister = Persister::new(
             Arc::clone(self.persister.journal()),
@@ -92,7 +92,8 @@ impl InboundQos2 {
         self.orphans = Some((Arc::clone(orphans), key));
     }
 
-    /// Creates the state for messages from a remote broker. Its send window bounds the size.
+    /// Creates the state for messages from an external broker. The broker's send window bounds the
+    /// size.
     pub(crate) fn for_broker(persister: Persister) -> Self {
         Self {
             persister,
@@ -113,7 +114,7 @@ impl InboundQos2 {
 
     fn update_reservation(&mut self) {
         if let Some(reservation) = &mut self.reservation {
-            reservation.set(self.open.len() * OPEN_BYTES);
+            reservation.set(self.open.len() * BYTES_PER_ID);
         }
     }
 
@@ -264,7 +265,7 @@ impl InboundQos2 {
                 self.remove(packet_id);
                 Some(rejected)
             }
-            Some(take_result) => Some(take_result),
+            Some(state) => Some(state),
             None => Some(Qos2State::Unconfirmed),
         }
     }
@@ -301,7 +302,7 @@ mod tests {
         let accepted = Qos2State::Accepted(ReasonCode::Success);
         let mut inbound = InboundQos2::default();
         assert_eq!(inbound.begin(id(1), false, 64), Ok(None), "new");
-        assert!(!inbound.release(id(1)), "no PUBREC went out yet");
+        assert!(!inbound.release(id(1)), "PUBREC has not been sent yet");
         assert_eq!(
             inbound.begin(id(1), false, 64),
             Ok(Some(Qos2State::Pending))

@@ -138,7 +138,7 @@ pub(crate) type CopyKey = (QueueId, u64);
 /// The message content that the row of a completed copy refers to.
 #[derive(Debug, Clone)]
 pub(crate) enum ContentRef {
-    /// None, because PUBREC has already released it.
+    /// No content, because PUBREC has already released it.
     Released,
     /// This message, wherever it is stored.
     Message(Arc<Message>),

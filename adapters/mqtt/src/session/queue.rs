@@ -33,7 +33,7 @@ pub(crate) struct ReceiverLimits {
     pub(crate) window: usize,
     /// Protocol version.
     pub(crate) version: Version,
-    /// Its Maximum Packet Size.
+    /// The client's Maximum Packet Size.
     pub(crate) max_packet_bytes: usize,
 }
 
@@ -88,10 +88,10 @@ pub(crate) struct OutboundQueue {
     persister: Persister,
     qos0: VecDeque<MessageCopy>,
     qos0_bytes: usize,
-    waiting: Backlog,
+    unsent: Backlog,
     /// Whether a read from the store is in progress.
     is_loading: bool,
-    /// Lower bound on the earliest expiry in `waiting`.
+    /// Lower bound on the earliest expiry in `unsent`.
     next_expiry: Option<Instant>,
     next_seq: u64,
     /// Copies that were in flight when the last connection closed, in send order.
@@ -107,18 +107,19 @@ pub(crate) struct OutboundQueue {
     /// The queue's part of the memory budget.
     reservation: QueueReservation,
     receiver: Option<ReceiverLimits>,
-    /// The driver was woken and has not pulled yet.
-    signalled: bool,
-    /// The driver was woken a second time because the queue is filling up.
-    urged: bool,
+    /// Whether the driver was woken and has not pulled yet.
+    was_woken: bool,
+    /// Whether the driver was woken a second time because the queue is filling up.
+    was_woken_urgently: bool,
     client: ClientState,
     /// The session is ending and the queue accepts no more copies.
     is_closing: bool,
     /// The client has stopped acknowledging or reading.
     stalled: bool,
-    /// A routed copy was rejected, and its route waits for space.
-    route_waits: bool,
-    /// The queue held more than twice its limit at a stall. It enforces the limit until it drains.
+    /// Whether a route waits for space because its copy was rejected.
+    is_route_waiting: bool,
+    /// Whether the queue held more than twice its limit when the client stalled. Until the queue
+    /// drains, routes may then no longer exceed the limit.
     is_overfull: bool,
 }
 
@@ -144,7 +145,7 @@ impl OutboundQueue {
             persister,
             qos0: VecDeque::new(),
             qos0_bytes: 0,
-            waiting: Backlog::new(limits.cache),
+            unsent: Backlog::new(limits.cache),
             is_loading: false,
             next_expiry: None,
             next_seq: 0,
@@ -154,12 +155,12 @@ impl OutboundQueue {
             reported: (0, 0),
             blocked: VecDeque::new(),
             receiver: None,
-            signalled: false,
-            urged: false,
+            was_woken: false,
+            was_woken_urgently: false,
             client: ClientState::Online,
             is_closing: false,
             stalled: false,
-            route_waits: false,
+            is_route_waiting: false,
             is_overfull: false,
         }
     }
@@ -184,7 +185,7 @@ impl OutboundQueue {
         }
         let (enqueued, commit) = match copy.qos {
             QoS::AtMostOnce => (self.push_qos0(copy), JournalToken::COMMITTED),
-            QoS::AtLeastOnce | QoS::ExactlyOnce => self.push_acknowledged(copy, blocked_slot),
+            QoS::AtLeastOnce | QoS::ExactlyOnce => self.push_qos1_or_2(copy, blocked_slot),
         };
         self.pushed(enqueued, commit)
     }
@@ -196,8 +197,9 @@ impl OutboundQueue {
         PushResult {
             enqueued,
             commit,
-            wake: !std::mem::replace(&mut self.signalled, true),
-            urgent: enqueued != EnqueueResult::Queued && !std::mem::replace(&mut self.urged, true),
+            wake: !std::mem::replace(&mut self.was_woken, true),
+            urgent: enqueued != EnqueueResult::Queued
+                && !std::mem::replace(&mut self.was_woken_urgently, true),
         }
     }
 
@@ -236,7 +238,7 @@ impl OutboundQueue {
         Ok(PushResult {
             enqueued: EnqueueResult::Queued,
             commit,
-            wake: !std::mem::replace(&mut self.signalled, true),
+            wake: !std::mem::replace(&mut self.was_woken, true),
             urgent: false,
         })
     }
@@ -273,7 +275,7 @@ impl OutboundQueue {
         true
     }
 
-    fn push_acknowledged(
+    fn push_qos1_or_2(
         &mut self,
         mut copy: MessageCopy,
         blocked_slot: Option<&BlockedPublishSlot>,
@@ -310,7 +312,7 @@ impl OutboundQueue {
                 QueueFull::DropOldest | QueueFull::DropOldestQos0First => {
                     self.metrics.queue_dropped(full).add(1);
                     // Copies in flight cannot be evicted.
-                    let Some(oldest) = self.waiting.pop() else {
+                    let Some(oldest) = self.unsent.pop() else {
                         return (reject(copy), JournalToken::COMMITTED);
                     };
                     self.discard(oldest);
@@ -374,12 +376,12 @@ impl OutboundQueue {
     fn update_gauges(&mut self) {
         let Self {
             metrics,
-            unacked: held,
+            unacked: unacked_count,
             unacked_bytes,
             reported,
             ..
         } = self;
-        let now = (*held, *unacked_bytes);
+        let now = (*unacked_count, *unacked_bytes);
         let (messages, bytes) = std::mem::replace(reported, now);
         metrics
             .queue_messages
@@ -393,7 +395,7 @@ impl OutboundQueue {
 
     fn push_backlog(&mut self, entry: BacklogEntry) {
         self.track_expiry(entry.expires_at());
-        self.waiting.push_back(entry);
+        self.unsent.push_back(entry);
     }
 
     fn track_expiry(&mut self, expires_at: Option<Instant>) {
@@ -404,14 +406,14 @@ impl OutboundQueue {
     /// Moves copies to the driver, QoS 1 and 2 first, and re-arms the wake-up. Returns whether more
     /// copies should be loaded from the store.
     pub(crate) fn pull(&mut self, pull: PullLimits, into: &mut VecDeque<MessageCopy>) -> bool {
-        (self.signalled, self.urged) = (false, false);
+        (self.was_woken, self.was_woken_urgently) = (false, false);
         self.update_gauges();
         let mut pulled_bytes = 0;
         for _ in 0..pull.window {
             if pulled_bytes >= pull.bytes {
                 break;
             }
-            let Some(copy) = self.waiting.pop_in_memory() else {
+            let Some(copy) = self.unsent.pop_in_memory() else {
                 break;
             };
             pulled_bytes += copy.message.cost();
@@ -427,7 +429,7 @@ impl OutboundQueue {
             self.reservation.release(&copy.message);
             into.push_back(copy);
         }
-        !self.is_loading && self.waiting.range_to_load().is_some()
+        !self.is_loading && self.unsent.range_to_load().is_some()
     }
 
     /// Sets the limits of the connected client.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!         acquire                      release, expiry > 0
-//! none ------------> attached ------------------------------> offline
+//! none ------------>  online  ------------------------------> offline
 //!                     ^   |                                   | |
 //!                     |   +--- release, expiry 0 ---> none <--+ | expiry, clean start, full queue
 //!                     +----------------------- acquire ---------+
@@ -58,14 +58,14 @@ pub(super) struct SessionEntry {
 
 #[derive(Debug)]
 pub(super) enum SessionState {
-    Attached(Arc<ConnectionHandle>),
+    Online(Arc<ConnectionHandle>),
     Offline(OfflineDeadlines),
 }
 
 impl SessionState {
     pub(super) fn into_offline(self) -> Option<OfflineDeadlines> {
         match self {
-            Self::Attached(_) => None,
+            Self::Online(_) => None,
             Self::Offline(offline) => Some(offline),
         }
     }
@@ -236,7 +236,7 @@ impl SessionTable {
     }
 
     /// Processes the deadlines that passed while the process was stopped.
-    pub(crate) fn catch_up(&self) {
+    pub(crate) fn process_overdue_deadlines(&self) {
         while let Some((number, key)) = self.deadlines.pop_due(Instant::now()) {
             self.on_due(number, &key);
         }
@@ -283,9 +283,9 @@ impl SessionTable {
     ) -> Option<EndedSession> {
         let deleted = shard.get(key)?.session.end();
         let SessionEntry { session, state, .. } = shard.remove(key)?;
-        self.uncount(&session.key().principal);
+        self.decrement_counts(&session.key().principal);
         let will = match state {
-            SessionState::Attached(_) => None,
+            SessionState::Online(_) => None,
             SessionState::Offline(offline) => {
                 if let Some(at) = offline.next_deadline() {
                     self.deadlines.clear(at, session.number());
@@ -304,12 +304,12 @@ impl SessionTable {
     pub(super) fn release(
         &self,
         key: &TableKey,
-        attached: &Arc<ConnectionHandle>,
+        client_handle: &Arc<ConnectionHandle>,
         mut on_disconnect: DisconnectPolicy,
     ) {
-        let session = attached.session();
+        let session = client_handle.session();
         let batch = session.journal().atomic_batch();
-        let pending_will = |will| PendingWill::new(Arc::clone(attached), will);
+        let pending_will = |will| PendingWill::new(Arc::clone(client_handle), will);
         if session.has_ended() {
             on_disconnect.expiry_secs = 0;
         }
@@ -328,7 +328,7 @@ impl SessionTable {
             {
                 // A connection that is taking over has already copied the takeover history.
                 shard.remove(key);
-                self.uncount(&session.key().principal);
+                self.decrement_counts(&session.key().principal);
             }
         } else {
             let now = Instant::now();
@@ -345,24 +345,24 @@ impl SessionTable {
                 will: will
                     .map(|will| (now + delay, pending_will(will_to_publish(*will)).counted())),
             };
-            self.set_offline(key, attached, offline, on_disconnect.expiry_secs);
+            self.set_offline(key, client_handle, offline, on_disconnect.expiry_secs);
         }
         if let Some(will) = due {
             will.publish();
         }
         drop(batch);
-        attached.released().cancel();
+        client_handle.released().cancel();
     }
 
     /// Marks the session as offline and schedules its deadlines.
     fn set_offline(
         &self,
         key: &TableKey,
-        attached: &ConnectionHandle,
+        client_handle: &ConnectionHandle,
         offline: OfflineDeadlines,
         expiry_secs: u32,
     ) {
-        let (session, now) = (attached.session(), Instant::now());
+        let (session, now) = (client_handle.session(), Instant::now());
         session.set_persistent(true);
         session.stall();
         let mut next = offline.next_deadline();
@@ -376,7 +376,7 @@ impl SessionTable {
             let disconnected = Some((now, outbound.first_unsent_seq()));
             session
                 .persister()
-                .save_session(&attached.session_record(expiry_secs, disconnected));
+                .save_session(&client_handle.session_record(expiry_secs, disconnected));
         }
         drop(outbound);
         if let Some(entry) = shard.get_mut(key) {
@@ -392,10 +392,10 @@ impl SessionTable {
     pub(super) fn roll_back(
         &self,
         key: &TableKey,
-        attached: &Arc<ConnectionHandle>,
-        before: OfflineDeadlines,
+        client_handle: &Arc<ConnectionHandle>,
+        previous_deadlines: OfflineDeadlines,
     ) {
-        let session = attached.session();
+        let session = client_handle.session();
         let batch = session.journal().atomic_batch();
         return_to_groups(
             session
@@ -410,13 +410,15 @@ impl SessionTable {
                 .unwrap_or(NEVER_EXPIRES)
                 .max(1)
         };
-        let will = before.will.as_ref();
+        let will = previous_deadlines.will.as_ref();
         let will = will.map(|(at, will)| will.to_will(secs_until(*at)));
         session.persister().save_will(will.as_ref());
-        let expiry_secs = before.expires_at.map_or(NEVER_EXPIRES, secs_until);
-        self.set_offline(key, attached, before, expiry_secs);
+        let expiry_secs = previous_deadlines
+            .expires_at
+            .map_or(NEVER_EXPIRES, secs_until);
+        self.set_offline(key, client_handle, previous_deadlines, expiry_secs);
         drop(batch);
-        attached.released().cancel();
+        client_handle.released().cancel();
     }
 
     /// Closes all connections.
@@ -438,10 +440,10 @@ impl SessionTable {
     ) {
         for shard in &self.shards {
             for entry in shard.lock().values() {
-                if let SessionState::Attached(attached) = &entry.state
-                    && predicate(attached)
+                if let SessionState::Online(client_handle) = &entry.state
+                    && predicate(client_handle)
                 {
-                    attached.close(reason);
+                    client_handle.close(reason);
                 }
             }
         }
@@ -455,11 +457,11 @@ impl SessionTable {
                 .lock()
                 .values()
                 .map(|entry| {
-                    let attached = match &entry.state {
-                        SessionState::Attached(attached) => Some(Arc::clone(attached)),
+                    let client_handle = match &entry.state {
+                        SessionState::Online(client_handle) => Some(Arc::clone(client_handle)),
                         SessionState::Offline(_) => None,
                     };
-                    (Arc::clone(&entry.session), attached)
+                    (Arc::clone(&entry.session), client_handle)
                 })
                 .collect();
             // Build the views outside the lock so that logins are not delayed.
@@ -472,7 +474,7 @@ impl SessionTable {
         all
     }
 
-    /// Disconnects the session with this number, and deletes it if it is to be `purged`. Returns
+    /// Disconnects the session with this number, and also deletes it if `purged` is set. Returns
     /// whether that changed anything.
     pub(crate) fn kill(&self, number: u64, purged: bool) -> bool {
         let mut killed = false;
@@ -486,8 +488,8 @@ impl SessionTable {
             let mut ended = Vec::new();
             for key in &keys {
                 match shard.get(key).map(|entry| &entry.state) {
-                    Some(SessionState::Attached(attached)) => {
-                        attached.close(DisconnectRequest::Killed { purged })
+                    Some(SessionState::Online(client_handle)) => {
+                        client_handle.close(DisconnectRequest::Killed { purged })
                     }
                     Some(SessionState::Offline(_)) if purged => {
                         ended.extend(self.remove_session(&mut shard, key))
@@ -573,7 +575,7 @@ impl SessionTable {
         }
     }
 
-    fn uncount(&self, principal: &Principal) {
+    fn decrement_counts(&self, principal: &Principal) {
         self.count.fetch_sub(1, Ordering::Relaxed);
         let mut principals = self.principals.lock();
         if let Some(sessions) = principals.get_mut(principal) {

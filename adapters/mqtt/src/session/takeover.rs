@@ -72,7 +72,7 @@ pub(crate) enum AcquireError {
 pub(crate) struct SessionGuard {
     sessions: Arc<SessionTable>,
     key: TableKey,
-    pub(crate) attached: Arc<ConnectionHandle>,
+    pub(crate) client_handle: Arc<ConnectionHandle>,
     /// The expiry and will that apply if the connection closes now.
     pub(crate) on_disconnect: DisconnectPolicy,
     /// Whether another connection was closed for this one.
@@ -88,19 +88,19 @@ pub(crate) struct SessionGuard {
 #[derive(Debug)]
 enum GuardState {
     Confirmed,
-    /// Not yet. Holds the deadlines of a resumed session, for a rollback.
+    /// CONNACK has not been sent yet. Holds the deadlines of a resumed session, for a rollback.
     Unconfirmed(Option<OfflineDeadlines>),
 }
 
 impl SessionGuard {
     /// Persists the session's expiry and will. CONNACK waits for the token.
     pub(crate) fn persist(&mut self, on_disconnect: DisconnectPolicy) -> JournalToken {
-        let session = self.attached.session();
+        let session = self.client_handle.session();
         let _batch = session.journal().atomic_batch();
         session.set_persistent(on_disconnect.expiry_secs > 0);
         let will = session.persister().save_will(on_disconnect.will.as_deref());
         let record = self
-            .attached
+            .client_handle
             .session_record(on_disconnect.expiry_secs, None);
         let saved = session.persister().save_session(&record);
         self.on_disconnect = on_disconnect;
@@ -116,13 +116,15 @@ impl SessionGuard {
 impl Drop for SessionGuard {
     fn drop(&mut self) {
         let on_disconnect = std::mem::take(&mut self.on_disconnect);
-        let (sessions, key, attached) = (&self.sessions, &self.key, &self.attached);
+        let (sessions, key, client_handle) = (&self.sessions, &self.key, &self.client_handle);
         match std::mem::replace(&mut self.state, GuardState::Confirmed) {
-            GuardState::Confirmed => sessions.release(key, attached, on_disconnect),
+            GuardState::Confirmed => sessions.release(key, client_handle, on_disconnect),
             GuardState::Unconfirmed(None) => {
-                sessions.release(key, attached, DisconnectPolicy::default())
+                sessions.release(key, client_handle, DisconnectPolicy::default())
             }
-            GuardState::Unconfirmed(Some(before)) => sessions.roll_back(key, attached, before),
+            GuardState::Unconfirmed(Some(previous_deadlines)) => {
+                sessions.roll_back(key, client_handle, previous_deadlines)
+            }
         }
     }
 }
@@ -130,9 +132,9 @@ impl Drop for SessionGuard {
 /// The result of one attempt to acquire a session.
 enum Attempt {
     Acquired {
-        attached: Arc<ConnectionHandle>,
+        client_handle: Arc<ConnectionHandle>,
         /// The deadlines of a resumed session.
-        before: Option<OfflineDeadlines>,
+        previous_deadlines: Option<OfflineDeadlines>,
         /// Commits when the rows of the replaced session are deleted.
         deleted: JournalToken,
     },
@@ -156,19 +158,19 @@ impl SessionTable {
             let existing = match self.attempt(request, &mut takeovers)? {
                 Attempt::Occupied(existing) => existing,
                 Attempt::Acquired {
-                    attached,
-                    before,
+                    client_handle,
+                    previous_deadlines,
                     deleted,
                 } => {
                     let guard = SessionGuard {
                         sessions: Arc::clone(self),
                         key: request.table_key.clone(),
-                        attached,
+                        client_handle,
                         on_disconnect: DisconnectPolicy::default(),
                         took_over,
-                        resumed: before.is_some(),
+                        resumed: previous_deadlines.is_some(),
                         deleted,
-                        state: GuardState::Unconfirmed(before),
+                        state: GuardState::Unconfirmed(previous_deadlines),
                     };
                     return Ok(guard);
                 }
@@ -201,7 +203,7 @@ impl SessionTable {
         let mut ended = None;
         if let Some(entry) = shard.get_mut(key) {
             let expired = match &entry.state {
-                SessionState::Attached(_) => false,
+                SessionState::Online(_) => false,
                 // Expired, but not yet removed by the deadline task.
                 SessionState::Offline(offline) => {
                     offline.is_expired(now) || entry.session.has_ended()
@@ -211,7 +213,7 @@ impl SessionTable {
                 return Err(AcquireError::OtherPrincipal);
             }
             match &entry.state {
-                SessionState::Attached(existing) => {
+                SessionState::Online(existing) => {
                     *takeovers = self.record_takeover(&entry.takeovers, now)?;
                     return Ok(Attempt::Occupied(Arc::clone(existing)));
                 }
@@ -219,15 +221,17 @@ impl SessionTable {
                     if let Some(at) = offline.next_deadline() {
                         self.deadlines.clear(at, entry.session.number());
                     }
-                    let attached = ConnectionHandle::new(Arc::clone(&entry.session), &request.info);
-                    let state = SessionState::Attached(Arc::clone(&attached));
-                    let before = std::mem::replace(&mut entry.state, state).into_offline();
+                    let client_handle =
+                        ConnectionHandle::new(Arc::clone(&entry.session), &request.info);
+                    let state = SessionState::Online(Arc::clone(&client_handle));
+                    let previous_deadlines =
+                        std::mem::replace(&mut entry.state, state).into_offline();
                     if !takeovers.is_empty() {
                         entry.takeovers = std::mem::take(takeovers);
                     }
                     return Ok(Attempt::Acquired {
-                        attached,
-                        before,
+                        client_handle,
+                        previous_deadlines,
                         deleted: JournalToken::COMMITTED,
                     });
                 }
@@ -243,17 +247,17 @@ impl SessionTable {
         }
         let first_seq = ended.as_ref().map_or(0, EndedSession::next_seq);
         let session = self.create(request, first_seq);
-        let attached = ConnectionHandle::new(session, &request.info);
+        let client_handle = ConnectionHandle::new(session, &request.info);
         let entry = SessionEntry {
-            session: Arc::clone(attached.session()),
-            state: SessionState::Attached(Arc::clone(&attached)),
+            session: Arc::clone(client_handle.session()),
+            state: SessionState::Online(Arc::clone(&client_handle)),
             takeovers: std::mem::take(takeovers),
         };
         shard.insert(key.clone(), entry);
         drop(shard);
         Ok(Attempt::Acquired {
-            attached,
-            before: None,
+            client_handle,
+            previous_deadlines: None,
             deleted: ended.map_or(JournalToken::COMMITTED, EndedSession::finish),
         })
     }

@@ -24,7 +24,7 @@ struct Fixture {
     start: Instant,
     /// Whether sessions are written to the journal.
     durable: bool,
-    _watch: JoinSet<()>,
+    _deadline_task: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
@@ -58,9 +58,9 @@ impl Fixture {
     fn with_journal(journal: Arc<dyn Journal>, durable: bool) -> Self {
         let start = Instant::now();
         let sessions = Arc::new(SessionTable::new(&Limits::default(), journal));
-        let mut watch = JoinSet::new();
-        let watched = Arc::clone(&sessions);
-        watch.spawn(async move { watched.run_deadlines().await });
+        let mut deadline_task = JoinSet::new();
+        let table = Arc::clone(&sessions);
+        deadline_task.spawn(async move { table.run_deadlines().await });
         Self {
             sessions,
             router: Arc::new(crate::router::test_router()),
@@ -68,7 +68,7 @@ impl Fixture {
             wills: Arc::new(WillRecorder(Mutex::default(), Some(start), Arc::default())),
             start,
             durable,
-            _watch: watch,
+            _deadline_task: deadline_task,
         }
     }
 
@@ -94,7 +94,7 @@ impl Fixture {
             clean_start,
             persistent: true,
             info: ConnectionInfo {
-                login: Arc::new(ClientIdentity {
+                identity: Arc::new(ClientIdentity {
                     principal: Principal::user(user),
                     aliases: Vec::new(),
                     user: None,
@@ -136,7 +136,7 @@ impl Fixture {
     }
 
     /// Returns the times, in seconds, at which wills were published.
-    fn published(&self) -> Vec<u64> {
+    fn will_times(&self) -> Vec<u64> {
         let wills = self.wills.0.lock();
         wills.iter().map(|(at, _)| *at).collect()
     }
@@ -158,7 +158,7 @@ fn will(delay: u32) -> Box<Will> {
 /// Takes the session over from `old`, which is released as a driver would release it.
 async fn take_over(fixture: &Fixture, old: SessionGuard, clean_start: bool) -> SessionGuard {
     let release = async {
-        while old.attached.close_reason().is_none() {
+        while old.client_handle.close_reason().is_none() {
             tokio::task::yield_now().await;
         }
         drop(old);
@@ -183,10 +183,10 @@ async fn a_will_waits_for_the_smaller_of_delay_and_expiry() {
         let fixture = Fixture::new();
         let guard = fixture.connect(delay, expiry).await;
         fixture.advance_to(10).await;
-        assert_eq!(fixture.published(), [0u64; 0], "{delay} {expiry}");
+        assert_eq!(fixture.will_times(), [0u64; 0], "{delay} {expiry}");
         drop(guard);
         fixture.advance_to(100).await;
-        assert_eq!(fixture.published(), [at], "{delay} {expiry}");
+        assert_eq!(fixture.will_times(), [at], "{delay} {expiry}");
     }
 }
 
@@ -198,7 +198,7 @@ async fn normal_disconnect_discards_the_will() {
         guard.on_disconnect.will = None;
         drop(guard);
         fixture.advance_to(100).await;
-        assert_eq!(fixture.published(), [0u64; 0], "{delay} {expiry}");
+        assert_eq!(fixture.will_times(), [0u64; 0], "{delay} {expiry}");
     }
 }
 
@@ -220,12 +220,12 @@ async fn reconnect_cancels_the_will_unless_clean_start() {
         let reconnected = fixture.acquire("ann", clean_start).await.unwrap();
         assert_eq!(reconnected.resumed, !clean_start);
         assert_eq!(
-            fixture.published(),
+            fixture.will_times(),
             published,
             "{delay} {expiry} {clean_start}"
         );
         fixture.advance_to(100).await;
-        assert_eq!(fixture.published(), published, "{delay} {expiry}");
+        assert_eq!(fixture.will_times(), published, "{delay} {expiry}");
         drop(reconnected);
     }
 }
@@ -251,9 +251,9 @@ async fn takeover_publishes_the_will_unless_delayed_and_resumed() {
         assert!(new.took_over);
         assert_eq!(new.resumed, expiry > 0 && !clean_start);
         let published = if will_published { vec![3] } else { vec![] };
-        assert_eq!(fixture.published(), published, "{delay} {expiry}");
+        assert_eq!(fixture.will_times(), published, "{delay} {expiry}");
         fixture.advance_to(100).await;
-        assert_eq!(fixture.published(), published, "{delay} {expiry}");
+        assert_eq!(fixture.will_times(), published, "{delay} {expiry}");
         drop(new);
     }
 }
@@ -302,7 +302,7 @@ async fn refused_reconnect_does_not_cancel_the_will() {
         }
         fixture.advance_to(59).await;
         assert_eq!(
-            (fixture.published(), fixture.sessions.len()),
+            (fixture.will_times(), fixture.sessions.len()),
             (vec![will_published], 1)
         );
         fixture.advance_to(61).await;
@@ -311,7 +311,7 @@ async fn refused_reconnect_does_not_cancel_the_will() {
     // A session created by the refused connection ends with it.
     let fixture = Fixture::new();
     drop(fixture.acquire_unconfirmed("ann", false).await.unwrap());
-    assert_eq!((fixture.sessions.len(), fixture.published()), (0, vec![]));
+    assert_eq!((fixture.sessions.len(), fixture.will_times()), (0, vec![]));
 }
 
 #[tokio::test(start_paused = true)]
@@ -320,7 +320,7 @@ async fn shutdown_publishes_delayed_wills() {
     drop(fixture.connect(30, 60).await);
     fixture.advance_to(1).await;
     fixture.sessions.end_all();
-    assert_eq!((fixture.published(), fixture.sessions.len()), (vec![1], 0));
+    assert_eq!((fixture.will_times(), fixture.sessions.len()), (vec![1], 0));
     assert_eq!(fixture.metrics.sessions_offline.get(), 0);
 }
 
@@ -329,19 +329,19 @@ async fn session_ends_when_it_expires() {
     let fixture = Fixture::new();
     let mut guard = fixture.acquire("ann", false).await.unwrap();
     guard.on_disconnect.expiry_secs = 3;
-    let number = guard.attached.session().number();
+    let number = guard.client_handle.session().number();
     drop(guard);
     fixture.advance_to(2).await;
     assert_eq!(fixture.metrics.sessions_offline.get(), 1);
     let mut reconnected = fixture.acquire("ann", false).await.unwrap();
-    assert_eq!(reconnected.attached.session().number(), number);
+    assert_eq!(reconnected.client_handle.session().number(), number);
     reconnected.on_disconnect.expiry_secs = 3;
     drop(reconnected);
     fixture.advance_to(16).await;
     assert_eq!(fixture.sessions.len(), 0);
     let late = fixture.acquire("ann", false).await.unwrap();
     assert!(!late.resumed);
-    assert_ne!(late.attached.session().number(), number);
+    assert_ne!(late.client_handle.session().number(), number);
 }
 
 #[tokio::test(start_paused = true)]
@@ -418,7 +418,7 @@ async fn a_takeover_that_takes_too_long_is_refused() {
     );
     assert_eq!(started.elapsed().as_secs(), 5);
     assert_eq!(
-        old.attached.close_reason(),
+        old.client_handle.close_reason(),
         Some(DisconnectRequest::TakenOver)
     );
     drop(old);
@@ -437,7 +437,7 @@ async fn pending_wills_gauge_tracks_delayed_wills() {
     drop(fixture.connect(10, 60).await);
     assert_eq!(pending(), 1);
     fixture.advance_to(11).await;
-    assert_eq!((pending(), fixture.published()), (0, vec![10]));
+    assert_eq!((pending(), fixture.will_times()), (0, vec![10]));
 }
 
 struct WakeCounter(AtomicUsize);

@@ -1,4 +1,4 @@
-//! A session as the admin API shows it.
+//! Converts a session to the `ClientSession` that the admin API lists.
 
 use std::sync::atomic::Ordering;
 

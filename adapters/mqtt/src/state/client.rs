@@ -83,9 +83,9 @@ pub enum ServerEvent {
     },
     /// A duplicate of a message that is still in flight. It must not be forwarded.
     Duplicate {
-        /// Its identifier.
+        /// Packet identifier of the message.
         packet_id: PacketId,
-        /// Its QoS. At QoS 2, resend PUBREC if one was already recorded.
+        /// QoS of the message. At QoS 2, resend PUBREC if one was already recorded.
         qos: QoS,
     },
     /// PUBREL. Forget the identifier and reply with [`ClientConnection::complete`].
@@ -204,8 +204,8 @@ impl ClientConnection {
         match self.skipper.check_next(src) {
             SizeCheck::Unchanged => {}
             SizeCheck::Incomplete => return Ok(None),
-            SizeCheck::Oversized(mut head, payload_bytes) => {
-                let event = self.decode(&mut head, now)?;
+            SizeCheck::Oversized(mut header, payload_bytes) => {
+                let event = self.decode(&mut header, now)?;
                 return Ok(event.map(|event| match event {
                     ServerEvent::Publish(publish) => ServerEvent::TooLarge {
                         publish,

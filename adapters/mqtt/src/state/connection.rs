@@ -121,7 +121,7 @@ pub enum Event {
     Acknowledged {
         /// The completing packet: PUBACK, PUBCOMP, or PUBREC with an error code.
         packet: PacketType,
-        /// Its identifier, free again.
+        /// The message's packet identifier, which is free again.
         packet_id: PacketId,
         /// The reason code. 0x80 and above means that the client rejected the message.
         reason: ReasonCode,
@@ -136,7 +136,7 @@ pub enum Event {
     Unmatched {
         /// Type of the acknowledgement.
         packet: PacketType,
-        /// Its identifier.
+        /// Packet identifier of the acknowledgement.
         packet_id: PacketId,
     },
     /// A step of enhanced authentication. Before CONNACK, continue authenticating. Afterwards it is
@@ -233,9 +233,9 @@ impl Connection {
             match skipper.check_next(src) {
                 SizeCheck::Unchanged => {}
                 SizeCheck::Incomplete => return Ok(None),
-                SizeCheck::Oversized(mut head, payload_bytes) => {
+                SizeCheck::Oversized(mut header, payload_bytes) => {
                     self.skipper = Some(Box::new(skipper));
-                    return Ok(match self.decode(&mut head, now)? {
+                    return Ok(match self.decode(&mut header, now)? {
                         Some(Event::Publish(publish)) => Some(Event::TooLarge {
                             publish,
                             payload_bytes,

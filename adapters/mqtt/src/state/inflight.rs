@@ -19,15 +19,15 @@ use crate::codec::{PacketId, QoS, ReasonCode};
 #[derive(Debug, Clone)]
 pub struct OutboundWindow {
     /// A non-keyed hasher is safe here because there are only 65 535 possible keys.
-    open: FxHashMap<PacketId, Stage>,
+    open: FxHashMap<PacketId, Awaiting>,
     window: u16,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    AwaitPuback,
-    AwaitPubrec,
-    AwaitPubcomp,
+enum Awaiting {
+    Puback,
+    Pubrec,
+    Pubcomp,
 }
 
 /// The send window is full. Wait for an acknowledgement.
@@ -79,8 +79,8 @@ impl OutboundWindow {
     /// Returns [`WindowFull`] if no quota is left or an older message still uses the identifier.
     pub fn begin(&mut self, packet_id: PacketId, qos: QoS) -> Result<(), WindowFull> {
         let stage = match qos {
-            QoS::ExactlyOnce => Stage::AwaitPubrec,
-            QoS::AtMostOnce | QoS::AtLeastOnce => Stage::AwaitPuback,
+            QoS::ExactlyOnce => Awaiting::Pubrec,
+            QoS::AtMostOnce | QoS::AtLeastOnce => Awaiting::Puback,
         };
         self.reserve(packet_id, stage)
     }
@@ -91,10 +91,10 @@ impl OutboundWindow {
     ///
     /// See [`begin`](Self::begin).
     pub fn resume_released(&mut self, packet_id: PacketId) -> Result<(), WindowFull> {
-        self.reserve(packet_id, Stage::AwaitPubcomp)
+        self.reserve(packet_id, Awaiting::Pubcomp)
     }
 
-    fn reserve(&mut self, packet_id: PacketId, stage: Stage) -> Result<(), WindowFull> {
+    fn reserve(&mut self, packet_id: PacketId, stage: Awaiting) -> Result<(), WindowFull> {
         let in_flight = self.open.len();
         if in_flight < usize::from(self.window)
             && let Entry::Vacant(entry) = self.open.entry(packet_id)
@@ -115,27 +115,27 @@ impl OutboundWindow {
 
     /// Handles a PUBACK. Any reason code completes a QoS 1 message.
     pub fn on_puback(&mut self, packet_id: PacketId) -> AckEffect {
-        self.finish(packet_id, Stage::AwaitPuback)
+        self.finish(packet_id, Awaiting::Puback)
     }
 
     /// Handles a PUBREC, including a repeated one. An error code completes the message.
     pub fn on_pubrec(&mut self, packet_id: PacketId, reason: ReasonCode) -> AckEffect {
         match self.open.get_mut(&packet_id) {
-            Some(stage @ (Stage::AwaitPubrec | Stage::AwaitPubcomp)) => {
+            Some(stage @ (Awaiting::Pubrec | Awaiting::Pubcomp)) => {
                 if reason.is_error() {
                     self.open.remove(&packet_id);
                     return AckEffect::Finished;
                 }
-                *stage = Stage::AwaitPubcomp;
+                *stage = Awaiting::Pubcomp;
                 AckEffect::SendPubrel
             }
-            Some(Stage::AwaitPuback) | None => AckEffect::Unknown,
+            Some(Awaiting::Puback) | None => AckEffect::Unknown,
         }
     }
 
     /// Handles a PUBCOMP. Any reason code completes a released QoS 2 message.
     pub fn on_pubcomp(&mut self, packet_id: PacketId) -> AckEffect {
-        self.finish(packet_id, Stage::AwaitPubcomp)
+        self.finish(packet_id, Awaiting::Pubcomp)
     }
 
     /// Returns the number of messages in flight.
@@ -144,7 +144,7 @@ impl OutboundWindow {
         self.open.len()
     }
 
-    fn finish(&mut self, packet_id: PacketId, expected: Stage) -> AckEffect {
+    fn finish(&mut self, packet_id: PacketId, expected: Awaiting) -> AckEffect {
         match self.open.entry(packet_id) {
             Entry::Occupied(entry) if *entry.get() == expected => {
                 entry.remove();

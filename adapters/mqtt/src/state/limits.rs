@@ -175,7 +175,7 @@ pub struct ClientParams {
     pub version: Version,
     /// Maximum in-flight messages to the client, capped by the server's limit.
     pub send_window: u16,
-    /// Its Maximum Packet Size; `u32::MAX` for none.
+    /// The client's Maximum Packet Size; `u32::MAX` for none.
     pub max_packet_bytes: u32,
     /// Maximum number of outgoing aliases, capped by the server's limit.
     pub topic_alias_maximum: u16,

@@ -57,7 +57,8 @@ pub struct Outbox<T> {
     /// Entries that this connection sent and that are not finished.
     on_wire: usize,
     window: usize,
-    /// Held entries before `next` that are to be sent now.
+    /// Sequence numbers of entries before `next` that [`Outbox::unhold`] has released, to be sent
+    /// first.
     unheld: VecDeque<u64>,
     /// Sequence number of the newest message completed on this connection.
     last_finished: Option<u64>,
@@ -68,7 +69,8 @@ struct Entry<T> {
     publish: Publish,
     stage: Stage,
     item: T,
-    /// Whether `next` skips this entry.
+    /// Whether the entry is held: it keeps its packet identifier, but is not sent until
+    /// [`Outbox::unhold`].
     is_held: bool,
 }
 
@@ -94,11 +96,12 @@ pub enum NextPacket {
 /// A message that was unfinished when its connection ended.
 #[derive(Debug)]
 pub struct UnfinishedMessage<'a, T> {
-    /// Its sequence number.
+    /// The message's sequence number.
     pub seq: u64,
-    /// Whether that connection sent it.
+    /// Whether the message was sent on the connection that ended.
     pub is_on_wire: bool,
-    /// Whether the server may hold its identifier until PUBREL.
+    /// Whether this is a QoS 2 message that was sent, so that the server may keep its identifier
+    /// until PUBREL.
     pub is_open_qos2: bool,
     /// The caller's data.
     pub item: &'a mut T,
@@ -222,7 +225,8 @@ impl<T> Outbox<T> {
         removed
     }
 
-    /// Lets a held message continue under its old identifier.
+    /// Allows a held message to be sent again under its old identifier, and returns its caller
+    /// data.
     pub fn unhold(&mut self, seq: u64) -> Option<&mut T> {
         self.unhold_entry(seq).map(|entry| &mut entry.item)
     }
@@ -340,7 +344,8 @@ impl<T> Outbox<T> {
     }
 
     /// Returns whether this process has not used the next packet's identifier yet. If so, an
-    /// earlier process may have left it open at the server.
+    /// earlier process may have left a QoS 2 exchange with that identifier unfinished at the
+    /// server.
     #[must_use]
     pub fn is_first_use(&self) -> bool {
         let seq = u64::try_from(self.next).map_or(u64::MAX, |next| self.first.saturating_add(next));

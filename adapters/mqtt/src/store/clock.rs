@@ -20,8 +20,12 @@ pub(crate) struct StoreClock {
 impl StoreClock {
     /// Creates a clock that starts at `instant`, when the system clock reads `wall`. `seen` is the
     /// previous run's last heartbeat.
-    pub(crate) fn new(instant: Instant, wall: SystemTime, seen: Option<&HeartbeatRow>) -> Self {
-        let time = seen.map_or(wall, |seen| {
+    pub(crate) fn new(
+        instant: Instant,
+        wall: SystemTime,
+        last_heartbeat: Option<&HeartbeatRow>,
+    ) -> Self {
+        let time = last_heartbeat.map_or(wall, |seen| {
             let downtime = millis(wall).saturating_sub(seen.wall.unwrap_or(seen.at));
             UNIX_EPOCH + Duration::from_millis(seen.at.saturating_add(downtime))
         });
@@ -61,7 +65,7 @@ mod tests {
         UNIX_EPOCH + Duration::from_millis(millis)
     }
 
-    fn seen(at: u64, wall: u64) -> HeartbeatRow {
+    fn heartbeat(at: u64, wall: u64) -> HeartbeatRow {
         HeartbeatRow {
             at,
             wall: Some(wall),
@@ -78,7 +82,7 @@ mod tests {
         assert_eq!(clock.instant(NOON + 5000), later);
         assert_eq!(clock.instant(7), start, "the past is clamped to the start");
         // The system clock is set back by an hour before the next run.
-        let last = seen(NOON + 5000, NOON + 5000);
+        let last = heartbeat(NOON + 5000, NOON + 5000);
         let clock = StoreClock::new(start, wall(NOON - HOUR), Some(&last));
         assert_eq!(clock.millis(start), NOON + 5000);
     }
@@ -87,7 +91,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn clock_set_forward_at_runtime_adds_no_time() {
         let start = Instant::now();
-        let last = seen(HOUR, NOON);
+        let last = heartbeat(HOUR, NOON);
         let clock = StoreClock::new(start, wall(NOON + 60_000), Some(&last));
         assert_eq!(clock.millis(start), HOUR + 60_000, "a minute went by");
     }
@@ -96,7 +100,7 @@ mod tests {
     async fn heartbeat_without_wall_time_uses_its_timestamp() {
         let old = HeartbeatRow {
             wall: None,
-            ..seen(NOON, 0)
+            ..heartbeat(NOON, 0)
         };
         let clock = StoreClock::new(Instant::now(), wall(NOON + HOUR), Some(&old));
         assert_eq!(clock.millis(Instant::now()), NOON + HOUR);

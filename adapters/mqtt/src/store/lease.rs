@@ -1,7 +1,7 @@
-//! Hands the stored sessions to the components that own them.
+//! Assigns the stored sessions to the components that own them: the listeners, and each broker.
 //!
-//! The store is read once for all components. A component that a reload builds again reads it
-//! again, after its predecessor has written its last changes.
+//! At startup, the store is read once for all components. A component that a reload rebuilds reads
+//! it again, after the old instance has written its last changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,7 +29,8 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 struct LeaseRegistry {
     /// The state from the first read that no component has claimed yet.
     initial: OnceCell<Mutex<LoadedStore>>,
-    /// One permit for the rows of each broker, and one under `None` for those of the listeners.
+    /// A single-permit semaphore that guards the rows of each broker, and one under `None` for the
+    /// rows of the listeners.
     owners: Mutex<HashMap<Option<Arc<str>>, Arc<Semaphore>>>,
     has_started: AtomicBool,
 }
@@ -49,7 +50,8 @@ impl StoreLease {
         bodies: BodyRefCounts,
         stop: CancellationToken,
     ) -> Result<(), StoreError> {
-        // All components are built before the first one runs, so the rest has no owner.
+        // All components are built before the first one runs, so sessions that are still unclaimed
+        // have no configured broker.
         if !self.registry.has_started.swap(true, Ordering::Relaxed) {
             let initial = self.registry.initial.get();
             let sessions = initial.map_or(0, |initial| initial.lock().loaded.brokers.len());
@@ -91,9 +93,9 @@ pub(crate) async fn lease_broker(
 ) -> Result<Option<(StoredBroker, StoreLease)>, ComponentError> {
     lease(cx, Some(Arc::clone(broker)), |stored| {
         let all = &mut stored.loaded.brokers;
-        let own = all.extract_if(.., |session| broker_of(&session.row) == Some(broker));
+        let broker_sessions = all.extract_if(.., |session| broker_of(&session.row) == Some(broker));
         StoredBroker {
-            sessions: own.collect(),
+            sessions: broker_sessions.collect(),
             writer: Arc::new(stored.writer.for_broker()),
         }
     })

@@ -23,7 +23,7 @@ pub const VERSION: u8 = 1;
 /// Encodes a value for its key.
 #[must_use]
 pub fn seal<T: Serialize>(key: &[u8], row: &T) -> Bytes {
-    record::seal(key, VERSION, row)
+    record::encode(key, VERSION, row)
 }
 
 /// Decodes the value of a key.
@@ -31,7 +31,7 @@ pub fn seal<T: Serialize>(key: &[u8], row: &T) -> Bytes {
 /// # Errors
 /// [`StoreError::Corrupt`] or [`StoreError::Version`].
 pub fn open<T: DeserializeOwned>(key: &[u8], record: &[u8]) -> Result<T, StoreError> {
-    record::open(key, VERSION, record)
+    record::decode(key, VERSION, record)
 }
 
 /// Returns milliseconds since the Unix epoch, or 0 for earlier times.
@@ -82,14 +82,16 @@ pub struct FilterRow {
     /// Subscription Identifier.
     #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u32>,
-    /// At a broker: identifiers of the subscriptions that were removed while this one existed.
+    /// For a session at a broker: identifiers of the subscriptions that were removed while this one
+    /// existed.
     #[serde(rename = "l", default, skip_serializing_if = "Vec::is_empty")]
     pub outlived: Vec<u32>,
-    /// At a broker: no route has the filter any more, and it is about to be unsubscribed.
+    /// For a session at a broker: whether no route has the filter any more, so that it is about to
+    /// be unsubscribed.
     #[serde(rename = "r", default, skip_serializing_if = "is_false")]
     pub removed: bool,
-    /// At a broker: a number above that of every filter that was subscribed earlier. Absent for the
-    /// first filters of a session.
+    /// For a session at a broker: a number above that of every filter that was subscribed earlier.
+    /// Absent for the first filters of a session.
     #[serde(rename = "g", default, skip_serializing_if = "Option::is_none")]
     pub generation: Option<u32>,
 }
@@ -159,10 +161,10 @@ pub struct MessageRow<'a> {
     /// Payload.
     #[serde(rename = "p")]
     pub payload: Bytes,
-    /// QoS and RETAIN as it was published: the low three bits of the fixed header.
+    /// The QoS and RETAIN flag of the original PUBLISH: the low three bits of its fixed header.
     #[serde(rename = "f")]
     pub flags: u8,
-    /// When it expires, in milliseconds since 1970.
+    /// Expiry time in milliseconds since the Unix epoch.
     #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<u64>,
     /// Payload Format Indicator.

@@ -1,6 +1,6 @@
 //! Malformed input. Each invalid packet is paired with a similar valid one.
 //!
-//! Violations that depend on connection state are tested in `tests/state`.
+//! Violations that depend on connection state are tested in `tests/state/`.
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{
@@ -16,7 +16,11 @@ const PROTOCOL_ERROR: ReasonCode = ReasonCode::ProtocolError;
 /// Asserts that `good` decodes and that `bad` is a connection-level violation of `rule` with
 /// `code`.
 #[track_caller]
-fn check(result: [Result<Packet, Violation>; 2], rule: &str, code: ReasonCode) -> Violation {
+fn assert_violation(
+    result: [Result<Packet, Violation>; 2],
+    rule: &str,
+    code: ReasonCode,
+) -> Violation {
     let [good, bad] = result;
     assert!(good.is_ok(), "the valid packet was rejected: {good:?}");
     let violation = bad.expect_err("the invalid packet was accepted");
@@ -39,7 +43,7 @@ fn assert_rejected(
     code: ReasonCode,
 ) -> Violation {
     let decode_one = |(first, body)| decode(Role::Server, version, &packet(first, body));
-    check([decode_one(good), decode_one(bad)], rule, code)
+    assert_violation([decode_one(good), decode_one(bad)], rule, code)
 }
 
 /// Checks a pair of packets in the client role.
@@ -52,7 +56,7 @@ fn assert_client_rejects(
     code: ReasonCode,
 ) {
     let decode_one = |(first, body)| decode(Role::Client, version, &packet(first, body));
-    check([decode_one(good), decode_one(bad)], rule, code);
+    assert_violation([decode_one(good), decode_one(bad)], rule, code);
 }
 
 /// Checks a pair of packets as the first packet of a connection.
@@ -64,7 +68,7 @@ fn assert_connect_rejected(
     code: ReasonCode,
 ) -> Violation {
     let decode_one = |(first, body)| decode_first(&packet(first, body));
-    check([decode_one(good), decode_one(bad)], rule, code)
+    assert_violation([decode_one(good), decode_one(bad)], rule, code)
 }
 
 const CONNECT5: (u8, &str) = (0x10, "0004'MQTT' 05 02 003c 00 0001'a'");
@@ -78,7 +82,7 @@ fn lengths_are_minimal_and_at_most_four_bytes() {
     let good = hex("c0 00");
     for bad in ["c0 80 00", "c0 80 80 80 80 01", "c0 ff ff ff ff"] {
         let decode_one = |bytes: &[u8]| decode(Role::Server, V5, bytes);
-        check(
+        assert_violation(
             [decode_one(&good), decode_one(&hex(bad))],
             "varint",
             MALFORMED,
@@ -252,11 +256,11 @@ fn packet_type_0_and_auth_in_3_1_1_are_malformed() {
     assert_rejected(V311, (0xc0, ""), (0x00, ""), "packet_type", MALFORMED);
     let good = decode(Role::Server, V5, &packet(0xf0, "18 04 15 0001'm'"));
     let bad = decode(Role::Server, V311, &packet(0xf0, "18 04 15 0001'm'"));
-    check([good, bad], "packet_type", MALFORMED);
+    assert_violation([good, bad], "packet_type", MALFORMED);
 }
 
 #[test]
-fn a_packet_is_exactly_as_long_as_its_fields() {
+fn packet_length_must_match_its_fields() {
     // Longer.
     assert_connect_rejected(
         CONNECT5,
@@ -397,12 +401,12 @@ fn connect_flags_are_consistent() {
         "connect_flags",
         MALFORMED,
     );
-    // 5.0 dropped that rule. [MQTT5 3.1.2.9]
+    // MQTT 5.0 allows a password without a user name. [MQTT5 3.1.2.9]
     assert!(decode_first(&packet(0x10, "0004'MQTT' 05 42 003c 00 0001'a' 0001'p'")).is_ok());
 }
 
 #[test]
-fn connect_comes_first_and_once() {
+fn connect_must_be_the_first_packet_and_sent_once() {
     for version in [V311, V5] {
         let connect = if version == V5 { CONNECT5 } else { CONNECT4 };
         assert_rejected(
@@ -594,7 +598,8 @@ fn unknown_misplaced_or_truncated_properties_are_malformed() {
         "unknown_property",
         MALFORMED,
     );
-    // Cut by the end of the block, and a block that is longer than the packet.
+    // A property that is truncated by the end of its block, and a block that is longer than the
+    // packet.
     assert_rejected(
         V5,
         (0x30, "0001'a' 05 02 00000001"),
@@ -650,7 +655,7 @@ fn repeated_or_out_of_range_properties_are_protocol_errors() {
         ("17 00", "17 ff"),
         ("15 0001'm' 16 0001'd'", "16 0001'd'"),
     ] {
-        check(
+        assert_violation(
             [decode_first(&connect(good)), decode_first(&connect(bad))],
             "property_value",
             PROTOCOL_ERROR,

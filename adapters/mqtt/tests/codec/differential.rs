@@ -16,7 +16,7 @@ use crate::helpers::{decode_first, decode_with, encode, open_decoder};
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Decodes and re-encodes a packet with `rmqtt-codec`.
-fn through_rmqtt(version: Version, mut bytes: BytesMut) -> Result<BytesMut, BoxError> {
+fn reencode_with_rmqtt(version: Version, mut bytes: BytesMut) -> Result<BytesMut, BoxError> {
     use rmqtt_codec::{v3, v5};
     use tokio_util::codec::{Decoder as _, Encoder as _};
     let mut out = BytesMut::new();
@@ -40,14 +40,18 @@ fn through_rmqtt(version: Version, mut bytes: BytesMut) -> Result<BytesMut, BoxE
 }
 
 /// Splits a packet into its flags and body, as `mqtt-protocol-core` expects.
-fn body(bytes: &[u8]) -> (u8, &[u8]) {
+fn split_flags_and_body(bytes: &[u8]) -> (u8, &[u8]) {
     let header = 1 + bytes[1..].iter().position(|byte| byte & 0x80 == 0).unwrap() + 1;
     (bytes[0] & 0x0f, &bytes[header..])
 }
 
 /// Decodes and re-encodes a packet with `mqtt-protocol-core`.
-fn through_core(version: Version, packet: PacketType, bytes: &[u8]) -> Result<Vec<u8>, BoxError> {
-    let (flags, body) = body(bytes);
+fn reencode_with_protocol_core(
+    version: Version,
+    packet: PacketType,
+    bytes: &[u8],
+) -> Result<Vec<u8>, BoxError> {
+    let (flags, body) = split_flags_and_body(bytes);
     macro_rules! relay {
         ($module:ident :: $name:ident) => {{
             let (parsed, taken) =
@@ -102,26 +106,29 @@ fn through_core(version: Version, packet: PacketType, bytes: &[u8]) -> Result<Ve
 /// Removes properties that have their default value, which `rmqtt-codec` omits.
 fn without_defaults(packet: &Packet) -> Packet {
     let mut packet = packet.clone();
-    let unless = |flag: &mut Option<bool>, default: bool| *flag = flag.filter(|f| *f != default);
+    let clear_if_default =
+        |flag: &mut Option<bool>, default: bool| *flag = flag.filter(|f| *f != default);
     match &mut packet {
-        Packet::Publish(publish) => unless(&mut publish.properties.message.payload_is_utf8, false),
+        Packet::Publish(publish) => {
+            clear_if_default(&mut publish.properties.message.payload_is_utf8, false)
+        }
         Packet::Connect(connect) => {
             if let Some(will) = &mut connect.will {
-                unless(&mut will.properties.message.payload_is_utf8, false);
+                clear_if_default(&mut will.properties.message.payload_is_utf8, false);
             }
             let properties = &mut connect.properties;
-            unless(&mut properties.request_response_information, false);
-            unless(&mut properties.request_problem_information, true);
+            clear_if_default(&mut properties.request_response_information, false);
+            clear_if_default(&mut properties.request_problem_information, true);
             properties.session_expiry_secs = properties.session_expiry_secs.filter(|s| *s != 0);
             properties.topic_alias_maximum = properties.topic_alias_maximum.filter(|m| *m != 0);
             properties.receive_maximum = properties.receive_maximum.filter(|m| m.get() != u16::MAX);
         }
         Packet::Connack(connack) => {
             let properties = &mut connack.properties;
-            unless(&mut properties.retain_available, true);
-            unless(&mut properties.wildcard_subscription_available, true);
-            unless(&mut properties.subscription_id_available, true);
-            unless(&mut properties.shared_subscription_available, true);
+            clear_if_default(&mut properties.retain_available, true);
+            clear_if_default(&mut properties.wildcard_subscription_available, true);
+            clear_if_default(&mut properties.subscription_id_available, true);
+            clear_if_default(&mut properties.shared_subscription_available, true);
             properties.topic_alias_maximum = properties.topic_alias_maximum.filter(|m| *m != 0);
             properties.receive_maximum = properties.receive_maximum.filter(|m| m.get() != u16::MAX);
         }
@@ -139,9 +146,9 @@ proptest! {
     #[test]
     fn rmqtt_codec_agrees((version, sender, packets) in any_traffic(3)) {
         for packet in packets {
-            let theirs = through_rmqtt(version, encode(version, &packet))
+            let reencoded = reencode_with_rmqtt(version, encode(version, &packet))
                 .map_err(|error| TestCaseError::fail(format!("{error}: {packet:?}")))?;
-            let read = without_defaults(&read_back(version, sender, &theirs));
+            let read = without_defaults(&read_back(version, sender, &reencoded));
             prop_assert_eq!(read, without_defaults(&packet));
         }
     }
@@ -149,27 +156,27 @@ proptest! {
     #[test]
     fn mqtt_protocol_core_agrees((version, sender, packets) in any_traffic(3)) {
         for packet in packets {
-            let ours = encode(version, &packet);
-            let theirs = through_core(version, packet.packet_type(), &ours)
+            let encoded = encode(version, &packet);
+            let reencoded = reencode_with_protocol_core(version, packet.packet_type(), &encoded)
                 .map_err(|error| TestCaseError::fail(format!("{error}: {packet:?}")))?;
-            prop_assert_eq!(read_back(version, sender, &theirs), packet);
+            prop_assert_eq!(read_back(version, sender, &reencoded), packet);
         }
     }
 
     #[test]
-    fn both_agree_on_connect(
+    fn both_codecs_agree_on_connect(
         mut packet in prop_oneof![connect(Version::V311), connect(Version::V5)],
     ) {
         let Packet::Connect(connect) = &mut packet else { unreachable!() };
         // An empty client ID without Clean Start is valid in 5.0, but one of the codecs rejects it.
         connect.clean_start |= connect.client_id.is_empty();
         let version = connect.version;
-        let ours = encode(version, &packet);
-        let rmqtt = through_rmqtt(version, ours.clone())
+        let encoded = encode(version, &packet);
+        let rmqtt = reencode_with_rmqtt(version, encoded.clone())
             .map_err(|error| TestCaseError::fail(format!("{error}: {packet:?}")))?;
         let read = without_defaults(&decode_first(&rmqtt).unwrap());
         prop_assert_eq!(&read, &without_defaults(&packet));
-        let core = through_core(version, PacketType::Connect, &ours)
+        let core = reencode_with_protocol_core(version, PacketType::Connect, &encoded)
             .map_err(|error| TestCaseError::fail(format!("{error}: {packet:?}")))?;
         prop_assert_eq!(&decode_first(&core).unwrap(), &packet);
     }

@@ -66,9 +66,9 @@ proptest! {
         prop_assert_eq!(seen, sent);
     }
 
-    /// Every shorter prefix needs more, and the number of missing bytes is never too large.
+    /// Every strict prefix of a packet yields `NeedMore`, which never overstates the missing bytes.
     #[test]
-    fn a_prefix_needs_more(packet in any_packet(Version::V5, Role::Client)) {
+    fn packet_prefix_needs_more_bytes(packet in any_packet(Version::V5, Role::Client)) {
         let bytes = encode(Version::V5, &packet);
         for length in 0..bytes.len() {
             let mut decoder = open_decoder(Role::Server, Version::V5, Limits::default());
@@ -122,7 +122,7 @@ proptest! {
 
     /// Diagnostic properties are dropped to fit the limit. [MQTT-3.1.2-24]
     #[test]
-    fn nothing_is_larger_than_the_peer_allows(
+    fn encoded_packet_never_exceeds_the_peers_maximum_size(
         packet in any_packet(Version::V5, Role::Server),
         max in 2u32..200,
     ) {

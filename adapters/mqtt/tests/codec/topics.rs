@@ -150,7 +150,7 @@ proptest! {
         prop_assert_eq!(matches(&filter, &topic), naive_match(&filter, &topic));
     }
 
-    /// An allowed subscription can therefore never deliver a topic outside its ACL rule.
+    /// This guarantees that an allowed subscription never delivers a topic outside its ACL rule.
     #[test]
     fn containment_implies_matching(outer in filter(), inner in filter(), topic in topic()) {
         if contains(&outer, &inner) && matches(&inner, &topic) {

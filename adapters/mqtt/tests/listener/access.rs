@@ -1,4 +1,4 @@
-//! Authentication and authorization.
+//! Tests of authentication and authorization on the MQTT listener.
 
 use std::time::Duration;
 
@@ -68,8 +68,8 @@ async fn unauthorized_publish_is_rejected_per_message() {
     );
     a.publish("secret", b"", QoS::AtMostOnce).await;
     a.ping().await;
-    assert_eq!(observer.message().await.topic.as_str(), "ok/x");
-    observer.silent_for(Duration::from_millis(50)).await;
+    assert_eq!(observer.next_message().await.topic.as_str(), "ok/x");
+    observer.assert_silent_for(Duration::from_millis(50)).await;
     assert_eq!(
         server
             .metrics
@@ -81,7 +81,7 @@ async fn unauthorized_publish_is_rejected_per_message() {
     let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     a.publish("secret", b"", QoS::AtMostOnce).await;
-    assert_eq!(a.closed().await, Some(ReasonCode::NotAuthorized));
+    assert_eq!(a.wait_closed().await, Some(ReasonCode::NotAuthorized));
 }
 
 #[tokio::test]
@@ -102,7 +102,7 @@ async fn overlapping_deny_filter_withholds_messages() {
     );
     a.publish("s/secret/x", b"hidden", QoS::AtMostOnce).await;
     a.publish("s/open", b"seen", QoS::AtMostOnce).await;
-    assert_eq!(&a.message().await.payload[..], b"seen");
+    assert_eq!(&a.next_message().await.payload[..], b"seen");
 }
 
 /// Guards against bugs like CVE-2017-7650.
@@ -130,7 +130,7 @@ async fn wildcard_in_a_user_name_grants_nothing() {
             ReasonCode::NotAuthorized
         );
         client.disconnect(ReasonCode::Success).await;
-        client.closed().await;
+        client.wait_closed().await;
     }
 }
 
@@ -237,7 +237,7 @@ async fn login_duration_is_recorded() {
 }
 
 #[tokio::test]
-async fn exceeding_a_hard_rate_limit_disconnects() {
+async fn exceeding_the_rate_limit_disconnects_if_configured() {
     let mut config = config();
     config.acl[0].rate = Some(PublishRate {
         messages_per_second: None,
@@ -251,6 +251,6 @@ async fn exceeding_a_hard_rate_limit_disconnects() {
         client.publish_acked("x", &[0; 100]).await;
         client.publish("x", &[0; 100], QoS::AtLeastOnce).await;
         let expected = v5.then_some(ReasonCode::MessageRateTooHigh);
-        assert_eq!(client.closed().await, expected);
+        assert_eq!(client.wait_closed().await, expected);
     }
 }

@@ -1,4 +1,4 @@
-//! Publishers blocked by a full queue (`queue_full = "block"`).
+//! Tests of publishers that are blocked by a full subscriber queue (`queue_full = "block"`).
 
 use std::time::Duration;
 
@@ -7,10 +7,12 @@ use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
 use weida_mqtt::config::{Config, QueueFull};
 
 use crate::common::client::message;
-use crate::common::{Client, Disk, TestServer, advance_clock, persistent, persistent_config};
+use crate::common::{
+    Client, Disk, TestServer, advance_clock, persistent_config, persistent_options,
+};
 
 /// Returns a configuration whose queues block publishers after one message.
-fn blocking() -> Config {
+fn blocking_config() -> Config {
     let mut config = persistent_config();
     let listener = &mut config.listeners[0];
     listener.options.mqtt.queue_full = QueueFull::Block;
@@ -21,15 +23,15 @@ fn blocking() -> Config {
 
 /// Creates an offline session that is subscribed to `x`.
 async fn offline_subscriber(server: &TestServer) {
-    let mut client = Client::connect(server.addr, persistent("sleeper")).await;
+    let mut client = Client::connect(server.addr, persistent_options("sleeper")).await;
     client.subscribe("x", QoS::ExactlyOnce).await;
     client.disconnect(ReasonCode::Success).await;
-    client.closed().await;
+    client.wait_closed().await;
 }
 
 #[tokio::test]
 async fn blocked_publish_is_dropped_after_ten_seconds() {
-    let server = TestServer::with_disk(blocking(), &Disk::new()).await;
+    let server = TestServer::with_disk(blocking_config(), &Disk::new()).await;
     offline_subscriber(&server).await;
     let mut client = server.client("p").await;
     client.publish_acked("x", b"fits").await;
@@ -42,23 +44,23 @@ async fn blocked_publish_is_dropped_after_ten_seconds() {
     advance_clock(Duration::from_millis(600)).await;
     assert_eq!(Some(client.puback().await.0), blocked_id);
     assert_eq!(lost(), 1);
-    let mut reader = Client::connect(server.addr, persistent("sleeper")).await;
-    let received = reader.message().await;
+    let mut reader = Client::connect(server.addr, persistent_options("sleeper")).await;
+    let received = reader.next_message().await;
     assert_eq!(&received.payload[..], b"fits");
     reader.acknowledge(&received).await;
     client.publish_acked("x", b"end").await;
-    assert_eq!(&reader.message().await.payload[..], b"end");
+    assert_eq!(&reader.next_message().await.payload[..], b"end");
 }
 
-/// The identifier is stored, so the publisher's retransmission is not forwarded again and the
-/// blocked copy must be durable.
+/// The packet identifier is stored, so the publisher's retransmission is treated as a duplicate.
+/// The blocked message must therefore be stored too.
 #[tokio::test]
 async fn blocked_qos2_message_survives_reconnect_and_crash() {
     for killed in [false, true] {
         let disk = Disk::new();
-        let mut server = TestServer::with_disk(blocking(), &disk).await;
+        let mut server = TestServer::with_disk(blocking_config(), &disk).await;
         offline_subscriber(&server).await;
-        let mut client = Client::connect(server.addr, persistent("p")).await;
+        let mut client = Client::connect(server.addr, persistent_options("p")).await;
         client.publish_acked("x", b"1").await;
         let id = PacketId::new(77).unwrap();
         let mut publish = message("x", b"2", QoS::ExactlyOnce);
@@ -66,22 +68,22 @@ async fn blocked_qos2_message_survives_reconnect_and_crash() {
         client.publish_with(publish.clone()).await;
         client.ping().await;
         // CONNACK waits until all earlier changes are committed.
-        drop(Client::connect(server.addr, persistent("another")).await);
+        drop(Client::connect(server.addr, persistent_options("another")).await);
         drop(client);
         if killed {
             server.kill().await;
-            server = TestServer::with_disk(blocking(), &disk).await;
+            server = TestServer::with_disk(blocking_config(), &disk).await;
         }
-        let mut client = Client::connect(server.addr, persistent("p")).await;
+        let mut client = Client::connect(server.addr, persistent_options("p")).await;
         publish.dup = true;
         client.publish_with(publish).await;
         assert_eq!(client.pubrec().await, (id, ReasonCode::Success), "{killed}");
         assert_eq!(client.release(id).await, ReasonCode::Success);
-        let mut reader = Client::connect(server.addr, persistent("sleeper")).await;
-        let first = reader.message().await;
+        let mut reader = Client::connect(server.addr, persistent_options("sleeper")).await;
+        let first = reader.next_message().await;
         assert_eq!(&first.payload[..], b"1");
         reader.acknowledge(&first).await;
-        let second = reader.message().await;
+        let second = reader.next_message().await;
         assert_eq!(
             (&second.payload[..], second.qos),
             (&b"2"[..], QoS::ExactlyOnce),
@@ -92,6 +94,6 @@ async fn blocked_qos2_message_survives_reconnect_and_crash() {
         assert!(matches!(reader.next().await, Some(Packet::PubRel(_))));
         reader.send(&Packet::PubComp(ack)).await;
         client.publish_acked("x", b"end").await;
-        assert_eq!(&reader.message().await.payload[..], b"end", "{killed}");
+        assert_eq!(&reader.next_message().await.payload[..], b"end", "{killed}");
     }
 }

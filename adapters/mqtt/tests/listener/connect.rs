@@ -1,4 +1,4 @@
-//! Handling of CONNECT, and the CONNACK reason codes.
+//! Tests of CONNECT handling and CONNACK reason codes.
 
 use weida_bridge::config::{Count, Time};
 use weida_mqtt::codec::{ReasonCode, Utf8Bytes, Version};
@@ -40,14 +40,14 @@ async fn unsupported_versions_get_a_compatible_connack() {
     v3.send_hex("10 0f 0006 4d5149736470 03 02 003c 0001 61")
         .await;
     assert_eq!(
-        v3.closed().await,
+        v3.wait_closed().await,
         Some(ReasonCode::UnsupportedProtocolVersion)
     );
     let mut v6 = Client::open(server.addr, Version::V5).await;
     v6.send_hex("10 0e 0004 4d515454 06 02 003c 00 0001 61")
         .await;
     assert_eq!(
-        v6.closed().await,
+        v6.wait_closed().await,
         Some(ReasonCode::UnsupportedProtocolVersion)
     );
     let mut other = Client::open(server.addr, Version::V5).await;
@@ -55,7 +55,7 @@ async fn unsupported_versions_get_a_compatible_connack() {
         .send_hex("10 0d 0004 48545450 05 02 003c 00 0000")
         .await;
     assert_eq!(
-        other.closed().await,
+        other.wait_closed().await,
         None,
         "an unknown protocol gets no CONNACK"
     );
@@ -164,7 +164,7 @@ async fn enhanced_authentication_is_refused() {
     let mut client = server.client("b").await;
     client.ping().await;
     client.send_hex("f0 00").await;
-    assert_eq!(client.closed().await, Some(ReasonCode::ProtocolError));
+    assert_eq!(client.wait_closed().await, Some(ReasonCode::ProtocolError));
 }
 
 #[tokio::test]
@@ -270,7 +270,7 @@ async fn proxy_header_sets_the_client_address() {
     let mut bare = Client::open(server.addr, Version::V311).await;
     bare.send_hex(&connect(b'd')).await;
     assert_eq!(
-        bare.closed().await,
+        bare.wait_closed().await,
         None,
         "a trusted proxy must send the header"
     );

@@ -1,4 +1,4 @@
-//! The listener as the destination of a route that retries: see `docs/delivery.md`.
+//! Tests of the listener as the destination of a route that retries. See `docs/delivery.md`.
 
 use std::time::Duration;
 
@@ -11,12 +11,12 @@ use weida_mqtt::config::{Config, QueueFull};
 
 use crate::common::{
     Client, ConnectOptions, TestServer, advance_clock, config, egress, envelope, eventually,
-    persistent, persistent_config,
+    persistent_config, persistent_options,
 };
 
-const QUIET: Duration = Duration::from_millis(150);
+const QUIET_PERIOD: Duration = Duration::from_millis(150);
 /// Longer than the time after which a subscriber counts as stalled.
-const STALL: Duration = Duration::from_secs(6);
+const STALL_TIME: Duration = Duration::from_secs(6);
 
 /// A listener and the source of a route that delivers to it.
 struct RouteFixture {
@@ -59,10 +59,11 @@ impl RouteFixture {
         self.acknowledged().await;
     }
 
-    /// Returns how many messages the route has acknowledged once it has gone quiet.
+    /// Collects the route's acknowledgements until none arrives for `QUIET_PERIOD`, and returns the
+    /// total so far.
     async fn acknowledged(&mut self) -> usize {
         let mut acks = Vec::new();
-        while (tokio::time::timeout(QUIET, self.source.acks(&mut acks)).await).is_ok() {}
+        while (tokio::time::timeout(QUIET_PERIOD, self.source.acks(&mut acks)).await).is_ok() {}
         for ack in &acks {
             assert_eq!(ack.action, AckAction::Acknowledge);
             assert!(ack.outcome.reached().is_some(), "{:?}", ack.outcome);
@@ -72,7 +73,7 @@ impl RouteFixture {
     }
 
     /// Waits until the route has acknowledged `count` messages in total.
-    async fn expect_acknowledged(&mut self, count: usize) {
+    async fn wait_for_acknowledged(&mut self, count: usize) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while self.acknowledged().await < count && Instant::now() < deadline {}
         assert_eq!(self.acknowledged, count);
@@ -91,7 +92,9 @@ impl RouteFixture {
 
     /// Creates an offline persistent session.
     async fn offline_subscriber(&self, filter: &str, qos: QoS) {
-        let mut client = self.subscriber(persistent("sleeper"), filter, qos).await;
+        let mut client = self
+            .subscriber(persistent_options("sleeper"), filter, qos)
+            .await;
         client.disconnect(ReasonCode::Success).await;
         let metrics = &self.server.metrics;
         eventually("the session is offline", || {
@@ -101,7 +104,7 @@ impl RouteFixture {
     }
 
     async fn reconnect_subscriber(&self) -> Client {
-        Client::connect(self.server.addr, persistent("sleeper")).await
+        Client::connect(self.server.addr, persistent_options("sleeper")).await
     }
 
     fn dropped(&self) -> u64 {
@@ -125,7 +128,7 @@ fn settings() -> RouteSettings {
 async fn receive(client: &mut Client, numbers: std::ops::Range<u8>) -> Vec<Publish> {
     let mut received = Vec::new();
     for number in numbers {
-        let publish = client.message().await;
+        let publish = client.next_message().await;
         assert_eq!(publish.payload[0], number);
         received.push(publish);
     }
@@ -140,7 +143,7 @@ async fn consume(client: &mut Client, numbers: std::ops::Range<u8>) {
             client.acknowledge(&publish).await;
         }
     }
-    client.silent_for(QUIET).await;
+    client.assert_silent_for(QUIET_PERIOD).await;
 }
 
 #[tokio::test]
@@ -230,7 +233,7 @@ async fn full_offline_queue_does_not_affect_other_subscribers() {
 async fn slow_subscriber_beside_a_fast_one_loses_nothing() {
     let mut route = RouteFixture::start(8).await;
     let mut fast = route.clean_subscriber("fast", "cmd").await;
-    let slow = persistent("slow").receive_maximum(1);
+    let slow = persistent_options("slow").receive_maximum(1);
     let mut slow = route.subscriber(slow, "cmd", QoS::AtLeastOnce).await;
     route.send("cmd", 0..100, 1).await;
     consume(&mut fast, 0..100).await;
@@ -288,7 +291,7 @@ async fn disconnect_causes_no_duplicate_for_other_subscribers() {
     consume(&mut staying, 0..10).await;
     drop(leaving);
     assert_eq!(route.acknowledged().await, 10);
-    staying.silent_for(QUIET).await;
+    staying.assert_silent_for(QUIET_PERIOD).await;
 }
 
 #[tokio::test]
@@ -296,13 +299,13 @@ async fn stalled_subscriber_blocks_no_others_and_gets_no_duplicate() {
     let mut route = RouteFixture::start(1000).await;
     let mut stalled = route.clean_subscriber("mute", "cmd/7").await;
     let mut online = route.clean_subscriber("awake", "cmd/8").await;
-    // More than may be in flight on the route.
+    // Send more messages than the route's `max_in_flight`.
     route.send("cmd.7", 0..200, 1).await;
     let unacked = receive(&mut stalled, 0..64).await;
     route.send("cmd.8", 200..201, 1).await;
-    advance_clock(STALL).await;
+    advance_clock(STALL_TIME).await;
     consume(&mut online, 200..201).await;
-    advance_clock(STALL * 4).await;
+    advance_clock(STALL_TIME * 4).await;
     assert_eq!(route.acknowledged().await, 1);
     for publish in &unacked {
         stalled.acknowledge(publish).await;
@@ -316,13 +319,13 @@ async fn slow_subscriber_blocks_no_others_and_gets_each_message_once() {
     for options in [
         ConnectOptions::v5("slow"),
         ConnectOptions::v4("slow"),
-        persistent("slow"),
+        persistent_options("slow"),
         ConnectOptions::v4("slow").not_clean(),
     ] {
         let mut route = RouteFixture::start(8).await;
         let mut slow = route.subscriber(options, "cmd/7", QoS::AtLeastOnce).await;
         let mut online = route.clean_subscriber("awake", "cmd/8").await;
-        // More than may be in flight on the route.
+        // Send more messages than the route's `max_in_flight`.
         route.send("cmd.7", 0..200, 1).await;
         route.send("cmd.8", 200..201, 1).await;
         // Each acknowledgement comes in time to avoid a stall.
@@ -332,7 +335,7 @@ async fn slow_subscriber_blocks_no_others_and_gets_each_message_once() {
             route.acknowledged().await;
             advance_clock(Duration::from_secs(1)).await;
         }
-        let command = tokio::time::timeout(Duration::from_secs(1), online.message()).await;
+        let command = tokio::time::timeout(Duration::from_secs(1), online.next_message()).await;
         online.acknowledge(&command.unwrap()).await;
         consume(&mut slow, 3..200).await;
         assert_eq!((route.acknowledged().await, route.dropped()), (201, 0));
@@ -361,20 +364,20 @@ async fn backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source() {
 
 #[tokio::test]
 async fn subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one() {
-    for options in [ConnectOptions::v5("slow"), persistent("slow")] {
+    for options in [ConnectOptions::v5("slow"), persistent_options("slow")] {
         let mut route = RouteFixture::start(8).await;
         let mut fast = route.clean_subscriber("fast", "cmd").await;
         let options = options.receive_maximum(1);
         let mut slow = route.subscriber(options, "cmd", QoS::AtLeastOnce).await;
         route.send("cmd", 0..1, 1).await;
         consume(&mut fast, 0..1).await;
-        advance_clock(STALL).await;
+        advance_clock(STALL_TIME).await;
         route.acknowledged().await;
         consume(&mut slow, 0..1).await;
 
         route.send("cmd", 1..100, 1).await;
         consume(&mut fast, 1..100).await;
-        advance_clock(STALL).await;
+        advance_clock(STALL_TIME).await;
         route.send("cmd", 100..200, 1).await;
         tokio::join!(consume(&mut slow, 1..200), consume(&mut fast, 100..200));
         assert_eq!((route.acknowledged().await, route.dropped()), (200, 0));
@@ -387,7 +390,7 @@ async fn new_subscriber_gets_the_messages_of_a_stalled_one() {
     let mut half_open = route.clean_subscriber("before-reboot", "cmd").await;
     route.send("cmd", 0..10, 1).await;
     receive(&mut half_open, 0..10).await;
-    advance_clock(STALL).await;
+    advance_clock(STALL_TIME).await;
     assert_eq!(route.acknowledged().await, 0);
     consume(
         &mut route.clean_subscriber("after-reboot", "cmd").await,
@@ -395,7 +398,7 @@ async fn new_subscriber_gets_the_messages_of_a_stalled_one() {
     )
     .await;
     assert_eq!(route.acknowledged().await, 10);
-    half_open.silent_for(QUIET).await;
+    half_open.assert_silent_for(QUIET_PERIOD).await;
 }
 
 #[tokio::test]
@@ -408,7 +411,7 @@ async fn stalled_worker_does_not_hold_up_its_group() {
     route.send("jobs", 0..1, 1).await;
     let job = receive(&mut busy, 0..1).await;
     let mut idle = route.clean_subscriber("idle", "$share/g/jobs").await;
-    advance_clock(STALL).await;
+    advance_clock(STALL_TIME).await;
     route.send("jobs", 1..10, 1).await;
     consume(&mut idle, 1..10).await;
     busy.acknowledge(&job[0]).await;
@@ -440,7 +443,7 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
         let unacked = receive(&mut stalled, 0..64).await;
         route.send("cmd", 250..251, 1).await;
         stalled.ping().await;
-        advance_clock(STALL).await;
+        advance_clock(STALL_TIME).await;
         consume(&mut online, 250..251).await;
 
         consume(
@@ -453,7 +456,7 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
         }
         let delivered = || route.route_table.counters("out").delivered;
         eventually("all are delivered", || delivered() == 251).await;
-        stalled.silent_for(QUIET).await;
+        stalled.assert_silent_for(QUIET_PERIOD).await;
     }
 }
 
@@ -468,9 +471,9 @@ async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group() {
     route.send("jobs", 0..10, 1).await;
     receive(&mut stalled, 0..10).await;
     let mut other = route.clean_subscriber("other", "$share/g/jobs").await;
-    advance_clock(STALL).await;
+    advance_clock(STALL_TIME).await;
     // Otherwise a source that acknowledges in order would be blocked.
-    route.expect_acknowledged(10).await;
+    route.wait_for_acknowledged(10).await;
     assert_eq!(route.route_table.counters("out").delivered, 0);
 
     other.unsubscribe(&["$share/g/jobs"]).await;
@@ -485,7 +488,7 @@ async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group() {
 }
 
 #[tokio::test]
-async fn stored_messages_outlast_an_absent_and_a_crashing_subscriber() {
+async fn spooled_messages_survive_an_absent_and_a_crashing_subscriber() {
     let store_first = RouteSettings {
         overflow: Overflow::Spill,
         store_first: true,
@@ -496,7 +499,7 @@ async fn stored_messages_outlast_an_absent_and_a_crashing_subscriber() {
     };
     let mut route = RouteFixture::with(store_first, |_| {}).await;
     route.send("cmd", 0..20, 1).await;
-    route.expect_acknowledged(20).await;
+    route.wait_for_acknowledged(20).await;
     advance_clock(Duration::from_secs(60)).await;
     receive(&mut route.clean_subscriber("crashes", "cmd").await, 0..1).await;
     let sessions = &route.server.metrics.sessions;
@@ -540,7 +543,7 @@ async fn long_topic_and_many_headers_reach_the_subscriber() {
     }
     route.source.push(None, message);
     route.acknowledged().await;
-    let publish = reader.message().await;
+    let publish = reader.next_message().await;
     let headers = publish.properties.message.user_properties.iter().count();
     assert_eq!((publish.topic.as_str(), headers), (&*topic, 500));
 }

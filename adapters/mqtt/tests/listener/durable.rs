@@ -1,4 +1,4 @@
-//! Durable sessions across crashes and restarts.
+//! Tests of durable sessions across crashes and restarts.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use weida_mqtt::store::rows::{SessionRow, open, seal};
 use crate::common::client::message;
 use crate::common::{
     Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, egress, envelope,
-    eventually, persistent, persistent_config,
+    eventually, persistent_config, persistent_options,
 };
 
 const QOS1: QoS = QoS::AtLeastOnce;
@@ -27,7 +27,7 @@ async fn crash_and_restart(mut server: TestServer, config: Config, disk: &Disk) 
 async fn restored_offline_session_receives_new_messages() {
     let disk = Disk::new();
     let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x/#", QOS1).await;
     let mut client = server.client("p").await;
     client.publish_acked("x/1", b"before").await;
@@ -40,10 +40,10 @@ async fn restored_offline_session_receives_new_messages() {
         ReasonCode::Success,
         "the restored subscription matches"
     );
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     assert!(reader.session_present());
     for payload in ["before", "after"] {
-        let received = reader.message().await;
+        let received = reader.next_message().await;
         assert_eq!(&received.payload[..], payload.as_bytes());
         reader.acknowledge(&received).await;
     }
@@ -60,14 +60,14 @@ async fn restored_offline_session_receives_new_messages() {
 async fn qos2_exchange_survives_a_crash_at_each_step() {
     let disk = Disk::new();
     let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     let mut publish = message("x", b"1", QoS::ExactlyOnce);
     publish.packet_id = PacketId::new(5);
     client.publish_with(publish.clone()).await;
     client.pubrec().await;
-    let packet_id = reader.message().await.packet_id.unwrap();
+    let packet_id = reader.next_message().await.packet_id.unwrap();
     reader
         .send(&Packet::PubRec(weida_mqtt::codec::Ack::new(
             packet_id,
@@ -77,24 +77,24 @@ async fn qos2_exchange_survives_a_crash_at_each_step() {
     assert!(matches!(reader.next().await, Some(Packet::PubRel(_))));
     // Crash with both exchanges incomplete.
     let server = crash_and_restart(server, persistent_config(), &disk).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     publish.dup = true;
     client.publish_with(publish.clone()).await;
     assert_eq!(client.pubrec().await.1, ReasonCode::Success);
     let released = client.release(PacketId::new(5).unwrap()).await;
     assert_eq!(released, ReasonCode::Success);
     let server = crash_and_restart(server, persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     match reader.next().await {
         Some(Packet::PubRel(ack)) => assert_eq!(ack.packet_id, packet_id),
         other => panic!("expected PUBREL, got {other:?}"),
     }
     // The identifier is free, so its next message is not a duplicate.
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     publish.dup = false;
     publish.payload = b"2"[..].into();
     client.publish_with(publish).await;
-    assert_eq!(&reader.message().await.payload[..], b"2");
+    assert_eq!(&reader.next_message().await.payload[..], b"2");
 }
 
 #[tokio::test]
@@ -102,7 +102,7 @@ async fn sessions_expire_while_the_gateway_is_down() {
     let disk = Disk::new();
     let server = TestServer::with_disk(persistent_config(), &disk).await;
     for (id, expiry) in [("short", 60), ("long", HOUR)] {
-        let mut client = Client::connect(server.addr, persistent(id).expiry(expiry)).await;
+        let mut client = Client::connect(server.addr, persistent_options(id).expiry(expiry)).await;
         client.subscribe("x", QOS1).await;
     }
     server.stop().await;
@@ -120,12 +120,12 @@ async fn sessions_expire_while_the_gateway_is_down() {
     let server = TestServer::with_disk(persistent_config(), &disk).await;
     server.wait_offline(1).await;
     assert!(
-        !Client::connect(server.addr, persistent("short"))
+        !Client::connect(server.addr, persistent_options("short"))
             .await
             .session_present()
     );
     assert!(
-        Client::connect(server.addr, persistent("long"))
+        Client::connect(server.addr, persistent_options("long"))
             .await
             .session_present()
     );
@@ -136,7 +136,7 @@ async fn shared_subscription_queue_survives_a_crash() {
     let disk = Disk::new();
     let server = TestServer::with_disk(persistent_config(), &disk).await;
     for id in ["a", "b"] {
-        let mut member = Client::connect(server.addr, persistent(id)).await;
+        let mut member = Client::connect(server.addr, persistent_options(id)).await;
         member.subscribe("$share/g/jobs/#", QOS1).await;
     }
     server.wait_offline(2).await;
@@ -146,10 +146,10 @@ async fn shared_subscription_queue_survives_a_crash() {
         assert_eq!(client.publish_acked(&job, b"").await, ReasonCode::Success);
     }
     let server = crash_and_restart(server, persistent_config(), &disk).await;
-    let mut member = Client::connect(server.addr, persistent("b")).await;
+    let mut member = Client::connect(server.addr, persistent_options("b")).await;
     assert!(member.session_present());
     for n in 0..50 {
-        let received = member.message().await;
+        let received = member.next_message().await;
         assert_eq!(received.topic.as_str(), format!("jobs/{n}"));
         member.acknowledge(&received).await;
     }
@@ -169,7 +169,7 @@ async fn restored_session_is_reauthorized_and_works_on_any_listener() {
     second.name = "other".into();
     config.listeners.push(second);
     let server = TestServer::with_disk(config.clone(), &disk).await;
-    let mut reader = Client::connect(server.addrs[1], persistent("r")).await;
+    let mut reader = Client::connect(server.addrs[1], persistent_options("r")).await;
     reader.subscribe("x", QOS1).await;
     reader.subscribe("secret", QOS1).await;
     config.acl = vec![allow("anonymous", &["#"], &["x"])];
@@ -178,9 +178,9 @@ async fn restored_session_is_reauthorized_and_works_on_any_listener() {
     let reason = client.publish_acked("secret", b"").await;
     assert_eq!(reason, ReasonCode::NoMatchingSubscribers, "revoked");
     client.publish_acked("x", b"1").await;
-    let mut reader = Client::connect(server.addrs[0], persistent("r")).await;
+    let mut reader = Client::connect(server.addrs[0], persistent_options("r")).await;
     assert!(reader.session_present());
-    assert_eq!(&reader.message().await.payload[..], b"1");
+    assert_eq!(&reader.next_message().await.payload[..], b"1");
     // The revoked subscription is deleted permanently.
     config.acl = vec![allow("anonymous", &["#"], &["#"])];
     let server = crash_and_restart(server, config, &disk).await;
@@ -204,7 +204,7 @@ async fn retained_messages_survive_a_crash() {
     assert_eq!(server.metrics.retained_messages.get(), 1);
     let mut reader = server.client("r").await;
     reader.subscribe("#", QOS1).await;
-    let received = reader.message().await;
+    let received = reader.next_message().await;
     assert_eq!(
         (received.topic.as_str(), &received.payload[..]),
         ("a", &b"2"[..])
@@ -229,7 +229,7 @@ async fn qos0_retained_update_may_be_lost_in_a_crash() {
     let server = crash_and_restart(server, persistent_config(), &disk).await;
     let mut reader = server.client("r").await;
     reader.subscribe("a", QOS1).await;
-    assert_eq!(&reader.message().await.payload[..], b"1");
+    assert_eq!(&reader.next_message().await.payload[..], b"1");
 }
 
 /// After a restart, clients get a grace period to reconnect before their wills are published.
@@ -238,9 +238,9 @@ async fn will_is_published_after_a_restart_unless_the_client_returns() {
     for stopped in [false, true] {
         let disk = Disk::new();
         let mut server = TestServer::with_disk(persistent_config(), &disk).await;
-        let mut reader = Client::connect(server.addr, persistent("reader")).await;
+        let mut reader = Client::connect(server.addr, persistent_options("reader")).await;
         reader.subscribe("will/#", QOS1).await;
-        let will = |id| persistent(id).will(&format!("will/{id}"), "gone", None);
+        let will = |id| persistent_options(id).will(&format!("will/{id}"), "gone", None);
         let (_returning, _absent) = (
             Client::connect(server.addr, will("back")).await,
             Client::connect(server.addr, will("gone")).await,
@@ -251,11 +251,11 @@ async fn will_is_published_after_a_restart_unless_the_client_returns() {
             server.kill().await;
         }
         let server = TestServer::with_disk(persistent_config(), &disk).await;
-        let _returning = Client::connect(server.addr, persistent("back")).await;
-        let mut reader = Client::connect(server.addr, persistent("reader")).await;
-        reader.silent_for(Duration::from_millis(20)).await;
+        let _returning = Client::connect(server.addr, persistent_options("back")).await;
+        let mut reader = Client::connect(server.addr, persistent_options("reader")).await;
+        reader.assert_silent_for(Duration::from_millis(20)).await;
         advance_clock(Duration::from_secs(31)).await;
-        assert_eq!(reader.message().await.topic.as_str(), "will/gone");
+        assert_eq!(reader.next_message().await.topic.as_str(), "will/gone");
         reader.ping().await;
     }
 }
@@ -266,17 +266,24 @@ async fn will_on_shutdown_publish_sends_wills_at_shutdown() {
     let mut config = persistent_config();
     config.listeners[0].options.mqtt.will_on_shutdown = WillOnShutdown::Publish;
     let server = TestServer::with_disk(config.clone(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("reader")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("reader")).await;
     reader.subscribe("will", QOS1).await;
-    let _online = Client::connect(server.addr, persistent("there").will("will", "1", None)).await;
-    let offline =
-        Client::connect(server.addr, persistent("gone").will("will", "2", Some(60))).await;
+    let _online = Client::connect(
+        server.addr,
+        persistent_options("there").will("will", "1", None),
+    )
+    .await;
+    let offline = Client::connect(
+        server.addr,
+        persistent_options("gone").will("will", "2", Some(60)),
+    )
+    .await;
     drop(offline);
     server.wait_offline(1).await;
     server.stop().await;
     let server = TestServer::with_disk(config, &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("reader")).await;
-    let mut received = [reader.message().await, reader.message().await];
+    let mut reader = Client::connect(server.addr, persistent_options("reader")).await;
+    let mut received = [reader.next_message().await, reader.next_message().await];
     received.sort_by(|a, b| a.payload.cmp(&b.payload));
     assert_eq!(received[0].payload[..], b"1"[..]);
     assert_eq!(received[1].payload[..], b"2"[..]);
@@ -288,11 +295,15 @@ async fn ended_sessions_leave_no_rows() {
     let server = TestServer::with_disk(persistent_config(), &disk).await;
     let mut short = server.client("short").await;
     short.subscribe("x", QoS::ExactlyOnce).await;
-    let mut old = Client::connect(server.addr, persistent("kept").will("w", "", Some(60))).await;
+    let mut old = Client::connect(
+        server.addr,
+        persistent_options("kept").will("w", "", Some(60)),
+    )
+    .await;
     old.subscribe("x", QoS::ExactlyOnce).await;
     drop(old);
     server.wait_offline(1).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     client.publish("x", b"1", QoS::ExactlyOnce).await;
     client.pubrec().await;
     let rows = disk.0.scan(KeyRange::all(), 99).await.unwrap();
@@ -311,7 +322,7 @@ async fn long_queue_keeps_its_order_with_a_minimal_cache() {
     let mut config = persistent_config();
     config.fixed.queue_cache = 1;
     let server = TestServer::with_disk(config, &Disk::new()).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QOS1).await;
     drop(reader);
     server.wait_offline(1).await;
@@ -319,9 +330,9 @@ async fn long_queue_keeps_its_order_with_a_minimal_cache() {
     for number in 0..MESSAGES {
         client.publish_acked("x", &number.to_be_bytes()).await;
     }
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     for number in 0..MESSAGES {
-        let received = reader.message().await;
+        let received = reader.next_message().await;
         assert_eq!(received.payload[..], number.to_be_bytes());
         reader.acknowledge(&received).await;
     }
@@ -340,18 +351,18 @@ async fn ack_on_stored_waits_for_durable_sessions() {
     let mut transient = server.client("fleeting").await;
     transient.subscribe("cmd", QOS1).await;
     let outcome = push(b"0");
-    let received = transient.message().await;
+    let received = transient.next_message().await;
     transient.acknowledge(&received).await;
     assert_eq!(outcome.await, Outcome::Receipt);
     drop(transient);
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("cmd", QOS1).await;
     drop(reader);
     assert_eq!(push(b"1").await, Outcome::Stored);
     let mut server = server;
     server.kill().await;
     let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     assert!(reader.session_present());
-    assert_eq!(&reader.message().await.payload[..], b"1");
+    assert_eq!(&reader.next_message().await.payload[..], b"1");
 }

@@ -1,4 +1,4 @@
-//! QoS 2 exchanges in both directions.
+//! Tests of QoS 2 exchanges in both directions.
 
 use std::time::Duration;
 
@@ -7,7 +7,9 @@ use weida_mqtt::codec::{Ack, Packet, PacketId, QoS, ReasonCode};
 use weida_mqtt::config::TransientDedup;
 
 use crate::common::client::message;
-use crate::common::{Client, ConnectOptions, Disk, TestServer, allow, config, eventually, push};
+use crate::common::{
+    Client, ConnectOptions, Disk, TestServer, allow, config, eventually, push_route,
+};
 
 fn id(id: u16) -> PacketId {
     PacketId::new(id).unwrap()
@@ -41,8 +43,8 @@ async fn duplicate_publish_is_delivered_once() {
         publish.payload = b"two"[..].into();
         client.publish_with(publish).await;
         client.pubrec().await;
-        assert_eq!(&reader.message().await.payload[..], b"one");
-        assert_eq!(&reader.message().await.payload[..], b"two");
+        assert_eq!(&reader.next_message().await.payload[..], b"one");
+        assert_eq!(&reader.next_message().await.payload[..], b"two");
     }
 }
 
@@ -58,7 +60,7 @@ async fn outgoing_qos2_holds_its_window_slot_until_pubcomp() {
     client.publish("x", b"1", QoS::ExactlyOnce).await;
     client.pubrec().await;
     client.publish("x", b"2", QoS::AtLeastOnce).await;
-    let first = reader.message().await;
+    let first = reader.next_message().await;
     let first_id = first.packet_id.unwrap();
     assert_eq!(first.qos, QoS::ExactlyOnce);
     for _ in 0..2 {
@@ -79,7 +81,7 @@ async fn outgoing_qos2_holds_its_window_slot_until_pubcomp() {
     reader
         .send(&Packet::PubComp(Ack::new(first_id, ReasonCode::Success)))
         .await;
-    let second = reader.message().await;
+    let second = reader.next_message().await;
     assert_eq!(
         (&second.payload[..], second.qos),
         (&b"2"[..], QoS::AtLeastOnce)
@@ -96,10 +98,10 @@ async fn pubrec_with_an_error_frees_the_window() {
         client.publish("x", payload, QoS::ExactlyOnce).await;
         client.pubrec().await;
     }
-    let first = reader.message().await.packet_id.unwrap();
+    let first = reader.next_message().await.packet_id.unwrap();
     let rejection = Ack::new(first, ReasonCode::QuotaExceeded);
     reader.send(&Packet::PubRec(rejection)).await;
-    assert_eq!(&reader.message().await.payload[..], b"2");
+    assert_eq!(&reader.next_message().await.payload[..], b"2");
 }
 
 #[tokio::test]
@@ -113,7 +115,7 @@ async fn unreleased_identifiers_are_bounded() {
     }
     client.publish("x", b"", QoS::ExactlyOnce).await;
     assert_eq!(
-        client.closed().await,
+        client.wait_closed().await,
         Some(ReasonCode::ReceiveMaximumExceeded)
     );
 }
@@ -148,16 +150,16 @@ async fn message_is_forwarded_at_publish_not_at_pubrel() {
     drop(client);
     let mut client = server.client("c").await;
     client.release(sent).await;
-    let received = reader.message().await;
+    let received = reader.next_message().await;
     assert_eq!(
         (&received.payload[..], received.qos),
         (&b"kept"[..], QoS::ExactlyOnce)
     );
     let mut late = server.client("late").await;
     late.subscribe("x", QoS::ExactlyOnce).await;
-    let received = late.message().await;
+    let received = late.next_message().await;
     assert_eq!((received.retain, received.qos), (true, QoS::ExactlyOnce));
-    reader.silent_for(Duration::from_millis(50)).await;
+    reader.assert_silent_for(Duration::from_millis(50)).await;
 }
 
 /// QoS 2 holds per hop only. A clean session that disconnects before PUBREC resends the message,
@@ -168,7 +170,7 @@ async fn disconnect_before_pubrec_duplicates_the_message_on_the_route() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let mut config = config();
-    config.ingress = vec![push("in", "x")];
+    config.ingress = vec![push_route("in", "x")];
     let server = TestServer::start(config, route_table).await;
     let mut publish = message("x", b"once", QoS::ExactlyOnce);
     publish.packet_id = Some(id(1));
@@ -190,11 +192,11 @@ async fn pubrec_waits_for_the_route() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let mut config = config();
-    config.ingress = vec![push("in", "x")];
+    config.ingress = vec![push_route("in", "x")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     let sent = client.publish("x", b"", QoS::ExactlyOnce).await.unwrap();
-    client.silent_for(Duration::from_millis(50)).await;
+    client.assert_silent_for(Duration::from_millis(50)).await;
     probe.release(1);
     assert_eq!(client.pubrec().await, (sent, ReasonCode::Success));
 }
@@ -243,10 +245,10 @@ async fn transient_dedup_detects_duplicates_across_sessions() {
         };
         assert_eq!(client.release(id(3)).await, known);
         if !dedup {
-            assert_eq!(&reader.message().await.payload[..], b"old");
+            assert_eq!(&reader.next_message().await.payload[..], b"old");
         }
-        assert_eq!(&reader.message().await.payload[..], b"new", "{killed}");
-        let newer = reader.message().await.payload;
+        assert_eq!(&reader.next_message().await.payload[..], b"new", "{killed}");
+        let newer = reader.next_message().await.payload;
         assert_eq!(&newer[..], b"newer", "{dedup} {killed}");
     }
 }

@@ -1,4 +1,4 @@
-//! Message exchange between the clients of one listener.
+//! Tests of message exchange between the clients of one listener.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn both_versions_exchange_messages_on_one_port() {
     );
     v4.publish("a/b", b"zero", QoS::AtMostOnce).await;
     for client in [&mut v5, &mut v4] {
-        let received = client.message().await;
+        let received = client.next_message().await;
         assert_eq!(
             (received.topic.as_str(), &received.payload[..], received.qos),
             ("a/b", &b"zero"[..], QoS::AtMostOnce)
@@ -49,7 +49,7 @@ async fn both_versions_exchange_messages_on_one_port() {
         (QoS::AtLeastOnce, false, false)
     );
     assert_eq!(
-        v4.message().await.qos,
+        v4.next_message().await.qos,
         QoS::AtMostOnce,
         "the lower QoS applies"
     );
@@ -113,7 +113,7 @@ async fn no_local_excludes_own_messages() {
         .await;
     a.publish("x", b"own", QoS::AtMostOnce).await;
     b.publish("x", b"other", QoS::AtMostOnce).await;
-    assert_eq!(&a.message().await.payload[..], b"other");
+    assert_eq!(&a.next_message().await.payload[..], b"other");
 }
 
 #[tokio::test]
@@ -122,7 +122,7 @@ async fn delivered_message_does_not_identify_its_publisher() {
     let (mut a, mut b) = (server.client("a").await, server.client("publisher-7").await);
     a.subscribe("x", QoS::AtMostOnce).await;
     b.publish("x", b"1", QoS::AtMostOnce).await;
-    assert_eq!(a.message().await, message("x", b"1", QoS::AtMostOnce));
+    assert_eq!(a.next_message().await, message("x", b"1", QoS::AtMostOnce));
 }
 
 #[tokio::test]
@@ -141,7 +141,7 @@ async fn overlapping_subscriptions_give_one_copy() {
     let mut b = server.client("b").await;
     b.publish("x/y", b"1", QoS::AtLeastOnce).await;
     b.publish("x/z", b"2", QoS::AtLeastOnce).await;
-    let both = a.message().await;
+    let both = a.next_message().await;
     let mut ids: Vec<u32> = both
         .properties
         .subscription_ids
@@ -152,7 +152,7 @@ async fn overlapping_subscriptions_give_one_copy() {
     ids.sort_unstable();
     assert_eq!((ids, both.qos), (vec![7, 9], QoS::AtLeastOnce));
     assert_eq!(
-        &a.message().await.payload[..],
+        &a.next_message().await.payload[..],
         b"2",
         "no second copy of the first"
     );
@@ -174,7 +174,7 @@ async fn properties_are_forwarded_and_the_expiry_counts_down() {
     properties.message_expiry_secs = Some(100);
     properties.correlation_data = Some(Bytes::from_static(b"\x01\x02"));
     b.publish_with(publish.clone()).await;
-    let received = a.message().await;
+    let received = a.next_message().await;
     let message = &received.properties.message;
     assert_eq!(message.user_properties.iter().collect::<Vec<_>>(), pairs);
     assert_eq!(
@@ -187,13 +187,13 @@ async fn properties_are_forwarded_and_the_expiry_counts_down() {
     );
     assert_eq!(message.payload_is_utf8, Some(true));
     assert!(matches!(message.message_expiry_secs, Some(99 | 100)));
-    let plain = v4.message().await;
+    let plain = v4.next_message().await;
     assert_eq!(plain.properties, PublishProperties::default());
     assert_eq!(plain.payload, received.payload);
 }
 
 #[tokio::test]
-async fn an_expired_copy_is_never_sent() {
+async fn expired_message_is_never_sent() {
     let server = TestServer::local().await;
     let mut slow =
         Client::connect(server.addr, ConnectOptions::v5("slow").receive_maximum(1)).await;
@@ -206,10 +206,10 @@ async fn an_expired_copy_is_never_sent() {
         b.publish_with(short).await;
     }
     b.publish("x", b"last", QoS::AtLeastOnce).await;
-    let first = slow.message().await;
-    slow.silent_for(Duration::from_millis(1200)).await;
+    let first = slow.next_message().await;
+    slow.assert_silent_for(Duration::from_millis(1200)).await;
     slow.acknowledge(&first).await;
-    let last = slow.message().await;
+    let last = slow.next_message().await;
     assert_eq!(&last.payload[..], b"last");
     assert_eq!(server.metrics.expired.get(), 2);
 }
@@ -222,7 +222,7 @@ async fn expiry_of_0_is_delivered_to_ready_subscribers() {
     let mut publish = message("x", b"now", QoS::AtLeastOnce);
     publish.properties.message.message_expiry_secs = Some(0);
     b.publish_with(publish).await;
-    let received = a.message().await;
+    let received = a.next_message().await;
     assert_eq!(&received.payload[..], b"now");
     assert_eq!(received.properties.message.message_expiry_secs, Some(1));
 }
@@ -239,15 +239,15 @@ async fn the_clients_receive_maximum_is_obeyed() {
     }
     let mut window = Vec::new();
     for _ in 0..3 {
-        window.push(slow.message().await);
+        window.push(slow.next_message().await);
     }
-    slow.silent_for(Duration::from_millis(100)).await;
+    slow.assert_silent_for(Duration::from_millis(100)).await;
     let mut seen: Vec<u8> = window.iter().map(|p| p.payload[0]).collect();
     for publish in window {
         slow.acknowledge(&publish).await;
     }
     for _ in 0..7 {
-        let publish = slow.message().await;
+        let publish = slow.next_message().await;
         seen.push(publish.payload[0]);
         slow.acknowledge(&publish).await;
     }
@@ -260,14 +260,14 @@ async fn the_clients_receive_maximum_is_obeyed() {
 
 /// [MQTT-3.1.2-24]
 #[tokio::test]
-async fn a_copy_too_large_for_the_client_is_skipped() {
+async fn message_too_large_for_the_client_is_skipped() {
     let server = TestServer::local().await;
     let mut small = Client::connect(server.addr, ConnectOptions::v5("small").max_packet(100)).await;
     small.subscribe("x", QoS::AtLeastOnce).await;
     let mut b = server.client("b").await;
     b.publish_acked("x", &[7; 200]).await;
     b.publish_acked("x", b"fits").await;
-    assert_eq!(&small.message().await.payload[..], b"fits");
+    assert_eq!(&small.next_message().await.payload[..], b"fits");
     assert_eq!(server.metrics.too_large_for_peer.get(), 1);
     assert_eq!(
         server.metrics.queue_messages.get(),
@@ -294,8 +294,8 @@ async fn topic_aliases_work_both_ways() {
     second.payload = Bytes::from_static(b"2");
     b.publish_with(first).await;
     b.publish_with(second).await;
-    let with_topic = a.message().await;
-    let alias_only = a.message().await;
+    let with_topic = a.next_message().await;
+    let alias_only = a.next_message().await;
     assert_eq!(with_topic.topic.as_str(), "long/topic/name");
     assert!(with_topic.properties.topic_alias.is_some());
     assert!(alias_only.topic.is_empty());
@@ -307,7 +307,7 @@ async fn topic_aliases_work_both_ways() {
 }
 
 #[tokio::test]
-async fn one_unsuback_with_a_code_per_filter() {
+async fn unsuback_has_one_reason_code_per_filter() {
     let server = TestServer::local().await;
     let mut a = server.client("a").await;
     a.subscribe("x", QoS::AtMostOnce).await;
@@ -320,7 +320,7 @@ async fn one_unsuback_with_a_code_per_filter() {
     let mut b = server.client("b").await;
     b.publish("x", b"gone", QoS::AtMostOnce).await;
     b.publish("y", b"here", QoS::AtMostOnce).await;
-    assert_eq!(&a.message().await.payload[..], b"here");
+    assert_eq!(&a.next_message().await.payload[..], b"here");
 }
 
 #[tokio::test]
@@ -335,8 +335,8 @@ async fn dollar_topics_are_hidden_and_reject_publishes() {
         b.publish_acked("$SYS/x", b"").await,
         ReasonCode::NotAuthorized
     );
-    assert_eq!(a.message().await.topic.as_str(), "ok/x");
-    a.silent_for(Duration::from_millis(50)).await;
+    assert_eq!(a.next_message().await.topic.as_str(), "ok/x");
+    a.assert_silent_for(Duration::from_millis(50)).await;
 }
 
 #[tokio::test]
@@ -347,11 +347,11 @@ async fn sys_topics_are_retained_and_need_an_explicit_filter() {
     let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
     a.subscribe("#", QoS::AtMostOnce).await;
-    a.silent_for(Duration::from_millis(50)).await;
+    a.assert_silent_for(Duration::from_millis(50)).await;
     a.subscribe("$SYS/gateway/+", QoS::AtMostOnce).await;
     let mut names = Vec::new();
     for _ in 0..3 {
-        let statistic = a.message().await;
+        let statistic = a.next_message().await;
         assert!(statistic.retain && !statistic.payload.is_empty());
         names.push(
             statistic
@@ -427,7 +427,7 @@ async fn unusual_topics_are_forwarded_unchanged() {
         "a//b/",
     ] {
         b.publish(topic, b"", QoS::AtMostOnce).await;
-        assert_eq!(a.message().await.topic.as_str(), topic);
+        assert_eq!(a.next_message().await.topic.as_str(), topic);
     }
 }
 
@@ -440,7 +440,7 @@ async fn clean_session_after_a_non_clean_one_receives_messages() {
     second.subscribe("x", QoS::AtMostOnce).await;
     let mut b = server.client("b").await;
     b.publish("x", b"here", QoS::AtMostOnce).await;
-    assert_eq!(&second.message().await.payload[..], b"here");
+    assert_eq!(&second.next_message().await.payload[..], b"here");
 }
 
 #[tokio::test]
@@ -453,7 +453,7 @@ async fn order_is_kept_per_client_topic_and_qos() {
         b.publish("x", &index.to_be_bytes(), QoS::AtMostOnce).await;
     }
     for index in 0..500u16 {
-        assert_eq!(&a.message().await.payload[..], &index.to_be_bytes());
+        assert_eq!(&a.next_message().await.payload[..], &index.to_be_bytes());
     }
     for chunk in 0..10u16 {
         for index in 0..50u16 {
@@ -461,7 +461,7 @@ async fn order_is_kept_per_client_topic_and_qos() {
                 .await;
         }
         for index in 0..50u16 {
-            let received = a.message().await;
+            let received = a.next_message().await;
             assert_eq!(&received.payload[..], &(chunk * 50 + index).to_be_bytes());
             a.acknowledge(&received).await;
         }
@@ -484,7 +484,7 @@ async fn filters_above_the_session_limit_are_rejected_individually() {
     config.limits.max_filters_per_session = Count::new(3);
     let server = TestServer::with_config(config).await;
     let mut a = server.client("a").await;
-    let packet_id = a.id();
+    let packet_id = a.next_packet_id();
     let filter = |index: usize| TopicFilter::parse(&format!("f/{index}")).unwrap();
     let filters = (0..5)
         .map(|index| (filter(index), SubscribeOptions::new(QoS::AtMostOnce)))
@@ -518,7 +518,8 @@ async fn shutdown_disconnects_clients_gracefully() {
     let mut v4 = server.client_v4("b").await;
     a.ping().await;
     let metrics = std::sync::Arc::clone(&server.metrics);
-    let (report, reason, v4_reason) = tokio::join!(server.stop(), a.closed(), v4.closed());
+    let (report, reason, v4_reason) =
+        tokio::join!(server.stop(), a.wait_closed(), v4.wait_closed());
     assert_eq!(reason, Some(ReasonCode::ServerShuttingDown));
     assert_eq!(v4_reason, None);
     assert_eq!(report.aborted_connections, 0);

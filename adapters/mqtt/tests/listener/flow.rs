@@ -1,4 +1,4 @@
-//! Flow control and topic aliases over a socket.
+//! Tests of MQTT flow control and topic aliases over a socket.
 
 use std::num::NonZeroU16;
 
@@ -19,7 +19,7 @@ async fn receive_maximum_disconnect_reaches_a_client_that_keeps_writing() {
     for _ in 0..2000 {
         client.publish("x", &[0; 64], QoS::ExactlyOnce).await;
     }
-    let reason = client.closed().await;
+    let reason = client.wait_closed().await;
     assert_eq!(reason, Some(ReasonCode::ReceiveMaximumExceeded));
 }
 
@@ -50,7 +50,7 @@ async fn v311_client_has_no_receive_maximum() {
     })
     .await;
     for _ in 0..MESSAGES {
-        reader.message().await;
+        reader.next_message().await;
     }
 }
 
@@ -68,7 +68,7 @@ async fn outgoing_aliases_are_reused_and_evicted_at_every_qos() {
         {
             let qos = EVERY_QOS[(first + index) % 3];
             source.publish(topic, b"", qos).await;
-            let received = reader.message().await;
+            let received = reader.next_message().await;
             assert_eq!(received.properties.topic_alias, NonZeroU16::new(1));
             let known = index == 1 || index == 2;
             assert_eq!(
@@ -104,7 +104,7 @@ async fn aliases_do_not_survive_a_reconnect() {
     drop(client);
     let mut client = server.client("c").await;
     client.publish_with(alias_only).await;
-    assert_eq!(client.closed().await, Some(ReasonCode::ProtocolError));
+    assert_eq!(client.wait_closed().await, Some(ReasonCode::ProtocolError));
 }
 
 #[tokio::test]
@@ -121,15 +121,15 @@ async fn ordered_acl_rule_keeps_one_message_in_flight() {
     for payload in [b"1", b"2", b"3"] {
         client.publish_acked("x", payload).await;
     }
-    let first = reader.message().await;
+    let first = reader.next_message().await;
     reader.send(&Packet::Pingreq).await;
     assert_eq!(reader.next().await, Some(Packet::Pingresp), "one in flight");
     reader.acknowledge(&first).await;
-    assert_eq!(&reader.message().await.payload[..], b"2");
+    assert_eq!(&reader.next_message().await.payload[..], b"2");
     drop(reader);
     let mut reader = Client::connect(server.addr, options()).await;
     for payload in [b"2", b"3"] {
-        let received = reader.message().await;
+        let received = reader.next_message().await;
         assert_eq!(&received.payload[..], payload);
         reader.acknowledge(&received).await;
     }

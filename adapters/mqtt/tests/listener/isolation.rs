@@ -19,17 +19,18 @@ async fn probe(server: &TestServer) -> Client {
     client
 }
 
-/// Asserts that the disturbance keeps throughput above 80 % and p99 latency below one second.
+/// Asserts that, while `load_enabled` turns on the interfering load, throughput stays above 80 %
+/// and p99 latency below one second.
 ///
-/// Quiet and disturbed periods alternate so that background load affects both. One of six attempts
-/// has to pass.
-async fn assert_unaffected(client: &mut Client, disturb: &AtomicBool) {
+/// Periods with and without the load alternate, so that other activity on the machine affects both.
+/// One of six attempts has to pass.
+async fn assert_unaffected(client: &mut Client, load_enabled: &AtomicBool) {
     let mut last = String::new();
     for _ in 0..6 {
         let (mut quiet, mut busy) = (Vec::new(), Vec::new());
         for round in 0..10 {
-            disturb.store(round % 2 == 1, Ordering::Relaxed);
-            let trips = if round % 2 == 1 {
+            load_enabled.store(round % 2 == 1, Ordering::Relaxed);
+            let round_trips = if round % 2 == 1 {
                 &mut busy
             } else {
                 &mut quiet
@@ -38,8 +39,8 @@ async fn assert_unaffected(client: &mut Client, disturb: &AtomicBool) {
             while Instant::now() < until {
                 let started = Instant::now();
                 client.publish("probe", b"x", QoS::AtMostOnce).await;
-                client.message().await;
-                trips.push(started.elapsed());
+                client.next_message().await;
+                round_trips.push(started.elapsed());
             }
         }
         busy.sort_unstable();
@@ -60,9 +61,9 @@ async fn slow_reader_does_not_affect_other_clients() {
     let mut probe = probe(&server).await;
     let mut stalled = server.client("lazy").await;
     stalled.subscribe("flood/#", QoS::AtLeastOnce).await;
-    let disturb = Arc::new(AtomicBool::new(true));
+    let load_enabled = Arc::new(AtomicBool::new(true));
     let mut tasks = JoinSet::new();
-    let (addr, enabled) = (server.addr, Arc::clone(&disturb));
+    let (addr, enabled) = (server.addr, Arc::clone(&load_enabled));
     tasks.spawn(async move {
         let mut source = Client::connect(addr, ConnectOptions::v5("source")).await;
         let payload = vec![7; 4096];
@@ -79,7 +80,7 @@ async fn slow_reader_does_not_affect_other_clients() {
         server.metrics.qos0_dropped.get() > 0
     })
     .await;
-    assert_unaffected(&mut probe, &disturb).await;
+    assert_unaffected(&mut probe, &load_enabled).await;
     tasks.shutdown().await;
     assert_eq!(
         server.metrics.closed(CloseCause::WriteStall).get(),
@@ -125,7 +126,7 @@ async fn end_session_policy_disconnects_with_quota_exceeded() {
     for _ in 0..11 {
         source.publish_acked("x", b"").await;
     }
-    assert_eq!(stalled.closed().await, Some(ReasonCode::QuotaExceeded));
+    assert_eq!(stalled.wait_closed().await, Some(ReasonCode::QuotaExceeded));
     assert_eq!(server.metrics.closed(CloseCause::QueueFull).get(), 1);
 }
 
@@ -139,7 +140,7 @@ async fn control_packets_bypass_a_full_queue() {
         source.publish("x", b"", QoS::AtLeastOnce).await;
         source.puback().await;
     }
-    let first = client.message().await;
+    let first = client.next_message().await;
     client.ping().await;
     let unsuback = client.unsubscribe(&["x"]).await;
     assert_eq!(unsuback.codes, [ReasonCode::Success]);
@@ -153,9 +154,9 @@ async fn connection_flood_does_not_affect_other_clients() {
     config.listeners[0].common.handshake_timeout = Some(Time::new(500));
     let server = TestServer::with_config(config).await;
     let mut probe = probe(&server).await;
-    let disturb = Arc::new(AtomicBool::new(true));
+    let load_enabled = Arc::new(AtomicBool::new(true));
     let mut tasks = JoinSet::new();
-    let (addr, enabled) = (server.addr, Arc::clone(&disturb));
+    let (addr, enabled) = (server.addr, Arc::clone(&load_enabled));
     tasks.spawn(async move {
         let mut connections = std::collections::VecDeque::new();
         loop {
@@ -178,6 +179,6 @@ async fn connection_flood_does_not_affect_other_clients() {
         server.metrics.refused_total() > 20
     })
     .await;
-    assert_unaffected(&mut probe, &disturb).await;
+    assert_unaffected(&mut probe, &load_enabled).await;
     tasks.shutdown().await;
 }

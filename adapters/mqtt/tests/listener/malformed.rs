@@ -7,7 +7,7 @@ use weida_mqtt::codec::{ReasonCode, Version};
 use crate::common::{Client, TestServer};
 
 const MALFORMED: Option<ReasonCode> = Some(ReasonCode::MalformedPacket);
-const PROTOCOL: Option<ReasonCode> = Some(ReasonCode::ProtocolError);
+const PROTOCOL_ERROR: Option<ReasonCode> = Some(ReasonCode::ProtocolError);
 
 /// Sends each packet on a new 5.0 connection and checks the DISCONNECT code.
 async fn assert_closes(cases: &[(&str, &str, Option<ReasonCode>)]) {
@@ -16,7 +16,7 @@ async fn assert_closes(cases: &[(&str, &str, Option<ReasonCode>)]) {
         let mut v5 = server.client("v5").await;
         v5.ping().await;
         v5.send_hex(hex).await;
-        assert_eq!(v5.closed().await, *code, "{name} in 5.0");
+        assert_eq!(v5.wait_closed().await, *code, "{name} in 5.0");
     }
     crate::common::eventually("every session ended", || server.metrics.sessions.get() == 0).await;
 }
@@ -28,7 +28,7 @@ async fn assert_closes_v4(cases: &[(&str, &str)]) {
         let mut v4 = server.client_v4("v4").await;
         v4.ping().await;
         v4.send_hex(hex).await;
-        assert_eq!(v4.closed().await, None, "{name} in 3.1.1");
+        assert_eq!(v4.wait_closed().await, None, "{name} in 3.1.1");
     }
     crate::common::eventually("every session ended", || server.metrics.sessions.get() == 0).await;
 }
@@ -90,11 +90,11 @@ async fn truncated_or_padded_packets_close_the_connection() {
 #[tokio::test]
 async fn missing_or_repeated_connect_closes_the_connection() {
     let connect = "10 0e 0004 4d515454 05 02 003c 00 0001 61";
-    assert_closes(&[("second CONNECT", connect, PROTOCOL)]).await;
+    assert_closes(&[("second CONNECT", connect, PROTOCOL_ERROR)]).await;
     let server = TestServer::local().await;
     let mut early = Client::open(server.addr, Version::V5).await;
     early.send_hex("c0 00").await;
-    assert_eq!(early.closed().await, None, "a packet before CONNECT");
+    assert_eq!(early.wait_closed().await, None, "a packet before CONNECT");
 }
 
 #[tokio::test]
@@ -114,8 +114,8 @@ async fn invalid_properties_close_the_connection() {
         ("unknown", "30 06 0001 78 02 7f 00", MALFORMED),
         ("misplaced", "30 09 0001 78 05 11 00000001", MALFORMED),
         ("past the packet", "30 05 0001 78 7f 01", MALFORMED),
-        ("repeated", "30 08 0001 78 04 0100 0100", PROTOCOL),
-        ("not a boolean", "30 06 0001 78 02 0102", PROTOCOL),
+        ("repeated", "30 08 0001 78 04 0100 0100", PROTOCOL_ERROR),
+        ("not a boolean", "30 06 0001 78 02 0102", PROTOCOL_ERROR),
     ])
     .await;
 }
@@ -140,11 +140,11 @@ async fn invalid_topics_close_the_connection() {
     let invalid = Some(ReasonCode::TopicNameInvalid);
     assert_closes(&[
         ("wildcard topic", "30 04 0001 2b 00", invalid),
-        ("empty topic", "30 03 0000 00", PROTOCOL),
+        ("empty topic", "30 03 0000 00", PROTOCOL_ERROR),
         (
             "wildcard response topic",
             "30 08 0001 78 04 08 0001 23",
-            PROTOCOL,
+            PROTOCOL_ERROR,
         ),
     ])
     .await;
@@ -161,8 +161,12 @@ async fn invalid_alias_or_subscription_id_closes_the_connection() {
             "30 07 0001 78 03 23 0011",
             invalid,
         ),
-        ("alias never set", "30 06 0000 03 23 0001", PROTOCOL),
-        ("subscription identifier", "30 06 0001 78 02 0b01", PROTOCOL),
+        ("alias never set", "30 06 0000 03 23 0001", PROTOCOL_ERROR),
+        (
+            "subscription identifier",
+            "30 06 0001 78 02 0b01",
+            PROTOCOL_ERROR,
+        ),
     ])
     .await;
 }
@@ -170,14 +174,18 @@ async fn invalid_alias_or_subscription_id_closes_the_connection() {
 #[tokio::test]
 async fn invalid_subscribe_closes_the_connection() {
     assert_closes(&[
-        ("no filter", "82 03 0001 00", PROTOCOL),
+        ("no filter", "82 03 0001 00", PROTOCOL_ERROR),
         ("option bits", "82 07 0001 00 0001 78 c0", MALFORMED),
         ("QoS 3", "82 07 0001 00 0001 78 03", MALFORMED),
-        ("Retain Handling 3", "82 07 0001 00 0001 78 30", PROTOCOL),
+        (
+            "Retain Handling 3",
+            "82 07 0001 00 0001 78 30",
+            PROTOCOL_ERROR,
+        ),
         (
             "shared with No Local",
             "82 10 0001 00 000a 2473686172652f672f78 04",
-            PROTOCOL,
+            PROTOCOL_ERROR,
         ),
     ])
     .await;
@@ -187,11 +195,15 @@ async fn invalid_subscribe_closes_the_connection() {
 async fn invalid_acks_and_server_packets_close_the_connection() {
     assert_closes(&[
         ("PUBACK identifier 0", "40 02 0000", MALFORMED),
-        ("PUBACK with a DISCONNECT code", "40 03 0001 8e", PROTOCOL),
-        ("CONNACK", "20 03 00 00 00", PROTOCOL),
-        ("SUBACK", "90 04 0001 00 00", PROTOCOL),
-        ("UNSUBACK", "b0 04 0001 00 00", PROTOCOL),
-        ("PINGRESP", "d0 00", PROTOCOL),
+        (
+            "PUBACK with a DISCONNECT code",
+            "40 03 0001 8e",
+            PROTOCOL_ERROR,
+        ),
+        ("CONNACK", "20 03 00 00 00", PROTOCOL_ERROR),
+        ("SUBACK", "90 04 0001 00 00", PROTOCOL_ERROR),
+        ("UNSUBACK", "b0 04 0001 00 00", PROTOCOL_ERROR),
+        ("PINGRESP", "d0 00", PROTOCOL_ERROR),
     ])
     .await;
 }
@@ -201,14 +213,14 @@ async fn disconnect_is_validated_and_trailing_bytes_are_ignored() {
     assert_closes(&[(
         "raises the expiry from 0",
         "e0 07 00 05 11 00000001",
-        PROTOCOL,
+        PROTOCOL_ERROR,
     )])
     .await;
     let server = TestServer::local().await;
     let mut client = server.client("c").await;
     client.send_hex("e0 00 ff ff ff ff").await;
     assert_eq!(
-        client.closed().await,
+        client.wait_closed().await,
         None,
         "bytes after DISCONNECT are ignored"
     );
@@ -279,7 +291,7 @@ async fn exceeding_receive_maximum_disconnects() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = crate::common::config();
-    config.ingress = vec![crate::common::push("in", "#")];
+    config.ingress = vec![crate::common::push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     probe.hold();
@@ -289,7 +301,7 @@ async fn exceeding_receive_maximum_disconnects() {
     client.ping().await;
     client.publish("x", b"", QoS::AtLeastOnce).await;
     assert_eq!(
-        client.closed().await,
+        client.wait_closed().await,
         Some(ReasonCode::ReceiveMaximumExceeded)
     );
 }

@@ -78,7 +78,7 @@ impl Subscriber {
         }
     }
 
-    fn expect(&mut self, topic: &str, payload: &str, qos: QoS) {
+    fn record_expected(&mut self, topic: &str, payload: &str, qos: QoS) {
         let granted = self.granted.get(topic).copied().unwrap_or_default();
         let qos = qos.min(granted);
         if self.granted.contains_key(topic) && qos != QoS::AtMostOnce {
@@ -86,7 +86,8 @@ impl Subscriber {
         }
     }
 
-    /// Returns whether a message must arrive: the window is open and some are outstanding.
+    /// Returns whether the server must send another message: the client is connected, its window
+    /// has space, and expected messages are outstanding.
     fn has_deliverable(&self) -> bool {
         self.client.is_some()
             && self.in_flight.len() < WINDOW
@@ -145,7 +146,7 @@ impl Subscriber {
         }
     }
 
-    /// Acknowledges the oldest message; PUBREL of a QoS 2 one is read later.
+    /// Acknowledges the oldest message. For QoS 2, the PUBREL is handled by a later `read`.
     async fn ack_oldest(&mut self) {
         let Some(publish) = self.unacked.pop_front() else {
             return;
@@ -250,7 +251,8 @@ impl Model {
 
     /// Publishes a message, reconnecting and resending until it is acknowledged.
     async fn publish(&mut self, mut publish: Publish) {
-        publish.packet_id = (publish.qos != QoS::AtMostOnce).then(|| self.publisher.id());
+        publish.packet_id =
+            (publish.qos != QoS::AtMostOnce).then(|| self.publisher.next_packet_id());
         loop {
             self.publisher.publish_with(publish.clone()).await;
             let Some(id) = publish.packet_id else { return };
@@ -281,7 +283,7 @@ impl Model {
                     let (topic, qos) = (self.rng.pick(&TOPICS), self.rng.pick(&LEVELS));
                     let payload = format!("{n}");
                     for subscriber in &mut self.subscribers {
-                        subscriber.expect(topic, &payload, qos);
+                        subscriber.record_expected(topic, &payload, qos);
                     }
                     let publish = message(topic, payload.as_bytes(), qos);
                     self.publish(publish).await;

@@ -1,4 +1,4 @@
-//! Reloading the configuration while clients are connected.
+//! Tests of reloading the configuration while clients are connected.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use weida_testkit::free_address;
 
 use crate::common::{
     Client, ConnectOptions, Disk, TestServer, allow, config, context, egress, envelope, eventually,
-    listener, push,
+    listener, push_route,
 };
 
-const QUIET: Duration = Duration::from_millis(100);
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
 
 /// Applies a new configuration.
 async fn reload(server: &TestServer, config: &Config, route_table: &MemoryRouteTable) {
@@ -35,7 +35,7 @@ async fn routes_change_under_connected_clients() {
         route_table.add_ingress("stays", Outcome::Receipt),
     );
     let mut config = config();
-    config.ingress = vec![push("old", "old/#"), push("stays", "stays/#")];
+    config.ingress = vec![push_route("old", "old/#"), push_route("stays", "stays/#")];
     let server = TestServer::start(config.clone(), route_table).await;
     let mut client = server.client("c").await;
     old.hold();
@@ -46,7 +46,7 @@ async fn routes_change_under_connected_clients() {
     let new = next.add_ingress("new", Outcome::Receipt);
     let reloaded = next.add_ingress("stays", Outcome::Receipt);
     let egress_probe = next.add_egress("down", 4);
-    config.ingress = vec![push("stays", "stays/#"), push("new", "new/#")];
+    config.ingress = vec![push_route("stays", "stays/#"), push_route("new", "new/#")];
     config.egress = vec![egress("down", weida_bridge::AckOn::Sent)];
     reload(&server, &config, &next).await;
 
@@ -66,9 +66,9 @@ async fn routes_change_under_connected_clients() {
     assert_eq!((new.seen(), reloaded.seen()), (1, 1));
     // A new route to clients is also served.
     client.subscribe("to/#", QoS::AtMostOnce).await;
-    let settled = egress_probe.push(envelope("to.me", b"hi"));
-    assert_eq!(client.message().await.topic.as_str(), "to/me");
-    drop(settled);
+    let outcome = egress_probe.push(envelope("to.me", b"hi"));
+    assert_eq!(client.next_message().await.topic.as_str(), "to/me");
+    drop(outcome);
     assert_eq!(server.stop().await.aborted_connections, 0);
 }
 
@@ -93,14 +93,14 @@ async fn acl_rules_change_under_connected_clients() {
         ReasonCode::NoMatchingSubscribers
     );
     assert_eq!(writer.publish_acked("a/1", b"").await, ReasonCode::Success);
-    let received = reader.message().await;
+    let received = reader.next_message().await;
     assert_eq!(received.topic.as_str(), "a/1", "b/1 is no longer allowed");
     reader.acknowledge(&received).await;
-    reader.silent_for(QUIET).await;
+    reader.assert_silent_for(QUIET_PERIOD).await;
     config.acl = vec![allow("user:ann", &["#"], &["#"])];
     reload(&server, &config, &MemoryRouteTable::new()).await;
-    assert_eq!(reader.closed().await, Some(ReasonCode::NotAuthorized));
-    assert_eq!(writer.closed().await, Some(ReasonCode::NotAuthorized));
+    assert_eq!(reader.wait_closed().await, Some(ReasonCode::NotAuthorized));
+    assert_eq!(writer.wait_closed().await, Some(ReasonCode::NotAuthorized));
 }
 
 /// Also covers adding and removing listeners, and a bind failure, which changes nothing.
@@ -134,7 +134,10 @@ async fn listener_with_an_unchanged_address_keeps_its_socket() {
 
     config.listeners[1] = listener("third", "127.0.0.1:0");
     reload(&server, &config, &MemoryRouteTable::new()).await;
-    assert_eq!(removed.closed().await, Some(ReasonCode::ServerShuttingDown));
+    assert_eq!(
+        removed.wait_closed().await,
+        Some(ReasonCode::ServerShuttingDown)
+    );
     assert_eq!(
         unchanged.publish_acked("x", &large).await,
         ReasonCode::QuotaExceeded
@@ -168,7 +171,7 @@ async fn route_gets_each_message_once_while_its_filters_change() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "plant/#")];
+    config.ingress = vec![push_route("in", "plant/#")];
     let server = TestServer::start(config.clone(), route_table.clone()).await;
     let mut client = server.client("c").await;
     for (filters, expected) in [(&["plant/#", "+/alarm"][..], 3), (&["+/alarm"], 5)] {

@@ -1,4 +1,4 @@
-//! Request and reply in both directions.
+//! Tests of request-reply between MQTT clients and routes, in both directions.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use weida_mqtt::codec::{Publish, QoS, ReasonCode, TopicName};
 use crate::common::client::{message, user_properties};
 use crate::common::{
     Client, ConnectOptions, TestServer, allow, config, egress, envelope, eventually,
-    persistent_config, requests,
+    persistent_config, request_route,
 };
 
 fn request(topic: &str, response_topic: &str) -> Publish {
@@ -30,7 +30,7 @@ async fn mqtt_requester_gets_the_reply_of_the_route() {
     };
     let probe = route_table.add_ingress("ask", Outcome::Reply(Box::new(response)));
     let mut config = config();
-    config.ingress = vec![requests("ask", "ask/#", AckOn::Reply)];
+    config.ingress = vec![request_route("ask", "ask/#", AckOn::Reply)];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     client.subscribe("back/c", QoS::AtLeastOnce).await;
@@ -61,7 +61,7 @@ async fn request_without_a_response_topic_gets_a_reason_string() {
     let route_table = MemoryRouteTable::new();
     let _probe = route_table.add_ingress("ask", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![requests("ask", "ask/#", AckOn::Reply)];
+    config.ingress = vec![request_route("ask", "ask/#", AckOn::Reply)];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     client
@@ -84,7 +84,7 @@ async fn failed_request_gets_an_empty_reply_with_an_error_property() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
     let mut config = config();
-    config.ingress = vec![requests("ask", "ask/#", AckOn::Sent)];
+    config.ingress = vec![request_route("ask", "ask/#", AckOn::Sent)];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     let mut observer = server.client("watch").await;
@@ -111,7 +111,7 @@ async fn failed_request_gets_an_empty_reply_with_an_error_property() {
             ReasonCode::Success,
             "with ack_on = sent, PUBACK does not wait for the reply"
         );
-        let received = observer.message().await;
+        let received = observer.next_message().await;
         assert!(received.payload.is_empty());
         let pairs: Vec<_> = received.properties.message.user_properties.iter().collect();
         assert_eq!(pairs, [("weida-error", error)]);
@@ -124,7 +124,7 @@ async fn request_needs_an_authorized_response_topic() {
     let probe = route_table.add_ingress("ask", Outcome::Indeterminate);
     let mut config = config();
     config.acl = vec![allow("anonymous", &["ask/#", "back/#"], &["#"])];
-    config.ingress = vec![requests("ask", "ask/#", AckOn::Sent)];
+    config.ingress = vec![request_route("ask", "ask/#", AckOn::Sent)];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     probe.hold();
@@ -151,8 +151,8 @@ async fn route_gets_the_first_valid_reply_of_an_mqtt_responder() {
     let mut other = server.client("stranger").await;
     responder.subscribe("rpc/#", QoS::AtLeastOnce).await;
     let deadline = Instant::now() + Duration::from_secs(5);
-    let settled = probe.request(envelope("rpc.7", b"state?"), deadline);
-    let delivered = responder.message().await;
+    let pending_outcome = probe.request(envelope("rpc.7", b"state?"), deadline);
+    let delivered = responder.next_message().await;
     responder.acknowledge(&delivered).await;
     let response_topic = delivered.properties.message.response_topic.clone().unwrap();
     assert!(
@@ -174,7 +174,7 @@ async fn route_gets_the_first_valid_reply_of_an_mqtt_responder() {
     assert_eq!(other.puback().await.1, ReasonCode::NotAuthorized);
     responder.publish_with(response.clone()).await;
     assert_eq!(responder.puback().await.1, ReasonCode::Success);
-    let Outcome::Reply(reply) = settled.await else {
+    let Outcome::Reply(reply) = pending_outcome.await else {
         panic!("no reply")
     };
     assert_eq!(&reply.payload[..], b"open");
@@ -188,7 +188,8 @@ async fn route_gets_the_first_valid_reply_of_an_mqtt_responder() {
     assert_eq!(server.metrics.late_reply.get(), 1);
 }
 
-/// It fails immediately without a subscriber, and at the deadline without a reply.
+/// The request fails immediately if there is no subscriber, and at its deadline if there is no
+/// reply.
 #[tokio::test]
 async fn route_request_without_a_reply_never_hangs() {
     let route_table = MemoryRouteTable::new();
@@ -198,14 +199,17 @@ async fn route_request_without_a_reply_never_hangs() {
     let server = TestServer::start(config, route_table).await;
     let started = Instant::now();
     let deadline = started + Duration::from_secs(5);
-    let settled = probe.request(envelope("rpc.7", b""), deadline);
-    assert_eq!(settled.await, Outcome::Dropped(DropCause::NoSubscriber));
+    let pending_outcome = probe.request(envelope("rpc.7", b""), deadline);
+    assert_eq!(
+        pending_outcome.await,
+        Outcome::Dropped(DropCause::NoSubscriber)
+    );
     assert!(started.elapsed() < Duration::from_secs(1));
     let mut silent = server.client("mute").await;
     silent.subscribe("rpc/#", QoS::AtLeastOnce).await;
     let deadline = Instant::now() + Duration::from_millis(200);
-    let settled = probe.request(envelope("rpc.7", b""), deadline);
-    assert_eq!(settled.await, Outcome::Indeterminate);
+    let pending_outcome = probe.request(envelope("rpc.7", b""), deadline);
+    assert_eq!(pending_outcome.await, Outcome::Indeterminate);
 }
 
 #[tokio::test]
@@ -220,8 +224,8 @@ async fn request_to_an_offline_qos0_responder_fails_immediately() {
     drop(device);
     server.wait_offline(1).await;
     let deadline = Instant::now() + Duration::from_secs(3600);
-    let settled = probe.request(envelope("rpc.7", b""), deadline);
-    let outcome = timeout(Duration::from_secs(10), settled).await;
+    let pending_outcome = probe.request(envelope("rpc.7", b""), deadline);
+    let outcome = timeout(Duration::from_secs(10), pending_outcome).await;
     assert_eq!(outcome, Ok(Outcome::Dropped(DropCause::NoSubscriber)));
 }
 
@@ -232,18 +236,18 @@ async fn v311_clients_cannot_request_or_reply() {
     let ingress_probe = route_table.add_ingress("ask", Outcome::Reply(Box::default()));
     let egress_probe = route_table.add_egress("rpc", 4);
     let mut config = config();
-    config.ingress = vec![requests("ask", "ask/#", AckOn::Reply)];
+    config.ingress = vec![request_route("ask", "ask/#", AckOn::Reply)];
     config.egress = vec![egress("rpc", AckOn::Reply)];
     let server = TestServer::start(config, route_table).await;
     let mut v4 = server.client_v4("old").await;
     v4.subscribe("rpc/#", QoS::AtMostOnce).await;
     let deadline = Instant::now() + Duration::from_millis(200);
     let delivered = egress_probe.request(envelope("rpc.7", b"?"), deadline);
-    let received = v4.message().await;
+    let received = v4.next_message().await;
     assert_eq!(received.properties.message.response_topic, None);
     assert_eq!(delivered.await, Outcome::Indeterminate);
     v4.publish("ask/x", b"?", QoS::AtLeastOnce).await;
-    assert_eq!(v4.closed().await, None);
+    assert_eq!(v4.wait_closed().await, None);
     assert_eq!(ingress_probe.seen(), 0);
 }
 
@@ -274,7 +278,7 @@ async fn response_information_is_private_and_stable() {
         .await;
     requester.puback().await;
     let response_topic = other
-        .message()
+        .next_message()
         .await
         .properties
         .message
@@ -284,7 +288,7 @@ async fn response_information_is_private_and_stable() {
         .publish_acked(response_topic.unwrap().as_str(), b"yes")
         .await;
     assert_eq!(code, ReasonCode::Success);
-    assert_eq!(&requester.message().await.payload[..], b"yes");
+    assert_eq!(&requester.next_message().await.payload[..], b"yes");
     let code = other.publish_acked("$reply/elsewhere/1", b"").await;
     assert_eq!(code, ReasonCode::NotAuthorized);
 }

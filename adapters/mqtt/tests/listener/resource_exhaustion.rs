@@ -26,9 +26,9 @@ async fn slow_connect_is_closed_at_the_handshake_deadline() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    let (closed, ()) = tokio::join!(silent.closed(), trickle);
+    let (closed, ()) = tokio::join!(silent.wait_closed(), trickle);
     assert_eq!(closed, None);
-    assert_eq!(slow.closed().await, None);
+    assert_eq!(slow.wait_closed().await, None);
     assert!(started.elapsed() < Duration::from_secs(3));
     eventually("both are counted", || {
         server.metrics.closed(CloseCause::Handshake).get() == 2
@@ -38,7 +38,7 @@ async fn slow_connect_is_closed_at_the_handshake_deadline() {
 
 /// The Remaining Length must not cause an allocation. Guards against bugs like CVE-2017-7651.
 #[tokio::test]
-async fn a_huge_connect_is_refused_unread() {
+async fn oversized_connect_is_refused_before_its_body_is_read() {
     if !weida_testkit::in_own_process() {
         return;
     }
@@ -54,7 +54,7 @@ async fn a_huge_connect_is_refused_unread() {
         attackers.push(attacker);
     }
     for attacker in &mut attackers {
-        attacker.closed().await;
+        attacker.wait_closed().await;
     }
     let grown = resident_kib().saturating_sub(before);
     assert!(grown < 200 * 64, "{grown} KiB for 200 connections");
@@ -87,7 +87,7 @@ async fn a_connect_over_64_kib_is_refused() {
     let mut client = Client::open(server.addr, Version::V5).await;
     client.send_hex("10 81 80 04").await;
     client.send_raw(&[0; 4096]).await;
-    assert_eq!(client.closed().await, None);
+    assert_eq!(client.wait_closed().await, None);
     let mut fits = server.client("ok").await;
     fits.ping().await;
     assert_eq!(
@@ -119,8 +119,8 @@ async fn partial_packets_count_against_the_memory_budget() {
     first.send_raw(&packet[..half]).await;
     second.send_raw(&packet[..half]).await;
     let refused = tokio::select! {
-        code = first.closed() => code,
-        code = second.closed() => code,
+        code = first.wait_closed() => code,
+        code = second.wait_closed() => code,
     };
     assert_eq!(refused, Some(ReasonCode::QuotaExceeded));
     eventually("counted", || {
@@ -128,6 +128,6 @@ async fn partial_packets_count_against_the_memory_budget() {
     })
     .await;
     assert_eq!(small.publish_acked("t", b"1").await, ReasonCode::Success);
-    let received = small.message().await;
+    let received = small.next_message().await;
     small.acknowledge(&received).await;
 }

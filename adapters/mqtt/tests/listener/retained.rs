@@ -1,4 +1,4 @@
-//! Retained messages between clients, and across routes.
+//! Tests of retained messages, between clients and across routes.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use weida_mqtt::codec::{
 use crate::common::client::message;
 use crate::common::{
     Client, ConnectOptions, TestServer, advance_clock, allow, config, egress, envelope, eventually,
-    filters, push,
+    filters, push_route,
 };
 
-const QUIET: Duration = Duration::from_millis(100);
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
 
 fn retained(topic: &str, payload: &[u8], qos: QoS) -> Publish {
     Publish {
@@ -24,7 +24,7 @@ fn retained(topic: &str, payload: &[u8], qos: QoS) -> Publish {
     }
 }
 
-async fn retain(client: &mut Client, topic: &str, payload: &[u8]) -> ReasonCode {
+async fn publish_retained(client: &mut Client, topic: &str, payload: &[u8]) -> ReasonCode {
     client
         .publish_with(retained(topic, payload, QoS::AtLeastOnce))
         .await;
@@ -57,7 +57,7 @@ async fn new_subscribers_get_the_last_retained_message() {
         .await;
     for (topic, payload) in [("a/b", b"old"), ("a/b", b"new"), ("a/c", b"yes")] {
         assert_eq!(
-            retain(&mut sensor, topic, payload).await,
+            publish_retained(&mut sensor, topic, payload).await,
             ReasonCode::Success
         );
     }
@@ -72,7 +72,7 @@ async fn new_subscribers_get_the_last_retained_message() {
         ("a/b", b"passing", false),
     ] {
         let expected = (topic, payload, QoS::AtMostOnce, flag);
-        assert_eq!(summary(&live.message().await), expected);
+        assert_eq!(summary(&live.next_message().await), expected);
     }
     let mut late = server.client("late").await;
     let properties = SubscribeProperties {
@@ -82,7 +82,7 @@ async fn new_subscribers_get_the_last_retained_message() {
     late.subscribe_with("a/#", SubscribeOptions::new(QoS::AtLeastOnce), properties)
         .await;
     for (topic, payload) in [("a/b", b"new"), ("a/c", b"yes")] {
-        let received = late.message().await;
+        let received = late.next_message().await;
         assert_eq!(
             summary(&received),
             (topic, &payload[..], QoS::AtLeastOnce, true)
@@ -93,7 +93,7 @@ async fn new_subscribers_get_the_last_retained_message() {
     let mut v4 = server.client_v4("v4").await;
     v4.subscribe("a/b", QoS::AtMostOnce).await;
     let expected = ("a/b", &b"new"[..], QoS::AtMostOnce, true);
-    assert_eq!(summary(&v4.message().await), expected);
+    assert_eq!(summary(&v4.next_message().await), expected);
 }
 
 /// [MQTT-3.3.1-6]
@@ -101,17 +101,17 @@ async fn new_subscribers_get_the_last_retained_message() {
 async fn an_empty_payload_clears_the_topic() {
     let server = TestServer::local().await;
     let (mut sensor, mut live) = (server.client("sensor").await, server.client("live").await);
-    retain(&mut sensor, "x", b"1").await;
+    publish_retained(&mut sensor, "x", b"1").await;
     live.subscribe("x", QoS::AtMostOnce).await;
-    assert!(live.message().await.retain);
-    retain(&mut sensor, "x", b"").await;
+    assert!(live.next_message().await.retain);
+    publish_retained(&mut sensor, "x", b"").await;
     assert_eq!(
-        summary(&live.message().await),
+        summary(&live.next_message().await),
         ("x", &b""[..], QoS::AtMostOnce, false)
     );
     let mut late = server.client("late").await;
     late.subscribe("#", QoS::AtMostOnce).await;
-    late.silent_for(QUIET).await;
+    late.assert_silent_for(QUIET_PERIOD).await;
     assert_eq!(server.metrics.retained_messages.get(), 0);
 }
 
@@ -119,7 +119,7 @@ async fn an_empty_payload_clears_the_topic() {
 async fn retain_handling_controls_the_replay() {
     let server = TestServer::local().await;
     let mut client = server.client("c").await;
-    retain(&mut client, "x", b"1").await;
+    publish_retained(&mut client, "x", b"1").await;
     let cases = [
         (RetainHandling::DoNotSend, false),
         (RetainHandling::SendIfNew, false),
@@ -135,9 +135,9 @@ async fn retain_handling_controls_the_replay() {
             .subscribe_with("x", options, SubscribeProperties::default())
             .await;
         if sent {
-            assert!(client.message().await.retain, "{retain_handling:?}");
+            assert!(client.next_message().await.retain, "{retain_handling:?}");
         } else {
-            client.silent_for(QUIET).await;
+            client.assert_silent_for(QUIET_PERIOD).await;
         }
     }
     client.unsubscribe(&["x"]).await;
@@ -148,7 +148,7 @@ async fn retain_handling_controls_the_replay() {
     client
         .subscribe_with("x", options, SubscribeProperties::default())
         .await;
-    assert!(client.message().await.retain);
+    assert!(client.next_message().await.retain);
 }
 
 #[tokio::test]
@@ -169,7 +169,7 @@ async fn large_retained_replay_respects_the_window_and_loses_nothing() {
     all.subscribe("#", QoS::AtLeastOnce).await;
     let mut window = Vec::new();
     for index in 0..500 {
-        window.push(all.message().await);
+        window.push(all.next_message().await);
         assert_eq!(window[index % 5].topic.as_str(), format!("t/{index:03}"));
         if window.len() == 5 {
             if index == 4 {
@@ -200,13 +200,13 @@ async fn retained_message_expiry_counts_down() {
     client.ping().await;
     advance_clock(Duration::from_millis(1100)).await;
     client.subscribe("#", QoS::AtMostOnce).await;
-    let received = client.message().await;
+    let received = client.next_message().await;
     assert_eq!(received.topic.as_str(), "x");
     assert!(matches!(
         received.properties.message.message_expiry_secs,
         Some(90..=99)
     ));
-    client.silent_for(QUIET).await;
+    client.assert_silent_for(QUIET_PERIOD).await;
 }
 
 #[tokio::test]
@@ -225,12 +225,16 @@ async fn message_that_cannot_be_retained_is_not_delivered() {
         ("state/1", ReasonCode::Success),
     ];
     for (topic, code) in cases {
-        assert_eq!(retain(&mut sensor, topic, b"1").await, code, "{topic}");
+        assert_eq!(
+            publish_retained(&mut sensor, topic, b"1").await,
+            code,
+            "{topic}"
+        );
     }
     for _ in 0..2 {
-        assert_eq!(live.message().await.topic.as_str(), "state/1");
+        assert_eq!(live.next_message().await.topic.as_str(), "state/1");
     }
-    live.silent_for(QUIET).await;
+    live.assert_silent_for(QUIET_PERIOD).await;
     let mut options = ConnectOptions::v5("dying").will("other", "gone", None);
     options.connect.will.as_mut().unwrap().retain = true;
     let refused = Client::try_connect(server.addr, options).await;
@@ -250,7 +254,7 @@ async fn a_will_is_retained() {
     let mut late = server.client("late").await;
     late.subscribe("will/#", QoS::AtMostOnce).await;
     let expected = ("will/x", &b"gone"[..], QoS::AtMostOnce, true);
-    assert_eq!(summary(&late.message().await), expected);
+    assert_eq!(summary(&late.next_message().await), expected);
 }
 
 #[tokio::test]
@@ -264,13 +268,16 @@ async fn retain_policy_applies_to_messages_from_clients() {
     let probes = policies.map(|(id, _)| route_table.add_ingress(id, Outcome::Receipt));
     let mut config = config();
     for (id, policy) in policies {
-        let mut route = push(id, "#");
+        let mut route = push_route(id, "#");
         route.route.retain = policy;
         config.ingress.push(route);
     }
     let server = TestServer::start(config, route_table.clone()).await;
     let mut sensor = server.client("sensor").await;
-    assert_eq!(retain(&mut sensor, "x", b"1").await, ReasonCode::Success);
+    assert_eq!(
+        publish_retained(&mut sensor, "x", b"1").await,
+        ReasonCode::Success
+    );
     sensor.publish_acked("x", b"2").await;
     let [marked, stripped, left_out] = probes;
     assert_eq!(marked.next().await.headers.get("mqtt.retain"), Some("1"));
@@ -323,12 +330,12 @@ async fn retain_policy_applies_to_messages_from_routes() {
     let mut late = server.client("late").await;
     late.subscribe("#", QoS::AtLeastOnce).await;
     for topic in ["all/false", "all/true", "marked/true"] {
-        let received = late.message().await;
+        let received = late.next_message().await;
         assert_eq!(
             summary(&received),
             (topic, &b"1"[..], QoS::AtLeastOnce, true)
         );
         assert!(received.properties.message.user_properties.is_empty());
     }
-    late.silent_for(QUIET).await;
+    late.assert_silent_for(QUIET_PERIOD).await;
 }

@@ -1,4 +1,4 @@
-//! Messages between MQTT clients and routes: acknowledgements, backpressure and outcomes.
+//! Tests of messages between MQTT clients and routes: acknowledgements, backpressure and outcomes.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ use weida_mqtt::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
 use crate::common::client::{message, user_properties};
 use crate::common::{
     Client, ConnectOptions, TestServer, advance_clock, allow, config, egress, envelope, eventually,
-    ingress, push,
+    ingress, push_route,
 };
 
-const QUIET: Duration = Duration::from_millis(100);
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
 
 /// [MQTT5 4.3.2]
 #[tokio::test]
@@ -28,7 +28,7 @@ async fn puback_waits_for_the_receipt() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "plant/+/temp")];
+    config.ingress = vec![push_route("in", "plant/+/temp")];
     let server = TestServer::start(config, route_table).await;
     let mut sensor = server.client("sensor-7").await;
     probe.hold();
@@ -40,7 +40,7 @@ async fn puback_waits_for_the_receipt() {
         (received.topic.as_str(), &received.payload[..]),
         ("plant/7/temp", &b"21.5"[..])
     );
-    sensor.silent_for(QUIET).await;
+    sensor.assert_silent_for(QUIET_PERIOD).await;
     probe.release_all();
     assert_eq!(sensor.puback().await, (id.unwrap(), ReasonCode::Success));
 }
@@ -50,7 +50,7 @@ async fn route_outcomes_map_to_puback_reason_codes() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     let cases = [
@@ -84,7 +84,7 @@ async fn indeterminate_is_never_acknowledged() {
         .then(Outcome::Indeterminate)
         .then(Outcome::Unavailable);
     let mut config = config();
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     client.publish("x", b"1", QoS::AtLeastOnce).await;
@@ -106,7 +106,7 @@ async fn unacknowledged_publishes_eventually_close_the_connection() {
     let probe = route_table.add_ingress("in", Outcome::Indeterminate);
     let mut config = config();
     config.listeners[0].options.mqtt.receive_maximum = Count::new(4);
-    config.ingress = vec![push("in", "in")];
+    config.ingress = vec![push_route("in", "in")];
     let server = TestServer::start(config, route_table).await;
     for options in [ConnectOptions::v5("c"), ConnectOptions::v4("c")] {
         let is_v5 = options.connect.version.is_v5();
@@ -118,7 +118,7 @@ async fn unacknowledged_publishes_eventually_close_the_connection() {
         client.ping().await;
         advance_clock(Duration::from_secs(21)).await;
         let expected = is_v5.then_some(ReasonCode::UnspecifiedError);
-        assert_eq!(client.closed().await, expected);
+        assert_eq!(client.wait_closed().await, expected);
         assert_eq!(
             server.metrics.closed(CloseCause::Unanswered).get(),
             before + 1
@@ -127,7 +127,7 @@ async fn unacknowledged_publishes_eventually_close_the_connection() {
         probe.then(Outcome::Receipt);
         assert_eq!(client.publish_acked("in", b"").await, ReasonCode::Success);
         client.disconnect(ReasonCode::Success).await;
-        client.closed().await;
+        client.wait_closed().await;
     }
 }
 
@@ -137,7 +137,7 @@ async fn keep_alive_does_not_expire_while_reading_is_paused() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = Client::connect(server.addr, ConnectOptions::v5("c").keep_alive(10)).await;
     probe.stall();
@@ -163,7 +163,7 @@ async fn published_qos_is_passed_to_the_route_as_a_header() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let capped = route_table.add_ingress("low", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "#"), push("low", "#")];
+    config.ingress = vec![push_route("in", "#"), push_route("low", "#")];
     config.ingress[1].qos_cap = 0;
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
@@ -190,13 +190,13 @@ async fn pubacks_are_sent_in_publish_order() {
     let slow = route_table.add_ingress("slow", Outcome::Receipt);
     let _fast = route_table.add_ingress("fast", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("slow", "slow"), push("fast", "fast")];
+    config.ingress = vec![push_route("slow", "slow"), push_route("fast", "fast")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     slow.hold();
     let first = client.publish("slow", b"", QoS::AtLeastOnce).await.unwrap();
     let second = client.publish("fast", b"", QoS::AtLeastOnce).await.unwrap();
-    client.silent_for(QUIET).await;
+    client.assert_silent_for(QUIET_PERIOD).await;
     slow.release_all();
     assert_eq!(client.puback().await.0, first);
     assert_eq!(client.puback().await.0, second);
@@ -208,7 +208,7 @@ async fn order_is_not_preserved_across_routes() {
     let slow = route_table.add_ingress("slow", Outcome::Receipt);
     let fast = route_table.add_ingress("fast", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("slow", "first"), push("fast", "second")];
+    config.ingress = vec![push_route("slow", "first"), push_route("fast", "second")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     slow.stall();
@@ -229,7 +229,7 @@ async fn blocked_route_delays_only_publishes() {
     let free = route_table.add_ingress("free", Outcome::Receipt);
     let mut config = config();
     config.listeners[0].options.mqtt.receive_maximum = Count::new(4);
-    config.ingress = vec![push("blocked", "blocked"), push("free", "free")];
+    config.ingress = vec![push_route("blocked", "blocked"), push_route("free", "free")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     let mut other = server.client("other").await;
@@ -250,7 +250,7 @@ async fn blocked_route_delays_only_publishes() {
         ReasonCode::GrantedQos1
     );
     other.publish("x", b"in", QoS::AtLeastOnce).await;
-    let received = client.message().await;
+    let received = client.next_message().await;
     client.acknowledge(&received).await;
     assert_eq!(other.puback().await.1, ReasonCode::Success);
     assert!(started.elapsed() < Duration::from_secs(1));
@@ -269,7 +269,7 @@ async fn qos0_waiting_for_a_full_route_does_not_delay_pings() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
     config.listeners[0].options.mqtt.qos0_block = Time::new(5000);
-    config.ingress = vec![push("in", "in/#")];
+    config.ingress = vec![push_route("in", "in/#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     probe.stall();
@@ -297,13 +297,14 @@ async fn qos0_for_a_full_route_is_dropped_after_qos0_block() {
     let routes = route_table.clone();
     let mut config = config();
     config.listeners[0].options.mqtt.qos0_block = Time::new(300);
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     probe.stall();
     let started = Instant::now();
     client.publish("x", b"", QoS::AtMostOnce).await;
-    // The driver now knows that the route is full, but still handles the packets that it has read.
+    // The connection has now found the route full, but still handles the packets that it has
+    // already read.
     client.ping().await;
     for _ in 0..70 {
         client.publish("x", b"", QoS::AtMostOnce).await;
@@ -349,7 +350,7 @@ async fn qos_1_waits_for_a_full_at_most_once_route_while_qos_0_is_dropped() {
         let mut sink = route_table.sink(&"in".into()).unwrap();
         sink.set_state(ConnectionState::Connected);
         let mut config = config();
-        config.ingress = vec![push("in", "#")];
+        config.ingress = vec![push_route("in", "#")];
         config.ingress[0].qos_cap = qos_cap;
         let server = TestServer::start(config, route_table.clone()).await;
         let mut client = Client::connect(server.addr, options).await;
@@ -360,7 +361,7 @@ async fn qos_1_waits_for_a_full_at_most_once_route_while_qos_0_is_dropped() {
         advance_clock(Duration::from_secs(5)).await;
         let dropped = || route_table.counters("in").dropped.total();
         eventually("QoS 0 is dropped", || dropped() > 0).await;
-        client.silent_for(QUIET).await;
+        client.assert_silent_for(QUIET_PERIOD).await;
         route_table.route("in").set_paused(false);
         let mut batch = Vec::new();
         sink.recv_many(&mut batch, 16).await;
@@ -385,11 +386,11 @@ async fn stalled_route_does_not_use_up_the_window_of_a_client_with_other_routes(
         down.set_state(ConnectionState::Reconnecting("down".into()));
         let healthy = route_table.add_ingress("healthy", Outcome::Receipt);
         let mut config = config();
-        config.ingress = vec![push("down", "down"), push("healthy", "healthy")];
+        config.ingress = vec![push_route("down", "down"), push_route("healthy", "healthy")];
         let server = TestServer::start(config, route_table.clone()).await;
         let mut client = Client::connect(server.addr, options).await;
         let first = client.publish("down", b"", QoS::AtLeastOnce).await;
-        client.silent_for(QUIET * 3).await;
+        client.assert_silent_for(QUIET_PERIOD * 3).await;
         let second = client.publish("healthy", b"", QoS::AtLeastOnce).await;
         for packet_id in [first, second] {
             assert_eq!(
@@ -413,7 +414,7 @@ async fn wills_that_wait_for_a_full_route_are_bounded() {
         config.listeners[0].options.session_expiry_max =
             Some(SessionExpiry::After(Duration::from_secs(60)));
         config.listeners[0].options.anonymous_sessions = true;
-        config.ingress = vec![push("in", "#")];
+        config.ingress = vec![push_route("in", "#")];
         let server = TestServer::start(config, route_table.clone()).await;
         probe.stall();
         let will = "x".repeat(30_000);
@@ -435,7 +436,10 @@ async fn qos0_publish_is_counted_under_one_result() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let _request_probe = route_table.add_ingress("ask", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "in/#"), ingress("ask", "ask", AckOn::Reply)];
+    config.ingress = vec![
+        push_route("in", "in/#"),
+        ingress("ask", "ask", AckOn::Reply),
+    ];
     let server = TestServer::start(config, route_table.clone()).await;
     let mut client = server.client("c").await;
     client.publish("in/x", b"taken", QoS::AtMostOnce).await;
@@ -468,7 +472,7 @@ async fn message_above_the_listener_limit_is_dead_lettered_by_its_route() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
     config.listeners[0].common.max_message_bytes = Some(Size::new(2048));
-    config.ingress = vec![push("in", "in/#")];
+    config.ingress = vec![push_route("in", "in/#")];
     let server = TestServer::start(config, route_table.clone()).await;
     let code = server
         .client("v5")
@@ -501,7 +505,7 @@ async fn v311_client_continues_after_a_message_above_the_packet_limit() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
     config.listeners[0].common.max_message_bytes = Some(Size::new(2048));
-    config.ingress = vec![push("in", "in/#")];
+    config.ingress = vec![push_route("in", "in/#")];
     let server = TestServer::start(config, route_table.clone()).await;
     let mut client = server.client_v4("v4").await;
     // The discarded payload looks like PUBACKs.
@@ -519,7 +523,7 @@ async fn routed_publish_completes_after_its_client_disconnects() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     probe.hold();
@@ -536,7 +540,8 @@ async fn routed_publish_completes_after_its_client_disconnects() {
     assert_eq!(report.aborted_publishes, 0);
 }
 
-/// The excess was never acknowledged and is discarded. QoS 0 keeps its usual wait limit.
+/// Publishes beyond the limit are discarded; they were never acknowledged. A QoS 0 publish still
+/// waits only for `qos0_block`.
 #[tokio::test]
 async fn pending_publishes_of_disconnected_clients_are_bounded() {
     let route_table = MemoryRouteTable::new();
@@ -544,7 +549,7 @@ async fn pending_publishes_of_disconnected_clients_are_bounded() {
     let routes = route_table.clone();
     let mut config = config();
     config.fixed.max_finishing_bytes = 1 << 20;
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     probe.stall();
     let dropped = || routes.counters("in").dropped.of(DropCause::QueueFull);
@@ -553,12 +558,12 @@ async fn pending_publishes_of_disconnected_clients_are_bounded() {
         client.publish("x", &[0; 400_000], QoS::AtLeastOnce).await;
         client.ping().await;
         client.disconnect(ReasonCode::Success).await;
-        client.closed().await;
+        client.wait_closed().await;
     }
     let mut client = server.client("c").await;
     client.publish("x", b"", QoS::AtMostOnce).await;
     client.disconnect(ReasonCode::Success).await;
-    client.closed().await;
+    client.wait_closed().await;
     eventually("the QoS 0 message is dropped", || dropped() == 1).await;
     probe.resume();
     eventually("the two messages within the limit arrive", || {
@@ -575,7 +580,7 @@ async fn client_id_is_a_header_and_not_an_identity() {
     let labelled = route_table.add_ingress("labelled", Outcome::Receipt);
     let plain = route_table.add_ingress("plain", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("labelled", "l/#"), push("plain", "p/#")];
+    config.ingress = vec![push_route("labelled", "l/#"), push_route("plain", "p/#")];
     config.ingress[0].route.add_client_headers = true;
     let server = TestServer::start(config, route_table).await;
     let fingerprint = "sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd";
@@ -602,7 +607,7 @@ async fn reserved_user_properties_are_stripped() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let (mut a, mut b) = (server.client("a").await, server.client("b").await);
     b.subscribe("x", QoS::AtMostOnce).await;
@@ -616,7 +621,7 @@ async fn reserved_user_properties_are_stripped() {
     a.publish_with(publish).await;
     let routed = probe.next().await;
     assert_eq!(routed.headers.iter().collect::<Vec<_>>(), [("site", "1")]);
-    let local = b.message().await;
+    let local = b.next_message().await;
     assert_eq!(
         local
             .properties
@@ -635,7 +640,7 @@ async fn reserved_user_properties_are_stripped() {
     let routed = probe.next().await;
     assert!(routed.via.is_empty());
     assert_eq!(routed.headers.get("weida-via"), None);
-    let local = b.message().await;
+    let local = b.next_message().await;
     assert!(local.properties.message.user_properties.is_empty());
 }
 
@@ -645,7 +650,7 @@ async fn message_enters_every_matching_route_with_its_own_topic() {
     let filters = ["plant/+/#", "plant/7.1/temp", "other/#"];
     let probes = filters.map(|filter| route_table.add_ingress(filter, Outcome::Receipt));
     let mut config = config();
-    config.ingress = filters.map(|filter| push(filter, filter)).into();
+    config.ingress = filters.map(|filter| push_route(filter, filter)).into();
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     let long = format!("plant/{}/x", "n".repeat(300));
@@ -667,7 +672,7 @@ async fn message_enters_every_matching_route_with_its_own_topic() {
 
 /// The delivery also carries the `weida-via` loop detection property.
 #[tokio::test]
-async fn a_delivery_is_settled_when_every_session_acknowledged() {
+async fn delivery_completes_when_every_session_has_acknowledged() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_egress("out", 16);
     let mut config = config();
@@ -678,9 +683,9 @@ async fn a_delivery_is_settled_when_every_session_acknowledged() {
     b.subscribe("cmd/7/open", QoS::AtLeastOnce).await;
     let mut marked = envelope("cmd.7.open", b"now");
     marked.via.push([0xab; 8]).unwrap();
-    let settled = probe.push(marked);
-    let mut settled = Box::pin(settled);
-    let (first, second) = (a.message().await, b.message().await);
+    let pending_outcome = probe.push(marked);
+    let mut pending_outcome = Box::pin(pending_outcome);
+    let (first, second) = (a.next_message().await, b.next_message().await);
     assert_eq!(
         (first.topic.as_str(), &first.payload[..]),
         ("cmd/7/open", &b"now"[..])
@@ -689,15 +694,15 @@ async fn a_delivery_is_settled_when_every_session_acknowledged() {
     assert_eq!(pairs, [("weida-via", "abababababababab")]);
     a.acknowledge(&first).await;
     assert!(
-        timeout(QUIET, &mut settled).await.is_err(),
+        timeout(QUIET_PERIOD, &mut pending_outcome).await.is_err(),
         "one session has not acknowledged"
     );
     b.acknowledge(&second).await;
-    assert_eq!(settled.await, Outcome::Receipt);
+    assert_eq!(pending_outcome.await, Outcome::Receipt);
 }
 
 #[tokio::test]
-async fn a_qos_2_delivery_is_settled_by_pubcomp() {
+async fn qos2_delivery_completes_at_pubcomp() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_egress("out", 16);
     let mut config = config();
@@ -706,16 +711,16 @@ async fn a_qos_2_delivery_is_settled_by_pubcomp() {
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     client.subscribe("x", QoS::ExactlyOnce).await;
-    let settled = probe.push(envelope("x", b""));
-    let mut settled = Box::pin(settled);
-    let received = client.message().await;
+    let pending_outcome = probe.push(envelope("x", b""));
+    let mut pending_outcome = Box::pin(pending_outcome);
+    let received = client.next_message().await;
     assert_eq!(received.qos, QoS::ExactlyOnce);
     let ack = || Ack::new(received.packet_id.unwrap(), ReasonCode::Success);
     client.send(&Packet::PubRec(ack())).await;
     assert_eq!(client.next().await, Some(Packet::PubRel(ack())));
-    assert!(timeout(QUIET, &mut settled).await.is_err());
+    assert!(timeout(QUIET_PERIOD, &mut pending_outcome).await.is_err());
     client.send(&Packet::PubComp(ack())).await;
-    assert_eq!(settled.await, Outcome::Receipt);
+    assert_eq!(pending_outcome.await, Outcome::Receipt);
 }
 
 /// Covers no subscriber, an invalid topic, an oversized message and a disconnect.
@@ -740,7 +745,7 @@ async fn failed_deliveries_report_their_cause() {
     let mut a = server.client("a").await;
     a.subscribe("x", QoS::AtLeastOnce).await;
     let (outcome, ()) = tokio::join!(push("x", vec![0; 2048]), async {
-        let received = a.message().await;
+        let received = a.next_message().await;
         a.acknowledge(&received).await;
     });
     assert_eq!(
@@ -751,7 +756,7 @@ async fn failed_deliveries_report_their_cause() {
     let one_over = push("x", vec![0; 2049]).await;
     assert_eq!(one_over, Outcome::Refused(Refusal::TooLarge));
     let (outcome, _) = tokio::join!(push("x", vec![1]), async {
-        a.message().await;
+        a.next_message().await;
         drop(a);
     });
     assert_eq!(outcome, Outcome::Unavailable);
@@ -776,7 +781,7 @@ async fn control_characters_in_topics_and_properties_are_dropped() {
     invalid.headers.push("site", "a\tb").unwrap();
     invalid.headers.push("unit", "°C").unwrap();
     probe.push(invalid).await;
-    let received = a.message().await;
+    let received = a.next_message().await;
     assert_eq!(received.topic.as_str(), "next");
     assert_eq!(received.properties.message.content_type, None);
     let pairs: Vec<_> = received.properties.message.user_properties.iter().collect();
@@ -797,16 +802,16 @@ async fn dollar_topics_need_an_explicit_route_template() {
     let mut client = server.client("c").await;
     client.subscribe("$SYS/#", QoS::AtMostOnce).await;
     for topic in ["$SYS.gateway.version", "$reply.abab.1", "$x"] {
-        let settled = probe.push(envelope(topic, b""));
-        assert_eq!(settled.await, Outcome::Dropped(DropCause::BadName));
+        let pending_outcome = probe.push(envelope(topic, b""));
+        assert_eq!(pending_outcome.await, Outcome::Dropped(DropCause::BadName));
     }
-    let settled = explicit.push(envelope("load", b"7"));
-    assert_eq!(client.message().await.topic.as_str(), "$SYS/site/load");
+    let pending_outcome = explicit.push(envelope("load", b"7"));
+    assert_eq!(client.next_message().await.topic.as_str(), "$SYS/site/load");
     let expected = Outcome::Published {
         copies: 1,
         dropped: 0,
     };
-    assert_eq!(settled.await, expected);
+    assert_eq!(pending_outcome.await, expected);
 }
 
 #[tokio::test]
@@ -819,18 +824,18 @@ async fn payload_one_byte_over_the_limit_is_rejected() {
     let server = TestServer::start(config, route_table).await;
     let mut a = server.client("a").await;
     a.subscribe("#", QoS::AtMostOnce).await;
-    let settled = probe.push(envelope("x", &[7; 4096])).await;
+    let pending_outcome = probe.push(envelope("x", &[7; 4096])).await;
     assert_eq!(
-        settled,
+        pending_outcome,
         Outcome::Published {
             copies: 1,
             dropped: 0
         }
     );
-    assert_eq!(a.message().await.payload.len(), 4096);
-    let settled = probe.push(envelope("x", &[7; 4097])).await;
-    assert_eq!(settled, Outcome::Refused(Refusal::TooLarge));
-    a.silent_for(QUIET).await;
+    assert_eq!(a.next_message().await.payload.len(), 4096);
+    let pending_outcome = probe.push(envelope("x", &[7; 4097])).await;
+    assert_eq!(pending_outcome, Outcome::Refused(Refusal::TooLarge));
+    a.assert_silent_for(QUIET_PERIOD).await;
 }
 
 #[tokio::test]
@@ -838,7 +843,7 @@ async fn puback_on_receipt_does_not_imply_processing() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     assert_eq!(
@@ -863,11 +868,11 @@ async fn suback_does_not_depend_on_a_publisher() {
         a.subscribe("silent/path", QoS::AtLeastOnce).await,
         ReasonCode::GrantedQos1
     );
-    a.silent_for(QUIET).await;
-    let settled = probe.push(envelope("silent.path", b"late"));
-    assert_eq!(&a.message().await.payload[..], b"late");
+    a.assert_silent_for(QUIET_PERIOD).await;
+    let pending_outcome = probe.push(envelope("silent.path", b"late"));
+    assert_eq!(&a.next_message().await.payload[..], b"late");
     assert_eq!(
-        settled.await,
+        pending_outcome.await,
         Outcome::Published {
             copies: 1,
             dropped: 0
@@ -908,20 +913,20 @@ async fn worst_outcome_determines_the_puback_code() {
     let _good = route_table.add_ingress("good", Outcome::Receipt);
     let bad = route_table.add_ingress("bad", Outcome::Refused(Refusal::Rejected));
     let mut config = config();
-    config.ingress = vec![push("good", "#"), push("bad", "#")];
+    config.ingress = vec![push_route("good", "#"), push_route("bad", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut a = server.client("a").await;
     let mut b = server.client("b").await;
     b.subscribe("x", QoS::AtMostOnce).await;
     let code = a.publish_acked("x", b"").await;
     assert_eq!(code, ReasonCode::ImplementationSpecificError);
-    assert_eq!(b.message().await.topic.as_str(), "x");
+    assert_eq!(b.next_message().await.topic.as_str(), "x");
     bad.set_outcome(Outcome::Receipt);
     assert_eq!(a.publish_acked("x", b"").await, ReasonCode::Success);
 }
 
 #[tokio::test]
-async fn a_fan_out_route_acknowledges_at_sent() {
+async fn fan_out_route_acknowledges_once_the_message_is_sent() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress(
         "pub",
@@ -953,7 +958,7 @@ async fn route_receives_only_messages_from_its_listener() {
     let mut second = config.listeners[0].clone();
     second.name = "second".into();
     config.listeners.push(second);
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut first_client = server.client("here").await;
     let mut second_client = Client::connect(server.addrs[1], ConnectOptions::v5("there")).await;
@@ -962,7 +967,7 @@ async fn route_receives_only_messages_from_its_listener() {
         .publish("x", b"local only", QoS::AtMostOnce)
         .await;
     assert_eq!(
-        &first_client.message().await.payload[..],
+        &first_client.next_message().await.payload[..],
         b"local only",
         "listeners of one group exchange messages"
     );
@@ -974,7 +979,7 @@ async fn route_receives_only_messages_from_its_listener() {
 #[tokio::test]
 async fn unknown_route_fails_the_build() {
     let mut config = config();
-    config.ingress = vec![push("unknown", "#")];
+    config.ingress = vec![push_route("unknown", "#")];
     let built = weida_mqtt::MqttServer::new(&config, &MemoryRouteTable::new().context()).await;
     assert_eq!(built.unwrap_err().key.as_deref(), Some("route.unknown"));
 }
@@ -985,7 +990,7 @@ async fn drain_times_out_and_reports_aborted_publishes() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
     config.drain_timeout = Duration::from_millis(300);
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     probe.hold();
@@ -993,7 +998,7 @@ async fn drain_times_out_and_reports_aborted_publishes() {
     probe.next().await;
     let metrics = std::sync::Arc::clone(&server.metrics);
     let started = Instant::now();
-    let (report, _) = tokio::join!(server.stop(), client.closed());
+    let (report, _) = tokio::join!(server.stop(), client.wait_closed());
     assert!(started.elapsed() < Duration::from_secs(5));
     assert_eq!(report.aborted_publishes, 1);
     assert_eq!(metrics.closed(CloseCause::Shutdown).get(), 1);

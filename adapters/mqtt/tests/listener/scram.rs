@@ -41,7 +41,7 @@ fn with_users(users: &[&str]) -> (Config, tempfile::TempDir) {
 struct ScramClient {
     user: &'static str,
     password: &'static str,
-    expected: String,
+    expected_server_final: String,
 }
 
 fn sign(key: &[u8], text: &str) -> Vec<u8> {
@@ -55,15 +55,15 @@ impl ScramClient {
         Self {
             user,
             password,
-            expected,
+            expected_server_final: expected,
         }
     }
 
-    fn first(&self) -> Bytes {
+    fn client_first(&self) -> Bytes {
         format!("n,,n={},r=abc", self.user).into()
     }
 
-    fn prove(&mut self, challenge: &[u8]) -> Bytes {
+    fn client_final(&mut self, challenge: &[u8]) -> Bytes {
         let challenge = std::str::from_utf8(challenge).unwrap();
         let field = |index: usize| challenge.split(',').nth(index).unwrap().split_at(2).1;
         let (nonce, salt) = (field(0), BASE64.decode(field(1).as_bytes()).unwrap());
@@ -88,7 +88,7 @@ impl ScramClient {
             .zip(&client_key)
             .for_each(|(byte, key)| *byte ^= key);
         let signature = sign(&sign(&salted, "Server Key"), &auth_message);
-        self.expected = format!("v={}", BASE64.encode(&signature));
+        self.expected_server_final = format!("v={}", BASE64.encode(&signature));
         format!("{without_proof},p={}", BASE64.encode(&proof)).into()
     }
 }
@@ -119,12 +119,12 @@ async fn connect(server: &TestServer, scram: &mut ScramClient) -> (Client, Conna
     let mut client = Client::open(server.addr, Version::V5).await;
     let mut options = ConnectOptions::v5(scram.user);
     options.connect.properties.authentication_method = Utf8Bytes::parse(METHOD).ok();
-    options.connect.properties.authentication_data = Some(scram.first());
+    options.connect.properties.authentication_data = Some(scram.client_first());
     client
         .send(&Packet::Connect(Box::new(options.connect)))
         .await;
     let challenge = expect_auth(&mut client, ReasonCode::ContinueAuthentication).await;
-    let proof = scram.prove(&challenge);
+    let proof = scram.client_final(&challenge);
     client
         .send(&auth(ReasonCode::ContinueAuthentication, proof))
         .await;
@@ -144,11 +144,14 @@ async fn scram_authenticates_client_and_server() {
     assert_eq!(connack.reason, ReasonCode::Success);
     let properties = connack.properties;
     assert_eq!(properties.authentication_method.unwrap().as_str(), METHOD);
-    assert_eq!(properties.authentication_data.unwrap(), ann.expected);
-    let own = client.publish_acked("ann", b"").await;
-    assert_eq!(own, ReasonCode::NoMatchingSubscribers);
-    let other = client.publish_acked("bob", b"").await;
-    assert_eq!(other, ReasonCode::NotAuthorized);
+    assert_eq!(
+        properties.authentication_data.unwrap(),
+        ann.expected_server_final
+    );
+    let allowed = client.publish_acked("ann", b"").await;
+    assert_eq!(allowed, ReasonCode::NoMatchingSubscribers);
+    let denied = client.publish_acked("bob", b"").await;
+    assert_eq!(denied, ReasonCode::NotAuthorized);
     for mut wrong in [
         ScramClient::new("ann", "bob"),
         ScramClient::new("bob", "bob"),
@@ -168,30 +171,30 @@ async fn reauthentication_must_keep_the_principal() {
     let mut ann = ScramClient::new("ann", "ann");
     let (mut client, _) = connect(&server, &mut ann).await;
     client
-        .send(&auth(ReasonCode::ReAuthenticate, ann.first()))
+        .send(&auth(ReasonCode::ReAuthenticate, ann.client_first()))
         .await;
     let challenge = expect_auth(&mut client, ReasonCode::ContinueAuthentication).await;
     assert_eq!(
         client.publish_acked("ann", b"").await,
         ReasonCode::NoMatchingSubscribers
     );
-    let proof = ann.prove(&challenge);
+    let proof = ann.client_final(&challenge);
     client
         .send(&auth(ReasonCode::ContinueAuthentication, proof))
         .await;
     let server_final = expect_auth(&mut client, ReasonCode::Success).await;
-    assert_eq!(server_final, ann.expected);
+    assert_eq!(server_final, ann.expected_server_final);
 
     let mut bob = ScramClient::new("bob", "bob");
     client
-        .send(&auth(ReasonCode::ReAuthenticate, bob.first()))
+        .send(&auth(ReasonCode::ReAuthenticate, bob.client_first()))
         .await;
     let challenge = expect_auth(&mut client, ReasonCode::ContinueAuthentication).await;
-    let proof = bob.prove(&challenge);
+    let proof = bob.client_final(&challenge);
     client
         .send(&auth(ReasonCode::ContinueAuthentication, proof))
         .await;
-    assert_eq!(client.closed().await, Some(ReasonCode::NotAuthorized));
+    assert_eq!(client.wait_closed().await, Some(ReasonCode::NotAuthorized));
     assert_eq!(server.metrics.closed(CloseCause::NotAuthorized).get(), 1);
 }
 
@@ -204,10 +207,10 @@ async fn unexpected_auth_is_a_protocol_error() {
     let mut plain =
         Client::connect(server.addr, ConnectOptions::v5("said").login("ann", "ann")).await;
     plain.send(&reauth).await;
-    assert_eq!(plain.closed().await, Some(ReasonCode::ProtocolError));
+    assert_eq!(plain.wait_closed().await, Some(ReasonCode::ProtocolError));
     let (mut client, _) = connect(&server, &mut ScramClient::new("ann", "ann")).await;
     client.send(&step).await;
-    assert_eq!(client.closed().await, Some(ReasonCode::ProtocolError));
+    assert_eq!(client.wait_closed().await, Some(ReasonCode::ProtocolError));
     // Only the proof may follow the challenge.
     let mut eager = Client::open(server.addr, Version::V5).await;
     let mut options = ConnectOptions::v5("eager");
@@ -223,5 +226,5 @@ async fn unexpected_auth_is_a_protocol_error() {
             ReasonCode::Success,
         )))
         .await;
-    assert_eq!(eager.closed().await, Some(ReasonCode::ProtocolError));
+    assert_eq!(eager.wait_closed().await, Some(ReasonCode::ProtocolError));
 }

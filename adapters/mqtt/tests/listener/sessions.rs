@@ -1,4 +1,4 @@
-//! Persistent sessions, as seen by clients.
+//! Tests of persistent sessions from the client's point of view.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use weida_mqtt::config::{QueueFull, SessionExpiry};
 
 use crate::common::client::message;
 use crate::common::{
-    Client, ConnectOptions, HOUR, TestServer, eventually, persistent, persistent_config, push,
-    with_passwords,
+    Client, ConnectOptions, HOUR, TestServer, eventually, persistent_config, persistent_options,
+    push_route, with_passwords,
 };
 
 /// Drops the connection and waits until the session is offline.
@@ -26,7 +26,7 @@ async fn drop_connection(server: &TestServer, client: Client) {
 
 /// Receives a message and acknowledges it according to its QoS.
 async fn receive(client: &mut Client) -> Publish {
-    let publish = client.message().await;
+    let publish = client.next_message().await;
     complete(client, &publish).await;
     publish
 }
@@ -86,12 +86,12 @@ async fn messages_are_queued_for_an_offline_client() {
 async fn a_session_survives_many_reconnects() {
     let server = TestServer::with_config(persistent_config()).await;
     let mut client = server.client("p").await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
     for n in 0..50 {
         drop_connection(&server, reader).await;
         publish_and_complete(&mut client, "x", &n.to_string(), QoS::ExactlyOnce).await;
-        reader = Client::connect(server.addr, persistent("r")).await;
+        reader = Client::connect(server.addr, persistent_options("r")).await;
         assert!(reader.session_present());
         let received = receive(&mut reader).await;
         assert_eq!(
@@ -106,7 +106,7 @@ async fn a_session_survives_many_reconnects() {
 #[tokio::test]
 async fn clean_start_discards_a_persistent_session() {
     let server = TestServer::with_config(persistent_config()).await;
-    let mut old = Client::connect(server.addr, persistent("same")).await;
+    let mut old = Client::connect(server.addr, persistent_options("same")).await;
     old.subscribe("old", QoS::AtLeastOnce).await;
     drop_connection(&server, old).await;
     let mut new = Client::connect(server.addr, ConnectOptions::v4("same")).await;
@@ -114,7 +114,7 @@ async fn clean_start_discards_a_persistent_session() {
     new.subscribe("new", QoS::AtMostOnce).await;
     new.publish("old", b"", QoS::AtMostOnce).await;
     new.publish("new", b"here", QoS::AtMostOnce).await;
-    assert_eq!(&new.message().await.payload[..], b"here");
+    assert_eq!(&new.next_message().await.payload[..], b"here");
     assert_eq!(server.metrics.sessions_offline.get(), 0);
 }
 
@@ -122,7 +122,8 @@ async fn clean_start_discards_a_persistent_session() {
 #[tokio::test]
 async fn a_resume_keeps_identifiers_and_order() {
     let server = TestServer::with_config(persistent_config()).await;
-    let mut reader = Client::connect(server.addr, persistent("r").receive_maximum(20)).await;
+    let mut reader =
+        Client::connect(server.addr, persistent_options("r").receive_maximum(20)).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
     let mut client = server.client("p").await;
     for n in 0..120 {
@@ -130,17 +131,18 @@ async fn a_resume_keeps_identifiers_and_order() {
     }
     let mut ids = Vec::new();
     for _ in 0..20 {
-        ids.push(reader.message().await.packet_id);
+        ids.push(reader.next_message().await.packet_id);
     }
     drop_connection(&server, reader).await;
     for n in 120..220 {
         publish_and_complete(&mut client, "x", &n.to_string(), QoS::AtLeastOnce).await;
     }
-    let mut reader = Client::connect(server.addr, persistent("r").receive_maximum(10)).await;
+    let mut reader =
+        Client::connect(server.addr, persistent_options("r").receive_maximum(10)).await;
     let mut in_flight = HashSet::new();
     let mut waiting = std::collections::VecDeque::new();
     for n in 0..220 {
-        let received = reader.message().await;
+        let received = reader.next_message().await;
         assert_eq!(&received.payload[..], n.to_string().as_bytes());
         assert_eq!(received.dup, n < 20, "{n}");
         if let Some(id) = ids.get(n) {
@@ -164,21 +166,21 @@ async fn a_resume_keeps_identifiers_and_order() {
 #[tokio::test]
 async fn qos2_exchanges_resume_after_a_reconnect() {
     let server = TestServer::with_config(persistent_config()).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     let mut publish = message("x", b"1", QoS::ExactlyOnce);
     publish.packet_id = PacketId::new(5);
     client.publish_with(publish.clone()).await;
     client.pubrec().await;
     // The publisher lost PUBREC, the subscriber lost PUBREL.
-    let packet_id = reader.message().await.packet_id.unwrap();
+    let packet_id = reader.next_message().await.packet_id.unwrap();
     let pubrec = Packet::PubRec(Ack::new(packet_id, ReasonCode::Success));
     reader.send(&pubrec).await;
     assert!(matches!(reader.next().await, Some(Packet::PubRel(_))));
     drop_connection(&server, client).await;
     drop_connection(&server, reader).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     publish.dup = true;
     client.publish_with(publish).await;
     assert_eq!(client.pubrec().await.1, ReasonCode::Success);
@@ -187,24 +189,24 @@ async fn qos2_exchanges_resume_after_a_reconnect() {
         ReasonCode::Success
     );
     publish_and_complete(&mut client, "x", "2", QoS::ExactlyOnce).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     let pubrel = Packet::PubRel(Ack::new(packet_id, ReasonCode::Success));
     assert_eq!(reader.next().await, Some(pubrel), "before anything else");
-    assert_eq!(&reader.message().await.payload[..], b"2");
+    assert_eq!(&reader.next_message().await.payload[..], b"2");
 }
 
 #[tokio::test]
-async fn a_message_is_released_after_a_reconnect() {
+async fn pubrel_is_accepted_after_a_reconnect() {
     let server = TestServer::with_config(persistent_config()).await;
     let mut reader = server.client("r").await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     let id = client.publish("x", b"1", QoS::ExactlyOnce).await.unwrap();
     client.pubrec().await;
     drop_connection(&server, client).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     assert_eq!(client.release(id).await, ReasonCode::Success);
-    let received = reader.message().await;
+    let received = reader.next_message().await;
     assert_eq!(
         (received.qos, &received.payload[..]),
         (QoS::ExactlyOnce, &b"1"[..])
@@ -238,36 +240,36 @@ async fn a_clamped_expiry_is_announced() {
 #[tokio::test]
 async fn disconnect_changes_the_expiry() {
     let server = TestServer::with_config(persistent_config()).await;
-    let mut client = Client::connect(server.addr, persistent("c")).await;
+    let mut client = Client::connect(server.addr, persistent_options("c")).await;
     let mut disconnect = Disconnect::new(ReasonCode::Success);
     disconnect.properties.session_expiry_secs = Some(0);
     client.send(&Packet::Disconnect(disconnect.clone())).await;
-    client.closed().await;
-    let mut client = Client::connect(server.addr, persistent("c")).await;
+    client.wait_closed().await;
+    let mut client = Client::connect(server.addr, persistent_options("c")).await;
     assert!(!client.session_present(), "the session ended");
     client.disconnect(ReasonCode::Success).await;
-    client.closed().await;
-    let client = Client::connect(server.addr, persistent("c")).await;
+    client.wait_closed().await;
+    let client = Client::connect(server.addr, persistent_options("c")).await;
     assert!(client.session_present(), "the expiry from CONNECT applies");
     let mut other = Client::connect(server.addr, ConnectOptions::v5("other")).await;
     disconnect.properties.session_expiry_secs = Some(5);
     other.send(&Packet::Disconnect(disconnect)).await;
-    assert_eq!(other.closed().await, Some(ReasonCode::ProtocolError));
+    assert_eq!(other.wait_closed().await, Some(ReasonCode::ProtocolError));
 }
 
 #[tokio::test]
 async fn takeover_keeps_in_flight_messages_across_versions() {
     let server = TestServer::with_config(persistent_config()).await;
-    let mut old = Client::connect(server.addr, persistent("r")).await;
+    let mut old = Client::connect(server.addr, persistent_options("r")).await;
     old.subscribe("x", QoS::AtLeastOnce).await;
     let mut client = server.client("p").await;
     publish_and_complete(&mut client, "x", "1", QoS::AtLeastOnce).await;
-    let first = old.message().await;
+    let first = old.next_message().await;
     let mut options = ConnectOptions::v4("r");
     options.connect.clean_start = false;
     let mut new = Client::connect(server.addr, options).await;
     assert!(new.session_present());
-    assert_eq!(old.closed().await, Some(ReasonCode::SessionTakenOver));
+    assert_eq!(old.wait_closed().await, Some(ReasonCode::SessionTakenOver));
     let resent = receive(&mut new).await;
     assert_eq!((resent.packet_id, resent.dup), (first.packet_id, true));
     publish_and_complete(&mut client, "x", "2", QoS::AtLeastOnce).await;
@@ -277,14 +279,15 @@ async fn takeover_keeps_in_flight_messages_across_versions() {
 #[tokio::test]
 async fn receive_maximum_limits_qos2_messages_in_flight() {
     let server = TestServer::with_config(persistent_config()).await;
-    let mut reader = Client::connect(server.addr, persistent("r").receive_maximum(10)).await;
+    let mut reader =
+        Client::connect(server.addr, persistent_options("r").receive_maximum(10)).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
     let mut client = server.client("p").await;
     for _ in 0..30 {
         publish_and_complete(&mut client, "x", "", QoS::ExactlyOnce).await;
     }
     for _ in 0..10 {
-        reader.message().await;
+        reader.next_message().await;
     }
     reader.send(&Packet::Pingreq).await;
     assert_eq!(
@@ -300,7 +303,7 @@ async fn long_qos2_queue_is_delivered_once_and_in_order() {
     let mut config = persistent_config();
     config.listeners[0].options.mqtt.queue_messages = Count::new(COUNT as u64);
     let server = TestServer::with_config(config).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QoS::ExactlyOnce).await;
     drop_connection(&server, reader).await;
     let mut client = server.client("p").await;
@@ -323,7 +326,7 @@ async fn long_qos2_queue_is_delivered_once_and_in_order() {
             client.release(id.unwrap()).await;
         }
     }
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     let mut next = 0;
     while next < COUNT {
         match reader.next().await {
@@ -350,7 +353,7 @@ async fn end_session_policy_ends_an_offline_session() {
     config.listeners[0].options.mqtt.queue_full = QueueFull::EndSession;
     config.listeners[0].options.mqtt.queue_messages = Count::new(3);
     let server = TestServer::with_config(config).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
     drop_connection(&server, reader).await;
     let mut client = server.client("p").await;
@@ -359,7 +362,7 @@ async fn end_session_policy_ends_an_offline_session() {
     }
     server.wait_offline(0).await;
     assert_eq!(server.metrics.queue_dropped(QueueFull::EndSession).get(), 1);
-    let reader = Client::connect(server.addr, persistent("r")).await;
+    let reader = Client::connect(server.addr, persistent_options("r")).await;
     assert!(!reader.session_present());
 }
 
@@ -371,7 +374,7 @@ async fn block_policy_delays_puback_and_pubrec() {
     listener.options.mqtt.queue_messages = Count::new(2);
     listener.options.mqtt.queue_block_for = vec![Parsed("anonymous".parse().unwrap())];
     let server = TestServer::with_config(config).await;
-    let mut reader = Client::connect(server.addr, persistent("r").receive_maximum(1)).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r").receive_maximum(1)).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
     let mut client = server.client("p").await;
     for _ in 0..2 {
@@ -396,13 +399,13 @@ async fn unsuback_bypasses_a_full_queue() {
     let mut config = persistent_config();
     config.listeners[0].options.mqtt.queue_messages = Count::new(5);
     let server = TestServer::with_config(config).await;
-    let mut reader = Client::connect(server.addr, persistent("r").receive_maximum(1)).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r").receive_maximum(1)).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
     let mut client = server.client("p").await;
     for _ in 0..10 {
         publish_and_complete(&mut client, "x", "", QoS::AtLeastOnce).await;
     }
-    reader.message().await;
+    reader.next_message().await;
     let unsuback = reader.unsubscribe(&["x", "never"]).await;
     let codes = [ReasonCode::Success, ReasonCode::NoSubscriptionExisted];
     assert_eq!(unsuback.codes, codes);
@@ -410,11 +413,12 @@ async fn unsuback_bypasses_a_full_queue() {
 }
 
 #[tokio::test]
-async fn offline_session_keeps_its_client_id_from_other_principals() {
+async fn other_principal_cannot_use_the_client_id_of_an_offline_session() {
     let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
     config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
     let server = TestServer::with_config(config).await;
-    let mut owner = Client::connect(server.addr, persistent("id").login("ann", "ann")).await;
+    let mut owner =
+        Client::connect(server.addr, persistent_options("id").login("ann", "ann")).await;
     owner.subscribe("mine", QoS::AtLeastOnce).await;
     drop_connection(&server, owner).await;
     for version in [Version::V311, Version::V5] {
@@ -428,7 +432,8 @@ async fn offline_session_keeps_its_client_id_from_other_principals() {
     }
     let mut bob = Client::connect(server.addr, ConnectOptions::v5("bob").login("bob", "bob")).await;
     publish_and_complete(&mut bob, "mine", "for ann", QoS::AtLeastOnce).await;
-    let mut owner = Client::connect(server.addr, persistent("id").login("ann", "ann")).await;
+    let mut owner =
+        Client::connect(server.addr, persistent_options("id").login("ann", "ann")).await;
     assert!(owner.session_present());
     assert_eq!(&receive(&mut owner).await.payload[..], b"for ann");
 }
@@ -439,24 +444,24 @@ async fn qos2_duplicate_waits_for_the_pending_route_outcome() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let mut config = persistent_config();
-    config.ingress = vec![push("in", "x")];
+    config.ingress = vec![push_route("in", "x")];
     let server = TestServer::start(config, route_table).await;
     let mut reader = server.client("r").await;
     reader.subscribe("x", QoS::AtMostOnce).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     let mut publish = message("x", b"1", QoS::ExactlyOnce);
     publish.packet_id = PacketId::new(9);
     client.publish_with(publish.clone()).await;
-    reader.message().await;
+    reader.next_message().await;
     drop_connection(&server, client).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     publish.dup = true;
     client.publish_with(publish).await;
     client.ping().await;
     probe.release(1);
     assert_eq!(client.pubrec().await.1, ReasonCode::Success);
     assert_eq!(probe.seen(), 1, "the route got it once");
-    reader.silent_for(Duration::from_millis(50)).await;
+    reader.assert_silent_for(Duration::from_millis(50)).await;
 }
 
 #[tokio::test]
@@ -465,23 +470,23 @@ async fn qos2_duplicate_is_routed_again_after_an_indeterminate_outcome() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.then(Outcome::Indeterminate);
     let mut config = persistent_config();
-    config.ingress = vec![push("in", "x")];
+    config.ingress = vec![push_route("in", "x")];
     let server = TestServer::start(config, route_table).await;
     let mut reader = server.client("r").await;
     reader.subscribe("x", QoS::AtMostOnce).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     let mut publish = message("x", b"1", QoS::ExactlyOnce);
     publish.packet_id = PacketId::new(9);
     client.publish_with(publish.clone()).await;
     client.ping().await;
     drop_connection(&server, client).await;
-    let mut client = Client::connect(server.addr, persistent("p")).await;
+    let mut client = Client::connect(server.addr, persistent_options("p")).await;
     publish.dup = true;
     client.publish_with(publish).await;
     assert_eq!(client.pubrec().await.1, ReasonCode::Success);
     assert_eq!(probe.seen(), 2);
-    reader.message().await;
-    reader.silent_for(Duration::from_millis(50)).await;
+    reader.next_message().await;
+    reader.assert_silent_for(Duration::from_millis(50)).await;
 }
 
 #[tokio::test]
@@ -495,7 +500,7 @@ async fn v311_takeover_publishes_the_will() {
         let mut old = Client::connect(server.addr, options.clone()).await;
         let new = Client::connect(server.addr, options).await;
         assert_eq!(new.session_present(), !clean);
-        assert_eq!(old.closed().await, None);
+        assert_eq!(old.wait_closed().await, None);
         assert_eq!(&receive(&mut watcher).await.payload[..], b"gone");
         drop(new);
         assert_eq!(&receive(&mut watcher).await.payload[..], b"gone");
@@ -510,15 +515,15 @@ async fn resumed_session_gets_no_retained_replay() {
     publish.retain = true;
     client.publish_with(publish).await;
     client.puback().await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QoS::AtLeastOnce).await;
     assert!(receive(&mut reader).await.retain);
     reader.ping().await;
-    let mut takeover = Client::connect(server.addr, persistent("r")).await;
+    let mut takeover = Client::connect(server.addr, persistent_options("r")).await;
     takeover.send(&Packet::Pingreq).await;
     assert_eq!(takeover.next().await, Some(Packet::Pingresp));
     drop_connection(&server, takeover).await;
-    let mut resumed = Client::connect(server.addr, persistent("r")).await;
+    let mut resumed = Client::connect(server.addr, persistent_options("r")).await;
     assert!(resumed.session_present());
     resumed.send(&Packet::Pingreq).await;
     assert_eq!(resumed.next().await, Some(Packet::Pingresp));

@@ -1,4 +1,4 @@
-//! Shared subscriptions between clients.
+//! Tests of shared subscriptions between clients.
 
 use std::time::Duration;
 
@@ -9,13 +9,13 @@ use weida_mqtt::config::{Reassign, SessionExpiry};
 use crate::common::client::message;
 use crate::common::{Client, ConnectOptions, TestServer, config, egress, envelope, eventually};
 
-const QUIET: Duration = Duration::from_millis(100);
-const WORK: &str = "$share/workers/work/#";
+const QUIET_PERIOD: Duration = Duration::from_millis(100);
+const SHARED_FILTER: &str = "$share/workers/work/#";
 
 async fn worker(server: &TestServer, id: &str, window: u16) -> Client {
     let options = ConnectOptions::v5(id).receive_maximum(window);
     let mut worker = Client::connect(server.addr, options).await;
-    let granted = worker.subscribe(WORK, QoS::AtLeastOnce).await;
+    let granted = worker.subscribe(SHARED_FILTER, QoS::AtLeastOnce).await;
     assert_eq!(granted, ReasonCode::GrantedQos1);
     worker
 }
@@ -49,7 +49,7 @@ async fn every_message_reaches_one_member() {
     for index in 0..MESSAGES {
         topics.push(seen.recv().await.unwrap());
         assert_eq!(
-            all.message().await.topic.as_str(),
+            all.next_message().await.topic.as_str(),
             format!("work/{index:03}")
         );
     }
@@ -74,12 +74,12 @@ async fn unacknowledged_messages_of_a_lost_member_are_reassigned() {
         producer.publish_acked("work/x", &[index]).await;
     }
     for _ in 0..4 {
-        unacked.push(leaving.message().await.payload[0]);
+        unacked.push(leaving.next_message().await.payload[0]);
     }
     drop(leaving);
     let mut received = Vec::new();
     for _ in 0..8 {
-        let publish = remaining.message().await;
+        let publish = remaining.next_message().await;
         remaining.acknowledge(&publish).await;
         assert!(!publish.dup, "it is new to this client");
         received.push(publish.payload[0]);
@@ -89,7 +89,7 @@ async fn unacknowledged_messages_of_a_lost_member_are_reassigned() {
     assert_eq!(received, (0..8).collect::<Vec<_>>());
     for index in 8..10u8 {
         producer.publish_acked("work/x", &[index]).await;
-        let publish = remaining.message().await;
+        let publish = remaining.next_message().await;
         remaining.acknowledge(&publish).await;
         assert_eq!(publish.payload[0], index);
     }
@@ -102,13 +102,13 @@ async fn rejected_message_is_not_reassigned() {
     let (mut a, mut b) = (worker(&server, "a", 9).await, worker(&server, "b", 9).await);
     let mut producer = server.client("boss").await;
     producer.publish_acked("work/x", b"").await;
-    let publish = a.message().await;
+    let publish = a.next_message().await;
     let reason = ReasonCode::ImplementationSpecificError;
     let rejection = weida_mqtt::codec::Ack::new(publish.packet_id.unwrap(), reason);
     a.send(&Packet::PubAck(rejection)).await;
     a.ping().await;
     drop(a);
-    b.silent_for(QUIET).await;
+    b.assert_silent_for(QUIET_PERIOD).await;
 }
 
 /// [MQTT-4.8.2-5]
@@ -116,26 +116,26 @@ async fn rejected_message_is_not_reassigned() {
 async fn sent_qos2_message_is_not_reassigned() {
     let server = TestServer::local().await;
     let (mut a, mut b) = (worker(&server, "a", 1).await, server.client("b").await);
-    a.subscribe(WORK, QoS::ExactlyOnce).await;
+    a.subscribe(SHARED_FILTER, QoS::ExactlyOnce).await;
     let mut producer = server.client("boss").await;
     for payload in [b"1", b"2"] {
         producer.publish("work/x", payload, QoS::ExactlyOnce).await;
         producer.pubrec().await;
     }
-    let first = a.message().await;
+    let first = a.next_message().await;
     assert_eq!(
         (&first.payload[..], first.qos),
         (&b"1"[..], QoS::ExactlyOnce)
     );
-    b.subscribe(WORK, QoS::ExactlyOnce).await;
-    assert_eq!(&b.message().await.payload[..], b"2");
+    b.subscribe(SHARED_FILTER, QoS::ExactlyOnce).await;
+    assert_eq!(&b.next_message().await.payload[..], b"2");
     drop(a);
     let policy = weida_mqtt::config::QueueFull::DropNewest;
     eventually("the drop is counted", || {
         server.metrics.queue_dropped(policy).get() == 1
     })
     .await;
-    b.silent_for(QUIET).await;
+    b.assert_silent_for(QUIET_PERIOD).await;
 }
 
 #[tokio::test]
@@ -146,10 +146,10 @@ async fn shared_subscription_is_not_merged_with_ordinary_ones() {
     a.subscribe("work/+", QoS::AtMostOnce).await;
     let mut producer = server.client("boss").await;
     producer.publish_acked("work/x", b"").await;
-    let mut received = [a.message().await.qos, a.message().await.qos];
+    let mut received = [a.next_message().await.qos, a.next_message().await.qos];
     received.sort_unstable();
     assert_eq!(received, [QoS::AtMostOnce, QoS::AtLeastOnce]);
-    a.silent_for(QUIET).await;
+    a.assert_silent_for(QUIET_PERIOD).await;
 }
 
 #[tokio::test]
@@ -163,9 +163,9 @@ async fn shared_subscription_gets_no_retained_replay() {
     producer.publish_with(retained(b"old")).await;
     producer.ping().await;
     let mut a = worker(&server, "a", 9).await;
-    a.silent_for(QUIET).await;
+    a.assert_silent_for(QUIET_PERIOD).await;
     producer.publish_with(retained(b"new")).await;
-    let received = a.message().await;
+    let received = a.next_message().await;
     assert_eq!(
         (&received.payload[..], received.retain),
         (&b"new"[..], false)
@@ -188,7 +188,7 @@ async fn a_request_goes_to_one_of_shared_responders() {
             0 => (&mut a, &mut b),
             _ => (&mut b, &mut a),
         };
-        let request = responder.message().await;
+        let request = responder.next_message().await;
         responder.acknowledge(&request).await;
         let address = request.properties.message.response_topic.clone().unwrap();
         let mut reply = message(address.as_str(), b"!", QoS::AtMostOnce);
@@ -199,7 +199,7 @@ async fn a_request_goes_to_one_of_shared_responders() {
             panic!("expected a reply");
         };
         assert_eq!(&reply.payload[..], b"!");
-        other.silent_for(QUIET).await;
+        other.assert_silent_for(QUIET_PERIOD).await;
     }
 }
 
@@ -214,25 +214,25 @@ async fn reassign_option_controls_when_messages_are_reassigned() {
         let server = TestServer::with_config(config).await;
         let persistent = || ConnectOptions::v5("a").not_clean().expiry(60);
         let mut a = Client::connect(server.addr, persistent()).await;
-        a.subscribe(WORK, QoS::AtLeastOnce).await;
+        a.subscribe(SHARED_FILTER, QoS::AtLeastOnce).await;
         let mut producer = server.client("boss").await;
         producer.publish_acked("work/x", b"1").await;
-        a.message().await;
+        a.next_message().await;
         let mut b = worker(&server, "b", 9).await;
         drop(a);
         server.wait_offline(1).await;
         if reassign == Reassign::OnDisconnect {
-            let received = b.message().await;
+            let received = b.next_message().await;
             assert_eq!((&received.payload[..], received.dup), (&b"1"[..], false));
             b.acknowledge(&received).await;
         }
         let mut a = Client::connect(server.addr, persistent()).await;
         if reassign == Reassign::OnSessionEnd {
-            let received = a.message().await;
+            let received = a.next_message().await;
             assert_eq!((&received.payload[..], received.dup), (&b"1"[..], true));
             a.acknowledge(&received).await;
         }
-        a.silent_for(QUIET).await;
-        b.silent_for(QUIET).await;
+        a.assert_silent_for(QUIET_PERIOD).await;
+        b.assert_silent_for(QUIET_PERIOD).await;
     }
 }

@@ -14,12 +14,12 @@ use weida_mqtt::store::rows::{HeartbeatRow, SessionRow, open, seal};
 
 use crate::common::client::message;
 use crate::common::{
-    Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, persistent,
-    persistent_config,
+    Client, ConnectOptions, Disk, HOUR, TestServer, advance_clock, allow, persistent_config,
+    persistent_options,
 };
 
 const QOS1: QoS = QoS::AtLeastOnce;
-const QUIET: Duration = Duration::from_millis(60);
+const QUIET_PERIOD: Duration = Duration::from_millis(60);
 
 fn id(id: u16) -> PacketId {
     PacketId::new(id).unwrap()
@@ -46,11 +46,11 @@ fn unsubscribe(filter: &str) -> Packet {
 #[tokio::test]
 async fn acknowledgements_wait_for_the_store() {
     let server = TestServer::with_disk(persistent_config(), &Disk::new()).await;
-    let mut offline = Client::connect(server.addr, persistent("away")).await;
+    let mut offline = Client::connect(server.addr, persistent_options("away")).await;
     offline.subscribe("x", QoS::ExactlyOnce).await;
     drop(offline);
     server.wait_offline(1).await;
-    let mut client = Client::connect(server.addr, persistent("c")).await;
+    let mut client = Client::connect(server.addr, persistent_options("c")).await;
     client.subscribe("old", QOS1).await;
     client.subscribe("double", QoS::ExactlyOnce).await;
     let mut open = message("x", b"open", QoS::ExactlyOnce);
@@ -60,7 +60,7 @@ async fn acknowledgements_wait_for_the_store() {
     let mut other = server.client("other").await;
     other.publish("double", b"", QoS::ExactlyOnce).await;
     other.pubrec().await;
-    let packet_id = client.message().await.packet_id.unwrap();
+    let packet_id = client.next_message().await.packet_id.unwrap();
 
     let (mut qos1, mut qos2) = (
         message("x", b"1", QOS1),
@@ -79,7 +79,7 @@ async fn acknowledgements_wait_for_the_store() {
     for (packet, expected) in cases {
         server.fail_disk();
         client.send(&packet).await;
-        client.silent_for(QUIET).await;
+        client.assert_silent_for(QUIET_PERIOD).await;
         server.restore_disk();
         let actual = format!("{:?}", client.next().await.unwrap());
         assert!(actual.starts_with(expected), "{expected}: {actual}");
@@ -93,7 +93,7 @@ async fn failing_store_refuses_only_persistent_sessions() {
     let server = TestServer::with_disk(config, &Disk::new()).await;
     server.fail_disk();
     for _ in 0..2 {
-        let refused = Client::try_connect(server.addr, persistent("kept")).await;
+        let refused = Client::try_connect(server.addr, persistent_options("kept")).await;
         assert_eq!(
             refused.connack_reason(),
             Some(ReasonCode::ServerUnavailable)
@@ -109,10 +109,10 @@ async fn failing_store_refuses_only_persistent_sessions() {
     assert!(!weida_bridge::Component::is_persisting(&server.handle));
     server.client("short").await.ping().await;
     server.restore_disk();
-    let mut accepted = Client::try_connect(server.addr, persistent("kept")).await;
+    let mut accepted = Client::try_connect(server.addr, persistent_options("kept")).await;
     while accepted.connack_reason() != Some(ReasonCode::Success) {
         tokio::time::sleep(Duration::from_millis(20)).await;
-        accepted = Client::try_connect(server.addr, persistent("kept")).await;
+        accepted = Client::try_connect(server.addr, persistent_options("kept")).await;
     }
     assert!(
         !accepted.session_present(),
@@ -125,33 +125,33 @@ async fn failing_store_refuses_only_persistent_sessions() {
 async fn shared_message_is_acknowledged_only_when_stored_or_delivered() {
     let disk = Disk::new();
     let mut server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut member = Client::connect(server.addr, persistent("m").receive_maximum(1)).await;
+    let mut member = Client::connect(server.addr, persistent_options("m").receive_maximum(1)).await;
     member.subscribe("$share/g/jobs", QOS1).await;
     let mut producer = server.client("boss").await;
     producer.publish_acked("jobs", b"1").await;
-    let first = member.message().await;
+    let first = member.next_message().await;
     server.fail_disk();
     producer.publish("jobs", b"2", QOS1).await;
-    producer.silent_for(QUIET).await;
+    producer.assert_silent_for(QUIET_PERIOD).await;
     // The message moves to the member, which does not acknowledge it yet.
     member.acknowledge(&first).await;
-    let second = member.message().await;
+    let second = member.next_message().await;
     assert_eq!(&second.payload[..], b"2");
-    producer.silent_for(QUIET).await;
+    producer.assert_silent_for(QUIET_PERIOD).await;
     member.acknowledge(&second).await;
     producer.puback().await;
     // Unacknowledged messages survive a crash.
     server.restore_disk();
     producer.publish_acked("jobs", b"3").await;
-    assert_eq!(&member.message().await.payload[..], b"3");
+    assert_eq!(&member.next_message().await.payload[..], b"3");
     drop(member);
     server.wait_offline(1).await;
     producer.publish_acked("jobs", b"4").await;
     server.kill().await;
     let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut member = Client::connect(server.addr, persistent("m")).await;
+    let mut member = Client::connect(server.addr, persistent_options("m")).await;
     for payload in [b"3", b"4"] {
-        assert_eq!(&member.message().await.payload[..], payload);
+        assert_eq!(&member.next_message().await.payload[..], payload);
     }
 }
 
@@ -159,22 +159,22 @@ async fn shared_message_is_acknowledged_only_when_stored_or_delivered() {
 async fn in_flight_messages_return_to_the_group_after_a_restart() {
     let disk = Disk::new();
     let mut server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut leaving = Client::connect(server.addr, persistent("gone")).await;
+    let mut leaving = Client::connect(server.addr, persistent_options("gone")).await;
     leaving.subscribe("$share/g/jobs", QOS1).await;
     let mut producer = server.client("boss").await;
     for payload in [b"1", b"2"] {
         producer.publish_acked("jobs", payload).await;
-        leaving.message().await;
+        leaving.next_message().await;
     }
-    let mut other = Client::connect(server.addr, persistent("other")).await;
+    let mut other = Client::connect(server.addr, persistent_options("other")).await;
     other.subscribe("$share/g/jobs", QOS1).await;
     server.kill().await;
     let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut other = Client::connect(server.addr, persistent("other")).await;
-    other.silent_for(QUIET).await;
+    let mut other = Client::connect(server.addr, persistent_options("other")).await;
+    other.assert_silent_for(QUIET_PERIOD).await;
     let _new = Client::connect(server.addr, ConnectOptions::v5("gone")).await;
     for payload in [b"1", b"2"] {
-        assert_eq!(&other.message().await.payload[..], payload);
+        assert_eq!(&other.next_message().await.payload[..], payload);
     }
 }
 
@@ -182,7 +182,7 @@ async fn in_flight_messages_return_to_the_group_after_a_restart() {
 #[tokio::test]
 async fn full_store_rejects_publishes_and_recovers() {
     let server = TestServer::with_disk(persistent_config(), &Disk::small(12)).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QOS1).await;
     drop(reader);
     server.wait_offline(1).await;
@@ -190,7 +190,7 @@ async fn full_store_rejects_publishes_and_recovers() {
     let mut acked = 0;
     loop {
         first.publish("x", b"", QOS1).await;
-        match tokio::time::timeout(QUIET, first.next()).await {
+        match tokio::time::timeout(QUIET_PERIOD, first.next()).await {
             Ok(Some(Packet::PubAck(ack))) => assert_eq!(ack.reason, ReasonCode::Success),
             Ok(other) => panic!("expected PUBACK, got {other:?}"),
             // The store is full.
@@ -208,19 +208,19 @@ async fn full_store_rejects_publishes_and_recovers() {
         ReasonCode::NoMatchingSubscribers,
         "an unmatched message needs no space"
     );
-    let refused = Client::try_connect(server.addr, persistent("new")).await;
+    let refused = Client::try_connect(server.addr, persistent_options("new")).await;
     assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     assert!(reader.session_present());
     for _ in 0..=acked {
-        let received = reader.message().await;
+        let received = reader.next_message().await;
         reader.acknowledge(&received).await;
     }
     assert_eq!(first.puback().await.1, ReasonCode::Success);
     while second.publish_acked("x", b"").await != ReasonCode::Success {}
 }
 
-async fn rewrite<T>(disk: &Disk, range: KeyRange, change: impl Fn(&mut T))
+async fn rewrite_rows<T>(disk: &Disk, range: KeyRange, change: impl Fn(&mut T))
 where
     T: serde::Serialize + serde::de::DeserializeOwned,
 {
@@ -242,14 +242,14 @@ async fn clock_set_forward_expires_no_session() {
     const DAY: u64 = 86_400_000;
     let disk = Disk::new();
     let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("x", QOS1).await;
     server.stop().await;
-    rewrite(&disk, heartbeat_range(), |row: &mut HeartbeatRow| {
+    rewrite_rows(&disk, heartbeat_range(), |row: &mut HeartbeatRow| {
         row.at -= DAY
     })
     .await;
-    rewrite(
+    rewrite_rows(
         &disk,
         Table::Session.all(),
         |row: &mut SessionRow<'static>| {
@@ -259,7 +259,7 @@ async fn clock_set_forward_expires_no_session() {
     .await;
     let server = TestServer::with_disk(persistent_config(), &disk).await;
     assert!(
-        Client::connect(server.addr, persistent("r"))
+        Client::connect(server.addr, persistent_options("r"))
             .await
             .session_present()
     );
@@ -269,24 +269,28 @@ async fn clock_set_forward_expires_no_session() {
 async fn will_delay_restarts_after_a_crash() {
     let disk = Disk::new();
     let mut server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("will", QOS1).await;
-    let _online = Client::connect(server.addr, persistent("w").will("will", "", Some(300))).await;
+    let _online = Client::connect(
+        server.addr,
+        persistent_options("w").will("will", "", Some(300)),
+    )
+    .await;
     server.kill().await;
-    rewrite(&disk, heartbeat_range(), |row: &mut HeartbeatRow| {
+    rewrite_rows(&disk, heartbeat_range(), |row: &mut HeartbeatRow| {
         // Four minutes ago.
         row.at -= 240_000;
         row.wall = row.wall.map(|wall| wall - 240_000);
     })
     .await;
     let server = TestServer::with_disk(persistent_config(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("r").keep_alive(1000)).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r").keep_alive(1000)).await;
     for (secs, is_published) in [(270, false), (31, true)] {
         advance_clock(Duration::from_secs(secs)).await;
         if is_published {
-            assert_eq!(reader.message().await.topic.as_str(), "will");
+            assert_eq!(reader.next_message().await.topic.as_str(), "will");
         } else {
-            reader.silent_for(QUIET).await;
+            reader.assert_silent_for(QUIET_PERIOD).await;
             reader.ping().await;
         }
     }
@@ -297,7 +301,7 @@ async fn revoked_acl_rule_drops_queued_and_retained_messages() {
     let disk = Disk::new();
     let mut config = persistent_config();
     let server = TestServer::with_disk(config.clone(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
     reader.subscribe("#", QOS1).await;
     drop(reader);
     server.wait_offline(1).await;
@@ -313,10 +317,10 @@ async fn revoked_acl_rule_drops_queued_and_retained_messages() {
     // Revoke access to `secret/#`.
     config.acl = vec![allow("anonymous", &["open/#"], &["open/#"])];
     let server = TestServer::with_disk(config.clone(), &disk).await;
-    let mut reader = Client::connect(server.addr, persistent("r")).await;
-    let received = reader.message().await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+    let received = reader.next_message().await;
     assert_eq!(received.topic.as_str(), "open/1");
-    reader.silent_for(QUIET).await;
+    reader.assert_silent_for(QUIET_PERIOD).await;
     assert_eq!(server.metrics.retained_messages.get(), 1);
     drop(reader);
     server.stop().await;
@@ -332,13 +336,13 @@ async fn sessions_of_a_removed_listener_group_expire() {
     let mut config = persistent_config();
     let server = TestServer::with_disk(config.clone(), &disk).await;
     for (id, expiry) in [("short", 60), ("long", HOUR)] {
-        let mut client = Client::connect(server.addr, persistent(id).expiry(expiry)).await;
+        let mut client = Client::connect(server.addr, persistent_options(id).expiry(expiry)).await;
         client.subscribe("x", QOS1).await;
     }
     server.wait_offline(2).await;
     server.client("p").await.publish_acked("x", b"").await;
     server.stop().await;
-    rewrite(
+    rewrite_rows(
         &disk,
         Table::Session.all(),
         |row: &mut SessionRow<'static>| {
@@ -367,7 +371,7 @@ async fn queues_larger_than_memory_are_delivered_in_order() {
             .into_iter()
             .zip([QOS1, QoS::ExactlyOnce].into_iter().cycle())
         {
-            let mut reader = Client::connect(server.addr, persistent(id)).await;
+            let mut reader = Client::connect(server.addr, persistent_options(id)).await;
             reader.subscribe("x", qos).await;
         }
         server.wait_offline(4).await;
@@ -385,7 +389,7 @@ async fn queues_larger_than_memory_are_delivered_in_order() {
             server = TestServer::with_disk(config.clone(), &disk).await;
         }
         for reader in ids {
-            let mut reader = Client::connect(server.addr, persistent(reader)).await;
+            let mut reader = Client::connect(server.addr, persistent_options(reader)).await;
             let mut next = 0;
             while next < MESSAGES {
                 let ack = |id| Ack::new(id, ReasonCode::Success);
@@ -416,12 +420,12 @@ async fn operator_can_disconnect_and_delete_sessions() {
     let server = TestServer::with_disk(persistent_config(), &Disk::new()).await;
     assert!(!server.end_session("c", true), "the session does not exist");
     for purge in [false, true] {
-        let mut client = Client::connect(server.addr, persistent("c")).await;
+        let mut client = Client::connect(server.addr, persistent_options("c")).await;
         client.subscribe("x", QOS1).await;
         assert!(server.end_session("c", purge));
-        let reason = client.closed().await;
+        let reason = client.wait_closed().await;
         assert_eq!(reason, Some(ReasonCode::AdministrativeAction));
-        let client = Client::connect(server.addr, persistent("c")).await;
+        let client = Client::connect(server.addr, persistent_options("c")).await;
         assert_eq!(client.session_present(), !purge);
         drop(client);
     }
@@ -429,7 +433,7 @@ async fn operator_can_disconnect_and_delete_sessions() {
     assert!(!server.end_session("c", false), "no client is connected");
     assert!(server.end_session("c", true));
     assert!(
-        !Client::connect(server.addr, persistent("c"))
+        !Client::connect(server.addr, persistent_options("c"))
             .await
             .session_present()
     );

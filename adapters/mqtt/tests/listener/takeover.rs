@@ -17,7 +17,7 @@ async fn takeover_disconnects_the_old_client_with_0x8e() {
     old.subscribe("x", QoS::AtLeastOnce).await;
     let new = server.client("same").await;
     assert!(!new.session_present());
-    assert_eq!(old.closed().await, Some(ReasonCode::SessionTakenOver));
+    assert_eq!(old.wait_closed().await, Some(ReasonCode::SessionTakenOver));
     let mut other = server.client("other").await;
     let code = other.publish_acked("x", b"").await;
     assert_eq!(
@@ -35,7 +35,7 @@ async fn takeover_closes_a_v311_client_without_disconnect() {
     let server = TestServer::local().await;
     let mut old = server.client_v4("same").await;
     let _new = server.client("same").await;
-    assert_eq!(old.closed().await, None);
+    assert_eq!(old.wait_closed().await, None);
 }
 
 #[tokio::test]
@@ -75,10 +75,10 @@ async fn other_principal_cannot_take_over_a_session() {
                 owner
                     .publish("mine/x", b"still here", QoS::AtMostOnce)
                     .await;
-                assert_eq!(&owner.message().await.payload[..], b"still here");
+                assert_eq!(&owner.next_message().await.payload[..], b"still here");
                 // The client ID is free once its owner's session has ended.
                 owner.disconnect(ReasonCode::Success).await;
-                owner.closed().await;
+                owner.wait_closed().await;
                 let mut options =
                     ConnectOptions::new(other_version, "sensor-7").login("bob", "bob");
                 options.connect.clean_start = clean;
@@ -86,7 +86,7 @@ async fn other_principal_cannot_take_over_a_session() {
                 successor.publish("mine/x", b"", QoS::AtMostOnce).await;
                 successor.ping().await;
                 successor.disconnect(ReasonCode::Success).await;
-                successor.closed().await;
+                successor.wait_closed().await;
             }
         }
     }

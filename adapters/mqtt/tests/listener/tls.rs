@@ -1,4 +1,4 @@
-//! TLS with and without client certificates.
+//! Tests of TLS, with and without client certificates.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -111,15 +111,15 @@ fn tls_config(
     config
 }
 
-async fn dial(
+async fn connect_tls(
     server: &TestServer,
     pki: &Pki,
     identity: Option<&Identity>,
 ) -> std::io::Result<TlsStream<TcpStream>> {
-    dial_as(server, pki, identity, b"mqtt").await
+    connect_tls_with_alpn(server, pki, identity, b"mqtt").await
 }
 
-async fn dial_as(
+async fn connect_tls_with_alpn(
     server: &TestServer,
     pki: &Pki,
     identity: Option<&Identity>,
@@ -127,7 +127,7 @@ async fn dial_as(
 ) -> std::io::Result<TlsStream<TcpStream>> {
     let mut config = client_config(pki, identity, rustls::DEFAULT_VERSIONS);
     config.alpn_protocols = vec![alpn.to_vec()];
-    dial_with(server, config.into()).await
+    connect_tls_with_config(server, config.into()).await
 }
 
 fn client_config(
@@ -150,7 +150,7 @@ fn client_config(
     }
 }
 
-async fn dial_with(
+async fn connect_tls_with_config(
     server: &TestServer,
     config: Arc<rustls::ClientConfig>,
 ) -> std::io::Result<TlsStream<TcpStream>> {
@@ -203,7 +203,8 @@ async fn connect_and_publish(
 async fn tls_without_client_certificates() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
     let server = start(&pki, dir.path(), ClientAuth::None, AuthMethod::Anonymous).await;
-    let codes = connect_and_publish(dial(&server, &pki, None).await.unwrap(), None, "x").await;
+    let codes =
+        connect_and_publish(connect_tls(&server, &pki, None).await.unwrap(), None, "x").await;
     assert_eq!(
         codes,
         (
@@ -242,7 +243,7 @@ async fn websocket_over_tls_with_a_client_certificate() {
         (&press, ReasonCode::Success),
         (&pki.issue("visitor", &[]), ReasonCode::NotAuthorized),
     ] {
-        let tls = dial_as(&server, &pki, Some(identity), b"http/1.1")
+        let tls = connect_tls_with_alpn(&server, &pki, Some(identity), b"http/1.1")
             .await
             .unwrap();
         let mut socket = crate::websocket::WebSocketClient::upgrade(tls, "mqtt").await;
@@ -250,8 +251,8 @@ async fn websocket_over_tls_with_a_client_certificate() {
     }
 }
 
-/// The key is the principal and ACL rules match the subject. A user name, if present, must equal
-/// the subject.
+/// The certificate's public key identifies the principal, and ACL rules match the certificate's
+/// subject. A user name, if present, must equal the subject.
 #[tokio::test]
 async fn client_certificate_authenticates_the_client() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
@@ -263,7 +264,7 @@ async fn client_certificate_authenticates_the_client() {
     )
     .await;
     let press = pki.issue("press-7", &["press-7.example"]);
-    let dial = |identity| dial(&server, &pki, Some(identity));
+    let dial = |identity| connect_tls(&server, &pki, Some(identity));
     let codes = connect_and_publish(dial(&press).await.unwrap(), None, "sensors/press-7/x").await;
     assert_eq!(
         codes,
@@ -308,7 +309,9 @@ async fn tls_1_2_and_1_3_resume_sessions_without_alpn() {
         let config = Arc::new(client_config(&pki, None, &[version]));
         let mut kinds = Vec::new();
         for _ in 0..2 {
-            let tls = dial_with(&server, Arc::clone(&config)).await.unwrap();
+            let tls = connect_tls_with_config(&server, Arc::clone(&config))
+                .await
+                .unwrap();
             let session = tls.get_ref().1;
             assert_eq!(session.protocol_version(), Some(version.version));
             assert_eq!(session.alpn_protocol(), None);
@@ -357,10 +360,12 @@ async fn a_revoked_certificate_is_refused() {
     let server = TestServer::with_config(config).await;
     let mut codes = Vec::new();
     for serial in [6, 7] {
-        codes.push(match dial(&server, &pki, Some(&issue(serial))).await {
-            Ok(tls) => connect_and_publish(tls, None, "x").await.0,
-            Err(_) => None,
-        });
+        codes.push(
+            match connect_tls(&server, &pki, Some(&issue(serial))).await {
+                Ok(tls) => connect_and_publish(tls, None, "x").await.0,
+                Err(_) => None,
+            },
+        );
     }
     assert_eq!(codes, [Some(ReasonCode::Success), None]);
 }

@@ -12,7 +12,7 @@ use weida_mqtt::config::{AuthMethod, Bind, Config, Listener};
 use crate::common::{Client, ConnectOptions, TestServer, allow, config};
 
 /// Returns the default configuration plus a Unix listener on `path`.
-fn on_socket(path: &Path) -> Config {
+fn config_with_unix_listener(path: &Path) -> Config {
     let mut config = config();
     let listener = Listener::new("local", Bind::Unix(path.into()), AuthMethod::UnixPeer);
     config.listeners.push(listener);
@@ -31,7 +31,7 @@ async fn unix_peer_is_authenticated_by_its_uid() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("mqtt.sock");
     let uid = std::fs::metadata("/proc/self").unwrap().uid();
-    let mut config = on_socket(&path);
+    let mut config = config_with_unix_listener(&path);
     config.acl = vec![
         allow("user:root", &["#"], &["#"]),
         allow(&format!("uid:{uid}"), &["mine"], &[]),
@@ -52,7 +52,7 @@ async fn other_uid_is_not_authorized() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("mqtt.sock");
     let uid = std::fs::metadata("/proc/self").unwrap().uid();
-    let mut config = on_socket(&path);
+    let mut config = config_with_unix_listener(&path);
     config.acl = vec![allow(&format!("uid:{}", uid + 1), &["#"], &["#"])];
     let _server = TestServer::with_config(config).await;
     let client = connect(&path, ConnectOptions::v5("c")).await;
@@ -64,7 +64,7 @@ async fn only_a_stale_socket_file_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("mqtt.sock");
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-    let _server = TestServer::with_config(on_socket(&path)).await;
+    let _server = TestServer::with_config(config_with_unix_listener(&path)).await;
     assert_eq!(
         connect(&path, ConnectOptions::v5("c"))
             .await
@@ -75,7 +75,11 @@ async fn only_a_stale_socket_file_is_replaced() {
     let plain = dir.path().join("plain");
     std::fs::write(&plain, "text").unwrap();
     for occupied in [&path, &plain] {
-        let built = MqttServer::new(&on_socket(occupied), &MemoryRouteTable::new().context()).await;
+        let built = MqttServer::new(
+            &config_with_unix_listener(occupied),
+            &MemoryRouteTable::new().context(),
+        )
+        .await;
         let message = built.unwrap_err().message;
         let expected = format!(
             "cannot bind unix:{}: Address already in use",

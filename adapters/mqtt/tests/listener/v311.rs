@@ -7,9 +7,9 @@ use weida_mqtt::config::V3DenyAction;
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
 
 use crate::common::client::message;
-use crate::common::{Client, ConnectOptions, TestServer, allow, config, eventually, push};
+use crate::common::{Client, ConnectOptions, TestServer, allow, config, eventually, push_route};
 
-/// 3.1.1 is closed, and 5.0 gets 0x9B or 0x9A.
+/// A 3.1.1 connection is closed without a reason, and a 5.0 client gets 0x9B or 0x9A.
 #[tokio::test]
 async fn unsupported_qos_or_retain_closes_the_connection() {
     let mut config = config();
@@ -25,11 +25,11 @@ async fn unsupported_qos_or_retain_closes_the_connection() {
     ] {
         let mut v5 = server.client("v5").await;
         v5.publish_with(publish.clone()).await;
-        assert_eq!(v5.closed().await, Some(code));
+        assert_eq!(v5.wait_closed().await, Some(code));
         let mut v4 = server.client_v4("v4").await;
         v4.ping().await;
         v4.publish_with(publish).await;
-        assert_eq!(v4.closed().await, None);
+        assert_eq!(v4.wait_closed().await, None);
     }
     assert_eq!(server.metrics.closed(CloseCause::Unsupported).get(), 4);
     assert_eq!(server.metrics.malformed_count("unsupported_feature"), 4);
@@ -45,7 +45,7 @@ async fn rejected_publish_follows_v3_deny_action() {
     v4.publish("secret", b"", QoS::AtMostOnce).await;
     v4.ping().await;
     v4.publish("secret", b"", QoS::AtLeastOnce).await;
-    assert_eq!(v4.closed().await, None);
+    assert_eq!(v4.wait_closed().await, None);
     assert_eq!(server.metrics.closed(CloseCause::Refused).get(), 1);
     config.listeners[0].options.v3_deny_action = V3DenyAction::Drop;
     let server = TestServer::with_config(config).await;
@@ -81,7 +81,7 @@ async fn client_without_keep_alive_is_closed_when_idle() {
         socket.split_whitespace().nth(5).unwrap().starts_with("02:")
     })
     .await;
-    assert_eq!(silent.closed().await, None);
+    assert_eq!(silent.wait_closed().await, None);
     assert_eq!(server.metrics.keepalive_timeouts.get(), 1);
 }
 
@@ -91,7 +91,7 @@ async fn route_rejection_closes_the_connection() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let mut v4 = server.client_v4("v4").await;
     v4.publish_acked("x", b"").await;
@@ -102,7 +102,7 @@ async fn route_rejection_closes_the_connection() {
     v4.ping().await;
     probe.set_outcome(Outcome::Refused(Refusal::Rejected));
     v4.publish("x", b"", QoS::AtLeastOnce).await;
-    assert_eq!(v4.closed().await, None);
+    assert_eq!(v4.wait_closed().await, None);
     assert_eq!(server.metrics.closed(CloseCause::Refused).get(), 1);
 }
 
@@ -111,7 +111,7 @@ async fn reused_packet_id_is_forwarded_again() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut config = config();
-    config.ingress = vec![push("in", "#")];
+    config.ingress = vec![push_route("in", "#")];
     let server = TestServer::start(config, route_table).await;
     let (mut v4, mut v5) = (server.client_v4("v4").await, server.client("v5").await);
     probe.hold();

@@ -26,13 +26,13 @@ const PING: u8 = 9;
 const PONG: u8 = 10;
 const FIN: u8 = 0x80;
 
-fn websocket(mut config: Config) -> Config {
+fn with_websocket(mut config: Config) -> Config {
     config.listeners[0].options.mqtt.websocket = Some(WebSocket::default());
     config
 }
 
-async fn local() -> TestServer {
-    TestServer::start(websocket(config()), MemoryRouteTable::new()).await
+async fn start_server() -> TestServer {
+    TestServer::start(with_websocket(config()), MemoryRouteTable::new()).await
 }
 
 /// A WebSocket client that writes raw frames.
@@ -90,11 +90,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocketClient<S> {
         }
     }
 
-    async fn frame(&mut self, head: u8, payload: &[u8]) {
-        self.raw_frame(head, payload, true).await;
+    async fn send_frame(&mut self, head: u8, payload: &[u8]) {
+        self.send_raw_frame(head, payload, true).await;
     }
 
-    async fn raw_frame(&mut self, head: u8, payload: &[u8], masked: bool) {
+    async fn send_raw_frame(&mut self, head: u8, payload: &[u8], masked: bool) {
         let mut bytes = BytesMut::new();
         bytes.put_u8(head);
         let mask_bit = if masked { 0x80 } else { 0 };
@@ -129,7 +129,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocketClient<S> {
 
     pub(crate) async fn send(&mut self, packet: &Packet) {
         let bytes = self.encode(packet);
-        self.frame(FIN | BINARY, &bytes).await;
+        self.send_frame(FIN | BINARY, &bytes).await;
     }
 
     /// Returns the next frame, or `None` if the transport was closed.
@@ -218,7 +218,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> WebSocketClient<S> {
 /// packets across frames, or offer the `mqttv3.1` subprotocol.
 #[tokio::test]
 async fn packets_are_independent_of_frame_boundaries() {
-    let server = local().await;
+    let server = start_server().await;
     let tcp = TcpStream::connect(server.addr).await.unwrap();
     let mut client = WebSocketClient::upgrade(tcp, "mqttv3.1").await;
     let connect = Packet::Connect(Box::new(ConnectOptions::v5("ws").connect));
@@ -231,7 +231,7 @@ async fn packets_are_independent_of_frame_boundaries() {
     ]
     .concat();
     // All packets in one frame.
-    client.frame(FIN | BINARY, &stream).await;
+    client.send_frame(FIN | BINARY, &stream).await;
     let expect_all = async |client: &mut WebSocketClient<TcpStream>| {
         assert!(matches!(client.next().await, Some(Packet::Connack(_))));
         let mut rest = [client.next().await, client.next().await].map(Option::unwrap);
@@ -244,18 +244,18 @@ async fn packets_are_independent_of_frame_boundaries() {
     let mut split = WebSocketClient::open(server.addr).await;
     for byte in &stream {
         // One byte per frame, with empty frames in between.
-        split.frame(FIN | BINARY, &[*byte]).await;
-        split.frame(FIN | BINARY, &[]).await;
+        split.send_frame(FIN | BINARY, &[*byte]).await;
+        split.send_frame(FIN | BINARY, &[]).await;
     }
     expect_all(&mut split).await;
 
     let mut fragments = WebSocketClient::open(server.addr).await;
     let (first, rest) = stream.split_at(5);
     let (middle, last) = rest.split_at(9);
-    fragments.frame(BINARY, first).await;
-    fragments.frame(CONTINUATION, middle).await;
-    fragments.frame(FIN | PING, b"between").await;
-    fragments.frame(FIN | CONTINUATION, last).await;
+    fragments.send_frame(BINARY, first).await;
+    fragments.send_frame(CONTINUATION, middle).await;
+    fragments.send_frame(FIN | PING, b"between").await;
+    fragments.send_frame(FIN | CONTINUATION, last).await;
     let pong = fragments.next_frame().await.unwrap();
     assert_eq!((pong.opcode, &pong.payload[..]), (PONG, &b"between"[..]));
     expect_all(&mut fragments).await;
@@ -264,7 +264,7 @@ async fn packets_are_independent_of_frame_boundaries() {
 #[tokio::test]
 async fn refused_connect_gets_a_connack_before_close() {
     let (config, _dir) = with_passwords(&["ann"]);
-    let server = TestServer::with_config(websocket(config)).await;
+    let server = TestServer::with_config(with_websocket(config)).await;
     let mut wrong = WebSocketClient::open(server.addr).await;
     let options = ConnectOptions::v5("ann").login("ann", "bob");
     let refused = wrong.connect(options).await;
@@ -292,7 +292,7 @@ async fn invalid_frames_close_the_connection() {
         ("reserved bit", FIN | 0x40 | BINARY, b"\xc0\0", true, 1002),
         ("unknown opcode", FIN | 3, b"x", true, 1002),
     ];
-    let server = local().await;
+    let server = start_server().await;
     for connected in [true, false] {
         for (name, head, payload, masked, code) in cases {
             let mut client = WebSocketClient::open(server.addr).await;
@@ -303,7 +303,7 @@ async fn invalid_frames_close_the_connection() {
                 );
                 client.ping().await;
             }
-            client.raw_frame(head, payload, masked).await;
+            client.send_raw_frame(head, payload, masked).await;
             assert_eq!(client.close_code().await, code, "{name}, {connected}");
         }
     }
@@ -313,8 +313,8 @@ async fn invalid_frames_close_the_connection() {
 
 /// The frame size is checked from its header, and the CONNECT size limit still applies.
 #[tokio::test]
-async fn a_huge_frame_is_refused_unread() {
-    let server = local().await;
+async fn oversized_frame_is_refused_before_its_payload_is_read() {
+    let server = start_server().await;
     let max = config().listeners[0].max_packet_bytes() as u64;
     let mut attacker = WebSocketClient::open(server.addr).await;
     let head = [&[FIN | BINARY, 0xff][..], &(max + 1).to_be_bytes(), &[0; 4]].concat();
@@ -324,7 +324,7 @@ async fn a_huge_frame_is_refused_unread() {
     // A CONNECT that declares 1 MiB.
     let mut attacker = WebSocketClient::open(server.addr).await;
     attacker
-        .frame(FIN | BINARY, b"\x10\x80\x80\x40\0\x04MQTT")
+        .send_frame(FIN | BINARY, b"\x10\x80\x80\x40\0\x04MQTT")
         .await;
     assert_eq!(attacker.close_code().await, 1000);
 
@@ -342,7 +342,7 @@ async fn a_huge_frame_is_refused_unread() {
 
 #[tokio::test]
 async fn a_large_message_reaches_a_client_that_reads_late() {
-    let server = local().await;
+    let server = start_server().await;
     let mut client = WebSocketClient::open(server.addr).await;
     assert_eq!(
         client.connect(ConnectOptions::v5("late")).await,
@@ -353,7 +353,7 @@ async fn a_large_message_reaches_a_client_that_reads_late() {
         .split(' ')
         .map(|byte| u8::from_str_radix(byte, 16).unwrap())
         .collect();
-    client.frame(FIN | BINARY, &bytes).await;
+    client.send_frame(FIN | BINARY, &bytes).await;
     assert!(matches!(client.next().await, Some(Packet::Suback(_))));
     let payload: Vec<u8> = (0..1u32 << 20).map(|at| (at / 251) as u8).collect();
     for id in 1..=4 {
@@ -380,12 +380,12 @@ async fn a_large_message_reaches_a_client_that_reads_late() {
 
 #[tokio::test]
 async fn websocket_ping_does_not_reset_keep_alive() {
-    let server = local().await;
+    let server = start_server().await;
     let mut client = WebSocketClient::open(server.addr).await;
     let options = ConnectOptions::v5("quiet").keep_alive(1);
     assert_eq!(client.connect(options).await, ReasonCode::Success);
     let disconnect = loop {
-        client.frame(FIN | PING, b"?").await;
+        client.send_frame(FIN | PING, b"?").await;
         let frame = client.next_frame().await.unwrap();
         if frame.opcode != PONG {
             break frame;
@@ -401,26 +401,26 @@ async fn websocket_ping_does_not_reset_keep_alive() {
 
 #[tokio::test]
 async fn close_without_disconnect_publishes_the_will() {
-    let server = local().await;
+    let server = start_server().await;
     let mut watcher = WebSocketClient::open(server.addr).await;
     assert_eq!(
         watcher.connect(ConnectOptions::v5("w")).await,
         ReasonCode::Success
     );
     let bytes = [0x82, 7, 0, 1, 0, 0, 1, b'#', 0];
-    watcher.frame(FIN | BINARY, &bytes).await;
+    watcher.send_frame(FIN | BINARY, &bytes).await;
     assert!(matches!(watcher.next().await, Some(Packet::Suback(_))));
     let mut client = WebSocketClient::open(server.addr).await;
     let options = ConnectOptions::v5("gone").will("will", "gone", None);
     assert_eq!(client.connect(options).await, ReasonCode::Success);
-    client.frame(FIN | CLOSE, &1001u16.to_be_bytes()).await;
+    client.send_frame(FIN | CLOSE, &1001u16.to_be_bytes()).await;
     assert_eq!(client.close_code().await, 1001);
     assert!(matches!(watcher.next().await, Some(Packet::Publish(will)) if will.payload == "gone"));
 }
 
 #[tokio::test]
 async fn cross_origin_upgrade_is_forbidden() {
-    let server = local().await;
+    let server = start_server().await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     let request = "GET /mqtt HTTP/1.1\r\nHost: localhost\r\n\
                    Connection: Upgrade\r\nUpgrade: websocket\r\n\

@@ -1,4 +1,4 @@
-//! Publication of Will Messages.
+//! Tests of when Will Messages are published.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ async fn subscribe_to_wills(server: &TestServer) -> Client {
 }
 
 async fn receive_will(subscriber: &mut Client) -> Publish {
-    let will = subscriber.message().await;
+    let will = subscriber.next_message().await;
     subscriber.acknowledge(&will).await;
     will
 }
@@ -42,15 +42,17 @@ async fn will_is_published_unless_the_client_disconnects_normally() {
     receive_will(&mut subscriber).await;
     let mut normal = Client::connect(server.addr, with_will()).await;
     normal.disconnect(ReasonCode::Success).await;
-    normal.closed().await;
+    normal.wait_closed().await;
     let mut v4 = Client::connect(
         server.addr,
         ConnectOptions::v4("dying").will("will/x", "v4", None),
     )
     .await;
     v4.disconnect(ReasonCode::Success).await;
-    v4.closed().await;
-    subscriber.silent_for(Duration::from_millis(100)).await;
+    v4.wait_closed().await;
+    subscriber
+        .assert_silent_for(Duration::from_millis(100))
+        .await;
 }
 
 #[tokio::test]
@@ -79,7 +81,9 @@ async fn a_takeover_publishes_the_will_once() {
     assert_eq!(&receive_will(&mut subscriber).await.payload[..], b"v5");
     let _newest = Client::connect(server.addr, ConnectOptions::v4("same")).await;
     assert_eq!(&receive_will(&mut subscriber).await.payload[..], b"v4");
-    subscriber.silent_for(Duration::from_millis(100)).await;
+    subscriber
+        .assert_silent_for(Duration::from_millis(100))
+        .await;
 }
 
 #[tokio::test]
@@ -91,7 +95,10 @@ async fn a_silent_client_is_closed_and_its_will_published() {
         .will("will/x", "silent", None);
     let mut client = Client::connect(server.addr, options).await;
     let started = tokio::time::Instant::now();
-    assert_eq!(client.closed().await, Some(ReasonCode::KeepAliveTimeout));
+    assert_eq!(
+        client.wait_closed().await,
+        Some(ReasonCode::KeepAliveTimeout)
+    );
     let waited = started.elapsed();
     assert!(waited >= Duration::from_millis(1400), "{waited:?}");
     assert!(waited < Duration::from_millis(2800), "{waited:?}");
@@ -137,6 +144,8 @@ async fn disconnect_after_many_pipelined_packets_discards_the_will() {
         bytes.extend_from_slice(b"\xe0\x00");
         client.send_raw(&bytes).await;
         drop(client);
-        subscriber.silent_for(Duration::from_millis(50)).await;
+        subscriber
+            .assert_silent_for(Duration::from_millis(50))
+            .await;
     }
 }

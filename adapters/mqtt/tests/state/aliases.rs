@@ -1,19 +1,19 @@
-//! Outgoing topic aliases.
+//! Tests of topic aliases in packets that the server sends.
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{Packet, QoS, Version};
 use weida_mqtt::state::{Connection, ServerLimits};
 
-use crate::helpers::{connect, connected, connected_with, publish, read_as_client, start};
+use crate::helpers::{connect, connected, connected_with, publish, read_as_client, start_time};
 
 fn with_alias_maximum(aliases: u16) -> Connection {
     let mut request = connect(Version::V5);
     request.properties.topic_alias_maximum = Some(aliases);
-    connected_with(ServerLimits::default(), request, start())
+    connected_with(ServerLimits::default(), request, start_time())
 }
 
 /// Publishes to `topic` and returns the topic and alias on the wire.
-fn sent(connection: &mut Connection, topic: &str) -> (String, Option<u16>) {
+fn publish_and_decode(connection: &mut Connection, topic: &str) -> (String, Option<u16>) {
     let mut wire = BytesMut::new();
     connection
         .publish(&publish(topic, QoS::AtMostOnce, None), &mut wire)
@@ -30,23 +30,38 @@ fn sent(connection: &mut Connection, topic: &str) -> (String, Option<u16>) {
 #[test]
 fn aliases_are_assigned_reused_and_evicted_lru() {
     let mut connection = with_alias_maximum(2);
-    assert_eq!(sent(&mut connection, "a"), ("a".into(), Some(1)));
-    assert_eq!(sent(&mut connection, "b"), ("b".into(), Some(2)));
-    assert_eq!(sent(&mut connection, "a"), (String::new(), Some(1)));
     assert_eq!(
-        sent(&mut connection, "c"),
+        publish_and_decode(&mut connection, "a"),
+        ("a".into(), Some(1))
+    );
+    assert_eq!(
+        publish_and_decode(&mut connection, "b"),
+        ("b".into(), Some(2))
+    );
+    assert_eq!(
+        publish_and_decode(&mut connection, "a"),
+        (String::new(), Some(1))
+    );
+    assert_eq!(
+        publish_and_decode(&mut connection, "c"),
         ("c".into(), Some(2)),
         "b was the oldest"
     );
-    assert_eq!(sent(&mut connection, "a"), (String::new(), Some(1)));
-    assert_eq!(sent(&mut connection, "b"), ("b".into(), Some(2)));
+    assert_eq!(
+        publish_and_decode(&mut connection, "a"),
+        (String::new(), Some(1))
+    );
+    assert_eq!(
+        publish_and_decode(&mut connection, "b"),
+        ("b".into(), Some(2))
+    );
 }
 
 #[test]
 fn no_aliases_unless_the_client_allows_them() {
     for mut connection in [with_alias_maximum(0), connected(Version::V5)] {
         for _ in 0..2 {
-            assert_eq!(sent(&mut connection, "a"), ("a".into(), None));
+            assert_eq!(publish_and_decode(&mut connection, "a"), ("a".into(), None));
         }
     }
 }
@@ -54,7 +69,7 @@ fn no_aliases_unless_the_client_allows_them() {
 #[test]
 fn a_retransmission_carries_its_full_topic() {
     let mut connection = with_alias_maximum(4);
-    sent(&mut connection, "a");
+    publish_and_decode(&mut connection, "a");
     let mut resent = publish("a", QoS::AtLeastOnce, Some(1));
     resent.dup = true;
     let mut wire = BytesMut::new();
@@ -73,12 +88,12 @@ fn failed_write_assigns_no_alias() {
     let mut request = connect(Version::V5);
     request.properties.topic_alias_maximum = Some(4);
     request.properties.maximum_packet_bytes = std::num::NonZeroU32::new(12);
-    let mut connection = connected_with(ServerLimits::default(), request, start());
+    let mut connection = connected_with(ServerLimits::default(), request, start_time());
     let mut large = publish("a", QoS::AtMostOnce, None);
     large.payload = vec![0; 50].into();
     assert!(connection.publish(&large, &mut BytesMut::new()).is_err());
     assert_eq!(
-        sent(&mut connection, "a"),
+        publish_and_decode(&mut connection, "a"),
         ("a".into(), Some(1)),
         "the alias is assigned only now"
     );
@@ -87,5 +102,9 @@ fn failed_write_assigns_no_alias() {
     exact.payload = vec![0; 6].into();
     let mut wire = BytesMut::new();
     assert_eq!(connection.publish(&exact, &mut wire).unwrap(), 12);
-    assert_eq!(sent(&mut connection, "b").0, "b", "no alias was assigned");
+    assert_eq!(
+        publish_and_decode(&mut connection, "b").0,
+        "b",
+        "no alias was assigned"
+    );
 }

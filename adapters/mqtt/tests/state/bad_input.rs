@@ -1,4 +1,4 @@
-//! Violations that depend on connection state.
+//! Tests of protocol violations that depend on the connection's state.
 
 use std::num::NonZeroU16;
 
@@ -8,7 +8,7 @@ use weida_mqtt::codec::{
 };
 use weida_mqtt::state::{Event, ServerLimits};
 
-use crate::helpers::{connect, connected, connected_with, id, publish, start};
+use crate::helpers::{connect, connected, connected_with, id, publish, start_time};
 
 fn with_alias(topic: &str, alias: u16) -> Packet {
     let mut publish = publish("t", QoS::AtMostOnce, None);
@@ -23,7 +23,7 @@ fn with_alias(topic: &str, alias: u16) -> Packet {
 
 #[test]
 fn out_of_range_or_unknown_alias_is_a_violation() {
-    let now = start();
+    let now = start_time();
     let mut connection = connected(Version::V5);
     let Ok(Event::Publish(received)) = connection.on_packet(with_alias("a/b", 16), now) else {
         panic!("16 is the advertised maximum")
@@ -58,7 +58,7 @@ fn out_of_range_or_unknown_alias_is_a_violation() {
 
 #[test]
 fn unsupported_qos_or_retain_is_a_violation() {
-    let now = start();
+    let now = start_time();
     let limits = ServerLimits {
         max_qos: QoS::AtLeastOnce,
         retain_available: false,
@@ -92,7 +92,7 @@ fn unsupported_qos_or_retain_is_a_violation() {
 
 #[test]
 fn disconnect_may_not_raise_expiry_from_0() {
-    let now = start();
+    let now = start_time();
     let disconnect_with = |secs| {
         Packet::Disconnect(Disconnect {
             reason: ReasonCode::Success,
@@ -123,7 +123,7 @@ fn disconnect_may_not_raise_expiry_from_0() {
 
 #[test]
 fn oversized_topic_rejects_only_its_message() {
-    let now = start();
+    let now = start_time();
     let mut connection = connected(Version::V5);
     let fits = "a/".repeat(31) + "a";
     let deep = "a/".repeat(32) + "a";
@@ -167,7 +167,7 @@ fn oversized_topic_rejects_only_its_message() {
 
 #[test]
 fn oversized_user_properties_reject_only_their_message() {
-    let now = start();
+    let now = start_time();
     let mut connection = connected(Version::V5);
     let mut packet = |pairs: usize, value: &str| {
         let mut user_properties = UserProperties::default();

@@ -1,4 +1,4 @@
-//! The CONNECT and CONNACK handshake.
+//! Tests of the server's CONNECT and CONNACK handshake.
 
 use bytes::BytesMut;
 use weida_mqtt::codec::{
@@ -7,11 +7,11 @@ use weida_mqtt::codec::{
 };
 use weida_mqtt::state::{AcceptParams, Connection, Event, ServerLimits};
 
-use crate::helpers::{connect, start};
+use crate::helpers::{connect, start_time};
 
 /// Returns the reason code with which `connect` is refused, if any.
-fn refusal(limits: ServerLimits, connect: Connect) -> Option<ReasonCode> {
-    let now = start();
+fn refusal_code(limits: ServerLimits, connect: Connect) -> Option<ReasonCode> {
+    let now = start_time();
     let mut connection = Connection::new(limits, now);
     match connection.on_packet(Packet::Connect(Box::new(connect)), now) {
         Ok(Event::Connect(_)) => None,
@@ -22,7 +22,7 @@ fn refusal(limits: ServerLimits, connect: Connect) -> Option<ReasonCode> {
 
 #[test]
 fn connack_advertises_limits_and_disabled_features() {
-    let now = start();
+    let now = start_time();
     let limits = ServerLimits {
         max_qos: QoS::AtLeastOnce,
         retain_available: false,
@@ -45,7 +45,7 @@ fn connack_advertises_limits_and_disabled_features() {
     assert_eq!(
         properties.session_expiry_secs,
         Some(0),
-        "clamped, so announced"
+        "the expiry was clamped, so CONNACK reports it"
     );
     assert_eq!(properties.maximum_qos, Some(QoS::AtLeastOnce));
     assert_eq!(properties.retain_available, Some(false));
@@ -85,40 +85,43 @@ fn invalid_connect_is_refused_in_both_versions() {
     };
     for version in [Version::V311, Version::V5] {
         let valid = with_will(version, will(QoS::AtLeastOnce, false, "w"));
-        assert_eq!(refusal(limits, valid), None);
+        assert_eq!(refusal_code(limits, valid), None);
         let qos = with_will(version, will(QoS::ExactlyOnce, false, "w"));
-        assert_eq!(refusal(limits, qos), Some(ReasonCode::QosNotSupported));
+        assert_eq!(refusal_code(limits, qos), Some(ReasonCode::QosNotSupported));
         let retain = with_will(version, will(QoS::AtMostOnce, true, "w"));
         assert_eq!(
-            refusal(limits, retain),
+            refusal_code(limits, retain),
             Some(ReasonCode::RetainNotSupported)
         );
         let deep = with_will(version, will(QoS::AtMostOnce, false, &"/".repeat(40)));
-        assert_eq!(refusal(limits, deep), Some(ReasonCode::TopicNameInvalid));
+        assert_eq!(
+            refusal_code(limits, deep),
+            Some(ReasonCode::TopicNameInvalid)
+        );
     }
     let empty = |version, clean_start| Connect {
         clean_start,
         ..Connect::new(version, ClientId::default())
     };
-    assert_eq!(refusal(limits, empty(Version::V311, true)), None);
-    let code = refusal(limits, empty(Version::V311, false));
+    assert_eq!(refusal_code(limits, empty(Version::V311, true)), None);
+    let code = refusal_code(limits, empty(Version::V311, false));
     assert_eq!(code, Some(ReasonCode::ClientIdentifierNotValid));
     assert_eq!(
-        refusal(limits, empty(Version::V5, false)),
+        refusal_code(limits, empty(Version::V5, false)),
         None,
         "an id is assigned"
     );
     let mut method = connect(Version::V5);
     method.properties.authentication_method = Some(Utf8Bytes::from_static("GS2-KRB5"));
     assert_eq!(
-        refusal(limits, method),
+        refusal_code(limits, method),
         Some(ReasonCode::BadAuthenticationMethod)
     );
 }
 
 #[test]
 fn refusal_is_encoded_in_the_clients_version() {
-    let now = start();
+    let now = start_time();
     for (version, reason, wire) in [
         (
             Version::V311,
@@ -161,7 +164,7 @@ fn refusal_is_encoded_in_the_clients_version() {
 
 #[test]
 fn unsupported_levels_get_a_compatible_connack() {
-    let now = start();
+    let now = start_time();
     for (input, expected) in [
         (
             &b"\x10\x0f\x00\x06MQIsdp\x03\x02\x00\x3c\x00\x01a"[..],
@@ -192,7 +195,7 @@ fn unsupported_levels_get_a_compatible_connack() {
 
 #[test]
 fn pipelined_packets_wait_for_authentication() {
-    let now = start();
+    let now = start_time();
     let mut connection = Connection::new(ServerLimits::default(), now);
     let mut input = BytesMut::from(&b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x3c\x00\x01a\xc0\x00"[..]);
     assert!(matches!(
@@ -200,7 +203,7 @@ fn pipelined_packets_wait_for_authentication() {
         Ok(Some(Event::Connect(_)))
     ));
     assert_eq!(connection.receive(&mut input, now), Ok(None));
-    assert_eq!(&input[..], b"\xc0\x00", "still there");
+    assert_eq!(&input[..], b"\xc0\x00", "the PINGREQ stays in the buffer");
     connection.accept(AcceptParams::default(), now);
     assert_eq!(
         connection.receive(&mut input, now),

@@ -10,7 +10,7 @@ use weida_mqtt::codec::{
 use weida_mqtt::state::{AcceptParams, Connection, Event, ServerLimits};
 
 /// Returns an arbitrary start time.
-pub(crate) fn start() -> Instant {
+pub(crate) fn start_time() -> Instant {
     tokio::time::Instant::now().into_std()
 }
 
@@ -35,7 +35,7 @@ pub(crate) fn connected_with(limits: ServerLimits, connect: Connect, now: Instan
 }
 
 pub(crate) fn connected(version: Version) -> Connection {
-    connected_with(ServerLimits::default(), connect(version), start())
+    connected_with(ServerLimits::default(), connect(version), start_time())
 }
 
 pub(crate) fn id(id: u16) -> PacketId {

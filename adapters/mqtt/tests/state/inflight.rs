@@ -1,4 +1,4 @@
-//! Flow control and packet identifiers.
+//! Tests of flow control and packet identifiers in the connection state machine.
 
 use std::num::NonZeroU16;
 
@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode, Version, Violation};
 use weida_mqtt::state::{AckEffect, Event, InboundQuota, OutboundWindow, SendError, ServerLimits};
 
-use crate::helpers::{connect, connected, connected_with, id, publish, read_as_client, start};
+use crate::helpers::{connect, connected, connected_with, id, publish, read_as_client, start_time};
 
 #[test]
 fn identifiers_follow_the_sequence_and_are_never_0() {
@@ -67,8 +67,8 @@ fn outbound_qos2_state_transitions() {
 }
 
 #[test]
-fn never_more_in_flight_than_the_peer_allows() {
-    let now = start();
+fn in_flight_never_exceeds_the_peers_receive_maximum() {
+    let now = start_time();
     let mut request = connect(Version::V5);
     request.properties.receive_maximum = NonZeroU16::new(2);
     let mut connection = connected_with(ServerLimits::default(), request, now);
@@ -124,7 +124,7 @@ fn default_send_windows_depend_on_the_version() {
 
 #[test]
 fn oversized_message_uses_no_send_quota() {
-    let now = start();
+    let now = start_time();
     let mut request = connect(Version::V5);
     request.properties.maximum_packet_bytes = std::num::NonZeroU32::new(20);
     let mut connection = connected_with(ServerLimits::default(), request, now);
@@ -145,7 +145,7 @@ fn oversized_message_uses_no_send_quota() {
 
 #[test]
 fn receive_maximum_is_enforced_exactly() {
-    let now = start();
+    let now = start_time();
     let mut connection = connected(Version::V5);
     for n in 1..=64 {
         let packet = Packet::Publish(publish("t", QoS::AtLeastOnce, Some(n)));
@@ -173,7 +173,7 @@ fn receive_maximum_is_enforced_exactly() {
 
 #[test]
 fn identifier_in_use_is_rejected_only_in_v5() {
-    let now = start();
+    let now = start_time();
     let packet = || Packet::Publish(publish("t", QoS::AtLeastOnce, Some(9)));
     let mut connection = connected(Version::V5);
     connection.on_packet(packet(), now).unwrap();
@@ -198,8 +198,8 @@ fn identifier_in_use_is_rejected_only_in_v5() {
 }
 
 #[test]
-fn unknown_acknowledgements_never_close() {
-    let now = start();
+fn unknown_acknowledgements_do_not_close_the_connection() {
+    let now = start_time();
     for (version, code) in [
         (Version::V5, ReasonCode::PacketIdentifierNotFound),
         (Version::V311, ReasonCode::Success),
@@ -220,8 +220,8 @@ fn unknown_acknowledgements_never_close() {
 }
 
 #[test]
-fn a_qos_2_exchange_counts_until_it_is_released() {
-    let now = start();
+fn qos2_publish_uses_receive_quota_until_pubcomp() {
+    let now = start_time();
     let mut connection = connected(Version::V5);
     let packet = |qos| Packet::Publish(publish("t", qos, Some(9)));
     for _ in 0..2 {
@@ -247,7 +247,7 @@ fn a_qos_2_exchange_counts_until_it_is_released() {
 fn resumed_messages_keep_their_identifiers_and_use_send_quota() {
     let mut request = connect(Version::V5);
     request.properties.receive_maximum = NonZeroU16::new(2);
-    let mut connection = connected_with(ServerLimits::default(), request, start());
+    let mut connection = connected_with(ServerLimits::default(), request, start_time());
     let mut wire = BytesMut::new();
     connection.resume_released(id(7)).unwrap();
     let resent = publish("t", QoS::ExactlyOnce, Some(8));
@@ -257,13 +257,13 @@ fn resumed_messages_keep_their_identifiers_and_use_send_quota() {
     let third = connection.resume_released(id(9));
     assert!(matches!(third, Err(SendError::WindowFull(_))));
     let done = Packet::PubComp(Ack::new(id(7), ReasonCode::Success));
-    let event = connection.on_packet(done, start()).unwrap();
+    let event = connection.on_packet(done, start_time()).unwrap();
     assert!(matches!(event, Event::Acknowledged { .. }));
     connection.resume_released(id(9)).unwrap();
 }
 
 #[test]
-fn a_quota_without_a_maximum_only_counts() {
+fn quota_without_a_maximum_admits_everything() {
     let mut quota = InboundQuota::new(None);
     for n in 1..=1000 {
         quota.admit(id(n), QoS::AtLeastOnce);

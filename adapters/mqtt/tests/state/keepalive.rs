@@ -1,4 +1,4 @@
-//! Keep Alive and the handshake deadline.
+//! Tests of Keep Alive and the handshake deadline.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use weida_mqtt::codec::{Connect, Packet, ReasonCode, Version, Violation};
 use weida_mqtt::state::{AcceptParams, Connection, Event, KeepAlive, ServerLimits, ZeroKeepAlive};
 
-use crate::helpers::{connect, connected_with, start};
+use crate::helpers::{connect, connected_with, start_time};
 
 fn connect_with_keep_alive(version: Version, keep_alive_secs: u16) -> Connect {
     Connect {
@@ -17,7 +17,7 @@ fn connect_with_keep_alive(version: Version, keep_alive_secs: u16) -> Connect {
 
 #[test]
 fn keep_alive_expires_after_one_and_a_half_intervals() {
-    let now = start();
+    let now = start_time();
     let timer = KeepAlive::new(1, now);
     assert_eq!(timer.deadline(), Some(now + Duration::from_millis(1500)));
     assert!(!timer.is_expired(now + Duration::from_millis(1499)));
@@ -31,7 +31,7 @@ fn keep_alive_expires_after_one_and_a_half_intervals() {
 
 #[test]
 fn only_complete_packets_reset_keep_alive() {
-    let now = start();
+    let now = start_time();
     let mut connection = connected_with(
         ServerLimits::default(),
         connect_with_keep_alive(Version::V5, 10),
@@ -43,7 +43,7 @@ fn only_complete_packets_reset_keep_alive() {
     assert_eq!(
         connection.next_deadline(),
         Some(now + Duration::from_secs(15)),
-        "half a packet"
+        "a partial packet does not reset the timer"
     );
     half.extend_from_slice(&[0]);
     assert_eq!(
@@ -68,7 +68,7 @@ fn only_complete_packets_reset_keep_alive() {
 
 #[test]
 fn server_keep_alive_overrides_zero_and_excessive_values() {
-    let now = start();
+    let now = start_time();
     let allow = ServerLimits {
         keep_alive_zero: ZeroKeepAlive::Allow,
         ..ServerLimits::default()
@@ -117,7 +117,7 @@ fn server_keep_alive_overrides_zero_and_excessive_values() {
 
 #[test]
 fn connect_timeout_closes_without_a_connack() {
-    let now = start();
+    let now = start_time();
     let deadline = now + Duration::from_secs(5);
     let mut connection = Connection::new(ServerLimits::default(), deadline);
     let mut partial = BytesMut::from(&[0x10][..]);

@@ -10,7 +10,7 @@ use weida_mqtt::codec::{
 };
 use weida_mqtt::state::{AcceptParams, Connection, Event, ServerLimits};
 
-use crate::helpers::{connect, id, publish, start};
+use crate::helpers::{connect, id, publish, start_time};
 
 const TABLE: &str = include_str!("../vectors/connection.matrix");
 
@@ -88,7 +88,7 @@ fn describe(event: &Event) -> String {
 
 #[test]
 fn state_transitions_match_the_table() {
-    let now = start();
+    let now = start_time();
     let mut table = String::new();
     for state in ["await-connect", "authenticating", "connected", "closing"] {
         for packet in packets(Version::V5) {

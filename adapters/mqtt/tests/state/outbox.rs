@@ -1,13 +1,14 @@
-//! The client's outbox and heartbeat. [MQTT5 4.4]
+//! Tests of the MQTT client's outbox (unacknowledged outgoing messages) and its keep-alive pings.
+//! [MQTT5 4.4]
 
 use std::time::Duration;
 
 use weida_mqtt::codec::{QoS, ReasonCode};
 use weida_mqtt::state::{Heartbeat, HeartbeatAction, NextPacket, Outbox, OutboxAck, request_id};
 
-use crate::helpers::{id, publish, start};
+use crate::helpers::{id, publish, start_time};
 
-fn sent(outbox: &mut Outbox<u32>) -> Option<(u16, bool)> {
+fn send_next(outbox: &mut Outbox<u32>) -> Option<(u16, bool)> {
     let next = match outbox.next_packet()? {
         NextPacket::Publish(publish) => (publish.packet_id?.get(), publish.dup),
         NextPacket::Release(packet_id) => (packet_id.get(), true),
@@ -22,17 +23,20 @@ fn identifier_is_not_reused_while_in_flight() {
     let mut outbox = Outbox::default();
     outbox.resume(true, 10);
     outbox.push(publish("stuck", QoS::AtLeastOnce, None), 0);
-    assert_eq!(sent(&mut outbox), Some((1, false)));
+    assert_eq!(send_next(&mut outbox), Some((1, false)));
     let mut finished = 0;
     while outbox.free_slots() > 0 {
         outbox.push(publish("a", QoS::AtLeastOnce, None), 1);
-        let (packet_id, _) = sent(&mut outbox).unwrap();
+        let (packet_id, _) = send_next(&mut outbox).unwrap();
         assert!((2..=65_279).contains(&packet_id));
         let done = outbox.on_puback(id(packet_id), ReasonCode::Success);
         assert_eq!(done, OutboxAck::Finished(1, ReasonCode::Success));
         finished += 1;
     }
-    assert_eq!(finished, 65_278, "the next one would be 1 again");
+    assert_eq!(
+        finished, 65_278,
+        "the next message would reuse identifier 1"
+    );
     assert!(matches!(
         outbox.on_puback(id(1), ReasonCode::Success),
         OutboxAck::Finished(0, _)
@@ -40,7 +44,7 @@ fn identifier_is_not_reused_while_in_flight() {
     for _ in 0..150_000 {
         assert!(outbox.free_slots() > 0);
         outbox.push(publish("a", QoS::AtLeastOnce, None), 1);
-        let (packet_id, _) = sent(&mut outbox).unwrap();
+        let (packet_id, _) = send_next(&mut outbox).unwrap();
         outbox.on_puback(id(packet_id), ReasonCode::Success);
     }
     assert_eq!((outbox.unfinished(), outbox.on_wire()), (0, 0));
@@ -53,11 +57,11 @@ fn resend_respects_a_smaller_window() {
     outbox.resume(true, 5);
     for n in 0..5 {
         outbox.push(publish("a", QoS::AtLeastOnce, None), n);
-        sent(&mut outbox).unwrap();
+        send_next(&mut outbox).unwrap();
     }
     outbox.resume(true, 2);
-    assert_eq!(sent(&mut outbox), Some((1, true)));
-    assert_eq!(sent(&mut outbox), Some((2, true)));
+    assert_eq!(send_next(&mut outbox), Some((1, true)));
+    assert_eq!(send_next(&mut outbox), Some((2, true)));
     assert_eq!(outbox.next_packet(), None);
     assert_eq!(outbox.free_slots(), 0);
     assert_eq!(
@@ -66,7 +70,7 @@ fn resend_respects_a_smaller_window() {
         "not sent on this connection"
     );
     outbox.on_puback(id(2), ReasonCode::Success);
-    assert_eq!(sent(&mut outbox), Some((3, true)));
+    assert_eq!(send_next(&mut outbox), Some((3, true)));
     let remaining: Vec<_> = outbox.drain().collect();
     assert_eq!(remaining, [0, 2, 3, 4]);
 }
@@ -80,7 +84,7 @@ fn requests_and_messages_never_share_an_identifier() {
 
 #[test]
 fn any_packet_extends_the_pingresp_deadline() {
-    let now = start();
+    let now = start_time();
     let at = |secs| now + Duration::from_secs(secs);
     let mut heartbeat = Heartbeat::new(30, now);
     assert_eq!(

@@ -59,7 +59,7 @@ prop_compose! {
         payload in data(),
         properties in properties(),
     ) -> Publish {
-        let qos = QoS::from_bits(qos).expect("it is below three");
+        let qos = QoS::from_bits(qos).expect("the generated QoS is below 3");
         Publish { qos, retain, topic, payload, properties, ..Publish::default() }
     }
 }

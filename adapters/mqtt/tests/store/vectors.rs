@@ -21,14 +21,17 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[track_caller]
-fn check<T>(key: &Bytes, key_hex: &str, row: &T, row_hex: &str)
+fn assert_encoding<T>(key: &Bytes, key_hex: &str, row: &T, row_hex: &str)
 where
     T: Serialize + DeserializeOwned + PartialEq + Debug,
 {
     assert_eq!(hex(key), key_hex);
     let record = seal(key, row);
     assert_eq!(hex(&record), row_hex);
-    assert_eq!(open::<T>(key, &record).expect("it was sealed"), *row);
+    assert_eq!(
+        open::<T>(key, &record).expect("the record can be decoded"),
+        *row
+    );
 }
 
 fn message(topic: &'static str, payload: &'static [u8], flags: u8) -> MessageRow<'static> {
@@ -58,7 +61,7 @@ fn session_row_encoding_is_stable() {
         left_at: Some(1_767_225_600_000),
         sent: Some(258),
     };
-    check(
+    assert_encoding(
         &keys::session(session()),
         "53727a7aa3f09a7bab25ff40109577dd67",
         &row,
@@ -70,7 +73,7 @@ fn session_row_encoding_is_stable() {
         wall: None,
         beat: 60_000,
     };
-    check(
+    assert_encoding(
         &keys::listeners_heartbeat(),
         "4d6d7174742d6c6173742d7365656e",
         &heartbeat,
@@ -80,7 +83,7 @@ fn session_row_encoding_is_stable() {
         wall: Some(7),
         ..heartbeat
     };
-    check(
+    assert_encoding(
         &keys::listeners_heartbeat(),
         "4d6d7174742d6c6173742d7365656e",
         &heartbeat,
@@ -98,7 +101,7 @@ fn filter_row_encoding_is_stable() {
     };
     let row = FilterRow::new("plant/+/temp", options, SubscriptionId::new(7));
     assert_eq!(row.options(), Some(options));
-    check(
+    assert_encoding(
         &keys::filter(session(), b"plant/+/temp"),
         "46727a7aa3f09a7bab25ff40109577dd67894fe6345d14b704d31bd34f864495fc",
         &row,
@@ -109,17 +112,17 @@ fn filter_row_encoding_is_stable() {
 #[test]
 fn queue_row_encoding_is_stable() {
     let queue_id = QueueId::Session(session());
-    let own = QueueRow {
+    let inline_body = QueueRow {
         qos: 1,
         retain: false,
         subscription_ids: Vec::new(),
         share: None,
         body: QueueBody::Own(Box::new(message("plant/7/temp", b"21.5", 2))),
     };
-    check(
+    assert_encoding(
         &keys::queued(queue_id, 258),
         "51727a7aa3f09a7bab25ff40109577dd670000000000000102",
-        &own,
+        &inline_body,
         "01a26171016162a1616da361746c706c616e742f372f74656d7061704432312e35616602e2083b41",
     );
     let shared = QueueRow {
@@ -129,7 +132,7 @@ fn queue_row_encoding_is_stable() {
         share: None,
         body: QueueBody::Shared(9),
     };
-    check(
+    assert_encoding(
         &keys::queued(queue_id, 259),
         "51727a7aa3f09a7bab25ff40109577dd670000000000000103",
         &shared,
@@ -142,23 +145,23 @@ fn queue_row_encoding_is_stable() {
         share: None,
         body: QueueBody::Released,
     };
-    check(
+    assert_encoding(
         &keys::queued(queue_id, 260),
         "51727a7aa3f09a7bab25ff40109577dd670000000000000104",
         &released,
         "01a261710261626172e93b7291",
     );
-    let from_a_share = QueueRow {
+    let from_shared_group = QueueRow {
         qos: 1,
         retain: false,
         share: Some(Bytes::from_static(&[7; 16])),
         body: QueueBody::Shared(9),
         ..released
     };
-    check(
+    assert_encoding(
         &keys::queued(queue_id, 261),
         "51727a7aa3f09a7bab25ff40109577dd670000000000000105",
-        &from_a_share,
+        &from_shared_group,
         "01a3617101616750070707070707070707070707070707076162a16173097db04f83",
     );
     assert_eq!(keys::number_of(&keys::queued(queue_id, 260)), Some(260));
@@ -184,7 +187,7 @@ fn body_row_encoding_is_stable() {
         user_properties: vec![("k".into(), "v".into()), ("k".into(), "w".into())],
         ..message("a", &[0], 5)
     };
-    check(
+    assert_encoding(
         &keys::body(9),
         "420000000000000009",
         &row,
@@ -200,13 +203,13 @@ fn will_retained_and_packet_id_row_encodings_are_stable() {
         lifetime_secs: Some(60),
         message: message("gone", b"x", 3),
     };
-    check(
+    assert_encoding(
         &keys::will(session()),
         "57727a7aa3f09a7bab25ff40109577dd67",
         &will,
         "01a36177181e616c183c616da3617464676f6e656170417861660377fe1c7e",
     );
-    check(
+    assert_encoding(
         &keys::retained("fleet", b"plant/7/temp"),
         "52396c7330319b94343652cc784862eb21706c616e742f372f74656d70",
         &message("plant/7/temp", b"21.5", 3),
@@ -222,7 +225,7 @@ fn will_retained_and_packet_id_row_encodings_are_stable() {
         })),
         ..message("plant/7/temp", b"21.5", 3)
     };
-    check(
+    assert_encoding(
         &keys::retained("fleet", b"plant/7/temp"),
         "52396c7330319b94343652cc784862eb21706c616e742f372f74656d70",
         &published,
@@ -231,7 +234,7 @@ fn will_retained_and_packet_id_row_encodings_are_stable() {
     );
     let id = PacketId::new(513).unwrap();
     let received = keys::received(session(), id);
-    check(
+    assert_encoding(
         &received,
         "49727a7aa3f09a7bab25ff40109577dd670201",
         &(),

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
-use weida_bridge::reserved::{Toward, is_protocol_field, is_reserved};
+use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_bridge::{Envelope, HeaderNames, Headers, HeadersError, Reply, Trace, Via};
 use weida_core::trace::fit_tracestate;
 use weida_core::{PeerIdentity, TraceContext};
@@ -22,7 +22,8 @@ const CONTENT_TYPE: &str = "Content-Type";
 const MESSAGE_ID: &str = "message-id";
 /// The `Nats-Msg-Id` of a message that was read from NATS.
 const SOURCE_MSG_ID: &str = "nats.msg-id";
-/// The header with which a peer names the expected revision of a key, and learns the current one.
+/// The key-value revision header. A write uses it for the expected revision, and a read returns the
+/// current revision in it.
 pub(super) const REVISION: &str = "revision";
 const EXPECTED_REVISION: &str = "Nats-Expected-Last-Subject-Sequence";
 const TRACEPARENT: &str = "traceparent";
@@ -35,7 +36,7 @@ pub(super) struct MappedProperties<'a> {
     pub(super) has_reply: bool,
     pub(super) headers: &'a HeaderList,
     /// The acknowledgement subject, if a consumer delivered the message.
-    pub(super) delivered: Option<&'a AckSubject>,
+    pub(super) ack_subject: Option<&'a AckSubject>,
     pub(super) queue: Option<&'a str>,
 }
 
@@ -55,8 +56,7 @@ impl MappedProperties<'_> {
                 }
                 TRACESTATE => state = fit_tracestate(value).map(str::to_owned),
                 TRACEPARENT => {}
-                // A malformed value is ignored. The route decides whether the markers indicate a
-                // loop.
+                // A malformed value is ignored. The route checks this list of gateways for loops.
                 VIA => envelope.via = Via::parse(value).unwrap_or_default(),
                 TTL => envelope.expires_at = self.expiry(value, envelope.received_at),
                 _ if name.eq_ignore_ascii_case(CONTENT_TYPE) && value.len() <= MAX_CONTENT_TYPE => {
@@ -90,20 +90,20 @@ impl MappedProperties<'_> {
         if let Some(queue) = self.queue {
             push("nats.queue", queue);
         }
-        let Some(address) = self.delivered else {
+        let Some(ack) = self.ack_subject else {
             if self.has_reply {
                 push("nats.has-reply", "1");
             }
             return;
         };
-        push("nats.stream", address.stream());
-        push("nats.consumer", address.consumer());
+        push("nats.stream", ack.stream());
+        push("nats.consumer", ack.consumer());
         for (name, value) in [
-            ("nats.stream-seq", address.stream_seq),
-            ("nats.consumer-seq", address.consumer_seq),
-            ("nats.delivered", address.delivered),
-            ("nats.pending", address.pending),
-            ("nats.timestamp", address.timestamp),
+            ("nats.stream-seq", ack.stream_seq),
+            ("nats.consumer-seq", ack.consumer_seq),
+            ("nats.delivered", ack.delivered),
+            ("nats.pending", ack.pending),
+            ("nats.timestamp", ack.timestamp),
         ] {
             push(name, itoa::Buffer::new().format(value));
         }
@@ -113,8 +113,8 @@ impl MappedProperties<'_> {
     fn expiry(&self, ttl: &str, received_at: Instant) -> Option<Instant> {
         let duration = parse_ttl(ttl)?;
         let stored = self
-            .delivered
-            .and_then(|address| UNIX_EPOCH.checked_add(Duration::from_nanos(address.timestamp)));
+            .ack_subject
+            .and_then(|ack| UNIX_EPOCH.checked_add(Duration::from_nanos(ack.timestamp)));
         let age = stored.and_then(|stored| SystemTime::now().duration_since(stored).ok());
         received_at.checked_add(duration.saturating_sub(age.unwrap_or_default()))
     }
@@ -172,13 +172,14 @@ pub(super) enum EncodeHeaderError {
 #[derive(Debug)]
 pub(super) struct HeaderEncoder {
     destination: Destination,
-    /// The `Nats-*` headers that senders may set.
+    /// The `Nats-*` headers that senders may set (`allow_nats_headers`).
     allowed: HeaderNames,
-    /// The headers of the last message.
+    /// The encoded headers of the most recent message.
     pub(super) headers: HeaderList,
-    /// The last envelope headers, and how many of `headers` were derived from them.
+    /// The previous envelope's headers, and how many leading entries of `headers` encode them.
     cached: Option<(Headers, usize)>,
-    /// The last loop markers and peer with their texts. They rarely change within a route.
+    /// The previous `Weida-Via` and `Weida-Peer` values with their encoded text. They are cached
+    /// because they rarely change within a route.
     via: (Via, String),
     peer: Option<(PeerIdentity, String)>,
 }
@@ -255,10 +256,14 @@ impl HeaderEncoder {
     }
 
     fn encode_envelope_headers(&mut self, envelope: &Envelope) -> Result<(), EncodeHeaderError> {
-        for (name, value) in envelope.headers.iter().filter(|(name, _)| is_header(name)) {
+        for (name, value) in envelope
+            .headers
+            .iter()
+            .filter(|(name, _)| is_application_header(name))
+        {
             let name = match name {
                 MESSAGE_ID => {
-                    let id = self.sender_id(envelope, value);
+                    let id = self.sender_msg_id(envelope, value);
                     if let Some(id) = id {
                         push(&mut self.headers, MSG_ID, id)?;
                     }
@@ -279,11 +284,11 @@ impl HeaderEncoder {
         Ok(())
     }
 
-    /// Returns the `Nats-Msg-Id` that the sender may set for a message with this `message-id`.
+    /// Returns the `Nats-Msg-Id` to derive from the sender's `message-id` header, if any.
     ///
-    /// A stream discards messages by that header, so the route has to allow it. Between two NATS
-    /// subjects the header is only passed on.
-    fn sender_id<'a>(&self, envelope: &'a Envelope, message_id: &'a str) -> Option<&'a str> {
+    /// A stream deduplicates by `Nats-Msg-Id`, so it is set only if the route allows that header. A
+    /// route between two core subjects forwards the original `Nats-Msg-Id` regardless.
+    fn sender_msg_id<'a>(&self, envelope: &'a Envelope, message_id: &'a str) -> Option<&'a str> {
         if envelope.id.is_replay() || envelope.headers.get(MSG_ID).is_some() {
             return None;
         }
@@ -305,8 +310,8 @@ pub(super) fn push(
 }
 
 /// Returns whether an envelope header is an application header.
-fn is_header(name: &str) -> bool {
-    !is_protocol_field(name) && !is_reserved(name, Toward::External)
+fn is_application_header(name: &str) -> bool {
+    !is_protocol_field(name) && !is_reserved(name, HeaderDirection::External)
 }
 
 fn is_server_command(name: &str) -> bool {
@@ -341,7 +346,7 @@ pub(super) fn from_reply(reply: &Reply) -> HeaderList {
         let _: Result<(), _> = headers.push(name, value); // Invalid headers are omitted.
     };
     for (name, value) in reply.headers.iter() {
-        if is_header(name) && !is_server_command(name) {
+        if is_application_header(name) && !is_server_command(name) {
             push(name, value);
         }
     }

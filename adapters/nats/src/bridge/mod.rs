@@ -4,13 +4,13 @@
 //! | --- | --- |
 //! | `names` | subject syntax and reserved names |
 //! | `headers` | conversion between NATS headers and envelope headers |
-//! | `settle` | conversion between outcomes and service errors |
+//! | `service_error` | conversion between outcomes and service errors |
 //! | `source` | route sources for subjects, streams and buckets |
 //! | `sink` | route sinks for subjects, streams, buckets and responders |
 
 mod headers;
 mod names;
-mod settle;
+mod service_error;
 mod sink;
 mod source;
 
@@ -48,7 +48,7 @@ impl ConnectionHandler for IdleHandler {
     fn set_state(&self, _: ConnectionState) {}
 }
 
-/// Returns the error of a loop that can only end with one.
+/// Extracts the disconnect reason from the result of a loop that never returns `Ok`.
 fn into_disconnect(result: Result<Infallible, Disconnect>) -> Disconnect {
     let Err(disconnect) = result;
     disconnect

@@ -1,6 +1,6 @@
 //! NATS subject syntax, reserved subjects and reserved header names.
 
-use weida_bridge::reserved::{Toward, is_reserved};
+use weida_bridge::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{ReservedNames, TopicSyntax};
 
 use crate::codec::Subject;
@@ -22,15 +22,15 @@ use crate::config::Target;
 /// ```
 pub const NATS: TopicSyntax = weida_bridge::names::syntax::NATS;
 
-/// Returns the subjects that a route to `target` publishes to only if it names them: the server's
-/// APIs, inboxes, and the reply prefixes of service imports and superclusters.
+/// Returns the subjects that a route may publish to only if its subject template spells them out:
+/// the server's APIs, inboxes, and the reply prefixes of service imports and superclusters.
 pub(crate) fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> ReservedNames {
     match target {
         Target::Subject | Target::Request(_) | Target::Stream { .. } => {
             ReservedNames::new(&['.'], &["$*", "_INBOX*", "_R_", "_GR_"])
                 .with_configured(inbox_prefix.as_str())
         }
-        // The name is a key, which cannot leave its bucket.
+        // Keys are prefixed with the bucket's subject, so they cannot address a reserved subject.
         Target::Put { .. } | Target::Get { .. } => ReservedNames::NONE,
     }
 }
@@ -42,7 +42,7 @@ pub(super) const PEER: &str = "Weida-Peer";
 
 /// Returns whether only a gateway may set this header, because subscribers trust its value.
 pub(super) fn is_gateway_only(name: &str) -> bool {
-    is_reserved(name, Toward::Weida)
+    is_reserved(name, HeaderDirection::Weida)
 }
 
 #[cfg(test)]
@@ -83,9 +83,9 @@ mod tests {
         let inbox = Subject::parse("gw.in").unwrap();
         let subjects = reserved_subjects(&Target::Subject, &inbox);
         let keys = reserved_subjects(&Target::Put { bucket: "b".into() }, &inbox);
-        for space in ["$JS", "$O", "_INBOX", "_INBOX_a", "_R_", "_GR_", "gw.in"] {
-            let name = format!("{space}.x");
-            assert_eq!(subjects.namespace_of(&name), Some(space));
+        for namespace in ["$JS", "$O", "_INBOX", "_INBOX_a", "_R_", "_GR_", "gw.in"] {
+            let name = format!("{namespace}.x");
+            assert_eq!(subjects.namespace_of(&name), Some(namespace));
             assert_eq!(keys.namespace_of(&name), None);
         }
     }

@@ -47,7 +47,8 @@ pub(crate) struct Connection {
     /// The number of bytes of `read` that have been returned as events.
     parsed: usize,
     read_size: usize,
-    /// The last read filled the buffer, so other tasks run before the next one.
+    /// Set when the last read filled the buffer. The next poll yields to other tasks before it
+    /// reads again.
     must_yield: bool,
     write: BytesMut,
     written: usize,
@@ -148,15 +149,15 @@ impl Connection {
     }
 
     /// Writes queued operations and reads, until the write buffer has been flushed or data has
-    /// arrived. Take all events before calling it again.
+    /// arrived. Drain [`next_event`](Self::next_event) before calling it again.
     ///
     /// # Cancel safety
     /// This method is cancel safe.
-    pub(crate) async fn exchange(&mut self) -> Result<(), Disconnect> {
-        poll_fn(|cx| self.poll_exchange(cx)).await
+    pub(crate) async fn drive_io(&mut self) -> Result<(), Disconnect> {
+        poll_fn(|cx| self.poll_io(cx)).await
     }
 
-    fn poll_exchange(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Disconnect>> {
+    fn poll_io(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Disconnect>> {
         while self.keepalive.poll_tick(cx).is_ready() {
             self.silent_intervals += 1;
             if self.silent_intervals > MAX_SILENT_INTERVALS {

@@ -88,7 +88,8 @@ impl<R: ConnectionHandler> Connector for HandlerConnector<R> {
             disconnect = self.handler.serve(connection, &self.route.context) => disconnect,
         };
         if disconnect.kind != DisconnectKind::Shutdown {
-            // Before the messages in flight are completed, so that the route does not resend yet.
+            // Report the new state before completing the messages in flight, so that the route does
+            // not resend them yet.
             self.disconnected(link.url, &disconnect);
         }
         self.handler.disconnected(&disconnect, &self.route.context);

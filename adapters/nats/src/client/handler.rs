@@ -60,7 +60,7 @@ pub(crate) trait ConnectionHandler: Send + 'static {
     /// Reports the connection's state to the route.
     fn set_state(&self, state: ConnectionState);
 
-    /// Completes the work of a connection that has ended, also if `serve` was cancelled.
+    /// Cleans up after a connection has ended. It is called even if `serve` was cancelled.
     fn disconnected(&mut self, _disconnect: &Disconnect, _context: &ConnectionContext) {}
 }
 
@@ -113,7 +113,7 @@ impl ConnectionContext {
         let confirmed = timeout(limit, async {
             loop {
                 match connection.next_event()? {
-                    None => connection.exchange().await?,
+                    None => connection.drive_io().await?,
                     Some(Event::Message(message)) => on_message(message),
                     Some(Event::Pong(pong)) if pong == ping => return Ok(()),
                     Some(Event::Pong(_)) => {}

@@ -98,11 +98,11 @@ impl Connect for LibraryConnection {
         let (sender, notices) = mpsc::channel(NOTICE_CAPACITY);
         let options = options(broker, addr, sender, Arc::clone(metrics))?;
         // `connect` returns after the first PONG, so the login has succeeded. It runs in its own
-        // task because the library panics on some greetings.
+        // task because the library panics on some malformed `INFO` lines.
         let address = addr.to_string();
-        let mut dialing = JoinSet::new();
-        dialing.spawn(async move { options.connect(address).await });
-        let Some(Ok(connected)) = dialing.join_next().await else {
+        let mut connect_task = JoinSet::new();
+        connect_task.spawn(async move { options.connect(address).await });
+        let Some(Ok(connected)) = connect_task.join_next().await else {
             return Err(reason::NOT_NATS);
         };
         let client = connected.map_err(connect_error)?;

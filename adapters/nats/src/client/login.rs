@@ -69,14 +69,14 @@ impl SecretSource {
     pub(super) fn read(&self) -> Result<Secret, Disconnect> {
         match self {
             Self::Value(secret) => Ok(secret.clone()),
-            Self::File(path) => read_private(path).map_err(|error| {
+            Self::File(path) => read_secret_file(path).map_err(|error| {
                 reason::BAD_FILE.with_detail(format_args!("{}: {error}", path.display()))
             }),
         }
     }
 }
 
-fn read_private(path: &Path) -> io::Result<Secret> {
+fn read_secret_file(path: &Path) -> io::Result<Secret> {
     if fs::metadata(path)?.permissions().mode() & 0o007 != 0 {
         let problem = "the file is accessible to all users; restrict it with chmod o-rwx";
         return Err(io::Error::other(problem));

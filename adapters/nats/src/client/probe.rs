@@ -1,4 +1,5 @@
-//! Verifies a broker's login and the streams, consumers and buckets of its routes. It only reads.
+//! Implements `check --connect`: verifies a broker's login and the streams, consumers and buckets
+//! that its routes use. It changes nothing on the server.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,16 +61,21 @@ pub(crate) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult>
         report(
             &endpoint.spec,
             context
-                .drive(&mut connection, server.source(endpoint))
+                .drive(&mut connection, server.check_source(endpoint))
                 .await,
         );
     }
     for endpoint in &spec.sinks {
         report(
             &endpoint.spec,
-            context.drive(&mut connection, server.sink(endpoint)).await,
+            context
+                .drive(&mut connection, server.check_sink(endpoint))
+                .await,
         );
-        report(&endpoint.spec, Ok(server.payload_limit(&endpoint.spec)));
+        report(
+            &endpoint.spec,
+            Ok(server.check_payload_limit(&endpoint.spec)),
+        );
     }
     results
 }
@@ -111,31 +117,34 @@ async fn connect(
     Err(failure)
 }
 
-/// A connected server.
+/// Runs the checks against a connected server.
 struct ServerChecker {
     api: JetStreamApi,
     server_info: ServerDetails,
 }
 
 impl ServerChecker {
-    async fn source(&self, endpoint: &RouteEndSpec<SourceConfig>) -> Option<CheckResult> {
+    async fn check_source(&self, endpoint: &RouteEndSpec<SourceConfig>) -> Option<CheckResult> {
         if let Some(bucket) = &endpoint.config.bucket {
-            return Some(self.bucket(bucket).await.unwrap_or_else(api_failure));
+            return Some(self.check_bucket(bucket).await.unwrap_or_else(api_failure));
         }
         // The ID only names a default consumer, which is not looked up.
         let spec = ConsumerSpec::new(endpoint, GatewayId::default())?;
-        Some(self.consumer(&spec).await.unwrap_or_else(api_failure))
+        Some(self.check_consumer(&spec).await.unwrap_or_else(api_failure))
     }
 
-    async fn sink(&self, endpoint: &RouteEndSpec<SinkConfig>) -> Option<CheckResult> {
+    async fn check_sink(&self, endpoint: &RouteEndSpec<SinkConfig>) -> Option<CheckResult> {
         let (object, found) = match endpoint.config.target(endpoint.spec.route.is_request) {
             Target::Subject | Target::Request(_) => return None,
             Target::Get { bucket } => {
-                return Some(self.bucket(&bucket).await.unwrap_or_else(api_failure));
+                return Some(self.check_bucket(&bucket).await.unwrap_or_else(api_failure));
             }
-            Target::Put { bucket } => (format!("bucket `{bucket}`"), self.bucket(&bucket).await),
+            Target::Put { bucket } => (
+                format!("bucket `{bucket}`"),
+                self.check_bucket(&bucket).await,
+            ),
             Target::Stream { stream, .. } => {
-                let found = self.destination(&stream, &endpoint.spec.route).await;
+                let found = self.check_sink_stream(&stream, &endpoint.spec.route).await;
                 (format!("stream `{stream}`"), found)
             }
         };
@@ -151,11 +160,11 @@ impl ServerChecker {
     }
 
     /// Reports a route that is configured for larger messages than the server accepts.
-    fn payload_limit(&self, route: &RouteSpec) -> Option<CheckResult> {
+    fn check_payload_limit(&self, route: &RouteSpec) -> Option<CheckResult> {
         let (needed, limit) = (route.route.max_message_bytes, self.server_info.max_payload);
         (route.sets_max_message_bytes && needed > limit).then(|| {
             let (configured, limit) = (format_size(needed as u64), format_size(limit as u64));
-            problem(
+            check_failure(
                 format!(
                     "the route allows messages of {configured}, but the server accepts {limit}"
                 ),
@@ -167,67 +176,77 @@ impl ServerChecker {
         })
     }
 
-    /// Returns the configuration of a stream or consumer, or `None` after the error `missing`.
-    async fn config(&self, request: String, missing: u64) -> Result<Option<Value>, ApiError> {
+    /// Returns the configuration of a stream or consumer, or `None` if the server responds with the
+    /// error code `not_found_code`.
+    async fn config(
+        &self,
+        request: String,
+        not_found_code: u64,
+    ) -> Result<Option<Value>, ApiError> {
         if !self.server_info.has_inbox {
             return Err(RequestError::Denied.into());
         }
         match self.api.request(&request, &json!({})).await {
             Ok(info) => Ok(Some(info["config"].clone())),
-            Err(error) if error.is(missing) => Ok(None),
+            Err(error) if error.is(not_found_code) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
-    async fn stream(&self, name: &str) -> Result<Option<Value>, ApiError> {
+    async fn stream_config(&self, name: &str) -> Result<Option<Value>, ApiError> {
         self.config(format!("STREAM.INFO.{name}"), code::NO_STREAM)
             .await
     }
 
-    async fn bucket(&self, name: &str) -> Result<CheckResult, ApiError> {
-        Ok(match self.stream(&format!("KV_{name}")).await? {
+    async fn check_bucket(&self, name: &str) -> Result<CheckResult, ApiError> {
+        Ok(match self.stream_config(&format!("KV_{name}")).await? {
             Some(_) => Ok(format!("bucket `{name}` exists")),
-            None => problem(
+            None => check_failure(
                 format!("bucket `{name}` does not exist"),
                 format!("create it with `nats kv add {name}`, or correct `bucket`"),
             ),
         })
     }
 
-    async fn destination(&self, name: &str, route: &Route) -> Result<CheckResult, ApiError> {
+    async fn check_sink_stream(&self, name: &str, route: &Route) -> Result<CheckResult, ApiError> {
         let published = published_subjects(route);
-        let Some(stream) = self.stream(name).await? else {
-            let help = match published.iter().all(|subject| has_prefix(subject)) {
+        let Some(stream) = self.stream_config(name).await? else {
+            let help = match published.iter().all(|subject| has_literal_prefix(subject)) {
                 true => format!(
                     "create it with {}, or correct `expect_stream`",
-                    create_stream(name, &published)
+                    create_stream_command(name, &published)
                 ),
                 false => format!(
                     "a stream's subjects cannot start with a wildcard: set `subject = \
                      \"{name}.{{topic}}\"` in `to`, and run {}",
-                    create_stream(name, &[format!("{name}.>")])
+                    create_stream_command(name, &[format!("{name}.>")])
                 ),
             };
-            return Ok(problem(format!("stream `{name}` does not exist"), help));
+            return Ok(check_failure(
+                format!("stream `{name}` does not exist"),
+                help,
+            ));
         };
         // The last wildcard of an MQTT or AMQP filter also matches its parent.
         let captures_some = published
             .iter()
             .flat_map(|subject| [subject.as_str(), subject.trim_end_matches(".>")])
-            .any(|subject| uncaptured(name, &stream, &[subject.to_owned()]).is_none());
-        Ok(match uncaptured(name, &stream, &published) {
+            .any(|subject| {
+                uncaptured_subject_error(name, &stream, &[subject.to_owned()]).is_none()
+            });
+        Ok(match uncaptured_subject_error(name, &stream, &published) {
             Some(error) if !captures_some => Err(error),
             _ => Ok(format!("stream `{name}` exists")),
         })
     }
 
-    async fn consumer(&self, spec: &ConsumerSpec) -> Result<CheckResult, ApiError> {
+    async fn check_consumer(&self, spec: &ConsumerSpec) -> Result<CheckResult, ApiError> {
         let (name, config) = (&spec.stream, &spec.config);
         let texts = |subjects: &[Subject]| subjects.iter().map(Subject::to_string).collect();
         let (filters, declared): (Vec<_>, Vec<_>) =
             (texts(&spec.filters), texts(&config.stream_subjects));
         if filters.len() > 1 && !self.server_info.is_at_least(2, 10) {
-            return Ok(problem(
+            return Ok(check_failure(
                 format!(
                     "NATS {} allows one subject per consumer",
                     self.server_info.version
@@ -235,13 +254,13 @@ impl ServerChecker {
                 "upgrade the server to 2.10, or write one route per subject".to_owned(),
             ));
         }
-        let Some(stream) = self.stream(name).await? else {
+        let Some(stream) = self.stream_config(name).await? else {
             return Ok(match declared.is_empty() {
-                true => problem(
+                true => check_failure(
                     format!("stream `{name}` does not exist"),
                     format!(
                         "create it with {}, or correct `stream`",
-                        create_stream(name, &filters)
+                        create_stream_command(name, &filters)
                     ),
                 ),
                 false => Ok(format!(
@@ -250,7 +269,7 @@ impl ServerChecker {
             });
         };
         if !declared.is_empty() && stream["subjects"] != json!(declared) {
-            return Ok(problem(
+            return Ok(check_failure(
                 format!("stream `{name}` has the subjects {}", stream["subjects"]),
                 "remove `stream_subjects`, or set it to those subjects".to_owned(),
             ));
@@ -258,7 +277,9 @@ impl ServerChecker {
         let has_other_subjects = ["mirror", "sources", "subject_transform"]
             .iter()
             .any(|key| !stream[key].is_null());
-        if let Some(error) = uncaptured(name, &stream, &filters).filter(|_| !has_other_subjects) {
+        if let Some(error) =
+            uncaptured_subject_error(name, &stream, &filters).filter(|_| !has_other_subjects)
+        {
             return Ok(Err(error));
         }
         let Some(consumer) = &config.consumer else {
@@ -278,7 +299,7 @@ impl ServerChecker {
                 true => Ok(format!(
                     "{object} does not exist yet; the gateway will create it"
                 )),
-                false => problem(
+                false => check_failure(
                     format!("{object} does not exist"),
                     format!("{ensure}, so that the gateway creates it"),
                 ),
@@ -291,11 +312,11 @@ impl ServerChecker {
         let mismatch = format!("{object} does not match the route: {difference}");
         Ok(match (can_update, is_managed) {
             (true, true) => Ok(format!("{mismatch}; the gateway will update it")),
-            (true, false) => problem(
+            (true, false) => check_failure(
                 mismatch,
                 format!("{ensure}, so that the gateway updates it"),
             ),
-            (false, _) => problem(
+            (false, _) => check_failure(
                 mismatch,
                 "remove `consumer` and `provision`, so that the gateway creates its own".to_owned(),
             ),
@@ -303,7 +324,7 @@ impl ServerChecker {
     }
 }
 
-fn problem(message: String, help: String) -> CheckResult {
+fn check_failure(message: String, help: String) -> CheckResult {
     Err(ComponentError::new(message).with_help(help))
 }
 
@@ -318,23 +339,28 @@ fn api_failure(error: ApiError) -> CheckResult {
     Err(ComponentError::from(Disconnect::from(error)).with_help(help))
 }
 
-/// Returns whether a stream can have `subject`. One that overlaps the JetStream API is rejected.
-fn has_prefix(subject: &str) -> bool {
+/// Returns whether `subject` starts with a literal token. A stream's subjects must, because a
+/// leading wildcard would overlap the JetStream API.
+fn has_literal_prefix(subject: &str) -> bool {
     !subject.starts_with(['*', '>'])
 }
 
 /// Returns the command that creates a stream for `subjects`.
-fn create_stream(name: &str, subjects: &[String]) -> String {
-    let subjects = match !subjects.is_empty() && subjects.iter().all(|subject| has_prefix(subject))
-    {
-        true => subjects.join(","),
-        false => "SUBJECTS".to_owned(),
-    };
+fn create_stream_command(name: &str, subjects: &[String]) -> String {
+    let subjects =
+        match !subjects.is_empty() && subjects.iter().all(|subject| has_literal_prefix(subject)) {
+            true => subjects.join(","),
+            false => "SUBJECTS".to_owned(),
+        };
     format!("`nats stream add {name} --subjects '{subjects}' --defaults`")
 }
 
 /// Returns an error for the first of `subjects` that no subject of the stream overlaps.
-fn uncaptured(name: &str, stream: &Value, subjects: &[String]) -> Option<ComponentError> {
+fn uncaptured_subject_error(
+    name: &str,
+    stream: &Value,
+    subjects: &[String],
+) -> Option<ComponentError> {
     let captured = stream["subjects"].as_array().into_iter().flatten();
     let mut captured: Vec<&str> = captured.filter_map(Value::as_str).collect();
     let is_captured = |subject: &str| captured.iter().any(|filter| overlap(filter, subject));

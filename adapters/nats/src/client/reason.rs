@@ -1,4 +1,4 @@
-//! The reasons for a disconnect that several modules report.
+//! Disconnect reasons shared by the modules of the NATS client.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use weida_net::DisconnectKind::{Handshake, LameDuck, Lost, PingTimeout, Refused,
 use weida_net::DisconnectKind::{Tls, Unreachable, Unsupported};
 use weida_net::{Disconnect, Retry};
 
-/// The delay between attempts while a route waits for an operator.
+/// The delay between connection attempts after a configuration error, which only an operator can
+/// fix.
 const MISCONFIGURED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 pub(crate) const LOST: Disconnect = Disconnect::new(Lost, "the connection to the server was lost");

@@ -2,7 +2,8 @@
 
 use super::{ControlOp, HeaderBlock, MessageRef};
 
-/// Parses `data` as a server's operations. Each must end at a line break, and need all its bytes.
+/// Parses `data` as a sequence of server operations. Checks that each ends with a line break and is
+/// incomplete without its last byte.
 pub fn nats_server_ops(mut data: &[u8]) {
     let length = |src: &[u8]| match MessageRef::is_at_start_of(src) {
         true => MessageRef::parse(src).map(|parsed| parsed.map(|(_, length)| length)),

@@ -1,8 +1,9 @@
 //! Size limits of the codec.
 
-/// The longest line of a message.
+/// Maximum length of a `MSG` or `HMSG` control line.
 pub(super) const MAX_LINE_BYTES: usize = 64 << 10;
-/// The longest other line. `INFO` lists a whole cluster.
+/// Maximum length of any other control line. `INFO` can be long, because it lists every server of a
+/// cluster.
 pub(super) const MAX_INFO_BYTES: usize = 2 << 20;
 /// The largest message, including its headers. Servers allow a `max_payload` of up to 64 MiB.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 65 << 20;

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn two_filters_overlap_where_a_subject_matches_both() {
+    fn filters_overlap_if_a_subject_matches_both() {
         for (one, other, both) in [
             ("a.>", "a.b", true),
             ("a.>", "a", false),
@@ -124,7 +124,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_common_subject_is_an_overlap(
+        fn overlap_and_covers_agree_with_matches(
             one in tokens(&["a", "b", "*", ">"]),
             other in tokens(&["a", "b", "*", ">"]),
             subject in tokens(&["a", "b", "c"]),

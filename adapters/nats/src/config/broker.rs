@@ -1,4 +1,4 @@
-//! The keys of a `[[broker]]` table.
+//! NATS-specific configuration keys of a `[[broker]]` table.
 
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -59,7 +59,7 @@ pub struct NatsOptions {
 }
 
 impl BrokerOptions {
-    /// Checks the broker's table, `section`.
+    /// Validates the options. `section` is the broker's TOML table, used to locate diagnostics.
     pub(crate) fn check(&self, common: &BrokerConfig, section: &Section, out: &mut Diagnostics) {
         let sends_secret = common.password.is_some() || self.token.is_some();
         check::broker(&URLS, common, sends_secret, section, out);

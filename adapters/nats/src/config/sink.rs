@@ -1,4 +1,4 @@
-//! The keys of a route's `to` table.
+//! Configuration of a NATS sink: the keys of a route's `to` table.
 
 use std::time::Duration;
 
@@ -111,7 +111,7 @@ impl SinkConfig {
         }
     }
 
-    /// Checks the table, `section`.
+    /// Validates the sink. `section` is its TOML table, used to locate diagnostics.
     pub(crate) fn check(&self, target: &Target, section: &Section, out: &mut Diagnostics) {
         if self.reply != Some(ReplyMode::Many) {
             let subject = "a destination without `reply = \"many\"`";

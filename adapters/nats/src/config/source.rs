@@ -1,4 +1,4 @@
-//! The keys of a route's `from` table.
+//! Configuration of a NATS source: the keys of a route's `from` table.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use super::{check_bucket, check_name};
 use crate::NatsAdapter;
 use crate::codec::{QueueGroup, Subject, covers, overlap};
 
-/// The subjects of the server's APIs and of replies. A route that read them by accident would
-/// answer or acknowledge the messages of other clients.
+/// The subjects of the server's APIs and of replies. A route that read them by accident would reply
+/// to or acknowledge the messages of other clients.
 const SYSTEM_SUBJECTS: [&str; 3] = ["$SYS.>", "$JS.>", "_INBOX.>"];
-/// The most unacknowledged messages of one consumer that the adapter tracks.
+/// Maximum number of unacknowledged messages that the adapter tracks per consumer.
 const MAX_UNACKNOWLEDGED: usize = 65_536;
 
 const CORE_KEYS: &[&str] = &["queue", "allow_system"];
@@ -66,13 +66,13 @@ pub struct SourceConfig {
     /// With `stream`: the time after which the server redelivers an unacknowledged message. The
     /// default is the consumer's.
     pub ack_wait: Option<Time<{ 2 * SECOND }, DAY>>,
-    /// With `stream`: how often the server delivers a message: at least 5, or -1 for no limit. The
-    /// default is the consumer's.
+    /// With `stream`: the maximum number of deliveries of a message: at least 5, or -1 for no
+    /// limit. The default is the consumer's.
     pub max_deliver: Option<i64>,
     /// With `stream`: the delays before redeliveries, such as `["1s", "5s"]`. They replace
     /// `ack_wait`. The default is the consumer's.
     pub backoff: Vec<Time<SECOND, YEAR>>,
-    /// With `stream`: the most messages in one pull request.
+    /// With `stream`: the maximum number of messages in one pull request.
     // Two requests must fit into the client library's subscription buffer.
     #[default(Count::new(64))]
     pub batch: Count<1, 2048>,
@@ -161,7 +161,7 @@ impl SourceConfig {
         subjects
     }
 
-    /// Checks the table, `section`.
+    /// Validates the source. `section` is its TOML table, used to locate diagnostics.
     pub(crate) fn check(&self, inbox_prefix: &Subject, section: &Section, out: &mut Diagnostics) {
         match (&self.bucket, &self.stream) {
             (Some(bucket), _) => self.check_watch(bucket, section, out),
@@ -237,7 +237,7 @@ impl SourceConfig {
                 "`ack_wait` has no effect, because the delays of `backoff` replace it";
                 help: "remove `ack_wait`");
         }
-        // Each restart of the gateway costs a waiting message one delivery.
+        // Each restart of the gateway causes one redelivery of every unacknowledged message.
         let minimum = i64::try_from(self.backoff.len().max(4) + 1).unwrap_or(i64::MAX);
         if let Some(deliveries) = self.max_deliver.filter(|max| *max != -1 && *max < minimum) {
             report!(out, error "E056" at section.value("max_deliver"),

@@ -51,7 +51,8 @@ impl<'de> Deserialize<'de> for QueueGroup {
     }
 }
 
-/// Replaces each token that has a wildcard among other characters with `*`, if there is one.
+/// Replaces each token that mixes a wildcard with other characters with `*`. Returns `None` if
+/// there is no such token.
 pub(super) fn widen_partial_wildcards(subject: &str) -> Option<String> {
     let is_partial = |token: &str| token.len() > 1 && token.contains(['*', '>']);
     let tokens = subject

@@ -7,7 +7,7 @@
 //!               └──mark_returned──> Returned ──take_returned──> (removed)
 //! ```
 //!
-//! The table outlives a connection, because an acknowledgement is valid on any.
+//! The table is kept across reconnects, because an acknowledgement can be sent on any connection.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::ack::{AckKind, AckSubject};
 use crate::codec::Subject;
 
-/// How often an unconfirmed acknowledgement is sent.
+/// Maximum number of times that an unconfirmed acknowledgement is sent.
 const MAX_ACK_ATTEMPTS: u32 = 3;
 /// How many confirmed acknowledgements are remembered.
 const MAX_CONFIRMED: usize = 1024;
@@ -29,27 +29,28 @@ pub(crate) struct PendingAcks {
     returned: usize,
     /// Messages whose acknowledgement has to be sent.
     unsent: VecDeque<u64>,
-    /// The deadline, sequence and try of each sent acknowledgement, oldest first.
+    /// The deadline, sequence and attempt number of each sent acknowledgement, oldest first.
     unconfirmed: VecDeque<(Instant, u64, u32)>,
-    /// The sequence, timestamp and acknowledgement of the last confirmed messages. A redelivery can
-    /// cross an acknowledgement, and a killed server forgets its last ones.
+    /// The sequence, timestamp and acknowledgement kind of recently confirmed messages. They can
+    /// still be redelivered: a redelivery can race with the acknowledgement, and a server that
+    /// crashes loses its most recent acknowledgements.
     confirmed: VecDeque<(u64, u64, AckKind)>,
 }
 
 #[derive(Debug)]
 struct Entry {
-    address: AckSubject,
+    ack_subject: AckSubject,
     state: State,
-    /// Whether the server has lost this delivery. It accepts no acknowledgement until it delivers
-    /// the message again.
-    is_forgotten: bool,
+    /// Whether the server lost its record of this delivery, as in a crash. It ignores
+    /// acknowledgements until it delivers the message again.
+    is_unknown_to_server: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     Routed,
     Returned,
-    Acking { kind: AckKind, tries: u32 },
+    Acking { kind: AckKind, attempts: u32 },
 }
 
 impl PendingAcks {
@@ -73,35 +74,38 @@ impl PendingAcks {
 
     /// Returns whether a different message is held under this sequence, which means that the stream
     /// was deleted and created again.
-    pub(crate) fn conflicts_with(&self, address: &AckSubject) -> bool {
-        self.entries.get(&address.stream_seq).is_some_and(|entry| {
-            let (old, new) = (entry.address.timestamp, address.timestamp);
-            old != new && old != 0 && new != 0
-        })
+    pub(crate) fn conflicts_with(&self, ack_subject: &AckSubject) -> bool {
+        self.entries
+            .get(&ack_subject.stream_seq)
+            .is_some_and(|entry| {
+                let (old, new) = (entry.ack_subject.timestamp, ack_subject.timestamp);
+                old != new && old != 0 && new != 0
+            })
     }
 
     /// Records a delivery. Returns `false` for the redelivery of a message that is already held or
     /// was recently acknowledged.
-    pub(crate) fn insert(&mut self, address: AckSubject) -> bool {
-        let seq = address.stream_seq;
+    pub(crate) fn insert(&mut self, ack_subject: AckSubject) -> bool {
+        let seq = ack_subject.stream_seq;
         let existing = self.entries.get(&seq).map(|entry| entry.state);
         let existing = existing.or_else(|| {
             // A first delivery comes from a consumer that was reset in order to replay the stream.
-            if address.delivered == 1 {
+            if ack_subject.delivered == 1 {
                 return None;
             }
             let mut confirmed = self.confirmed.iter();
-            let &(.., kind) = confirmed.rfind(|old| (old.0, old.1) == (seq, address.timestamp))?;
-            Some(State::Acking { kind, tries: 0 })
+            let &(.., kind) =
+                confirmed.rfind(|old| (old.0, old.1) == (seq, ack_subject.timestamp))?;
+            Some(State::Acking { kind, attempts: 0 })
         });
         let state = existing.unwrap_or(State::Routed);
         if matches!(state, State::Acking { .. }) {
             self.unsent.push_back(seq);
         }
         let entry = Entry {
-            address,
+            ack_subject,
             state,
-            is_forgotten: false,
+            is_unknown_to_server: false,
         };
         self.entries.insert(seq, entry);
         existing.is_none()
@@ -109,9 +113,11 @@ impl PendingAcks {
 
     /// Returns the messages that the server has delivered and that are not acknowledged, in stream
     /// order.
-    pub(crate) fn held(&self) -> impl Iterator<Item = &AckSubject> {
+    pub(crate) fn unacked(&self) -> impl Iterator<Item = &AckSubject> {
         self.entries.values().filter_map(|entry| match entry.state {
-            State::Routed | State::Returned => (!entry.is_forgotten).then_some(&entry.address),
+            State::Routed | State::Returned => {
+                (!entry.is_unknown_to_server).then_some(&entry.ack_subject)
+            }
             State::Acking { .. } => None,
         })
     }
@@ -127,11 +133,11 @@ impl PendingAcks {
     pub(crate) fn acknowledge(&mut self, seq: u64, kind: AckKind) {
         if let Some(entry) = self.entries.get_mut(&seq) {
             self.returned -= usize::from(entry.state == State::Returned);
-            if entry.is_forgotten {
+            if entry.is_unknown_to_server {
                 self.entries.remove(&seq);
                 return;
             }
-            entry.state = State::Acking { kind, tries: 0 };
+            entry.state = State::Acking { kind, attempts: 0 };
             self.unsent.push_back(seq);
         }
     }
@@ -156,7 +162,7 @@ impl PendingAcks {
         let returned = self
             .entries
             .extract_if(.., |_, entry| entry.state == State::Returned);
-        returned.map(|(_, entry)| entry.address).collect()
+        returned.map(|(_, entry)| entry.ack_subject).collect()
     }
 
     /// Returns the next acknowledgement to send, and expects its confirmation by `deadline`.
@@ -164,11 +170,11 @@ impl PendingAcks {
         loop {
             let seq = self.unsent.pop_front()?;
             if let Some(entry) = self.entries.get_mut(&seq)
-                && let State::Acking { kind, tries } = &mut entry.state
+                && let State::Acking { kind, attempts } = &mut entry.state
             {
-                *tries += 1;
-                self.unconfirmed.push_back((deadline, seq, *tries));
-                return Some((seq, entry.address.subject.clone(), *kind));
+                *attempts += 1;
+                self.unconfirmed.push_back((deadline, seq, *attempts));
+                return Some((seq, entry.ack_subject.subject.clone(), *kind));
             }
         }
     }
@@ -178,22 +184,22 @@ impl PendingAcks {
         let State::Acking { kind, .. } = self.entries.get(&seq)?.state else {
             return None;
         };
-        let timestamp = self.entries.remove(&seq)?.address.timestamp;
+        let timestamp = self.entries.remove(&seq)?.ack_subject.timestamp;
         if self.confirmed.len() == MAX_CONFIRMED {
             self.confirmed.pop_front();
         }
         self.confirmed.push_back((seq, timestamp, kind));
-        while let Some(&(_, seq, tries)) = self.unconfirmed.front()
-            && !self.is_at_try(seq, tries)
+        while let Some(&(_, seq, attempts)) = self.unconfirmed.front()
+            && !self.is_current_attempt(seq, attempts)
         {
             self.unconfirmed.pop_front();
         }
         Some(kind)
     }
 
-    fn is_at_try(&self, seq: u64, expected: u32) -> bool {
+    fn is_current_attempt(&self, seq: u64, expected: u32) -> bool {
         let state = self.entries.get(&seq).map(|entry| entry.state);
-        matches!(state, Some(State::Acking { tries, .. }) if tries == expected)
+        matches!(state, Some(State::Acking { attempts, .. }) if attempts == expected)
     }
 
     /// Returns when [`expire`](Self::expire) has to be called.
@@ -201,17 +207,18 @@ impl PendingAcks {
         self.unconfirmed.front().map(|(deadline, ..)| *deadline)
     }
 
-    /// Queues overdue acknowledgements again. Returns the messages for which it gave up.
+    /// Queues overdue acknowledgements again. Returns the sequences of the messages that reached
+    /// `MAX_ACK_ATTEMPTS`.
     pub(crate) fn expire(&mut self, now: Instant) -> Vec<u64> {
         let mut abandoned = Vec::new();
-        while let Some(&(deadline, seq, tries)) = self.unconfirmed.front()
+        while let Some(&(deadline, seq, attempts)) = self.unconfirmed.front()
             && deadline <= now
         {
             self.unconfirmed.pop_front();
-            if !self.is_at_try(seq, tries) {
+            if !self.is_current_attempt(seq, attempts) {
                 continue;
             }
-            if tries < MAX_ACK_ATTEMPTS {
+            if attempts < MAX_ACK_ATTEMPTS {
                 self.unsent.push_back(seq);
             } else {
                 self.entries.remove(&seq);
@@ -223,15 +230,15 @@ impl PendingAcks {
 
     /// Queues all unconfirmed acknowledgements for a new connection.
     ///
-    /// The server has forgotten any delivery after `last_delivered`, and is going to repeat it.
-    /// Such messages are removed from `buffered`, where they would overtake earlier ones.
+    /// The server has no record of deliveries after `last_delivered`, and will repeat them. Such
+    /// messages are removed from `buffered`, where they would overtake earlier ones.
     pub(crate) fn reconnected<T>(&mut self, last_delivered: u64, buffered: &mut Vec<(u64, T)>) {
         for (seq, _) in buffered.extract_if(.., |(seq, _)| *seq > last_delivered) {
             self.entries.remove(&seq);
         }
         self.entries.retain(|seq, entry| {
-            entry.is_forgotten |= *seq > last_delivered;
-            !(entry.is_forgotten && matches!(entry.state, State::Acking { .. }))
+            entry.is_unknown_to_server |= *seq > last_delivered;
+            !(entry.is_unknown_to_server && matches!(entry.state, State::Acking { .. }))
         });
         self.confirmed.retain(|(seq, ..)| *seq <= last_delivered);
         self.unconfirmed.clear();
@@ -247,7 +254,7 @@ mod tests {
 
     use super::*;
 
-    fn address(seq: u64, delivered: u64, timestamp: u64) -> AckSubject {
+    fn ack_subject(seq: u64, delivered: u64, timestamp: u64) -> AckSubject {
         AckSubject::parse(&format!(
             "$JS.ACK.S.C.{delivered}.{seq}.{seq}.{timestamp}.0"
         ))
@@ -257,7 +264,7 @@ mod tests {
     fn pending(messages: u64) -> (PendingAcks, Instant) {
         let mut pending = PendingAcks::default();
         for seq in 1..=messages {
-            assert!(pending.insert(address(seq, 1, 7)));
+            assert!(pending.insert(ack_subject(seq, 1, 7)));
         }
         (pending, Instant::now())
     }
@@ -291,23 +298,26 @@ mod tests {
         pending.reconnected::<()>(2, &mut Vec::new());
         assert_eq!(pending.next_ack(now).map(|ack| ack.0), Some(1));
         assert_eq!(pending.next_ack(now), None);
-        assert!(!pending.insert(address(1, 2, 7)));
-        assert_eq!(pending.next_ack(now).unwrap().1, address(1, 2, 7).subject);
+        assert!(!pending.insert(ack_subject(1, 2, 7)));
+        assert_eq!(
+            pending.next_ack(now).unwrap().1,
+            ack_subject(1, 2, 7).subject
+        );
     }
 
     #[test]
-    fn forgotten_delivery_is_neither_held_nor_acknowledged_until_it_is_repeated() {
+    fn delivery_unknown_to_the_server_is_not_acknowledged_until_redelivered() {
         let (mut pending, now) = pending(5);
         pending.acknowledge(2, AckKind::Ack);
         let mut buffered = vec![(5, ())];
         pending.reconnected(1, &mut buffered);
         assert!(buffered.is_empty());
-        assert!(pending.held().eq([&address(1, 1, 7)]));
+        assert!(pending.unacked().eq([&ack_subject(1, 1, 7)]));
         pending.acknowledge(3, AckKind::Ack);
         assert_eq!(pending.next_ack(now), None);
-        let is_new = [2, 3, 4, 5].map(|seq| pending.insert(address(seq, 1, 7)));
+        let is_new = [2, 3, 4, 5].map(|seq| pending.insert(ack_subject(seq, 1, 7)));
         assert_eq!(is_new, [true, true, false, true]);
-        assert_eq!(pending.held().count(), 5);
+        assert_eq!(pending.unacked().count(), 5);
     }
 
     #[test]
@@ -318,10 +328,10 @@ mod tests {
             pending.next_ack(now);
             pending.confirm(seq);
         }
-        assert!(!pending.insert(address(1, 2, 7)));
+        assert!(!pending.insert(ack_subject(1, 2, 7)));
         assert_eq!(pending.next_ack(now).unwrap().2, AckKind::Term);
-        assert!(pending.insert(address(2, 1, 7)), "replayed");
-        assert!(pending.insert(address(3, 2, 8)), "another message");
+        assert!(pending.insert(ack_subject(2, 1, 7)), "replayed");
+        assert!(pending.insert(ack_subject(3, 2, 8)), "another message");
     }
 
     #[test]
@@ -332,7 +342,7 @@ mod tests {
         }
         pending.acknowledge(4, AckKind::Ack);
         let returned = pending.take_returned();
-        assert_eq!(returned, [address(1, 1, 7), address(3, 1, 7)]);
+        assert_eq!(returned, [ack_subject(1, 1, 7), ack_subject(3, 1, 7)]);
         assert!(!pending.has_returned());
         assert_eq!(pending.routed(), [2]);
     }
@@ -340,7 +350,7 @@ mod tests {
     #[test]
     fn recreated_stream_is_distinguished_from_a_redelivery() {
         let (pending, _) = pending(1);
-        assert!(!pending.conflicts_with(&address(1, 2, 7)));
-        assert!(pending.conflicts_with(&address(1, 1, 8)));
+        assert!(!pending.conflicts_with(&ack_subject(1, 2, 7)));
+        assert!(pending.conflicts_with(&ack_subject(1, 1, 8)));
     }
 }

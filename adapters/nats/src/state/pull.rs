@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 /// Maximum number of open requests. With two, the next one is ready before the first is used up.
 const MAX_OPEN_REQUESTS: usize = 2;
-/// Extra time to read buffered messages before reporting silence. After the process was suspended,
-/// the clock is ahead of the input.
+/// Extra time to read buffered messages before the consumer is reported as unresponsive. After the
+/// process was suspended, heartbeats may be waiting unread in the socket.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The options of a pull request.
@@ -117,13 +117,14 @@ impl PullTracker {
         Some(PullRequest { id, messages })
     }
 
-    /// Records a message. It does not identify its request, so only the total is exact.
+    /// Records a received message. A message does not identify its pull request, so only the total
+    /// over all requests is exact.
     pub(crate) fn on_message(&mut self, now: Instant) {
         self.record_activity(now);
         self.subtract(1, None);
     }
 
-    /// Handles a status message for request `id`. `remaining` is its `Nats-Pending-Publisher`
+    /// Handles a status message for request `id`. `remaining` is its `Nats-Pending-Messages`
     /// header.
     pub(crate) fn on_status(
         &mut self,
@@ -183,7 +184,7 @@ impl PullTracker {
     }
 
     /// Returns when to call [`is_silent`](Self::is_silent), or `None` if no request is open.
-    pub(crate) fn watchdog(&self) -> Option<Instant> {
+    pub(crate) fn heartbeat_deadline(&self) -> Option<Instant> {
         let silence = self.options.heartbeat * 2 + self.options.heartbeat / 2;
         let due = self.grace.unwrap_or(self.last_activity + silence);
         (!self.open.is_empty()).then_some(due)
@@ -191,7 +192,7 @@ impl PullTracker {
 
     /// Returns whether the server has missed its heartbeats while a request is open.
     pub(crate) fn is_silent(&mut self, now: Instant) -> bool {
-        let is_due = self.watchdog().is_some_and(|at| at <= now);
+        let is_due = self.heartbeat_deadline().is_some_and(|at| at <= now);
         if is_due && self.grace.is_none() {
             self.grace = Some(now + GRACE_PERIOD);
             return false;
@@ -227,7 +228,11 @@ mod tests {
             pull.on_message(now);
         }
         assert_eq!(pull.next_request(14, now), request(1, 10));
-        assert_eq!(pull.next_request(100, now), None, "two at once");
+        assert_eq!(
+            pull.next_request(100, now),
+            None,
+            "at most two requests are open"
+        );
         assert_eq!(pull.requested(), 11);
         for _ in 0..11 {
             pull.on_message(now);
@@ -235,7 +240,7 @@ mod tests {
         assert_eq!(
             pull.next_request(3, now),
             request(2, 3),
-            "nothing else is open"
+            "a small request is sent if no other is open"
         );
         assert_eq!(pull.next_request(0, now), None);
     }
@@ -251,7 +256,7 @@ mod tests {
         assert_eq!((action, pull.requested()), (StatusAction::Continue, 9));
         let action = pull.on_status(Some(1), 408, "Request Timeout", None, now);
         assert_eq!((action, pull.requested()), (StatusAction::Continue, 0));
-        assert_eq!(pull.watchdog(), None);
+        assert_eq!(pull.heartbeat_deadline(), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -264,7 +269,7 @@ mod tests {
         assert!(!pull.is_silent(later + Duration::from_secs(12)));
         assert!(!pull.is_silent(later + Duration::from_secs(13)));
         assert_eq!(
-            pull.watchdog(),
+            pull.heartbeat_deadline(),
             Some(later + Duration::from_secs(13) + GRACE_PERIOD)
         );
         assert!(pull.is_silent(later + Duration::from_secs(14)));
@@ -286,7 +291,7 @@ mod tests {
         assert!(pull.is_silent(now + Duration::from_secs(14)));
         assert!(
             pull.next_request(10, now).is_some(),
-            "the old one has expired"
+            "the previous request has expired"
         );
     }
 

@@ -1,9 +1,10 @@
-//! Keeps a stream's order when its consumer has unacknowledged messages that this process lacks.
+//! Preserves stream order when a consumer has unacknowledged messages that this process never
+//! received or lost in a restart. These are called missing messages.
 //!
-//! After a kill or a lost connection, the server would send new messages at once and the missing
+//! After a crash or a lost connection, the server would send new messages at once and the missing
 //! ones only after `ack_wait`. During a recovery the source buffers what it receives, and passes it
-//! on in stream order once nothing is missing. If another client holds the missing messages, the
-//! recovery ends when the source has pulled without receiving them after their `ack_wait`.
+//! to the route in stream order once nothing is missing. Another client may hold the missing
+//! messages. The recovery therefore also ends if they do not arrive although `ack_wait` has passed.
 
 #[cfg(test)]
 mod simulation;
@@ -14,12 +15,13 @@ use tokio::time::Instant;
 
 use super::PendingAcks;
 
-/// Maximum number of messages buffered in addition to the route's `in_flight`.
+/// Maximum number of messages buffered in addition to the route's `max_in_flight`.
 const MAX_BUFFERED: u32 = 8192;
-/// Allows for the server's timer.
+/// Added to `ack_wait` to allow for the imprecision of the server's timer.
 const MARGIN: Duration = Duration::from_millis(500);
-/// The number of intervals after `ack_wait` in which the source pulls without a redelivery before
-/// it gives up. They are counted, not timed, because the connection or this process can stall.
+/// Number of check intervals after `ack_wait` without a redelivery before the recovery is
+/// abandoned. Only intervals in which the source pulled count, because the connection or this
+/// process can stall.
 const QUIET_INTERVALS: u32 = 3;
 /// The consumer's state is checked after an interval that doubles between these bounds.
 const MIN_INTERVAL: Duration = Duration::from_millis(20);
@@ -42,23 +44,23 @@ impl ConsumerState {
     fn missing(&self, pending: &PendingAcks) -> u64 {
         let range = self.ack_floor.saturating_add(1)..=self.last_stream_seq;
         let held = pending
-            .held()
+            .unacked()
             .filter(|message| range.contains(&message.stream_seq));
         self.ack_pending.saturating_sub(held.count() as u64)
     }
 }
 
-/// The wait for the missing messages of one consumer.
+/// The state of waiting for the missing messages of one consumer.
 #[derive(Debug)]
 pub(crate) struct Recovery {
     pub(crate) missing: u32,
     /// The highest sequence that may be missing.
-    last: u64,
+    max_missing_seq: u64,
     /// When the server will have queued all missing messages for redelivery.
     expired_at: Instant,
     /// A new message has arrived, so the server had nothing to redeliver.
-    saw_new: bool,
-    /// The source has pulled in this interval, after `expired_at`.
+    received_new_message: bool,
+    /// Whether the source has sent a pull request in this interval, after `expired_at`.
     has_pulled: bool,
     quiet_intervals: u32,
     interval: Duration,
@@ -76,9 +78,9 @@ impl Recovery {
         let missing = state.missing(pending);
         (missing > 0).then(|| Self {
             missing: u32::try_from(missing).unwrap_or(u32::MAX),
-            last: state.last_stream_seq,
+            max_missing_seq: state.last_stream_seq,
             expired_at: now + ack_wait + MARGIN,
-            saw_new: false,
+            received_new_message: false,
             has_pulled: false,
             quiet_intervals: 0,
             interval: MIN_INTERVAL,
@@ -88,15 +90,20 @@ impl Recovery {
 
     /// Records a delivery. `is_new` is the result of [`PendingAcks::insert`].
     pub(crate) const fn on_message(&mut self, seq: u64, is_new: bool) {
-        match is_new && seq > self.last {
-            true => self.saw_new = true,
+        match is_new && seq > self.max_missing_seq {
+            true => self.received_new_message = true,
             false => self.quiet_intervals = 0,
         }
     }
 
     /// Returns how many messages to pull now. Do not call it while the route is suspended.
-    pub(crate) fn pull(&mut self, pending: &PendingAcks, in_flight: u32, now: Instant) -> u32 {
-        if self.saw_new {
+    pub(crate) fn pull_count(
+        &mut self,
+        pending: &PendingAcks,
+        in_flight: u32,
+        now: Instant,
+    ) -> u32 {
+        if self.received_new_message {
             return 0;
         }
         self.has_pulled |= now >= self.expired_at;
@@ -118,10 +125,10 @@ impl Recovery {
         } else {
             self.check_at = now + MAX_INTERVAL;
             self.quiet_intervals += u32::from(std::mem::take(&mut self.has_pulled));
-            self.saw_new = false;
+            self.received_new_message = false;
         }
         state.missing(pending) == 0
-            || state.ack_floor >= self.last
+            || state.ack_floor >= self.max_missing_seq
             || self.quiet_intervals >= QUIET_INTERVALS
     }
 
@@ -151,11 +158,11 @@ mod tests {
         let mut recovery = Recovery::start(&state(7), &pending, ack_wait, start).unwrap();
         assert!(
             recovery.check(&state(10), &pending, start),
-            "it has acknowledged them"
+            "the other client has acknowledged the messages"
         );
         let (mut now, mut pulls) = (start, 0);
         while !recovery.check(&state(7), &pending, now) {
-            if recovery.pull(&pending, 5, now) > 0 {
+            if recovery.pull_count(&pending, 5, now) > 0 {
                 pulls += 1;
                 recovery.on_message(10 + u64::from(pulls), true);
             }

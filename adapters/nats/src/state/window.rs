@@ -1,8 +1,8 @@
 //! Decides when publishes to a stream can be pipelined without risking their order.
 //!
 //! A stream that rejects or loses one message can store the next, which would then overtake the
-//! resent one. Messages of one key are therefore pipelined only while the stream has capacity and
-//! acknowledges. Otherwise each key has one message in flight.
+//! resent one. Messages with the same ordering key are therefore pipelined only while the stream
+//! has capacity and keeps acknowledging. Otherwise each key has one message in flight.
 //!
 //! ```text
 //! Flowing ──no progress──> Pinged ──PONG──> Waiting ──timeout──> (resend) Flowing
@@ -86,9 +86,9 @@ impl PublishWindow {
         }
     }
 
-    /// Returns whether a message of this size may follow unacknowledged ones of its key, and
-    /// reserves its capacity if so.
-    pub(crate) fn pipeline(&mut self, bytes: u64) -> bool {
+    /// Returns whether a message of this size may be sent while earlier messages with its ordering
+    /// key are unacknowledged. If so, reserves capacity for it.
+    pub(crate) fn try_pipeline(&mut self, bytes: u64) -> bool {
         let remaining = self.capacity.checked_sub(Capacity { messages: 1, bytes });
         self.capacity = remaining.unwrap_or(Capacity::NONE);
         remaining.is_some() && matches!(self.progress, Progress::Flowing)
@@ -99,7 +99,7 @@ impl PublishWindow {
     }
 
     /// Returns whether to request the stream's state now.
-    pub(crate) fn request_info(&mut self, now: Instant) -> bool {
+    pub(crate) fn should_request_info(&mut self, now: Instant) -> bool {
         if now < self.next_info_at {
             return false;
         }
@@ -107,7 +107,8 @@ impl PublishWindow {
         true
     }
 
-    /// Records how much more the stream accepts, not counting what is `in_flight`.
+    /// Updates the capacity from a `STREAM.INFO` response. `free` is the stream's free space, which
+    /// does not yet account for the publishes `in_flight`.
     pub(crate) fn on_info(&mut self, free: Capacity, in_flight: Capacity, now: Instant) {
         self.next_info_at = now + INFO_INTERVAL;
         if std::mem::take(&mut self.info_requested) {
@@ -163,7 +164,7 @@ impl PublishWindow {
                 self.on_progress();
                 Some(StallAction::Resend { below })
             }
-            // A server that does not read is left to the connection's keepalive.
+            // If the server stops reading, the connection's keepalive detects it.
             Progress::Pinged { .. } | Progress::Waiting { .. } => None,
         }
     }
@@ -178,7 +179,7 @@ mod tests {
     fn window(free: Capacity, in_flight: Capacity) -> (PublishWindow, Instant) {
         let now = Instant::now();
         let mut window = PublishWindow::new(TIMEOUT, now);
-        assert!(!window.pipeline(1) && window.request_info(now));
+        assert!(!window.try_pipeline(1) && window.should_request_info(now));
         window.on_info(free, in_flight, now);
         (window, now)
     }
@@ -197,12 +198,12 @@ mod tests {
             },
         );
         assert_eq!(
-            [1; 3].map(|size| by_count.pipeline(size)),
+            [1; 3].map(|size| by_count.try_pipeline(size)),
             [true, true, false]
         );
         let (mut by_size, _) = window(free, Capacity::NONE);
         assert_eq!(
-            [400, 200, 1].map(|size| by_size.pipeline(size)),
+            [400, 200, 1].map(|size| by_size.try_pipeline(size)),
             [true, false, false]
         );
     }
@@ -210,19 +211,21 @@ mod tests {
     #[test]
     fn state_requested_before_a_rejection_adds_no_capacity() {
         let (mut window, now) = window(Capacity::NONE, Capacity::NONE);
-        assert!(!window.request_info(now) && window.request_info(now + INFO_INTERVAL));
+        assert!(
+            !window.should_request_info(now) && window.should_request_info(now + INFO_INTERVAL)
+        );
         window.on_unavailable();
         window.on_info(Capacity::UNLIMITED, Capacity::NONE, now);
-        assert!(!window.pipeline(1));
+        assert!(!window.try_pipeline(1));
     }
 
     #[test]
     fn publish_is_resent_only_after_the_server_has_read_it() {
         let (mut window, now) = window(Capacity::UNLIMITED, Capacity::NONE);
         assert_eq!(window.on_tick(1, 4, 9, now), None);
-        assert!(window.pipeline(1));
+        assert!(window.try_pipeline(1));
         assert_eq!(window.on_tick(1, 5, 9, now), Some(StallAction::Ping));
-        assert!(!window.pipeline(1));
+        assert!(!window.try_pipeline(1));
         let later = now + TIMEOUT * 100;
         window.on_pong(8, now);
         assert_eq!(window.on_tick(1, 6, 10, later), None);

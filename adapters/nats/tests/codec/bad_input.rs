@@ -83,7 +83,7 @@ fn adapter_rejects_unknown_and_endless_server_lines() {
 }
 
 #[test]
-fn a_failed_connection_stays_failed() {
+fn decoder_keeps_failing_after_a_violation() {
     let mut decoder = Decoder::<ClientOp>::new(Limits::default());
     let mut buffer = BytesMut::from("what?\r\nPING\r\n");
     for _ in 0..3 {

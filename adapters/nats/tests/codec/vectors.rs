@@ -11,7 +11,7 @@ use weida_testkit::nats_wire::{
 /// Checks that `wire` and `op` round-trip, that every prefix is incomplete, and that trailing bytes
 /// are not consumed.
 #[track_caller]
-fn check_golden<O: Op + Clone + PartialEq + Debug>(wire: &str, op: &O) {
+fn assert_golden<O: Op + Clone + PartialEq + Debug>(wire: &str, op: &O) {
     let wire = wire.as_bytes();
     let mut buffer = BytesMut::from(wire);
     buffer.extend_from_slice(b"P");
@@ -44,8 +44,8 @@ fn publish(name: &str, reply: Option<&str>, headers: Option<&'static str>) -> Cl
 
 #[test]
 fn nats_pub() {
-    check_golden("PUB a.b 5\r\nhello\r\n", &publish("a.b", None, None));
-    check_golden(
+    assert_golden("PUB a.b 5\r\nhello\r\n", &publish("a.b", None, None));
+    assert_golden(
         "PUB a.b _INBOX.x 5\r\nhello\r\n",
         &publish("a.b", Some("_INBOX.x"), None),
     );
@@ -54,11 +54,11 @@ fn nats_pub() {
 #[test]
 fn nats_hpub() {
     let block = "NATS/1.0\r\na: b\r\n\r\n";
-    check_golden(
+    assert_golden(
         &format!("HPUB a.b 18 23\r\n{block}hello\r\n"),
         &publish("a.b", None, Some(block)),
     );
-    check_golden(
+    assert_golden(
         &format!("HPUB a.b _INBOX.x 18 23\r\n{block}hello\r\n"),
         &publish("a.b", Some("_INBOX.x"), Some(block)),
     );
@@ -71,24 +71,24 @@ fn nats_sub_and_unsub() {
         queue: queue.map(str::to_owned),
         sid: "7".to_owned(),
     };
-    check_golden("SUB tele.> 7\r\n", &subscribe(None));
-    check_golden("SUB tele.> gw 7\r\n", &subscribe(Some("gw")));
+    assert_golden("SUB tele.> 7\r\n", &subscribe(None));
+    assert_golden("SUB tele.> gw 7\r\n", &subscribe(Some("gw")));
     let unsubscribe = |after| ClientOp::Unsubscribe {
         sid: "7".to_owned(),
         after,
     };
-    check_golden("UNSUB 7\r\n", &unsubscribe(None));
-    check_golden("UNSUB 7 3\r\n", &unsubscribe(Some(3)));
+    assert_golden("UNSUB 7\r\n", &unsubscribe(None));
+    assert_golden("UNSUB 7 3\r\n", &unsubscribe(Some(3)));
 }
 
 #[test]
 fn nats_connect_and_info_are_json_on_one_line() {
     let json = Json::new(r#"{"verbose":false,"headers":true}"#).unwrap();
-    check_golden(
+    assert_golden(
         "CONNECT {\"verbose\":false,\"headers\":true}\r\n",
         &ClientOp::Connect(json.clone()),
     );
-    check_golden(
+    assert_golden(
         "INFO {\"verbose\":false,\"headers\":true}\r\n",
         &ServerOp::Info(json),
     );
@@ -105,15 +105,15 @@ fn nats_msg_and_hmsg() {
             payload: Bytes::new(),
         })
     };
-    check_golden("MSG a.b 7 0\r\n\r\n", &message(None, None));
-    check_golden("MSG a.b 7 r.1 0\r\n\r\n", &message(Some("r.1"), None));
+    assert_golden("MSG a.b 7 0\r\n\r\n", &message(None, None));
+    assert_golden("MSG a.b 7 r.1 0\r\n\r\n", &message(Some("r.1"), None));
     // The server's "no responders" status.
     let no_responders = "NATS/1.0 503\r\n\r\n";
-    check_golden(
+    assert_golden(
         &format!("HMSG a.b 7 16 16\r\n{no_responders}\r\n"),
         &message(None, Some(no_responders)),
     );
-    check_golden(
+    assert_golden(
         &format!("HMSG a.b 7 r.1 16 16\r\n{no_responders}\r\n"),
         &message(Some("r.1"), Some(no_responders)),
     );
@@ -121,13 +121,13 @@ fn nats_msg_and_hmsg() {
 
 #[test]
 fn nats_ping_pong_ok_err() {
-    check_golden("PING\r\n", &ServerOp::Ping);
-    check_golden("PONG\r\n", &ServerOp::Pong);
-    check_golden("PING\r\n", &ClientOp::Ping);
-    check_golden("PONG\r\n", &ClientOp::Pong);
-    check_golden("+OK\r\n", &ServerOp::Ok);
+    assert_golden("PING\r\n", &ServerOp::Ping);
+    assert_golden("PONG\r\n", &ServerOp::Pong);
+    assert_golden("PING\r\n", &ClientOp::Ping);
+    assert_golden("PONG\r\n", &ClientOp::Pong);
+    assert_golden("+OK\r\n", &ServerOp::Ok);
     let text = r#"Permissions Violation for Publish to "a.b""#;
-    check_golden(&format!("-ERR '{text}'\r\n"), &ServerOp::Error(text.into()));
+    assert_golden(&format!("-ERR '{text}'\r\n"), &ServerOp::Error(text.into()));
 }
 
 #[test]

@@ -22,7 +22,7 @@ use weida_testkit::eventually;
 use weida_testkit::nats_wire::{ClientOp, Json, ServerOp};
 
 use server::{INFO, ScriptedServer, TIMEOUT};
-use support::{RouteEnd, RunningAdapter, Table, spec};
+use support::{RunningAdapter, Table, TestEndpoint, spec};
 
 fn route(id: &str, pattern: Pattern) -> Route {
     let syntax = match pattern {
@@ -41,8 +41,8 @@ fn route(id: &str, pattern: Pattern) -> Route {
     }
 }
 
-fn subject_source(id: &str, pattern: Pattern) -> RouteEnd {
-    RouteEnd::new(route(id, pattern), Table::new("subject = 'a.>'"))
+fn subject_source(id: &str, pattern: Pattern) -> TestEndpoint {
+    TestEndpoint::new(route(id, pattern), Table::new("subject = 'a.>'"))
 }
 
 fn envelope(topic: &str) -> Envelope {
@@ -50,17 +50,17 @@ fn envelope(topic: &str) -> Envelope {
     Envelope::new(topic, Bytes::from("x"), Instant::now())
 }
 
-fn broker_of(server: &ScriptedServer) -> Table {
+fn broker_config(server: &ScriptedServer) -> Table {
     Table::new(&format!("url = '{}'", server.url()))
 }
 
 fn start(
     server: &ScriptedServer,
     route_table: &MemoryRouteTable,
-    sources: Vec<RouteEnd>,
-    sinks: Vec<RouteEnd>,
+    sources: Vec<TestEndpoint>,
+    sinks: Vec<TestEndpoint>,
 ) -> RunningAdapter {
-    let broker = broker_of(server).with("nats.answer_timeout = '30s'");
+    let broker = broker_config(server).with("nats.answer_timeout = '30s'");
     RunningAdapter::start(
         &spec(&broker, sources, sinks, Duration::from_secs(1)),
         route_table,
@@ -74,13 +74,13 @@ async fn message_matching_two_subjects_is_forwarded_once() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let from = Table::new("subject = ['a.*.c', 'a.b.*', 'a.b.c']");
-    let source = RouteEnd::new(route("in", Pattern::Push), from);
+    let source = TestEndpoint::new(route("in", Pattern::Push), from);
     let fixture = start(&server, &route_table, vec![source], Vec::new());
     let mut peer = server.accept(INFO).await;
     let ClientOp::Subscribe { sid: first, .. } = peer.next().await else {
         panic!("expected a subscription");
     };
-    let second = peer.subscribed("a.b.*").await;
+    let second = peer.wait_for_subscription("a.b.*").await;
     for (subject, sid) in [("a.b.c", &second), ("a.b.c", &first), ("a.b.d", &second)] {
         peer.write(&server::message(subject, sid, None, b"x")).await;
     }
@@ -108,7 +108,7 @@ async fn large_info_unknown_errors_and_split_messages_are_tolerated() {
         .collect();
     let info = INFO.replace('}', &format!(r#","connect_urls":[{}]}}"#, urls.join(",")));
     let mut peer = server.accept(&info).await;
-    let sid = peer.subscribed("a.>").await;
+    let sid = peer.wait_for_subscription("a.>").await;
     peer.send(&ServerOp::Error("Something New".into())).await;
     let info = Json::new(INFO.replace('}', r#","ldm":true}"#)).unwrap();
     // The message arrives in small chunks.
@@ -137,9 +137,9 @@ async fn every_dropped_message_of_a_burst_is_counted() {
     let source = subject_source("in", Pattern::Push);
     let fixture = start(&server, &route_table, vec![source], Vec::new());
     let mut peer = server.accept(INFO).await;
-    let sid = peer.subscribed("a.>").await;
+    let sid = peer.wait_for_subscription("a.>").await;
     let one = server::message("a.b", &sid, None, b"x");
-    peer.write_at_once(&one.repeat(MESSAGES as usize));
+    peer.write_without_yielding(&one.repeat(MESSAGES as usize));
     let _server_task = peer.serve_in_background();
     let lost = || probe.route().counters().dropped.of(DropCause::QueueFull);
     assert!(
@@ -154,7 +154,7 @@ async fn every_dropped_message_of_a_burst_is_counted() {
 }
 
 #[tokio::test]
-async fn only_server_is_used_until_it_closes_in_lame_duck_mode() {
+async fn sole_server_in_lame_duck_mode_is_used_until_it_closes() {
     let server = ScriptedServer::bind().await;
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
@@ -165,7 +165,7 @@ async fn only_server_is_used_until_it_closes_in_lame_duck_mode() {
         Vec::new(),
     );
     let mut peer = server.accept(INFO).await;
-    let sid = peer.subscribed("a.>").await;
+    let sid = peer.wait_for_subscription("a.>").await;
     let info = Json::new(INFO.replace('}', r#","ldm":true}"#)).unwrap();
     peer.send(&ServerOp::Info(info)).await;
     assert!(eventually(|| fixture.count(&LAME_DUCK) == 1, TIMEOUT).await);
@@ -177,7 +177,7 @@ async fn only_server_is_used_until_it_closes_in_lame_duck_mode() {
     );
     drop(peer);
     let mut peer = server.accept(INFO).await;
-    peer.subscribed("a.>").await;
+    peer.wait_for_subscription("a.>").await;
     fixture.stop().await;
 }
 
@@ -194,11 +194,16 @@ async fn system_reply_subjects_get_no_reply() {
         Vec::new(),
     );
     let mut peer = server.accept(INFO).await;
-    let sid = peer.subscribed("a.>").await;
-    let address = "$JS.ACK.ORDERS.other.1.1.1.1700000000000000000.0";
-    for address in [address, "$KV.cfg.key", "$SYS.REQ.SERVER.PING"] {
-        peer.write(&server::message("a.b", &sid, Some(address), b"not ours"))
-            .await;
+    let sid = peer.wait_for_subscription("a.>").await;
+    let reply_subject = "$JS.ACK.ORDERS.other.1.1.1.1700000000000000000.0";
+    for reply_subject in [reply_subject, "$KV.cfg.key", "$SYS.REQ.SERVER.PING"] {
+        peer.write(&server::message(
+            "a.b",
+            &sid,
+            Some(reply_subject),
+            b"not ours",
+        ))
+        .await;
     }
     peer.write(&server::message("a.b", &sid, Some("_INBOX.x"), b"ask"))
         .await;
@@ -214,7 +219,7 @@ async fn system_reply_subjects_get_no_reply() {
     fixture.stop().await;
 }
 
-/// The requester's inbox is still valid.
+/// The requester's inbox remains valid when the gateway reconnects.
 #[tokio::test]
 async fn reply_is_sent_after_a_reconnect() {
     let server = ScriptedServer::bind().await;
@@ -228,7 +233,7 @@ async fn reply_is_sent_after_a_reconnect() {
         Vec::new(),
     );
     let mut peer = server.accept(INFO).await;
-    let sid = peer.subscribed("a.>").await;
+    let sid = peer.wait_for_subscription("a.>").await;
     peer.write(&server::message("a.b", &sid, Some("_INBOX.x"), b"ask"))
         .await;
     assert!(eventually(|| probe.held() == 1, TIMEOUT).await);
@@ -236,7 +241,7 @@ async fn reply_is_sent_after_a_reconnect() {
     let lost = || fixture.count_with(&BROKER_DISCONNECTS, &[("reason", "lost")]) == 1;
     assert!(eventually(lost, TIMEOUT).await);
     probe.release_all();
-    let reply = server.accept(INFO).await.published().await;
+    let reply = server.accept(INFO).await.wait_for_publish().await;
     assert_eq!(reply.subject.as_str(), "_INBOX.x");
     fixture.stop().await;
 }
@@ -246,12 +251,12 @@ async fn disconnect_fails_pending_requests_immediately() {
     let server = ScriptedServer::bind().await;
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
-    let sink = RouteEnd::new(route("out", Pattern::Reply), Table::new("reply = 'first'"));
+    let sink = TestEndpoint::new(route("out", Pattern::Reply), Table::new("reply = 'first'"));
     let fixture = start(&server, &route_table, Vec::new(), vec![sink]);
     let mut peer = server.accept(INFO).await;
     let deadline = Instant::now() + Duration::from_secs(60);
     let outcome = out.request(envelope("who"), deadline);
-    while peer.published().await.subject != "who" {}
+    while peer.wait_for_publish().await.subject != "who" {}
     let closed_at = Instant::now();
     drop(peer);
     assert_eq!(
@@ -277,7 +282,7 @@ async fn invalid_greeting_fails_only_that_attempt() {
         server.write_and_close(line).await;
     }
     let mut peer = server.accept(INFO).await;
-    peer.subscribed("a.>").await;
+    peer.wait_for_subscription("a.>").await;
     fixture.stop().await;
 }
 
@@ -287,11 +292,11 @@ async fn publish_completes_when_the_server_has_read_it() {
     let server = ScriptedServer::bind().await;
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
-    let sink = RouteEnd::new(route("out", Pattern::Pull), Table::default());
+    let sink = TestEndpoint::new(route("out", Pattern::Pull), Table::default());
     let fixture = start(&server, &route_table, Vec::new(), vec![sink]);
     let mut peer = server.accept(INFO).await;
     let outcome = out.push(envelope("a"));
-    while peer.published().await.subject != "a" {}
+    while peer.wait_for_publish().await.subject != "a" {}
     drop(peer);
     assert_eq!(
         timeout(TIMEOUT, outcome).await.unwrap(),
@@ -299,7 +304,7 @@ async fn publish_completes_when_the_server_has_read_it() {
     );
     let mut peer = server.accept(INFO).await;
     let outcome = out.push(envelope("a"));
-    while peer.published().await.subject != "a" {}
+    while peer.wait_for_publish().await.subject != "a" {}
     let _server_task = peer.serve_in_background();
     assert_eq!(timeout(TIMEOUT, outcome).await.unwrap(), Outcome::Receipt);
     fixture.stop().await;
@@ -307,15 +312,15 @@ async fn publish_completes_when_the_server_has_read_it() {
 
 /// The server's error comes before its `PONG`, so only the denied message fails.
 #[tokio::test]
-async fn denied_publish_fails_alone() {
+async fn denied_publish_does_not_fail_other_messages() {
     let server = ScriptedServer::bind().await;
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
-    let sink = RouteEnd::new(route("out", Pattern::Pull), Table::default());
+    let sink = TestEndpoint::new(route("out", Pattern::Pull), Table::default());
     let fixture = start(&server, &route_table, Vec::new(), vec![sink]);
     let outcomes = ["a", "b", "a"].map(|subject| out.push(envelope(subject)));
     let mut peer = server.accept(INFO).await;
-    peer.published().await;
+    peer.wait_for_publish().await;
     let denial = r#"Permissions Violation for Publish to "b""#;
     peer.send(&ServerOp::Error(denial.into())).await;
     let _server_task = peer.serve_in_background();

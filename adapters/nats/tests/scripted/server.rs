@@ -1,4 +1,4 @@
-//! A scripted NATS server.
+//! A fake NATS server whose responses each test scripts step by step.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ impl ServerConnection {
     }
 
     /// Writes to the socket without yielding to other tasks.
-    pub(crate) fn write_at_once(&self, mut bytes: &[u8]) {
+    pub(crate) fn write_without_yielding(&self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let written = self.socket.try_write(bytes).unwrap();
             bytes = &bytes[written..];
@@ -115,7 +115,7 @@ impl ServerConnection {
     }
 
     /// Waits for a publish.
-    pub(crate) async fn published(&mut self) -> Publish {
+    pub(crate) async fn wait_for_publish(&mut self) -> Publish {
         loop {
             if let ClientOp::Publish(publish) = self.next().await {
                 return publish;
@@ -132,7 +132,7 @@ impl ServerConnection {
     }
 
     /// Waits for a subscription.
-    pub(crate) async fn subscribed(&mut self, expected: &str) -> String {
+    pub(crate) async fn wait_for_subscription(&mut self, expected: &str) -> String {
         let sid = loop {
             if let ClientOp::Subscribe { subject, sid, .. } = self.next().await
                 && subject.as_str() == expected

@@ -5,8 +5,8 @@ use weida_bridge::{MemoryRouteTable, Outcome, Refusal};
 use weida_testkit::eventually;
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, Table, Version, broker_of, bucket_source, client_of, envelope, next,
-    push, request, request_sink, stream_sink,
+    Fixture, Server, TIMEOUT, Table, Version, broker_config, bucket_source, connect_client,
+    envelope, next, push, request, request_sink, stream_sink,
 };
 use crate::with_both;
 
@@ -16,7 +16,7 @@ with_both! {
 
 async fn values_are_written_read_and_watched(version: Version) {
     let mut server = Server::start(version).await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let config = json!({
         "name": "KV_cfg", "subjects": ["$KV.cfg.>"], "max_msgs_per_subject": 1,
         "allow_rollup_hdrs": true, "deny_delete": true, "discard": "new",
@@ -38,7 +38,7 @@ async fn values_are_written_read_and_watched(version: Version) {
         request_sink("get", bucket().with("kv = 'get'")),
     ];
     let fixture = Fixture::start(
-        &broker_of(&server),
+        &broker_config(&server),
         route_table,
         vec![bucket_source("watch", "cfg", "app.>")],
         sinks,
@@ -84,7 +84,7 @@ async fn values_are_written_read_and_watched(version: Version) {
 
     // After an outage, only the changes since then are delivered.
     server.kill_and_restart().await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let mut headers = async_nats::HeaderMap::new();
     headers.insert("KV-Operation", "DEL");
     let deleted = client

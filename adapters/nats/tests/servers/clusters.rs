@@ -12,8 +12,8 @@ use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::eventually;
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, TestClient, Version, client_of, cluster_of, durable, envelope, push,
-    stream, stream_sink, stream_source,
+    Fixture, Server, TIMEOUT, TestClient, Version, cluster_config, connect_client, durable,
+    envelope, push, stream, stream_sink, stream_source,
 };
 use crate::with_both;
 
@@ -39,7 +39,7 @@ async fn killing_stream_leaders_loses_no_message(version: Version) {
         .with("provision = 'ensure'")
         .with("ack_wait = '2s'");
     let sink = stream_sink("out", stream("OUT"));
-    let broker = cluster_of(&servers);
+    let broker = cluster_config(&servers);
     let fixture = Fixture::start(
         &broker,
         route_table,
@@ -60,7 +60,7 @@ async fn killing_stream_leaders_loses_no_message(version: Version) {
         let kills = async {
             // Kill the leader while messages are flowing.
             sleep(Duration::from_millis(50)).await;
-            let leader = leader(client, ["IN", "OUT"][round % 2]).await;
+            let leader = leader_index(client, ["IN", "OUT"][round % 2]).await;
             servers[leader].kill_and_restart().await;
         };
         timeout(TIMEOUT * 2, async { tokio::join!(sends, kills) })
@@ -82,17 +82,17 @@ async fn killing_stream_leaders_loses_no_message(version: Version) {
     }
     assert_eq!(arrived.len(), ROUNDS * MESSAGES, "none is missing");
     fixture.stop().await;
-    consumer_moves_to_another_server(&servers).await;
+    assert_consumer_moves_to_another_server(&servers).await;
 }
 
 /// The consumer's server enters lame duck mode.
-async fn consumer_moves_to_another_server(servers: &[Server]) {
-    let client = &client_of(&servers[1]).await;
+async fn assert_consumer_moves_to_another_server(servers: &[Server]) {
+    let client = &connect_client(&servers[1]).await;
     let from = durable("IN", "moves")
         .with("provision = 'ensure'")
         .with("ack_wait = '2s'")
         .with("start = 'new'");
-    let broker = cluster_of(servers);
+    let broker = cluster_config(servers);
     let (fixture, probe) = Fixture::with_source(&broker, stream_source("in", from));
     fixture.wait_connected("in").await;
     wait_until_replicated(client, "moves").await;
@@ -152,7 +152,7 @@ async fn wait_until_replicated(client: &TestClient, consumer: &str) {
 }
 
 /// Returns the index of the stream's leader.
-async fn leader(client: &TestClient, stream: &str) -> usize {
+async fn leader_index(client: &TestClient, stream: &str) -> usize {
     let index = |info: &Value| {
         info["cluster"]["leader"]
             .as_str()?

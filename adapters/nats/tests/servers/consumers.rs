@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 use weida_bridge::{MemoryRouteTable, Outcome};
 
-use crate::fixture::{Fixture, Version, broker_of, durable, next, stream_source};
+use crate::fixture::{Fixture, Version, broker_config, durable, next, stream_source};
 use crate::streams::{orders, server_with_orders};
 use crate::with_both;
 
@@ -31,7 +31,12 @@ async fn mismatched_or_missing_consumer_stops_the_route(version: Version) {
         route_table.add_ingress(route, Outcome::Receipt);
     }
     let sources = ["none", "all", "missing"].map(|name| stream_source(name, passive(name)));
-    let fixture = Fixture::start(&broker_of(&server), route_table, sources.into(), Vec::new());
+    let fixture = Fixture::start(
+        &broker_config(&server),
+        route_table,
+        sources.into(),
+        Vec::new(),
+    );
     fixture
         .wait_failed("none", "does not match the route")
         .await;
@@ -50,7 +55,7 @@ async fn restart_keeps_the_consumer_and_its_position(version: Version) {
             .stream_publish("orders.new", &round.to_string())
             .await;
         let (fixture, probe) =
-            Fixture::with_source(&broker_of(&server), stream_source("in", orders()));
+            Fixture::with_source(&broker_config(&server), stream_source("in", orders()));
         assert_eq!(next(&probe).await.payload, round.to_string());
         client.wait_for_ack_pending("ORDERS", "weida", 0).await;
         fixture.stop().await;
@@ -76,7 +81,7 @@ async fn update_changes_only_the_configured_keys(version: Version) {
         .with("provision = 'ensure'")
         .with("ack_wait = '7s'");
     let sources = vec![stream_source("in", from)];
-    let fixture = Fixture::start(&broker_of(&server), route_table, sources, Vec::new());
+    let fixture = Fixture::start(&broker_config(&server), route_table, sources, Vec::new());
     fixture.wait_connected("in").await;
     let info = client.api("CONSUMER.INFO.ORDERS.weida", json!({})).await;
     let setting = |key: &str| info["config"][key].clone();
@@ -94,7 +99,7 @@ async fn update_changes_only_the_configured_keys(version: Version) {
 
 async fn changed_filter_keeps_the_backlog(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    // Each filter reads the messages that were published while the one before it was in place.
+    // Each entry is a new filter, and the backlog that is published before the filter is applied.
     let edits = [
         (&["orders.a"][..], &[][..]),
         (&[], &["orders.a", "orders.b"]),
@@ -109,7 +114,7 @@ async fn changed_filter_keeps_the_backlog(version: Version) {
         let probe = route_table.add_ingress("in", Outcome::Receipt);
         let from = orders().with(&format!("subject = {filters:?}"));
         let sources = vec![stream_source("in", from)];
-        let fixture = Fixture::start(&broker_of(&server), route_table, sources, Vec::new());
+        let fixture = Fixture::start(&broker_config(&server), route_table, sources, Vec::new());
         if filters == ["orders.>"] && server.version() < (2, 10) {
             fixture.wait_failed("in", "2.10").await;
         } else {
@@ -132,7 +137,8 @@ async fn multiple_filters_need_nats_2_10() {
             client.stream_publish(&format!("orders.{name}"), name).await;
         }
         let from = orders().with("subject = ['orders.a', 'orders.c']");
-        let (fixture, probe) = Fixture::with_source(&broker_of(&server), stream_source("in", from));
+        let (fixture, probe) =
+            Fixture::with_source(&broker_config(&server), stream_source("in", from));
         if server.version() < (2, 10) {
             fixture.wait_failed("in", "2.10").await;
             let names = client.api("CONSUMER.NAMES.ORDERS", json!({})).await;

@@ -20,15 +20,15 @@ use weida_testkit::nats_wire::{ClientOp, Decoded, Decoder, Json, Limits, Op, Pub
 
 pub(crate) use weida_testkit::{NatsServer as Server, NatsVersion as Version};
 
-use crate::support::{RouteEnd, RunningAdapter, spec};
+use crate::support::{RunningAdapter, TestEndpoint, spec};
 pub(crate) use crate::support::{TIMEOUT, Table};
 
 /// Returns the broker table for a server, with short reconnect delays.
-pub(crate) fn broker_of(server: &Server) -> Table {
-    cluster_of(std::slice::from_ref(server))
+pub(crate) fn broker_config(server: &Server) -> Table {
+    cluster_config(std::slice::from_ref(server))
 }
 
-pub(crate) fn cluster_of(servers: &[Server]) -> Table {
+pub(crate) fn cluster_config(servers: &[Server]) -> Table {
     let urls: Vec<String> = servers.iter().map(Server::url).collect();
     Table::new(&format!("url = {urls:?}\nreconnect.max = '1s'"))
 }
@@ -48,7 +48,7 @@ pub(crate) fn stream(name: &str) -> Table {
     Table::new(&format!("expect_stream = '{name}'"))
 }
 
-pub(crate) async fn client_of(server: &Server) -> TestClient {
+pub(crate) async fn connect_client(server: &Server) -> TestClient {
     TestClient(async_nats::connect(server.url()).await.unwrap())
 }
 
@@ -76,7 +76,7 @@ impl TestClient {
         }
     }
 
-    pub(crate) async fn stream(&self, name: &str, subjects: &[&str]) {
+    pub(crate) async fn create_stream(&self, name: &str, subjects: &[&str]) {
         let config = json!({ "name": name, "subjects": subjects, "storage": "file" });
         self.api(&format!("STREAM.CREATE.{name}"), config).await;
     }
@@ -178,14 +178,14 @@ impl Fixture {
     pub(crate) fn start(
         broker: &Table,
         route_table: MemoryRouteTable,
-        sources: Vec<RouteEnd>,
-        sinks: Vec<RouteEnd>,
+        sources: Vec<TestEndpoint>,
+        sinks: Vec<TestEndpoint>,
     ) -> Self {
         Self::start_with(TIMEOUT * 2, broker, route_table, sources, sinks)
     }
 
     /// Starts the adapter with one source, whose route delivers to the returned probe.
-    pub(crate) fn with_source(broker: &Table, source: RouteEnd) -> (Self, IngressProbe) {
+    pub(crate) fn with_source(broker: &Table, source: TestEndpoint) -> (Self, IngressProbe) {
         let route_table = MemoryRouteTable::new();
         let probe = route_table.add_ingress(source.spec.route.id.as_str(), Outcome::Receipt);
         (
@@ -195,7 +195,7 @@ impl Fixture {
     }
 
     /// Starts the adapter with one sink, whose route is fed by the returned probe.
-    pub(crate) fn with_sink(broker: &Table, sink: RouteEnd) -> (Self, EgressProbe) {
+    pub(crate) fn with_sink(broker: &Table, sink: TestEndpoint) -> (Self, EgressProbe) {
         let route_table = MemoryRouteTable::new();
         let probe = route_table.add_egress(sink.spec.route.id.as_str(), 64);
         (
@@ -209,8 +209,8 @@ impl Fixture {
         drain_timeout: Duration,
         broker: &Table,
         route_table: MemoryRouteTable,
-        sources: Vec<RouteEnd>,
-        sinks: Vec<RouteEnd>,
+        sources: Vec<TestEndpoint>,
+        sinks: Vec<TestEndpoint>,
     ) -> Self {
         let running =
             RunningAdapter::start(&spec(broker, sources, sinks, drain_timeout), &route_table);
@@ -280,63 +280,63 @@ fn route(id: &str, pattern: Pattern, delivery: DeliveryClass, ack_on: AckOn) -> 
 }
 
 /// Returns a route that reads a subject.
-pub(crate) fn subject_source(id: &str, from: Table) -> RouteEnd {
+pub(crate) fn subject_source(id: &str, from: Table) -> TestEndpoint {
     let route = route(id, Pattern::Push, DeliveryClass::AtMostOnce, AckOn::Receipt);
-    RouteEnd::new(route, from)
+    TestEndpoint::new(route, from)
 }
 
 /// Returns a route that serves requests on a subject.
-pub(crate) fn request_source(id: &str, from: Table) -> RouteEnd {
+pub(crate) fn request_source(id: &str, from: Table) -> TestEndpoint {
     let route = route(
         id,
         Pattern::Request,
         DeliveryClass::AtMostOnce,
         AckOn::Reply,
     );
-    RouteEnd::new(route, from)
+    TestEndpoint::new(route, from)
 }
 
 /// Returns a route that reads a stream.
-pub(crate) fn stream_source(id: &str, from: Table) -> RouteEnd {
+pub(crate) fn stream_source(id: &str, from: Table) -> TestEndpoint {
     let route = route(
         id,
         Pattern::Push,
         DeliveryClass::AtLeastOnce,
         AckOn::Receipt,
     );
-    RouteEnd::new(route, from)
+    TestEndpoint::new(route, from)
 }
 
 /// Returns a route that watches a bucket.
-pub(crate) fn bucket_source(id: &str, bucket: &str, keys: &str) -> RouteEnd {
+pub(crate) fn bucket_source(id: &str, bucket: &str, keys: &str) -> TestEndpoint {
     let route = route(id, Pattern::Publish, DeliveryClass::AtMostOnce, AckOn::Sent);
-    RouteEnd::new(
+    TestEndpoint::new(
         route,
         Table::new(&format!("bucket = '{bucket}'\nwatch = '{keys}'")),
     )
 }
 
 /// Returns a route that publishes to subjects, and waits until the server has read each message.
-pub(crate) fn subject_sink(id: &str) -> RouteEnd {
+pub(crate) fn subject_sink(id: &str) -> TestEndpoint {
     let route = route(id, Pattern::Pull, DeliveryClass::AtMostOnce, AckOn::Receipt);
-    RouteEnd::new(route, Table::default())
+    TestEndpoint::new(route, Table::default())
 }
 
 /// Returns a route that writes to a stream or bucket.
-pub(crate) fn stream_sink(id: &str, to: Table) -> RouteEnd {
+pub(crate) fn stream_sink(id: &str, to: Table) -> TestEndpoint {
     let route = route(
         id,
         Pattern::Pull,
         DeliveryClass::AtLeastOnce,
         AckOn::Accepted,
     );
-    RouteEnd::new(route, to)
+    TestEndpoint::new(route, to)
 }
 
 /// Returns a route that sends requests to NATS.
-pub(crate) fn request_sink(id: &str, to: Table) -> RouteEnd {
+pub(crate) fn request_sink(id: &str, to: Table) -> TestEndpoint {
     let route = route(id, Pattern::Reply, DeliveryClass::AtMostOnce, AckOn::Reply);
-    RouteEnd::new(route, to)
+    TestEndpoint::new(route, to)
 }
 
 pub(crate) fn envelope(topic: &str, payload: impl Into<Bytes>) -> Envelope {
@@ -394,7 +394,7 @@ pub(crate) async fn warm_up(client: &TestClient, subject: &str, probe: &IngressP
     let until = Instant::now() + TIMEOUT;
     let before = probe.seen();
     while probe.seen() == before {
-        assert!(Instant::now() < until, "nothing arrives");
+        assert!(Instant::now() < until, "no warm-up message arrived");
         client.publish(subject, "warm-up").await;
         tokio::time::sleep(Duration::from_millis(10)).await;
     }

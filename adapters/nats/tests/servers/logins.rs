@@ -16,7 +16,7 @@ use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_testkit::TestCa;
 
 use crate::fixture::{
-    Fixture, Server, Table, TestClient, Version, broker_of, durable, envelope, next, push,
+    Fixture, Server, Table, TestClient, Version, broker_config, durable, envelope, next, push,
     stream_source, subject_sink,
 };
 use crate::with_both;
@@ -64,7 +64,7 @@ async fn assert_rejected(broker: Table) {
 }
 
 async fn password_nkey_and_token_logins_work(version: Version) {
-    let with = |server: &Server, login: &str| broker_of(server).with(login);
+    let with = |server: &Server, login: &str| broker_config(server).with(login);
     let user = KeyPair::new_user();
     let users = format!(
         "authorization {{ users: [{{ user: gw, password: pw }}, {{ nkey: {} }}] }}",
@@ -98,14 +98,14 @@ async fn logins_work_for_jetstream() {
             false => ConnectOptions::with_user_and_password("gw".to_owned(), "pw".to_owned()),
         };
         let client = TestClient(options.connect(server.url()).await.unwrap());
-        client.stream("ORDERS", &["orders.>"]).await;
+        client.create_stream("ORDERS", &["orders.>"]).await;
         for name in ["a", "b", "c"] {
             client.stream_publish(&format!("orders.{name}"), name).await;
         }
         let from = durable("ORDERS", "weida")
             .with("provision = 'ensure'")
             .with("subject = ['orders.a', 'orders.c']");
-        let broker = broker_of(&server).with(&auth);
+        let broker = broker_config(&server).with(&auth);
         let source = stream_source("in", from);
         let (fixture, probe) = Fixture::with_source(&broker, source);
         let arrived = [next(&probe).await.payload, next(&probe).await.payload];
@@ -126,7 +126,7 @@ async fn rotated_password_is_used_for_the_next_connection(version: Version) {
     let file = server.dir().join("password");
     write_secret(&file, "first");
     let keys = format!("username = 'gw'\npassword_file = {file:?}");
-    let (fixture, out) = start(&broker_of(&server).with(&keys));
+    let (fixture, out) = start(&broker_config(&server).with(&keys));
     assert_eq!(push(&out, envelope("a", "1")).await, Outcome::Receipt);
     write_secret(&file, "second");
     server.reconfigure(&login("second"));
@@ -157,13 +157,13 @@ async fn certificates_are_verified_on_both_sides(version: Version) {
         )
     };
     let server = Server::start_with(version, &tls("verify")).await;
-    // This one also takes the user's name from the certificate.
+    // This server also takes the user name from the client certificate.
     let users = "authorization { users: [{ user: \"CN=gw\" }] }";
     let named = format!("{users}\n{}", tls("verify_and_map"));
     let mapping_server = Server::start_with(version, &named).await;
     let (cert, key) = ca.client("gw").unwrap().write_to(&folder, "gw").unwrap();
     let url = |server: &Server| format!("url = 'tls://127.0.0.1:{}'", server.port);
-    let broker = broker_of(&server).with(&url(&server)).with(&format!(
+    let broker = broker_config(&server).with(&url(&server)).with(&format!(
         "tls.ca_file = {ca_file:?}\ntls.cert_file = {cert:?}\ntls.key_file = {key:?}"
     ));
     let (fixture, _out) = start(&broker);
@@ -191,7 +191,7 @@ async fn certificates_are_verified_on_both_sides(version: Version) {
 }
 
 /// Returns a JWT for `holder`, signed by `signer`.
-fn token(signer: &KeyPair, holder: &KeyPair, claims: Value) -> String {
+fn sign_jwt(signer: &KeyPair, holder: &KeyPair, claims: Value) -> String {
     let mut all =
         json!({ "iat": 1_700_000_000, "iss": signer.public_key(), "sub": holder.public_key() });
     all.as_object_mut()
@@ -222,9 +222,9 @@ async fn credentials_file_works_until_its_jwt_expires(version: Version) {
         json!({ "name": "a", "nats": { "type": "account", "version": 2, "limits": no_limit } });
     let config = format!(
         "operator: {}\nresolver: MEMORY\nresolver_preload: {{ {}: {} }}\njetstream: disabled",
-        token(&operator, &operator, operator_claims),
+        sign_jwt(&operator, &operator, operator_claims),
         account.public_key(),
-        token(&operator, &account, account_claims),
+        sign_jwt(&operator, &account, account_claims),
     );
     let server = Server::start_with(version, &config).await;
     let credentials = |exp: u64| {
@@ -238,12 +238,12 @@ async fn credentials_file_works_until_its_jwt_expires(version: Version) {
         let file = format!(
             "-----BEGIN NATS USER JWT-----\n{}\n------END NATS USER JWT------\n\n\
              -----BEGIN USER NKEY SEED-----\n{}\n------END USER NKEY SEED------\n",
-            token(&account, &user, user_claims),
+            sign_jwt(&account, &user, user_claims),
             user.seed().unwrap(),
         );
         let path = server.dir().join(format!("{exp}.creds"));
         write_secret(&path, &file);
-        broker_of(&server).with(&format!("creds_file = {path:?}"))
+        broker_config(&server).with(&format!("creds_file = {path:?}"))
     };
     assert_connects(credentials(4_000_000_000)).await;
     assert_rejected(credentials(1_700_000_001)).await;

@@ -1,5 +1,5 @@
-//! Messages that reach `max_deliver` are still delivered; those that cannot be converted are dead
-//! letters.
+//! Tests that messages that reach `max_deliver` ("exhausted" messages) are still delivered, and
+//! that messages that cannot be converted are dead-lettered.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use weida_nats::metrics::{ACKED, MAX_DELIVERIES};
 use weida_testkit::eventually;
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, TestClient, Version, broker_of, client_of, durable, next,
+    Fixture, Server, TIMEOUT, TestClient, Version, broker_config, connect_client, durable, next,
     stream_source,
 };
-use crate::outages::{broker_behind, relay};
+use crate::outages::{broker_config_via_relay, relay};
 use crate::streams::server_with_orders;
 use crate::with_both;
 
@@ -58,7 +58,12 @@ fn start(server: &Server, outcome: Outcome) -> (Fixture, weida_bridge::memory::I
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", outcome);
     let source = stream_source("in", durable("ORDERS", "weida"));
-    let fixture = Fixture::start(&broker_of(server), route_table, vec![source], Vec::new());
+    let fixture = Fixture::start(
+        &broker_config(server),
+        route_table,
+        vec![source],
+        Vec::new(),
+    );
     (fixture, probe)
 }
 
@@ -144,7 +149,7 @@ async fn message_exhausted_without_a_gateway_is_delivered_first(version: Version
 
 /// Version 2.10 moves the ack floor past these messages, so the gateway can only log an error.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_delivery_is_recovered_after_a_kill_and_after_a_lost_connection() {
+async fn max_deliver_1_message_is_recovered_after_a_kill_and_after_a_lost_connection() {
     let versions = [Version::V2_12, Version::Current].map(async |version| {
         let (server, client) = server_with_orders(version).await;
         client
@@ -156,7 +161,7 @@ async fn only_delivery_is_recovered_after_a_kill_and_after_a_lost_connection() {
         client.wait_for_ack_pending("ORDERS", "weida", 0).await;
         let relay = relay(&server).await;
         let source = stream_source("in", durable("ORDERS", "weida"));
-        let broker = broker_behind(&server, &relay);
+        let broker = broker_config_via_relay(&server, &relay);
         let (fixture, probe) = Fixture::with_source(&broker, source);
         assert_eq!(next(&probe).await.payload, "killed");
         client.stream_publish("orders.new", "plain").await;
@@ -180,7 +185,7 @@ async fn only_delivery_is_recovered_after_a_kill_and_after_a_lost_connection() {
 async fn work_queue_delivers_all_exhausted_messages() {
     let versions = Version::ALL.map(async |version| {
         let server = Server::start(version).await;
-        let client = client_of(&server).await;
+        let client = connect_client(&server).await;
         let config =
             json!({ "name": "ORDERS", "subjects": ["orders.>"], "retention": "workqueue" });
         client.api("STREAM.CREATE.ORDERS", config).await;
@@ -208,12 +213,12 @@ async fn work_queue_delivers_all_exhausted_messages() {
     join_all(versions).await;
 }
 
-/// They are redelivered while other messages flow.
+/// The killed gateway's messages are redelivered while new messages flow.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_of_a_killed_gateway_are_redelivered_once() {
     const MESSAGES: u64 = 3000;
     let server = Server::start(Version::Current).await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let config = json!({ "name": "ORDERS", "subjects": ["orders.>"], "retention": "workqueue" });
     client.api("STREAM.CREATE.ORDERS", config).await;
     create_consumer(&client, 5).await;
@@ -255,7 +260,7 @@ async fn message_exhausted_during_an_outage_is_delivered_once() {
         let probe = route_table.add_ingress("in", Outcome::Receipt);
         probe.hold();
         let source = stream_source("in", durable("ORDERS", "weida"));
-        let broker = broker_behind(&server, &relay);
+        let broker = broker_config_via_relay(&server, &relay);
         let fixture = Fixture::start(&broker, route_table, vec![source], Vec::new());
         let advisories = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.>";
         let mut advisories = client.0.subscribe(advisories).await.unwrap();
@@ -282,7 +287,7 @@ async fn message_exhausted_during_an_outage_is_delivered_once() {
 /// A work queue deletes a message when it is terminated, so it would otherwise be lost.
 async fn unconvertible_message_is_dead_lettered(version: Version) {
     let server = Server::start(version).await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let config = json!({ "name": "ORDERS", "subjects": ["orders.>"], "retention": "workqueue" });
     client.api("STREAM.CREATE.ORDERS", config).await;
     create_consumer(&client, 5).await;
@@ -303,7 +308,12 @@ async fn unconvertible_message_is_dead_lettered(version: Version) {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let mut source = stream_source("in", durable("ORDERS", "weida"));
     source.spec.route.max_message_bytes = 10;
-    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    let fixture = Fixture::start(
+        &broker_config(&server),
+        route_table,
+        vec![source],
+        Vec::new(),
+    );
     assert_eq!(next(&probe).await.headers.get("n199"), Some("x"));
     assert_eq!(next(&probe).await.payload, "z");
     let dead_letters = wait_for_dead_letters(&fixture, 1).await;

@@ -1,12 +1,12 @@
-//! Routes with several subjects, and several routes on one stream.
+//! Tests of routes with several subjects, and of several routes on one stream.
 
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use weida_bridge::{MemoryRouteTable, Outcome};
 
 use crate::fixture::{
-    Fixture, Server, Table, Version, broker_of, client_of, next, stream_source, subject_source,
-    warm_up,
+    Fixture, Server, Table, Version, broker_config, connect_client, next, stream_source,
+    subject_source, warm_up,
 };
 use crate::streams::server_with_orders;
 use crate::with_both;
@@ -18,11 +18,11 @@ with_both! {
 
 async fn message_matching_several_core_subjects_is_forwarded_once(version: Version) {
     let server = Server::start(version).await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     for queue in ["", "queue = 'gw'"] {
         let from = Table::new("subject = ['a.*.c', 'a.b.*', 'a.b.c']").with(queue);
         let (fixture, probe) =
-            Fixture::with_source(&broker_of(&server), subject_source("in", from));
+            Fixture::with_source(&broker_config(&server), subject_source("in", from));
         fixture.wait_connected("in").await;
         warm_up(&client, "a.b.x", &probe).await;
         let subjects = ["a.b.c", "a.x.c", "a.b.x"].repeat(20);
@@ -45,7 +45,7 @@ async fn message_matching_several_stream_filters_is_forwarded_once() {
     }
     let from =
         Table::new("stream = 'ORDERS'\nsubject = ['orders.*.c', 'orders.b.*', 'orders.b.c']");
-    let (fixture, probe) = Fixture::with_source(&broker_of(&server), stream_source("in", from));
+    let (fixture, probe) = Fixture::with_source(&broker_config(&server), stream_source("in", from));
     fixture.wait_connected("in").await;
     for subject in subjects {
         assert_eq!(next(&probe).await.payload, subject);
@@ -54,7 +54,8 @@ async fn message_matching_several_stream_filters_is_forwarded_once() {
     assert_eq!(probe.seen(), 3);
 }
 
-/// Another release computes another digest of the destination.
+/// An earlier gateway release may have recorded a different destination digest in the consumer's
+/// description.
 async fn default_consumers_of_an_earlier_release_are_adopted(version: Version) {
     let (server, client) = server_with_orders(version).await;
     for payload in ["1", "2", "3"] {
@@ -79,7 +80,12 @@ async fn default_consumers_of_an_earlier_release_are_adopted(version: Version) {
     }
     let probes = routes.map(|(route, _)| route_table.add_ingress(route, Outcome::Receipt));
     let sources = routes.map(|(route, _)| stream_source(route, Table::new("stream = 'ORDERS'")));
-    let fixture = Fixture::start(&broker_of(&server), route_table, sources.into(), Vec::new());
+    let fixture = Fixture::start(
+        &broker_config(&server),
+        route_table,
+        sources.into(),
+        Vec::new(),
+    );
     for (probe, (_, start)) in probes.iter().zip(routes) {
         assert_eq!(next(probe).await.payload, start.to_string());
     }

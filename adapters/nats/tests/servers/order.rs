@@ -1,4 +1,4 @@
-//! Order and `max_deliver` across kills, pauses and a full stream.
+//! Tests of message order and `max_deliver` across kills, pauses and a full stream.
 
 use std::time::Duration;
 
@@ -10,20 +10,20 @@ use weida_nats::metrics::{NACKED, PUBLISH_ACKS, REDELIVERED};
 use weida_testkit::{TcpRelay, eventually, eventually_some};
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, Table, TestClient, Version, broker_of, client_of, envelope, next,
-    stream, stream_sink, stream_source,
+    Fixture, Server, TIMEOUT, Table, TestClient, Version, broker_config, connect_client, envelope,
+    next, stream, stream_sink, stream_source,
 };
-use crate::outages::{broker_behind, relay};
+use crate::outages::{broker_config_via_relay, relay};
 use crate::streams::{orders, server_with_orders};
-use crate::support::RouteEnd;
+use crate::support::TestEndpoint;
 use crate::with_both;
 
 with_both! {
-    messages_of_a_killed_gateway_come_first;
+    killed_gateways_messages_are_redelivered_before_newer_ones;
     exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill;
     paused_route_leaves_its_messages_to_another_gateway;
     pauses_do_not_use_up_max_deliver;
-    half_open_connection_takes_no_messages_away;
+    half_open_connection_loses_no_messages;
     second_gateway_continues_a_total_order;
     old_message_does_not_acknowledge_one_of_a_recreated_stream;
     full_stream_keeps_the_order_while_it_is_drained;
@@ -31,9 +31,9 @@ with_both! {
 }
 
 const MESSAGES: u64 = 400;
-const LONG: &str = "ack_wait = '10m'";
+const LONG_ACK_WAIT: &str = "ack_wait = '10m'";
 
-async fn filled(version: Version) -> (Server, TestClient) {
+async fn server_with_backlog(version: Version) -> (Server, TestClient) {
     let (server, client) = server_with_orders(version).await;
     for number in 0..MESSAGES {
         client
@@ -43,30 +43,30 @@ async fn filled(version: Version) -> (Server, TestClient) {
     (server, client)
 }
 
-fn source(from: Table, ordering: Ordering) -> RouteEnd {
+fn source(from: Table, ordering: Ordering) -> TestEndpoint {
     let mut source = stream_source("in", from);
     source.spec.ordering = ordering;
     source
 }
 
-fn start(server: &Server, endpoint: &RouteEnd) -> (Fixture, IngressProbe) {
+fn start(server: &Server, endpoint: &TestEndpoint) -> (Fixture, IngressProbe) {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let sources = vec![endpoint.clone()];
     (
-        Fixture::start(&broker_of(server), route_table, sources, Vec::new()),
+        Fixture::start(&broker_config(server), route_table, sources, Vec::new()),
         probe,
     )
 }
 
 /// Starts a gateway whose route admits nothing, and waits until it holds a full window.
-async fn start_stalled(server: &Server, endpoint: &RouteEnd) -> (Fixture, IngressProbe) {
+async fn start_stalled(server: &Server, endpoint: &TestEndpoint) -> (Fixture, IngressProbe) {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.stall();
     let sources = vec![endpoint.clone()];
-    let fixture = Fixture::start(&broker_of(server), route_table, sources, Vec::new());
-    let client = client_of(server).await;
+    let fixture = Fixture::start(&broker_config(server), route_table, sources, Vec::new());
+    let client = connect_client(server).await;
     let is_full = || async {
         let info = client
             .try_api("CONSUMER.INFO.ORDERS.weida", json!({}))
@@ -77,44 +77,48 @@ async fn start_stalled(server: &Server, endpoint: &RouteEnd) -> (Fixture, Ingres
     (fixture, probe)
 }
 
-async fn arrive_in_order(probe: &IngressProbe) {
+async fn assert_arrive_in_order(probe: &IngressProbe) {
     for number in 0..MESSAGES {
         assert_eq!(next(probe).await.payload, number.to_string());
     }
 }
 
-async fn kill_and_resume(version: Version, endpoint: RouteEnd) {
-    let (server, client) = filled(version).await;
+async fn assert_order_after_kill(version: Version, endpoint: TestEndpoint) {
+    let (server, client) = server_with_backlog(version).await;
     start_stalled(&server, &endpoint).await.0.kill();
     let (fixture, probe) = start(&server, &endpoint);
-    arrive_in_order(&probe).await;
+    assert_arrive_in_order(&probe).await;
     client.wait_for_ack_pending("ORDERS", "weida", 0).await;
     fixture.stop().await;
     assert_eq!(probe.seen(), MESSAGES);
 }
 
-async fn messages_of_a_killed_gateway_come_first(version: Version) {
-    kill_and_resume(version, stream_source("in", orders())).await;
+async fn killed_gateways_messages_are_redelivered_before_newer_ones(version: Version) {
+    assert_order_after_kill(version, stream_source("in", orders())).await;
 }
 
 async fn exclusive_consumer_does_not_wait_for_ack_wait_after_a_kill(version: Version) {
-    kill_and_resume(version, source(orders().with(LONG), Ordering::PerKey)).await;
+    assert_order_after_kill(
+        version,
+        source(orders().with(LONG_ACK_WAIT), Ordering::PerKey),
+    )
+    .await;
 }
 
 async fn paused_route_leaves_its_messages_to_another_gateway(version: Version) {
-    let (server, _client) = filled(version).await;
-    let endpoint = stream_source("in", orders().with(LONG));
-    let (paused, unused) = start_stalled(&server, &endpoint).await;
-    unused.pause(true);
+    let (server, _client) = server_with_backlog(version).await;
+    let endpoint = stream_source("in", orders().with(LONG_ACK_WAIT));
+    let (paused, paused_probe) = start_stalled(&server, &endpoint).await;
+    paused_probe.pause(true);
     assert!(eventually(|| paused.count(&NACKED) == 256, TIMEOUT).await);
     let (other, probe) = start(&server, &endpoint);
-    arrive_in_order(&probe).await;
-    assert_eq!((unused.seen(), paused.count(&NACKED)), (0, 256));
+    assert_arrive_in_order(&probe).await;
+    assert_eq!((paused_probe.seen(), paused.count(&NACKED)), (0, 256));
     tokio::join!(paused.stop(), other.stop());
 }
 
 async fn pauses_do_not_use_up_max_deliver(version: Version) {
-    let (server, client) = filled(version).await;
+    let (server, client) = server_with_backlog(version).await;
     let endpoint = stream_source("in", orders().with("max_deliver = 5"));
     let (fixture, probe) = start_stalled(&server, &endpoint).await;
     probe.pause(true);
@@ -126,7 +130,7 @@ async fn pauses_do_not_use_up_max_deliver(version: Version) {
     tokio::time::sleep(Duration::from_secs(3)).await;
     probe.pause(false);
     probe.resume();
-    arrive_in_order(&probe).await;
+    assert_arrive_in_order(&probe).await;
     client.wait_for_ack_pending("ORDERS", "weida", 0).await;
     assert_eq!(
         (fixture.count(&NACKED), fixture.count(&REDELIVERED)),
@@ -135,7 +139,7 @@ async fn pauses_do_not_use_up_max_deliver(version: Version) {
     fixture.stop().await;
 }
 
-async fn has_waiting_pulls(client: &TestClient, count: u64) {
+async fn wait_for_waiting_pulls(client: &TestClient, count: u64) {
     let has_all = || async {
         let info = client
             .try_api("CONSUMER.INFO.ORDERS.weida", json!({}))
@@ -145,44 +149,45 @@ async fn has_waiting_pulls(client: &TestClient, count: u64) {
     assert!(eventually_some(has_all, TIMEOUT).await.is_some());
 }
 
-async fn half_open_connection_takes_no_messages_away(version: Version) {
+async fn half_open_connection_loses_no_messages(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let firewall = relay(&server).await;
-    let path = TcpRelay::start(firewall.addr(), 0).await.unwrap();
+    let client_relay = TcpRelay::start(firewall.addr(), 0).await.unwrap();
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
-    let sources = vec![stream_source("in", orders().with(LONG))];
+    let sources = vec![stream_source("in", orders().with(LONG_ACK_WAIT))];
     let fixture = Fixture::start(
-        &broker_behind(&server, &path),
+        &broker_config_via_relay(&server, &client_relay),
         route_table,
         sources,
         Vec::new(),
     );
-    has_waiting_pulls(&client, 2).await;
-    // Only the gateway learns that its connection has ended.
+    wait_for_waiting_pulls(&client, 2).await;
+    // The gateway sees its connection close, but the server does not.
     firewall.freeze();
-    path.redirect(([127, 0, 0, 1], server.port).into());
-    path.cut();
-    has_waiting_pulls(&client, 4).await;
+    client_relay.redirect(([127, 0, 0, 1], server.port).into());
+    client_relay.cut();
+    wait_for_waiting_pulls(&client, 4).await;
     for number in 0..MESSAGES {
         client
             .stream_publish("orders.new", &number.to_string())
             .await;
     }
-    arrive_in_order(&probe).await;
+    assert_arrive_in_order(&probe).await;
     fixture.stop().await;
 }
 
-/// Both gateways write to one route here, which therefore sees the order of the destination.
+/// Both gateways share one route here, so its probe sees the order in which a destination would
+/// receive the messages.
 async fn second_gateway_continues_a_total_order(version: Version) {
-    let (server, _client) = filled(version).await;
-    let endpoint = source(orders().with(LONG), Ordering::Total);
+    let (server, _client) = server_with_backlog(version).await;
+    let endpoint = source(orders().with(LONG_ACK_WAIT), Ordering::Total);
     let (first, probe) = start(&server, &endpoint);
     probe.hold();
     assert!(eventually(|| probe.held() == 1, TIMEOUT).await);
     let sources = vec![endpoint];
     let second = Fixture::start(
-        &broker_of(&server),
+        &broker_config(&server),
         first.route_table.clone(),
         sources,
         Vec::new(),
@@ -206,7 +211,7 @@ async fn old_message_does_not_acknowledge_one_of_a_recreated_stream(version: Ver
     client.stream_publish("orders.new", "old").await;
     assert_eq!(next(&probe).await.payload, "old");
     client.api("STREAM.DELETE.ORDERS", json!({})).await;
-    client.stream("ORDERS", &["orders.>"]).await;
+    client.create_stream("ORDERS", &["orders.>"]).await;
     for payload in ["first", "second"] {
         client.stream_publish("orders.new", payload).await;
     }
@@ -233,7 +238,7 @@ async fn full_stream_keeps_the_order_while_it_is_drained(version: Version) {
         "name": "ORDERS", "subjects": ["orders.>"], "retention": "workqueue", "discard": "new",
         "max_msgs": 40,
     });
-    client_of(&server)
+    connect_client(&server)
         .await
         .api("STREAM.CREATE.ORDERS", config)
         .await;
@@ -252,7 +257,7 @@ async fn full_stream_keeps_the_order_while_it_is_drained(version: Version) {
     }
     source.acks(&mut Vec::new()).await;
     let sinks = vec![stream_sink("out", stream("ORDERS"))];
-    let writer = Fixture::start(&broker_of(&server), route_table, Vec::new(), sinks);
+    let writer = Fixture::start(&broker_config(&server), route_table, Vec::new(), sinks);
     assert!(
         eventually(
             || writer.count_with(&PUBLISH_ACKS, &[("duplicate", "no")]) == 40,
@@ -261,26 +266,26 @@ async fn full_stream_keeps_the_order_while_it_is_drained(version: Version) {
         .await
     );
     let (reader, probe) = start(&server, &stream_source("in", orders()));
-    arrive_in_order(&probe).await;
+    assert_arrive_in_order(&probe).await;
     tokio::join!(writer.stop(), reader.stop());
 }
 
 /// The first gateway stores the messages and is killed before it acknowledges them.
 async fn redelivered_message_is_stored_once(version: Version) {
     let (server, client) = server_with_orders(version).await;
-    client.stream("OUT", &["out"]).await;
+    client.create_stream("OUT", &["out"]).await;
     client.stream_publish("orders.new", "once").await;
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let mut sink = stream_sink("out", stream("OUT"));
     sink.spec.route.topic = weida_bridge::Template::parse("out", &weida_nats::NATS).unwrap();
-    let writer = Fixture::start(&broker_of(&server), route_table, Vec::new(), vec![sink]);
+    let writer = Fixture::start(&broker_config(&server), route_table, Vec::new(), vec![sink]);
     for _ in 0..2 {
         let route_table = MemoryRouteTable::new();
         let probe = route_table.add_ingress("in", Outcome::Receipt);
         probe.hold();
         let sources = vec![source(orders(), Ordering::PerKey)];
-        let reader = Fixture::start(&broker_of(&server), route_table, sources, Vec::new());
+        let reader = Fixture::start(&broker_config(&server), route_table, sources, Vec::new());
         assert_eq!(out.push(next(&probe).await).await, Outcome::Accepted);
         reader.kill();
     }

@@ -17,8 +17,8 @@ use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::{TcpRelay, eventually, free_port};
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, Table, Version, broker_of, client_of, cluster_of, core, durable,
-    envelope, next, push, stream, stream_sink, stream_source, subject_source, warm_up,
+    Fixture, Server, TIMEOUT, Table, Version, broker_config, cluster_config, connect_client, core,
+    durable, envelope, next, push, stream, stream_sink, stream_source, subject_source, warm_up,
 };
 use crate::with_both;
 
@@ -56,7 +56,7 @@ impl Gateways {
             .with("ack_wait = '2s'");
         let sink = stream_sink("out", stream("OUT"));
         let fixture = Fixture::start(
-            &broker_of(server),
+            &broker_config(server),
             route_table,
             vec![stream_source("in", from)],
             vec![sink],
@@ -73,7 +73,7 @@ impl Gateways {
 }
 
 /// Resends a message until it is accepted, through the next gateway if necessary.
-async fn send_once(out: &watch::Receiver<EgressProbe>, payload: &str) {
+async fn send_until_accepted(out: &watch::Receiver<EgressProbe>, payload: &str) {
     let message = envelope("out.x", payload.to_owned());
     loop {
         let out = out.borrow().clone();
@@ -96,9 +96,9 @@ async fn kills_of_server_and_gateway_lose_no_message(version: Version) {
     };
     let all = ROUNDS * messages;
     let mut server = Server::start(version).await;
-    let client = client_of(&server).await;
-    client.stream("IN", &["in.>"]).await;
-    client.stream("OUT", &["out.>"]).await;
+    let client = connect_client(&server).await;
+    client.create_stream("IN", &["in.>"]).await;
+    client.create_stream("OUT", &["out.>"]).await;
     let mut gateways = Gateways::start(&server);
     let out = gateways.out.subscribe();
     for round in 0..ROUNDS {
@@ -107,7 +107,7 @@ async fn kills_of_server_and_gateway_lose_no_message(version: Version) {
             let payload = format!("{round}-{number}");
             tokio::join!(
                 client.stream_publish_with_retry("in.x", &payload),
-                send_once(out, &payload)
+                send_until_accepted(out, &payload)
             );
         });
         let kills = async {
@@ -124,7 +124,11 @@ async fn kills_of_server_and_gateway_lose_no_message(version: Version) {
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
     client.wait_for_ack_pending("IN", "weida", 0).await;
-    assert_eq!(client.message_count("OUT").await, all as u64, "each once");
+    assert_eq!(
+        client.message_count("OUT").await,
+        all as u64,
+        "each message is stored once"
+    );
     let seen: u64 = gateways.arrived.iter().map(IngressProbe::seen).sum();
     let arrived = gateways.arrived.iter();
     let arrived = arrived.flat_map(|probe| std::iter::from_fn(move || probe.try_next()));
@@ -145,7 +149,7 @@ async fn kills_of_server_and_gateway_lose_no_message(version: Version) {
 async fn frozen_connection_is_detected(version: Version) {
     let server = Server::start(version).await;
     let relay = relay(&server).await;
-    let broker = broker_behind(&server, &relay)
+    let broker = broker_config_via_relay(&server, &relay)
         .with("nats.ping_interval = '1s'")
         .with("connect_timeout = '1s'");
     let source = subject_source("in", core("a"));
@@ -162,11 +166,11 @@ async fn reconnects_leak_no_connections_or_subscriptions(version: Version) {
     let monitor = free_port();
     let server = Server::start_with(version, &format!("http: 127.0.0.1:{monitor}")).await;
     let relay = relay(&server).await;
-    let broker = broker_behind(&server, &relay).with("reconnect.max = '200ms'");
+    let broker = broker_config_via_relay(&server, &relay).with("reconnect.max = '200ms'");
     let source = subject_source("in", core("a"));
     let (fixture, probe) = Fixture::with_source(&broker, source);
     fixture.wait_connected("in").await;
-    let before = subscriptions(monitor).await;
+    let before = connection_and_subscription_counts(monitor).await;
     for cut in 0..24 {
         relay.cut();
         let connects = || fixture.count(&BROKER_CONNECTS);
@@ -174,11 +178,11 @@ async fn reconnects_leak_no_connections_or_subscriptions(version: Version) {
         fixture.wait_connected("in").await;
     }
     let until = Instant::now() + TIMEOUT;
-    while subscriptions(monitor).await != before {
+    while connection_and_subscription_counts(monitor).await != before {
         assert!(Instant::now() < until, "connections were leaked");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     warm_up(&client, "a", &probe).await;
     fixture.stop().await;
 }
@@ -188,12 +192,12 @@ pub(crate) async fn relay(server: &Server) -> TcpRelay {
     TcpRelay::start(upstream, 0).await.unwrap()
 }
 
-pub(crate) fn broker_behind(server: &Server, relay: &TcpRelay) -> Table {
-    broker_of(server).with(&format!("url = 'nats://{}'", relay.addr()))
+pub(crate) fn broker_config_via_relay(server: &Server, relay: &TcpRelay) -> Table {
+    broker_config(server).with(&format!("url = 'nats://{}'", relay.addr()))
 }
 
 /// Returns the server's counts of connections and subscriptions.
-async fn subscriptions(monitor: u16) -> (Value, Value) {
+async fn connection_and_subscription_counts(monitor: u16) -> (Value, Value) {
     let mut socket = TcpStream::connect(("127.0.0.1", monitor)).await.unwrap();
     socket
         .write_all(b"GET /varz HTTP/1.0\r\n\r\n")
@@ -208,14 +212,14 @@ async fn subscriptions(monitor: u16) -> (Value, Value) {
 
 async fn stream_stores_each_message_once_across_server_kills(version: Version) {
     let mut server = Server::start(version).await;
-    client_of(&server)
+    connect_client(&server)
         .await
-        .stream("ORDERS", &["orders.>"])
+        .create_stream("ORDERS", &["orders.>"])
         .await;
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 64);
     let sink = stream_sink("out", stream("ORDERS"));
-    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), vec![sink]);
+    let fixture = Fixture::start(&broker_config(&server), route_table, Vec::new(), vec![sink]);
     fixture.wait_connected("out").await;
     let sends = async {
         for round in 0..20 {
@@ -238,7 +242,10 @@ async fn stream_stores_each_message_once_across_server_kills(version: Version) {
         }
     };
     tokio::join!(sends, kills);
-    assert_eq!(client_of(&server).await.message_count("ORDERS").await, 2000);
+    assert_eq!(
+        connect_client(&server).await.message_count("ORDERS").await,
+        2000
+    );
     fixture.stop().await;
 }
 
@@ -248,10 +255,10 @@ async fn lame_duck_server_is_left_for_another(version: Version) {
         "jetstream: disabled\nlame_duck_duration: 30s\nlame_duck_grace_period: 1s";
     let servers = Server::start_cluster(version, 2, lame_duck_config).await;
     let source = subject_source("in", core("a"));
-    let broker = cluster_of(&servers[..2]);
+    let broker = cluster_config(&servers[..2]);
     let (fixture, probe) = Fixture::with_source(&broker, source);
     fixture.wait_connected("in").await;
-    let client = client_of(&servers[1]).await;
+    let client = connect_client(&servers[1]).await;
     let mut sent = 0u64;
     let mut publish = async || {
         client.publish("a", &sent.to_string()).await;

@@ -5,7 +5,7 @@ use serde_json::json;
 use weida_bridge::{ConnectionState, DropCause, MemoryRouteTable, Outcome};
 
 use crate::fixture::{
-    Fixture, Server, TestClient, Version, broker_of, core, durable, envelope, push, stream,
+    Fixture, Server, TestClient, Version, broker_config, core, durable, envelope, push, stream,
     stream_sink, stream_source, subject_sink, subject_source,
 };
 use crate::logins::password;
@@ -31,7 +31,7 @@ async fn revoked_permission_affects_only_its_routes(version: Version) {
     let mut server = Server::start_with(version, &allow_all).await;
     let login = ConnectOptions::with_user_and_password("other".to_owned(), "pw".to_owned());
     let client = TestClient(login.connect(server.url()).await.unwrap());
-    client.stream("ORDERS", &["orders.>"]).await;
+    client.create_stream("ORDERS", &["orders.>"]).await;
     let route_table = MemoryRouteTable::new();
     for route in ["open", "taken", "jobs"] {
         route_table.add_ingress(route, Outcome::Receipt);
@@ -46,7 +46,7 @@ async fn revoked_permission_affects_only_its_routes(version: Version) {
         subject_source("taken", core("secret.a")),
         stream_source("jobs", jobs),
     ];
-    let broker = broker_of(&server).with(&password("gw", "pw"));
+    let broker = broker_config(&server).with(&password("gw", "pw"));
     let fixture = Fixture::start(&broker, route_table, sources, vec![subject_sink("out")]);
     for route in ["open", "taken", "jobs", "out"] {
         fixture.wait_connected(route).await;
@@ -96,7 +96,7 @@ async fn denied_inbox_or_jetstream_api_is_reported(version: Version) {
             subject_source("open", core("a.>")),
             stream_source("jobs", jobs),
         ];
-        let broker = broker_of(&server).with(&password("gw", "pw"));
+        let broker = broker_config(&server).with(&password("gw", "pw"));
         let broker = broker.with(&format!("nats.inbox_prefix = '{prefix}'"));
         let stream_route = stream_sink("keep", stream("ORDERS"));
         let fixture = Fixture::start(

@@ -1,4 +1,4 @@
-//! `Adapter::probe`, which `check --connect` calls.
+//! Tests of `Adapter::probe`, which implements `check --connect`.
 
 use serde_json::json;
 use weida_bridge::Template;
@@ -6,12 +6,12 @@ use weida_bridge::adapter::Adapter;
 use weida_nats::{NATS, NatsAdapter};
 
 use crate::fixture::{
-    Server, TIMEOUT, Table, Version, broker_of, bucket_source, durable, stream, stream_sink,
+    Server, TIMEOUT, Table, Version, broker_config, bucket_source, durable, stream, stream_sink,
     stream_source,
 };
 use crate::logins::password;
 use crate::streams::server_with_orders;
-use crate::support::{RouteEnd, spec};
+use crate::support::{TestEndpoint, spec};
 use crate::with_both;
 
 with_both! {
@@ -20,7 +20,11 @@ with_both! {
 }
 
 /// Returns each result as `ok: FOUND` or `error: MESSAGE; HELP`.
-async fn probe(broker: &Table, sources: Vec<RouteEnd>, sinks: Vec<RouteEnd>) -> Vec<String> {
+async fn probe(
+    broker: &Table,
+    sources: Vec<TestEndpoint>,
+    sinks: Vec<TestEndpoint>,
+) -> Vec<String> {
     let results = NatsAdapter::probe(&spec(broker, sources, sinks, TIMEOUT)).await;
     let results = results.into_iter().map(|step| match step.result {
         Ok(found) => format!("ok: {found}"),
@@ -40,7 +44,7 @@ fn assert_results(results: &[String], expected: &[(&str, &str)]) {
     }
 }
 
-fn publishes(subject: &str, name: &str) -> RouteEnd {
+fn sink_publishing_to(subject: &str, name: &str) -> TestEndpoint {
     let mut sink = stream_sink("out", stream(name));
     sink.spec.route.topic = Template::parse(subject, &NATS).unwrap();
     sink
@@ -68,14 +72,14 @@ async fn probe_verifies_streams_consumers_and_buckets_without_creating_them(vers
     let mut sources = Vec::from(sources.map(|from| stream_source("in", from)));
     sources.push(bucket_source("watch", "cfg", ">"));
     let mut sinks = vec![
-        publishes("jobs.{topic}", "ORDERS"),
-        publishes("jobs.new", "JOBS"),
-        publishes("orders.{topic}", "ORDERS"),
+        sink_publishing_to("jobs.{topic}", "ORDERS"),
+        sink_publishing_to("jobs.new", "JOBS"),
+        sink_publishing_to("orders.{topic}", "ORDERS"),
     ];
     sinks[2].spec.route.max_message_bytes = 32 << 20;
     sinks[2].spec.sets_max_message_bytes = true;
     assert_results(
-        &probe(&broker_of(&server), sources, sinks).await,
+        &probe(&broker_config(&server), sources, sinks).await,
         &[
             ("ok", "connected, NATS 2."),
             ("ok", "stream `ORDERS` exists"),
@@ -104,12 +108,12 @@ async fn probe_verifies_streams_consumers_and_buckets_without_creating_them(vers
 async fn probe_reports_a_rejected_login_and_missing_permissions(version: Version) {
     let user = "{ user: gw, password: pw, permissions: { publish: { deny: '$JS.API.>' } } }";
     let server = Server::start_with(version, &format!("authorization {{ users: [{user}] }}")).await;
-    let rejected = probe(&broker_of(&server), Vec::new(), Vec::new()).await;
+    let rejected = probe(&broker_config(&server), Vec::new(), Vec::new()).await;
     assert_results(&rejected, &[("error", "rejected the credentials")]);
-    let broker = broker_of(&server).with(&password("gw", "pw"));
+    let broker = broker_config(&server).with(&password("gw", "pw"));
     let sources = vec![stream_source("in", durable("S", "c"))];
     assert_results(
-        &probe(&broker, sources, vec![publishes("a", "S")]).await,
+        &probe(&broker, sources, vec![sink_publishing_to("a", "S")]).await,
         &[
             ("ok", "NATS"),
             ("error", "allow the user"),

@@ -13,8 +13,8 @@ use weida_nats::metrics::NO_REPLY_SUBJECT;
 use weida_testkit::eventually;
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, Table, Version, broker_of, client_of, core, envelope, request,
-    request_sink, request_source,
+    Fixture, Server, TIMEOUT, Table, Version, broker_config, connect_client, core, envelope,
+    request, request_sink, request_source,
 };
 use crate::with_both;
 
@@ -30,7 +30,7 @@ async fn weida_peers_get_replies_from_nats_responders(version: Version) {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 64);
     let sink = request_sink("out", Table::new("reply = 'first'"));
-    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), vec![sink]);
+    let fixture = Fixture::start(&broker_config(&server), route_table, Vec::new(), vec![sink]);
     fixture.wait_connected("out").await;
 
     let start = Instant::now();
@@ -41,7 +41,7 @@ async fn weida_peers_get_replies_from_nats_responders(version: Version) {
         "no responders fails immediately"
     );
 
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let mut requests = client.0.subscribe("price.*").await.unwrap();
     client.sync().await;
     let publisher = client.0.clone();
@@ -91,9 +91,14 @@ async fn nats_requesters_get_replies_from_weida_peers(version: Version) {
     };
     let probe = route_table.add_ingress("in", reply_with("21.5"));
     let source = request_source("in", core("temp.get"));
-    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    let fixture = Fixture::start(
+        &broker_config(&server),
+        route_table,
+        vec![source],
+        Vec::new(),
+    );
     fixture.wait_connected("in").await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let requests = (0..1000).map(|_| client.0.request("temp.get", "now".into()));
     for response in join_all(requests).await {
         assert_eq!(response.unwrap().payload, "21.5");
@@ -128,10 +133,15 @@ async fn late_reply_and_departed_requester_are_harmless(version: Version) {
     let probe = route_table.add_ingress("in", outcome);
     let source = request_source("in", core("temp.get"));
     let sink = request_sink("out", Table::new("reply = 'first'"));
-    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], vec![sink]);
+    let fixture = Fixture::start(
+        &broker_config(&server),
+        route_table,
+        vec![source],
+        vec![sink],
+    );
     fixture.wait_connected("out").await;
     fixture.wait_connected("in").await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let mut requests = client.0.subscribe("price.get").await.unwrap();
     client.sync().await;
     let deadline = Instant::now() + Duration::from_millis(100);
@@ -162,11 +172,11 @@ async fn late_reply_and_departed_requester_are_harmless(version: Version) {
 async fn multiple_replies_are_collected_into_one(version: Version) {
     let server = Server::start(version).await;
     let to = Table::new("reply = 'many'\nmax_replies = 3\nwindow = '10s'");
-    let (fixture, out) = Fixture::with_sink(&broker_of(&server), request_sink("out", to));
+    let (fixture, out) = Fixture::with_sink(&broker_config(&server), request_sink("out", to));
     fixture.wait_connected("out").await;
     let no_responders = request(&out, envelope("who", "")).await;
     assert_eq!(no_responders, Outcome::Dropped(DropCause::NoSubscriber));
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let mut responders = JoinSet::new();
     for _ in 0..3 {
         let (mut requests, publisher) =

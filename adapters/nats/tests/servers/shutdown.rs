@@ -10,10 +10,10 @@ use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::eventually;
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, Table, Version, broker_of, client_of, cluster_of, core, durable,
-    stream_source, subject_source, warm_up,
+    Fixture, Server, TIMEOUT, Table, Version, broker_config, cluster_config, connect_client, core,
+    durable, stream_source, subject_source, warm_up,
 };
-use crate::outages::{broker_behind, relay};
+use crate::outages::{broker_config_via_relay, relay};
 use crate::streams::{orders, server_with_orders};
 use crate::with_both;
 
@@ -29,7 +29,7 @@ fn payloads(probe: &IngressProbe) -> impl Iterator<Item = String> {
     messages.map(|message| String::from_utf8(message.payload.to_vec()).unwrap())
 }
 
-/// Without a NAK, the consumer would redeliver them only after ten minutes.
+/// Without a NAK, the server would redeliver the messages only after the `ack_wait` of ten minutes.
 async fn shutdown_returns_messages_in_transit_immediately(version: Version) {
     const MESSAGES: usize = 1000;
     let (server, client) = server_with_orders(version).await;
@@ -42,7 +42,10 @@ async fn shutdown_returns_messages_in_transit_immediately(version: Version) {
         .with("provision = 'ensure'")
         .with("ack_wait = '600s'");
     let mut arrived = BTreeSet::new();
-    for broker in [broker_behind(&server, &relay), broker_of(&server)] {
+    for broker in [
+        broker_config_via_relay(&server, &relay),
+        broker_config(&server),
+    ] {
         let source = stream_source("in", from.clone());
         let (fixture, probe) = Fixture::with_source(&broker, source);
         let enough = match arrived.is_empty() {
@@ -70,7 +73,7 @@ async fn shutdown_does_not_return_at_most_once_messages_in_flight(version: Versi
     let mut source = stream_source("in", orders());
     source.spec.route.delivery = DeliveryClass::AtMostOnce;
     source.spec.accepts_loss = true;
-    let (drain_timeout, broker) = (Duration::from_millis(100), broker_of(&server));
+    let (drain_timeout, broker) = (Duration::from_millis(100), broker_config(&server));
     let fixture = Fixture::start_with(
         drain_timeout,
         &broker,
@@ -92,11 +95,11 @@ async fn queue_group_loses_nothing_when_a_server_shuts_down(version: Version) {
     let lame_duck_config =
         "jetstream: disabled\nlame_duck_duration: 30s\nlame_duck_grace_period: 1s";
     let servers = Server::start_cluster(version, 2, lame_duck_config).await;
-    let broker = cluster_of(&servers[..2]);
+    let broker = cluster_config(&servers[..2]);
     let source = subject_source("in", queue_group("a"));
     let (fixture, probe) = Fixture::with_source(&broker, source);
     fixture.wait_connected("in").await;
-    let client = client_of(&servers[1]).await;
+    let client = connect_client(&servers[1]).await;
     warm_up(&client, "a", &probe).await;
     // Continue until 100 messages were published after the reconnect.
     let publishes = async {
@@ -130,9 +133,12 @@ async fn queue_group_loses_nothing_when_a_gateway_stops(version: Version) {
     let server = Server::start(version).await;
     let relay = relay(&server).await;
     relay.faults(|faults| faults.delay = Duration::from_millis(5));
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let mut gateways = Vec::new();
-    for broker in [broker_behind(&server, &relay), broker_of(&server)] {
+    for broker in [
+        broker_config_via_relay(&server, &relay),
+        broker_config(&server),
+    ] {
         let source = subject_source("in", queue_group("jobs"));
         let (fixture, probe) = Fixture::with_source(&broker, source);
         fixture.wait_connected("in").await;

@@ -10,10 +10,10 @@ use weida_nats::metrics::{ACKED, NACKED, PUBLISH_ACKS, REDELIVERED, TERMINATED};
 use weida_testkit::{Direction, eventually};
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, Table, TestClient, Version, broker_of, client_of, durable, envelope,
-    next, publish_raw, push, stream, stream_sink, stream_source,
+    Fixture, Server, TIMEOUT, Table, TestClient, Version, broker_config, connect_client, durable,
+    envelope, next, publish_raw, push, stream, stream_sink, stream_source,
 };
-use crate::outages::{broker_behind, relay};
+use crate::outages::{broker_config_via_relay, relay};
 use crate::with_both;
 
 with_both! {
@@ -40,8 +40,8 @@ pub(crate) fn orders() -> Table {
 
 pub(crate) async fn server_with_orders(version: Version) -> (Server, TestClient) {
     let server = Server::start(version).await;
-    let client = client_of(&server).await;
-    client.stream("ORDERS", &["orders.>"]).await;
+    let client = connect_client(&server).await;
+    client.create_stream("ORDERS", &["orders.>"]).await;
     (server, client)
 }
 
@@ -57,7 +57,12 @@ async fn message_is_acknowledged_after_its_route_has_finished(version: Version) 
     probe.hold();
     let mut source = stream_source("in", orders());
     source.spec.route.ack_on = AckOn::Processed;
-    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    let fixture = Fixture::start(
+        &broker_config(&server),
+        route_table,
+        vec![source],
+        Vec::new(),
+    );
     assert!(
         eventually(|| probe.held() == 256, TIMEOUT).await,
         "{}",
@@ -70,7 +75,7 @@ async fn message_is_acknowledged_after_its_route_has_finished(version: Version) 
     );
     probe.release_all();
     client.wait_for_ack_pending("ORDERS", "weida", 0).await;
-    assert_eq!(probe.seen(), 1000, "each once");
+    assert_eq!(probe.seen(), 1000, "each message is delivered once");
     for number in 0..1000 {
         assert_eq!(next(&probe).await.payload, number.to_string());
     }
@@ -94,7 +99,7 @@ async fn small_max_ack_pending_is_obeyed(version: Version) {
     probe.hold();
     let from = durable("ORDERS", "weida").with("batch = 5");
     let fixture = Fixture::start(
-        &broker_of(&server),
+        &broker_config(&server),
         route_table,
         vec![stream_source("in", from)],
         Vec::new(),
@@ -116,7 +121,7 @@ async fn equal_sender_message_ids_are_not_deduplicated(version: Version) {
     let out = route_table.add_egress("out", 8);
     let to = stream("ORDERS");
     let sinks = vec![stream_sink("out", to)];
-    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), sinks);
+    let fixture = Fixture::start(&broker_config(&server), route_table, Vec::new(), sinks);
     fixture.wait_connected("out").await;
     for sender in ["north", "south"] {
         let mut message = envelope("orders.new", sender);
@@ -141,7 +146,7 @@ async fn rejected_messages_are_terminated_and_the_rest_continue(version: Version
             .await;
     }
     let fixture = Fixture::start(
-        &broker_of(&server),
+        &broker_config(&server),
         route_table,
         vec![stream_source("in", orders())],
         Vec::new(),
@@ -163,14 +168,14 @@ async fn rejected_messages_are_terminated_and_the_rest_continue(version: Version
     fixture.stop().await;
 }
 
-/// The route takes three times `ack_wait`.
+/// The route holds the message for three times `ack_wait`.
 async fn slow_work_is_not_delivered_twice(version: Version) {
     let (server, client) = server_with_orders(version).await;
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let fixture = Fixture::start(
-        &broker_of(&server),
+        &broker_config(&server),
         route_table,
         vec![stream_source("in", orders())],
         Vec::new(),
@@ -197,7 +202,7 @@ async fn shutdown_returns_unfinished_messages(version: Version) {
     stuck.hold();
     let fixture = Fixture::start_with(
         Duration::from_millis(500),
-        &broker_of(&server),
+        &broker_config(&server),
         first,
         vec![stream_source("in", slow.clone())],
         Vec::new(),
@@ -207,7 +212,7 @@ async fn shutdown_returns_unfinished_messages(version: Version) {
     let second = MemoryRouteTable::new();
     let probe = second.add_ingress("in", Outcome::Receipt);
     let fixture = Fixture::start(
-        &broker_of(&server),
+        &broker_config(&server),
         second,
         vec![stream_source("in", slow)],
         Vec::new(),
@@ -223,14 +228,14 @@ async fn shutdown_returns_unfinished_messages(version: Version) {
 
 async fn full_stream_is_unavailable_until_it_has_space(version: Version) {
     let server = Server::start(version).await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let config = json!({ "name": "SMALL", "subjects": ["s.>"], "max_msgs": 2, "discard": "new" });
     client.api("STREAM.CREATE.SMALL", config).await;
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let to = stream("SMALL");
     let sink = stream_sink("out", to);
-    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), vec![sink]);
+    let fixture = Fixture::start(&broker_config(&server), route_table, Vec::new(), vec![sink]);
     for _ in 0..2 {
         assert_eq!(push(&out, envelope("s.x", "1")).await, Outcome::Accepted);
     }
@@ -256,7 +261,8 @@ async fn malformed_header_in_a_stream_does_not_block_the_consumer(version: Versi
     )
     .await;
     client.stream_publish("orders.new", "plain").await;
-    let (fixture, probe) = Fixture::with_source(&broker_of(&server), stream_source("in", orders()));
+    let (fixture, probe) =
+        Fixture::with_source(&broker_config(&server), stream_source("in", orders()));
     client.wait_for_ack_pending("ORDERS", "weida", 0).await;
     let mut payloads = BTreeSet::new();
     while let Some(message) = probe.try_next() {
@@ -280,7 +286,7 @@ async fn resent_publish_is_deduplicated(version: Version) {
     let out = route_table.add_egress("out", 64);
     let target = stream("ORDERS");
     let sink = stream_sink("out", target);
-    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), vec![sink]);
+    let fixture = Fixture::start(&broker_config(&server), route_table, Vec::new(), vec![sink]);
     fixture.wait_connected("out").await;
     let mut pushes = JoinSet::new();
     for number in 0..100 {
@@ -320,7 +326,7 @@ async fn lost_acknowledgement_causes_no_duplicate(version: Version) {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let sinks = vec![stream_sink("out", stream("ORDERS"))];
-    let broker = broker_behind(&server, &relay).with("nats.ping_interval = '300ms'");
+    let broker = broker_config_via_relay(&server, &relay).with("nats.ping_interval = '300ms'");
     let fixture = Fixture::start(&broker, route_table, Vec::new(), sinks);
     fixture.wait_connected("out").await;
     relay.freeze_only(Direction::Down);
@@ -342,14 +348,14 @@ async fn lost_acknowledgement_causes_no_duplicate(version: Version) {
 /// A duplicate is preferred to a loss.
 async fn resend_after_the_duplicate_window_is_stored_again(version: Version) {
     let server = Server::start(version).await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let window = Duration::from_millis(100);
     let config = json!({ "name": "S", "subjects": ["s"], "duplicate_window": window.as_nanos() });
     client.api("STREAM.CREATE.S", config).await;
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let sinks = vec![stream_sink("out", stream("S"))];
-    let fixture = Fixture::start(&broker_of(&server), route_table, Vec::new(), sinks);
+    let fixture = Fixture::start(&broker_config(&server), route_table, Vec::new(), sinks);
     let message = envelope("s", "1");
     let resends = async {
         while client.message_count("S").await < 2 {

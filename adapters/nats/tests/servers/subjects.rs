@@ -13,8 +13,8 @@ use weida_nats::metrics::RESERVED_META_REMOVED;
 use weida_testkit::eventually;
 
 use crate::fixture::{
-    Fixture, Server, TIMEOUT, Version, broker_of, client_of, core, envelope, next, publish_raw,
-    push, request_source, subject_sink, subject_source, warm_up,
+    Fixture, Server, TIMEOUT, Version, broker_config, connect_client, core, envelope, next,
+    publish_raw, push, request_source, subject_sink, subject_source, warm_up,
 };
 use crate::with_both;
 
@@ -25,7 +25,7 @@ with_both! {
     denied_subject_fails_only_its_route;
     any_weida_topic_round_trips_through_the_server;
     message_above_max_payload_is_not_sent;
-    malformed_header_costs_only_its_own_message;
+    malformed_header_drops_only_its_own_message;
     messages_reported_as_delivered_survive_a_shutdown;
     stalled_route_does_not_block_others;
     publisher_cannot_forge_the_peer_header;
@@ -34,9 +34,9 @@ with_both! {
 async fn messages_of_a_subject_arrive_in_order(version: Version) {
     let server = Server::start(version).await;
     let source = subject_source("in", core("tele.>"));
-    let (fixture, probe) = Fixture::with_source(&broker_of(&server), source);
+    let (fixture, probe) = Fixture::with_source(&broker_config(&server), source);
     fixture.wait_connected("in").await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     warm_up(&client, "tele.warm", &probe).await;
     let messages = match std::env::var_os("WEIDA_LONG") {
         Some(_) => 100_000,
@@ -65,9 +65,9 @@ async fn slow_route_loses_messages_and_counts_them(version: Version) {
     let server = Server::start(version).await;
     let mut source = subject_source("in", core("tele.>"));
     source.spec.buffer.0 = 100;
-    let (fixture, probe) = Fixture::with_source(&broker_of(&server), source);
+    let (fixture, probe) = Fixture::with_source(&broker_config(&server), source);
     fixture.wait_connected("in").await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     warm_up(&client, "tele.warm", &probe).await;
     let before = probe.seen();
     probe.stall();
@@ -84,11 +84,15 @@ async fn slow_route_loses_messages_and_counts_them(version: Version) {
     assert!(eventually(|| lost() == 900, TIMEOUT).await, "{}", lost());
     probe.resume();
     assert!(eventually(|| probe.seen() - before == 100, TIMEOUT).await);
-    assert_eq!(next(&probe).await.payload, "0", "the oldest stay");
+    assert_eq!(
+        next(&probe).await.payload,
+        "0",
+        "the oldest messages are kept"
+    );
     assert_eq!(
         fixture.count(&BROKER_CONNECTS),
         1,
-        "the server never had to wait"
+        "the server did not disconnect the gateway as a slow consumer"
     );
     fixture.stop().await;
 }
@@ -102,7 +106,7 @@ async fn gateways_of_one_group_share_the_messages(version: Version) {
         probes.push(route_table.add_ingress("in", Outcome::Receipt));
         let from = core("jobs.*").with("queue = 'gw'");
         let fixture = Fixture::start(
-            &broker_of(&server),
+            &broker_config(&server),
             route_table,
             vec![subject_source("in", from)],
             Vec::new(),
@@ -110,7 +114,7 @@ async fn gateways_of_one_group_share_the_messages(version: Version) {
         fixture.wait_connected("in").await;
         fixtures.push(fixture);
     }
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     // Both subscriptions exist, but each may miss its first message (see `warm_up`).
     let wait_for_first = async |probe: &IngressProbe| {
         while probe.try_next().is_none() {
@@ -139,12 +143,12 @@ async fn gateways_of_one_group_share_the_messages(version: Version) {
     }
     assert!(
         payloads.iter().all(|received| received.len() > 100),
-        "both work"
+        "both gateways received messages"
     );
     let mut payloads = payloads.concat();
     payloads.sort();
     payloads.dedup();
-    assert_eq!(payloads.len(), 1000, "each once");
+    assert_eq!(payloads.len(), 1000, "each message is delivered once");
     for fixture in fixtures {
         fixture.stop().await;
     }
@@ -166,7 +170,7 @@ async fn denied_subject_fails_only_its_route(version: Version) {
         subject_source("denied", core("secret.a")),
         subject_source("shared", shared),
     ];
-    let broker = broker_of(&server).with(&crate::logins::password("gw", "pw"));
+    let broker = broker_config(&server).with(&crate::logins::password("gw", "pw"));
     let fixture = Fixture::start(&broker, route_table, sources, vec![subject_sink("out")]);
     fixture.wait_connected("open").await;
     fixture.wait_failed("denied", "subscribe").await;
@@ -188,14 +192,14 @@ async fn any_weida_topic_round_trips_through_the_server(version: Version) {
     let out = route_table.add_egress("out", 8);
     let source = subject_source("in", core("t.>"));
     let fixture = Fixture::start(
-        &broker_of(&server),
+        &broker_config(&server),
         route_table,
         vec![source],
         vec![subject_sink("out")],
     );
     fixture.wait_connected("in").await;
     fixture.wait_connected("out").await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     warm_up(&client, "t.warm", &probe).await;
     for topic in [
         "t.a b",
@@ -219,14 +223,14 @@ async fn any_weida_topic_round_trips_through_the_server(version: Version) {
     assert_eq!(
         fixture.count(&BROKER_CONNECTS),
         2,
-        "no connection was harmed"
+        "no connection was closed"
     );
     fixture.stop().await;
 }
 
 async fn message_above_max_payload_is_not_sent(version: Version) {
     let server = Server::start_with(version, "max_payload: 1000").await;
-    let (fixture, out) = Fixture::with_sink(&broker_of(&server), subject_sink("out"));
+    let (fixture, out) = Fixture::with_sink(&broker_config(&server), subject_sink("out"));
     let mut with_header = envelope("a", "x".repeat(990));
     with_header.headers.push("a", "b").unwrap();
     for (message, outcome) in [
@@ -244,15 +248,20 @@ async fn message_above_max_payload_is_not_sent(version: Version) {
     fixture.stop().await;
 }
 
-async fn malformed_header_costs_only_its_own_message(version: Version) {
+async fn malformed_header_drops_only_its_own_message(version: Version) {
     let server = Server::start(version).await;
     let route_table = MemoryRouteTable::new();
     route_table.store_dead_letters();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let source = subject_source("in", core("a"));
-    let fixture = Fixture::start(&broker_of(&server), route_table, vec![source], Vec::new());
+    let fixture = Fixture::start(
+        &broker_config(&server),
+        route_table,
+        vec![source],
+        Vec::new(),
+    );
     fixture.wait_connected("in").await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     warm_up(&client, "a", &probe).await;
     publish_raw(&server, "a", b"NATS/1.0\r\nx:\xe4\r\n\r\n", b"odd").await;
     client.publish("a", "after").await;
@@ -272,13 +281,13 @@ async fn messages_reported_as_delivered_survive_a_shutdown(version: Version) {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", MESSAGES);
     let fixture = Fixture::start(
-        &broker_of(&server),
+        &broker_config(&server),
         route_table,
         Vec::new(),
         vec![subject_sink("out")],
     );
     fixture.wait_connected("out").await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let mut subscriber = client.0.subscribe("a").await.unwrap();
     client.sync().await;
     assert_eq!(push(&out, envelope("a", "warm-up")).await, Outcome::Receipt);
@@ -320,7 +329,7 @@ async fn stalled_route_does_not_block_others(version: Version) {
     let drain_timeout = Duration::from_millis(500);
     let fixture = Fixture::start_with(
         drain_timeout,
-        &broker_of(&server),
+        &broker_config(&server),
         route_table,
         sources,
         Vec::new(),
@@ -328,7 +337,7 @@ async fn stalled_route_does_not_block_others(version: Version) {
     fixture.wait_connected("slow").await;
     fixture.wait_connected("answers").await;
     slow.stall();
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let floods = async {
         for _ in 0..50_000 {
             client.publish("tele.x", "x").await;
@@ -351,9 +360,9 @@ async fn stalled_route_does_not_block_others(version: Version) {
 async fn publisher_cannot_forge_the_peer_header(version: Version) {
     let server = Server::start(version).await;
     let source = subject_source("in", core("a"));
-    let (fixture, probe) = Fixture::with_source(&broker_of(&server), source);
+    let (fixture, probe) = Fixture::with_source(&broker_config(&server), source);
     fixture.wait_connected("in").await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     warm_up(&client, "a", &probe).await;
     let mut headers = async_nats::HeaderMap::new();
     headers.insert("Weida-Peer", "sha256:00");
@@ -376,9 +385,9 @@ async fn publisher_cannot_forge_the_peer_header(version: Version) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscriber_sees_the_headers_and_the_authenticated_peer() {
     let server = Server::start(Version::Current).await;
-    let (fixture, out) = Fixture::with_sink(&broker_of(&server), subject_sink("out"));
+    let (fixture, out) = Fixture::with_sink(&broker_config(&server), subject_sink("out"));
     fixture.wait_connected("out").await;
-    let client = client_of(&server).await;
+    let client = connect_client(&server).await;
     let mut subscriber = client.0.subscribe("a.b").await.unwrap();
     client.sync().await;
     let mut message = envelope("a.b", "x");
@@ -400,6 +409,6 @@ async fn subscriber_sees_the_headers_and_the_authenticated_peer() {
         "0707070707070707"
     );
     assert_eq!(headers.get("Weida-Peer").unwrap().as_str(), "sha256:ab");
-    assert_eq!(headers.len(), 3, "nothing of another protocol");
+    assert_eq!(headers.len(), 3, "headers of other protocols are removed");
     fixture.stop().await;
 }

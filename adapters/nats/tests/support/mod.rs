@@ -45,12 +45,12 @@ impl Table {
 
 /// A route with its `from` or `to` table.
 #[derive(Debug, Clone)]
-pub(crate) struct RouteEnd {
+pub(crate) struct TestEndpoint {
     table: Table,
     pub(crate) spec: RouteSpec,
 }
 
-impl RouteEnd {
+impl TestEndpoint {
     pub(crate) fn new(route: Route, table: Table) -> Self {
         let spec = RouteSpec {
             source: SourceCaps::new(&NATS),
@@ -89,8 +89,8 @@ impl RouteEnd {
 /// Returns the validated specification of a broker named `n`.
 pub(crate) fn spec(
     broker: &Table,
-    sources: Vec<RouteEnd>,
-    sinks: Vec<RouteEnd>,
+    sources: Vec<TestEndpoint>,
+    sinks: Vec<TestEndpoint>,
     drain_timeout: Duration,
 ) -> ComponentSpec<NatsAdapter> {
     let (section, out) = (broker.section(), &mut Diagnostics::default());

@@ -54,7 +54,7 @@ pub(super) trait SocketRole: Role {
         options: &mut SocketOptions,
     ) -> Result<Side, ComponentError>;
 
-    /// Returns the socket's own `max_message_bytes`.
+    /// Returns the `max_message_bytes` configured for this socket, if any.
     fn max_message_bytes(&self) -> Option<usize> {
         None
     }
@@ -203,15 +203,17 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
         route_ends::sink_caps(sink, cx, out)
     }
 
-    /// Compares two sources. Only a SUB socket can feed several routes, and each route gets a copy.
-    fn receive_same(one: &Source, other: &Source) -> bool {
+    /// Returns whether two sources receive the same messages. Only a SUB socket can feed several
+    /// routes, and each route gets a copy.
+    fn receive_same_messages(one: &Source, other: &Source) -> bool {
         one == other
     }
 
     fn validate(specs: &mut [ComponentSpec<Self>], out: &mut Diagnostics) {
         for spec in specs {
             route_ends::check_routes(spec, out);
-            // Otherwise, removing the route with the largest limit would close the socket.
+            // A limit derived from the routes is not kept as a socket setting. Otherwise, removing
+            // the route with the largest limit would restart the socket.
             if !spec.instance().section.has("max_message_bytes") {
                 spec.instances[0].common.clear_derived_limit();
             }
@@ -252,14 +254,15 @@ const fn peer_bytes(options: &Options, max_message_bytes: usize) -> u64 {
     2 * (options.zmq.queue_bytes.as_u64() + max_message_bytes as u64) + PEER_OVERHEAD_BYTES
 }
 
-/// Returns the socket's own size limit, or else one that no route exceeds.
+/// Returns the socket's configured size limit, or else the largest of the global limit and the
+/// limits of its routes.
 pub(super) fn max_message_bytes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) -> usize {
     let sources = spec.sources.iter().map(|end| &end.spec);
     let routes = sources.chain(spec.sinks.iter().map(|end| &end.spec));
     let limits = routes.map(|route| route.route.max_message_bytes);
     let largest = limits.fold(spec.settings.limits.max_message_bytes.get(), usize::max);
-    let own_limit = spec.instance().common.max_message_bytes();
-    own_limit.unwrap_or(largest)
+    let configured_limit = spec.instance().common.max_message_bytes();
+    configured_limit.unwrap_or(largest)
 }
 
 fn socket_settings<R: SocketRole>(

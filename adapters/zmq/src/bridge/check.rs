@@ -1,4 +1,4 @@
-//! Validates the `[[listener]]` and `[[broker]]` tables of sockets.
+//! Validates the `[[listener]]` and `[[broker]]` tables of ZeroMQ sockets.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -86,8 +86,8 @@ impl TableChecker<'_> {
     fn check_anonymous(&mut self, auth: &[AuthMethod], is_exposed: bool) {
         const HELP: &str =
             "write `auth = [\"anonymous\"]`, or remove `auth` and set `curve` or `plain = true`";
-        let is_other = |method: &AuthMethod| *method != AuthMethod::Anonymous;
-        if let Some(index) = auth.iter().position(is_other) {
+        let needs_authentication = |method: &AuthMethod| *method != AuthMethod::Anonymous;
+        if let Some(index) = auth.iter().position(needs_authentication) {
             report!(self.out, error "E045" at self.section.item("auth", index),
                 "`anonymous` is the only `auth` method of a ZeroMQ socket"; help: "{HELP}");
         } else if auth.is_empty() {

@@ -1,4 +1,5 @@
-//! Builds, opens and runs one socket.
+//! The lifecycle of one ZeroMQ listener or broker: builds the socket, binds and connects it, and
+//! runs its task until shutdown.
 
 use std::io;
 use std::net::TcpListener;
@@ -58,18 +59,19 @@ impl ZmqSocket {
         let settings = Arc::new(settings);
         let (mut listeners, mut addresses) = (Vec::new(), Vec::new());
         for (endpoint, address) in &settings.bind {
-            let reserved = reserve(&settings, endpoint, address, cx).and_then(|listener| {
-                let bound = listener.as_ref().map(TcpListener::local_addr).transpose()?;
-                Ok((listener, bound.map_or_else(|| address.clone(), Bind::Ip)))
-            });
+            let reserved =
+                reserve_listener(&settings, endpoint, address, cx).and_then(|listener| {
+                    let bound = listener.as_ref().map(TcpListener::local_addr).transpose()?;
+                    Ok((listener, bound.map_or_else(|| address.clone(), Bind::Ip)))
+                });
             let (listener, address) =
                 reserved.map_err(|error| endpoint_error("bind", endpoint, error))?;
             listeners.push(listener);
             addresses.push(address);
         }
         let socket_context = Arc::new(SocketContext::new(Arc::clone(&settings), cx.clone())?);
-        let (forwarder, ends) = Forwarder::new(&socket_context, routes, cx)?;
-        socket_context.update_routes(|routes| *routes = ends);
+        let (forwarder, route_handles) = Forwarder::new(&socket_context, routes, cx)?;
+        socket_context.update_routes(|routes| *routes = route_handles);
         let mut task = SocketTask {
             socket_context,
             forwarder,
@@ -104,7 +106,7 @@ impl ZmqSocket {
 
 /// Binds a listener's TCP address. Other endpoints are bound after the socket that this one
 /// replaces has stopped.
-fn reserve(
+fn reserve_listener(
     settings: &SocketSettings,
     endpoint: &str,
     address: &Bind,
@@ -163,7 +165,7 @@ impl SocketTask {
         let drain_deadline = move || *deadline.get_or_init(|| Instant::now() + drain_timeout);
         let (mut forwarding, mut monitoring) = (JoinSet::new(), JoinSet::new());
         let monitored = Arc::clone(&socket_context);
-        monitoring.spawn(async move { monitored.watch().await });
+        monitoring.spawn(async move { monitored.handle_monitor_events().await });
         forwarding.spawn(self.forwarder.run_with_reloads(
             self.next_forwarder,
             stop.clone(),

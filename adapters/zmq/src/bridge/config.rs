@@ -16,7 +16,8 @@ use crate::CurveKey;
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct Options {
     /// The type of the gateway's own socket. `sub`, `pull`, `router` and `rep` are route sources;
-    /// `pub`, `push`, `dealer` and `req` are destinations. `xsub` and `xpub` equal `sub` and `pub`.
+    /// `pub`, `push`, `dealer` and `req` are destinations. `xsub` and `xpub` are aliases of `sub`
+    /// and `pub`.
     pub pattern: SocketPattern,
     /// Encrypts connections with CURVE, and authenticates peers by their keys.
     pub curve: Option<Curve>,
@@ -52,7 +53,7 @@ pub struct Curve {
     pub allowed_keys_file: Option<FilePath>,
 }
 
-/// Socket options, under their names in libzmq where it has them.
+/// Socket options. An option that libzmq also has uses libzmq's name.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct Tuning {
@@ -148,7 +149,7 @@ pub struct Sink {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum OnError {
-    /// Nothing. `zmq_unanswered_total` counts the request.
+    /// No reply is sent. `zmq_unanswered_total` counts the request.
     #[default]
     Silent,
     /// Three frames: `ERR`, a code and a description.

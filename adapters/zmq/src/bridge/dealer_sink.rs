@@ -41,7 +41,7 @@ pub(super) struct DealerSink {
 struct PendingRequest {
     delivery: DeliveryId,
     deadline: Instant,
-    /// The index of its route.
+    /// The index of the request's route in `sinks.routes`.
     route: usize,
 }
 
@@ -77,7 +77,7 @@ impl DealerSink {
                     Some(reply) => self.handle_reply(&reply),
                     None => return,
                 },
-                id = expired(next_deadline) => {
+                id = wait_for_deadline(next_deadline) => {
                     if let Some(request) = self.remove(id) {
                         let sink = &self.sinks.routes[request.route];
                         sink.handle.complete([(request.delivery, Outcome::Indeterminate)]);
@@ -176,8 +176,8 @@ impl DealerSink {
     }
 }
 
-/// Returns the request ID once its deadline has passed. Stays pending without one.
-async fn expired(next: Option<(Instant, u64)>) -> u64 {
+/// Waits for the deadline in `next` and returns its request ID. Stays pending if `next` is `None`.
+async fn wait_for_deadline(next: Option<(Instant, u64)>) -> u64 {
     let Some((deadline, id)) = next else {
         return std::future::pending().await;
     };

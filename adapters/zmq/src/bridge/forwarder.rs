@@ -1,4 +1,4 @@
-//! The task that moves messages between a socket and its routes.
+//! The task that moves messages between a ZeroMQ socket and its routes.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -19,7 +19,7 @@ use super::push_sink::PushSink;
 use super::reload::NextForwarder;
 use super::router_source::RouterSource;
 use super::settings::SocketRoutes;
-use super::socket_context::{RouteEnds, SocketContext};
+use super::socket_context::{RouteHandles, SocketContext};
 use super::sub_source::SubSource;
 use super::subscriptions::SubscriptionTable;
 
@@ -42,7 +42,7 @@ impl Forwarder {
         socket_context: &Arc<SocketContext>,
         routes: &SocketRoutes,
         cx: &ComponentContext,
-    ) -> Result<(Self, RouteEnds), RouteTableError> {
+    ) -> Result<(Self, RouteHandles), RouteTableError> {
         use SocketPattern::{Dealer, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
         let socket = &*socket_context.config;
         let inputs = routes
@@ -55,7 +55,7 @@ impl Forwarder {
             .iter()
             .map(|end| RouteOutput::new(end.clone(), socket, cx));
         let sinks = sinks.collect::<Result<Vec<_>, _>>()?;
-        let ends = RouteEnds {
+        let route_handles = RouteHandles {
             sources: inputs.iter().map(|input| input.source.fork()).collect(),
             sinks: sinks
                 .iter()
@@ -93,7 +93,7 @@ impl Forwarder {
             Dealer | Req if sinks.routes.is_empty() => Self::Idle,
             Dealer | Req => Self::Dealer(Box::new(DealerSink::new(socket_context, sinks))),
         };
-        Ok((forwarder, ends))
+        Ok((forwarder, route_handles))
     }
 
     /// Sets the subscriptions that must exist before the first connection.

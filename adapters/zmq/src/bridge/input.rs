@@ -29,7 +29,7 @@ pub(super) struct RouteInput {
     socket: Arc<str>,
     /// Maximum payload size. The socket reads slightly more, for the topic and the reply envelope.
     max_message_bytes: usize,
-    /// Whether the first frame is a topic in every layout.
+    /// Whether the socket type treats the first frame as the topic, whatever the frame layout.
     has_topics: bool,
     warned_about_frames: bool,
     /// Cache of the last topic frame and its converted topic.
@@ -72,7 +72,7 @@ impl RouteInput {
 
     /// Adds a message to the backlog, or reports why it cannot be converted.
     pub(super) fn push(&mut self, peer: &PeerSession, frames: &[Bytes], now: Instant) {
-        match self.to_envelope(peer, frames, now) {
+        match self.build_envelope(peer, frames, now) {
             Ok(envelope) => self.source.push(None, envelope),
             // A dead letter could be replayed, which would bypass the ACL.
             Err(error) if error.cause == DropCause::NotAuthorized => {
@@ -121,7 +121,7 @@ impl RouteInput {
     }
 
     /// Converts the frames of one message.
-    pub(super) fn to_envelope(
+    pub(super) fn build_envelope(
         &mut self,
         peer: &PeerSession,
         frames: &[Bytes],

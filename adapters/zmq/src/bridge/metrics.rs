@@ -1,4 +1,4 @@
-//! The metrics of one socket. Each has the label `listener` or `broker`.
+//! The metrics of one ZeroMQ socket. Each metric has the label `listener` or `broker`.
 
 use parking_lot::Mutex;
 use weida_bridge::adapter::ComponentContext;

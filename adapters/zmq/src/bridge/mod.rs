@@ -1,7 +1,7 @@
 //! The gateway's ZeroMQ adapter, which connects ZeroMQ sockets to routes.
 //!
-//! [`adapters`] is the entry for the gateway's registry, and [`config`] has the keys of its tables.
-//! Each listener or broker is one [`ZmqSocket`]. See `docs/protocols/zmq.md`.
+//! [`adapters`] returns the adapters for the gateway's registry, and [`config`] defines their
+//! configuration keys. Each listener or broker is one [`ZmqSocket`]. See `docs/protocols/zmq.md`.
 //!
 //! | Socket | ZeroMQ peers | weida pattern | Source file |
 //! | --- | --- | --- | --- |

@@ -16,8 +16,9 @@ use weida_bridge::{
 use super::settings::{SinkRoute, SocketSettings};
 use crate::zmtp::Frames;
 
-/// For each route, the handle to continue with once a reload has ended the current one.
-pub(super) type NextSinks = Arc<Mutex<HashMap<RouteId, SinkHandle>>>;
+/// The sink handles that a reload has created, by route. A route switches to its new handle when
+/// the current one closes.
+pub(super) type ReplacementSinks = Arc<Mutex<HashMap<RouteId, SinkHandle>>>;
 
 /// The output of one route: converts its deliveries to frames.
 #[derive(Debug)]
@@ -50,12 +51,12 @@ impl RouteOutput {
 
     /// Returns the frames of a delivery, or completes it as rejected and returns `None`.
     pub(super) fn prepare(&mut self, delivery: &Delivery) -> Option<Frames> {
-        let frames = self.to_frames(&delivery.envelope);
+        let frames = self.build_frames(&delivery.envelope);
         let reject = |(outcome, reason)| self.handle.fail(delivery.id, outcome, reason);
         frames.map_err(reject).ok()
     }
 
-    fn to_frames(&mut self, envelope: &Envelope) -> Result<Frames, (Outcome, String)> {
+    fn build_frames(&mut self, envelope: &Envelope) -> Result<Frames, (Outcome, String)> {
         let (size, limit) = (envelope.payload.len(), self.max_message_bytes);
         if size > limit {
             let socket = &self.socket;
@@ -99,13 +100,13 @@ impl RouteOutput {
 #[derive(Debug)]
 pub(super) struct RouteOutputs {
     pub(super) routes: Vec<RouteOutput>,
-    next: NextSinks,
+    next: ReplacementSinks,
     has_consumers: Option<bool>,
     next_index: usize,
 }
 
 impl RouteOutputs {
-    pub(super) fn new(routes: Vec<RouteOutput>, next: &NextSinks) -> Self {
+    pub(super) fn new(routes: Vec<RouteOutput>, next: &ReplacementSinks) -> Self {
         Self {
             routes,
             next: Arc::clone(next),

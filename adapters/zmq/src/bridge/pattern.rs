@@ -1,4 +1,4 @@
-//! The socket types that the gateway can use.
+//! The ZeroMQ socket types that a listener or broker can use, and their properties.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -57,7 +57,7 @@ impl SocketPattern {
         )
     }
 
-    /// Returns whether the first frame of its messages is a topic.
+    /// Returns whether the first frame of each message is a topic.
     pub(super) const fn has_topics(self) -> bool {
         matches!(self, Self::Pub | Self::XPub | Self::Sub | Self::XSub)
     }

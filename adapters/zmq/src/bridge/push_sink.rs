@@ -59,8 +59,8 @@ impl PushSink {
                 if unsent.is_empty() {
                     break;
                 }
-                let writable =
-                    socket_context.wait_until(|core| core.has_room() || core.connected() == 0);
+                let writable = socket_context
+                    .wait_until(|core| core.has_send_capacity() || core.connected() == 0);
                 if stop.run_until_cancelled(writable).await.is_none()
                     || socket_context.core().connected() == 0
                 {

@@ -19,7 +19,7 @@ use weida_bridge::{BoxFuture, RouteId, RouteTableError, SinkHandle, SourceHandle
 use super::adapter::{SocketRole, ZmqAdapter, max_message_bytes, socket_routes};
 use super::forwarder::Forwarder;
 use super::settings::{Side, SocketRoutes};
-use super::socket_context::{RouteEnds, SocketContext};
+use super::socket_context::{RouteHandles, SocketContext};
 use super::{SocketPattern, ZmqSocket};
 
 /// How long a reload waits for a socket that is still busy with an earlier reload.
@@ -66,7 +66,7 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
             SocketPattern::Pull | SocketPattern::Push
         ) {
             let sinks = routes.sinks.into_iter().map(|sink| sink.route.id);
-            plan.renewed.extend(sinks);
+            plan.recreated_routes.extend(sinks);
             Reload::InPlace
         } else {
             Reload::Restart
@@ -89,12 +89,12 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
         if routes == socket_routes(plan.current) {
             return Ok(self.reattach(&routes, cx)?);
         }
-        let (forwarder, ends) = Forwarder::new(&socket_context, &routes, &cx)?;
+        let (forwarder, route_handles) = Forwarder::new(&socket_context, &routes, &cx)?;
         Ok(Some(Box::new(ReplaceRoutes {
             socket_context,
             next_forwarder,
             forwarder,
-            ends,
+            route_handles,
             cx,
         })))
     }
@@ -140,13 +140,13 @@ struct ReplaceRoutes {
     socket_context: Arc<SocketContext>,
     next_forwarder: Arc<NextForwarder>,
     forwarder: Forwarder,
-    ends: RouteEnds,
+    route_handles: RouteHandles,
     cx: ComponentContext,
 }
 
 impl PreparedReload for ReplaceRoutes {
-    /// Stops reading, because a closed route discards its input. The old route may close during
-    /// the reload, and the new one may be closed until then.
+    /// Stops a PULL socket from reading until `commit`. During the reload, both the old and the new
+    /// route may be closed, and a closed route discards its input.
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
         let (pattern, next_forwarder) = (self.socket_context.config.pattern, &self.next_forwarder);
         Box::pin(async move {
@@ -162,7 +162,7 @@ impl PreparedReload for ReplaceRoutes {
         let this = *self;
         *this.socket_context.component_context.lock() = this.cx;
         this.socket_context
-            .update_routes(|routes| *routes = this.ends);
+            .update_routes(|routes| *routes = this.route_handles);
         this.next_forwarder.set(this.forwarder);
         Box::pin(ready(()))
     }
@@ -189,7 +189,8 @@ impl Reattach {
         for end in &routes.sinks {
             match cx.sink(&end.route.id) {
                 Ok(sink) => sinks.push((end.route.id.clone(), sink)),
-                // The route keeps its handles.
+                // The reload did not replace this route's handles, so the socket keeps the current
+                // ones.
                 Err(RouteTableError::SinkTaken) => {}
                 Err(error) => return Err(error),
             }
@@ -206,7 +207,8 @@ impl Reattach {
 impl PreparedReload for Reattach {
     fn before_routes(&mut self) -> BoxFuture<'_, ()> {
         self.socket_context.update_routes(|routes| {
-            // The forwarder's source handles stay valid. These only report the socket's state.
+            // The forwarder's source handles stay valid. The new handles are only used to report
+            // the socket's connection state.
             routes.sources = std::mem::take(&mut self.sources);
             for (route, sink) in &self.sinks {
                 routes.sinks.insert(route.clone(), sink.completer());

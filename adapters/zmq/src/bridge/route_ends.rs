@@ -1,5 +1,5 @@
-//! Validates the sources and sinks that use a socket, and reports their capabilities to the
-//! gateway.
+//! Validates the route sources (`from`) and sinks (`to`) that use a ZeroMQ socket, and reports
+//! their capabilities to the gateway.
 
 use weida_bridge::adapter::{
     ComponentSpec, EndContext, Exchange, GraphNode, Rejections, RoleKind, SinkCaps, SourceCaps,
@@ -7,7 +7,7 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{Bind, Diagnostics, Location, Section};
 use weida_bridge::engine::Unroutable;
-use weida_bridge::{NamedLoss, report};
+use weida_bridge::{LossDescription, report};
 
 use super::adapter::{SocketRole, ZmqAdapter};
 use super::check::{TableChecker, describe_socket, tcp_target};
@@ -33,7 +33,7 @@ pub(super) fn source_caps<R: SocketRole>(
 ) -> SourceCaps {
     let (options, section) = (&cx.instance().options, cx.section);
     let pattern = options.pattern;
-    source.layout = check_end(source.frames.as_deref(), true, cx, out);
+    source.layout = check_common_keys(source.frames.as_deref(), true, cx, out);
     for (key, applies) in [
         ("topic", pattern.has_topics()),
         ("subscribe_on_demand", pattern.has_topics()),
@@ -54,7 +54,7 @@ pub(super) fn source_caps<R: SocketRole>(
     let mut losses = vec![no_acks_loss()];
     if pattern.has_requests() && source.on_error == OnError::Silent {
         let detail = "a requester receives no reply when its request fails";
-        losses.push(NamedLoss::new("no-error-reply", detail));
+        losses.push(LossDescription::new("no-error-reply", detail));
     }
     SourceCaps {
         prefixes: source.topic.to_vec(),
@@ -67,10 +67,10 @@ pub(super) fn source_caps<R: SocketRole>(
             _ if pattern.has_topics() => Rejections::Lost,
             _ => Rejections::Reported,
         },
-        has_logins: options.plain && R::KIND == RoleKind::Listener,
+        has_user_names: options.plain && R::KIND == RoleKind::Listener,
         node: graph_node(cx),
-        until_connected: Some(NOT_OPEN),
-        slow_peers: true,
+        initial_status: Some(NOT_OPEN),
+        unbounded_peer_latency: true,
         losses,
         ..SourceCaps::new(&ZEROMQ)
     }
@@ -83,7 +83,7 @@ pub(super) fn sink_caps<R: SocketRole>(
 ) -> SinkCaps {
     let (options, section) = (&cx.instance().options, cx.section);
     let is_publisher = options.pattern.has_topics();
-    sink.layout = check_end(sink.frames.as_deref(), false, cx, out);
+    sink.layout = check_common_keys(sink.frames.as_deref(), false, cx, out);
     if !is_publisher {
         section.reject(&["prefix_match"], &describe_socket(options), out);
     }
@@ -100,20 +100,20 @@ pub(super) fn sink_caps<R: SocketRole>(
         },
         reports_interest: is_publisher,
         node: graph_node(cx),
-        until_connected: Some(NOT_OPEN),
-        slow_peers: true,
+        initial_status: Some(NOT_OPEN),
+        unbounded_peer_latency: true,
         losses: vec![no_acks_loss()],
         ..SinkCaps::unconfirmed(&ZEROMQ, NO_ACKS)
     }
 }
 
-fn no_acks_loss() -> NamedLoss {
+fn no_acks_loss() -> LossDescription {
     let detail = "ZeroMQ has no acknowledgements, so a sent message may not arrive";
-    NamedLoss::new("no-acks", detail)
+    LossDescription::new("no-acks", detail)
 }
 
 /// Checks the keys that sources and sinks share, and returns the frame layout.
-fn check_end<R: SocketRole>(
+fn check_common_keys<R: SocketRole>(
     frames: Option<&[String]>,
     is_source: bool,
     cx: &EndContext<'_, ZmqAdapter<R>>,
@@ -183,7 +183,7 @@ fn before_wildcard(prefix: &str) -> Option<&str> {
 /// listeners shares that listener's node.
 fn graph_node<R: SocketRole>(cx: &EndContext<'_, ZmqAdapter<R>>) -> GraphNode {
     let instance = cx.instance();
-    let own_listener = |endpoint: &String| match tcp_target(endpoint) {
+    let find_local_listener = |endpoint: &String| match tcp_target(endpoint) {
         Some((host, port)) => cx.scope.own_listener("zmq", host, port),
         None => {
             let path = Bind::Unix(endpoint.strip_prefix("ipc://")?.into());
@@ -194,7 +194,7 @@ fn graph_node<R: SocketRole>(cx: &EndContext<'_, ZmqAdapter<R>>) -> GraphNode {
     };
     let mut endpoints = instance.options.connect_endpoints.iter();
     let listener = match R::KIND {
-        RoleKind::Broker => endpoints.find_map(own_listener),
+        RoleKind::Broker => endpoints.find_map(find_local_listener),
         RoleKind::Listener => None,
     };
     GraphNode::Local(format!("zmq/{}", listener.unwrap_or(&instance.name)))
@@ -231,7 +231,7 @@ pub(super) fn check_routes<R: SocketRole>(
     }
 }
 
-/// Returns the location of the socket's name in a route end.
+/// Returns the location of the socket's name in a route's `from` or `to` table.
 fn name_location(section: &Section) -> Location {
     let mut keys = ["listener", "broker"].into_iter();
     section.value(keys.find(|key| section.has(key)).unwrap_or("socket"))

@@ -48,7 +48,7 @@ struct ReplyAddress {
     envelope: Vec<Bytes>,
 }
 
-/// A pending request. It has no outcome if its connection ended first.
+/// A pending request. The outcome is `None` if the requester disconnected first.
 type PendingReply = BoxFuture<'static, (ReplyAddress, Option<Outcome>)>;
 
 impl RouterSource {
@@ -121,21 +121,22 @@ impl RouterSource {
         }
         let (envelope, body) = frames.split_at(delimiter + 1);
         let complete = self.input.check_complete(frames);
-        let request =
-            match complete.and_then(|()| self.input.to_envelope(&session, body, Instant::now())) {
-                Ok(request) => request,
-                Err(error) => {
-                    let outcome = Outcome::Dropped(error.cause);
-                    self.input.discard(frames, &outcome);
-                    let reply_to = ReplyAddress {
-                        peer: Arc::clone(peer),
-                        envelope: envelope.to_vec(),
-                    };
-                    self.fail(&reply_to, &outcome);
-                    return None;
-                }
-            };
-        let outcome = call(
+        let request = match complete
+            .and_then(|()| self.input.build_envelope(&session, body, Instant::now()))
+        {
+            Ok(request) => request,
+            Err(error) => {
+                let outcome = Outcome::Dropped(error.cause);
+                self.input.discard(frames, &outcome);
+                let reply_to = ReplyAddress {
+                    peer: Arc::clone(peer),
+                    envelope: envelope.to_vec(),
+                };
+                self.fail(&reply_to, &outcome);
+                return None;
+            }
+        };
+        let outcome = forward_request(
             self.input.source.fork(),
             request,
             session.disconnected.clone(),
@@ -217,7 +218,7 @@ impl RouterSource {
 
 /// Sends one request through the route. If the requester disconnects first, dropping the handle
 /// cancels the request.
-async fn call(
+async fn forward_request(
     mut source: SourceHandle,
     request: Envelope,
     disconnected: CancellationToken,

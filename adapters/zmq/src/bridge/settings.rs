@@ -1,4 +1,4 @@
-//! The settings of a running socket, with all defaults derived.
+//! The settings of a running ZeroMQ socket and its routes, with all defaults applied.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,9 +53,9 @@ pub enum Side {
 pub enum ListenerAuth {
     /// Every peer is `anonymous`.
     Anonymous,
-    /// By user name and password.
+    /// Peers authenticate with a user name and password.
     Plain,
-    /// By CURVE key.
+    /// Peers authenticate with a CURVE key.
     Curve {
         /// The listener's long-term secret key.
         secret: CurveSecret,
@@ -100,7 +100,7 @@ impl SocketSettings {
 pub struct SocketRoutes {
     /// The routes that the socket feeds.
     pub sources: Vec<SourceRoute>,
-    /// The routes that the socket delivers.
+    /// The routes whose destination is the socket.
     pub sinks: Vec<SinkRoute>,
 }
 

@@ -21,7 +21,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     },
     source: EndSetup {
         keys: &[(Field::Topic, "topic")],
-        needs: &[],
+        required_fields: &[],
         complete: |_| {},
         questions: &[Question::new(
             Field::Topic,
@@ -31,7 +31,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     },
     sink: EndSetup {
         keys: &[(Field::Topic, "topic")],
-        needs: &[],
+        required_fields: &[],
         complete: |_| {},
         questions: &[],
         client: |_| None,
@@ -39,7 +39,7 @@ pub(crate) const SETUP: BrokerSetup = BrokerSetup {
     join: JoinSetup {
         field: Field::Topic,
         default: Some(""),
-        has_copies: true,
+        supports_fan_out: true,
         source_keys: &[],
         sink_keys: None,
         peer_keys: &[],

@@ -1,5 +1,5 @@
-//! State shared by all socket types of the adapter: connected peers, their permissions, and the
-//! connection state that is reported to routes.
+//! The state that all tasks of one ZeroMQ listener or broker share: its connected peers, their
+//! permissions, and the connection state that is reported to its routes.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -23,7 +23,7 @@ use weida_bridge::{
 use super::auth::Authenticator;
 use super::client::PeerClient;
 use super::metrics::{DisconnectReason, RejectReason, SocketMetrics};
-use super::output::{NextSinks, RouteOutputs};
+use super::output::{ReplacementSinks, RouteOutputs};
 use super::routing_id::RoutingId;
 use super::settings::{Side, SocketSettings};
 use super::{BATCH_MESSAGES, SocketPattern, acl};
@@ -50,26 +50,27 @@ pub(super) struct SocketContext {
     pub(super) config: Arc<SocketSettings>,
     pub(super) socket: SocketHandle,
     pub(super) metrics: Arc<SocketMetrics>,
-    /// The context of the active configuration.
+    /// The gateway's context for the active configuration. A reload replaces it.
     pub(super) component_context: Mutex<ComponentContext>,
     /// The socket's routes, and the state that was last reported to them.
-    pub(super) routes: Mutex<(RouteEnds, Option<ConnectionState>)>,
-    pub(super) next_sinks: NextSinks,
-    /// Owns the tasks of the socket.
+    pub(super) routes: Mutex<(RouteHandles, Option<ConnectionState>)>,
+    pub(super) next_sinks: ReplacementSinks,
+    /// The ZeroMQ context, which owns the socket's connection tasks.
     pub(super) zmq_context: Context,
     pub(super) peers: Mutex<HashMap<u64, PeerEntry>>,
-    /// Subscribed before the socket binds or connects, so that `watch` counts the first connection.
+    /// A monitor that is created before the socket binds or connects, so that
+    /// `handle_monitor_events` counts the first connection.
     pub(super) early_events: Mutex<Option<MonitorStream>>,
 }
 
 /// The handles through which a socket reports its state to its routes.
 #[derive(Default)]
-pub(super) struct RouteEnds {
+pub(super) struct RouteHandles {
     pub(super) sources: Vec<SourceHandle>,
     pub(super) sinks: HashMap<RouteId, Completer>,
 }
 
-impl RouteEnds {
+impl RouteHandles {
     fn set_state(&self, state: &ConnectionState) {
         for source in &self.sources {
             source.set_state(state.clone());
@@ -133,9 +134,9 @@ impl SocketContext {
         let mut core = socket.core();
         // `retry_failed_endpoints` retries refused endpoints, so a refusal must not end the
         // socket's task.
-        core.owner_reconnects = true;
+        core.reconnects_externally = true;
         // Subscribers and PULL peers send no messages that a route could dead-letter.
-        core.truncates = !matches!(kind, SocketType::XPub | SocketType::Push);
+        core.truncate_oversized = !matches!(kind, SocketType::XPub | SocketType::Push);
         drop(core);
         if matches!(config.side, Side::Listener(_)) {
             context.set_zap_handler(Authenticator {
@@ -225,10 +226,10 @@ impl SocketContext {
         max: usize,
     ) -> usize {
         loop {
-            self.wait_until(SocketCore::has_room).await;
+            self.wait_until(SocketCore::has_send_capacity).await;
             tokio::select! {
                 biased;
-                () = self.wait_until(|core| !core.has_room()) => {}
+                () = self.wait_until(|core| !core.has_send_capacity()) => {}
                 route = sinks.recv_many(out, max) => return route,
             }
         }
@@ -389,7 +390,7 @@ impl SocketContext {
     }
 
     /// Handles monitor events until the socket is closed.
-    pub(super) async fn watch(&self) {
+    pub(super) async fn handle_monitor_events(&self) {
         let early = self.early_events.lock().take();
         let mut events = early.unwrap_or_else(|| self.socket.monitor(u32::MAX));
         let mut retry_checks = tokio::time::interval(RETRY_CHECK_INTERVAL);
@@ -444,7 +445,7 @@ impl SocketContext {
         );
         let (broker_state, state) = if connected > 0 || (accepts && !needs_peers) {
             (BrokerState::Running, ConnectionState::Connected)
-        } else if let Some(reason) = self.refusal() {
+        } else if let Some(reason) = self.refusal_reason() {
             (BrokerState::Broken, ConnectionState::Failed(reason.into()))
         } else {
             let name = &self.config.name;
@@ -476,7 +477,7 @@ impl SocketContext {
     }
 
     /// Changes the routes, and reports the current state to them.
-    pub(super) fn update_routes(&self, update: impl FnOnce(&mut RouteEnds)) {
+    pub(super) fn update_routes(&self, update: impl FnOnce(&mut RouteHandles)) {
         let (ends, reported) = &mut *self.routes.lock();
         update(ends);
         if let Some(state) = reported {
@@ -484,8 +485,8 @@ impl SocketContext {
         }
     }
 
-    /// Returns an endpoint's reason if every endpoint has refused the socket.
-    fn refusal(&self) -> Option<String> {
+    /// If every endpoint has refused the connection, returns the reason given by one of them.
+    fn refusal_reason(&self) -> Option<String> {
         let reasons = self.socket.endpoints().into_iter().map(|entry| {
             let EndpointState::Failed { reason } = &entry.state else {
                 return None;
@@ -602,7 +603,7 @@ impl fmt::Debug for SocketContext {
     }
 }
 
-/// Remembers why the last connection attempt failed, until one succeeds.
+/// Records why the last connection attempt failed. A successful handshake clears the error.
 fn update_last_error(last_error: &mut Option<String>, event: &MonitorEvent) {
     match event.kind {
         EventKind::HandshakeSucceeded => *last_error = None,
@@ -680,7 +681,7 @@ mod tests {
         let shared = Arc::clone(&socket_context.socket.shared);
         let (key, peer) = shared.core.lock().attach(NewPeer::anonymous(None)).unwrap();
         let session = socket_context.peer_session(&peer);
-        let watching = async { socket_context.watch().await };
+        let watching = async { socket_context.handle_monitor_events().await };
         let disconnecting = async {
             // Overflow the monitor queue before it is polled, so that the disconnect event is
             // dropped.
@@ -693,7 +694,7 @@ mod tests {
         };
         tokio::select! {
             biased;
-            () = watching => panic!("`watch` returned although the socket is open"),
+            () = watching => panic!("`handle_monitor_events` returned although the socket is open"),
             () = disconnecting => {}
             () = tokio::time::sleep(Duration::from_secs(10)) => panic!("the peer was not removed"),
         }

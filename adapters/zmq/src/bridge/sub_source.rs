@@ -23,7 +23,7 @@ const UNSUBSCRIBE_DELAY: Duration = Duration::from_secs(5);
 /// Maximum number of messages buffered for a full route. Later ones are dropped for that route
 /// only, because the socket keeps reading for its other routes.
 const MAX_BACKLOG: usize = 1024;
-/// The same bound in payload bytes.
+/// Maximum number of payload bytes buffered for a full route.
 const MAX_BACKLOG_BYTES: usize = 8 << 20;
 
 /// The task of a SUB socket.
@@ -32,7 +32,7 @@ pub(super) struct SubSource {
     pub(super) socket_context: Arc<SocketContext>,
     pub(super) inputs: Vec<RouteInput>,
     /// The subscription state of each route, in the order of `inputs`.
-    pub(super) demand: Vec<SubscriptionState>,
+    pub(super) subscriptions: Vec<SubscriptionState>,
 }
 
 /// Whether a route is subscribed, and since when it has had no subscribers.
@@ -44,11 +44,11 @@ pub(super) struct SubscriptionState {
 
 impl SubSource {
     pub(super) fn new(socket_context: Arc<SocketContext>, inputs: Vec<RouteInput>) -> Self {
-        let demand = vec![SubscriptionState::default(); inputs.len()];
+        let subscriptions = vec![SubscriptionState::default(); inputs.len()];
         Self {
             socket_context,
             inputs,
-            demand,
+            subscriptions,
         }
     }
 
@@ -136,7 +136,7 @@ impl SubSource {
                 .component_context
                 .lock()
                 .has_demand(&config.route.id);
-            let demand = &mut self.demand[index];
+            let demand = &mut self.subscriptions[index];
             if has_subscribers {
                 demand.idle_since = None;
                 if !demand.subscribed {
@@ -165,7 +165,7 @@ impl SubSource {
             }
         }
         drop(core);
-        self.demand[index] = SubscriptionState {
+        self.subscriptions[index] = SubscriptionState {
             subscribed,
             idle_since: None,
         };

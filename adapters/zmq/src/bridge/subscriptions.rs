@@ -33,7 +33,7 @@ struct RouteFilters {
     route_filter: Filter,
     strict: bool,
     /// Whether the route leaves topics unchanged, so that a prefix can be converted to a filter.
-    keeps_topics: bool,
+    preserves_topics: bool,
     /// The number of prefixes that require each filter.
     ref_counts: BTreeMap<Filter, usize>,
 }
@@ -46,7 +46,7 @@ impl SubscriptionTable {
         let source = |route: &SinkRoute| RouteFilters {
             route_filter: weida_filter(&route.route),
             strict: route.strict_prefixes,
-            keeps_topics: route.route.topic.is_identity()
+            preserves_topics: route.route.topic.is_identity()
                 && route.topic_encoding == TopicEncoding::Refuse
                 && route.frames.begins_with_topic(),
             ref_counts: BTreeMap::new(),
@@ -64,7 +64,7 @@ impl SubscriptionTable {
     /// it.
     pub(super) fn add(&mut self, connection: u64, prefix: &Bytes) -> Result<bool, RejectReason> {
         let prefixes = self.by_connection.get(&connection);
-        if prefixes.is_some_and(|held| held.contains(prefix)) {
+        if prefixes.is_some_and(|subscribed| subscribed.contains(prefix)) {
             return Ok(false);
         }
         let connection_count = prefixes.map_or(0, BTreeSet::len);
@@ -197,7 +197,7 @@ fn weida_filter(route: &Route) -> Filter {
 
 impl RouteFilters {
     fn coverage(&self, prefix: &[u8]) -> PrefixCoverage {
-        if self.keeps_topics {
+        if self.preserves_topics {
             cover_prefix(&self.route_filter, prefix, self.strict)
         } else {
             PrefixCoverage::Filter(self.route_filter.clone())

@@ -25,7 +25,8 @@ pub const ZEROMQ: TopicSyntax = weida_bridge::names::syntax::ZEROMQ;
 
 /// How topic frames, which are bytes, are converted to and from text.
 ///
-/// An encoding applies to every topic of its route. Otherwise two topics could become the same.
+/// An encoding applies to every topic of its route. If only binary topics were encoded, an encoded
+/// topic could collide with a text topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TopicEncoding {
@@ -218,13 +219,13 @@ mod tests {
         );
     }
 
-    fn name() -> impl Strategy<Value = String> {
+    fn topic_strategy() -> impl Strategy<Value = String> {
         proptest::collection::vec("[ab*#%]{0,2}", 1..4).prop_map(|segments| segments.join("."))
     }
 
     proptest! {
         #[test]
-        fn filter_matches_every_topic_that_the_prefix_matches(topic in name(), cut in 0usize..8) {
+        fn filter_matches_every_topic_that_the_prefix_matches(topic in topic_strategy(), cut in 0usize..8) {
             let all = Filter::new("#").unwrap();
             let end = cut.min(topic.len());
             let weida = ZEROMQ.name_to(&WEIDA, &topic).unwrap();

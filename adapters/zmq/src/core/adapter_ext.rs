@@ -31,7 +31,7 @@ impl SocketCore {
         frames: Frames,
         blocks_when_full: bool,
     ) -> Result<PublishCounts, Error> {
-        let mut targets = std::mem::take(&mut self.scratch);
+        let mut targets = std::mem::take(&mut self.publish_targets);
         targets.clear();
         self.subscriptions.matching(frames.first(), &mut targets);
         targets.sort_unstable();
@@ -44,7 +44,7 @@ impl SocketCore {
                 false => queued += 1,
             }
         }
-        self.scratch = targets;
+        self.publish_targets = targets;
         if blocks_when_full && queued == 0 && dropped > 0 {
             return Err(Error::Again);
         }
@@ -61,7 +61,7 @@ impl SocketCore {
     }
 
     /// Returns whether a PUSH or DEALER socket can queue a message for a connected peer.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_send_capacity(&self) -> bool {
         let has_room =
             |pipe: &Pipe| pipe.accepts_messages(true) && (self.options.conflate || !pipe.out_full);
         let mut pipes = self.round_robin.iter().filter_map(|id| self.pipes.get(id));
@@ -155,14 +155,14 @@ impl SocketCore {
 
     /// Returns the IDs of all open connections.
     pub(crate) fn connections(&self) -> HashSet<u64> {
-        let links = self.pipes.values().filter_map(|pipe| pipe.conn.as_ref());
-        links.map(PipeConnection::connection).collect()
+        let connections = self.pipes.values().filter_map(|pipe| pipe.conn.as_ref());
+        connections.map(PipeConnection::connection).collect()
     }
 
     /// Returns the number of connections from `address`.
     pub(crate) fn connected_from(&self, address: IpAddr) -> usize {
-        let links = self.pipes.values().filter_map(|pipe| pipe.conn.as_ref());
-        links
+        let connections = self.pipes.values().filter_map(|pipe| pipe.conn.as_ref());
+        connections
             .filter_map(|conn| conn.info.remote_address)
             .filter(|remote| remote.ip().to_canonical() == address)
             .count()

@@ -1,4 +1,5 @@
-//! Attaches connections to pipes after the handshake, assigns routing IDs, and detaches them again.
+//! Attaches a connection to a pipe (the queues of one peer) after the handshake, assigns its
+//! routing ID, and detaches it when it closes.
 
 use std::sync::Arc;
 
@@ -312,7 +313,7 @@ impl SocketCore {
         };
         pipe.conn = None;
         (
-            pipe.parked,
+            pipe.writer_idle,
             pipe.direct_write_active,
             pipe.wake_after_direct_write,
         ) = (false, false, false);
@@ -359,11 +360,11 @@ impl SocketCore {
             return;
         };
         self.counters.lost_on_disconnect += pipe.discard_out();
-        let was_gone = std::mem::replace(&mut pipe.closed, true);
+        let was_closed = std::mem::replace(&mut pipe.closed, true);
         if pipe.inbox.is_empty() {
             self.pipes.remove(&id);
-            self.closed_with_unread -= usize::from(was_gone);
-        } else if !was_gone {
+            self.closed_with_unread -= usize::from(was_closed);
+        } else if !was_closed {
             self.closed_with_unread += 1;
         }
         self.stop_sending(id);
@@ -557,13 +558,13 @@ mod tests {
                 "{name} {peer_connects}"
             );
             assert_eq!(core.counters.lost_on_disconnect, 2 - expected as u64);
-            let reached = send(&mut core, "ann").is_ok();
+            let is_routable = send(&mut core, "ann").is_ok();
             assert_eq!(
-                reached,
+                is_routable,
                 name == "ann",
                 "the old routing ID must be unreachable"
             );
-            assert_eq!(queued_count(&mut core, next), usize::from(reached));
+            assert_eq!(queued_count(&mut core, next), usize::from(is_routable));
         }
     }
 }

@@ -1,7 +1,8 @@
 //! Direct writes, a latency optimization for REQ and REP sockets.
 //!
-//! If a connection is idle, the sending task writes the message to it without waking the driver.
-//! The driver does not write in the meantime, and afterwards writes whatever did not fit.
+//! If a connection is idle, the sending task writes the message to it without waking the driver
+//! (the connection's task). The driver does not write in the meantime, and afterwards writes
+//! whatever did not fit.
 
 use std::fmt::Debug;
 use std::sync::{Arc, Weak};
@@ -47,7 +48,7 @@ impl SocketCore {
         let id = self.deferred_wake.take()?;
         let limits = self.options.send_limits();
         let pipe = self.pipes.get_mut(&id)?;
-        let idle = pipe.parked && pipe.close_action.is_none() && pipe.control.is_empty();
+        let idle = pipe.writer_idle && pipe.close_action.is_none() && pipe.control.is_empty();
         let is_small = pipe.out.len() == 1 && pipe.out_payload_bytes <= MAX_DIRECT_WRITE_BYTES;
         let conn = pipe.conn.as_ref().filter(|_| idle && is_small);
         let target = conn.and_then(|conn| {
@@ -61,7 +62,7 @@ impl SocketCore {
             return None;
         };
         let frames = pipe.pop_out()?;
-        pipe.parked = false;
+        pipe.writer_idle = false;
         pipe.direct_write_active = true;
         pipe.traffic.sent += 1;
         pipe.traffic.sent_bytes += frames.bytes() as u64;
@@ -94,7 +95,7 @@ impl SocketCore {
             return;
         };
         pipe.direct_write_active = false;
-        pipe.parked = true;
+        pipe.writer_idle = true;
         if !is_complete && started {
             pipe.control.push_front(Control::Remainder(remainder));
         } else if !is_complete {

@@ -60,9 +60,9 @@ impl SocketCore {
                 break;
             }
             if pipe.in_full && !self.options.conflate {
-                let drops = self.kind.is_subscriber()
+                let drops_overflow = self.kind.is_subscriber()
                     && self.options.sub_overflow == SubOverflow::DropNewest;
-                if !drops {
+                if !drops_overflow {
                     break;
                 }
                 self.counters.dropped_hwm += batch.len() as u64;
@@ -82,7 +82,7 @@ impl SocketCore {
 
     /// Returns whether all messages are queued unchanged, without filtering or dropping.
     fn accepts_all(&self) -> bool {
-        let kind = match self.kind {
+        let accepts_by_type = match self.kind {
             SocketType::Pull | SocketType::Dealer | SocketType::Pair => true,
             SocketType::XSub => self.options.sub_overflow == SubOverflow::Backpressure,
             SocketType::Sub => {
@@ -92,7 +92,7 @@ impl SocketCore {
             }
             _ => false,
         };
-        kind && !self.options.conflate
+        accepts_by_type && !self.options.conflate
     }
 
     /// Fast path of `deliver` for sockets that accept all messages.

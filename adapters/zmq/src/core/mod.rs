@@ -140,22 +140,25 @@ pub(crate) struct SocketCore {
     last_value_peer: Option<PeerKey>,
     /// The peer of the subscription that the application received last.
     pub(crate) last_subscriber: Option<PeerKey>,
-    /// Whether this XPUB was created by `with_admission`.
+    /// Whether this XPUB was created by `with_admission`, so the application accepts or rejects
+    /// each subscription.
     pub(crate) admission: bool,
     pub(crate) refusals: RefusalTracker,
-    /// Set while every endpoint has failed permanently and at least one of them refused this
-    /// socket.
+    /// The error to report while every endpoint has failed permanently and at least one of them
+    /// refused this socket.
     refused: Option<Error>,
-    /// Whether the owner reconnects failed endpoints itself, so calls wait instead of failing.
-    pub(crate) owner_reconnects: bool,
-    /// Whether an oversized message is truncated for the owner instead of ending its connection.
-    pub(crate) truncates: bool,
+    /// Whether the socket's user (the gateway adapter) reconnects failed endpoints itself. If so,
+    /// `send` and `recv` keep waiting after a refusal instead of failing.
+    pub(crate) reconnects_externally: bool,
+    /// Whether an oversized message is truncated and passed to the application. Otherwise it closes
+    /// the connection.
+    pub(crate) truncate_oversized: bool,
     pub(crate) counters: Counters,
     pub(crate) terminated: bool,
     connected: usize,
     /// Number of closed pipes that still hold unread messages.
     closed_with_unread: usize,
-    scratch: Vec<u64>,
+    publish_targets: Vec<u64>,
     /// The pipe for which the last request or reply was queued without waking its driver.
     deferred_wake: Option<u64>,
     /// The pipe from which the prefetch buffer was filled.
@@ -241,7 +244,7 @@ impl SocketCore {
 
     /// Returns the error for a call that would otherwise wait forever for a peer.
     pub(crate) fn refusal(&self) -> Option<Error> {
-        let is_permanent = self.connected == 0 && !self.owner_reconnects;
+        let is_permanent = self.connected == 0 && !self.reconnects_externally;
         self.refused.as_ref().filter(|_| is_permanent).cloned()
     }
 

@@ -166,7 +166,7 @@ impl SocketCore {
     }
 
     fn publish(&mut self, frames: Frames) -> Result<(), (Error, Frames)> {
-        let mut targets = std::mem::take(&mut self.scratch);
+        let mut targets = std::mem::take(&mut self.publish_targets);
         targets.clear();
         if let Some(key) = self.last_value_peer {
             if self.admission {
@@ -204,14 +204,14 @@ impl SocketCore {
             })
         };
         if self.options.xpub_nodrop && !conflate && any_full(self) {
-            self.scratch = targets;
+            self.publish_targets = targets;
             return Err((Error::Again, frames));
         }
         self.last_value_peer = None;
         for id in &targets {
             self.send_copy(*id, &frames);
         }
-        self.scratch = targets;
+        self.publish_targets = targets;
         Ok(())
     }
 
@@ -264,7 +264,7 @@ impl SocketCore {
         }
         let bytes = pipe.move_out(batch, BATCH_MESSAGES.min(max_messages), BATCH_BYTES);
         if control.is_empty() && batch.is_empty() {
-            pipe.parked = true;
+            pipe.writer_idle = true;
             return OutboundStatus::Idle;
         }
         pipe.traffic.sent += batch.len() as u64;

@@ -142,8 +142,8 @@ pub(crate) struct Pipe {
     pub(crate) is_outbound: bool,
     /// Whether the pipe is closed and only kept for its unread messages.
     pub(crate) closed: bool,
-    /// Whether the driver is waiting for data to send.
-    pub(crate) parked: bool,
+    /// Whether the driver is idle and waiting for data to send.
+    pub(crate) writer_idle: bool,
     /// Whether a direct write is in progress.
     pub(crate) direct_write_active: bool,
     /// Whether the driver must be woken when the direct write finishes.
@@ -299,8 +299,8 @@ impl Pipe {
     }
 
     pub(crate) fn wake_writer(&mut self) {
-        if self.parked {
-            self.parked = false;
+        if self.writer_idle {
+            self.writer_idle = false;
             self.writer.notify_one();
         } else if self.direct_write_active {
             self.wake_after_direct_write = true;

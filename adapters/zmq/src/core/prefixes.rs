@@ -50,11 +50,11 @@ pub(crate) struct PrefixTable {
 impl PrefixTable {
     /// Adds a subscription. Returns whether the peer is new on this prefix, and whether it is the
     /// first peer.
-    pub(crate) fn add(&mut self, prefix: &Bytes, pipe: u64, counted: bool) -> (bool, bool) {
+    pub(crate) fn add(&mut self, prefix: &Bytes, pipe: u64, ref_counted: bool) -> (bool, bool) {
         let peers = self.map.entry(prefix.clone()).or_default();
         let first = peers.is_empty();
         if let Some((_, count)) = peers.iter_mut().find(|(id, _)| *id == pipe) {
-            if counted {
+            if ref_counted {
                 *count = count.saturating_add(1);
             }
             return (false, false);
@@ -65,10 +65,15 @@ impl PrefixTable {
 
     /// Removes a subscription. Returns whether the peer has left the prefix and whether it was the
     /// last peer, or `None` if it was not subscribed.
-    pub(crate) fn remove(&mut self, prefix: &[u8], pipe: u64, all: bool) -> Option<(bool, bool)> {
+    pub(crate) fn remove(
+        &mut self,
+        prefix: &[u8],
+        pipe: u64,
+        remove_all_refs: bool,
+    ) -> Option<(bool, bool)> {
         let peers = self.map.get_mut(prefix)?;
         let index = peers.iter().position(|(id, _)| *id == pipe)?;
-        if !all && peers[index].1 > 1 {
+        if !remove_all_refs && peers[index].1 > 1 {
             peers[index].1 -= 1;
             return Some((false, false));
         }
@@ -132,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn subscriptions_are_counted_or_deduplicated() {
+    fn subscriptions_are_ref_counted_or_deduplicated() {
         let a = Bytes::from_static(b"A");
         let mut set = PrefixTable::default();
         assert_eq!(set.add(&a, 1, false), (true, true));

@@ -13,9 +13,10 @@ use crate::zmtp::command::printable_reason;
 
 /// Maximum number of tracked origins. The oldest entry is evicted first.
 const MAX_ORIGINS: usize = 4096;
-/// Maximum number of connections that are held open to delay their refusal.
+/// Maximum number of connections that are held open to delay their refusal (the tarpit).
 const MAX_TARPIT: usize = 128;
-const WINDOW: Duration = Duration::from_secs(10);
+/// An origin's refusal count resets after this long without a refusal.
+const RESET_WINDOW: Duration = Duration::from_secs(10);
 const MAX_DELAY: Duration = Duration::from_secs(30);
 
 /// The key under which refusals are tracked: CURVE key, user ID or IP address.
@@ -96,7 +97,7 @@ impl RefusalTracker {
             reason: String::new(),
         });
         let elapsed = now.duration_since(record.last);
-        if elapsed > WINDOW.max(delay_of(record.count) + WINDOW) {
+        if elapsed > RESET_WINDOW.max(delay_of(record.count) + RESET_WINDOW) {
             record.count = 0;
         }
         record.count = record.count.saturating_add(1);
@@ -187,7 +188,7 @@ mod tests {
         assert_eq!(refusals.order.len(), MAX_ORIGINS);
         assert!(
             refusals
-                .hold_down_reason(&PeerOrigin::User("0".to_owned()), WINDOW, now)
+                .hold_down_reason(&PeerOrigin::User("0".to_owned()), RESET_WINDOW, now)
                 .is_none()
         );
         assert_eq!(

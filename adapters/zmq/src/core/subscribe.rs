@@ -1,4 +1,5 @@
-//! Subscription handling for publishers (the peers' subscriptions) and subscribers (their own).
+//! Subscription handling in the socket core. A publisher tracks the subscriptions of its peers, and
+//! a subscriber sends its own subscriptions to them.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -27,7 +27,8 @@ pub(crate) enum AuthResult {
     Refused(u16),
     /// The ZAP handler's reply was malformed or missing.
     Invalid(ProtocolCode),
-    /// The peer was refused recently and is refused again with the same reason.
+    /// The peer was refused less than `refuse_hold_down` ago, and is refused again with the same
+    /// reason.
     HeldDown(String),
 }
 

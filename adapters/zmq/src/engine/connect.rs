@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::driver::{Connection, ConnectionOutcome};
 use super::stream::{Stream, apply_tcp_options};
 use super::{
-    EndpointPhase, EndpointState, SharedSocket, is_lingering, linger_started, should_stop,
+    EndpointPhase, EndpointState, SharedSocket, is_lingering, linger_started, wait_for_stop,
 };
 use crate::endpoint::{Endpoint, IpcAddress, TcpEndpoint};
 use crate::monitor::EventKind;
@@ -46,7 +46,7 @@ pub(crate) async fn run(
         );
         let attempt = tokio::select! {
             biased;
-            () = should_stop(&shared, Some(pipe), phase.clone()) => break,
+            () = wait_for_stop(&shared, Some(pipe), phase.clone()) => break,
             attempt = attempt => attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
         };
         match attempt {
@@ -74,8 +74,8 @@ pub(crate) async fn run(
                             backoff.reset();
                         }
                         let is_pair = matches!(shared.kind, SocketType::Pair | SocketType::Channel);
-                        let stops = shared.options.reconnect_stop_after_disconnect;
-                        (fatal, stops.unwrap_or(is_pair))
+                        let stop_after_disconnect = shared.options.reconnect_stop_after_disconnect;
+                        (fatal, stop_after_disconnect.unwrap_or(is_pair))
                     }
                 };
                 if let Some(reason) = fatal {
@@ -104,7 +104,7 @@ pub(crate) async fn run(
         shared.set_state(pipe, EndpointState::Connecting);
         shared.emit(EventKind::ConnectRetried, &name, millis, "");
         tokio::select! {
-            () = should_stop(&shared, Some(pipe), phase.clone()) => break,
+            () = wait_for_stop(&shared, Some(pipe), phase.clone()) => break,
             () = sleep(delay) => {}
         }
     }
@@ -237,10 +237,10 @@ mod tests {
         }
         backoff.reset();
         assert!(backoff.next_delay().unwrap() <= Duration::from_millis(150));
-        let never = SocketOptions {
+        let no_reconnect = SocketOptions {
             reconnect_ivl: None,
             ..SocketOptions::default()
         };
-        assert_eq!(Backoff::new(&never).next_delay(), None);
+        assert_eq!(Backoff::new(&no_reconnect).next_delay(), None);
     }
 }

@@ -19,7 +19,7 @@ use super::stream::Stream;
 use super::write::Writer;
 use super::{
     CLOSE_GRACE, EndpointPhase, SharedSocket, YieldCounter, is_lingering, linger_expired,
-    linger_started, should_stop,
+    linger_started, wait_for_stop,
 };
 use crate::core::pipe::{CloseAction, Control};
 use crate::core::{AttachError, DirectWriter, NewPeer, OutboundStatus, PeerKey, PipeSignals};
@@ -81,7 +81,7 @@ impl Connection {
         let accepted = self.pipe.is_none();
         let result = tokio::select! {
             biased;
-            () = should_stop(shared, self.pipe, self.phase.clone()) => {
+            () = wait_for_stop(shared, self.pipe, self.phase.clone()) => {
                 return ConnectionOutcome::Stopped;
             }
             result = handshake::run(shared, &self.stream, &self.endpoint, remote, accepted) => {
@@ -388,13 +388,13 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    async fn run(&self, open: Option<CurveDecryptor>, mut buffer: BytesMut) -> StopReason {
+    async fn run(&self, decryptor: Option<CurveDecryptor>, mut buffer: BytesMut) -> StopReason {
         let limits = MessageLimits {
             max_message_bytes: self.shared.options.max_message_bytes,
             max_frames: self.shared.options.max_frames,
         };
-        let mut decoder = TrafficDecoder::new(limits, open);
-        if self.shared.core.lock().truncates {
+        let mut decoder = TrafficDecoder::new(limits, decryptor);
+        if self.shared.core.lock().truncate_oversized {
             decoder = decoder.truncating();
         }
         let mut batch = VecDeque::new();
@@ -404,7 +404,7 @@ impl Reader<'_> {
             if let Err(violation) = self.decode(&mut decoder, &mut buffer, &mut batch).await {
                 return StopReason::Violation(violation);
             }
-            match self.fill(&mut buffer, &mut size, max_size).await {
+            match self.read_into(&mut buffer, &mut size, max_size).await {
                 Ok(0) => return StopReason::Eof,
                 Ok(_) => self.heartbeat.record_activity(),
                 Err(_) => return StopReason::Io,
@@ -412,7 +412,7 @@ impl Reader<'_> {
         }
     }
 
-    async fn fill(
+    async fn read_into(
         &self,
         buffer: &mut BytesMut,
         size: &mut usize,
@@ -467,7 +467,7 @@ impl Reader<'_> {
                 }
                 Ok(Some(Incoming::Command(command))) => {
                     self.deliver(batch).await?;
-                    self.command(command).await?;
+                    self.handle_command(command).await?;
                 }
                 Ok(None) => return self.deliver(batch).await,
                 Err(violation) => {
@@ -490,7 +490,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    async fn command(&self, command: Command) -> Result<(), Violation> {
+    async fn handle_command(&self, command: Command) -> Result<(), Violation> {
         if let Command::Ping {
             ttl_deciseconds, ..
         } = &command

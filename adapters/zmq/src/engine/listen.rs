@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::driver::Connection;
 use super::stream::{Stream, apply_tcp_options};
-use super::{EndpointPhase, SharedSocket, no_longer_open};
+use super::{EndpointPhase, SharedSocket, wait_until_not_open};
 use crate::endpoint::{IpcAddress, TcpEndpoint};
 use crate::error::Error;
 use crate::monitor::EventKind;
@@ -123,7 +123,9 @@ fn interface_address(interface: &str) -> Option<IpAddr> {
 }
 
 /// Wraps a listener that the application has bound. Returns it and its endpoint.
-pub(crate) fn adopt(listener: std::net::TcpListener) -> Result<(Listener, String), Error> {
+pub(crate) fn from_std_listener(
+    listener: std::net::TcpListener,
+) -> Result<(Listener, String), Error> {
     let adopted = listener
         .set_nonblocking(true)
         .and_then(|()| Ok((listener.local_addr()?, TcpListener::from_std(listener)?)));
@@ -238,22 +240,24 @@ pub(crate) async fn run(
     name: String,
     phase: watch::Receiver<EndpointPhase>,
 ) {
-    let slots = Arc::new(HandshakeSlots::default());
+    let limiter = Arc::new(HandshakeLimiter::default());
     let mut backoff = ACCEPT_BACKOFF.0;
     let mut closing = phase.clone();
     let accept_interval = Duration::from_secs(1).checked_div(shared.options.max_accepts_per_second);
     // The theoretical arrival time of the next connection (generic cell rate algorithm).
-    let mut due = Instant::now();
+    let mut next_accept_at = Instant::now();
     loop {
-        if let Some(early) = due.checked_duration_since(Instant::now() + ACCEPT_BURST) {
+        if let Some(rate_limit_delay) =
+            next_accept_at.checked_duration_since(Instant::now() + ACCEPT_BURST)
+        {
             tokio::select! {
-                () = no_longer_open(&mut closing) => break,
-                () = sleep(early) => {}
+                () = wait_until_not_open(&mut closing) => break,
+                () = sleep(rate_limit_delay) => {}
             }
         }
         let accepted = tokio::select! {
             biased;
-            () = no_longer_open(&mut closing) => break,
+            () = wait_until_not_open(&mut closing) => break,
             accepted = listener.accept() => accepted,
         };
         let stream = match accepted {
@@ -264,7 +268,7 @@ pub(crate) async fn run(
             Err(error) => {
                 shared.emit_io_error(EventKind::AcceptFailed, &name, &error);
                 tokio::select! {
-                    () = no_longer_open(&mut closing) => break,
+                    () = wait_until_not_open(&mut closing) => break,
                     () = sleep(backoff) => {}
                 }
                 backoff = (backoff * 2).min(ACCEPT_BACKOFF.1);
@@ -278,7 +282,7 @@ pub(crate) async fn run(
         let address = stream
             .remote_address()
             .map(|address| address.ip().to_canonical());
-        let Some(slot) = slots.try_acquire(address, &shared.options) else {
+        let Some(permit) = limiter.try_acquire(address, &shared.options) else {
             shared.emit(EventKind::AcceptFailed, &name, 0, "too many handshakes");
             continue;
         };
@@ -289,7 +293,7 @@ pub(crate) async fn run(
             continue;
         }
         shared.emit(EventKind::Accepted, &name, 0, "");
-        due = due.max(Instant::now()) + accept_interval.unwrap_or_default();
+        next_accept_at = next_accept_at.max(Instant::now()) + accept_interval.unwrap_or_default();
         let connection = Connection {
             shared: Arc::clone(&shared),
             stream: Arc::new(stream),
@@ -298,7 +302,7 @@ pub(crate) async fn run(
             phase: phase.clone(),
         };
         let task = async move {
-            Box::pin(connection.run(move || drop(slot))).await;
+            Box::pin(connection.run(move || drop(permit))).await;
         };
         if shared.context.spawn(task).is_err() {
             break;
@@ -310,16 +314,16 @@ pub(crate) async fn run(
 
 /// Limits the concurrent handshakes of one listener, in total and per IP address.
 #[derive(Debug, Default)]
-struct HandshakeSlots {
+struct HandshakeLimiter {
     in_use: Mutex<(usize, HashMap<IpAddr, usize>)>,
 }
 
-impl HandshakeSlots {
+impl HandshakeLimiter {
     fn try_acquire(
         self: &Arc<Self>,
         address: Option<IpAddr>,
         options: &SocketOptions,
-    ) -> Option<HandshakeSlot> {
+    ) -> Option<HandshakePermit> {
         let mut in_use = self.in_use.lock();
         let from_address = address
             .and_then(|address| in_use.1.get(&address).copied())
@@ -332,8 +336,8 @@ impl HandshakeSlots {
         if let Some(address) = address {
             *in_use.1.entry(address).or_insert(0) += 1;
         }
-        Some(HandshakeSlot {
-            slots: Arc::clone(self),
+        Some(HandshakePermit {
+            limiter: Arc::clone(self),
             address,
         })
     }
@@ -341,14 +345,14 @@ impl HandshakeSlots {
 
 /// A permit for one handshake, released on drop.
 #[derive(Debug)]
-struct HandshakeSlot {
-    slots: Arc<HandshakeSlots>,
+struct HandshakePermit {
+    limiter: Arc<HandshakeLimiter>,
     address: Option<IpAddr>,
 }
 
-impl Drop for HandshakeSlot {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
-        let mut in_use = self.slots.in_use.lock();
+        let mut in_use = self.limiter.in_use.lock();
         in_use.0 -= 1;
         if let Some(address) = self.address
             && let Some(count) = in_use.1.get_mut(&address)

@@ -315,7 +315,7 @@ impl SharedSocket {
     }
 }
 
-/// Resolves when the endpoint's linger deadline has passed.
+/// Waits until the endpoint's linger deadline has passed.
 pub(crate) async fn linger_expired(mut phase: watch::Receiver<EndpointPhase>) {
     loop {
         let current = *phase.borrow_and_update();
@@ -336,9 +336,9 @@ pub(crate) async fn linger_expired(mut phase: watch::Receiver<EndpointPhase>) {
     }
 }
 
-/// Resolves when the endpoint is closing and either its send queue is empty or its linger has
+/// Waits until the endpoint is closing and either its send queue is empty or its linger has
 /// expired.
-pub(crate) async fn should_stop(
+pub(crate) async fn wait_for_stop(
     shared: &SharedSocket,
     pipe: Option<u64>,
     mut phase: watch::Receiver<EndpointPhase>,
@@ -349,15 +349,15 @@ pub(crate) async fn should_stop(
     }
 }
 
-/// Resolves when the endpoint is no longer open.
-pub(crate) async fn no_longer_open(phase: &mut watch::Receiver<EndpointPhase>) {
+/// Waits until the endpoint is no longer open.
+pub(crate) async fn wait_until_not_open(phase: &mut watch::Receiver<EndpointPhase>) {
     // An error means that the socket is gone.
     let _open: Result<_, watch::error::RecvError> = phase
         .wait_for(|phase| !matches!(phase, EndpointPhase::Open))
         .await;
 }
 
-/// Resolves when the endpoint enters the `Linger` phase.
+/// Waits until the endpoint enters the `Linger` phase.
 pub(crate) async fn linger_started(phase: &mut watch::Receiver<EndpointPhase>) {
     let _open: Result<_, watch::error::RecvError> = phase
         .wait_for(|phase| matches!(phase, EndpointPhase::Linger(_)))

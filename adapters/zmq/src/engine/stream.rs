@@ -1,4 +1,4 @@
-//! The byte streams under ZMTP: TCP and Unix sockets.
+//! The byte streams that carry ZMTP: TCP and Unix sockets.
 
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};

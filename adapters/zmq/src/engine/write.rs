@@ -20,7 +20,7 @@ const ZERO_COPY_BYTES: usize = 16 * 1024;
 #[derive(Debug)]
 pub(crate) struct Writer<'a> {
     stream: &'a Stream,
-    seal: Option<CurveEncryptor>,
+    encryptor: Option<CurveEncryptor>,
     buffer: BytesMut,
     /// The buffer is flushed when it holds this many bytes.
     flush_bytes: usize,
@@ -31,13 +31,13 @@ pub(crate) struct Writer<'a> {
 impl<'a> Writer<'a> {
     pub(crate) fn new(
         stream: &'a Stream,
-        seal: Option<CurveEncryptor>,
+        encryptor: Option<CurveEncryptor>,
         flush_bytes: usize,
         in_flight: &'a AtomicU64,
     ) -> Self {
         Self {
             stream,
-            seal,
+            encryptor,
             buffer: BytesMut::new(),
             flush_bytes,
             in_flight,
@@ -85,7 +85,7 @@ impl<'a> Writer<'a> {
     fn encode_command(&mut self, command: &Command) -> io::Result<()> {
         let body = command.encode_body();
         encode_frame(
-            self.seal.as_mut(),
+            self.encryptor.as_mut(),
             FrameFlags::COMMAND,
             &body,
             &mut self.buffer,
@@ -94,7 +94,7 @@ impl<'a> Writer<'a> {
     }
 
     async fn write_message(&mut self, frames: &Frames) -> io::Result<()> {
-        if self.seal.is_none()
+        if self.encryptor.is_none()
             && frames
                 .as_slice()
                 .iter()
@@ -115,7 +115,7 @@ impl<'a> Writer<'a> {
                 }
             }
         } else {
-            encode_message(self.seal.as_mut(), frames, &mut self.buffer)
+            encode_message(self.encryptor.as_mut(), frames, &mut self.buffer)
                 .map_err(io::Error::other)?;
         }
         if self.buffer.len() >= self.flush_bytes {

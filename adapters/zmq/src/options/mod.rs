@@ -335,7 +335,8 @@ pub struct SocketOptions {
     pub write_bytes: usize,
     /// TCP keepalive.
     pub keepalive: Keepalive,
-    /// `TCP_USER_TIMEOUT`; Linux.
+    /// How long sent data may stay unacknowledged before the connection is closed
+    /// (`TCP_USER_TIMEOUT`). Linux only.
     pub tcp_maxrt: Option<Duration>,
     /// Mode of a Unix socket file. Default `0o600`.
     #[default(0o600)]

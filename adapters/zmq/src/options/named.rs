@@ -16,7 +16,7 @@ pub struct OptionInfo {
     pub name: &'static str,
     /// The option's number in libzmq, or `None` for an extension.
     pub number: Option<u8>,
-    /// Whether it can be set.
+    /// Whether and how the option is supported.
     pub support: OptionSupport,
 }
 
@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     /// Returns sample values. Every option accepts at least one of them.
-    fn values() -> [OptionValue; 8] {
+    fn sample_values() -> [OptionValue; 8] {
         [
             2048.into(),
             1.into(),
@@ -304,7 +304,7 @@ mod tests {
     fn every_option_is_settable_or_rejected_with_a_reason() {
         for info in OPTIONS {
             let mut options = SocketOptions::default();
-            let set = values()
+            let set = sample_values()
                 .into_iter()
                 .any(|value| options.set(info.name, value).is_ok());
             assert_eq!(set, info.support == OptionSupport::Set, "{}", info.name);

@@ -30,56 +30,56 @@ impl SocketOptions {
     fn check_socket_type(&self, kind: SocketType) -> Result<(), Error> {
         const BIDIRECTIONAL: &[SocketType] = &[Dealer, Router, Client, Server, Peer, Channel];
         const CONFLATING: &[SocketType] = &[Pub, Sub, Push, Pull, Dealer];
-        const IDENTIFIED: &[SocketType] = &[Req, Dealer, Router];
+        const WITH_ROUTING_ID: &[SocketType] = &[Req, Dealer, Router];
         const PUBLISHERS: &[SocketType] = &[Pub, XPub];
-        let only = |option, is_set: bool, kinds: &[SocketType]| {
+        let allow_only_for = |option, is_set: bool, kinds: &[SocketType]| {
             let is_valid = !is_set || kinds.contains(&kind);
             require(option, is_valid, "is not supported by this socket type")
         };
-        only("conflate", self.conflate, CONFLATING)?;
-        only("router_mandatory", self.router_mandatory, &[Router])?;
+        allow_only_for("conflate", self.conflate, CONFLATING)?;
+        allow_only_for("router_mandatory", self.router_mandatory, &[Router])?;
         let has_policy = self.router_duplicate != super::DuplicatePolicy::CloseNew;
-        only("router_duplicate", has_policy, &[Router])?;
-        only("probe_router", self.probe_router, IDENTIFIED)?;
-        only("hello_msg", self.hello_msg.is_some(), BIDIRECTIONAL)?;
-        only(
+        allow_only_for("router_duplicate", has_policy, &[Router])?;
+        allow_only_for("probe_router", self.probe_router, WITH_ROUTING_ID)?;
+        allow_only_for("hello_msg", self.hello_msg.is_some(), BIDIRECTIONAL)?;
+        allow_only_for(
             "disconnect_msg",
             self.disconnect_msg.is_some(),
             BIDIRECTIONAL,
         )?;
-        only("hiccup_msg", self.hiccup_msg.is_some(), BIDIRECTIONAL)?;
-        only("req_relaxed", self.req_relaxed, &[Req])?;
-        only("req_correlate", self.req_correlate, &[Req])?;
-        only(
+        allow_only_for("hiccup_msg", self.hiccup_msg.is_some(), BIDIRECTIONAL)?;
+        allow_only_for("req_relaxed", self.req_relaxed, &[Req])?;
+        allow_only_for("req_correlate", self.req_correlate, &[Req])?;
+        allow_only_for(
             "req_fail_on_disconnect",
             self.req_fail_on_disconnect,
             &[Req],
         )?;
-        only("xpub_verbose", self.xpub_verbose, &[XPub])?;
-        only("xpub_verboser", self.xpub_verboser, &[XPub])?;
-        only("xpub_manual", self.xpub_manual, &[XPub])?;
-        only(
+        allow_only_for("xpub_verbose", self.xpub_verbose, &[XPub])?;
+        allow_only_for("xpub_verboser", self.xpub_verboser, &[XPub])?;
+        allow_only_for("xpub_manual", self.xpub_manual, &[XPub])?;
+        allow_only_for(
             "xpub_manual_last_value",
             self.xpub_manual_last_value,
             &[XPub],
         )?;
-        only("xpub_welcome_msg", self.xpub_welcome_msg.is_some(), &[XPub])?;
-        only("xpub_nodrop", self.xpub_nodrop, PUBLISHERS)?;
-        only("invert_matching", self.invert_matching, &[Pub, XPub, Sub])?;
-        only(
+        allow_only_for("xpub_welcome_msg", self.xpub_welcome_msg.is_some(), &[XPub])?;
+        allow_only_for("xpub_nodrop", self.xpub_nodrop, PUBLISHERS)?;
+        allow_only_for("invert_matching", self.invert_matching, &[Pub, XPub, Sub])?;
+        allow_only_for(
             "only_first_subscribe",
             self.only_first_subscribe,
             PUBLISHERS,
         )?;
         let is_verbose = self.xsub_verbose_unsubscribe;
-        only("xsub_verbose_unsubscribe", is_verbose, &[XSub])?;
+        allow_only_for("xsub_verbose_unsubscribe", is_verbose, &[XSub])?;
         let is_counted = self.subscription_model != SubscriptionModel::Set;
-        only("subscription_model", is_counted, PUBLISHERS)?;
-        let drops = self.sub_overflow != SubOverflow::Backpressure;
-        only("sub_overflow", drops, &[Sub, XSub])?;
+        allow_only_for("subscription_model", is_counted, PUBLISHERS)?;
+        let drops_overflow = self.sub_overflow != SubOverflow::Backpressure;
+        allow_only_for("sub_overflow", drops_overflow, &[Sub, XSub])?;
         let has_hold_down = self.refuse_hold_down.is_some() || self.refuse_hold_down_by_ip;
-        only("refuse_hold_down", has_hold_down, &[XPub])?;
-        only("routing_id", self.routing_id.is_some(), IDENTIFIED)
+        allow_only_for("refuse_hold_down", has_hold_down, &[XPub])?;
+        allow_only_for("routing_id", self.routing_id.is_some(), WITH_ROUTING_ID)
     }
 
     /// Rejects values that are out of range or conflict with another option.

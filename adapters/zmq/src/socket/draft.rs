@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::handle::into_message;
-use super::macros::{receives, socket};
+use super::macros::{impl_recv, socket};
 use crate::error::{Error, TrySendError};
 use crate::message::Message;
 use crate::zmtp::is_valid_group;
@@ -42,7 +42,7 @@ socket! {
     ChannelSocket, Channel
 }
 
-macro_rules! sends_one_frame {
+macro_rules! impl_single_frame_send {
     ($($name:ident)*) => {$(
         impl $name {
             /// Queues a single-frame message. Waits while all peers are at their high-water mark.
@@ -70,7 +70,7 @@ macro_rules! sends_one_frame {
     )*};
 }
 
-macro_rules! routes_by_numeric_id {
+macro_rules! impl_numeric_routing {
     ($($name:ident)*) => {$(
         impl $name {
             /// Sends a single-frame message to the peer with this routing ID, without waiting.
@@ -120,12 +120,12 @@ fn with_routing_id(message: Message) -> (u32, Message) {
     (routing_id, message)
 }
 
-sends_one_frame!(ClientSocket ScatterSocket ChannelSocket);
-receives!(ClientSocket);
-receives!(GatherSocket);
-receives!(ChannelSocket);
-receives!(DishSocket);
-routes_by_numeric_id!(ServerSocket PeerSocket);
+impl_single_frame_send!(ClientSocket ScatterSocket ChannelSocket);
+impl_recv!(ClientSocket);
+impl_recv!(GatherSocket);
+impl_recv!(ChannelSocket);
+impl_recv!(DishSocket);
+impl_numeric_routing!(ServerSocket PeerSocket);
 
 impl PeerSocket {
     /// Like `connect`, but returns the routing ID assigned to the peer at that endpoint.
@@ -190,7 +190,7 @@ impl DishSocket {
     /// Returns [`Error::InvalidGroup`] or [`Error::Terminated`].
     pub fn join(&self, name: impl AsRef<[u8]>) -> Result<(), Error> {
         let name = parse_group(name)?;
-        let mut core = self.handle.open_core()?;
+        let mut core = self.handle.core_if_open()?;
         core.subscribe(&name, false);
         Ok(())
     }

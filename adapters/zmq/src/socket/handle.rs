@@ -102,7 +102,7 @@ impl SocketHandle {
     }
 
     /// Locks the socket's state, or fails if the socket is closed.
-    pub(crate) fn open_core(&self) -> Result<MutexGuard<'_, SocketCore>, Error> {
+    pub(crate) fn core_if_open(&self) -> Result<MutexGuard<'_, SocketCore>, Error> {
         let core = self.core();
         match core.terminated {
             true => Err(Error::Terminated),
@@ -161,7 +161,7 @@ impl SocketHandle {
         listener: std::net::TcpListener,
     ) -> Result<BoundEndpoint, Error> {
         self.check_can_bind()?;
-        let bound = self.spawn_listener(listen::adopt(listener)?)?;
+        let bound = self.spawn_listener(listen::from_std_listener(listener)?)?;
         self.shared
             .emit(EventKind::Listening, bound.as_str(), 0, "");
         Ok(bound)
@@ -169,7 +169,7 @@ impl SocketHandle {
 
     /// Checks that the socket is open, has a runtime, and has a ZAP handler if it needs one.
     fn check_can_bind(&self) -> Result<(), Error> {
-        drop(self.open_core()?);
+        drop(self.core_if_open()?);
         if self.shared.options.security.needs_handler()
             && self.shared.context.zap_handler().is_none()
             && !inproc::is_bound(&self.shared.context, ZAP_ENDPOINT)
@@ -227,7 +227,7 @@ impl SocketHandle {
             option: "connect_routing_id",
             reason: "is already in use",
         };
-        let pipe = self.open_core()?.add_connect_pipe(connect_routing_id);
+        let pipe = self.core_if_open()?.add_connect_pipe(connect_routing_id);
         let pipe = pipe.ok_or(id_in_use)?;
         let phase = self.add_entry(text, false, Some(pipe));
         let shared = Arc::clone(&self.shared);
@@ -394,7 +394,7 @@ impl SocketHandle {
         loop {
             let changed = self.shared.writable.notified();
             {
-                let mut core = self.open_core()?;
+                let mut core = self.core_if_open()?;
                 if ready(&mut core) {
                     return Ok(());
                 }

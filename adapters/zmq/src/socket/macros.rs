@@ -180,7 +180,7 @@ macro_rules! socket {
 }
 
 /// Implements `send` and `try_send` with a `&self` receiver.
-macro_rules! sends {
+macro_rules! impl_send {
     ($name:ident) => {
         impl $name {
             /// Queues a message. Depending on the socket type, waits at the high-water mark or
@@ -218,7 +218,7 @@ macro_rules! sends {
 }
 
 /// Implements `recv` and `try_recv` with a `&self` receiver.
-macro_rules! receives {
+macro_rules! impl_recv {
     ($name:ident) => {
         impl $name {
             /// Receives the next message, fair-queued across peers.
@@ -252,7 +252,7 @@ macro_rules! receives {
 }
 
 /// Implements `split`.
-macro_rules! splits {
+macro_rules! impl_split {
     ($name:ident) => {
         impl $name {
             /// Splits the socket into a sending and a receiving half. The socket closes when both
@@ -266,4 +266,4 @@ macro_rules! splits {
     };
 }
 
-pub(crate) use {receives, sends, socket, splits};
+pub(crate) use {impl_recv, impl_send, impl_split, socket};

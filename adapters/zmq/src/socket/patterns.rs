@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::macros::{receives, sends, socket, splits};
+use super::macros::{impl_recv, impl_send, impl_split, socket};
 use crate::error::Error;
 
 socket! {
@@ -26,7 +26,7 @@ socket! {
     /// ```
     PushSocket, Push
 }
-sends!(PushSocket);
+impl_send!(PushSocket);
 
 socket! {
     /// A PULL socket: receives messages fair-queued. It stops reading from a peer whose queue is
@@ -55,7 +55,7 @@ socket! {
     /// ```
     PullSocket, Pull
 }
-receives!(PullSocket);
+impl_recv!(PullSocket);
 
 socket! {
     /// A DEALER socket: sends round-robin and receives fair-queued, in any order.
@@ -86,9 +86,9 @@ socket! {
     /// ```
     DealerSocket, Dealer
 }
-sends!(DealerSocket);
-receives!(DealerSocket);
-splits!(DealerSocket);
+impl_send!(DealerSocket);
+impl_recv!(DealerSocket);
+impl_split!(DealerSocket);
 
 socket! {
     /// A ROUTER socket: prepends the sender's routing ID to each received message, and sends each
@@ -118,9 +118,9 @@ socket! {
     /// ```
     RouterSocket, Router
 }
-sends!(RouterSocket);
-receives!(RouterSocket);
-splits!(RouterSocket);
+impl_send!(RouterSocket);
+impl_recv!(RouterSocket);
+impl_split!(RouterSocket);
 
 impl RouterSocket {
     /// Like `connect`, but assigns `routing_id` to the peer at that endpoint
@@ -171,6 +171,6 @@ socket! {
     /// ```
     PairSocket, Pair
 }
-sends!(PairSocket);
-receives!(PairSocket);
-splits!(PairSocket);
+impl_send!(PairSocket);
+impl_recv!(PairSocket);
+impl_split!(PairSocket);

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::halves::SendHalf;
 use super::handle::{SocketHandle, into_message};
-use super::macros::{receives, sends, socket, splits};
+use super::macros::{impl_recv, impl_send, impl_split, socket};
 use crate::context::Context;
 use crate::core::{PeerKey, Received};
 use crate::error::{Error, RefuseError};
@@ -39,7 +39,7 @@ socket! {
     /// ```
     PubSocket, Pub
 }
-sends!(PubSocket);
+impl_send!(PubSocket);
 
 socket! {
     /// A SUB socket: receives messages whose first frame starts with one of its subscriptions.
@@ -66,7 +66,7 @@ socket! {
     /// ```
     SubSocket, Sub
 }
-receives!(SubSocket);
+impl_recv!(SubSocket);
 
 socket! {
     /// An XPUB socket: a publisher that receives subscriptions as events and can admit or refuse
@@ -102,7 +102,7 @@ socket! {
     /// ```
     XPubSocket, XPub
 }
-sends!(XPubSocket);
+impl_send!(XPubSocket);
 
 socket! {
     /// An XSUB socket: a subscriber that subscribes by sending `01 prefix` and unsubscribes by
@@ -127,8 +127,8 @@ socket! {
     /// ```
     XSubSocket, XSub
 }
-receives!(XSubSocket);
-splits!(XSubSocket);
+impl_recv!(XSubSocket);
+impl_split!(XSubSocket);
 
 impl SubSocket {
     /// Subscribes to messages that start with `prefix`. Subscriptions are reference-counted.
@@ -137,7 +137,7 @@ impl SubSocket {
     ///
     /// Returns [`Error::Terminated`] if the socket is closed.
     pub fn subscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
-        let mut core = self.handle.open_core()?;
+        let mut core = self.handle.core_if_open()?;
         core.subscribe(&Bytes::copy_from_slice(prefix.as_ref()), false);
         Ok(())
     }
@@ -148,7 +148,7 @@ impl SubSocket {
     ///
     /// Returns [`Error::Terminated`] if the socket is closed.
     pub fn unsubscribe(&self, prefix: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let mut core = self.handle.open_core()?;
+        let mut core = self.handle.core_if_open()?;
         Ok(core.unsubscribe(&Bytes::copy_from_slice(prefix.as_ref()), false))
     }
 }
@@ -172,7 +172,7 @@ impl XSubSocket {
     ///
     /// # Errors
     ///
-    /// [`Error::Terminated`].
+    /// Returns [`Error::Terminated`] if the socket is closed.
     pub async fn subscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
         self.send(subscription_frame(1, prefix.as_ref())).await
     }
@@ -181,7 +181,7 @@ impl XSubSocket {
     ///
     /// # Errors
     ///
-    /// [`Error::Terminated`].
+    /// Returns [`Error::Terminated`] if the socket is closed.
     pub async fn unsubscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
         self.send(subscription_frame(0, prefix.as_ref())).await
     }
@@ -195,7 +195,7 @@ pub(crate) async fn forward(handle: &SocketHandle, message: Message) -> Result<(
         && let Some((&flag @ (0 | 1), _)) = frame.split_first()
     {
         let prefix = Bytes::copy_from_slice(&frame[1..]);
-        let mut core = handle.open_core()?;
+        let mut core = handle.core_if_open()?;
         if flag == 1 {
             core.subscribe(&prefix, true);
         } else {
@@ -211,7 +211,7 @@ fn subscription_frame(flag: u8, prefix: &[u8]) -> Vec<u8> {
     [&[flag][..], prefix].concat()
 }
 
-macro_rules! publishes {
+macro_rules! impl_publisher {
     ($name:ident) => {
         impl $name {
             /// Waits until at least `count` peers are subscribed to exactly `prefix`.
@@ -242,8 +242,8 @@ macro_rules! publishes {
     };
 }
 
-publishes!(PubSocket);
-publishes!(XPubSocket);
+impl_publisher!(PubSocket);
+impl_publisher!(XPubSocket);
 
 /// Identifies the connection that raised an XPUB event. It is valid until that connection closes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -259,7 +259,7 @@ pub enum XPubEvent {
         prefix: Bytes,
         /// The subscriber.
         peer: Arc<PeerInfo>,
-        /// For `admit`, `apply_event` and `refuse_event`.
+        /// Identifies the connection in calls to `admit`, `apply_event` and `refuse_event`.
         token: EventToken,
     },
     /// A peer cancelled a subscription, disconnected, or was refused.
@@ -268,7 +268,7 @@ pub enum XPubEvent {
         prefix: Bytes,
         /// The subscriber.
         peer: Arc<PeerInfo>,
-        /// For `unapply_event`.
+        /// Identifies the connection in calls to `unapply_event`.
         token: EventToken,
     },
     /// A peer sent a message that is not a subscription.
@@ -318,9 +318,9 @@ impl XPubSocket {
 
     /// Admits the subscription of a [`XPubEvent::Subscribe`] event, given its token and prefix.
     ///
-    /// Returns `false` and does nothing if no such request is open: the peer has unsubscribed,
+    /// Returns `false` and does nothing if no such request is pending: the peer has unsubscribed,
     /// disconnected or been refused, or never requested this prefix. On a socket without
-    /// [admission](Self::with_admission) or `xpub_manual`, no request is ever open.
+    /// [admission](Self::with_admission) or `xpub_manual`, no request is ever pending.
     pub fn admit(&mut self, token: EventToken, prefix: impl AsRef<[u8]>) -> bool {
         self.handle
             .core()

@@ -54,7 +54,7 @@ socket! {
     RepSocket, Rep
 }
 
-macro_rules! lock_step {
+macro_rules! impl_lock_step {
     ($name:ident) => {
         impl $name {
             /// Queues a message.
@@ -67,8 +67,8 @@ macro_rules! lock_step {
             /// # Cancel safety
             ///
             /// If the future is dropped, the message is not queued.
-            pub async fn send(&mut self, into_message: impl Into<Message>) -> Result<(), Error> {
-                self.handle.send(into_message.into()).await
+            pub async fn send(&mut self, message: impl Into<Message>) -> Result<(), Error> {
+                self.handle.send(message.into()).await
             }
 
             /// Queues a message without waiting.
@@ -76,11 +76,8 @@ macro_rules! lock_step {
             /// # Errors
             ///
             /// Returns the message and the reason if it cannot be queued.
-            pub fn try_send(
-                &mut self,
-                into_message: impl Into<Message>,
-            ) -> Result<(), TrySendError> {
-                self.handle.try_send(into_message.into())
+            pub fn try_send(&mut self, message: impl Into<Message>) -> Result<(), TrySendError> {
+                self.handle.try_send(message.into())
             }
 
             /// Receives the next message.
@@ -110,5 +107,5 @@ macro_rules! lock_step {
     };
 }
 
-lock_step!(ReqSocket);
-lock_step!(RepSocket);
+impl_lock_step!(ReqSocket);
+impl_lock_step!(RepSocket);

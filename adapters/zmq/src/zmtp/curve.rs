@@ -219,7 +219,7 @@ impl CurveClient {
         body
     }
 
-    /// Opens WELCOME and returns the cookie.
+    /// Decrypts WELCOME and returns the cookie.
     pub(crate) fn welcome(&mut self, body: &[u8]) -> Result<[u8; COOKIE_BYTES], Violation> {
         if body.len() != WELCOME_BYTES {
             return Err(Violation::MalformedWelcome);
@@ -273,7 +273,7 @@ impl CurveClient {
         body
     }
 
-    /// Opens READY, and returns the server's metadata and the message ciphers.
+    /// Decrypts READY, and returns the server's metadata and the message ciphers.
     pub(crate) fn ready(
         self,
         body: &[u8],
@@ -329,7 +329,7 @@ impl CurveServer {
         Ok(())
     }
 
-    /// Opens HELLO and returns the WELCOME to send.
+    /// Decrypts HELLO and returns the WELCOME to send.
     pub(crate) fn hello(&mut self, body: &[u8]) -> Result<BytesMut, Violation> {
         if body.len() != HELLO_BYTES {
             return Err(Violation::MalformedHello);
@@ -388,7 +388,7 @@ impl CurveServer {
         Ok(out)
     }
 
-    /// Opens INITIATE, and returns the client's long-term key and its metadata.
+    /// Decrypts INITIATE, and returns the client's long-term key and its metadata.
     pub(crate) fn initiate(&mut self, body: &[u8]) -> Result<(CurveKey, Bytes), Violation> {
         if body.len() < MIN_INITIATE_BYTES {
             return Err(Violation::MalformedInitiate);

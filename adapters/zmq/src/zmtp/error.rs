@@ -97,13 +97,13 @@ pub enum Violation {
         /// The socket type that the peer announced.
         theirs: SocketType,
     },
-    /// A box failed authentication.
+    /// An encrypted CURVE box failed authentication.
     #[error("cryptographic check failed")]
     Cryptographic,
-    /// Cookie or vouch do not belong to this connection.
+    /// The CURVE cookie or vouch does not belong to this connection.
     #[error("key exchange failed")]
     KeyExchange,
-    /// A short nonce that is not above the last one.
+    /// The nonce counter of a CURVE command is not greater than the previous one.
     #[error("nonce not in sequence")]
     InvalidSequence,
     /// The peer sent too many unknown commands.

@@ -203,11 +203,11 @@ mod tests {
         FrameDecoder::new(1 << 20).decode(&mut BytesMut::from(bytes))
     }
 
-    fn assert_wire_format(head: &[u8], flags: FrameFlags, body: &[u8]) {
+    fn assert_wire_format(header_bytes: &[u8], flags: FrameFlags, body: &[u8]) {
         let mut wire = BytesMut::new();
         encode(flags, body, &mut wire);
-        assert_eq!(&wire[..head.len()], head);
-        assert_eq!(&wire[head.len()..], body);
+        assert_eq!(&wire[..header_bytes.len()], header_bytes);
+        assert_eq!(&wire[header_bytes.len()..], body);
         for length in 0..wire.len() {
             assert_eq!(decode_one(&wire[..length]), Ok(None), "prefix {length}");
         }

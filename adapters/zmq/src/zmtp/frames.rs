@@ -1,4 +1,4 @@
-//! The frames of one message.
+//! `Frames`, the container for the frames of one ZMTP message.
 
 use bytes::Bytes;
 

@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     /// Captured from a libzmq 4.3.5 SUB socket. Its padding byte 8 is not zero and must be ignored.
-    const LIBZMQ: &str = "ff00000000000000017f03014e554c4c00000000000000000000000000000000\
+    const LIBZMQ_GREETING: &str = "ff00000000000000017f03014e554c4c00000000000000000000000000000000\
                           0000000000000000000000000000000000000000000000000000000000000000";
 
     fn hex(text: &str) -> Vec<u8> {
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn decodes_a_libzmq_greeting_incrementally() {
-        let bytes = hex(LIBZMQ);
+        let bytes = hex(LIBZMQ_GREETING);
         let greeting = Greeting::decode(&bytes).unwrap().unwrap();
         assert_eq!(greeting, Greeting::new(MechanismName::NULL, false));
         for length in 0..GREETING_BYTES {
@@ -183,14 +183,14 @@ mod tests {
 
     #[test]
     fn invalid_signature_end_is_rejected() {
-        let mut bytes = hex(LIBZMQ);
+        let mut bytes = hex(LIBZMQ_GREETING);
         bytes[9] = 0x7D;
         assert_eq!(Greeting::decode(&bytes[..10]), Err(Violation::NotZmtp));
     }
 
     #[test]
     fn older_versions_are_rejected_and_newer_ones_accepted() {
-        let mut bytes = hex(LIBZMQ);
+        let mut bytes = hex(LIBZMQ_GREETING);
         for major in 0..3 {
             bytes[10] = major;
             assert_eq!(
@@ -207,7 +207,7 @@ mod tests {
 
     #[test]
     fn padding_and_filler_are_ignored() {
-        let mut bytes = hex(LIBZMQ);
+        let mut bytes = hex(LIBZMQ_GREETING);
         bytes[1..9].fill(0xAA);
         bytes[33..].fill(0x55);
         assert!(Greeting::decode(&bytes).unwrap().is_some());
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn mechanism_name_is_compared_exactly() {
-        let mut bytes = hex(LIBZMQ);
+        let mut bytes = hex(LIBZMQ_GREETING);
         bytes[31] = b'x';
         assert_ne!(
             Greeting::decode(&bytes).unwrap().unwrap().mechanism,

@@ -101,14 +101,14 @@ pub enum Mechanism {
         secret: CurveSecret,
         /// The server's long-term public key.
         server: CurveKey,
-        /// Randomness of this connection.
+        /// The random values for this connection's handshake.
         random: CurveRandom,
     },
     /// CURVE server.
     CurveServer {
         /// The server's long-term secret key.
         secret: CurveSecret,
-        /// Randomness of this connection.
+        /// The random values for this connection's handshake.
         random: CurveRandom,
     },
 }
@@ -191,7 +191,7 @@ pub enum Progress {
     /// Check [`Handshake::announced_identity`], then call [`Handshake::accept_identity`]. Only
     /// returned with `check_identity`.
     CheckIdentity,
-    /// The handshake is complete. The remaining input is traffic.
+    /// The handshake is complete. The remaining input consists of messages and commands.
     Done(Box<Established>),
 }
 
@@ -328,7 +328,7 @@ impl Handshake {
                     .ready(&self.local.metadata())
                     .ok_or(Violation::KeyExchange)?;
                 frame::encode(FrameFlags::COMMAND, &body, &mut self.out);
-                let mut established = self.established(metadata)?;
+                let mut established = self.build_established(metadata)?;
                 established.curve_key = Some(key);
                 established.encryptor = Some(encryptor);
                 established.decryptor = Some(decryptor);
@@ -508,7 +508,7 @@ impl Handshake {
             }
             (State::PlainReady, b"READY") => {
                 let metadata = Metadata::decode(&body.slice_ref(data), &Violation::MalformedReady)?;
-                Ok(Some(Progress::Done(self.established(metadata)?)))
+                Ok(Some(Progress::Done(self.build_established(metadata)?)))
             }
             (State::CurveHello(mut server), b"HELLO") => {
                 let welcome = server.hello(body)?;
@@ -537,7 +537,7 @@ impl Handshake {
             (State::CurveReady(client), b"READY") => {
                 let (metadata, encryptor, decryptor) = client.ready(body)?;
                 let metadata = Metadata::decode(&metadata, &Violation::MalformedReady)?;
-                let mut established = self.established(metadata)?;
+                let mut established = self.build_established(metadata)?;
                 established.encryptor = Some(encryptor);
                 established.decryptor = Some(decryptor);
                 Ok(Some(Progress::Done(established)))
@@ -555,7 +555,7 @@ impl Handshake {
             } => match peer_metadata.take() {
                 Some(metadata) => {
                     self.state = State::Done;
-                    self.established(metadata).map(Some)
+                    self.build_established(metadata).map(Some)
                 }
                 None => Ok(None),
             },
@@ -570,16 +570,16 @@ impl Handshake {
         frame::encode(FrameFlags::COMMAND, &body, &mut self.out);
     }
 
-    /// Like [`Self::established`], but sends ERROR if the socket types are incompatible.
+    /// Like [`Self::build_established`], but sends ERROR if the socket types are incompatible.
     fn check_before_ready(&mut self, metadata: Metadata) -> Result<Box<Established>, Violation> {
-        let checked = self.established(metadata);
+        let checked = self.build_established(metadata);
         if let Err(Violation::IncompatibleSocketType { .. }) = checked {
             self.refuse_with("incompatible socket type");
         }
         checked
     }
 
-    fn established(&self, metadata: Metadata) -> Result<Box<Established>, Violation> {
+    fn build_established(&self, metadata: Metadata) -> Result<Box<Established>, Violation> {
         let socket_type = metadata.socket_type()?;
         match socket_type {
             None if self.local.require_socket_type => {

@@ -25,21 +25,21 @@ macro_rules! socket_types {
 }
 
 socket_types! {
-    /// Request, in lock step.
+    /// Sends a request, then receives its reply.
     Req = "REQ",
-    /// Reply, in lock step.
+    /// Receives a request, then sends its reply.
     Rep = "REP",
-    /// Asynchronous request.
+    /// Sends round-robin and receives in any order.
     Dealer = "DEALER",
-    /// Asynchronous reply, addressed.
+    /// Addresses each message to a peer by routing ID.
     Router = "ROUTER",
     /// Publisher.
     Pub = "PUB",
     /// Subscriber.
     Sub = "SUB",
-    /// Publisher that sees subscriptions.
+    /// Publisher that passes subscriptions to the application.
     XPub = "XPUB",
-    /// Subscriber whose subscriptions are messages.
+    /// Subscriber that subscribes by sending messages.
     XSub = "XSUB",
     /// Work distributor.
     Push = "PUSH",
@@ -47,9 +47,9 @@ socket_types! {
     Pull = "PULL",
     /// Exclusive pair.
     Pair = "PAIR",
-    /// Draft: client of a server.
+    /// Draft: exchanges single-frame messages with SERVER peers.
     Client = "CLIENT",
-    /// Draft: server of clients.
+    /// Draft: exchanges single-frame messages with CLIENT peers.
     Server = "SERVER",
     /// Draft: group publisher.
     Radio = "RADIO",

@@ -13,7 +13,8 @@ use super::frames::Frames;
 /// Maximum number of unknown commands before the connection is closed.
 pub const MAX_UNKNOWN_COMMANDS: u32 = 1000;
 
-/// The largest CURVE frame that is truncated. A frame can only be authenticated as a whole.
+/// How far a CURVE frame may exceed the message size limit and still be truncated. The whole frame
+/// must be buffered, because it can only be authenticated as a whole.
 const MAX_SEALED_BYTES: u64 = 64 << 20;
 
 const CURVE_MORE: u8 = 0x01;
@@ -48,9 +49,9 @@ pub struct TrafficDecoder {
     partial: Vec<Bytes>,
     partial_bytes: u64,
     unknown: u32,
-    truncates: bool,
+    truncate_oversized: bool,
     /// The bytes of a truncated frame that have yet to arrive.
-    skip: u64,
+    skip_bytes: u64,
 }
 
 impl TrafficDecoder {
@@ -67,8 +68,8 @@ impl TrafficDecoder {
             partial: Vec::new(),
             partial_bytes: 0,
             unknown: 0,
-            truncates: false,
-            skip: 0,
+            truncate_oversized: false,
+            skip_bytes: 0,
         }
     }
 
@@ -76,7 +77,7 @@ impl TrafficDecoder {
     /// receiver recognizes it by that size.
     #[must_use]
     pub fn truncating(mut self) -> Self {
-        self.truncates = true;
+        self.truncate_oversized = true;
         if self.decryptor.is_some() {
             let max_bytes = self.limits.max_message_bytes;
             self.frames = FrameDecoder::new(max_bytes.saturating_add(MAX_SEALED_BYTES));
@@ -118,7 +119,7 @@ impl TrafficDecoder {
                 }
                 return Ok(Some(Incoming::Command(command)));
             }
-            if let Some(message) = self.collect(flags, body)? {
+            if let Some(message) = self.append_frame(flags, body)? {
                 return Ok(Some(Incoming::Message(message)));
             }
         }
@@ -128,21 +129,23 @@ impl TrafficDecoder {
         &mut self,
         buffer: &mut BytesMut,
     ) -> Result<Option<(FrameFlags, BytesMut)>, Violation> {
-        if self.skip > 0 {
-            let available = usize::try_from(self.skip)
+        if self.skip_bytes > 0 {
+            let available = usize::try_from(self.skip_bytes)
                 .unwrap_or(usize::MAX)
                 .min(buffer.len());
             buffer.advance(available);
-            self.skip = self.skip.saturating_sub(available as u64);
+            self.skip_bytes = self.skip_bytes.saturating_sub(available as u64);
         }
         match self.frames.decode_mut(buffer) {
-            Err(Violation::TooLarge { .. }) if self.truncates && self.decryptor.is_none() => {
+            Err(Violation::TooLarge { .. })
+                if self.truncate_oversized && self.decryptor.is_none() =>
+            {
                 let keep = self.limits.max_message_bytes.saturating_add(1);
                 let Some((flags, body, rest)) = FrameDecoder::decode_truncated(buffer, keep)?
                 else {
                     return Ok(None);
                 };
-                self.skip = rest;
+                self.skip_bytes = rest;
                 Ok(Some((flags, body)))
             }
             frame => frame,
@@ -160,11 +163,15 @@ impl TrafficDecoder {
         }
     }
 
-    fn collect(&mut self, flags: FrameFlags, mut body: Bytes) -> Result<Option<Frames>, Violation> {
+    fn append_frame(
+        &mut self,
+        flags: FrameFlags,
+        mut body: Bytes,
+    ) -> Result<Option<Frames>, Violation> {
         let size = u64::try_from(body.len()).unwrap_or(u64::MAX);
         let mut total = self.partial_bytes.saturating_add(size);
         if let Err(too_large) = self.check_size(total) {
-            if !self.truncates {
+            if !self.truncate_oversized {
                 return Err(too_large);
             }
             total = self.limits.max_message_bytes.saturating_add(1);

@@ -38,14 +38,14 @@ fn pull_listener(auth: ListenerAuth, allowed_principal: &str) -> TestConfig {
     config
 }
 
-fn client(security: Security) -> PushSocket {
+fn push_client(security: Security) -> PushSocket {
     let mut options = SocketOptions::default();
     options.security = security;
     PushSocket::with_options(&Context::new(), options).unwrap()
 }
 
 async fn is_accepted(adapter: &TestAdapter, security: Security) -> bool {
-    let push = client(security);
+    let push = push_client(security);
     let mut monitor = push.monitor(u32::MAX);
     push.connect(&adapter.endpoint).unwrap();
     let mask = [
@@ -82,7 +82,7 @@ async fn curve_key_becomes_the_principal() {
         secret: keys[index].0.clone(),
         server: server_key,
     };
-    let push = client(as_client(0));
+    let push = push_client(as_client(0));
     push.connect(&adapter.endpoint).unwrap();
     push.send("hello").await.unwrap();
     let session = with_timeout(probe.next()).await.session.unwrap();
@@ -106,9 +106,9 @@ async fn curve_key_becomes_the_principal() {
         );
     }
     // A peer with the wrong mechanism fails before authentication.
-    let plain = client(Security::Null);
-    let mut monitor = plain.monitor(u32::MAX);
-    plain.connect(&adapter.endpoint).unwrap();
+    let null_client = push_client(Security::Null);
+    let mut monitor = null_client.monitor(u32::MAX);
+    null_client.connect(&adapter.endpoint).unwrap();
     wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
 }
 

@@ -1,4 +1,4 @@
-//! A peer's routing ID is only a label, never an identity.
+//! Tests that a peer's routing ID is used only as a label, never as an authenticated identity.
 
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
@@ -67,10 +67,16 @@ async fn peer_state_is_released_on_disconnect() {
         dealer.send(Message::multipart(["", "q"])).await.unwrap();
         eventually("the request arrives", || probe.seen() == round).await;
         drop(dealer);
-        eventually("left", || adapter.metrics.peers.get() == 0).await;
+        eventually("the peer has disconnected", || {
+            adapter.metrics.peers.get() == 0
+        })
+        .await;
     }
     probe.release_all();
-    eventually("nothing is kept", || adapter.metrics.pending.get() == 0).await;
+    eventually("no request is pending", || {
+        adapter.metrics.pending.get() == 0
+    })
+    .await;
 }
 
 /// A duplicate ID may be a reconnecting peer or an impostor, so the log names both addresses.

@@ -107,7 +107,7 @@ async fn oversized_message_is_dead_lettered_and_the_next_one_arrives() {
         let dead_letters = route_table.dead_letters();
         let sizes: Vec<_> = dead_letters
             .iter()
-            .map(|(letter, _)| letter.payload.len())
+            .map(|(dead_letter, _)| dead_letter.payload.len())
             .collect();
         assert_eq!(sizes, [1001, 0, 0]);
         assert_eq!(
@@ -232,7 +232,10 @@ async fn messages_wait_for_workers_and_are_sent_round_robin() {
     );
     let other = PullSocket::new(&Context::new()).unwrap();
     other.connect(&adapter.endpoint).unwrap();
-    eventually("two workers", || adapter.metrics.peers.get() == 2).await;
+    eventually("two workers are connected", || {
+        adapter.metrics.peers.get() == 2
+    })
+    .await;
     for number in 0..4 {
         let message = envelope("", number.to_string().as_bytes());
         assert_eq!(with_timeout(source.push(message)).await, SENT);
@@ -261,7 +264,7 @@ async fn messages_wait_in_order_between_one_worker_and_the_next() {
     );
     let adapter = TestAdapter::start(config, &route_table).await;
     for numbers in [0..50, 50..100, 100..150] {
-        eventually("no worker", || !route.is_connected()).await;
+        eventually("the route has no worker", || !route.is_connected()).await;
         for number in numbers.clone() {
             source.push(None, envelope("", &[number]));
         }
@@ -274,7 +277,7 @@ async fn messages_wait_in_order_between_one_worker_and_the_next() {
                 number
             );
         }
-        eventually("a worker", || route.is_connected()).await;
+        eventually("a worker is connected", || route.is_connected()).await;
     }
     assert_eq!(route_table.counters("out").delivered, 150);
 }
@@ -299,7 +302,10 @@ async fn paused_route_keeps_messages_of_a_disconnected_peer() {
         push.send(number.to_string()).await.unwrap();
     }
     assert_eq!(context.shutdown(TIMEOUT).await, 0);
-    eventually("gone", || adapter.metrics.peers.get() == 0).await;
+    eventually("the peer has disconnected", || {
+        adapter.metrics.peers.get() == 0
+    })
+    .await;
     probe.pause(false);
     for number in 0..500 {
         assert_eq!(with_timeout(probe.next()).await.payload, number.to_string());

@@ -60,7 +60,7 @@ async fn subscription_takes_effect_immediately() {
     .await;
     eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
     // `eu` matches the weida filter `eu.#`, but not the prefix `eu.`.
-    for (topic, reached) in [("eu", false), ("us.x", false), ("eu.%2A", true)] {
+    for (topic, is_expected) in [("eu", false), ("us.x", false), ("eu.%2A", true)] {
         let pending = source.push(envelope(topic, b"1"));
         let outcome = with_timeout(pending).await;
         let is_published = outcome
@@ -68,7 +68,7 @@ async fn subscription_takes_effect_immediately() {
                 copies: 1,
                 dropped: 0,
             };
-        assert_eq!(is_published, reached, "{topic}: {outcome:?}");
+        assert_eq!(is_published, is_expected, "{topic}: {outcome:?}");
     }
     assert_eq!(
         with_timeout(subscriber.recv()).await.unwrap().frames(),
@@ -89,9 +89,9 @@ async fn unauthorized_subscription_gets_error_with_reason() {
     let mut config = publisher();
     config.socket.acl[0].subscribe = prefixes(&["eu."]);
     let adapter = TestAdapter::start(config, &route_table).await;
-    let good = SubSocket::new(&Context::new()).unwrap();
-    good.subscribe("eu.de.").unwrap();
-    good.connect(&adapter.endpoint).unwrap();
+    let authorized = SubSocket::new(&Context::new()).unwrap();
+    authorized.subscribe("eu.de.").unwrap();
+    authorized.connect(&adapter.endpoint).unwrap();
     eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
 
     let mut raw = RawPeer::connect(&adapter.endpoint, "SUB").await;
@@ -100,7 +100,7 @@ async fn unauthorized_subscription_gets_error_with_reason() {
     raw.send(&subscribe("us.")).await;
     let received = raw.read_to_end().await;
     assert_eq!(received, b"\x04\x12\x05ERROR\x0bnot allowed");
-    eventually("only the good one is left", || {
+    eventually("only the authorized subscription remains", || {
         adapter.metrics.subscriptions.get() == 1
     })
     .await;
@@ -113,7 +113,7 @@ async fn unauthorized_subscription_gets_error_with_reason() {
         }
     );
     assert_eq!(
-        with_timeout(good.recv()).await.unwrap().frames(),
+        with_timeout(authorized.recv()).await.unwrap().frames(),
         ["eu.de.x", "1"]
     );
     let metrics = &adapter.metrics;
@@ -208,13 +208,13 @@ async fn many_prefixes_collapse_into_one_filter() {
         route_table.demanded_filters("out"),
         Some(vec!["#".to_owned()])
     );
-    for (topic, reached) in [("s299.x", 1), ("s300.x", 0)] {
+    for (topic, expected_copies) in [("s299.x", 1), ("s300.x", 0)] {
         let pending = source.push(envelope(topic, b"1"));
         let copies = match with_timeout(pending).await {
             Outcome::Published { copies, .. } => copies,
             _ => 0,
         };
-        assert_eq!(copies, reached, "{topic}");
+        assert_eq!(copies, expected_copies, "{topic}");
     }
 }
 
@@ -261,7 +261,7 @@ async fn slow_subscriber_does_not_affect_others() {
 }
 
 #[tokio::test]
-async fn queue_source_waits_for_a_subscriber_at_its_high_water_mark() {
+async fn queue_source_waits_while_the_subscriber_is_at_its_high_water_mark() {
     let route_table = MemoryRouteTable::new();
     // The backoff exceeds the timeout, so only a drained subscriber queue can trigger the retry.
     let backoff = (TIMEOUT * 10, TIMEOUT * 10);
@@ -334,9 +334,9 @@ async fn absent_subscriber_does_not_block_other_topics() {
 
 /// A route table with the reloaded configuration of one route.
 #[derive(Debug)]
-struct Reloaded(RouteEnds);
+struct ReloadedRouteTable(RouteEnds);
 
-impl RouteTable for Reloaded {
+impl RouteTable for ReloadedRouteTable {
     fn source(&self, _: &RouteId) -> Result<SourceHandle, RouteTableError> {
         Ok(self.0.source())
     }
@@ -356,7 +356,7 @@ async fn subscriber_keeps_receiving_across_route_reloads() {
     subscriber.connect(&adapter.endpoint).unwrap();
     eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
     for payload in ["1", "2", "3"] {
-        let next = std::sync::Arc::new(Reloaded(route.prepare(RouteSettings::default())));
+        let next = std::sync::Arc::new(ReloadedRouteTable(route.prepare(RouteSettings::default())));
         let cx = ComponentContext::new(next.clone());
         let mut reload = adapter
             .socket

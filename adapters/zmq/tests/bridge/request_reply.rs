@@ -272,7 +272,10 @@ async fn out_of_order_replies_are_matched_to_requests() {
 
     let mut rep = RepSocket::new(&Context::new()).unwrap();
     drop(router);
-    eventually("left", || adapter.metrics.peers.get() == 0).await;
+    eventually("the worker has disconnected", || {
+        adapter.metrics.peers.get() == 0
+    })
+    .await;
     rep.connect(&adapter.endpoint).unwrap();
     let outcome = send_request("3");
     assert_eq!(with_timeout(rep.recv()).await.unwrap().frames(), ["3"]);

@@ -243,7 +243,7 @@ async fn stalled_route_does_not_stall_other_routes_of_the_socket() {
 }
 
 #[tokio::test]
-async fn state_names_the_endpoint_and_the_connection_error() {
+async fn reconnecting_state_reports_the_endpoint_and_the_error() {
     let endpoint = format!("tcp://{}", free_address());
     let route_table = MemoryRouteTable::new();
     let _probe = route_table.add_ingress("in", PUBLISHED);
@@ -275,7 +275,7 @@ async fn refused_subscriber_keeps_running_and_reconnects() {
     let adapter = TestAdapter::start(config, &route_table).await;
     with_timeout(publisher.recv()).await.unwrap();
     publisher.refuse("not allowed").unwrap();
-    eventually("the route is marked as broken", || {
+    eventually("the route's connection state is `Failed`", || {
         matches!(route_table.state_of("in"), Some(ConnectionState::Failed(reason))
             if reason.contains("not allowed") && reason.contains(endpoint.as_str()))
     })

@@ -45,7 +45,7 @@ fn describe(event: XPubEvent) -> (String, EventToken) {
     }
 }
 
-async fn expect(xpub: &mut XPubSocket, expected: &str) -> EventToken {
+async fn assert_next_event(xpub: &mut XPubSocket, expected: &str) -> EventToken {
     let (change, token) = describe(with_timeout(xpub.recv()).await.unwrap());
     assert_eq!(change, expected);
     token
@@ -65,13 +65,17 @@ async fn wait_for_unread(xpub: &XPubSocket, count: usize) {
 async fn each_subscriber_needs_its_own_admission() {
     let (mut xpub, endpoint) = publisher(SocketOptions::default());
     let mut first = subscriber(&endpoint, &["+secret."]).await;
-    let token = expect(&mut xpub, "+secret.").await;
+    let token = assert_next_event(&mut xpub, "+secret.").await;
     assert!(xpub.admit(token, "secret."));
 
     let mut others = Vec::new();
     for change in ["+secret.", "+secret.a", "+sec", "+"] {
         let raw = subscriber(&endpoint, &[change]).await;
-        others.push((raw, expect(&mut xpub, change).await, &change[1..]));
+        others.push((
+            raw,
+            assert_next_event(&mut xpub, change).await,
+            &change[1..],
+        ));
     }
     xpub.send("secret.a before").await.unwrap();
     for (_, token, prefix) in &others {
@@ -92,9 +96,9 @@ async fn admission_covers_only_the_requested_prefix() {
         options.xpub_manual_last_value = last_value;
         let (mut xpub, endpoint) = publisher(options);
         let mut raw = subscriber(&endpoint, &["+public.", "+public.", "+"]).await;
-        let token = expect(&mut xpub, "+public.").await;
-        expect(&mut xpub, "+public.").await;
-        expect(&mut xpub, "+").await;
+        let token = assert_next_event(&mut xpub, "+public.").await;
+        assert_next_event(&mut xpub, "+public.").await;
+        assert_next_event(&mut xpub, "+").await;
         assert!(!xpub.admit(token, "secret."), "never requested");
         assert!(xpub.admit(token, "public."));
         xpub.send("secret.1").await.unwrap();
@@ -104,14 +108,14 @@ async fn admission_covers_only_the_requested_prefix() {
 }
 
 #[tokio::test]
-async fn unsubscribing_ends_the_admission_and_the_request() {
+async fn unsubscribing_ends_admitted_and_pending_subscriptions() {
     let (mut xpub, endpoint) = publisher(SocketOptions::default());
     let mut raw = subscriber(&endpoint, &["+A"]).await;
-    let token = expect(&mut xpub, "+A").await;
+    let token = assert_next_event(&mut xpub, "+A").await;
     assert!(xpub.admit(token, "A"));
     raw.send(&commands(&["-A", "+A", "+B", "-B", "+C"])).await;
     for change in ["-A", "+A", "+B", "-B", "+C"] {
-        expect(&mut xpub, change).await;
+        assert_next_event(&mut xpub, change).await;
     }
     assert!(!xpub.admit(token, "B"), "cancelled before the admission");
     assert!(xpub.admit(token, "C"));
@@ -138,16 +142,16 @@ async fn next_peer_inherits_neither_admission_nor_queue() {
     xpub.connect(format!("tcp://{}", listener.local_addr().unwrap()))
         .unwrap();
     let first = accept().await;
-    let old_token = expect(&mut xpub, "+A").await;
+    let old_token = assert_next_event(&mut xpub, "+A").await;
     assert!(xpub.admit(old_token, "A"));
     for _ in 0..32 {
         xpub.send(vec![b'A'; 1 << 20]).await.unwrap();
     }
     drop(first);
-    expect(&mut xpub, "-A").await;
+    assert_next_event(&mut xpub, "-A").await;
 
     let mut second = accept().await;
-    let token = expect(&mut xpub, "+A").await;
+    let token = assert_next_event(&mut xpub, "+A").await;
     assert!(!xpub.admit(old_token, "A"));
     xpub.send("A before").await.unwrap();
     assert!(xpub.admit(token, "A"));
@@ -203,10 +207,10 @@ async fn refusal_cancels_only_subscriptions_that_were_reported() {
         let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
         let changes = ["+A", "+B", "+C", "+A", "-B", "+D"];
         let mut raw = subscriber(endpoint.as_str(), &changes).await;
-        let token = expect(&mut xpub, "+A").await;
+        let token = assert_next_event(&mut xpub, "+A").await;
         xpub.admit(token, "A");
-        expect(&mut xpub, "+B").await;
-        expect(&mut xpub, "+C").await;
+        assert_next_event(&mut xpub, "+B").await;
+        assert_next_event(&mut xpub, "+C").await;
         wait_for_unread(&xpub, unread).await;
 
         xpub.refuse("not allowed").unwrap();
@@ -224,7 +228,7 @@ async fn without_admission_a_second_subscriber_raises_no_event() {
     let mut xpub = XPubSocket::new(&context).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
     let _first = subscriber(endpoint.as_str(), &["+A"]).await;
-    expect(&mut xpub, "+A").await;
+    assert_next_event(&mut xpub, "+A").await;
     let second = SubSocket::new(&context).unwrap();
     second.subscribe("A").unwrap();
     second.connect(&endpoint).unwrap();

@@ -78,7 +78,7 @@ async fn req_and_rep_over_every_transport() {
 }
 
 #[tokio::test]
-async fn late_bind_delivers_what_was_queued() {
+async fn messages_queued_before_bind_are_delivered() {
     let context = Context::new();
     let push = PushSocket::new(&context).unwrap();
     push.connect("inproc://late").unwrap();
@@ -175,7 +175,7 @@ async fn router_addresses_dealers_by_their_id() {
 }
 
 #[tokio::test]
-async fn generated_routing_id_is_a_zero_and_16_bytes() {
+async fn generated_routing_id_is_a_zero_byte_plus_16_bytes() {
     let context = Context::new();
     let router = RouterSocket::new(&context).unwrap();
     let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
@@ -187,7 +187,7 @@ async fn generated_routing_id_is_a_zero_and_16_bytes() {
 }
 
 #[tokio::test]
-async fn router_without_mandatory_counts_what_it_drops() {
+async fn unroutable_message_is_dropped_unless_router_is_mandatory() {
     let context = Context::new();
     let router = RouterSocket::new(&context).unwrap();
     router
@@ -306,7 +306,7 @@ async fn manual_xpub_applies_to_the_peer_of_the_event() {
     for _ in 0..50 {
         let XPubEvent::Subscribe { prefix, token, .. } = with_timeout(xpub.recv()).await.unwrap()
         else {
-            panic!("a subscription");
+            panic!("expected a Subscribe event");
         };
         xpub.apply_event(token, &prefix).unwrap();
     }

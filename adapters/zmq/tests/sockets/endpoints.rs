@@ -116,13 +116,14 @@ async fn bind_accepts_an_interface_name() {
 #[tokio::test]
 async fn bind_to_device_restricts_the_interface() {
     let context = Context::new();
-    let on = |device: &str| options_with(|o| o.bind_to_device = Some(device.to_owned()));
-    let pull = PullSocket::with_options(&context, on("lo")).unwrap();
+    let options_for_device =
+        |device: &str| options_with(|o| o.bind_to_device = Some(device.to_owned()));
+    let pull = PullSocket::with_options(&context, options_for_device("lo")).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
-    let push = PushSocket::with_options(&context, on("lo")).unwrap();
+    let push = PushSocket::with_options(&context, options_for_device("lo")).unwrap();
     push.connect(&endpoint).unwrap();
     assert_delivers(&push, &pull).await;
-    let missing = PullSocket::with_options(&context, on("nosuchif0")).unwrap();
+    let missing = PullSocket::with_options(&context, options_for_device("nosuchif0")).unwrap();
     assert!(missing.bind(format!("tcp://{}", free_address())).is_err());
 }
 

@@ -60,11 +60,11 @@ async fn monitor_socket_uses_the_libzmq_encoding() {
     let raw = RawPeer::connect(endpoint.as_str(), "PUSH").await;
     let next = async || {
         let message = with_timeout(reader.recv()).await.unwrap();
-        let [head, endpoint] = message.frames() else {
+        let [event_frame, endpoint] = message.frames() else {
             panic!("{message:?}");
         };
-        let kind = u16::from_ne_bytes(head[..2].try_into().unwrap());
-        let value = u32::from_ne_bytes(head[2..].try_into().unwrap());
+        let kind = u16::from_ne_bytes(event_frame[..2].try_into().unwrap());
+        let value = u32::from_ne_bytes(event_frame[2..].try_into().unwrap());
         (kind, value, String::from_utf8(endpoint.to_vec()).unwrap())
     };
     assert_eq!(next().await, (0x0008, 0, endpoint.to_string()));
@@ -91,7 +91,7 @@ async fn router_notifications_report_connects_and_disconnects() {
         dealer.connect(&endpoint).unwrap();
         let Some(RouterEvent::Connected { routing_id, .. }) = with_timeout(events.next()).await
         else {
-            panic!("{transport}: connected");
+            panic!("{transport}: expected a Connected event");
         };
         assert_eq!(routing_id, "ann");
         router
@@ -103,7 +103,7 @@ async fn router_notifications_report_connects_and_disconnects() {
         let Some(RouterEvent::Disconnected { routing_id, peer }) =
             with_timeout(events.next()).await
         else {
-            panic!("{transport}: disconnected");
+            panic!("{transport}: expected a Disconnected event");
         };
         assert_eq!(
             (&routing_id[..], &peer.routing_id[..]),
@@ -115,7 +115,7 @@ async fn router_notifications_report_connects_and_disconnects() {
 }
 
 #[tokio::test]
-async fn hello_msg_comes_first() {
+async fn hello_msg_is_the_first_message_on_each_connection() {
     let context = Context::new();
     let router =
         RouterSocket::with_options(&context, options_with(|o| o.hello_msg = Some("H".into())));
@@ -205,7 +205,7 @@ async fn messages_carry_peer_metadata() {
     options.set("metadata", "hello:World").unwrap();
     assert!(
         PushSocket::with_options(&Context::new(), options).is_err(),
-        "X- is missing"
+        "a property name without `X-` must be rejected"
     );
 }
 

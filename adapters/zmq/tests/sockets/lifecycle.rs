@@ -131,7 +131,7 @@ async fn peer_ttl_is_enforced() {
 }
 
 #[tokio::test]
-async fn no_ping_to_a_3_0_peer() {
+async fn no_ping_is_sent_to_a_zmtp_3_0_peer() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.heartbeat_ivl = Duration::from_millis(20);
@@ -274,7 +274,10 @@ async fn ipc_bind_replaces_only_stale_socket_files() {
     eventually(|| !path.exists()).await;
 
     drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
-    assert!(path.exists(), "left behind by a crash");
+    assert!(
+        path.exists(),
+        "the stale socket file must remain, as after a crash"
+    );
     other.bind(&endpoint).unwrap();
     other.unbind(&endpoint).unwrap();
     eventually(|| !path.exists()).await;
@@ -335,7 +338,10 @@ async fn handover_moves_the_routing_id_to_the_new_peer() {
     with_timeout(router.wait_for_peers(1)).await.unwrap();
     let mut new =
         RawPeer::connect_with(endpoint.as_str(), "DEALER", b"\x08Identity\0\0\0\x03ann", 1).await;
-    assert!(old.read_to_end().await.is_empty(), "closed at once");
+    assert!(
+        old.read_to_end().await.is_empty(),
+        "the old connection is closed immediately"
+    );
     router
         .send(Message::multipart(["ann", "for the new one"]))
         .await
@@ -360,7 +366,7 @@ async fn rep_replies_by_connection_not_by_routing_id() {
     with_timeout(rep.recv()).await.unwrap();
     drop(impostor);
     eventually(|| rep.peers().len() == 1).await;
-    rep.send("for the rogue that left").await.unwrap();
+    rep.send("for the disconnected impostor").await.unwrap();
     assert_eq!(rep.counters().dropped_unroutable, 1);
     victim.send(b"\x01\x00\x00\x01r").await;
     with_timeout(rep.recv()).await.unwrap();

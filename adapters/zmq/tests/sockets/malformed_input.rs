@@ -76,19 +76,23 @@ async fn invalid_handshakes_raise_a_protocol_event() {
             after_greeting(b"\x04\x02\x00x"),
             0x1000_0011,
         ),
-        ("name beyond", after_greeting(b"\x04\x02\x09x"), 0x1000_0011),
+        (
+            "name beyond",
+            after_greeting(b"name length exceeds the frame"),
+            0x1000_0011,
+        ),
         (
             "truncated property",
             after_greeting(b"\x04\x09\x05READY\x05ab"),
             0x1000_0016,
         ),
         (
-            "value beyond",
+            "value length exceeds the frame",
             after_greeting(b"\x04\x0c\x05READY\x01a\0\0\0\x09"),
             0x1000_0016,
         ),
         (
-            "property name 0",
+            "property name of length 0",
             after_greeting(b"\x04\x0b\x05READY\0\0\0\0\0"),
             0x1000_0016,
         ),
@@ -103,7 +107,7 @@ async fn invalid_handshakes_raise_a_protocol_event() {
             0x1000_0018,
         ),
         (
-            "type twice",
+            "duplicate socket type",
             after_greeting(&ready_command("PUSH", b"\x0bSocket-Type\0\0\0\x04PUSH")),
             0x1000_0018,
         ),
@@ -174,7 +178,7 @@ async fn invalid_traffic_closes_the_connection() {
     let cases: &[(&str, &[u8])] = &[
         ("reserved flag", b"\x08\x00"),
         ("command and more", b"\x05\x05\x04PONG"),
-        ("top bit", b"\x02\x80\x00\x00\x00\x00\x00\x00\x00"),
+        ("top bit", b"size with the top bit set"),
         ("too large", b"\x02\x00\x00\x00\x00\x00\x10\x00\x01"),
         ("declared 2^46", b"\x02\x00\x00\x40\x00\x00\x00\x00\x00"),
         ("nameless command", b"\x04\x00"),
@@ -183,7 +187,7 @@ async fn invalid_traffic_closes_the_connection() {
         ("HELLO", b"\x04\x06\x05HELLO"),
         ("PING without TTL", b"\x04\x05\x04PING"),
         (
-            "PING context of 17",
+            "PING context of 17 bytes",
             b"\x04\x18\x04PING\0\0aaaaaaaaaaaaaaaaa",
         ),
         ("SUBSCRIBE to PULL", b"\x04\x0b\x09SUBSCRIBEA"),

@@ -143,7 +143,7 @@ async fn error_reason_is_escaped() {
 #[tokio::test]
 async fn unexpected_messages_are_dropped_and_counted() {
     let context = Context::new();
-    macro_rules! drops {
+    macro_rules! assert_dropped {
         ($socket:ident from $peer:literal) => {
             let socket = $socket::new(&context).unwrap();
             let endpoint = socket.bind("tcp://127.0.0.1:*").unwrap();
@@ -153,9 +153,9 @@ async fn unexpected_messages_are_dropped_and_counted() {
             assert_eq!(socket.peers().len(), 1, "{}", $peer);
         };
     }
-    drops!(PubSocket from "SUB");
-    drops!(PushSocket from "PULL");
-    drops!(SubSocket from "PUB");
+    assert_dropped!(PubSocket from "SUB");
+    assert_dropped!(PushSocket from "PULL");
+    assert_dropped!(SubSocket from "PUB");
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use weida_zmq::{
 
 use crate::support::{RawPeer, eventually, with_timeout};
 
-fn hwm(send: usize, recv: usize) -> SocketOptions {
+fn options_with_hwm(send: usize, recv: usize) -> SocketOptions {
     let mut options = SocketOptions::default();
     options.send_hwm = send;
     options.recv_hwm = recv;
@@ -19,7 +19,7 @@ fn hwm(send: usize, recv: usize) -> SocketOptions {
 #[tokio::test]
 async fn unconnected_push_queues_up_to_its_hwm() {
     let context = Context::new();
-    let push = PushSocket::with_options(&context, hwm(5, 1)).unwrap();
+    let push = PushSocket::with_options(&context, options_with_hwm(5, 1)).unwrap();
     push.connect("inproc://nowhere").unwrap();
     let queued = (0..20)
         .filter(|n: &u32| push.try_send(n.to_string()).is_ok())
@@ -30,9 +30,9 @@ async fn unconnected_push_queues_up_to_its_hwm() {
 #[tokio::test]
 async fn inproc_capacity_is_the_sum_of_both_hwms() {
     let context = Context::new();
-    let pull = PullSocket::with_options(&context, hwm(1, 7)).unwrap();
+    let pull = PullSocket::with_options(&context, options_with_hwm(1, 7)).unwrap();
     pull.bind("inproc://sum").unwrap();
-    let push = PushSocket::with_options(&context, hwm(5, 1)).unwrap();
+    let push = PushSocket::with_options(&context, options_with_hwm(5, 1)).unwrap();
     push.connect("inproc://sum").unwrap();
     let mut queued = 0;
     for _ in 0..200 {
@@ -63,9 +63,9 @@ async fn queue_bytes_limits_the_queue() {
 async fn slow_pull_applies_backpressure_without_loss() {
     for transport in ["tcp://127.0.0.1:*", "ipc://*", "inproc://slow"] {
         let context = Context::new();
-        let pull = PullSocket::with_options(&context, hwm(1, 10)).unwrap();
+        let pull = PullSocket::with_options(&context, options_with_hwm(1, 10)).unwrap();
         let endpoint = pull.bind(transport).unwrap();
-        let mut options = hwm(10, 1);
+        let mut options = options_with_hwm(10, 1);
         options.send_timeout = Some(Duration::from_millis(200));
         let push = PushSocket::with_options(&context, options).unwrap();
         push.connect(&endpoint).unwrap();
@@ -100,7 +100,7 @@ async fn slow_pull_applies_backpressure_without_loss() {
 #[tokio::test]
 async fn pub_drops_and_counts_for_a_slow_subscriber() {
     let context = Context::new();
-    let publisher = PubSocket::with_options(&context, hwm(10, 1)).unwrap();
+    let publisher = PubSocket::with_options(&context, options_with_hwm(10, 1)).unwrap();
     let endpoint = publisher.bind("tcp://127.0.0.1:*").unwrap();
     let mut raw = RawPeer::connect(endpoint.as_str(), "SUB").await;
     raw.send(b"\x04\x0a\x09SUBSCRIBE").await;
@@ -148,7 +148,7 @@ async fn byte_limited_queue_resumes_at_half_capacity() {
     options.queue_bytes = 1_000_000;
     let pull = PullSocket::with_options(&context, options).unwrap();
     pull.bind("inproc://large").unwrap();
-    let push = PushSocket::with_options(&context, hwm(1, 1)).unwrap();
+    let push = PushSocket::with_options(&context, options_with_hwm(1, 1)).unwrap();
     push.connect("inproc://large").unwrap();
     let mut queued = 0;
     for _ in 0..200 {
@@ -169,14 +169,14 @@ async fn byte_limited_queue_resumes_at_half_capacity() {
 #[tokio::test]
 async fn nodrop_failure_leaves_no_stale_matches() {
     let context = Context::new();
-    let mut options = hwm(1, 1);
+    let mut options = options_with_hwm(1, 1);
     options.xpub_nodrop = true;
     let xpub = XPubSocket::with_options(&context, options).unwrap();
     let endpoint = xpub.bind("inproc://nodrop").unwrap();
-    let a = SubSocket::with_options(&context, hwm(1, 1)).unwrap();
+    let a = SubSocket::with_options(&context, options_with_hwm(1, 1)).unwrap();
     a.subscribe("A").unwrap();
     a.connect(&endpoint).unwrap();
-    let b = SubSocket::with_options(&context, hwm(1, 1)).unwrap();
+    let b = SubSocket::with_options(&context, options_with_hwm(1, 1)).unwrap();
     b.subscribe("B").unwrap();
     b.connect(&endpoint).unwrap();
     with_timeout(xpub.wait_for_subscribers(b"A", 1))
@@ -351,7 +351,7 @@ async fn new_peer_interrupts_prefetching() {
                 next += 1;
             }
         }
-        assert!(served, "turn {round}");
+        assert!(served, "the new peer was not served in round {round}");
         new_peer.close(Some(Duration::from_secs(1))).await;
     }
     while next < 1000 {
@@ -364,9 +364,9 @@ async fn new_peer_interrupts_prefetching() {
 #[tokio::test]
 async fn prefetched_messages_count_toward_the_hwm() {
     let context = Context::new();
-    let pull = PullSocket::with_options(&context, hwm(1, 16)).unwrap();
+    let pull = PullSocket::with_options(&context, options_with_hwm(1, 16)).unwrap();
     pull.bind("inproc://hand").unwrap();
-    let push = PushSocket::with_options(&context, hwm(4, 1)).unwrap();
+    let push = PushSocket::with_options(&context, options_with_hwm(4, 1)).unwrap();
     push.connect("inproc://hand").unwrap();
     let mut sent = 0u32;
     for received in 0..200u32 {
@@ -448,7 +448,7 @@ async fn recv_is_cancel_safe() {
 #[tokio::test]
 async fn cancelled_send_queues_nothing() {
     let context = Context::new();
-    let push = PushSocket::with_options(&context, hwm(1, 1)).unwrap();
+    let push = PushSocket::with_options(&context, options_with_hwm(1, 1)).unwrap();
     push.connect("inproc://later").unwrap();
     push.send("first").await.unwrap();
     for _ in 0..3 {
@@ -480,7 +480,7 @@ async fn immediate_queues_only_for_connected_peers() {
 }
 
 #[tokio::test]
-async fn timeouts_return_again() {
+async fn send_and_recv_timeouts_return_error_again() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.send_timeout = Some(Duration::from_millis(10));
@@ -530,7 +530,7 @@ async fn req_recv_is_cancel_safe() {
 #[tokio::test]
 async fn drop_newest_keeps_reading_when_full() {
     let context = Context::new();
-    let mut options = hwm(1, 3);
+    let mut options = options_with_hwm(1, 3);
     options.sub_overflow = SubOverflow::DropNewest;
     let sub = SubSocket::with_options(&context, options).unwrap();
     sub.subscribe("").unwrap();

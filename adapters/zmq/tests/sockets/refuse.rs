@@ -58,7 +58,7 @@ async fn refused_subscriber_receives_only_error() {
     assert_eq!(
         xpub.try_recv().unwrap_err(),
         Error::Again,
-        "the neighbour still holds A"
+        "the other peer is still subscribed to A"
     );
     assert_eq!(xpub.peers().len(), 1);
 }
@@ -179,7 +179,7 @@ async fn third_refusal_is_delayed_by_a_second() {
 
 /// ERROR during the handshake stops libzmq from reconnecting.
 #[tokio::test]
-async fn hold_down_refuses_in_the_handshake() {
+async fn peer_is_refused_in_the_handshake_during_hold_down() {
     let context = Context::new();
     let mut options = SocketOptions::default();
     options.refuse_hold_down = Some(Duration::from_secs(60));

@@ -21,7 +21,7 @@ async fn refuse_next(xpub: &mut XPubSocket) {
     xpub.refuse("not allowed").unwrap();
 }
 
-fn refused(endpoint: &str, reason: &str) -> Error {
+fn refused_error(endpoint: &str, reason: &str) -> Error {
     Error::Refused {
         endpoint: endpoint.to_owned(),
         reason: reason.to_owned(),
@@ -33,7 +33,7 @@ async fn waiting_recv_returns_the_refusal() {
     for transport in ["tcp://127.0.0.1:*", "ipc://*", "inproc://feed"] {
         let context = Context::new();
         let (mut xpub, endpoint) = publisher(&context, transport);
-        let expected = refused(&endpoint, "not allowed");
+        let expected = refused_error(&endpoint, "not allowed");
 
         let sub = SubSocket::new(&context).unwrap();
         sub.subscribe("A").unwrap();
@@ -75,7 +75,7 @@ async fn earlier_messages_are_received_before_the_refusal() {
     assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A3");
     assert_eq!(
         with_timeout(sub.recv()).await.unwrap_err(),
-        refused(&endpoint, "not allowed")
+        refused_error(&endpoint, "not allowed")
     );
 }
 
@@ -106,7 +106,7 @@ async fn refusal_is_returned_only_when_no_other_endpoint_remains() {
     sub.disconnect("inproc://other").unwrap();
     assert_eq!(
         with_timeout(sub.recv()).await.unwrap_err(),
-        refused(&endpoint, "not allowed")
+        refused_error(&endpoint, "not allowed")
     );
     sub.bind("inproc://inbox").unwrap();
     assert_eq!(
@@ -132,7 +132,7 @@ async fn failed_login_ends_recv_send_and_wait_for_peers() {
     req.connect(&endpoint).unwrap();
     req.try_send("request").unwrap();
 
-    let expected = refused(&endpoint, "authentication failed with ZAP status 400");
+    let expected = refused_error(&endpoint, "authentication failed with ZAP status 400");
     assert_eq!(with_timeout(req.recv()).await.unwrap_err(), expected);
     assert_eq!(with_timeout(req.send("again")).await.unwrap_err(), expected);
     assert_eq!(

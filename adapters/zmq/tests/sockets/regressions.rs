@@ -12,7 +12,7 @@ use weida_zmq::{
 
 use crate::support::{GREETING, RawPeer, eventually, ready_command, wait_for_event, with_timeout};
 
-fn heartbeats() -> SocketOptions {
+fn heartbeat_options() -> SocketOptions {
     let mut options = SocketOptions::default();
     options.heartbeat_ivl = Duration::from_millis(100);
     options.heartbeat_timeout = Some(Duration::from_millis(700));
@@ -24,7 +24,7 @@ fn heartbeats() -> SocketOptions {
 #[tokio::test]
 async fn restarted_client_replaces_a_frozen_one() {
     let context = Context::new();
-    let router = RouterSocket::with_options(&context, heartbeats()).unwrap();
+    let router = RouterSocket::with_options(&context, heartbeat_options()).unwrap();
     let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
     let frozen =
         RawPeer::connect_with(endpoint.as_str(), "DEALER", b"\x08Identity\0\0\0\x03ann", 1).await;
@@ -56,7 +56,7 @@ async fn restarted_client_replaces_a_frozen_one() {
 #[tokio::test]
 async fn a_slow_large_message_survives_heartbeats() {
     let context = Context::new();
-    let pull = PullSocket::with_options(&context, heartbeats()).unwrap();
+    let pull = PullSocket::with_options(&context, heartbeat_options()).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let mut raw = RawPeer::connect(endpoint.as_str(), "PUSH").await;
     raw.send(b"\x02\x00\x00\x00\x00\x00\x00\x13\x88").await;
@@ -236,10 +236,10 @@ async fn random_resets_do_not_affect_other_peers() {
         b"\x01\x01a\x00\x05hello\x04\x07\x04PING\x00\x01",
     ]
     .concat();
-    let long = std::env::var_os("WEIDA_LONG").is_some();
+    let is_long_run = std::env::var_os("WEIDA_LONG").is_some();
     let start = tokio::time::Instant::now();
     let keep_running = |round: &u32| {
-        if long {
+        if is_long_run {
             start.elapsed() < Duration::from_secs(3600)
         } else {
             *round < 200
@@ -247,7 +247,7 @@ async fn random_resets_do_not_affect_other_peers() {
     };
     let mut rounds = 0;
     for round in (0..).take_while(keep_running) {
-        if long {
+        if is_long_run {
             // The long run looks for rare races, so it leaves CPU time for other tests.
             sleep(Duration::from_millis(rng.random_range(0..20))).await;
         }

@@ -10,6 +10,7 @@ use weida_zmq::{
 
 use crate::support::{RawPeer, eventually, options_with, with_timeout};
 
+/// The encoded READY property that announces the routing ID `ann`.
 const ANN: &[u8] = b"\x08Identity\0\0\0\x03ann";
 
 #[tokio::test]
@@ -110,7 +111,10 @@ async fn rep_serves_clients_fairly() {
         rep.send(request).await.unwrap();
     }
     first.sort_unstable();
-    assert_eq!(first, b"012", "one of each before the second of any");
+    assert_eq!(
+        first, b"012",
+        "each client's first request is served before any second request"
+    );
     for (number, dealer) in clients.iter().enumerate() {
         for request in 0..2 {
             let reply = with_timeout(dealer.recv()).await.unwrap();

@@ -17,14 +17,14 @@ fn options(security: Security) -> SocketOptions {
     options
 }
 
-fn plain(user: &'static str, password: &str) -> SocketOptions {
+fn plain_client_options(user: &'static str, password: &str) -> SocketOptions {
     options(Security::PlainClient {
         user: user.into(),
         password: password.as_bytes().to_vec().into(),
     })
 }
 
-fn users() -> SocketOptions {
+fn plain_server_options() -> SocketOptions {
     let users = BTreeMap::from([(b"ann".to_vec(), b"secret".to_vec().into())]);
     options(Security::PlainServer(PlainAuth::Users(users)))
 }
@@ -32,9 +32,9 @@ fn users() -> SocketOptions {
 #[tokio::test]
 async fn plain_accepts_a_valid_password() {
     let context = Context::new();
-    let pull = PullSocket::with_options(&context, users()).unwrap();
+    let pull = PullSocket::with_options(&context, plain_server_options()).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
-    let push = PushSocket::with_options(&context, plain("ann", "secret")).unwrap();
+    let push = PushSocket::with_options(&context, plain_client_options("ann", "secret")).unwrap();
     push.connect(&endpoint).unwrap();
     push.send("hello").await.unwrap();
     let message = with_timeout(pull.recv()).await.unwrap();
@@ -44,11 +44,12 @@ async fn plain_accepts_a_valid_password() {
 #[tokio::test]
 async fn plain_rejects_invalid_logins_permanently() {
     let context = Context::new();
-    let pull = PullSocket::with_options(&context, users()).unwrap();
+    let pull = PullSocket::with_options(&context, plain_server_options()).unwrap();
     let mut monitor = pull.monitor(u32::MAX);
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     for (user, password) in [("ann", "wrong"), ("ann", "secret2"), ("eve", ""), ("", "")] {
-        let push = PushSocket::with_options(&context, plain(user, password)).unwrap();
+        let push =
+            PushSocket::with_options(&context, plain_client_options(user, password)).unwrap();
         push.connect(&endpoint).unwrap();
         assert_eq!(
             wait_for_event(&mut monitor, EventKind::HandshakeFailedAuth)
@@ -165,7 +166,7 @@ async fn zap_handler_receives_credentials_and_sets_the_user_id() {
     server.zap_domain = "work".to_owned();
     let pull = PullSocket::with_options(&context, server).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
-    let push = PushSocket::with_options(&context, plain("ann", "pw")).unwrap();
+    let push = PushSocket::with_options(&context, plain_client_options("ann", "pw")).unwrap();
     push.connect(&endpoint).unwrap();
     push.send("x").await.unwrap();
     let message = with_timeout(pull.recv()).await.unwrap();
@@ -235,7 +236,7 @@ async fn zap_handler_can_be_a_socket() {
         PullSocket::with_options(&context, options(Security::PlainServer(PlainAuth::Zap))).unwrap();
     let mut monitor = pull.monitor(u32::MAX);
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
-    let push = PushSocket::with_options(&context, plain("ann", "pw")).unwrap();
+    let push = PushSocket::with_options(&context, plain_client_options("ann", "pw")).unwrap();
     push.connect(&endpoint).unwrap();
     push.send("x").await.unwrap();
     // A reply with the wrong request ID does not authenticate the peer.
@@ -303,7 +304,7 @@ async fn routing_id_is_handed_over_only_to_the_same_user() {
     let mut monitor = router.monitor(EventKind::HandshakeFailedProtocol as u32);
     let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
     let dealer = |user: &'static str| {
-        let mut options = plain(user, "secret");
+        let mut options = plain_client_options(user, "secret");
         options.routing_id = Some("name".into());
         options.reconnect_ivl = None;
         let dealer = DealerSocket::with_options(&context, options).unwrap();

@@ -43,7 +43,7 @@ async fn xpub_topic_may_be_long_and_binary() {
     sub.subscribe(&topic).unwrap();
     sub.connect(&endpoint).unwrap();
     let XPubEvent::Subscribe { prefix, .. } = with_timeout(xpub.recv()).await.unwrap() else {
-        panic!("a subscription");
+        panic!("expected a Subscribe event");
     };
     assert_eq!(prefix, topic);
     xpub.send(topic[..1002].to_vec()).await.unwrap();
@@ -56,16 +56,16 @@ async fn count_events(options: SocketOptions) -> (usize, usize) {
     let context = Context::new();
     let mut xpub = XPubSocket::with_options(&context, options).unwrap();
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
-    let mut raws = Vec::new();
+    let mut raw_peers = Vec::new();
     for _ in 0..2 {
         let mut raw = RawPeer::connect(endpoint.as_str(), "SUB").await;
         raw.send(b"\x04\x0b\x09SUBSCRIBEA").await;
-        raws.push(raw);
+        raw_peers.push(raw);
     }
     with_timeout(xpub.wait_for_subscribers(b"A", 2))
         .await
         .unwrap();
-    for raw in &mut raws {
+    for raw in &mut raw_peers {
         raw.send(b"\x04\x08\x06CANCELA\x04\x0b\x09SUBSCRIBEZ").await;
     }
     with_timeout(xpub.wait_for_subscribers(b"Z", 2))

@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::imp;
 use super::pair::RuntimePair;
-use crate::limit::median_micros;
+use crate::baseline::median_micros;
 use crate::plan::Transport;
 
 /// Returns the median time in microseconds for a new runtime to connect, including the HELLO

@@ -1,4 +1,4 @@
-//! The push and stream throughput cases.
+//! The push and stream throughput cases of the runtime benchmark.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,7 +9,7 @@ use weida_testkit::load::{RunLength, RunResult, Target};
 
 use super::pair::RuntimePair;
 use super::{MAX_BODY_BYTES, imp};
-use crate::limit::{STREAM_CHUNK_BYTES, STREAM_WRITES, load, max_in_flight};
+use crate::baseline::{STREAM_CHUNK_BYTES, STREAM_WRITES, load, max_in_flight};
 use crate::plan::Transport;
 
 struct PushTarget {

@@ -10,13 +10,13 @@ use weida_testkit::load::{RunLength, RunResult, Target};
 
 use super::pair::RuntimePair;
 use super::{MAX_BODY_BYTES, imp};
+use crate::baseline::{MAX_PUBLISHES_IN_FLIGHT, load};
 use crate::harness::{BenchResult, BoxError};
-use crate::limit::{MAX_PUBLISHES_IN_FLIGHT, load};
 use crate::plan::Transport;
 
 struct PublishTarget {
     publisher: imp::Publisher,
-    width: u64,
+    subscribers: u64,
     published: u64,
     received: Arc<AtomicU64>,
 }
@@ -25,8 +25,8 @@ impl Target for PublishTarget {
     type Error = BoxError;
 
     async fn op(&mut self, payload: &Bytes, _: u64) -> BenchResult {
-        while self.published * self.width - self.received.load(Ordering::Relaxed)
-            >= MAX_PUBLISHES_IN_FLIGHT * self.width
+        while self.published * self.subscribers - self.received.load(Ordering::Relaxed)
+            >= MAX_PUBLISHES_IN_FLIGHT * self.subscribers
         {
             tokio::task::yield_now().await;
         }
@@ -42,13 +42,13 @@ impl Target for PublishTarget {
 }
 
 /// Measures publishing to `width` subscribers, paced so that none is dropped.
-pub(crate) async fn fan_out(length: RunLength, body_bytes: usize, width: usize) -> RunResult {
+pub(crate) async fn fan_out(length: RunLength, body_bytes: usize, subscribers: usize) -> RunResult {
     let pair = RuntimePair::new(Transport::Quic).await;
     let publisher = pair.listener.publisher("/bench").unwrap();
     let received = Arc::new(AtomicU64::new(0));
     let mut receiving = JoinSet::new();
     let mut runtimes = Vec::new();
-    for _ in 0..width {
+    for _ in 0..subscribers {
         // Use one runtime per subscriber, because subscribers in one runtime would share a
         // connection.
         let runtime = imp::Runtime::new(imp::RuntimeConfig::default()).unwrap();
@@ -66,7 +66,7 @@ pub(crate) async fn fan_out(length: RunLength, body_bytes: usize, width: usize) 
     }
     assert!(
         weida_testkit::eventually(
-            || publisher.filter_count() == width,
+            || publisher.filter_count() == subscribers,
             Duration::from_secs(10)
         )
         .await,
@@ -74,7 +74,7 @@ pub(crate) async fn fan_out(length: RunLength, body_bytes: usize, width: usize) 
     );
     let mut publishing = Some(PublishTarget {
         publisher,
-        width: width as u64,
+        subscribers: subscribers as u64,
         published: 0,
         received,
     });

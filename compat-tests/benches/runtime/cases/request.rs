@@ -1,4 +1,4 @@
-//! The request/reply case.
+//! The request/reply case of the runtime benchmark.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use weida_testkit::load::{RunLength, RunResult, Target};
 
 use super::pair::RuntimePair;
 use super::{MAX_BODY_BYTES, imp};
-use crate::limit::load;
+use crate::baseline::load;
 use crate::plan::Transport;
 
 struct RequestTarget(Arc<imp::Requester>);

@@ -17,9 +17,10 @@ pub struct Machine {
     pub kernel: String,
     /// The 1, 5 and 15 minute load averages.
     pub load: [f64; 3],
-    /// Short commit, with `+` when the tree has changes; empty outside a repository.
+    /// The short commit hash, followed by `+` if there are uncommitted changes. Empty outside a
+    /// repository.
     pub commit: String,
-    /// True without debug assertions.
+    /// Whether this is a release build, without debug assertions.
     pub release: bool,
 }
 

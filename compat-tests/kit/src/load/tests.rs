@@ -62,8 +62,8 @@ async fn closed_loop_measures_the_target_rate() {
 
 #[tokio::test(start_paused = true)]
 async fn errors_and_hangs_end_a_run_and_are_counted() {
-    struct Fails;
-    impl Target for Fails {
+    struct FailingTarget;
+    impl Target for FailingTarget {
         type Error = &'static str;
         async fn op(&mut self, _: &Bytes, sequence: u64) -> Result<(), &'static str> {
             match sequence {
@@ -80,12 +80,12 @@ async fn errors_and_hangs_end_a_run_and_are_counted() {
         timeout: millis(900),
         ..Load::closed()
     };
-    let run = load.run(|_| Fails).await;
+    let run = load.run(|_| FailingTarget).await;
     assert_eq!(run.errors, 2);
     assert_eq!(
         run.operations,
         10 + 2 + 2,
-        "worker 0 did all, the others stopped at 7 and 8"
+        "worker 0 completes all its operations; the others stop at operations 7 and 8"
     );
     assert!(run.to_string().contains(" 2 failed "), "{run}");
     assert!(run.first_error.is_some());

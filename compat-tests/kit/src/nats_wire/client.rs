@@ -1,4 +1,4 @@
-//! The operations of a client.
+//! The NATS protocol operations that a client sends, and their wire encoding.
 
 use bytes::{Bytes, BytesMut};
 
@@ -6,7 +6,7 @@ use super::decoder::{CRLF, Decoded, FromLine, Op, decode_op};
 use super::line::{self, BodyLengths, Json, Line};
 use super::{Limits, Violation};
 
-/// An operation of a client.
+/// An operation that a NATS client sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClientOp {
     /// `CONNECT`.
@@ -35,7 +35,7 @@ pub enum ClientOp {
     Pong,
 }
 
-/// A message of a client.
+/// A message that a client publishes with `PUB` or `HPUB`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Publish {
     /// The subject.
@@ -60,7 +60,7 @@ impl FromLine for ClientOp {
                 [Some(subject), Some(reply), Some(total)] => (subject, Some(reply), total),
                 _ => return Err(Violation::Arguments),
             };
-            return publish(subject, reply, BodyLengths::payload(total)?);
+            return publish_op(subject, reply, BodyLengths::payload(total)?);
         }
         if line.is("HPUB") {
             let (subject, reply, headers, total) = match line.words()? {
@@ -72,7 +72,7 @@ impl FromLine for ClientOp {
                 }
                 _ => return Err(Violation::Arguments),
             };
-            return publish(subject, reply, BodyLengths::with_headers(headers, total)?);
+            return publish_op(subject, reply, BodyLengths::with_headers(headers, total)?);
         }
         let op = if line.is("PING") {
             line.without_arguments(Self::Ping)?
@@ -112,7 +112,7 @@ impl FromLine for ClientOp {
     }
 }
 
-fn publish(
+fn publish_op(
     subject: &str,
     reply: Option<&str>,
     lengths: BodyLengths,

@@ -77,7 +77,7 @@ impl<O: Op> Decoder<O> {
     ///
     /// # Errors
     ///
-    /// Returns the [`Violation`] that ends the connection, also in every later call.
+    /// Returns the [`Violation`] that ends the connection. Every later call returns the same error.
     pub fn decode(&mut self, src: &mut BytesMut) -> Result<Decoded<O>, Violation> {
         if let Some(violation) = self.failed {
             src.clear();

@@ -1,4 +1,4 @@
-//! The operations of a server.
+//! The NATS protocol operations that a server sends, and their wire encoding.
 
 use bytes::{Bytes, BytesMut};
 
@@ -7,12 +7,12 @@ use super::decoder::{Decoded, FromLine, Op, decode_op};
 use super::line::{self, BodyLengths, Json, Line};
 use super::{Limits, Violation};
 
-/// An operation of a server.
+/// An operation that a NATS server sends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServerOp {
     /// `INFO`.
     Info(Json),
-    /// A message of a subscription.
+    /// `MSG` or `HMSG`.
     Message(Message),
     /// `PING`.
     Ping,
@@ -24,7 +24,7 @@ pub enum ServerOp {
     Error(Box<str>),
 }
 
-/// A message of a subscription.
+/// A message that the server delivers to a subscription.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
     /// The subject.
@@ -57,7 +57,7 @@ impl FromLine for ServerOp {
                 [Some(subject), Some(sid), reply, Some(total)] => (subject, sid, reply, total),
                 _ => return Err(Violation::Arguments),
             };
-            return received(subject, sid, reply, BodyLengths::payload(total)?);
+            return message_op(subject, sid, reply, BodyLengths::payload(total)?);
         }
         if line.is("HMSG") {
             let (subject, sid, reply, headers, total) = match line.words()? {
@@ -69,7 +69,7 @@ impl FromLine for ServerOp {
                 }
                 _ => return Err(Violation::Arguments),
             };
-            return received(
+            return message_op(
                 subject,
                 sid,
                 reply,
@@ -83,7 +83,7 @@ impl FromLine for ServerOp {
         } else if line.is("+OK") {
             line.without_arguments(Self::Ok)?
         } else if line.is("-ERR") {
-            Self::Error(printable(&String::from_utf8_lossy(line.text())).into())
+            Self::Error(sanitize_error_text(&String::from_utf8_lossy(line.text())).into())
         } else if line.is("INFO") {
             Self::Info(line.json()?)
         } else {
@@ -99,7 +99,7 @@ impl FromLine for ServerOp {
     }
 }
 
-fn received(
+fn message_op(
     subject: &str,
     sid: &str,
     reply: Option<&str>,
@@ -137,14 +137,18 @@ impl Op for ServerOp {
             Self::Pong => write_line(out, "PONG", &[]),
             Self::Ok => write_line(out, "+OK", &[]),
             Self::Error(text) => {
-                write_line(out, "-ERR", &[format!("'{}'", printable(text)).as_bytes()]);
+                write_line(
+                    out,
+                    "-ERR",
+                    &[format!("'{}'", sanitize_error_text(text)).as_bytes()],
+                );
             }
         }
     }
 }
 
 /// Removes the quotes and control characters from the text of an error.
-fn printable(text: &str) -> String {
+fn sanitize_error_text(text: &str) -> String {
     let text: String = text.chars().filter(|c| !c.is_control()).collect();
     text.trim_matches('\'').to_owned()
 }

@@ -16,7 +16,10 @@ async fn process_is_ready_after_the_expected_line() {
         .await
         .unwrap();
     assert_eq!(process.stderr(), ["up on 7"]);
-    assert_eq!(process.line("starting", TIMEOUT).await.unwrap(), "starting");
+    assert_eq!(
+        process.wait_for_line("starting", TIMEOUT).await.unwrap(),
+        "starting"
+    );
     assert_eq!(process.stdout(), ["starting"]);
 }
 
@@ -88,13 +91,13 @@ async fn readiness_timeout_stops_the_process() {
         .spawn()
         .await;
     let SpawnError::NotReady { transcript, .. } = failed.unwrap_err() else {
-        panic!("not ready was expected")
+        panic!("expected SpawnError::NotReady")
     };
     let pid = transcript
         .lines()
         .find_map(|line| line.trim().rsplit(' ').next()?.parse::<u32>().ok())
         .unwrap();
-    assert!(is_gone(pid, Duration::ZERO).await);
+    assert!(wait_for_exit(pid, Duration::ZERO).await);
 }
 
 #[tokio::test]

@@ -35,8 +35,9 @@ impl FaultRng {
     /// Decides the faults for the next datagram. Always draws four numbers, so that changing one
     /// fault rate does not affect the decisions for the others.
     pub fn next_datagram(&mut self, faults: &UdpFaults) -> DatagramFaults {
-        let [lost, duplicated, late, jitter] = std::array::from_fn(|_| self.0.random::<f64>());
-        let reordered = late < faults.reorder;
+        let [lost, duplicated, reorder_roll, jitter] =
+            std::array::from_fn(|_| self.0.random::<f64>());
+        let reordered = reorder_roll < faults.reorder;
         let extra = if reordered {
             faults.reorder_by
         } else {
@@ -106,7 +107,7 @@ mod tests {
         assert!((0.18..0.22).contains(&share(|decision| decision.copies == 0)));
         assert!(
             (0.07..0.09).contains(&share(|decision| decision.copies == 2)),
-            "a tenth of those that are not lost"
+            "10% of the datagrams that are not lost must be duplicated"
         );
         assert!((0.28..0.32).contains(&share(|decision| decision.reordered)));
     }

@@ -49,6 +49,7 @@ struct RelayState {
     faults: watch::Sender<TcpFaults>,
     /// Cancelled and replaced to reset all current connections.
     cut: Mutex<CancellationToken>,
+    /// Cancelled and replaced to reset only the server side of all current connections.
     half_open: Mutex<CancellationToken>,
     accepted: AtomicU64,
     bytes: [AtomicU64; 2],
@@ -74,7 +75,7 @@ impl TcpRelay {
             seed,
         });
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept(listener, Arc::clone(&shared)));
+        tasks.spawn(accept_loop(listener, Arc::clone(&shared)));
         Ok(Self {
             addr,
             shared,
@@ -159,7 +160,7 @@ fn current(token: &Mutex<CancellationToken>) -> CancellationToken {
     token.lock().unwrap_or_else(PoisonError::into_inner).clone()
 }
 
-async fn accept(listener: TcpListener, shared: Arc<RelayState>) {
+async fn accept_loop(listener: TcpListener, shared: Arc<RelayState>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -174,13 +175,13 @@ async fn accept(listener: TcpListener, shared: Arc<RelayState>) {
                 // Clone the tokens before spawning, so that a `cut` right after the connect affects
                 // this connection.
                 let (cut, half_open) = (current(&shared.cut), current(&shared.half_open));
-                connections.spawn(relay(client, Arc::clone(&shared), number, cut, half_open));
+                connections.spawn(relay_connection(client, Arc::clone(&shared), number, cut, half_open));
             }
         }
     }
 }
 
-async fn relay(
+async fn relay_connection(
     client: TcpStream,
     shared: Arc<RelayState>,
     number: u64,

@@ -46,7 +46,7 @@ pub struct UdpFaults {
     /// Directions that the relay does not read. The kernel buffer fills and then drops datagrams.
     pub frozen: [bool; 2],
     /// Directions in which every datagram is lost.
-    pub silent: [bool; 2],
+    pub blackholed: [bool; 2],
 }
 
 impl Default for UdpFaults {
@@ -60,7 +60,7 @@ impl Default for UdpFaults {
             jitter: Duration::ZERO,
             bytes_per_second: None,
             frozen: [false; 2],
-            silent: [false; 2],
+            blackholed: [false; 2],
         }
     }
 }
@@ -150,12 +150,12 @@ impl UdpRelay {
 
     /// Drops all datagrams in both directions until [`restore`](Self::restore) is called.
     pub fn cut(&self) {
-        self.faults(|faults| faults.silent = [true; 2]);
+        self.faults(|faults| faults.blackholed = [true; 2]);
     }
 
     /// Drops all datagrams in one direction.
     pub fn cut_only(&self, direction: Direction) {
-        self.faults(|faults| faults.silent[direction.index()] = true);
+        self.faults(|faults| faults.blackholed[direction.index()] = true);
     }
 
     /// Clears all faults.
@@ -264,8 +264,8 @@ async fn relay_client(
     let mut generation = shared.generation.subscribe();
     generation.mark_unchanged();
     let mut faults = shared.faults.subscribe();
-    let mut up = DelayQueue::new(&shared, number, Direction::Up);
-    let mut down = DelayQueue::new(&shared, number, Direction::Down);
+    let mut up = DatagramQueue::new(&shared, number, Direction::Up);
+    let mut down = DatagramQueue::new(&shared, number, Direction::Down);
     let mut buffer = vec![0; MAX_DATAGRAM];
     loop {
         let down_frozen = faults.borrow_and_update().frozen[Direction::Down.index()];
@@ -306,7 +306,7 @@ async fn relay_client(
 }
 
 /// The delayed datagrams of one direction, ordered by due time.
-struct DelayQueue<'s> {
+struct DatagramQueue<'s> {
     queued: BinaryHeap<Reverse<(Instant, u64, Bytes)>>,
     rng: FaultRng,
     sequence: u64,
@@ -315,7 +315,7 @@ struct DelayQueue<'s> {
     direction: Direction,
 }
 
-impl<'s> DelayQueue<'s> {
+impl<'s> DatagramQueue<'s> {
     fn new(shared: &'s RelayState, number: u64, direction: Direction) -> Self {
         Self {
             queued: BinaryHeap::new(),
@@ -329,7 +329,7 @@ impl<'s> DelayQueue<'s> {
 
     fn push(&mut self, datagram: Bytes, faults: &UdpFaults) {
         let decision = self.rng.next_datagram(faults);
-        if decision.copies == 0 || faults.silent[self.direction.index()] {
+        if decision.copies == 0 || faults.blackholed[self.direction.index()] {
             self.counters.lost.fetch_add(1, Relaxed);
             return;
         }

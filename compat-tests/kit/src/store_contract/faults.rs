@@ -27,8 +27,8 @@ pub trait Medium {
         drop(store);
     }
 
-    /// Cuts the power after this many more writes and syncs. A medium that cannot count them waits
-    /// for [`cut`](Self::cut).
+    /// Cuts the power after this many more writes and syncs. A medium that cannot count operations
+    /// ignores this call, and loses power only in [`cut`](Self::cut).
     fn fail_after(&mut self, operations: u32) {
         let _: u32 = operations;
     }
@@ -36,7 +36,7 @@ pub trait Medium {
     /// Cuts the power. Data written after the last completed sync is randomly kept, lost or torn.
     fn cut(&mut self, store: Self::Store, rng: &mut StdRng);
 
-    /// Flips one stored bit. No store is open.
+    /// Flips one stored bit. Called while no store is open.
     fn flip(&mut self, rng: &mut StdRng);
 }
 
@@ -56,7 +56,7 @@ pub async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
         let mut rng = StdRng::seed_from_u64(seed);
         let store = reopen(medium);
         for writer in &mut writers {
-            writer.compare(&store).await;
+            writer.assert_recovered(&store).await;
         }
         medium.fail_after(rng.random_range(1..60));
         let steps = rng.random_range(1..12);
@@ -70,7 +70,7 @@ pub async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
     }
     let store = reopen(medium);
     for writer in &mut writers {
-        writer.compare(&store).await;
+        writer.assert_recovered(&store).await;
     }
     let acked: u64 = writers.iter().map(|writer| writer.acked).sum();
     assert!(acked >= cuts, "too few batches were acknowledged: {acked}");
@@ -79,23 +79,23 @@ pub async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
 fn reopen<M: Medium>(medium: &mut M) -> M::Store {
     match medium.open() {
         Ok(store) => store,
-        Err(error) => panic!("after a power cut: the store does not open: {error:?}"),
+        Err(error) => panic!("failed to open the store after a power cut: {error:?}"),
     }
 }
 
-/// A writer with its own keys. After its n-th batch, three marker rows contain n, and a queue holds
-/// the last few numbers.
+/// A writer with its own keys. Its n-th batch sets three marker rows to n, appends row n to a queue
+/// and deletes the oldest queue row.
 #[derive(Debug)]
 struct Writer {
     number: u8,
-    /// The last batch whose token resolved.
+    /// The last batch whose commit token resolved successfully.
     acked: u64,
     /// The last batch that was started.
     started: u64,
 }
 
 /// The number of rows in a writer's queue.
-const QUEUE: u64 = 5;
+const QUEUE_ROWS: u64 = 5;
 const MARKERS: u8 = 3;
 
 impl Writer {
@@ -117,7 +117,7 @@ impl Writer {
         key.into()
     }
 
-    fn next(&mut self) -> Batch {
+    fn next_batch(&mut self) -> Batch {
         self.started += 1;
         let number = self.started;
         let mut batch = Batch::new();
@@ -129,7 +129,7 @@ impl Writer {
         let key = self.row(number);
         let value = value(&key, number);
         batch = batch.put(key, value);
-        if let Some(done) = number.checked_sub(QUEUE) {
+        if let Some(done) = number.checked_sub(QUEUE_ROWS) {
             batch = batch.delete(self.row(done));
         }
         batch
@@ -137,7 +137,7 @@ impl Writer {
 
     async fn write(&mut self, store: &dyn Store, steps: u64) {
         for _ in 0..steps {
-            let batch = self.next();
+            let batch = self.next_batch();
             let number = self.started;
             let Ok(token) = store.batch(batch).await else {
                 return;
@@ -148,10 +148,11 @@ impl Writer {
             self.acked = number;
         }
         // Start one more batch without waiting, so that the power fails while it is in progress.
-        let _: Result<_, _> = tokio::time::timeout(Duration::ZERO, store.batch(self.next())).await;
+        let _: Result<_, _> =
+            tokio::time::timeout(Duration::ZERO, store.batch(self.next_batch())).await;
     }
 
-    async fn compare(&mut self, store: &dyn Store) {
+    async fn assert_recovered(&mut self, store: &dyn Store) {
         let mut markers = [0; MARKERS as usize];
         for (marker, number) in (0..MARKERS).zip(&mut markers) {
             let key = self.marker(marker);
@@ -160,11 +161,11 @@ impl Writer {
         let [found, ..] = markers;
         assert_eq!(
             markers, [found; MARKERS as usize],
-            "after a power cut: half a batch is there"
+            "after a power cut: a batch was only partly applied"
         );
         assert!(
             found >= self.acked,
-            "after a power cut: an acknowledged write is gone: batch {} was safe, {found} is there",
+            "after a power cut: an acknowledged write was lost: batch {} was acknowledged, but the store has batch {found}",
             self.acked
         );
         assert!(
@@ -174,12 +175,15 @@ impl Writer {
         let rows = store
             .scan(KeyRange::prefix(vec![b'q', self.number]), 100)
             .await
-            .expect("after a power cut: the store scans");
+            .expect("scan failed after a power cut");
         let queue: Vec<Bytes> = rows.into_iter().map(|(key, _)| key).collect();
-        let expected: Vec<Bytes> = (found.saturating_sub(QUEUE - 1).max(1)..=found)
+        let expected: Vec<Bytes> = (found.saturating_sub(QUEUE_ROWS - 1).max(1)..=found)
             .map(|number| self.row(number))
             .collect();
-        assert_eq!(queue, expected, "after a power cut: half a batch is there");
+        assert_eq!(
+            queue, expected,
+            "after a power cut: a batch was only partly applied"
+        );
         self.acked = found;
         self.started = found;
     }
@@ -188,14 +192,14 @@ impl Writer {
 /// Returns the value of `key` after batch `number`. The lengths vary, so that pages split and
 /// merge.
 fn value(key: &[u8], number: u64) -> Bytes {
-    let length = usize::try_from(number * 389 % 1500).expect("a small number");
-    record::seal(key, 1, &(number, Bytes::from(vec![0xa5; length])))
+    let length = usize::try_from(number * 389 % 1500).expect("the length is below 1500");
+    record::encode(key, 1, &(number, Bytes::from(vec![0xa5; length])))
 }
 
 async fn read(store: &dyn Store, key: &Bytes) -> Option<u64> {
-    let record = store.get(key.clone()).await.expect("the store reads")?;
+    let record = store.get(key.clone()).await.expect("get failed")?;
     let (number, _): (u64, Bytes) =
-        record::open(key, 1, &record).expect("what is read is what was written");
+        record::decode(key, 1, &record).expect("the stored record is corrupt");
     Some(number)
 }
 
@@ -210,15 +214,15 @@ pub const FLIP_ROWS: u64 = 400;
 /// # Panics
 /// Panics if a row has wrong contents but a valid checksum, or if the reopened store does not work.
 pub async fn bit_flip<M: Medium>(medium: &mut M, seed: u64) -> Result<u64, StoreError> {
-    let store = medium.open().expect("a new store opens");
+    let store = medium.open().expect("failed to open a new store");
     let key = |number: u64| Bytes::from([&b"f"[..], &number.to_be_bytes()].concat());
     for first in (0..FLIP_ROWS).step_by(40) {
         let mut batch = Batch::new();
         for number in first..first + 40 {
             batch = batch.put(key(number), value(&key(number), number));
         }
-        let written = store.batch(batch).await.expect("the store writes");
-        written.await.expect("the store syncs");
+        let written = store.batch(batch).await.expect("write failed");
+        written.await.expect("commit failed");
     }
     medium.close(store);
     medium.flip(&mut StdRng::seed_from_u64(seed));
@@ -227,7 +231,7 @@ pub async fn bit_flip<M: Medium>(medium: &mut M, seed: u64) -> Result<u64, Store
     for number in 0..FLIP_ROWS {
         let key = key(number);
         let found = match store.get(key.clone()).await {
-            Ok(Some(record)) => record::open::<(u64, Bytes)>(&key, 1, &record),
+            Ok(Some(record)) => record::decode::<(u64, Bytes)>(&key, 1, &record),
             Ok(None) => {
                 lost += 1;
                 continue;
@@ -237,13 +241,13 @@ pub async fn bit_flip<M: Medium>(medium: &mut M, seed: u64) -> Result<u64, Store
         match found {
             Ok((found, _)) => assert_eq!(found, number, "the row has another row's contents"),
             Err(StoreError::Corrupt { .. }) => lost += 1,
-            Err(error) => panic!("one flipped bit: {error:?}"),
+            Err(error) => panic!("unexpected error after a bit flip: {error:?}"),
         }
     }
     // A damaged store must still accept writes.
     let written = store.put(Bytes::from_static(b"new"), Bytes::from_static(b"1"));
-    let written = written.await.expect("a store that was damaged writes");
-    written.await.expect("a store that was damaged syncs");
+    let written = written.await.expect("write to the damaged store failed");
+    written.await.expect("commit to the damaged store failed");
     medium.close(store);
     Ok(lost)
 }
@@ -254,13 +258,15 @@ pub async fn bit_flip<M: Medium>(medium: &mut M, seed: u64) -> Result<u64, Store
 /// # Panics
 /// Panics if an acknowledged row is lost, or if the store does not recover.
 pub async fn full_disk<M: BoundedMedium>(medium: &mut M) {
-    let store = medium.open().expect("a new store opens");
+    let store = medium.open().expect("failed to open a new store");
     let key = |number: u64| Bytes::from(number.to_be_bytes().to_vec());
     let write = async |number: u64| -> Result<(), StoreError> {
-        let value = record::seal(&key(number), 1, &Bytes::from(vec![7; 20_000]));
+        let value = record::encode(&key(number), 1, &Bytes::from(vec![7; 20_000]));
         store.put(key(number), value).await?.await
     };
-    write(0).await.expect("the disk has free space");
+    write(0)
+        .await
+        .expect("write failed although the disk has free space");
     medium.set_free_space(Some(200_000));
     let mut acked = 0;
     let error = loop {
@@ -286,7 +292,7 @@ pub async fn full_disk<M: BoundedMedium>(medium: &mut M) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     for number in (0..=acked).chain([acked + 2]) {
-        let found = store.get(key(number)).await.expect("the store reads");
+        let found = store.get(key(number)).await.expect("get failed");
         assert!(found.is_some(), "acknowledged row {number} is missing");
     }
     medium.close(store);

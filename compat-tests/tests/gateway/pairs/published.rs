@@ -1,4 +1,4 @@
-//! A pusher and a puller of the published `weida` crate.
+//! A pusher and a puller that use the released `weida` crate, as peers of the gateway.
 
 use std::io::Write as _;
 

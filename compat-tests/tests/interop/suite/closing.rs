@@ -1,4 +1,4 @@
-//! Drains, shutdowns and disconnects.
+//! Interoperability of drains, shutdowns and disconnects.
 
 use super::*;
 
@@ -15,8 +15,8 @@ async fn drain_delivers_finished_pushes() {
         pusher.send(&[number]).await.unwrap();
     }
     drop(pusher);
-    // Receive during the drain: the published release delivers only the streams that it has
-    // accepted before the close.
+    // Receive during the drain: alpha.11 delivers only the streams that it has accepted before the
+    // close.
     let receiving = async {
         for _ in 0..100 {
             let transfer = with_timeout("arrival", puller.recv()).await.unwrap();
@@ -52,8 +52,8 @@ async fn binding_outlives_its_handle_and_ends_with_its_runtime() {
     drop(with_timeout("arrival", puller.recv()).await.unwrap());
 
     drop((puller, listener));
-    with_timeout("the end", runtime.shutdown()).await;
-    eventually("both to notice", || {
+    with_timeout("shutdown", runtime.shutdown()).await;
+    eventually("both clients to notice the shutdown", || {
         pusher.peer_count() + late.peer_count() == 0
     })
     .await;

@@ -1,10 +1,10 @@
-//! Cursor reports.
+//! Interoperability of cursor reports. See `docs/wire-protocol.md#cursors`.
 
 use super::*;
 
 const ACCEPTED: u64 = 2;
 const PROCESSED: u64 = 5;
-const STAGE: u64 = 70;
+const APPLICATION_LEVEL: u64 = 70;
 
 fn client_level(level: u64) -> client::CursorLevel {
     client::CursorLevel::from_wire(level).unwrap()
@@ -30,7 +30,7 @@ async fn final_offsets(cursors: &mut client::Cursors) -> Vec<(u64, u64)> {
         .collect()
 }
 
-async fn pair(server: &Server, client: &client::Runtime) -> (client::Pusher, server::Puller) {
+async fn push_pull(server: &Server, client: &client::Runtime) -> (client::Pusher, server::Puller) {
     let puller = server.listener.puller("/jobs").unwrap();
     let pusher = client.pusher(client::Trust::by_address());
     with_timeout("connect", pusher.connect(&server.url("/jobs")))
@@ -52,20 +52,24 @@ async fn push(pusher: &client::Pusher, meta: client::TransferMeta, body: &[u8]) 
 async fn receiver_reports_acceptance_of_a_push() {
     let server = Server::start().await;
     let client = client_runtime();
-    let (pusher, puller) = pair(&server, &client).await;
+    let (pusher, puller) = push_pull(&server, &client).await;
     for (index, len) in [0, 7, 300_000].into_iter().enumerate() {
-        let body = pattern(len);
-        let meta = with_report(&[STAGE, ACCEPTED]).with_report_mode(client::ReportMode::FinalOnly);
+        let body = test_payload(len);
+        let meta = with_report(&[APPLICATION_LEVEL, ACCEPTED])
+            .with_report_mode(client::ReportMode::FinalOnly);
         let receiving = async {
             let incoming = with_timeout("the push", puller.recv()).await.unwrap();
             let meta = incoming.meta();
-            assert_eq!(meta.report, [server_level(ACCEPTED), server_level(STAGE)]);
+            assert_eq!(
+                meta.report,
+                [server_level(ACCEPTED), server_level(APPLICATION_LEVEL)]
+            );
             assert_eq!(meta.report_mode, server::ReportMode::FinalOnly);
             assert_eq!(meta.report_id, Some(index as u64 + 1));
             let mut reporter = incoming.reporter().unwrap();
             assert_eq!(
                 reporter.levels(),
-                [server_level(ACCEPTED), server_level(STAGE)]
+                [server_level(ACCEPTED), server_level(APPLICATION_LEVEL)]
             );
             assert_eq!(reporter.mode(), server::ReportMode::FinalOnly);
             let body = with_timeout("the body", incoming.collect(1 << 20))
@@ -85,7 +89,7 @@ async fn receiver_reports_acceptance_of_a_push() {
         let offsets = final_offsets(&mut cursors).await;
         assert_eq!(offsets, [(ACCEPTED, len as u64)]);
         assert_eq!(cursors.offset(client_level(ACCEPTED)), Some(len as u64));
-        assert_eq!(cursors.offset(client_level(STAGE)), None);
+        assert_eq!(cursors.offset(client_level(APPLICATION_LEVEL)), None);
     }
 }
 
@@ -93,7 +97,7 @@ async fn receiver_reports_acceptance_of_a_push() {
 async fn sixteen_levels_progress_monotonically() {
     let server = Server::start().await;
     let client = client_runtime();
-    let (pusher, puller) = pair(&server, &client).await;
+    let (pusher, puller) = push_pull(&server, &client).await;
     let levels: Vec<u64> = (0..=5).chain(100..110).collect();
     let receiving = async {
         let incoming = with_timeout("the push", puller.recv()).await.unwrap();
@@ -135,7 +139,7 @@ async fn sixteen_levels_progress_monotonically() {
 async fn missing_or_abandoned_report_is_not_an_error() {
     let server = Server::start().await;
     let client = client_runtime();
-    let (pusher, puller) = pair(&server, &client).await;
+    let (pusher, puller) = push_pull(&server, &client).await;
     // The sender drops its handle.
     drop(push(&pusher, with_report(&[ACCEPTED]), b"one").await);
     let incoming = with_timeout("the push", puller.recv()).await.unwrap();

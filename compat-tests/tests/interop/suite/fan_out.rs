@@ -1,9 +1,9 @@
-//! Publish/subscribe.
+//! Interoperability of publish/subscribe.
 
 use super::*;
 use crate::timeouts::TEST_TIMEOUT;
 
-async fn next(subscriber: &client::Subscriber) -> (String, Vec<u8>) {
+async fn next_message(subscriber: &client::Subscriber) -> (String, Vec<u8>) {
     let transfer = with_timeout("a copy", subscriber.recv()).await.unwrap();
     let topic = transfer.meta().topic.clone().unwrap();
     (
@@ -31,16 +31,19 @@ async fn overlapping_filters_yield_one_copy() {
     assert_eq!(publisher.publish("fx.eur", "no").unwrap(), 0);
     assert_eq!(publisher.publish("px.eur", "1.08").unwrap(), 1);
     assert_eq!(
-        next(&subscriber).await,
+        next_message(&subscriber).await,
         ("px.eur".to_owned(), b"1.08".to_vec())
     );
     assert_eq!(publisher.publish("px", "parent").unwrap(), 1);
-    assert_eq!(next(&subscriber).await.0, "px");
+    assert_eq!(next_message(&subscriber).await.0, "px");
     subscriber.unsubscribe("px.#").await.unwrap();
     eventually("one filter", || publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("px.a.b", "no").unwrap(), 0);
     assert_eq!(publisher.publish("px.", "").unwrap(), 1);
-    assert_eq!(next(&subscriber).await, ("px.".to_owned(), Vec::new()));
+    assert_eq!(
+        next_message(&subscriber).await,
+        ("px.".to_owned(), Vec::new())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -57,7 +60,7 @@ async fn subscription_waits_for_its_publisher() {
     let publisher = server.listener.publisher("/late").unwrap();
     eventually("the recorded filter", || publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("any.topic", "x").unwrap(), 1);
-    assert_eq!(next(&subscriber).await.0, "any.topic");
+    assert_eq!(next_message(&subscriber).await.0, "any.topic");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -71,7 +74,7 @@ async fn streaming_publish_arrives_complete() {
         .await
         .unwrap();
     eventually("the filter", || publisher.filter_count() == 1).await;
-    let body = pattern(3 * 1024 * 1024);
+    let body = test_payload(3 * 1024 * 1024);
     let sending = async {
         let mut fan_out = publisher.open("big");
         for chunk in body.chunks(100_000) {
@@ -124,7 +127,7 @@ async fn reconnect_resubscribes() {
     eventually("the filter again", || publisher.filter_count() == 1).await;
     publisher.publish("px.eur", "back").unwrap();
     assert_eq!(
-        next(&subscriber).await,
+        next_message(&subscriber).await,
         ("px.eur".to_owned(), b"back".to_vec())
     );
 }
@@ -151,7 +154,7 @@ async fn drops_for_a_stalled_subscriber_are_counted() {
         .await
         .unwrap();
     eventually("the filter", || publisher.filter_count() == 1).await;
-    let payload = bytes::Bytes::from(pattern(16 * 1024));
+    let payload = bytes::Bytes::from(test_payload(16 * 1024));
     for _ in 0..500 {
         publisher.publish("flood", payload.clone()).unwrap();
     }
@@ -162,5 +165,5 @@ async fn drops_for_a_stalled_subscriber_are_counted() {
     );
     // The subscription survives its drops.
     assert_eq!(publisher.filter_count(), 1);
-    assert_eq!(next(&subscriber).await.1.len(), 16 * 1024);
+    assert_eq!(next_message(&subscriber).await.1.len(), 16 * 1024);
 }

@@ -1,4 +1,4 @@
-//! Authentication and peer identities.
+//! Interoperability of authentication and peer identities.
 
 use super::*;
 

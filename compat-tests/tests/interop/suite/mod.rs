@@ -75,7 +75,7 @@ fn client_runtime_with(adjust: impl FnOnce(&mut client::RuntimeConfig)) -> clien
 }
 
 /// Returns `len` deterministic pseudo-random bytes.
-fn pattern(len: usize) -> Vec<u8> {
+fn test_payload(len: usize) -> Vec<u8> {
     (0..len)
         .map(|i| (i as u32).wrapping_mul(2_654_435_761).rotate_left(9) as u8)
         .collect()

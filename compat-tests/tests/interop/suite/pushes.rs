@@ -1,4 +1,4 @@
-//! One-way transfers.
+//! Interoperability of one-way transfers.
 
 use super::*;
 
@@ -15,7 +15,7 @@ async fn pushes_arrive_with_their_metadata() {
         let meta = client::TransferMeta::default()
             .with_topic("cmd.7")
             .with_content_type("t/x");
-        with_timeout("send", pusher.send_with(meta, &pattern(len)))
+        with_timeout("send", pusher.send_with(meta, &test_payload(len)))
             .await
             .unwrap();
         let transfer = with_timeout("arrival", puller.recv()).await.unwrap();
@@ -30,7 +30,7 @@ async fn pushes_arrive_with_their_metadata() {
             with_timeout("body", transfer.collect(len + 1))
                 .await
                 .unwrap()
-                == pattern(len)
+                == test_payload(len)
         );
     }
 }
@@ -75,8 +75,11 @@ async fn rejected_large_push_reports_the_cause() {
             .unwrap();
         let mut transfer = pusher.open(client::TransferMeta::default()).await.unwrap();
         // Exceeds the stream window, so that the rejection is always observed.
-        let written =
-            with_timeout("the write", transfer.write_all(&pattern(2 * 1024 * 1024))).await;
+        let written = with_timeout(
+            "the write",
+            transfer.write_all(&test_payload(2 * 1024 * 1024)),
+        )
+        .await;
         match written {
             Ok(()) => with_timeout("the receipt", transfer.finish().unwrap().delivered()).await,
             Err(error) => Err(error),
@@ -109,7 +112,7 @@ async fn canceled_push_fails_the_reader() {
         .await
         .unwrap();
     let mut transfer = pusher.open(client::TransferMeta::default()).await.unwrap();
-    transfer.write_all(&pattern(4096)).await.unwrap();
+    transfer.write_all(&test_payload(4096)).await.unwrap();
     let incoming = with_timeout("arrival", puller.recv()).await.unwrap();
     transfer.cancel();
     assert!(matches!(
@@ -128,7 +131,7 @@ async fn large_stream_arrives_intact() {
     with_timeout("connect", pusher.connect(&server.url("/jobs")))
         .await
         .unwrap();
-    let body = pattern(64 * 1024 * 1024);
+    let body = test_payload(64 * 1024 * 1024);
     let sending = async {
         let mut transfer = pusher.open(client::TransferMeta::default()).await.unwrap();
         for chunk in body.chunks(256 * 1024) {

@@ -1,4 +1,4 @@
-//! Requests and replies.
+//! Interoperability of requests and replies.
 
 use super::*;
 
@@ -32,7 +32,7 @@ async fn bodies_and_metadata_are_echoed() {
             .await
             .unwrap();
         for len in [0, 1, 64, 16_383, 16_384, 1_048_576] {
-            let body = pattern(len);
+            let body = test_payload(len);
             let meta = client::TransferMeta::default()
                 .with_content_type("x/y")
                 .with_topic("a.k")
@@ -65,7 +65,7 @@ async fn request_and_reply_exceed_the_connection_window() {
         with_timeout("connect", requester.connect(&server.url("/echo")))
             .await
             .unwrap();
-        let body = pattern(20 * 1024 * 1024);
+        let body = test_payload(20 * 1024 * 1024);
         let (mut transfer, reply) = requester
             .open(client::TransferMeta::default())
             .await

@@ -1,5 +1,5 @@
-//! Bridges and pipelines with the configuration that a user would write. See rules 5 and 8 of
-//! `docs/delivery.md`.
+//! Bridges and pipelines between MQTT and NATS brokers, with the minimal configuration that a user
+//! would write. `docs/delivery.md` describes the expected behavior.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::harness::{Gateway, TIMEOUT, run_command};
 use crate::killed::mosquitto;
 
 /// How long a test waits for a copy that must not arrive.
-const QUIET: Duration = Duration::from_millis(500);
+const QUIET_PERIOD: Duration = Duration::from_millis(500);
 
 /// A Mosquitto with a client that subscribes to `#` and to `$hub/#`.
 struct Mosquitto {
@@ -62,15 +62,16 @@ impl Mosquitto {
         lines.iter().filter(|received| **received == line).count()
     }
 
-    async fn receives(&self, topic: &str, payload: &str) {
+    async fn wait_for_message(&self, topic: &str, payload: &str) {
         let received = eventually(|| self.copies(topic, payload) > 0, TIMEOUT).await;
         assert!(received, "{topic}: {:?}", self.subscriber.stdout());
     }
 
-    /// Publishes until `other` receives `renamed`, because the gateway subscribes asynchronously.
-    async fn reaches(&self, topic: &str, other: &Self, renamed: &str) {
+    /// Publishes to `topic` until the broker `other` receives a message on `destination_topic`.
+    /// Repeating is necessary because the gateway subscribes asynchronously.
+    async fn wait_until_bridged(&self, topic: &str, other: &Self, destination_topic: &str) {
         let probe = async {
-            while other.copies(renamed, "probe") == 0 {
+            while other.copies(destination_topic, "probe") == 0 {
                 self.publish(topic, "probe", &[]).await;
                 sleep(Duration::from_millis(50)).await;
             }
@@ -108,7 +109,7 @@ async fn assert_no_losses(gateway: &Gateway) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
+async fn generated_config_delivers_one_copy_to_each_broker_and_counts_no_losses() {
     let (one, other) = (Mosquitto::start().await, Mosquitto::start().await);
     let server = NatsServer::start(NatsVersion::Current).await;
     let folder = tempfile::tempdir().unwrap();
@@ -129,8 +130,11 @@ async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
     // The harness reads the admin API without a token.
     let text = text.replace("token_file = \"admin_token\"\n", "");
     let gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
-    one.reaches("plant/probe", &other, "plant/probe").await;
-    other.reaches("plant/back", &one, "plant/back").await;
+    one.wait_until_bridged("plant/probe", &other, "plant/probe")
+        .await;
+    other
+        .wait_until_bridged("plant/back", &one, "plant/back")
+        .await;
 
     let nats = NatsClient::connect(&server).await;
     let mut subscriber = nats.0.subscribe("plant.7.>").await.unwrap();
@@ -141,9 +145,9 @@ async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
         timeout(TIMEOUT, subscriber.next()).await.unwrap().unwrap();
     }
     nats.0.publish("plant.8", "9".into()).await.unwrap();
-    one.receives("plant/8", "9").await;
-    other.receives("plant/8", "9").await;
-    assert!(timeout(QUIET, subscriber.next()).await.is_err());
+    one.wait_for_message("plant/8", "9").await;
+    other.wait_for_message("plant/8", "9").await;
+    assert!(timeout(QUIET_PERIOD, subscriber.next()).await.is_err());
     for broker in [&one, &other] {
         assert_eq!(broker.copies("plant/7/temp", "21.5"), 20);
         assert_eq!(broker.copies("plant/8", "9"), 1);
@@ -152,11 +156,11 @@ async fn init_file_delivers_one_copy_to_each_broker_and_counts_no_losses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn second_route_reads_what_the_first_wrote_to_a_stream() {
+async fn routes_chain_through_a_stream() {
     let (site, cloud) = (Mosquitto::start().await, Mosquitto::start().await);
     let server = NatsServer::start(NatsVersion::Current).await;
     let nats = NatsClient::connect(&server).await;
-    nats.stream("BUFFER", &["plant.>"]).await;
+    nats.create_stream("BUFFER", &["plant.>"]).await;
     let stream = "broker = 'n', stream = 'BUFFER', consumer = 'up', provision = 'ensure'";
     let gateway = Gateway::run(&configuration(&[
         broker("site", &site.url()),
@@ -170,12 +174,12 @@ async fn second_route_reads_what_the_first_wrote_to_a_stream() {
         route("up", stream, "broker = 'cloud'"),
     ]))
     .await;
-    site.reaches("plant/7", &cloud, "plant/7").await;
+    site.wait_until_bridged("plant/7", &cloud, "plant/7").await;
     assert_no_losses(&gateway).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn second_route_reads_what_the_first_wrote_to_a_subject() {
+async fn routes_chain_through_a_subject() {
     let (site, cloud) = (Mosquitto::start().await, Mosquitto::start().await);
     let server = NatsServer::start(NatsVersion::Current).await;
     let gateway = Gateway::run(&configuration(&[
@@ -190,12 +194,12 @@ async fn second_route_reads_what_the_first_wrote_to_a_subject() {
         ),
     ]))
     .await;
-    site.reaches("plant/7", &cloud, "plant/7").await;
+    site.wait_until_bridged("plant/7", &cloud, "plant/7").await;
     assert_no_losses(&gateway).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn second_route_reads_what_the_first_wrote_to_an_mqtt_broker() {
+async fn routes_chain_through_an_mqtt_broker() {
     let (edge, site) = (Mosquitto::start().await, Mosquitto::start().await);
     let cloud = Mosquitto::start().await;
     let gateway = Gateway::run(&configuration(&[
@@ -214,7 +218,7 @@ async fn second_route_reads_what_the_first_wrote_to_an_mqtt_broker() {
         ),
     ]))
     .await;
-    edge.reaches("plant/7", &cloud, "plant/7").await;
+    edge.wait_until_bridged("plant/7", &cloud, "plant/7").await;
     assert_no_losses(&gateway).await;
 }
 
@@ -247,8 +251,8 @@ async fn reply_with_copied_headers_passes_a_two_way_bridge() {
         _ = timeout(TIMEOUT, async {
             loop {
                 caller.publish("app.job", "job".into()).await.unwrap();
-                if let Ok(Some(job)) = timeout(QUIET, jobs.next()).await {
-                    let copied = job.headers.expect("the gateway marks the job");
+                if let Ok(Some(job)) = timeout(QUIET_PERIOD, jobs.next()).await {
+                    let copied = job.headers.expect("the gateway adds its Weida-Via header");
                     let published =
                         worker.publish_with_headers("app.result", copied, "done".into());
                     published.await.unwrap();
@@ -280,16 +284,20 @@ async fn two_way_bridge_with_prefixes_keeps_the_newest_retained_value() {
         ),
     ]);
     let mut gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
-    local.reaches("local/up", &remote, "site/up").await;
-    remote.reaches("site/down", &local, "local/down").await;
+    local
+        .wait_until_bridged("local/up", &remote, "site/up")
+        .await;
+    remote
+        .wait_until_bridged("site/down", &local, "local/down")
+        .await;
     local.publish("local/v1.0/door", "closed", &["-r"]).await;
-    remote.receives("site/v1.0/door", "closed").await;
+    remote.wait_for_message("site/v1.0/door", "closed").await;
     gateway.process.stop(TIMEOUT).await.unwrap();
 
     local.publish("local/v1.0/door", "open", &["-r"]).await;
     let gateway = Gateway::run_in(folder.path().to_owned(), &text).await;
-    remote.receives("site/v1.0/door", "open").await;
-    sleep(QUIET).await;
+    remote.wait_for_message("site/v1.0/door", "open").await;
+    sleep(QUIET_PERIOD).await;
     for (broker, topic) in [(&local, "local/v1.0/door"), (&remote, "site/v1.0/door")] {
         assert_eq!(broker.copies(topic, "closed"), 1, "{topic}");
         assert_eq!(broker.retained(topic).await, "open", "{topic}");
@@ -318,15 +326,15 @@ async fn cloud_hub_topics_are_unchanged_behind_their_prefix() {
     .await;
     for rest in ["", "?$rid=1", "$.ct=application%2Fjson&%24.to=%2Fd1"] {
         let (get, res) = (format!("get/{rest}"), format!("res/{rest}"));
-        edge.reaches(&format!("az/{get}"), &hub, &format!("$hub/{get}"))
+        edge.wait_until_bridged(&format!("az/{get}"), &hub, &format!("$hub/{get}"))
             .await;
-        hub.reaches(&format!("$hub/{res}"), &edge, &format!("az/{res}"))
+        hub.wait_until_bridged(&format!("$hub/{res}"), &edge, &format!("az/{res}"))
             .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ordered_at_most_once_blocks_keep_their_order_between_two_gateways() {
+async fn ordered_at_most_once_messages_keep_their_order_between_two_gateways() {
     const BLOCKS: usize = 200;
 
     let server = NatsServer::start(NatsVersion::Current).await;
@@ -351,7 +359,7 @@ async fn ordered_at_most_once_blocks_keep_their_order_between_two_gateways() {
     let client = NatsClient::connect(&server).await.0;
     let mut out = client.subscribe("out").await.unwrap();
     let probe = async {
-        while timeout(QUIET, out.next()).await.is_err() {
+        while timeout(QUIET_PERIOD, out.next()).await.is_err() {
             client.publish("in", "".into()).await.unwrap();
         }
     };

@@ -16,7 +16,7 @@ use crate::sockets::LibzmqSocket;
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
 /// Starts a gateway that forwards from weida to a stream.
-async fn into_stream(server: &NatsServer) -> Gateway {
+async fn start_weida_to_stream(server: &NatsServer) -> Gateway {
     Gateway::run(&format!(
         r##"
 [gateway]
@@ -59,9 +59,9 @@ bind = "127.0.0.1:{}"
 async fn chain_of_hops_keeps_order_and_headers() {
     let server = NatsServer::start(NatsVersion::Current).await;
     let nats = NatsClient::connect(&server).await;
-    nats.stream("PLANT", &["plant.>"]).await;
-    let second = into_stream(&server).await;
-    let first = from_mqtt(&second).await;
+    nats.create_stream("PLANT", &["plant.>"]).await;
+    let second = start_weida_to_stream(&server).await;
+    let first = start_mqtt_to_weida(&second).await;
     publish_and_verify(&first, &nats, 2).await;
     second.assert_counters_balance().await;
 }
@@ -71,7 +71,7 @@ async fn chain_of_hops_keeps_order_and_headers() {
 pub(crate) async fn whole_chain_keeps_order_and_headers(rabbit: &Rabbit) {
     let server = NatsServer::start(NatsVersion::Current).await;
     let nats = NatsClient::connect(&server).await;
-    nats.stream("PLANT", &["plant.>"]).await;
+    nats.create_stream("PLANT", &["plant.>"]).await;
     rabbit.client().await.exchange("chain", "#").await;
     let broker = format!(
         "[gateway]\ndata_dir = \"data\"\n[[broker]]\nname = \"r\"\nprotocol = \"amqp091\"\n\
@@ -119,15 +119,15 @@ bind = "127.0.0.1:{}"
         free_port()
     ))
     .await;
-    let first = from_mqtt(&second).await;
+    let first = start_mqtt_to_weida(&second).await;
     publish_and_verify(&first, &nats, 3).await;
     second.assert_counters_balance().await;
     third.assert_counters_balance().await;
-    to_a_socket(&server, &nats).await;
+    assert_stream_reaches_zeromq(&server, &nats).await;
 }
 
 /// The last leg: libzmq receives the stream's messages in order. ZeroMQ messages have no headers.
-async fn to_a_socket(server: &NatsServer, nats: &NatsClient) {
+async fn assert_stream_reaches_zeromq(server: &NatsServer, nats: &NatsClient) {
     let fourth = Gateway::run(&format!(
         r##"
 [gateway]
@@ -167,16 +167,16 @@ bind = "127.0.0.1:{}"
     let numbers = stored
         .iter()
         .map(|value| serde_json::from_slice(&value.payload).unwrap());
-    socket.begin(&json!({ "receive": stored.len() }));
+    socket.start_step(&json!({ "receive": stored.len() }));
     assert_eq!(
-        socket.end().await.unwrap(),
+        socket.finish_step().await.unwrap(),
         json!(numbers.collect::<Vec<u32>>())
     );
 }
 
 /// Starts a gateway that forwards MQTT messages to `next`. A transport receipt would not preserve
 /// order, because the receiver may read two buffered transfers in either order.
-async fn from_mqtt(next: &Gateway) -> Gateway {
+async fn start_mqtt_to_weida(next: &Gateway) -> Gateway {
     Gateway::run(&format!(
         r##"
 [gateway]
@@ -265,8 +265,8 @@ async fn publish_and_verify(first: &Gateway, nats: &NatsClient, gateways: usize)
 async fn trace_context_is_forwarded_both_ways() {
     let server = NatsServer::start(NatsVersion::Current).await;
     let nats = NatsClient::connect(&server).await;
-    nats.stream("PLANT", &["plant.>"]).await;
-    let gateway = into_stream(&server).await;
+    nats.create_stream("PLANT", &["plant.>"]).await;
+    let gateway = start_weida_to_stream(&server).await;
     let runtime = runtime();
     let pusher = pusher(&runtime, &format!("{}/chain", gateway.weida))
         .await

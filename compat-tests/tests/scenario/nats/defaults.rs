@@ -1,4 +1,5 @@
-//! The delivery guarantees of routes with NATS and ZeroMQ ends that set only `from` and `to`.
+//! Tests the delivery guarantees of NATS and ZeroMQ routes that set only `from` and `to` and
+//! otherwise use the defaults.
 
 use std::time::Duration;
 
@@ -31,7 +32,7 @@ impl Fixture {
     async fn new() -> Self {
         let server = NatsServer::start(NatsVersion::Current).await;
         let client = NatsClient::connect(&server).await;
-        client.stream("IN", &["in.>"]).await;
+        client.create_stream("IN", &["in.>"]).await;
         let folder = tempfile::tempdir().unwrap();
         Self {
             server,
@@ -76,7 +77,7 @@ impl Fixture {
     }
 
     /// Waits until the consumers of `IN` satisfy `predicate`.
-    async fn consumers(&self, predicate: impl Fn(&[Value]) -> bool) {
+    async fn wait_for_consumers(&self, predicate: impl Fn(&[Value]) -> bool) {
         let list = || self.client.api_request("CONSUMER.LIST.IN", json!({}));
         let check = || async { predicate(list().await["consumers"].as_array()?).then_some(()) };
         let satisfied = eventually_some(check, TIMEOUT).await;
@@ -110,9 +111,10 @@ async fn stop(mut gateway: Gateway) {
 #[tokio::test(flavor = "multi_thread")]
 async fn default_consumer_keeps_its_position_when_routes_are_edited() {
     let fixture = Fixture::new().await;
-    fixture.client.stream("A", &["a.>"]).await;
-    fixture.client.stream("B", &["b.>"]).await;
-    // Without `dedup = false`, the streams would hide a consumer that starts again.
+    fixture.client.create_stream("A", &["a.>"]).await;
+    fixture.client.create_stream("B", &["b.>"]).await;
+    // Without `dedup = false`, the streams would discard the duplicates from a consumer that lost
+    // its position.
     let to_a = "broker = 'n', subject = 'a.x', expect_stream = 'A', dedup = false";
     let to_b = "broker = 'n', subject = 'b.x', expect_stream = 'B', dedup = false";
     let narrow = "broker = 'n', stream = 'IN', filter_subject = 'in.x'";
@@ -134,7 +136,9 @@ async fn default_consumer_keeps_its_position_when_routes_are_edited() {
                 .count()
         };
         fixture
-            .consumers(|consumers| consumers.len() == 2 && settled(consumers) == routes.len())
+            .wait_for_consumers(|consumers| {
+                consumers.len() == 2 && settled(consumers) == routes.len()
+            })
             .await;
         stop(gateway).await;
     }
@@ -144,7 +148,9 @@ async fn default_consumer_keeps_its_position_when_routes_are_edited() {
     // Another installation with the same routes gets consumers of its own.
     let _other = Gateway::run(&fixture.config(edits[3])).await;
     fixture.client.wait_for_count("A", 80).await;
-    fixture.consumers(|consumers| consumers.len() == 4).await;
+    fixture
+        .wait_for_consumers(|consumers| consumers.len() == 4)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -167,16 +173,16 @@ async fn restarts_during_an_outage_do_not_use_up_max_deliver() {
     )];
     let mut gateway = fixture.start(&routes).await;
     fixture
-        .consumers(|consumers| consumers[0]["num_ack_pending"] == 20)
+        .wait_for_consumers(|consumers| consumers[0]["num_ack_pending"] == 20)
         .await;
     gateway.process.kill().unwrap();
     // The second delivery moves the messages to the spool.
     let mut gateway = fixture.start(&routes).await;
     fixture
-        .consumers(|consumers| is_settled(&consumers[0]))
+        .wait_for_consumers(|consumers| is_settled(&consumers[0]))
         .await;
     gateway.process.kill().unwrap();
-    fixture.client.stream("OUT", &["out.>"]).await;
+    fixture.client.create_stream("OUT", &["out.>"]).await;
     let _gateway = fixture.start(&routes).await;
     fixture.assert_numbers("OUT", 20).await;
 }
@@ -196,17 +202,19 @@ async fn stream_waits_for_a_destination_that_appears_later() {
     for (name, ..) in routes {
         let retries =
             format!("weida_gateway_route_retries_total{{route=\"{name}\",cause=\"refused\"}}");
-        gateway.metric_reaches(&retries, 1.0).await;
+        gateway.wait_for_metric(&retries, 1.0).await;
     }
     let is_pending = |consumer: &Value| consumer["num_ack_pending"] == MESSAGES;
     fixture
-        .consumers(|consumers| consumers.len() == routes.len() && consumers.iter().any(is_pending))
+        .wait_for_consumers(|consumers| {
+            consumers.len() == routes.len() && consumers.iter().any(is_pending)
+        })
         .await;
 
     let mut subject = fixture.client.0.subscribe("core.>").await.unwrap();
     let socket = subscribe(&gateway, "").await;
-    fixture.client.stream("OUT", &["out.>"]).await;
-    fixture.client.stream("KV_out", &["$KV.out.>"]).await;
+    fixture.client.create_stream("OUT", &["out.>"]).await;
+    fixture.client.create_stream("KV_out", &["$KV.out.>"]).await;
     for number in numbers(0..MESSAGES) {
         let message = timeout(TIMEOUT, subject.next()).await.unwrap().unwrap();
         assert_eq!(message.payload, number);
@@ -227,7 +235,7 @@ async fn subscribe(gateway: &Gateway, prefix: &'static str) -> SubSocket {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn waiting_topic_does_not_stall_the_others() {
+async fn topic_without_a_subscriber_does_not_stall_the_others() {
     let fixture = Fixture::new().await;
     // More than a consumer's window.
     fixture.publish("in.unwanted", numbers(0..300)).await;
@@ -246,9 +254,9 @@ async fn waiting_topic_does_not_stall_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_message_fails_alone_and_long_topics_pass() {
+async fn oversized_message_does_not_affect_others_and_long_topics_pass() {
     let fixture = Fixture::new().await;
-    fixture.client.stream("KV_in", &["$KV.in.>"]).await;
+    fixture.client.create_stream("KV_in", &["$KV.in.>"]).await;
     let sources = [
         ("stream", FROM_STREAM, "in"),
         ("subject", "broker = 'n', subject = 'core.>'", "core"),
@@ -293,7 +301,8 @@ async fn oversized_message_fails_alone_and_long_topics_pass() {
         let last = fixture.client.read_stream(name, 2).await.remove(1);
         assert!(last.subject.ends_with(&long), "{name}");
         assert_eq!(last.headers.unwrap().get("h39").unwrap().as_str(), "39");
-        // Only a stream can keep a message until its dead letter is stored.
+        // Only a stream source can keep a message until its dead letter is stored. The other
+        // sources drop it.
         let counter = if name == "stream" {
             "dead_lettered"
         } else {
@@ -301,12 +310,12 @@ async fn oversized_message_fails_alone_and_long_topics_pass() {
         };
         let series =
             format!("weida_gateway_route_{counter}_total{{route=\"{name}\",cause=\"too_large\"}}");
-        gateway.metric_reaches(&series, 1.0).await;
+        gateway.wait_for_metric(&series, 1.0).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_zeromq_message_is_dead_lettered_alone() {
+async fn only_the_oversized_zeromq_message_is_dead_lettered() {
     let fixture = Fixture::new().await;
     let to = "broker = 'n', subject = 'in.x', expect_stream = 'IN'";
     let gateway = fixture.start(&[("r", "socket = 'pull'", to)]).await;
@@ -320,5 +329,5 @@ async fn oversized_zeromq_message_is_dead_lettered_alone() {
     }
     fixture.assert_numbers("IN", 2).await;
     let dead_letters = r#"weida_gateway_route_dead_lettered_total{route="r",cause="too_large"}"#;
-    gateway.metric_reaches(dead_letters, 1.0).await;
+    gateway.wait_for_metric(dead_letters, 1.0).await;
 }

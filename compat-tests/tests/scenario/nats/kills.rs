@@ -17,10 +17,10 @@ use super::{NatsClient, runtime};
 use crate::counting_peer::Peer;
 use crate::harness::{Gateway, TIMEOUT, is_long, report};
 
-/// How often the server and the gateway are each killed.
+/// The number of times that the server and the gateway are each killed.
 const KILLS: u32 = 5;
 
-/// Starts a gateway on the previous one's data.
+/// Starts a gateway with the data directory of the previous one.
 async fn gateway(folder: &Path, server: &NatsServer, peer: &Peer) -> Gateway {
     let text = format!(
         r##"
@@ -119,8 +119,8 @@ async fn kills_lose_nothing_and_the_stream_has_no_duplicates() {
     let messages: u32 = if is_long() { 10_000 } else { 1500 };
     let mut server = NatsServer::start(NatsVersion::Current).await;
     let nats = NatsClient::connect(&server).await;
-    nats.stream("IN", &["plant.>"]).await;
-    nats.stream("OUT", &["out.>"]).await;
+    nats.create_stream("IN", &["plant.>"]).await;
+    nats.create_stream("OUT", &["out.>"]).await;
     let peer = Peer::start().await;
     let folder = tempfile::tempdir().unwrap().keep();
     let mut running = gateway(&folder, &server, &peer).await;
@@ -137,7 +137,7 @@ async fn kills_lose_nothing_and_the_stream_has_no_duplicates() {
         };
         let numbers = start..end;
         let publishes = stream::iter(numbers.clone()).for_each_concurrent(32, async |number| {
-            nats.publish_once("plant.7.count", &number.to_string())
+            nats.publish_with_retry("plant.7.count", &number.to_string())
                 .await;
         });
         let pushes = push_all(numbers, gateway_url.clone());

@@ -1,4 +1,5 @@
-//! Routes in both directions between two brokers, with the same names.
+//! Tests loop prevention with routes in both directions between an MQTT broker and a NATS server,
+//! for the same topics.
 
 use std::time::Duration;
 
@@ -54,7 +55,7 @@ bind = "127.0.0.1:{}"
     .await;
     for broker in ["m", "n"] {
         let up = format!(r#"weida_gateway_broker_up{{broker="{broker}"}}"#);
-        gateway.metric_reaches(&up, 1.0).await;
+        gateway.wait_for_metric(&up, 1.0).await;
     }
     let port = port.to_string();
     let mqtt = Process::builder("stdbuf")

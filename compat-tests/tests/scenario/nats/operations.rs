@@ -11,9 +11,9 @@ use crate::broker_scenarios::{self, StoringBroker};
 use crate::counting_peer::Peer;
 use crate::harness::{Gateway, TIMEOUT, is_long};
 
-struct Streams(NatsServer, NatsClient);
+struct NatsFixture(NatsServer, NatsClient);
 
-impl Streams {
+impl NatsFixture {
     async fn start() -> Self {
         let server = NatsServer::start(NatsVersion::Current).await;
         let client = NatsClient::connect(&server).await;
@@ -40,7 +40,7 @@ bind = "127.0.0.1:{admin}"
     }
 }
 
-impl StoringBroker for Streams {
+impl StoringBroker for NatsFixture {
     const PROTOCOL: &str = "nats";
     const SCHEME: &str = "nats";
 
@@ -59,11 +59,11 @@ impl StoringBroker for Streams {
     }
 
     async fn create(&self, name: &str) {
-        self.1.stream(name, &[name]).await;
+        self.1.create_stream(name, &[name]).await;
     }
 
     async fn put(&self, name: &str, payload: &str) {
-        self.1.publish_once(name, payload).await;
+        self.1.publish_with_retry(name, payload).await;
     }
 
     async fn payloads(&self, name: &str) -> Vec<String> {
@@ -80,22 +80,22 @@ impl StoringBroker for Streams {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn full_routes_survive_an_outage() {
-    broker_scenarios::full_routes_survive_an_outage(&Streams::start().await).await;
+    broker_scenarios::full_routes_survive_an_outage(&NatsFixture::start().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn poison_message_is_stored_and_replayed() {
-    broker_scenarios::poison_message_is_stored_and_replayed(&Streams::start().await).await;
+    broker_scenarios::poison_message_is_stored_and_replayed(&NatsFixture::start().await).await;
 }
 
-/// The server is stopped with SIGSTOP. Its route reports that after two missed pings, and resumes
-/// with the server.
+/// The server is stopped with SIGSTOP. The route reports the outage after two missed pings, and
+/// recovers after SIGCONT.
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_server_is_detected() {
-    let mut streams = Streams::start().await;
+    let mut streams = NatsFixture::start().await;
     streams.create("in").await;
     let peer = Peer::start().await;
-    let (from, key, address) = (Streams::source("in"), &peer.fingerprint, peer.address);
+    let (from, key, address) = (NatsFixture::source("in"), &peer.fingerprint, peer.address);
     let route = format!(
         r#"nats = {{ ping_interval = "500ms" }}
 [[route]]
@@ -106,24 +106,24 @@ to = {{ weida = "weida://{key}@{address}/readings", pattern = "push", topic = "p
     let gateway = streams.gateway(&route).await;
     let state = |state| format!(r#"weida_gateway_route_state{{route="in",state="{state}"}}"#);
     streams.put("in", "1").await;
-    gateway.metric_reaches(&state("flowing"), 1.0).await;
+    gateway.wait_for_metric(&state("flowing"), 1.0).await;
     streams.0.process.signal(Signal::Stop).unwrap();
-    gateway.metric_reaches(&state("retrying"), 1.0).await;
+    gateway.wait_for_metric(&state("retrying"), 1.0).await;
     if is_long() {
         sleep(Duration::from_secs(60)).await;
     }
     streams.0.process.signal(Signal::Cont).unwrap();
     streams.put("in", "2").await;
     assert!(weida_testkit::eventually(|| peer.distinct() == 2, TIMEOUT).await);
-    gateway.metric_reaches(&state("flowing"), 1.0).await;
+    gateway.wait_for_metric(&state("flowing"), 1.0).await;
 }
 
-/// Topics are unchanged after a stream and a second gateway. A subject that is too long for a topic
-/// is dead-lettered.
+/// Topics are unchanged after passing through a stream and a second gateway. A message whose
+/// subject is too long for a weida topic is dead-lettered.
 #[tokio::test(flavor = "multi_thread")]
 async fn topic_names_are_preserved() {
-    let streams = Streams::start().await;
-    streams.1.stream("ODD", &["odd.>"]).await;
+    let streams = NatsFixture::start().await;
+    streams.1.create_stream("ODD", &["odd.>"]).await;
     let runtime = runtime();
     let listener = runtime.listener();
     let puller = listener.puller("/back").unwrap();
@@ -174,7 +174,7 @@ to = {{ weida = "weida://{key}@{}/back", pattern = "push", topic = "{{rest}}" }}
     }
     streams.put(&format!("odd.{long}{long}"), "x").await;
     inbound
-        .metric_reaches(r#"weida_gateway_route_dead_letters{route="back"}"#, 1.0)
+        .wait_for_metric(r#"weida_gateway_route_dead_letters{route="back"}"#, 1.0)
         .await;
     inbound.assert_counters_balance().await;
 }

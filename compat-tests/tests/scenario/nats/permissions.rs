@@ -65,7 +65,7 @@ async fn denied_subject_affects_only_its_route() {
         format!(r#"weida_gateway_route_state{{route="{route}",state="{state}"}}"#)
     };
     gateway
-        .metric_reaches(&state("secret", "broken"), 1.0)
+        .wait_for_metric(&state("secret", "broken"), 1.0)
         .await;
     assert_eq!(gateway.metric(&state("open", "broken")).await, Some(0.0));
     let runtime = runtime();
@@ -91,7 +91,7 @@ async fn denied_subject_affects_only_its_route() {
         "{no_responders}"
     );
     let denied = r#"weida_gateway_nats_denied_total{broker="n"}"#;
-    gateway.metric_reaches(denied, 2.0).await;
+    gateway.wait_for_metric(denied, 2.0).await;
     let log = eventually_some(
         || async {
             let lines = gateway.process.stderr();

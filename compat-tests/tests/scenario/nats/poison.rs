@@ -1,4 +1,4 @@
-//! Poison messages among deliverable ones.
+//! Tests that poison messages are dead-lettered without blocking the other messages of a stream.
 
 use serde_json::json;
 use weida_testkit::{NatsServer, NatsVersion, free_port};
@@ -39,8 +39,8 @@ async fn poison_message_is_dead_lettered_with_its_reason() {
     const MESSAGES: u64 = 400;
     let server = NatsServer::start(NatsVersion::Current).await;
     let nats = NatsClient::connect(&server).await;
-    nats.stream("IN", &["in.>"]).await;
-    nats.stream("DEAD", &["dead.>"]).await;
+    nats.create_stream("IN", &["in.>"]).await;
+    nats.create_stream("DEAD", &["dead.>"]).await;
     let config = json!({
         "name": "OUT", "subjects": ["out.>"], "storage": "memory", "max_msg_size": 1000,
     });
@@ -77,7 +77,7 @@ async fn poison_message_is_dead_lettered_with_its_reason() {
         }
     }
     let acked = r#"weida_gateway_nats_acked_total{broker="n"}"#;
-    gateway.metric_reaches(acked, 400.0).await;
+    gateway.wait_for_metric(acked, 400.0).await;
     gateway.assert_counters_balance().await;
 }
 
@@ -87,9 +87,9 @@ async fn message_without_its_ordering_key_is_dead_lettered() {
     let server = NatsServer::start(NatsVersion::Current).await;
     let nats = NatsClient::connect(&server).await;
     for (stream, subjects) in [("IN", "in.>"), ("OUT", "out.>"), ("DEAD", "dead.>")] {
-        nats.stream(stream, &[subjects]).await;
+        nats.create_stream(stream, &[subjects]).await;
     }
-    nats.publish_once("in.a", "whose?").await;
+    nats.publish_with_retry("in.a", "whose?").await;
     let gateway = gateway(&server, "ordering = 'per-key'\nkey = '{meta.customer}'").await;
     nats.wait_for_count("DEAD", 1).await;
     let dead_letter = nats.read_stream("DEAD", 1).await.remove(0);

@@ -7,7 +7,7 @@ use super::runtime;
 use crate::harness::{Gateway, TIMEOUT, python, run_command, script};
 
 /// Starts a gateway from weida to the server.
-async fn outward(server: &NatsServer) -> Gateway {
+async fn start_weida_to_nats(server: &NatsServer) -> Gateway {
     Gateway::run(&format!(
         r##"
 [gateway]
@@ -57,7 +57,7 @@ bind = "127.0.0.1:{}"
 }
 
 /// Starts a gateway from the server to the next gateway, and to a weida peer that replies.
-async fn inward(server: &NatsServer, next: &Gateway, echo: &str) -> Gateway {
+async fn start_nats_to_weida(server: &NatsServer, next: &Gateway, echo: &str) -> Gateway {
     Gateway::run(&format!(
         r##"
 [gateway]
@@ -117,15 +117,18 @@ async fn nats_py_messages_round_trip() {
         .spawn()
         .await
         .unwrap();
-    let echo_url = echo.line("weida://sha256:", TIMEOUT).await.unwrap();
-    let second = outward(&server).await;
-    let first = inward(&server, &second, &echo_url).await;
+    let echo_url = echo
+        .wait_for_line("weida://sha256:", TIMEOUT)
+        .await
+        .unwrap();
+    let second = start_weida_to_nats(&server).await;
+    let first = start_nats_to_weida(&server, &second, &echo_url).await;
     let mut client = Process::builder(python())
         .args([&client, "run", &url])
         .spawn()
         .await
         .unwrap();
-    let is_ready = client.line("answering", TIMEOUT * 3).await;
+    let is_ready = client.wait_for_line("answering", TIMEOUT * 3).await;
     assert!(is_ready.is_some(), "{:#?}", client.stderr());
     let runtime = runtime();
     let tls = ClientTls::new(Trust::by_address()).with_identity(Identity::generate().unwrap());

@@ -13,7 +13,7 @@ async fn reloads_under_load_lose_and_duplicate_nothing() {
     const MESSAGES: u64 = 1200;
     let (server, admin) = (NatsServer::start(NatsVersion::Current).await, free_port());
     let nats = NatsClient::connect(&server).await;
-    nats.stream("JOBS", &["jobs.>"]).await;
+    nats.create_stream("JOBS", &["jobs.>"]).await;
     let configuration = |min: u32, in_flight: u32, extra: &str| {
         format!(
             r##"
@@ -69,7 +69,7 @@ bind = "127.0.0.1:{admin}"
         {
             reload(&mut gateway, folder.path(), next);
             let generation = f64::from(u32::try_from(round + 2).unwrap());
-            gateway.metric_reaches(GENERATION, generation).await;
+            gateway.wait_for_metric(GENERATION, generation).await;
         }
         let meta = TransferMeta::default().with_topic("x");
         let payload = number.to_string();
@@ -77,7 +77,7 @@ bind = "127.0.0.1:{admin}"
     }
     let delivered = r#"weida_gateway_route_delivered_total{route="jobs"}"#;
     let total = f64::from(u32::try_from(MESSAGES).unwrap());
-    gateway.metric_reaches(delivered, total).await;
+    gateway.wait_for_metric(delivered, total).await;
     assert_eq!(nats.message_count("JOBS").await, MESSAGES);
     let connects = r#"weida_gateway_broker_connects_total{broker="n"}"#;
     let connects = gateway.metric(connects).await;

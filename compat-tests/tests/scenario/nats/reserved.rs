@@ -8,7 +8,7 @@ use super::NatsClient;
 use crate::harness::{Gateway, TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_route_that_names_a_reserved_space_publishes_there() {
+async fn reserved_subjects_are_published_only_if_the_template_names_them() {
     let server = NatsServer::start(NatsVersion::Current).await;
     let nats = NatsClient::connect(&server).await;
     for (stream, subjects) in [
@@ -18,7 +18,7 @@ async fn only_a_route_that_names_a_reserved_space_publishes_there() {
         ("ORDERS", "orders.>"),
         ("KV_cfg", "$KV.cfg.>"),
     ] {
-        nats.stream(stream, &[subjects]).await;
+        nats.create_stream(stream, &[subjects]).await;
     }
     let mut inbox = nats.0.subscribe("gw.inbox.forged").await.unwrap();
     for subject in [
@@ -59,7 +59,7 @@ bind = "127.0.0.1:{}"
     .await;
 
     let dead_letters = r#"weida_gateway_route_dead_letters{route="data"}"#;
-    gateway.metric_reaches(dead_letters, 3.0).await;
+    gateway.wait_for_metric(dead_letters, 3.0).await;
     nats.wait_for_count("DATA", 1).await;
     nats.wait_for_count("KV_cfg", 1).await;
     assert_eq!(

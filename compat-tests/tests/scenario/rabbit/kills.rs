@@ -14,7 +14,7 @@ use super::{Client, Harness, proton};
 use crate::harness::{TIMEOUT, is_long, report};
 use crate::killed::{push_accepted, pusher};
 
-/// The number of unacknowledged messages of the pusher and of the script.
+/// The maximum number of unacknowledged messages of the weida pusher and of the AMQP 1.0 client.
 const WINDOW: usize = 32;
 /// A route's default prefetch.
 const PREFETCH: usize = 128;
@@ -84,7 +84,7 @@ async fn broker_and_gateway_kills_lose_nothing() {
         let kill = async {
             client.put_range("in", numbers.clone()).await;
             for (threshold, series) in &thresholds {
-                gateway.metric_reaches(series, *threshold).await;
+                gateway.wait_for_metric(series, *threshold).await;
             }
             // Broker crashes alternate with gateway kills.
             if failure % 2 == 0 && failure / 2 <= crashes {
@@ -100,7 +100,7 @@ async fn broker_and_gateway_kills_lose_nothing() {
         };
         let both = async { tokio::join!(push_all(numbers.clone(), gateway_url.clone()), kill) };
         timeout(TIMEOUT * 8, Box::pin(both)).await.unwrap();
-        let sent = uploads.line("done", TIMEOUT).await;
+        let sent = uploads.wait_for_line("done", TIMEOUT).await;
         assert!(sent.is_some(), "{:?}", uploads.stderr());
         let has_all = || harness.peer.distinct() == numbers.end;
         assert!(

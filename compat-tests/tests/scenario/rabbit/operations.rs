@@ -71,7 +71,7 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push", topic = "plant.7.cou
     );
     let gateway = broker_gateway(harness, &route).await;
     let received = r#"weida_gateway_route_received_total{route="narrow"}"#;
-    gateway.metric_reaches(received, 1.0).await;
+    gateway.wait_for_metric(received, 1.0).await;
     // Allow time for a second delivery, which must not happen.
     sleep(Duration::from_millis(200)).await;
     assert_eq!(client.ready("narrow").await, 19);
@@ -80,8 +80,8 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push", topic = "plant.7.cou
     assert_eq!(peer.order(), (0..20).collect::<Vec<_>>());
 }
 
-/// The fingerprint is a header and not `user-id`, which the broker compares with the gateway's
-/// login.
+/// The peer's fingerprint is sent as a header. It cannot be the `user-id` property, because the
+/// broker compares that with the gateway's login.
 pub(super) async fn authenticated_peer_is_reported_to_the_broker(
     gateway: &Gateway,
     client: &Client,
@@ -93,8 +93,8 @@ pub(super) async fn authenticated_peer_is_reported_to_the_broker(
     assert_eq!(*properties.user_id(), None);
 }
 
-/// Declaring a queue below `amq.` gives a 403 without a second login. The log quotes the broker's
-/// error.
+/// Declaring a queue whose name starts with `amq.` yields a 403, so the test needs no restricted
+/// user. The log quotes the broker's error.
 pub(super) async fn denied_queue_affects_only_its_route(harness: &Harness, client: &Client) {
     client.queue("allowed").await;
     client.queue("passed").await;
@@ -109,11 +109,11 @@ from = { broker = "rabbit", queue = "allowed" }
 to = { broker = "rabbit", exchange = "", routing_key = "passed" }"#;
     let gateway = broker_gateway(harness, routes).await;
     let broken = r#"weida_gateway_route_state{route="denied",state="broken"}"#;
-    gateway.metric_reaches(broken, 1.0).await;
+    gateway.wait_for_metric(broken, 1.0).await;
     assert!(
         gateway
             .process
-            .line("403: ACCESS_REFUSED", TIMEOUT)
+            .wait_for_line("403: ACCESS_REFUSED", TIMEOUT)
             .await
             .is_some()
     );
@@ -121,7 +121,8 @@ to = { broker = "rabbit", exchange = "", routing_key = "passed" }"#;
     assert_eq!(client.take("passed").await.data, b"1");
 }
 
-/// Both connections are replaced, and both work afterwards.
+/// The gateway replaces both of its connections to the broker, and messages flow in both directions
+/// afterwards.
 pub(super) async fn operator_can_force_a_reconnect(
     harness: &Harness,
     gateway: &Gateway,
@@ -137,7 +138,7 @@ pub(super) async fn operator_can_force_a_reconnect(
     let mut response = String::new();
     admin.read_to_string(&mut response).await.unwrap();
     assert_eq!(response.split(' ').nth(1), Some("200"), "{response}");
-    gateway.metric_reaches(connects, before + 2.0).await;
+    gateway.wait_for_metric(connects, before + 2.0).await;
     client.put("in", "6").await;
     assert!(eventually(|| harness.peer.seen().contains_key(&6), TIMEOUT).await);
     authenticated_push(gateway).await;

@@ -1,4 +1,5 @@
-//! A weida peer that reads one message per second from a long queue.
+//! Tests a slow destination: a weida peer that reads one message per second from a long RabbitMQ
+//! queue.
 
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push", topic = "plant.7.cou
     );
     let gateway = broker_gateway(harness, &routes).await;
     let received = r#"weida_gateway_route_received_total{route="slow"}"#;
-    gateway.metric_reaches(received, 1.0).await;
+    gateway.wait_for_metric(received, 1.0).await;
     let resident = || gateway.process.resident_bytes().unwrap();
     let (before, mut grown) = (resident(), 0);
     let mut ticks = interval(Duration::from_secs(1));
@@ -69,7 +70,7 @@ to = {{ weida = "weida://{}@{}/readings", pattern = "push", topic = "plant.7.cou
         grown = grown.max(resident().saturating_sub(before));
     }
     let delivered = r#"weida_gateway_route_delivered_total{route="slow"}"#;
-    gateway.metric_reaches(delivered, seconds as f64).await;
+    gateway.wait_for_metric(delivered, seconds as f64).await;
     let start = Instant::now();
     client.put_numbers("fast", FAST_MESSAGES).await;
     assert!(eventually(|| fast.distinct() == FAST_MESSAGES, TIMEOUT).await);

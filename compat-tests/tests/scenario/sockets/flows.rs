@@ -16,7 +16,7 @@ use super::{CurveKeys, LibzmqSocket, base_config, endpoint_of, folder};
 use crate::harness::{Gateway, TIMEOUT};
 
 const MESSAGES: u64 = 10_000;
-/// The number of messages in flight. A fan-out has no backpressure, so the sender waits for the
+/// The number of messages in flight. Pub/sub has no backpressure, so the sender waits for the
 /// receiver after each batch.
 const BATCH: u64 = 500;
 
@@ -72,7 +72,7 @@ async fn for_each_mode(
             flow(&mut setup).await;
             let delivered = r#"weida_gateway_route_delivered_total{route="flow"}"#;
             let total = f64::from(u32::try_from(MESSAGES).unwrap());
-            setup.gateway.metric_reaches(delivered, total).await;
+            setup.gateway.wait_for_metric(delivered, total).await;
             setup.gateway.assert_counters_balance().await;
             let lost = setup.gateway.sum("zmq_lost_total").await;
             assert!(lost < 0.5, "binds {binds}, curve {curve}: {lost} lost");
@@ -120,9 +120,9 @@ subscribe = ["{prefix}"]
         description["keys"] = keys.json.clone();
         description["side"] = json!(if binds { "client" } else { "server" });
     }
-    let head = base_config(free_port());
+    let base = base_config(free_port());
     if binds {
-        let gateway = Gateway::run_in(folder, &format!("{head}{table}{route}")).await;
+        let gateway = Gateway::run_in(folder, &format!("{base}{table}{route}")).await;
         description["connect"] = json!([endpoint_of(&gateway, "socket").await]);
         let socket = LibzmqSocket::open(&description).await;
         return Setup { gateway, socket };
@@ -141,11 +141,11 @@ subscribe = ["{prefix}"]
          pattern = \"{pattern}\"\n{security}\n",
         socket.endpoint
     );
-    let gateway = Gateway::run_in(folder, &format!("{head}{table}{route}")).await;
+    let gateway = Gateway::run_in(folder, &format!("{base}{table}{route}")).await;
     Setup { gateway, socket }
 }
 
-fn chunks() -> impl Iterator<Item = (u64, u64)> {
+fn batches() -> impl Iterator<Item = (u64, u64)> {
     (0..MESSAGES / BATCH).map(|index| (index * BATCH, (index + 1) * BATCH))
 }
 
@@ -185,7 +185,7 @@ delivery = "at-most-once"
         subscriber.subscribe("#").await.unwrap();
         let url = format!("{}/feed", setup.gateway.weida);
         subscriber.connect(&url).await.unwrap();
-        // A fan-out drops messages until the subscription is active, so probe first.
+        // A pub/sub route drops messages until the subscription is active, so probe first.
         let until = Instant::now() + TIMEOUT;
         let arrives = async || {
             tokio::time::timeout(SHORT_TIMEOUT, subscriber.recv())
@@ -201,8 +201,10 @@ delivery = "at-most-once"
             setup.socket.step(&first).await;
         }
         while arrives().await {}
-        for chunk in chunks() {
-            setup.socket.begin(&json!({ "send": [chunk.0, chunk.1] }));
+        for chunk in batches() {
+            setup
+                .socket
+                .start_step(&json!({ "send": [chunk.0, chunk.1] }));
             let mut seen = Vec::new();
             while (seen.len() as u64) < BATCH {
                 let copy = tokio::time::timeout(TIMEOUT, subscriber.recv()).await;
@@ -213,7 +215,7 @@ delivery = "at-most-once"
                 seen.push(number);
             }
             assert_complete(seen, chunk);
-            setup.socket.end().await.unwrap();
+            setup.socket.finish_step().await.unwrap();
         }
     })
     .await;
@@ -246,7 +248,7 @@ delivery = "at-most-once"
         }
         while setup.socket.try_step(&one).await.is_ok() {}
         setup.socket.step(&json!({ "timeout_ms": 30_000 })).await;
-        for chunk in chunks() {
+        for chunk in batches() {
             for number in chunk.0..chunk.1 {
                 let copies = publisher.publish(&format!("t.{}", number % 7), number.to_string());
                 // The gateway of the previous run may still count as a subscriber.
@@ -275,7 +277,7 @@ delivery = "at-most-once"
     );
     for_each_mode("pull", "PUSH", &route, async |setup| {
         // Send all at once, and rely on backpressure.
-        setup.socket.begin(&json!({ "send": [0, MESSAGES] }));
+        setup.socket.start_step(&json!({ "send": [0, MESSAGES] }));
         let mut seen = Vec::new();
         while (seen.len() as u64) < MESSAGES {
             let transfer = tokio::time::timeout(TIMEOUT, puller.recv()).await;
@@ -283,7 +285,7 @@ delivery = "at-most-once"
             seen.push(number(&transfer.collect(64).await.unwrap()));
         }
         assert_complete(seen, (0, MESSAGES));
-        setup.socket.end().await.unwrap();
+        setup.socket.finish_step().await.unwrap();
     })
     .await;
 }
@@ -302,11 +304,14 @@ delivery = "at-most-once"
         let pusher = peer.runtime.pusher(peer.tls.clone());
         let url = format!("{}/work", setup.gateway.weida);
         pusher.connect(&url).await.unwrap();
-        setup.socket.begin(&json!({ "receive": MESSAGES }));
+        setup.socket.start_step(&json!({ "receive": MESSAGES }));
         for number in 0..MESSAGES {
             pusher.send(number.to_string().as_bytes()).await.unwrap();
         }
-        assert_complete(numbers(&setup.socket.end().await.unwrap()), (0, MESSAGES));
+        assert_complete(
+            numbers(&setup.socket.finish_step().await.unwrap()),
+            (0, MESSAGES),
+        );
     })
     .await;
 }
@@ -343,7 +348,7 @@ delivery = "at-most-once"
         peer.url("/ask")
     );
     for_each_mode("router", "DEALER", &route, async |setup| {
-        for (from, to) in chunks() {
+        for (from, to) in batches() {
             setup.socket.step(&json!({ "ask": [from, to] })).await;
         }
     })
@@ -364,8 +369,8 @@ delivery = "at-most-once"
         let requester = peer.runtime.requester(peer.tls.clone());
         let url = format!("{}/service", setup.gateway.weida);
         requester.connect(&url).await.unwrap();
-        setup.socket.begin(&json!({ "answer": MESSAGES }));
-        for (from, to) in chunks() {
+        setup.socket.start_step(&json!({ "answer": MESSAGES }));
+        for (from, to) in batches() {
             let requests = (from..to).map(|number| {
                 let requester = &requester;
                 async move {
@@ -379,7 +384,7 @@ delivery = "at-most-once"
             });
             futures_util::future::join_all(requests).await;
         }
-        setup.socket.end().await.unwrap();
+        setup.socket.finish_step().await.unwrap();
     })
     .await;
 }

@@ -76,7 +76,7 @@ labels = true
     let identity = fake_fingerprint.to_string();
     let description = json!({ "type": "DEALER", "connect": [endpoint], "identity": identity });
     let mut dealer = LibzmqSocket::open(&description).await;
-    dealer.begin(&json!({ "ask": [0, 1] }));
+    dealer.start_step(&json!({ "ask": [0, 1] }));
     let request = tokio::time::timeout(TIMEOUT, replier.accept()).await;
     let mut request = request.expect("the request arrives").unwrap();
     let seen = request.body().meta().peer.and_then(|peer| peer.key());

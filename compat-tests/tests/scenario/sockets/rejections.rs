@@ -26,7 +26,8 @@ to = { socket = "quotes", prefix_match = "strict" }
 delivery = "at-most-once"
 "#;
 
-/// Our own socket gets the reason as a monitor event, and libzmq is disconnected.
+/// A socket of `weida-zmq` gets the reason as a monitor event. A libzmq socket is only
+/// disconnected.
 #[tokio::test(flavor = "multi_thread")]
 async fn subscription_is_rejected_with_its_reason() {
     let gateway = gateway(QUOTES).await;
@@ -51,17 +52,17 @@ async fn subscription_is_rejected_with_its_reason() {
         let series = format!(
             r#"weida_gateway_zmq_refused_peers_total{{listener="quotes",reason="{reason}"}}"#
         );
-        gateway.metric_reaches(&series, 1.0).await;
+        gateway.wait_for_metric(&series, 1.0).await;
     }
     let before = "weida_gateway_listener_refused_total{listener=\"quotes\",op=\"subscribe\"";
     gateway
-        .metric_reaches(&format!("{before},cause=\"not_authorized\"}}"), 1.0)
+        .wait_for_metric(&format!("{before},cause=\"not_authorized\"}}"), 1.0)
         .await;
     let description = json!({ "type": "SUB", "connect": [endpoint], "subscribe": ["us."] });
     let _libzmq = LibzmqSocket::open(&description).await;
     let again = r#"weida_gateway_zmq_refused_peers_total{listener="quotes",reason="not allowed"}"#;
-    gateway.metric_reaches(again, 2.0).await;
-    let logged = gateway.process.line("peer refused", TIMEOUT).await;
+    gateway.wait_for_metric(again, 2.0).await;
+    let logged = gateway.process.wait_for_line("peer refused", TIMEOUT).await;
     assert!(logged.is_some_and(|line| line.contains("not allowed")));
 }
 
@@ -86,7 +87,7 @@ delivery = "at-most-once"
     ))
     .await;
     let up = r#"weida_gateway_broker_up{broker="feed"}"#;
-    gateway.metric_reaches(up, 1.0).await;
+    gateway.wait_for_metric(up, 1.0).await;
     for (frames, cause) in [
         (json!(["topic alone"]), "bad_payload"),
         (json!(["topic", "one", "too many"]), "bad_payload"),
@@ -104,7 +105,9 @@ delivery = "at-most-once"
         let counted = tokio::time::timeout(TIMEOUT, counted).await;
         counted.unwrap_or_else(|_| panic!("{frames} is not counted as {cause}"));
     }
-    let logged = gateway.process.line("frame count does not match", TIMEOUT);
+    let logged = gateway
+        .process
+        .wait_for_line("frame count does not match", TIMEOUT);
     let logged = logged.await.expect("the log has the reason");
     assert!(logged.contains("a topic and a payload"), "{logged}");
     gateway.assert_counters_balance().await;
@@ -156,22 +159,22 @@ publish = ["only.some."]
         )
     };
     gateway
-        .metric_reaches(&refused("jobs", "not_authenticated"), 1.0)
+        .wait_for_metric(&refused("jobs", "not_authenticated"), 1.0)
         .await;
     let _allowed = LibzmqSocket::open(&description(&keys.json)).await;
     let peers = r#"weida_gateway_zmq_peers{listener="jobs"}"#;
-    gateway.metric_reaches(peers, 1.0).await;
+    gateway.wait_for_metric(peers, 1.0).await;
     let endpoint = endpoint_of(&gateway, "open").await;
     let _anonymous = LibzmqSocket::open(&json!({ "type": "PUSH", "connect": [endpoint] })).await;
     gateway
-        .metric_reaches(&refused("open", "not_authorized"), 1.0)
+        .wait_for_metric(&refused("open", "not_authorized"), 1.0)
         .await;
 }
 
 /// A second DEALER with the same routing ID gets none of the first one's replies, and both
 /// addresses are logged.
 #[tokio::test(flavor = "multi_thread")]
-async fn duplicate_routing_id_gets_no_replies_of_the_first() {
+async fn peer_with_a_duplicate_routing_id_gets_no_replies_meant_for_the_first() {
     let (_peer, url) = serve(&folder(), "--echo", "weida://127.0.0.1:0/ask").await;
     let gateway = gateway(&format!(
         r#"
@@ -199,13 +202,16 @@ delivery = "at-most-once"
     victim.step(&json!({ "ask": [0, 1], "prefix": "" })).await;
     let mut rogue = LibzmqSocket::open(&named).await;
     rogue.step(&json!({ "timeout_ms": 1000 })).await;
-    rogue.begin(&json!({ "raw": 1 }));
+    rogue.start_step(&json!({ "raw": 1 }));
     let duplicates = r#"weida_gateway_zmq_duplicate_ids_total{listener="ask"}"#;
-    gateway.metric_reaches(duplicates, 1.0).await;
+    gateway.wait_for_metric(duplicates, 1.0).await;
     victim.step(&json!({ "ask": [1, 200], "prefix": "" })).await;
-    let stolen = rogue.end().await;
+    let stolen = rogue.finish_step().await;
     assert!(stolen.is_err(), "{stolen:?}");
-    let logged = gateway.process.line("duplicate routing id", TIMEOUT).await;
+    let logged = gateway
+        .process
+        .wait_for_line("duplicate routing id", TIMEOUT)
+        .await;
     let logged = logged.expect("both addresses are logged");
     assert!(logged.matches("127.0.0.1:").count() >= 2, "{logged}");
     gateway.assert_counters_balance().await;
@@ -262,7 +268,11 @@ delivery = "at-most-once"
         .unwrap();
     let received = async {
         let soon = std::time::Duration::from_millis(200);
-        while subscriber.line("plant/7/temp 21.5", soon).await.is_none() {
+        while subscriber
+            .wait_for_line("plant/7/temp 21.5", soon)
+            .await
+            .is_none()
+        {
             let reading = json!({ "frames": [["plant.7.temp", "21.5"]] });
             feed.step(&reading).await;
         }

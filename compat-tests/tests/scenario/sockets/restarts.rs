@@ -1,5 +1,5 @@
-//! Each of the three processes is killed and restarted once, and messages flow again without any
-//! action at the other two.
+//! Kills and restarts the libzmq peer, the weida peer and the gateway in turn. Messages must flow
+//! again without restarting the other two.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -21,7 +21,7 @@ struct Harness {
     folder: PathBuf,
     configuration: String,
     zmq_port: u16,
-    /// The address of `weida serve`, for routes that dial.
+    /// The address of `weida serve`, for routes on which the gateway connects to the weida peer.
     serve_url: String,
     gateway: Gateway,
     socket: LibzmqSocket,
@@ -64,9 +64,9 @@ to = {{ weida = "{url}", pattern = "request" }}"#
             ),
         };
         let bind = format!("bind = \"127.0.0.1:{}\"", free_port());
-        let head = base_config(free_port()).replace("bind = \"127.0.0.1:0\"", &bind);
+        let base = base_config(free_port()).replace("bind = \"127.0.0.1:0\"", &bind);
         let configuration = format!(
-            r#"{head}
+            r#"{base}
 [[listener]]
 name = "s"
 protocol = "zmq"
@@ -112,8 +112,8 @@ delivery = "at-most-once"
             .unwrap()
     }
 
-    /// Returns whether a new message gets from one end to the other.
-    async fn delivers(&mut self) -> bool {
+    /// Sends a new message, and returns whether it reaches the other side of the route.
+    async fn try_deliver(&mut self) -> bool {
         self.number += 1;
         let text = format!("m{}", self.number);
         let frames = match self.pattern {
@@ -125,16 +125,16 @@ delivery = "at-most-once"
                 // A PUSH socket without peers blocks, and then times out.
                 let sent = self.socket.try_step(&frames).await.is_ok();
                 let peer = self.peer.as_ref().unwrap();
-                sent && peer.line(&text, SHORT_TIMEOUT).await.is_some()
+                sent && peer.wait_for_line(&text, SHORT_TIMEOUT).await.is_some()
             }
             "pub" => {
                 let peer = self.peer.as_mut().unwrap();
                 peer.write_stdin(format!("t {text}\n").as_bytes()).unwrap();
-                self.arrives(&text).await
+                self.wait_for_text(&text).await
             }
             "push" => {
                 let _sent = self.weida("send", &text).await;
-                self.arrives(&text).await
+                self.wait_for_text(&text).await
             }
             "router" => {
                 let request = json!({ "ask": [self.number, self.number + 1], "prefix": "" });
@@ -148,7 +148,7 @@ delivery = "at-most-once"
                     let _result = self.socket.try_step(&json!({ "answer": 1 })).await;
                 }
                 requester
-                    .line(&format!("re:{text}"), SHORT_TIMEOUT)
+                    .wait_for_line(&format!("re:{text}"), SHORT_TIMEOUT)
                     .await
                     .is_some()
             }
@@ -156,7 +156,7 @@ delivery = "at-most-once"
     }
 
     /// Receives until `text` arrives.
-    async fn arrives(&mut self, text: &str) -> bool {
+    async fn wait_for_text(&mut self, text: &str) -> bool {
         while let Ok(frames) = self.socket.try_step(&json!({ "raw": 1 })).await {
             if frames[0].as_array().unwrap().last().unwrap() == text {
                 return true;
@@ -179,9 +179,9 @@ delivery = "at-most-once"
         process
     }
 
-    async fn recovers(&mut self, event: &str) {
+    async fn wait_for_recovery(&mut self, event: &str) {
         let until = Instant::now() + RECOVERY_TIMEOUT;
-        while !self.delivers().await {
+        while !self.try_deliver().await {
             let state = || self.gateway.process.stderr();
             assert!(
                 Instant::now() < until,
@@ -193,7 +193,8 @@ delivery = "at-most-once"
     }
 }
 
-/// Returns the role of `weida serve`, for routes that dial.
+/// Returns the mode flag of `weida serve`, for routes on which the gateway connects to the weida
+/// peer.
 fn role(pattern: &str) -> Option<&'static str> {
     match pattern {
         "pub" => Some("--pub"),
@@ -224,11 +225,11 @@ async fn socket(pattern: &str, port: u16) -> LibzmqSocket {
 
 async fn kill_each_process(pattern: &'static str) {
     let mut harness = Harness::start(pattern).await;
-    harness.recovers("the start").await;
+    harness.wait_for_recovery("the start").await;
 
     harness.socket.process.kill().unwrap();
     harness.socket = socket(pattern, harness.zmq_port).await;
-    harness.recovers("killing libzmq").await;
+    harness.wait_for_recovery("killing libzmq").await;
 
     // The `send` and `request` commands are new processes each time anyway.
     if let Some(mut peer) = harness.peer.take() {
@@ -237,12 +238,12 @@ async fn kill_each_process(pattern: &'static str) {
             Some(role) => serve(&harness.folder, role, &harness.serve_url).await.0,
             None => harness.subscribe().await,
         });
-        harness.recovers("killing the weida peer").await;
+        harness.wait_for_recovery("killing the weida peer").await;
     }
 
     harness.gateway.process.kill().unwrap();
     harness.gateway = Gateway::run_in(harness.folder.clone(), &harness.configuration).await;
-    harness.recovers("killing the gateway").await;
+    harness.wait_for_recovery("killing the gateway").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -101,7 +101,8 @@ impl<P: ClientDriver> Scenario<'_, P> {
         self.peer.disconnect("writer").await;
     }
 
-    /// Two members of a group receive messages in turn, and no message reaches both.
+    /// Two members of a shared subscription receive messages round-robin, and no message reaches
+    /// both.
     async fn shared(&mut self) {
         let options = self.options_for(self.gateway.tcp());
         self.peer.connect("writer", &options).await;

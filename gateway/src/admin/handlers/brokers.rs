@@ -1,4 +1,4 @@
-//! Broker connections.
+//! Admin API handlers that list broker connections and force a reconnect.
 
 use std::sync::Arc;
 

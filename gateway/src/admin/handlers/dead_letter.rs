@@ -54,7 +54,8 @@ pub(crate) struct DeadLetterView {
     payload_hex: Option<String>,
 }
 
-/// Size at which a page ends. The dead letter that reaches it is still included.
+/// Size limit of one page of results, in bytes. The dead letter that reaches the limit is still
+/// included.
 const PAGE_BYTES: usize = 4 << 20;
 
 impl DeadLetterView {
@@ -290,10 +291,10 @@ async fn apply_to_one(
 ) -> Result<Json<Done>, Problem> {
     let (name, number) = parse_id(id)?;
     let route = find(state, name)?;
-    let done = apply(state, caller, &route, action, vec![number]).await?;
-    match done.messages {
+    let result = apply(state, caller, &route, action, vec![number]).await?;
+    match result.messages {
         0 => Err(Problem::unknown("dead letter", id)),
-        _ => Ok(Json(done)),
+        _ => Ok(Json(result)),
     }
 }
 

@@ -81,7 +81,7 @@ impl TestMessage {
         }
         let config = route.config();
         let syntax = config.route.source_syntax;
-        if !config.reads(&self.topic) {
+        if !config.subscribes_to(&self.topic) {
             let reason = format!("the route reads {}", subscriptions(&config.source));
             return Ok(TestResult::not_sent("no-match", reason));
         }
@@ -103,7 +103,7 @@ impl TestMessage {
                 address: None,
             })
         });
-        // A test message has no loop marks, so the other routes do not matter.
+        // A test message has no loop-detection headers, so the list of other routes can be empty.
         let rules = RouteRules::new(config, &[], GatewayId([0; 8]), Arc::default());
         if let Err((outcome, reason)) = rules.apply(&mut envelope, now) {
             let (result, reason) = match outcome {

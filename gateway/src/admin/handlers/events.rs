@@ -66,8 +66,8 @@ pub(in crate::admin) async fn events(
     if state.events().subscriber_count() > MAX_STREAMS {
         return Problem::busy("too many event streams are open").into_response();
     }
-    // Only this handler sets the extension.
-    let _: Result<(), Duration> = client.extension.set(STREAM_LIFETIME);
+    // Setting the lifetime extension cannot fail, because no other handler sets it.
+    let _: Result<(), Duration> = client.extra_lifetime.set(STREAM_LIFETIME);
     let last = headers
         .get("last-event-id")
         .and_then(|value| value.to_str().ok()?.parse().ok());

@@ -1,4 +1,4 @@
-//! Listeners and their counters.
+//! Admin API handlers that list the listeners and their counters.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

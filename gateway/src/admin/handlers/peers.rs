@@ -1,4 +1,4 @@
-//! The connected weida peers, by identity.
+//! Lists the connected weida peers, grouped by identity.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

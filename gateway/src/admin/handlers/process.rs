@@ -1,4 +1,5 @@
-//! The process as a whole: status, configuration, reload, shutdown, log level and identity.
+//! Admin API handlers for the process as a whole: status, configuration, reload, shutdown, log
+//! level and identity.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The definition, state and counters of routes, and the actions on them.
+//! Admin API handlers that show, pause, resume and test routes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(crate) struct RouteView {
     definition: serde_json::Value,
     /// `ingress` (to weida), `egress` (from weida) or `across` (neither end is weida).
     direction: String,
-    /// Messaging pattern of the route's weida end.
+    /// Messaging pattern of the route's weida source or destination.
     pattern: String,
     /// Delivery guarantee.
     delivery: String,
@@ -43,9 +43,9 @@ pub(crate) struct RouteView {
     reason: Option<String>,
     /// How long the route has been waiting for that reason, if known.
     waiting_seconds: Option<f64>,
-    /// The error that delays messages, or that lost one in the last minute.
+    /// The error that is delaying messages, or that caused a drop in the last minute.
     last_error: Option<LastError>,
-    /// The losses that the route's configuration permits.
+    /// The kinds of message loss that the route's `loss` key permits.
     loss: Vec<String>,
     /// Messages received from the source.
     received: u64,
@@ -82,7 +82,7 @@ pub(crate) struct RouteView {
     breaker: String,
     /// Number of reconnects to the weida peer.
     redials: u64,
-    /// Copies that were not sent to individual subscribers, for the most affected topics.
+    /// Per-subscriber copies of published messages that were dropped, for the most affected topics.
     copies_dropped: Vec<TopicDrops>,
     /// Age of the oldest message in the route.
     oldest_age_seconds: f64,
@@ -117,18 +117,19 @@ impl RouteView {
             .collect()
     }
 
-    /// Describes a disabled route. Its `reason` has the number of its stored messages.
+    /// Describes a disabled route. The `reason` field reports how many of its messages are still
+    /// stored.
     fn disabled(state: &GatewayState, config: &RouteConfig) -> Self {
         let mut orphans = state.orphans().into_iter();
         let stored = orphans.find(|(name, _)| name == config.route.id.as_str());
         Self {
             reason: stored.map(|(_, text)| text),
-            ..Self::configured(config)
+            ..Self::from_config(config)
         }
     }
 
     /// Describes a route from its configuration alone.
-    fn configured(config: &RouteConfig) -> Self {
+    fn from_config(config: &RouteConfig) -> Self {
         let route = &config.route;
         Self {
             name: route.id.as_str().to_owned(),
@@ -138,7 +139,7 @@ impl RouteView {
             delivery: route.delivery.to_string(),
             ack_on: route.ack_on.to_string(),
             state: "disabled".to_owned(),
-            loss: route.loss.iter().map(ToString::to_string).collect(),
+            loss: route.losses.iter().map(ToString::to_string).collect(),
             breaker: BreakerState::Closed.as_str().to_owned(),
             ..Self::default()
         }
@@ -189,7 +190,7 @@ impl RouteView {
             delivered_per_second: rate.delivered,
             latency_p50_seconds: latency(0.5),
             latency_p99_seconds: latency(0.99),
-            ..Self::configured(route.config())
+            ..Self::from_config(route.config())
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Client sessions.
+//! Admin API handlers that list client sessions and disconnect clients.
 
 use std::sync::Arc;
 

@@ -20,7 +20,7 @@ pub(crate) struct Node {
     /// `listener`, `broker`, `weida`, or `route` for the dead letters of a route.
     kind: String,
     label: String,
-    /// One of the `protocols`.
+    /// Protocol of the node: the `id` of an entry in the topology's `protocols` list.
     protocol: String,
     /// Connection state. Only for brokers.
     state: Option<String>,
@@ -43,7 +43,7 @@ pub(crate) struct Edge {
     state: String,
 }
 
-/// A protocol of this build.
+/// A protocol that is compiled into this build.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct Protocol {
     /// Value of the `protocol` key.

@@ -17,8 +17,8 @@ pub(super) const SLASHES: TopicSyntax = TopicSyntax::new('/').single_level("+").
 
 pub(super) fn adapters() -> Vec<AnyAdapter> {
     vec![
-        AnyAdapter::new::<Fake<ListenerConfig>>(),
-        AnyAdapter::new::<Fake<BrokerConfig>>(),
+        AnyAdapter::new::<FakeAdapter<ListenerConfig>>(),
+        AnyAdapter::new::<FakeAdapter<BrokerConfig>>(),
     ]
 }
 
@@ -30,31 +30,31 @@ pub(super) struct FakeState {
     pub(super) ended: Mutex<Vec<(u64, bool)>>,
 }
 
-struct Fake<R>(R);
+struct FakeAdapter<R>(R);
 
 #[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
 #[serde(default)]
-struct Source {
+struct FakeSource {
     topics: Vec<String>,
     prefixes: Vec<String>,
 }
 
-struct Handle {
+struct FakeComponent {
     /// The listener's name, if this is a listener.
     listener: Option<Arc<str>>,
     fake: Arc<FakeState>,
 }
 
-impl<R: Role> Adapter for Fake<R> {
+impl<R: Role> Adapter for FakeAdapter<R> {
     const PROTOCOL: &'static str = "fake";
     const TITLE: &'static str = "Fake";
     const SCHEMES: &'static [&'static str] = &["fake"];
 
     type Role = R;
     type Options = Empty;
-    type Source = Source;
+    type Source = FakeSource;
     type Sink = Empty;
-    type Component = Handle;
+    type Component = FakeComponent;
 
     fn check_instance(
         _: &mut Instance<Self>,
@@ -68,7 +68,7 @@ impl<R: Role> Adapter for Fake<R> {
     }
 
     fn source_caps(
-        source: &mut Source,
+        source: &mut FakeSource,
         _: &EndContext<'_, Self>,
         _: &mut Diagnostics,
     ) -> SourceCaps {
@@ -86,9 +86,9 @@ impl<R: Role> Adapter for Fake<R> {
     async fn build(
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
-    ) -> Result<(Handle, Task), ComponentError> {
+    ) -> Result<(FakeComponent, Task), ComponentError> {
         let is_listener = R::KIND == ListenerConfig::KIND;
-        let handle = Handle {
+        let handle = FakeComponent {
             listener: is_listener.then(|| Arc::clone(&spec.instance().name)),
             fake: cx.shared(),
         };
@@ -96,7 +96,7 @@ impl<R: Role> Adapter for Fake<R> {
     }
 }
 
-impl<R: Role> Component<Fake<R>> for Handle {
+impl<R: Role> Component<FakeAdapter<R>> for FakeComponent {
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
         let bound = |name| (name, Bind::Ip(([127, 0, 0, 1], 1883).into()));
         self.listener.iter().cloned().map(bound).collect()

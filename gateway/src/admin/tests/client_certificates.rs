@@ -67,7 +67,7 @@ fn tls_request_with_headers(
     Ok((code.parse().unwrap(), body.to_owned()))
 }
 
-fn tls(folder: &Path, server: &TestCert, clients: &TestCa) -> ServerTlsConfig {
+fn server_tls_config(folder: &Path, server: &TestCert, clients: &TestCa) -> ServerTlsConfig {
     let (cert_file, key_file) = server.write_to(folder, "server").unwrap();
     ServerTlsConfig {
         cert_file: cert_file.into(),
@@ -88,9 +88,9 @@ fn client_certificate_replaces_the_token() {
     );
     let server = servers.server(&["127.0.0.1"]).unwrap();
     let config = config::AdminConfig {
-        tls: Some(tls(folder.path(), &server, &clients)),
+        tls: Some(server_tls_config(folder.path(), &server, &clients)),
         client_role: Role::Operate,
-        ..admin(None, false)
+        ..admin_config(None, false)
     };
     let state = state();
     let admin_server = AdminServer::start(&config, Arc::clone(&state)).unwrap();
@@ -146,8 +146,8 @@ fn client_certificate_replaces_the_token() {
         send(Some(&ann), "GET /livez").is_err(),
         "the old certificate must no longer be served"
     );
-    let renewed = tls_request(address, &new_ca, Some(&ann), "GET /api/v1/status");
-    assert_eq!(renewed.unwrap().0, 200);
+    let response_with_new_ca = tls_request(address, &new_ca, Some(&ann), "GET /api/v1/status");
+    assert_eq!(response_with_new_ca.unwrap().0, 200);
 }
 
 #[test]
@@ -156,8 +156,8 @@ fn idle_client_does_not_block_other_handshakes() {
     let (servers, clients) = (TestCa::new().unwrap(), TestCa::new().unwrap());
     let server = servers.server(&["127.0.0.1"]).unwrap();
     let config = config::AdminConfig {
-        tls: Some(tls(folder.path(), &server, &clients)),
-        ..admin(None, false)
+        tls: Some(server_tls_config(folder.path(), &server, &clients)),
+        ..admin_config(None, false)
     };
     let admin_server = AdminServer::start(&config, state()).unwrap();
     let _silent: Vec<_> = (0..8)

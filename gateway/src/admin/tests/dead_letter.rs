@@ -6,7 +6,7 @@ use tokio::time::Instant;
 use weida_bridge::engine::{DeadLetter, RouteStore};
 use weida_bridge::{DropCause, Envelope, MemoryStore, Topic, WEIDA};
 
-use super::operators::three_roles;
+use super::operators::token_file_with_three_roles;
 use super::*;
 
 /// Returns a gateway state whose only route has these dead letters.
@@ -15,7 +15,7 @@ pub(super) async fn with_dead_letters(payloads: [&[u8]; 3]) -> Arc<GatewayState>
     let stored = Persistence::load(store, CancellationToken::new())
         .await
         .unwrap();
-    let state = state_of(&config(), Some(&stored));
+    let state = state_for(&config(), Some(&stored));
     let route = Arc::clone(&state.routes()[0]);
     for payload in payloads {
         let payload = Bytes::copy_from_slice(payload);
@@ -38,20 +38,20 @@ pub(super) async fn with_dead_letters(payloads: [&[u8]; 3]) -> Arc<GatewayState>
     state
 }
 
-fn json(response: (u16, String)) -> (u16, Value) {
+fn parse_json(response: (u16, String)) -> (u16, Value) {
     (response.0, serde_json::from_str(&response.1).unwrap())
 }
 
 /// The list is paginated, and reading payloads or discarding requires the role `operate`.
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letters_are_listed_shown_and_discarded() {
-    let tokens = three_roles();
+    let tokens = token_file_with_three_roles();
     let state = with_dead_letters([b"text", b"\xff\x00", b"more"]).await;
-    let server = AdminServer::start(&admin(Some(&tokens), false), state).unwrap();
+    let server = AdminServer::start(&admin_config(Some(&tokens), false), state).unwrap();
     let view = "authorization: Bearer view\r\n";
     let operate = "authorization: Bearer operate\r\n";
     let address = server.address();
-    let (_, page) = json(get(address, "/api/v1/deadletters?limit=2", view));
+    let (_, page) = parse_json(get(address, "/api/v1/deadletters?limit=2", view));
     let ids = |page: &Value| -> Vec<String> {
         let items = page["items"].as_array().unwrap().iter();
         items
@@ -69,7 +69,7 @@ async fn dead_letters_are_listed_shown_and_discarded() {
         (&"plant.a".into(), &Value::Null)
     );
     let next = page["cursor"].as_str().unwrap();
-    let (_, page) = json(get(
+    let (_, page) = parse_json(get(
         address,
         &format!("/api/v1/deadletters?route=up&cursor={next}"),
         view,
@@ -81,10 +81,10 @@ async fn dead_letters_are_listed_shown_and_discarded() {
     let with_payload = "/api/v1/deadletters/up.0?payload=1";
     assert_eq!(get(address, with_payload, view).0, 403);
     assert_eq!(
-        json(get(address, with_payload, operate)).1["payload"],
+        parse_json(get(address, with_payload, operate)).1["payload"],
         "text"
     );
-    let (_, bytes) = json(get(address, "/api/v1/deadletters/up.1?payload=1", operate));
+    let (_, bytes) = parse_json(get(address, "/api/v1/deadletters/up.1?payload=1", operate));
     assert_eq!(bytes["payload_hex"], "ff00");
     assert_eq!(
         request(address, "DELETE", "/api/v1/deadletters/up.1", view).0,
@@ -98,22 +98,22 @@ async fn dead_letters_are_listed_shown_and_discarded() {
         request(address, "DELETE", "/api/v1/deadletters/up.1", operate).0,
         404
     );
-    let (_, done) = json(request(
+    let (_, result) = parse_json(request(
         address,
         "POST",
         "/api/v1/deadletters:discard?route=up",
         operate,
     ));
-    assert_eq!(done["messages"], 2);
-    let (_, page) = json(get(address, "/api/v1/deadletters", view));
+    assert_eq!(result["messages"], 2);
+    let (_, page) = parse_json(get(address, "/api/v1/deadletters", view));
     assert_eq!(page["items"], Value::Array(Vec::new()));
-    for (page, code) in [
+    for (path, code) in [
         ("/api/v1/deadletters:discard", 400),
         ("/api/v1/deadletters/up.7:replay", 404),
         ("/api/v1/deadletters/none.7:replay", 404),
         ("/api/v1/routes/up:replay?since=soon", 400),
     ] {
-        assert_eq!(request(address, "POST", page, operate).0, code, "{page}");
+        assert_eq!(request(address, "POST", path, operate).0, code, "{path}");
     }
 }
 
@@ -122,11 +122,11 @@ async fn dead_letters_are_listed_shown_and_discarded() {
 async fn dead_letter_page_is_limited_by_size() {
     let large = vec![b'x'; 3 << 20];
     let state = with_dead_letters([&large, &large, &large]).await;
-    let server = AdminServer::start(&admin(Some("secret"), false), state).unwrap();
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state).unwrap();
     let bearer = "authorization: Bearer secret\r\n";
     let page = |query: &str| {
         let path = format!("/api/v1/deadletters?limit=3{query}");
-        let (_, page) = json(get(server.address(), &path, bearer));
+        let (_, page) = parse_json(get(server.address(), &path, bearer));
         let count = page["items"].as_array().unwrap().len();
         (count, page["cursor"].as_str().map(str::to_owned))
     };

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use weida_bridge::Rejection;
 use weida_bridge::metrics::RefusedOp;
 
-use super::operators::exchange;
+use super::operators::send_request;
 use super::*;
 use crate::config::{AuditDestination, AuditSettings};
 use crate::telemetry::audit::AuditLog;
@@ -101,7 +101,7 @@ async fn populated_state(folder: &Path) -> Arc<GatewayState> {
     let state = dead_letter::with_dead_letters([b"a", b"b", b"c"]).await;
     let (_, broker) = open_components(&state);
     broker.set_rtt(Duration::from_millis(1));
-    state.set_ready();
+    state.set_started();
     state.reloads().record_file_check(false);
     state.peers().set(|| vec![PeerConnection::default()]);
     let audit = AuditSettings {
@@ -150,7 +150,7 @@ async fn responses_match_the_openapi_description() {
     logging::start(filter, config::LogFormat::Text, &[]).unwrap();
 
     let bearer = "authorization: Bearer secret\r\n";
-    let server = AdminServer::start(&admin(Some("secret"), false), state()).unwrap();
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state()).unwrap();
     let (_, body) = get(server.address(), "/api/v1/openapi.json", bearer);
     let document: Value = serde_json::from_str(&body).unwrap();
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
@@ -174,11 +174,11 @@ async fn responses_match_the_openapi_description() {
                         .unwrap();
                 }
             });
-            let server = AdminServer::start(&admin(Some("secret"), false), state).unwrap();
+            let server = AdminServer::start(&admin_config(Some("secret"), false), state).unwrap();
             let method = method.to_ascii_uppercase();
             let send = |target: &str, body: &str| {
                 let stream = TcpStream::connect(server.address()).unwrap();
-                let (code, head, json) = exchange(stream, &method, target, bearer, body);
+                let (code, head, json) = send_request(stream, &method, target, bearer, body);
                 let content = operation["responses"][code.to_string()]["content"].as_object();
                 let content = content.unwrap_or_else(|| panic!("{method} {path}: {code}"));
                 let (kind, content) = content.iter().next().unwrap();

@@ -13,7 +13,7 @@ use crate::telemetry::audit::AuditLog;
 use crate::topology::state::{Command, ReloadResult};
 
 /// Sends a request with a body, and returns the status, headers and JSON body of the response.
-pub(super) fn exchange(
+pub(super) fn send_request(
     mut stream: impl Read + Write,
     method: &str,
     path: &str,
@@ -34,12 +34,12 @@ pub(super) fn exchange(
     (code, head.to_ascii_lowercase(), json)
 }
 
-fn hex(token: &str) -> String {
+fn sha256_hex(token: &str) -> String {
     format!("{:x}", Sha256::digest(token))
 }
 
-pub(super) fn three_roles() -> String {
-    let line = |role: &str| format!("{role}:{}", hex(role));
+pub(super) fn token_file_with_three_roles() -> String {
+    let line = |role: &str| format!("{role}:{}", sha256_hex(role));
     ["view", "operate", "admin"].map(line).join("\n")
 }
 
@@ -56,8 +56,11 @@ fn roles_are_enforced_and_rejections_audited() {
         keep: 1,
     };
     state.set_audit(AuditLog::open(&settings).unwrap());
-    let server =
-        AdminServer::start(&admin(Some(&three_roles()), false), Arc::clone(&state)).unwrap();
+    let server = AdminServer::start(
+        &admin_config(Some(&token_file_with_three_roles()), false),
+        Arc::clone(&state),
+    )
+    .unwrap();
     // Keep the command queue open. Nothing needs to execute the commands.
     let _commands = state.commands().take_receiver();
     let rows = [
@@ -74,7 +77,7 @@ fn roles_are_enforced_and_rejections_audited() {
         for (role, expected) in ["view", "operate", "admin"].into_iter().zip(expected) {
             let stream = TcpStream::connect(server.address()).unwrap();
             let header = format!("authorization: Bearer {role}\r\n");
-            let (code, head, problem) = exchange(stream, method, path, &header, body);
+            let (code, head, problem) = send_request(stream, method, path, &header, body);
             assert_eq!(code, expected, "{method} {path} as {role}");
             if code == 403 {
                 rejected += 1;
@@ -83,7 +86,11 @@ fn roles_are_enforced_and_rejections_audited() {
             }
         }
         let stream = TcpStream::connect(server.address()).unwrap();
-        assert_eq!(exchange(stream, method, path, "", body).0, 401, "{path}");
+        assert_eq!(
+            send_request(stream, method, path, "", body).0,
+            401,
+            "{path}"
+        );
     }
     state.audit().close();
     let text = std::fs::read_to_string(file).unwrap();
@@ -95,7 +102,7 @@ fn roles_are_enforced_and_rejections_audited() {
     assert_eq!(count("admin-refused"), rejected);
     assert_eq!((count("route-pause"), count("drain")), (2, 1));
     assert!(
-        !text.contains(&hex("admin")),
+        !text.contains(&sha256_hex("admin")),
         "the audit log must not contain a token digest"
     );
 }
@@ -109,12 +116,12 @@ fn gateway_user_needs_no_token_on_the_unix_socket() {
             path: path.clone(),
             required: true,
         }),
-        ..admin(Some("secret"), true)
+        ..admin_config(Some("secret"), true)
     };
     let state = state();
     let server = AdminServer::start(&config, Arc::clone(&state)).unwrap();
     let send = |method: &str, endpoint: &str| {
-        exchange(
+        send_request(
             UnixStream::connect(&path).unwrap(),
             method,
             endpoint,
@@ -136,11 +143,12 @@ fn gateway_user_needs_no_token_on_the_unix_socket() {
 #[test]
 fn route_test_reports_the_result_without_sending() {
     let state = state();
-    let server = AdminServer::start(&admin(Some("secret"), false), Arc::clone(&state)).unwrap();
+    let server =
+        AdminServer::start(&admin_config(Some("secret"), false), Arc::clone(&state)).unwrap();
     let send = |body: &str| {
         let stream = TcpStream::connect(server.address()).unwrap();
         let bearer = "authorization: Bearer secret\r\n";
-        exchange(stream, "POST", "/api/v1/routes/up:test", bearer, body)
+        send_request(stream, "POST", "/api/v1/routes/up:test", bearer, body)
     };
     let (code, _, result) = send(r#"{"topic":"plant/a b"}"#);
     assert_eq!((code, &result["result"]), (200, &json!("sent")), "{result}");
@@ -160,13 +168,17 @@ fn route_test_reports_the_result_without_sending() {
 fn a_source_without_wildcards_is_tested_by_prefix() {
     let try_topic = |prefixes: &str, topic: &str| {
         let source = format!("prefixes = {prefixes}");
-        let config = config_of(&FILE.replace(r#"topics = ["plant/#"]"#, &source));
-        let server =
-            AdminServer::start(&admin(Some("secret"), false), state_of(&config, None)).unwrap();
+        let config = load_config(&FILE.replace(r#"topics = ["plant/#"]"#, &source));
+        let server = AdminServer::start(
+            &admin_config(Some("secret"), false),
+            state_for(&config, None),
+        )
+        .unwrap();
         let stream = TcpStream::connect(server.address()).unwrap();
         let bearer = "authorization: Bearer secret\r\n";
         let body = json!({ "topic": topic }).to_string();
-        let (code, _, result) = exchange(stream, "POST", "/api/v1/routes/up:test", bearer, &body);
+        let (code, _, result) =
+            send_request(stream, "POST", "/api/v1/routes/up:test", bearer, &body);
         assert_eq!(code, 200, "{result}");
         (result["result"].clone(), result["name"].clone())
     };
@@ -184,14 +196,14 @@ fn config_check_does_not_reveal_secrets() {
         FILE.replace("[gateway]\n", inline) + &token
     };
     let state = state();
-    let config = config_of(&text("hunter2hunter2hunter2"));
-    state.reloads().begin(Arc::clone(&config.loaded));
-    let server = AdminServer::start(&admin(Some("secret"), false), state).unwrap();
+    let config = load_config(&text("hunter2hunter2hunter2"));
+    state.reloads().set_initial(Arc::clone(&config.loaded));
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state).unwrap();
     let bearer = "authorization: Bearer secret\r\n";
     let check = |token: &str| {
         let stream = TcpStream::connect(server.address()).unwrap();
         let path = "/api/v1/config:check";
-        exchange(stream, "POST", path, bearer, &text(token)).2
+        send_request(stream, "POST", path, bearer, &text(token)).2
     };
     let [same, other] = ["hunter2hunter2hunter2", "hunter3hunter3hunter3"].map(check);
     assert_eq!(
@@ -224,11 +236,11 @@ fn reload_responds_with_its_result() {
             reply.send(result).unwrap();
         }
     });
-    let server = AdminServer::start(&admin(Some("secret"), false), state).unwrap();
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state).unwrap();
     let send = || {
         let stream = TcpStream::connect(server.address()).unwrap();
         let bearer = "authorization: Bearer secret\r\n";
-        exchange(stream, "POST", "/api/v1/reload", bearer, "")
+        send_request(stream, "POST", "/api/v1/reload", bearer, "")
     };
     let (code, _, problem) = send();
     assert_eq!((code, &problem["code"]), (409, &json!("rejected")));
@@ -241,8 +253,8 @@ fn reload_responds_with_its_result() {
 #[test]
 fn event_stream_resumes_after_last_event_id() {
     let state = state();
-    let server = AdminServer::start(&admin(None, false), Arc::clone(&state)).unwrap();
-    let refuse = |id: &str| {
+    let server = AdminServer::start(&admin_config(None, false), Arc::clone(&state)).unwrap();
+    let record_rejection = |id: &str| {
         state.record_rejection(&Rejection {
             client_id: Some(id.to_owned()),
             ..Rejection::new("devices", RefusedOp::Connect, "not_authorized")
@@ -265,9 +277,9 @@ fn event_stream_resumes_after_last_event_id() {
         }
         received
     };
-    refuse("one");
-    refuse("two");
-    refuse("three");
+    record_rejection("one");
+    record_rejection("two");
+    record_rejection("three");
     let received = read("1", "three");
     assert!(received.contains("text/event-stream"), "{received}");
     assert!(received.contains("event: refusal") && received.contains("id: 2"));

@@ -1,9 +1,10 @@
-//! Reports the diagnostics of the generated file in terms of the flags of `bridge`.
+//! Prints the diagnostics of the configuration that `bridge` generates, naming the command-line
+//! flags instead of the configuration keys.
 
 use weida_bridge::config::{Diagnostic, Diagnostics, Severity};
 
 use super::Side;
-use crate::cli::plan::ConfigDraft;
+use crate::cli::draft::ConfigDraft;
 use crate::cli::terminal;
 
 pub(super) fn print(diagnostics: &Diagnostics, draft: &ConfigDraft) {
@@ -56,7 +57,7 @@ fn flag(diagnostic: &Diagnostic, draft: &ConfigDraft) -> Option<String> {
         1 => Side::From,
         _ => Side::To,
     };
-    let end = |side: Side, broker| {
+    let endpoint_flag = |side: Side, broker| {
         let key = diagnostic.path.rsplit('.').next()?.split('[').next()?;
         let mut keys = side.setup(broker).keys.iter();
         let field = keys.find(|(_, name)| *name == key);
@@ -66,8 +67,8 @@ fn flag(diagnostic: &Diagnostic, draft: &ConfigDraft) -> Option<String> {
         ))
     };
     Some(match (*tables.next_back()?, line) {
-        ("[[route]]", "from") => end(Side::From, draft.brokers.first()?)?,
-        ("[[route]]", "to") => end(Side::To, draft.brokers.last()?)?,
+        ("[[route]]", "from") => endpoint_flag(Side::From, draft.brokers.first()?)?,
+        ("[[route]]", "to") => endpoint_flag(Side::To, draft.brokers.last()?)?,
         ("[[broker]]", "username") => format!("--{}-user", side.as_str()),
         ("[[broker]]", "tls") => "--ca-file".to_owned(),
         ("[[broker]]", _) => format!("--{}", side.as_str()),

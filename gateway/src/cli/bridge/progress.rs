@@ -1,4 +1,4 @@
-//! The live rate line of `bridge`.
+//! Prints the periodic status line of `bridge`: message counts, rate and the current problem.
 
 use std::io::IsTerminal as _;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-use crate::cli::plan::ConfigDraft;
+use crate::cli::draft::ConfigDraft;
 use crate::cli::terminal;
 use crate::topology::route::RouteHandle;
 use crate::topology::state::GatewayState;
@@ -26,7 +26,7 @@ pub(super) struct Progress<'a> {
     interval: Interval,
     /// The time and the number of delivered messages at the previous line.
     previous: (Instant, u64),
-    /// The problem at the previous line.
+    /// The problem that the previous line reported, if any.
     problem: Option<String>,
 }
 
@@ -96,19 +96,20 @@ impl<'a> Progress<'a> {
             counters.dropped.total(),
         );
         line += &format!(", waiting {waiting}, dropped {dropped}");
-        let rare = [
+        let optional_counts = [
             ("dead-lettered", counters.dead_lettered.total()),
             ("returned to the source", counters.requeued),
             ("expired", counters.expired),
             ("filtered", counters.filtered),
         ];
-        for (name, count) in rare.into_iter().filter(|(_, count)| *count > 0) {
+        for (name, count) in optional_counts.into_iter().filter(|(_, count)| *count > 0) {
             line += &format!(", {name} {count}");
         }
         line
     }
 
-    /// Returns why messages do not move: the state of a broker, or else that of the route.
+    /// Returns the reason why messages are not flowing: a broker's connection error, or else the
+    /// route's state.
     fn problem(&self) -> Option<String> {
         if self.state.is_draining() {
             return Some("draining; press Ctrl-C again to stop at once".to_owned());

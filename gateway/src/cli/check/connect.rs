@@ -1,9 +1,10 @@
-//! `check --connect`: logs in to every broker, and verifies what the routes need there.
+//! `check --connect`: logs in to every broker, and verifies the queues, exchanges and streams that
+//! the routes use.
 
 use futures_util::future::join_all;
 use weida_bridge::adapter::{AnySpec, ProbeResult, RoleKind};
 
-use crate::cli::{NO_BROKER, OK, run, terminal};
+use crate::cli::{BROKER_FAILED, OK, run, terminal};
 use crate::config::Config;
 
 /// Probes all brokers at once, and prints the results in the order of the file.
@@ -26,7 +27,7 @@ fn report(spec: &AnySpec, results: &[ProbeResult]) -> u8 {
     if results.is_empty() {
         let protocol = spec.adapter.title;
         return terminal::out(format!(
-            "broker {name}: not tested, because {protocol} has no test"
+            "broker {name}: not tested, because the {protocol} adapter has no connection test"
         ));
     }
     for ProbeResult { route, result } in results {
@@ -41,7 +42,7 @@ fn report(spec: &AnySpec, results: &[ProbeResult]) -> u8 {
                 if let Some(help) = &error.help {
                     terminal::note(format!("  help: {help}"));
                 }
-                NO_BROKER
+                BROKER_FAILED
             }
         });
     }

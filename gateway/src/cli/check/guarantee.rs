@@ -1,4 +1,4 @@
-//! The line in which `check` states what a route guarantees.
+//! Formats the line that `check` prints for each route: its delivery guarantee and ordering.
 
 use weida_bridge::adapter::RouteSpec;
 use weida_bridge::engine::Ordering;
@@ -21,14 +21,16 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
             )
         }
     };
-    // A temporary queue without a binding is not `is_temporary`, but is deleted all the same.
+    // `is_temporary` is false for a temporary queue without a binding, but the broker deletes that
+    // queue too. So also check the source's declared losses.
     let mut losses = spec.source.losses.iter();
-    let gap = match spec.source.is_temporary || losses.any(|loss| loss.name == "temporary-queue") {
+    let caveat = match spec.source.is_temporary || losses.any(|loss| loss.name == "temporary-queue")
+    {
         true => ", but messages published while the gateway is disconnected are missed",
         false => "",
     };
     format!(
-        "route {}: {delivery}{gap}; {}",
+        "route {}: {delivery}{caveat}; {}",
         spec.route.id,
         ordering(config)
     )
@@ -54,22 +56,26 @@ fn ordering(config: &RouteConfig) -> String {
         _ if config.ordering_key.is_some() => "ordered per key",
         Ordering::None | Ordering::PerKey => "ordered per topic",
     };
-    match spec.source.unordered.or_else(|| sink_limit(config)) {
+    match spec
+        .source
+        .out_of_order_reason
+        .or_else(|| sink_ordering_exception(config))
+    {
         Some(limit) => format!("{scope}, except {limit}"),
         None => scope.to_owned(),
     }
 }
 
 /// Returns the case in which the destination does not keep messages in order.
-fn sink_limit(config: &RouteConfig) -> Option<&'static str> {
+fn sink_ordering_exception(config: &RouteConfig) -> Option<&'static str> {
     let spec = &config.spec;
     // Each weida message is a stream of its own, and streams can overtake each other.
     if !config.is_to_peer() {
         return None;
     }
-    let waits =
+    let awaits_peer_report =
         spec.sink.peer_reports && !matches!(spec.sink_route().ack_on, AckOn::Sent | AckOn::Receipt);
-    match (waits, spec.ordering) {
+    match (awaits_peer_report, spec.ordering) {
         (false, _) => Some("to a weida peer that is not a gateway"),
         (true, Ordering::None) => {
             Some("to a weida peer that is not a gateway (set `ordering = \"per-key\"` for that)")

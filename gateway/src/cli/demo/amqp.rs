@@ -21,7 +21,7 @@ const CREDIT: u32 = 100;
 /// The largest frame that is read.
 const FRAME_BYTES: usize = 1 << 20;
 /// The heartbeat interval, unless the server asks for a shorter one.
-const HEARTBEAT: Duration = Duration::from_secs(10);
+const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One connection with its link.
 pub(super) struct Link {
@@ -30,8 +30,8 @@ pub(super) struct Link {
     /// Encoded frames that are not written yet.
     output: BytesMut,
     last_sent: Instant,
-    /// The longest time between two frames. The server closes a connection that stays silent (AMQP
-    /// 1.0 §2.4.5).
+    /// Maximum interval between two outgoing frames. The server closes an idle connection (AMQP 1.0
+    /// §2.4.5).
     heartbeat: Duration,
     delivery_count: u32,
     /// How many more messages a sender may send.
@@ -92,7 +92,7 @@ impl Link {
             input: BytesMut::new(),
             output: BytesMut::new(),
             last_sent: Instant::now(),
-            heartbeat: HEARTBEAT,
+            heartbeat: DEFAULT_HEARTBEAT_INTERVAL,
             delivery_count: 0,
             credit: 0,
             next_incoming: 0,
@@ -118,7 +118,8 @@ impl Link {
             match link.next().await? {
                 (Performative::Open(open), _) => {
                     if let Some(millis @ 1..) = open.idle_timeout_millis {
-                        link.heartbeat = HEARTBEAT.min(Duration::from_millis(millis.into()) / 2);
+                        link.heartbeat = DEFAULT_HEARTBEAT_INTERVAL
+                            .min(Duration::from_millis(millis.into()) / 2);
                     }
                 }
                 (Performative::Begin(begin), _) => link.next_incoming = begin.next_outgoing_id,
@@ -250,8 +251,8 @@ impl Link {
         }
     }
 
-    /// Applies the credit in a flow frame (AMQP 1.0 §2.6.7). A frame for the session alone has
-    /// none.
+    /// Applies the link credit in a flow frame (AMQP 1.0 §2.6.7). A session-level flow frame has no
+    /// link credit.
     fn update_credit(&mut self, flow: &Flow) {
         if let Some(credit) = flow.link_credit {
             let in_flight = self

@@ -34,7 +34,7 @@ pub(super) enum ClientError {
 /// The endpoint that a flow sends its messages to.
 pub(super) enum Sender {
     Mqtt(SocketAddr),
-    /// With the target address.
+    /// The AMQP listener and the link's target address.
     Amqp(SocketAddr, &'static str),
     Weida(String),
 }
@@ -110,11 +110,11 @@ impl Connection {
 
 /// The endpoint that a flow receives its messages from.
 pub(super) enum Receiver {
-    /// With the topic filter.
+    /// The MQTT listener and the topic filter to subscribe to.
     Mqtt(SocketAddr, &'static str),
-    /// With the source address.
+    /// The AMQP listener and the link's source address.
     Amqp(SocketAddr, &'static str),
-    /// With the subject.
+    /// The NATS server and the subject to subscribe to.
     Nats(SocketAddr, &'static str),
     Zmq(SocketAddr),
     Weida(String),

@@ -47,7 +47,7 @@ impl Subscriber {
         }
     }
 
-    /// Reads the next protocol line. Answers `PING` and turns `-ERR` into an error.
+    /// Reads the next protocol line. Replies to `PING` and turns `-ERR` into an error.
     async fn next_line(&mut self) -> io::Result<String> {
         let mut line = String::new();
         let mut limited = (&mut self.stream).take(MAX_READ_BYTES);

@@ -19,7 +19,7 @@ use weida_bridge::config::Bind;
 use super::{Demo, Endpoints, Sample};
 use crate::cli::ports::{self, reachable};
 use crate::cli::run::{block_on, finish, runtime};
-use crate::cli::{GlobalArgs, OK, input, terminal};
+use crate::cli::{GlobalArgs, OK, config_input, terminal};
 use crate::config::{Config, DEFAULT_FILE, admin_location, load};
 use crate::process::{self, ExitStatus, Started};
 
@@ -104,7 +104,7 @@ fn free_port(port: u16, purpose: &str, is_free: impl Fn(SocketAddr) -> bool) -> 
 }
 
 pub(in crate::cli) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
-    if let Some(file) = global.named_file() {
+    if let Some(file) = global.explicit_config_file() {
         let file = file.display();
         return Err(terminal::usage(format!(
             "quickstart generates its own configuration in --data-dir; to run your file, use \
@@ -150,7 +150,7 @@ fn prepare(arguments: &Arguments) -> Result<(Config, PathBuf), u8> {
         ))
     };
     crate::store::create_private_dir(folder).map_err(io)?;
-    let input = input(path.clone());
+    let input = config_input(path.clone());
     let socket = admin_location(&input).socket.filter(|_| path.exists());
     if socket.is_some_and(|socket| UnixStream::connect(socket).is_ok()) {
         return Err(terminal::fail_with(format!(
@@ -251,7 +251,7 @@ async fn serve(config: Config, path: &Path, arguments: &Arguments, mut signals: 
                 let demo = Box::pin(run_demo(&started, &addresses, arguments));
                 ended.run_until_cancelled(demo).await.unwrap_or(OK)
             }
-            false => announce(&addresses, None, arguments),
+            false => print_instructions(&addresses, None, arguments),
         };
         if code != OK {
             stop.cancel();
@@ -280,7 +280,7 @@ async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Argument
         started.access.allow_local_dashboard();
     }
     let output = async {
-        let code = announce(addresses, Some(&demo.samples().await), arguments);
+        let code = print_instructions(addresses, Some(&demo.samples().await), arguments);
         if code != OK {
             return code;
         }
@@ -296,7 +296,11 @@ async fn run_demo(started: &Started, addresses: &Addresses, arguments: &Argument
 }
 
 /// Prints the addresses, the demo's first messages and commands to try.
-fn announce(addresses: &Addresses, samples: Option<&[Sample<'_>]>, arguments: &Arguments) -> u8 {
+fn print_instructions(
+    addresses: &Addresses,
+    samples: Option<&[Sample<'_>]>,
+    arguments: &Arguments,
+) -> u8 {
     if !arguments.json {
         return terminal::out(addresses.to_text(samples));
     }
@@ -379,7 +383,7 @@ impl Addresses {
         }
         let (mut demo, mut filter) = (String::new(), "plant.#");
         if let Some(samples) = samples {
-            // Leaves out the demo's own messages.
+            // This filter excludes the demo's own messages.
             filter = "plant.7.#";
             demo += "\nDemo messages are flowing through these routes. Open the dashboard to \
                 watch them.\n\n";

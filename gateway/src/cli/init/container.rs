@@ -1,4 +1,4 @@
-//! The commands for a gateway that runs in a container.
+//! Builds the `docker run` commands that `init` prints for a gateway in a container.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -29,8 +29,8 @@ impl Container {
         Self { image, network }
     }
 
-    /// Returns the network, unless it is that of the machine.
-    pub(super) fn own_network(&self) -> Option<&str> {
+    /// Returns the network name, or `None` for the host network.
+    pub(super) fn custom_network(&self) -> Option<&str> {
         (self.network != HOST_NETWORK).then_some(&self.network)
     }
 
@@ -41,7 +41,7 @@ impl Container {
             "docker run -d --name {NAME} --restart unless-stopped --read-only --cap-drop all \
              --network {network}"
         )];
-        if self.own_network().is_some() {
+        if self.custom_network().is_some() {
             let publish = |address: SocketAddr| format!("-p {address}:{}", address.port());
             let mut ports =
                 Vec::from_iter(generated.listeners.peers.map(|udp| publish(udp) + "/udp"));

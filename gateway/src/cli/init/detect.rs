@@ -4,12 +4,12 @@ use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use crate::cli::plan::BrokerUrl;
+use crate::cli::draft::BrokerUrl;
 
-/// The limit for connecting, and again for the broker's greeting.
+/// Timeout for connecting, and separately for reading the broker's greeting.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the brokers that answer on their protocol's default port.
+/// Returns the brokers that respond on their protocol's default port on localhost.
 pub(super) fn local_brokers() -> Vec<BrokerUrl> {
     let adapters = crate::registry::adapters();
     let urls = adapters

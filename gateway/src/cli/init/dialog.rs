@@ -10,32 +10,32 @@ use zeroize::Zeroizing;
 
 use super::{Arguments, GeneratedConfig, detect, split_selector};
 use crate::cli::check::{connect, guarantee};
-use crate::cli::plan::{
+use crate::cli::draft::{
     ALLOW_PLAINTEXT, Broker, BrokerUrl, ConfigDraft, Login, Password, is_incomplete, url_forms,
 };
-use crate::cli::{OK, input, terminal};
+use crate::cli::{OK, config_input, terminal};
 use crate::config::{Config, load_text};
 
 pub(super) struct Dialog<'a> {
     arguments: &'a Arguments,
     /// The warnings that the user has accepted.
-    accepted: Vec<String>,
+    accepted_warnings: Vec<String>,
 }
 
 impl<'a> Dialog<'a> {
     pub(super) const fn new(arguments: &'a Arguments) -> Self {
         Self {
             arguments,
-            accepted: Vec::new(),
+            accepted_warnings: Vec::new(),
         }
     }
 
-    /// Offers the brokers of the flags or of this machine, and asks for others.
+    /// Adds the brokers given with `--broker` or detected on this machine, and asks for more.
     pub(super) fn ask_for_brokers(&self, generated: &mut GeneratedConfig) -> Result<(), u8> {
         terminal::note("Press Enter to accept a default, or Ctrl-C to cancel.\n");
         let given = std::mem::take(&mut generated.draft.brokers);
-        let searches =
-            given.is_empty() && !self.arguments.offline && generated.own_network().is_none();
+        let should_detect =
+            given.is_empty() && !self.arguments.offline && generated.container_network().is_none();
         for (broker, selector) in given
             .into_iter()
             .zip(std::mem::take(&mut generated.selectors))
@@ -46,7 +46,10 @@ impl<'a> Dialog<'a> {
             };
             self.add_broker(generated, broker.url, login, selector)?;
         }
-        for url in searches.then(detect::local_brokers).unwrap_or_default() {
+        for url in should_detect
+            .then(detect::local_brokers)
+            .unwrap_or_default()
+        {
             if confirm(
                 &format!("Found: {} at {url}. Use it?", url.setup.product),
                 true,
@@ -130,11 +133,11 @@ impl<'a> Dialog<'a> {
         broker.password = broker
             .user
             .as_ref()
-            .and_then(|_| generated.given_password(self.arguments));
+            .and_then(|_| generated.password_from_flag(self.arguments));
         if let (Some(user), None) = (&broker.user, &broker.password) {
             let password = login.password.map_or_else(|| ask_for_password(user), Ok)?;
             // The password stays in memory until `init` writes its files.
-            broker.password = Some(Password::Variable(variable(&broker.name)));
+            broker.password = Some(Password::Variable(password_variable(&broker.name)));
             generated.passwords.push((broker.name.clone(), password));
         }
         Ok(())
@@ -154,14 +157,14 @@ impl<'a> Dialog<'a> {
                 Some(selector) if generated.draft.routes.is_empty() => {
                     Selection(vec![(setup.join.field, selector.clone())])
                 }
-                _ => select(&setup.source)?,
+                _ => ask_for_selection(&setup.source)?,
             };
             let sink = choose(
                 "Write to which broker?",
                 brokers,
                 (source + 1) % brokers.len(),
             )?;
-            let to = select(&brokers[sink].setup().sink)?;
+            let to = ask_for_selection(&brokers[sink].setup().sink)?;
             let mut draft = generated.draft.clone();
             draft.add_route(brokers[source].source(from), brokers[sink].sink(to));
             match self.review(generated, &draft)? {
@@ -174,28 +177,29 @@ impl<'a> Dialog<'a> {
         }
     }
 
-    /// Shows what the loader reports for the last route of `plan`, and returns whether to keep it.
+    /// Prints the loader's diagnostics for the last route of `draft`, and returns whether to keep
+    /// the route.
     fn review(&mut self, generated: &GeneratedConfig, draft: &ConfigDraft) -> Result<bool, u8> {
         let (config, warnings) = match load(generated, &draft.without_unused_brokers()) {
             Ok(loaded) => loaded,
             Err(errors) => {
-                errors.iter().for_each(explain);
+                errors.iter().for_each(print_diagnostic);
                 terminal::note("The route was not added.");
                 return Ok(false);
             }
         };
-        let is_new = |warning: &&Diagnostic| !self.accepted.contains(&warning.message);
+        let is_new = |warning: &&Diagnostic| !self.accepted_warnings.contains(&warning.message);
         if warnings
             .iter()
             .filter(is_new)
-            .inspect(|warning| explain(warning))
+            .inspect(|warning| print_diagnostic(warning))
             .count()
             > 0
             && !confirm("Keep this route?", false)?
         {
             return Ok(false);
         }
-        self.accepted = warnings
+        self.accepted_warnings = warnings
             .iter()
             .map(|warning| warning.message.clone())
             .collect();
@@ -206,8 +210,9 @@ impl<'a> Dialog<'a> {
     }
 }
 
-/// Returns the name under which the loader finds a password that is not yet in a file.
-fn variable(broker: &str) -> String {
+/// Returns the name of the environment variable that passes a broker's password to the loader until
+/// the password file is written.
+fn password_variable(broker: &str) -> String {
     format!("PASSWORD_{}", broker.to_uppercase().replace('-', "_"))
 }
 
@@ -215,10 +220,10 @@ fn load(
     generated: &GeneratedConfig,
     draft: &ConfigDraft,
 ) -> Result<(Config, Diagnostics), Diagnostics> {
-    let mut input = input(generated.path.clone());
+    let mut input = config_input(generated.path.clone());
     let passwords = generated.passwords.iter();
     input.environment = passwords
-        .map(|(broker, password)| (variable(broker), password.as_str().to_owned()))
+        .map(|(broker, password)| (password_variable(broker), password.as_str().to_owned()))
         .collect();
     load_text(&input, draft.to_string())
 }
@@ -232,21 +237,21 @@ fn probe(generated: &GeneratedConfig, broker: &Broker) -> bool {
     match load(generated, &draft) {
         Ok((config, _)) => connect::run(&config) == OK,
         Err(errors) => {
-            errors.iter().for_each(explain);
+            errors.iter().for_each(print_diagnostic);
             false
         }
     }
 }
 
-fn explain(diagnostic: &Diagnostic) {
+fn print_diagnostic(diagnostic: &Diagnostic) {
     terminal::note(format!(
         "{}\n  help: {}",
         diagnostic.message, diagnostic.help
     ));
 }
 
-/// Asks the adapter's questions for one end of a route.
-fn select(setup: &EndSetup) -> Result<Selection, u8> {
+/// Asks the adapter's questions about a route's source or destination.
+fn ask_for_selection(setup: &EndSetup) -> Result<Selection, u8> {
     loop {
         let mut selection = Selection::default();
         for question in setup.questions {

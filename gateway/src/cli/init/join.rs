@@ -6,14 +6,14 @@ use weida_bridge::adapter::AnyAdapter;
 use weida_bridge::adapter::setup::{ListenerSetup, Selection, toml_string};
 
 use super::{Arguments, GeneratedConfig, container};
-use crate::cli::plan::{Broker, BrokerUrl, Route, RouteEndpoint, entry};
+use crate::cli::draft::{Broker, BrokerUrl, Route, RouteEndpoint, toml_entry};
 use crate::cli::ports::reachable;
 use crate::cli::terminal;
 
 /// The name of the listener for clients.
-const CLIENTS: &str = "clients";
+const CLIENT_LISTENER: &str = "clients";
 /// The protocol and the name of the listener for weida peers.
-const PEERS: &str = "weida";
+const PEER_LISTENER: &str = "weida";
 const DEFAULT_PEERS_PORT: u16 = 7443;
 
 /// The listeners that `init` adds, with their addresses as seen from outside a container.
@@ -25,7 +25,7 @@ pub(super) struct Listeners {
     pub(super) warnings: Vec<String>,
 }
 
-/// Returns the adapter whose clients `init` can let the gateway serve.
+/// Returns the adapter for which `init` can add a client listener, with its setup description.
 fn client_listener() -> Option<(AnyAdapter, &'static ListenerSetup)> {
     crate::registry::adapters().into_iter().find_map(|adapter| {
         let listener = adapter.setup?.listener.as_ref()?;
@@ -61,7 +61,8 @@ impl JoinedBroker {
         self.broker.source(Selection(Vec::from_iter(selector)))
     }
 
-    /// Returns the source for the gateway's own subscribers, which keeps no backlog for them.
+    /// Returns the source for a route to the gateway's own subscribers. The broker keeps no backlog
+    /// for this source.
     fn live_source(&self) -> RouteEndpoint {
         let mut end = self.source();
         let keys = self.broker.setup().join.source_keys.iter();
@@ -73,7 +74,8 @@ impl JoinedBroker {
         let keys = self.broker.setup().join.sink_keys?(&self.selector);
         let field = self.broker.setup().join.field;
         let mut end = self.sink_with(keys);
-        // The test commands subscribe there. A topic is a filter here, and no destination.
+        // Record the destination so that the test commands can subscribe to it. If the sink has no
+        // keys besides the broker, the selector is only a topic filter and names no destination.
         if end.entries.len() > 1 {
             end.selection.set_default(field, &self.selector);
         }
@@ -102,7 +104,7 @@ impl JoinedBroker {
 }
 
 pub(super) fn add_routes(generated: &mut GeneratedConfig, arguments: &Arguments) -> Result<(), u8> {
-    let mut members = brokers(generated)?;
+    let mut members = joined_brokers(generated)?;
     let has_brokers = !members.is_empty();
     for (index, member) in members.iter().enumerate().filter(|_| !arguments.weida_only) {
         if members[..index]
@@ -122,16 +124,16 @@ pub(super) fn add_routes(generated: &mut GeneratedConfig, arguments: &Arguments)
         has_brokers && !arguments.weida_only,
     )?);
     // Two routes that read one queue would each get half of its messages.
-    let copied = members
+    let fan_out_sources = members
         .iter()
-        .filter(|member| member.broker.setup().join.has_copies);
-    for source in copied.filter(|_| !arguments.weida_only) {
+        .filter(|member| member.broker.setup().join.supports_fan_out);
+    for source in fan_out_sources.filter(|_| !arguments.weida_only) {
         let others = members
             .iter()
             .filter(|member| member.broker.name != source.broker.name);
         for sink in others.filter_map(JoinedBroker::sink) {
             let from = match sink.broker.as_deref() {
-                Some(CLIENTS) => source.live_source(),
+                Some(CLIENT_LISTENER) => source.live_source(),
                 _ => source.source(),
             };
             generated.draft.add_route(from, sink);
@@ -139,7 +141,7 @@ pub(super) fn add_routes(generated: &mut GeneratedConfig, arguments: &Arguments)
     }
     if crate::registry::adapters()
         .iter()
-        .any(|adapter| adapter.protocol == PEERS)
+        .any(|adapter| adapter.protocol == PEER_LISTENER)
     {
         let default = (Ipv4Addr::LOCALHOST, DEFAULT_PEERS_PORT).into();
         add_peers(
@@ -152,7 +154,7 @@ pub(super) fn add_routes(generated: &mut GeneratedConfig, arguments: &Arguments)
     Ok(())
 }
 
-fn brokers(generated: &GeneratedConfig) -> Result<Vec<JoinedBroker>, u8> {
+fn joined_brokers(generated: &GeneratedConfig) -> Result<Vec<JoinedBroker>, u8> {
     let member = |(broker, selector): (&Broker, &Option<String>)| {
         let setup = broker.setup();
         match selector.as_deref().or(setup.join.default) {
@@ -175,11 +177,12 @@ fn brokers(generated: &GeneratedConfig) -> Result<Vec<JoinedBroker>, u8> {
         .collect()
 }
 
-/// Adds the listener for clients, if the flags ask for it or a container needs it for a test.
+/// Adds the listener for clients, if a flag requests it or the test commands in a container need
+/// it.
 fn add_clients(
     generated: &mut GeneratedConfig,
     arguments: &Arguments,
-    reaches_brokers: bool,
+    has_broker_access: bool,
 ) -> Result<Option<JoinedBroker>, u8> {
     let Some((adapter, listener)) = client_listener() else {
         return match arguments.serve {
@@ -192,7 +195,7 @@ fn add_clients(
     let Some(address) = arguments.serve.or(default) else {
         return Ok(None);
     };
-    let host = match generated.own_network() {
+    let host = match generated.container_network() {
         Some(_) => container::NAME.to_owned(),
         None => reachable(address).ip().to_string(),
     };
@@ -202,18 +205,19 @@ fn add_clients(
     let everything = url.setup.join.default.unwrap_or_default();
     let (protocol, bind, all) = (
         url.protocol,
-        generated.bind(address),
+        generated.bind_address(address),
         toml_string(everything),
     );
-    let warning = warn(generated, address, adapter.title, reaches_brokers);
+    let warning =
+        record_anonymous_access_warning(generated, address, adapter.title, has_broker_access);
     generated.draft.listeners += &format!(
-        "[[listener]]\nname = \"{CLIENTS}\"\nprotocol = \"{protocol}\"\nbind = \"{bind}\"\n\
+        "[[listener]]\nname = \"{CLIENT_LISTENER}\"\nprotocol = \"{protocol}\"\nbind = \"{bind}\"\n\
          auth = [\"anonymous\"]\n\n# {warning}\n[[acl]]\nprincipals = [\"anonymous\"]\n\
-         listener = \"{CLIENTS}\"\npublish = [{all}]\nsubscribe = [{all}]\n"
+         listener = \"{CLIENT_LISTENER}\"\npublish = [{all}]\nsubscribe = [{all}]\n"
     );
     generated.listeners.clients = Some(address);
     let broker = Broker {
-        name: CLIENTS.to_owned(),
+        name: CLIENT_LISTENER.to_owned(),
         is_listener: true,
         ..generated.draft.new_broker(url, None)
     };
@@ -235,7 +239,10 @@ fn add_peers(
     let peers = |path: String, pattern, allowed: &mut Vec<String>| {
         allowed.push(toml_string(&path));
         RouteEndpoint {
-            entries: vec![entry(PEERS, path), entry("pattern", pattern)],
+            entries: vec![
+                toml_entry(PEER_LISTENER, path),
+                toml_entry("pattern", pattern),
+            ],
             ..RouteEndpoint::default()
         }
     };
@@ -255,32 +262,33 @@ fn add_peers(
         }
     }
     let (bind, publish, subscribe) = (
-        generated.bind(address),
+        generated.bind_address(address),
         publish.join(", "),
         subscribe.join(", "),
     );
-    let warning = warn(generated, address, "weida, any key", has_brokers);
+    let warning =
+        record_anonymous_access_warning(generated, address, "weida, any key", has_brokers);
     let separator = if generated.draft.listeners.is_empty() {
         ""
     } else {
         "\n"
     };
     generated.draft.listeners += &format!(
-        "{separator}[[listener]]\nname = \"{PEERS}\"\nprotocol = \"{PEERS}\"\nbind = \"{bind}\"\n\
+        "{separator}[[listener]]\nname = \"{PEER_LISTENER}\"\nprotocol = \"{PEER_LISTENER}\"\nbind = \"{bind}\"\n\
          require_client_identity = true\n\n# {warning}\n[[acl]]\nprincipals = [\"peer:*\"]\n\
-         listener = \"{PEERS}\"\npublish = [{publish}]\nsubscribe = [{subscribe}]\n"
+         listener = \"{PEER_LISTENER}\"\npublish = [{publish}]\nsubscribe = [{subscribe}]\n"
     );
     generated.listeners.peers = Some(address);
 }
 
 /// Records who can use a listener without a login, and returns a comment for its ACL rule.
-fn warn(
+fn record_anonymous_access_warning(
     generated: &mut GeneratedConfig,
     address: SocketAddr,
     kind: &str,
-    reaches_brokers: bool,
+    has_broker_access: bool,
 ) -> String {
-    let access = match reaches_brokers {
+    let access = match has_broker_access {
         true => "can subscribe and publish on your brokers with the gateway's permissions",
         false => "can subscribe and publish on the gateway",
     };
@@ -288,7 +296,7 @@ fn warn(
         true => "anyone on this machine",
         false => "anyone who can reach this machine",
     };
-    let network = generated.own_network();
+    let network = generated.container_network();
     let containers = network.map(|network| format!(" and any container on network {network}"));
     generated.listeners.warnings.push(format!(
         "no login is required at {address} ({kind}): {clients}{} {access}",

@@ -6,9 +6,9 @@ use weida_bridge::adapter::setup::shell_word;
 
 use super::container::NAME;
 use super::{GeneratedConfig, TOKEN_FILE};
-use crate::cli::plan::{Broker, Route, TestCommands};
+use crate::cli::draft::{Broker, Route, TestCommands};
 use crate::cli::ports::{self, reachable};
-use crate::cli::{NO_BROKER, OK, input, terminal};
+use crate::cli::{BROKER_FAILED, OK, config_input, terminal};
 use crate::config::{Config, DEFAULT_FILE, load};
 use crate::process::identity;
 
@@ -39,8 +39,9 @@ pub(super) fn print(generated: &GeneratedConfig, code: u8) {
         }
         None => format!("\nStart the gateway:\n\n  {gateway} run"),
     });
-    // The gateway waits for a broker that is down, so that is no reason to stop here.
-    let loaded = matches!(code, OK | NO_BROKER).then(|| load(&input(generated.path.clone())));
+    // Continue if a broker is down, because the gateway retries the connection.
+    let loaded =
+        matches!(code, OK | BROKER_FAILED).then(|| load(&config_input(generated.path.clone())));
     let Some(Ok((config, _))) = loaded else {
         return;
     };
@@ -82,7 +83,8 @@ fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
         }
         return;
     }
-    // Joined brokers have many routes. One test is enough, and a container must be able to run it.
+    // `--join` generates many routes. Print the test for only one of them, which a container must
+    // be able to run.
     let is_runnable = |client: &Option<(&Broker, String)>| {
         client.as_ref().is_some_and(|(broker, _)| {
             generated.container.is_none() || broker.setup().listener.is_some()
@@ -112,7 +114,8 @@ fn print_tests(generated: &GeneratedConfig, config: &Config, gateway: &str) {
     }
 }
 
-/// Prints the commands for one route. `peer` is the subscriber of a route to weida peers.
+/// Prints the test commands for one route. For a route to weida peers, `peer` is the subscribe
+/// command.
 fn print_test(
     generated: &GeneratedConfig,
     route: &Route,
@@ -154,7 +157,8 @@ fn print_test(
 /// Returns the command with which a weida peer subscribes to `route`.
 fn peer_command(generated: &GeneratedConfig, config: &Config, route: &Route) -> Option<String> {
     let settings = &config.settings.identity;
-    // An existing folder may belong to the user who will run the gateway, and so must the key.
+    // Do not create a key in an existing directory: the directory may belong to the user who will
+    // run the gateway, who must also own the key.
     let identity = match settings.key_file.parent()?.exists() {
         true => identity::load(settings),
         false => identity::load_or_create(settings),

@@ -1,7 +1,8 @@
-//! Finds cycles in the route graph.
+//! Finds cycles among routes.
 //!
-//! A route follows another if it may read what the other writes. Cycles through a broker are
-//! normal for a two-way bridge, and loop detection cuts them at run time.
+//! Route B follows route A if B's source may receive the messages that A writes to its destination.
+//! Cycles through a broker are normal for a two-way bridge, and loop detection breaks them at run
+//! time.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -24,7 +25,8 @@ type TopicPattern = Vec<Level>;
 
 struct Edge<'a> {
     route: &'a RouteConfig,
-    /// The route whose source this one reads: itself, unless it carries dead letters.
+    /// The route whose source supplies the messages. This is `route` itself, unless `route` carries
+    /// another route's dead letters.
     origin: &'a RouteConfig,
     reads: Vec<TopicPattern>,
     writes: Vec<TopicPattern>,
@@ -43,14 +45,15 @@ pub(super) fn mark_two_way(routes: &mut [RouteConfig]) {
         let (source, sink) = (&route.source.node, &route.sink.node);
         if links
             .iter()
-            .any(|(from, to)| from.is(sink) && to.is(source))
+            .any(|(from, to)| from.is_same_node(sink) && to.is_same_node(source))
         {
             Arc::make_mut(&mut route.spec).is_two_way = true;
         }
     }
 }
 
-/// Reports cycles, and echoes that loop detection could not recognise.
+/// Reports cycles, and messages that would return to the gateway without loop detection being able
+/// to recognize them.
 pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
     let checked = routes.iter().filter(|route| !route.options.allow_cycle);
     let edges: Vec<Edge<'_>> = checked.map(|route| Edge::new(route, routes)).collect();
@@ -58,7 +61,7 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
     for writer in &edges {
         let mut readers: Vec<usize> = (0..edges.len()).collect();
         readers.retain(|reader| writer.may_feed(&edges[*reader]));
-        if let Some(reason) = writer.route.sink.loop_marks.reason()
+        if let Some(reason) = writer.route.sink.keeps_loop_headers.reason()
             && let Some(reader) = readers.first()
         {
             let reader = &edges[*reader].route.route.id;
@@ -66,7 +69,7 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
                 "messages of this route would come back through route `{reader}`: {reason}";
                 help: "give the destination a topic prefix that the other route does not read");
         }
-        readers.retain(|reader| writer.feeds(&edges[*reader]));
+        readers.retain(|reader| writer.forms_cycle_step(&edges[*reader]));
         successors.push(readers);
     }
     for cycle in find_cycles(&successors) {
@@ -80,7 +83,8 @@ pub(super) fn check(routes: &[RouteConfig], out: &mut Diagnostics) {
     }
 }
 
-/// Returns cycles that share no route, each as the shortest path from its first route back to it.
+/// Returns cycles that have no route in common. Each is the shortest path from its first route back
+/// to that route.
 fn find_cycles(successors: &[Vec<usize>]) -> Vec<Vec<usize>> {
     let mut cycles: Vec<Vec<usize>> = Vec::new();
     let mut is_done = vec![false; successors.len()];
@@ -113,8 +117,8 @@ fn find_cycles(successors: &[Vec<usize>]) -> Vec<Vec<usize>> {
 
 impl<'a> Edge<'a> {
     fn new(route: &'a RouteConfig, routes: &'a [RouteConfig]) -> Self {
-        let of = route.dead_letters_of.as_ref();
-        let origin = of.and_then(|of| routes.iter().find(|other| other.route.id == *of));
+        let origin_id = route.dead_letters_of.as_ref();
+        let origin = origin_id.and_then(|of| routes.iter().find(|other| other.route.id == *of));
         let origin = origin.unwrap_or(route);
         let parse = |filter: &String| parse_filter(filter, origin.source.syntax);
         let mut reads: Vec<_> = origin.source.filters.iter().map(parse).collect();
@@ -135,11 +139,17 @@ impl<'a> Edge<'a> {
     fn may_feed(&self, reader: &Self) -> bool {
         let is_read =
             |written: &TopicPattern| reader.reads.iter().any(|read| overlap(written, read));
-        self.route.sink.node.is(&reader.origin.source.node) && self.writes.iter().any(is_read)
+        self.route
+            .sink
+            .node
+            .is_same_node(&reader.origin.source.node)
+            && self.writes.iter().any(is_read)
     }
 
-    /// Returns whether a cycle through a step that [may exist](Self::may_feed) is an error.
-    fn feeds(&self, reader: &Self) -> bool {
+    /// Given that [`Self::may_feed`] holds, returns whether this step counts toward a cycle error.
+    /// A step through a broker counts only if the destination rejects cycles and the reader
+    /// subscribes to a topic that this route writes.
+    fn forms_cycle_step(&self, reader: &Self) -> bool {
         let (sink, source) = (&self.route.sink, &reader.origin.source);
         if !matches!(sink.node, GraphNode::Broker(_)) {
             return true;
@@ -147,13 +157,14 @@ impl<'a> Edge<'a> {
         let from = reader.route.from.as_ref().filter(|_| sink.rejects_cycles);
         let subscriptions = from.and_then(|from| from.subscriptions(source, &self.route.to));
         let is_fixed = self.route.route.topic.is_static() || sink.fixed_destination;
-        let is_by_name = sink.namespace.as_deref() == Some("");
+        let topic_selects_queue = sink.namespace.as_deref() == Some("");
         let is_written = |filter: &String| {
             let read = parse_filter(filter, source.syntax);
             self.writes.iter().any(|written| intersect(written, &read))
         };
-        // A topic that happens to be the name of a queue is no cycle of the configuration.
-        (is_fixed || !is_by_name)
+        // If each message's topic selects the queue, a topic that happens to equal a queue name is
+        // not a cycle in the configuration.
+        (is_fixed || !topic_selects_queue)
             && subscriptions.is_some_and(|found| found.filters.iter().any(is_written))
     }
 }
@@ -164,7 +175,8 @@ fn literal(text: &str, syntax: &TopicSyntax) -> Level {
     Level::Literal(decoded)
 }
 
-/// Parses a filter. Literal levels are decoded, so that patterns of different syntaxes compare.
+/// Parses a filter. Literal levels are decoded, so that patterns of different syntaxes can be
+/// compared.
 fn parse_filter(filter: &str, syntax: &TopicSyntax) -> TopicPattern {
     let [one, rest] = syntax.wildcards();
     let level = |text| match Some(text) {
@@ -175,7 +187,8 @@ fn parse_filter(filter: &str, syntax: &TopicSyntax) -> TopicPattern {
     syntax.split(filter).map(level).collect()
 }
 
-/// Returns a pattern that covers everything that `template` makes of topics that match `read`.
+/// Returns a pattern that matches every topic that `template` can produce from a topic that matches
+/// `read`.
 fn render(template: &str, read: &[Level], syntax: &TopicSyntax) -> TopicPattern {
     let mut levels = Vec::new();
     for segment in template.split(syntax.separator()) {
@@ -192,13 +205,16 @@ fn render(template: &str, read: &[Level], syntax: &TopicSyntax) -> TopicPattern 
     levels
 }
 
-/// Returns whether a topic matches both patterns. A leading wildcard does not match `$`.
+/// Returns whether some topic matches both patterns. A leading wildcard does not match a level that
+/// starts with `$`.
 fn overlap(one: &[Level], other: &[Level]) -> bool {
-    let hides = |system: &[Level], wildcard: &[Level]| {
+    let excludes_system_topic = |system: &[Level], wildcard: &[Level]| {
         matches!(system.first(), Some(Level::Literal(text)) if text.starts_with('$'))
             && matches!(wildcard.first(), Some(Level::Any | Level::Rest))
     };
-    !hides(one, other) && !hides(other, one) && intersect(one, other)
+    !excludes_system_topic(one, other)
+        && !excludes_system_topic(other, one)
+        && intersect(one, other)
 }
 
 fn intersect(one: &[Level], other: &[Level]) -> bool {
@@ -264,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn template_covers_what_its_source_reads() {
+    fn rendered_template_covers_the_source_filter() {
         let read = parse_filter("plant.*.#", &WEIDA);
         assert_eq!(render("{topic}", &read, &SLASHES), read);
         assert_eq!(

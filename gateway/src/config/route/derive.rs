@@ -8,7 +8,7 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{Count, Diagnostics, Location, MIB, Section, Size, legacy};
 use weida_bridge::engine::{DeadLetterTarget, End, Ordering, Unroutable};
-use weida_bridge::reserved::{Toward, is_reserved};
+use weida_bridge::reserved::{HeaderDirection, is_reserved};
 use weida_bridge::{Level, Route, RouteId, Template, TopicMapping, TopicSyntax, WEIDA, report};
 
 use super::guarantee::RouteDraft;
@@ -41,7 +41,8 @@ impl<'a> RouteLoader<'a> {
         }
     }
 
-    /// Returns the scope of an end of a one-way route whose source is unknown.
+    /// Returns the context for validating a route's source or destination. It starts as a one-way
+    /// route with an unknown source.
     fn end_scope<'b>(&'b self, route: &'b str) -> EndScope<'b> {
         EndScope {
             route,
@@ -59,7 +60,7 @@ impl<'a> RouteLoader<'a> {
     ) -> Option<RouteConfig> {
         let mut section = legacy::upgrade(section, "route", None, out);
         if section.is_table("set") && section.section("set").keys().next().is_none() {
-            // All of its keys have moved to `headers`.
+            // The legacy `set` table is empty because all of its keys were moved to `headers`.
             section = section.without(&["set"]);
         }
         let name = unique_name(&section, "route", &mut self.names, out);
@@ -75,15 +76,15 @@ impl<'a> RouteLoader<'a> {
         let instances = self.scope.instances;
         let mut scope = self.end_scope(name.as_deref().unwrap_or("route"));
         let exchange = |end: &AnyEnd| end.exchange(instances, scope);
-        let sends = from.as_ref().map_or(Exchange::Either, exchange);
-        let accepts = to.as_ref().map_or(Exchange::Either, exchange);
-        let is_request = sends == Exchange::Request || accepts == Exchange::Request;
-        let for_end = |exchange| is_request && exchange != Exchange::OneWay;
-        scope.is_request = for_end(sends);
+        let source_exchange = from.as_ref().map_or(Exchange::Either, exchange);
+        let sink_exchange = to.as_ref().map_or(Exchange::Either, exchange);
+        let is_request = source_exchange == Exchange::Request || sink_exchange == Exchange::Request;
+        let end_uses_requests = |exchange| is_request && exchange != Exchange::OneWay;
+        scope.is_request = end_uses_requests(source_exchange);
         let source = from
             .as_mut()
             .map(|end| end.source_caps(instances, scope, out));
-        (scope.is_request, scope.source) = (for_end(accepts), source.as_ref());
+        (scope.is_request, scope.source) = (end_uses_requests(sink_exchange), source.as_ref());
         let mut to = to?;
         let sink = to.sink_caps(instances, scope, out);
         let (from, source) = from.zip(source)?;
@@ -95,14 +96,14 @@ impl<'a> RouteLoader<'a> {
                 help: "remove the route");
             return None;
         }
-        if for_end(sends) != for_end(accepts) {
-            let message = match sends {
+        if end_uses_requests(source_exchange) != end_uses_requests(sink_exchange) {
+            let message = match source_exchange {
                 Exchange::Request => {
                     "the source sends requests, but the destination does not reply"
                 }
                 _ => "the destination expects requests, but the source sends one-way messages",
             };
-            let help = match sends {
+            let help = match source_exchange {
                 Exchange::Request => {
                     "choose a destination that replies, or a source of one-way messages"
                 }
@@ -121,7 +122,7 @@ impl<'a> RouteLoader<'a> {
             to,
             sink,
         };
-        self.finish(&name?, draft, None, out)
+        self.build_route_config(&name?, draft, None, out)
     }
 
     /// Builds the route that carries the dead letters of `route`, if they go to a destination.
@@ -151,17 +152,20 @@ impl<'a> RouteLoader<'a> {
         scope.source = Some(&source);
         let expects_requests = to.exchange(self.scope.instances, scope) == Exchange::Request;
         let sink = to.sink_caps(self.scope.instances, scope, out);
-        let unconfirmed = (sink.confirms < Level::Receipt).then_some(sink.max_ack.1);
+        let no_confirmation_reason = (sink.confirms < Level::Receipt).then_some(sink.max_ack.1);
         let problem = expects_requests.then_some("it expects requests");
-        if let Some(reason) = problem.or_else(|| sink.reliable.reason()).or(unconfirmed) {
+        if let Some(reason) = problem
+            .or_else(|| sink.reliable.reason())
+            .or(no_confirmation_reason)
+        {
             report!(out, error "E038" at section.key("to"),
                 "dead letters could be lost at this destination: {reason}";
                 help: "choose a destination that confirms messages, or write `to = \"store\"`");
             return None;
         }
         let options = RouteOptions {
-            // A rejected dead letter stays in this route's store, so that it does not block its
-            // source.
+            // If the destination rejects a dead letter, keep it in this route's own dead-letter
+            // queue, so that it does not block the dead letters behind it.
             on_unroutable: Some(Unroutable::DeadLetter),
             dead_letter: DeadLetterOptions {
                 to: None,
@@ -185,10 +189,10 @@ impl<'a> RouteLoader<'a> {
             to,
             sink,
         };
-        self.finish(&name, draft, Some(route.route.id.clone()), out)
+        self.build_route_config(&name, draft, Some(route.route.id.clone()), out)
     }
 
-    fn finish(
+    fn build_route_config(
         &self,
         name: &str,
         draft: RouteDraft,
@@ -234,7 +238,7 @@ impl<'a> RouteLoader<'a> {
                     .max_message_bytes
                     .map_or_else(|| settings.limits.max_message_bytes.get(), Size::get),
                 timeout: draft.timeout(),
-                loss: draft.losses(),
+                losses: draft.losses(),
             },
             destination: format!("{} {}", to.instance, target.to_json()),
             accepts_loss: draft.accepts_loss(),
@@ -264,7 +268,7 @@ impl<'a> RouteLoader<'a> {
         };
         Some(RouteConfig {
             spec: Arc::new(spec),
-            delivery_limit: draft.at_least_once_limit(options.idempotent),
+            delivery_limit: draft.at_least_once_obstacle(options.idempotent),
             dead_letter_bounds: DeadLetterBounds::new(
                 &options.dead_letter,
                 source.dead_letter_overflow,
@@ -278,14 +282,20 @@ impl<'a> RouteLoader<'a> {
         })
     }
 
-    /// Returns the route's own tenant, or else that of its listeners.
+    /// Returns the route's `tenant`, or else the tenant of its listeners. Reports an error if the
+    /// route connects two tenants without `cross_tenant`.
     fn tenant(&self, draft: &RouteDraft, out: &mut Diagnostics) -> Option<Arc<str>> {
-        let of_end = |end: &AnyEnd| {
+        let tenant_of_end = |end: &AnyEnd| {
             let mut instances = self.scope.instances.iter();
-            let own = instances.find(|own| own.adapter == end.adapter && own.name == end.instance);
-            own?.listener()?.tenant.as_deref()
+            let instance = instances
+                .find(|instance| instance.adapter == end.adapter && instance.name == end.instance);
+            instance?.listener()?.tenant.as_deref()
         };
-        let ends = draft.from.iter().chain([&draft.to]).filter_map(of_end);
+        let ends = draft
+            .from
+            .iter()
+            .chain([&draft.to])
+            .filter_map(tenant_of_end);
         let mut tenants = draft.options.tenant.as_deref().into_iter().chain(ends);
         let first = tenants.next()?;
         if let Some(other) = tenants.find(|other| *other != first && !draft.options.cross_tenant) {
@@ -297,7 +307,7 @@ impl<'a> RouteLoader<'a> {
     }
 }
 
-/// Checks the keys that do not depend on the route's ends.
+/// Checks the keys that do not depend on the route's source and destination.
 fn check_options(options: &RouteOptions, section: &Section, out: &mut Diagnostics) {
     if let (Some(attempt), Some(total)) = (options.attempt_timeout, options.timeout)
         && attempt.get() > total.get()
@@ -323,15 +333,16 @@ fn check_options(options: &RouteOptions, section: &Section, out: &mut Diagnostic
         }
     }
     let headers = options.headers.set.keys();
-    for name in headers.filter(|name| is_reserved(name, Toward::Weida)) {
+    for name in headers.filter(|name| is_reserved(name, HeaderDirection::Weida)) {
         report!(out, error "E011" at section.key("headers.set"),
             "the header name {name:?} is reserved for the gateway or a protocol";
             help: "choose another name, such as \"app-{name}\"");
     }
 }
 
-/// Returns `text` with single braces and, if necessary, the separator of `syntax`, provided that
-/// the result is another valid template.
+/// Suggests a fix for a template: replaces double braces with single ones and, if necessary, uses
+/// the level separator of `syntax`. Returns `None` unless the result is a different, valid
+/// template.
 fn correct_template(text: &str, syntax: &TopicSyntax) -> Option<String> {
     let single = text.replace("{{ ", "{{").replace(" }}", "}}");
     let single = single.replace("{{", "{").replace("}}", "}");
@@ -360,7 +371,7 @@ fn parse_template(
         syntax.encode(tenant, &mut encoded);
         expanded = text.replace("{tenant}", &encoded);
     }
-    let unmatched = |template: &Template| {
+    let find_filter_mismatch = |template: &Template| {
         let check = |filter: &String| template.check_source(source.syntax, filter).err();
         match source.filters.is_empty() {
             true => check(&String::new()),
@@ -391,11 +402,11 @@ fn parse_template(
             "the route has no tenant".to_owned(),
             "remove `{tenant}`, or set the route's `tenant`",
         ),
-        Ok(template) if template.uses_user() && !source.has_logins => (
+        Ok(template) if template.uses_user() && !source.has_user_names => (
             "messages from this source carry no user name".to_owned(),
             "remove `{user}`; it needs a listener at which clients log in",
         ),
-        Ok(template) => match unmatched(&template) {
+        Ok(template) => match find_filter_mismatch(&template) {
             None => {
                 if let Some(help) = correction.as_ref().filter(|_| text.contains("{{")) {
                     report!(out, warning "W022" at location,

@@ -1,4 +1,5 @@
-//! Finds the adapter of a route end, and has it read the end's keys.
+//! Reads the `from` or `to` table of a route (a route end). Finds the adapter of the broker or
+//! listener that the table names, and lets that adapter parse the remaining keys.
 
 use std::sync::Arc;
 
@@ -8,14 +9,14 @@ use weida_bridge::engine::End;
 use weida_bridge::report;
 
 use super::{EndTarget, RouteScope};
-use crate::config::instances::are_complete;
+use crate::config::instances::all_tables_were_read;
 use crate::config::names::names;
 
 const ADD_BROKER_HELP: &str = "add a `[[broker]]` with a `name` and this `url`";
 const ROLES: [RoleKind; 2] = [RoleKind::Broker, RoleKind::Listener];
 
 /// Reads the table `key` of `route`. Returns `None` without a diagnostic if the broker or listener
-/// that it names has errors of its own.
+/// that the table names has errors of its own.
 pub(super) fn read(
     scope: RouteScope<'_>,
     route: &Section,
@@ -33,13 +34,16 @@ pub(super) fn read(
         let name = broker
             .as_deref()
             .or(text)
-            .filter(|name| !roles(scope, name).is_empty());
+            .filter(|name| !roles_with_name(scope, name).is_empty());
         let help = if route.to_json()[key].is_array() {
             format!("write one `[[route]]` per {noun}, each with a single `{key} = {{ ... }}`")
         } else if name.is_none() && text.is_some_and(|text| text.contains("://")) {
             format!("{ADD_BROKER_HELP}, and write `{key} = {{ broker = \"NAME\" }}`")
         } else {
-            format!("write `{key} = {{ {} }}`", example(scope, name, end))
+            format!(
+                "write `{key} = {{ {} }}`",
+                example_reference(scope, name, end)
+            )
         };
         let (code, location, problem) = match route.has(key) {
             true => ("E005", route.value(key), "must be a table"),
@@ -64,8 +68,10 @@ fn find_adapter(
     end: End,
     out: &mut Diagnostics,
 ) -> Option<(AnyAdapter, Arc<str>)> {
-    let own_keys = scope.adapters.iter().filter_map(|adapter| adapter.end_key);
-    let keys = ["broker", "listener", "socket"].into_iter().chain(own_keys);
+    let adapter_keys = scope.adapters.iter().filter_map(|adapter| adapter.end_key);
+    let keys = ["broker", "listener", "socket"]
+        .into_iter()
+        .chain(adapter_keys);
     let key = match keys.filter(|key| section.has(key)).collect::<Vec<_>>()[..] {
         [key] => key,
         [] => {
@@ -76,7 +82,7 @@ fn find_adapter(
             } else {
                 report!(out, error "E031" at section.location(),
                     "this end names no broker or listener";
-                    help: "add `{}`", example(scope, None, end));
+                    help: "add `{}`", example_reference(scope, None, end));
             }
             return None;
         }
@@ -88,39 +94,41 @@ fn find_adapter(
     };
     let adapters = || scope.adapters.iter();
     if let Some(adapter) = adapters().find(|adapter| adapter.end_key == Some(key)) {
-        let is_complete = are_complete(adapter, scope.instances, scope.root, scope.adapters);
+        let is_complete =
+            all_tables_were_read(adapter, scope.instances, scope.root, scope.adapters);
         return is_complete.then(|| (adapter.clone(), "".into()));
     }
     let Some(name) = section.text(key) else {
         report!(out, error "E005" at section.value(key),
-            "`{key}` must be a name in quotes"; help: "write `{}`", example(scope, None, end));
+            "`{key}` must be a name in quotes"; help: "write `{}`", example_reference(scope, None, end));
         return None;
     };
     let mut named: Vec<&AnyInstance> = scope.instances.iter().collect();
     named.retain(|instance| *instance.name == *name && can_name_role(key, instance.adapter.role));
-    // If both roles have the name, the listener's protocol may not be the one with sockets.
-    let mut with_sockets = named.iter().filter(|AnyInstance { adapter, .. }| {
+    // `socket = NAME` can match both a listener and a broker. Prefer the one whose protocol
+    // supports both roles, since `socket` is meant for such protocols.
+    let mut socket_instances = named.iter().filter(|AnyInstance { adapter, .. }| {
         let same_protocol = adapters().filter(|other| other.protocol == adapter.protocol);
         !adapter.shared && same_protocol.count() > 1
     });
-    let preferred = with_sockets.next();
-    if with_sockets.next().is_some() {
+    let preferred = socket_instances.next();
+    if socket_instances.next().is_some() {
         report!(out, error "E010" at section.value(key),
             "both a listener and a broker are named `{name}`";
             help: "write `listener = {name:?}` or `broker = {name:?}`");
         return None;
     }
     if let Some(instance) = preferred.or_else(|| named.first()) {
-        if let Some(own_key) = instance.adapter.end_key {
+        if let Some(adapter_key) = instance.adapter.end_key {
             report!(out, error "E031" at section.value(key),
-                "a route does not name the {own_key} listener `{name}`";
-                help: "replace `{key} = {name:?}` with the path to serve: `{own_key} = \
+                "a route does not name the {adapter_key} listener `{name}`";
+                help: "replace `{key} = {name:?}` with the path to serve: `{adapter_key} = \
                        \"/events\"`");
             return None;
         }
         return Some((instance.adapter.clone(), Arc::clone(&instance.name)));
     }
-    match roles(scope, name)[..] {
+    match roles_with_name(scope, name)[..] {
         [] => report_unknown(scope, section, key, name, out),
         [role] if !can_name_role(key, role) => {
             let role = role.as_str();
@@ -132,13 +140,13 @@ fn find_adapter(
     None
 }
 
-/// Returns whether `key` can name a table of this role.
+/// Returns whether `key` (`broker`, `listener` or `socket`) can refer to a table of this role.
 fn can_name_role(key: &str, role: RoleKind) -> bool {
     key == "socket" || key == role.as_str()
 }
 
 /// Returns the roles of the tables with this name, including those with errors.
-fn roles(scope: RouteScope<'_>, name: &str) -> Vec<RoleKind> {
+fn roles_with_name(scope: RouteScope<'_>, name: &str) -> Vec<RoleKind> {
     let has_name = |role: &RoleKind| names(scope.root, role.as_str()).contains(&name.to_owned());
     ROLES.into_iter().filter(has_name).collect()
 }
@@ -179,8 +187,9 @@ fn report_unknown(
     out.error("E030", section.value(key), message, help);
 }
 
-/// Returns a key that names an existing table: `name`, or else one that suits the end.
-fn example(scope: RouteScope<'_>, name: Option<&str>, end: End) -> String {
+/// Returns an example entry such as `broker = "NAME"` for a help text. It refers to the table
+/// called `name` if given, or else to any existing broker or listener.
+fn example_reference(scope: RouteScope<'_>, name: Option<&str>, end: End) -> String {
     let mut candidates = scope.instances.iter().filter(|instance| {
         instance.adapter.end_key.is_none() && name.is_none_or(|name| *instance.name == *name)
     });

@@ -6,11 +6,12 @@ use std::time::Duration;
 use weida_bridge::adapter::{AnyEnd, NativeDeadLetters, Rejections, SinkCaps, SourceCaps};
 use weida_bridge::config::{Diagnostics, Section};
 use weida_bridge::engine::{Ordering, Overflow, Unroutable};
-use weida_bridge::{AckOn, DeliveryClass, Level, NamedLoss, report};
+use weida_bridge::{AckOn, DeliveryClass, Level, LossDescription, report};
 
 use super::{DeadLetterTo, RouteOptions};
 
-/// A route whose ends have been checked, but whose defaults have not been derived.
+/// A route whose source and destination have been validated, but whose defaults have not been
+/// derived yet.
 pub(super) struct RouteDraft {
     pub(super) section: Section,
     pub(super) options: RouteOptions,
@@ -22,12 +23,13 @@ pub(super) struct RouteDraft {
 }
 
 impl RouteDraft {
-    /// Returns why the route cannot be at-least-once with this value of `idempotent`.
-    pub(super) fn at_least_once_limit(&self, idempotent: bool) -> Option<&'static str> {
-        let may_repeat = self.is_request && !idempotent;
+    /// Returns the reason why the route cannot be at-least-once with this value of `idempotent`, or
+    /// `None` if it can.
+    pub(super) fn at_least_once_obstacle(&self, idempotent: bool) -> Option<&'static str> {
+        let may_execute_twice = self.is_request && !idempotent;
         (self.source.acks.reason())
             .or_else(|| self.sink.reliable.reason())
-            .or_else(|| may_repeat.then_some("a retried request may be executed twice"))
+            .or_else(|| may_execute_twice.then_some("a retried request may be executed twice"))
             .or_else(|| self.source.redelivers.reason())
     }
 
@@ -38,7 +40,7 @@ impl RouteDraft {
     pub(super) fn delivery(&self) -> DeliveryClass {
         match (
             self.options.delivery,
-            self.at_least_once_limit(self.options.idempotent),
+            self.at_least_once_obstacle(self.options.idempotent),
         ) {
             (Some(configured), _) => configured,
             (None, Some(_)) => DeliveryClass::AtMostOnce,
@@ -54,12 +56,13 @@ impl RouteDraft {
         self.source.fan_out || self.sink.fan_out
     }
 
-    /// Returns whether the source waits for the reply itself.
+    /// Returns whether the source's request is completed only by the destination's reply, not by an
+    /// earlier acknowledgement.
     fn waits_for_reply(&self) -> bool {
         self.is_request && !self.sink.ack_only && !self.sink.acks_before_reply
     }
 
-    fn cannot_wait(&self) -> bool {
+    fn lacks_backpressure(&self) -> bool {
         !self.is_request && !self.source.backpressure
     }
 
@@ -67,8 +70,9 @@ impl RouteDraft {
         self.options.overflow == Some(Overflow::Spill)
     }
 
-    /// Returns why the route's messages cannot wait on disk.
-    fn spool_limit(&self) -> Option<&'static str> {
+    /// Returns the reason why the route's messages cannot be spooled to disk, or `None` if they
+    /// can.
+    fn spool_obstacle(&self) -> Option<&'static str> {
         match self.is_request {
             true => Some("a requester does not wait for the spool"),
             false => self.sink.spool.reason(),
@@ -80,12 +84,13 @@ impl RouteDraft {
     }
 
     fn default_ack_on(&self) -> AckOn {
-        // A peer may read concurrent transfers in any order, so ordering needs its reports.
+        // A weida peer may read concurrent transfers in any order. So an ordered route must wait
+        // until the peer reports a message as accepted.
         let needs_reports = !self.accepts_loss() || self.options.ordering != Ordering::None;
         let is_unconfirmed = self.accepts_loss() || self.sink.confirms < Level::Receipt;
         if self.waits_for_reply() {
             AckOn::Reply
-        } else if self.is_fan_out() || self.is_request && self.source.slow_peers {
+        } else if self.is_fan_out() || self.is_request && self.source.unbounded_peer_latency {
             AckOn::Sent
         } else if self.sink.peer_reports && !self.is_request && needs_reports {
             AckOn::Accepted
@@ -96,9 +101,10 @@ impl RouteDraft {
         }
     }
 
-    /// Returns `timeout`. A one-way message expires by default only if the operator accepts loss.
+    /// Returns `timeout` or its default. By default, a one-way message expires only with an
+    /// explicit `delivery = "at-most-once"`.
     pub(super) fn timeout(&self) -> Option<Duration> {
-        let default = match self.source.slow_peers || self.sink.slow_peers {
+        let default = match self.source.unbounded_peer_latency || self.sink.unbounded_peer_latency {
             true => self.is_request.then_some(30),
             false => (self.is_request || self.accepts_loss()).then_some(10),
         };
@@ -109,7 +115,7 @@ impl RouteDraft {
     pub(super) fn overflow(&self) -> Overflow {
         match self.options.overflow {
             Some(configured) => configured,
-            None if self.cannot_wait() => Overflow::DropNewest,
+            None if self.lacks_backpressure() => Overflow::DropNewest,
             None => Overflow::Block,
         }
     }
@@ -126,23 +132,27 @@ impl RouteDraft {
     }
 
     pub(super) fn dead_letter_to(&self) -> DeadLetterTo {
-        // Such a source deletes what the route acknowledges, even toward an at-most-once sink.
-        let source_relies =
+        // A source that acknowledges or is a queue deletes each message once the route acknowledges
+        // it, even if the destination is at-most-once. So its undeliverable messages must be
+        // stored.
+        let source_deletes_on_ack =
             !self.accepts_loss() && (self.source.acks.is_yes() || self.source.is_queue);
         let is_configured = self.options.on_unroutable == Some(Unroutable::DeadLetter);
         match self.options.dead_letter.to {
             Some(configured) => configured.0,
-            None if self.is_reliable() || !self.is_request && (source_relies || is_configured) => {
+            None if self.is_reliable()
+                || !self.is_request && (source_deletes_on_ack || is_configured) =>
+            {
                 DeadLetterTo::Store
             }
             None => DeadLetterTo::Discard,
         }
     }
 
-    /// Lists what the route can lose because of its configuration.
-    pub(super) fn losses(&self) -> Vec<NamedLoss> {
+    /// Lists the ways in which the route can lose messages because of its configuration.
+    pub(super) fn losses(&self) -> Vec<LossDescription> {
         let mut losses = Vec::new();
-        let mut add = |name, detail| losses.push(NamedLoss::new(name, detail));
+        let mut add = |name, detail| losses.push(LossDescription::new(name, detail));
         if self.source.fan_out {
             let detail = "messages published during a disconnect are missed";
             add("fan-out", detail);
@@ -175,9 +185,9 @@ impl RouteDraft {
     /// Reports the keys that require more than the source and destination can provide, or that have
     /// no effect.
     pub(super) fn check(&self, store_is_durable: bool, out: &mut Diagnostics) {
-        let limit = self.at_least_once_limit(self.options.idempotent);
-        if let Some(reason) = limit.filter(|_| self.is_reliable()) {
-            let help = match self.at_least_once_limit(true) {
+        let obstacle = self.at_least_once_obstacle(self.options.idempotent);
+        if let Some(reason) = obstacle.filter(|_| self.is_reliable()) {
+            let help = match self.at_least_once_obstacle(true) {
                 Some(_) => "remove `delivery` to get at-most-once",
                 None => "remove `delivery`, or set `idempotent = true` if that is harmless",
             };
@@ -199,13 +209,13 @@ impl RouteDraft {
             return;
         };
         let location = self.section.value("ack_on");
-        if let Some(reason) = self.ack_limit(level) {
+        if let Some(reason) = self.ack_level_obstacle(level) {
             let default = self.default_ack_on();
             report!(out, error "E037" at location,
                 "`ack_on = \"{level}\"` is not possible: {reason}";
                 help: "remove `ack_on` to get `{default}`");
         } else if !self.sink.peer_reports || self.is_request || self.is_acked_by_store(level) {
-            // The remaining warnings concern reports from a peer.
+            // The remaining warnings apply only when the acknowledgement comes from a weida peer.
         } else if matches!(level, AckOn::Stored | AckOn::Processed) {
             report!(out, warning "W013" at location,
                 "messages stay in flight unless the peer's application reports `{level}`";
@@ -221,12 +231,12 @@ impl RouteDraft {
     fn is_acked_by_store(&self, level: AckOn) -> bool {
         let by_store =
             level == AckOn::Stored || level == AckOn::Accepted && !self.sink.peer_reports;
-        by_store && self.spills() && self.spool_limit().is_none()
+        by_store && self.spills() && self.spool_obstacle().is_none()
     }
 
-    /// Returns why the source cannot be acknowledged at `level`.
-    fn ack_limit(&self, level: AckOn) -> Option<&'static str> {
-        let (max, above_max) = self.sink.max_ack;
+    /// Returns the reason why the source cannot be acknowledged at `level`, or `None` if it can.
+    fn ack_level_obstacle(&self, level: AckOn) -> Option<&'static str> {
+        let (max, reason_above_max) = self.sink.max_ack;
         match level.level() {
             Some(Level::Sent) if self.is_reliable() => {
                 Some("an at-least-once route needs a confirmation")
@@ -240,7 +250,7 @@ impl RouteDraft {
             Some(level) if self.is_fan_out() => {
                 (level > Level::Sent).then_some("a fan-out has no acknowledgements")
             }
-            Some(level) => (level > max).then_some(above_max),
+            Some(level) => (level > max).then_some(reason_above_max),
             None if !self.is_request => Some("the route carries messages without a reply"),
             None if self.sink.ack_only => Some("the destination sends no reply"),
             None => None,
@@ -254,7 +264,7 @@ impl RouteDraft {
         let drops = matches!(overflow, Overflow::DropNewest | Overflow::DropOldest);
         let remove = "remove `overflow`";
         let remove_or_accept = "remove `overflow`, or set `delivery = \"at-most-once\"`";
-        let (message, help) = match (overflow, self.source.rejections, self.spool_limit()) {
+        let (message, help) = match (overflow, self.source.rejections, self.spool_obstacle()) {
             (Overflow::Spill, _, Some(reason)) => {
                 (format!("this route cannot spill: {reason}"), remove)
             }
@@ -270,7 +280,7 @@ impl RouteDraft {
                 "this source has no way to reject a message".to_owned(),
                 remove,
             ),
-            _ if !drops && self.cannot_wait() && !self.sink.immediate => (
+            _ if !drops && self.lacks_backpressure() && !self.sink.completes_immediately => (
                 "this source cannot wait while the route is full".to_owned(),
                 "remove `overflow` to drop new messages, or set it to \"drop-oldest\"",
             ),
@@ -280,11 +290,12 @@ impl RouteDraft {
     }
 
     fn check_dead_letters(&self, out: &mut Diagnostics) {
-        let holds = self.is_reliable() && self.source.acks.is_yes() && self.source.can_hold;
-        let is_assumed = self.options.dead_letter.assume_dlx;
+        let source_can_keep_message =
+            self.is_reliable() && self.source.acks.is_yes() && self.source.can_retain_undeliverable;
+        let assumes_dlx = self.options.dead_letter.assume_dlx;
         let mut help = "write `to = \"store\"`";
         let message = match (self.dead_letter_to(), self.source.native_dead_letters) {
-            (DeadLetterTo::Stop, _) if !holds && !self.spills() => {
+            (DeadLetterTo::Stop, _) if !source_can_keep_message && !self.spills() => {
                 "a message cannot stay at this source while the route is stopped"
             }
             (DeadLetterTo::Broker, NativeDeadLetters::No) => {
@@ -293,7 +304,7 @@ impl RouteDraft {
             (DeadLetterTo::Broker, _) if self.spills() => {
                 "a spooled message cannot go back to its broker"
             }
-            (DeadLetterTo::Broker, NativeDeadLetters::Unverified) if !is_assumed => {
+            (DeadLetterTo::Broker, NativeDeadLetters::Unverified) if !assumes_dlx => {
                 help = "add `assume_dlx = true` to `dead_letter` if it has one, or write \
                         `to = \"store\"`";
                 "the broker discards rejected messages unless the queue has a dead-letter \
@@ -321,37 +332,37 @@ impl RouteDraft {
     }
 
     fn check_unused_keys(&self, out: &mut Diagnostics) {
-        let mut unused = |keys: &[&str], reason: &str| {
+        let mut warn_unused_keys = |keys: &[&str], reason: &str| {
             for key in keys.iter().filter(|key| self.section.has(key)) {
                 report!(out, warning "W015" at self.section.key(key),
                     "`{key}` has no effect: {reason}"; help: "remove it");
             }
         };
-        if self.sink.immediate && self.on_unroutable() == Unroutable::Filter {
+        if self.sink.completes_immediately && self.on_unroutable() == Unroutable::Filter {
             let reason = "the destination takes or drops every message at once";
-            unused(&["buffer", "retry", "timeout", "max_in_flight"], reason);
-            unused(&["attempt_timeout", "circuit_breaker"], reason);
+            warn_unused_keys(&["buffer", "retry", "timeout", "max_in_flight"], reason);
+            warn_unused_keys(&["attempt_timeout", "circuit_breaker"], reason);
             match self.overflow() {
                 Overflow::DropNewest | Overflow::Spill => {}
-                Overflow::DropOldest if self.cannot_wait() => {}
-                _ => unused(&["overflow"], reason),
+                Overflow::DropOldest if self.lacks_backpressure() => {}
+                _ => warn_unused_keys(&["overflow"], reason),
             }
         }
         if !self.is_request {
             let reason = "the route carries no requests";
-            unused(&["idempotent", "max_pending_replies"], reason);
+            warn_unused_keys(&["idempotent", "max_pending_replies"], reason);
         }
         let to = self.dead_letter_to();
         if matches!(to, DeadLetterTo::Discard | DeadLetterTo::Stop) {
             let reason =
                 "the route does not store dead letters unless `dead_letter.to` is \"store\"";
             for key in ["max_messages", "max_bytes", "on_full"] {
-                unused(&[&format!("dead_letter.{key}")], reason);
+                warn_unused_keys(&[&format!("dead_letter.{key}")], reason);
             }
         }
         if to != DeadLetterTo::Broker {
             let reason = "`dead_letter.to` is not \"broker\"";
-            unused(&["dead_letter.assume_dlx"], reason);
+            warn_unused_keys(&["dead_letter.assume_dlx"], reason);
         }
         let rate = self.options.rate_limit;
         if rate.is_some_and(|rate| rate.per_second.get() == 0) {
@@ -359,7 +370,7 @@ impl RouteDraft {
                 true => "rate_limit.burst",
                 false => "rate_limit",
             };
-            unused(&[key], "`per_second` sets no limit");
+            warn_unused_keys(&[key], "`per_second` sets no limit");
         }
     }
 }

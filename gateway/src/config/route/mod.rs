@@ -1,4 +1,8 @@
-//! `[[route]]`: two ends, and the guarantee and defaults that follow from their capabilities.
+//! Loads the `[[route]]` tables.
+//!
+//! A route has two ends: its source (`from`) and its destination (`to`). The adapter of each end
+//! reports what that end supports (`SourceCaps`, `SinkCaps`), and the route's delivery guarantee
+//! and defaults are derived from those capabilities.
 
 mod cycles;
 mod derive;
@@ -25,16 +29,16 @@ pub use self::table::{
     RouteOptions,
 };
 
-/// The suffix of the route that carries another route's dead letters.
+/// Suffix that is appended to a route's name to name the route that carries its dead letters.
 pub const DEAD_LETTER_SUFFIX: &str = ".dead";
 
 /// The parts of the configuration that routes can refer to.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RouteScope<'a> {
-    /// The whole document, with current names for its top-level tables.
+    /// The whole document, with legacy names of top-level tables already replaced.
     pub(super) root: &'a Section,
     pub(super) adapters: &'a [AnyAdapter],
-    /// The brokers and listeners that could be read.
+    /// The brokers and listeners whose tables were read successfully.
     pub(super) instances: &'a [AnyInstance],
     pub(super) settings: &'a GatewaySettings,
 }
@@ -61,18 +65,19 @@ pub(super) fn load(
     (routes, disabled)
 }
 
-/// A checked route. It dereferences to the part that adapters see.
+/// A validated route. It dereferences to [`RouteSpec`], the part that adapters use.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RouteConfig {
-    /// The part that adapters see.
+    /// The part of the configuration that adapters use.
     pub spec: Arc<RouteSpec>,
     /// The source, or `None` if the route carries dead letters.
     pub from: Option<AnyEnd>,
-    /// The route whose dead letters this one carries.
+    /// Set if this route carries dead letters: the route that they come from.
     pub dead_letters_of: Option<RouteId>,
     /// The destination.
     pub to: AnyEnd,
-    /// The keys as written, with the defaults that do not depend on the ends.
+    /// The route's keys as written, plus the defaults that do not depend on the source or
+    /// destination.
     pub options: RouteOptions,
     /// The reason the source and destination cannot provide at-least-once, if any.
     pub delivery_limit: Option<&'static str>,
@@ -124,7 +129,8 @@ impl Deref for RouteConfig {
 }
 
 impl RouteConfig {
-    /// Returns the ends that adapters serve.
+    /// Returns the route's source and destination. A route that carries dead letters has only a
+    /// destination.
     pub fn ends(&self) -> impl Iterator<Item = RouteEnd<'_>> {
         let ends = self.from.iter().chain([&self.to]);
         ends.map(|end| RouteEnd {
@@ -153,12 +159,12 @@ impl RouteConfig {
 
     /// Returns whether the source subscribes to `topic`.
     #[must_use]
-    pub fn reads(&self, topic: &str) -> bool {
+    pub fn subscribes_to(&self, topic: &str) -> bool {
         let source = &self.source;
-        let matches = |filter: &String| source.syntax.subscribes(filter, topic);
-        let starts = |prefix: &String| topic.starts_with(prefix);
+        let matches = |filter: &String| source.syntax.subscription_matches(filter, topic);
+        let has_prefix = |prefix: &String| topic.starts_with(prefix);
         (source.filters.is_empty() || source.filters.iter().any(matches))
-            && (source.prefixes.is_empty() || source.prefixes.iter().any(starts))
+            && (source.prefixes.is_empty() || source.prefixes.iter().any(has_prefix))
     }
 
     /// Returns whether the source is a weida peer.
@@ -183,7 +189,8 @@ impl RouteConfig {
         }
     }
 
-    /// Returns the pattern of the weida end, or else the one that corresponds to the source.
+    /// Returns the messaging pattern of the route's weida source or destination. For a route
+    /// without one, returns the weida pattern that behaves like its destination.
     #[must_use]
     pub fn pattern(&self) -> Pattern {
         match (self.is_from_peer(), self.route.is_request) {
@@ -191,13 +198,13 @@ impl RouteConfig {
             (true, false) if self.source.fan_out => Pattern::Subscribe,
             (true, false) => Pattern::Pull,
             (false, true) => Pattern::Request,
-            (false, false) if self.sink.immediate => Pattern::Publish,
+            (false, false) if self.sink.completes_immediately => Pattern::Publish,
             (false, false) => Pattern::Push,
         }
     }
 
-    /// Returns the most payload bytes that the route buffers in memory, including those being
-    /// written to disk.
+    /// Returns the maximum number of payload bytes that the route buffers in memory, including
+    /// those being written to disk.
     #[must_use]
     pub fn max_buffered_bytes(&self) -> u64 {
         let copies = 1 + u64::from(self.overflow == Overflow::Spill);
@@ -211,12 +218,14 @@ impl RouteConfig {
         let at_most_once = route.delivery == DeliveryClass::AtMostOnce;
         let idempotent = self.idempotent && !at_most_once;
         let attempt_timeout = options.attempt_timeout.map(|timeout| timeout.get());
-        let limits_attempts =
-            attempt_timeout.is_some() || self.sink.limits_attempts && !self.source.slow_peers;
+        let has_attempt_timeout = attempt_timeout.is_some()
+            || self.sink.times_out_request_attempts && !self.source.unbounded_peer_latency;
         let attempt_timeout = attempt_timeout.unwrap_or(self.sink.attempt_timeout);
-        let source_retains = self.source.is_queue || self.source.acks.is_yes() && !route.is_request;
-        // Such a broker would discard a rejected message, so apply backpressure and leave it in the
-        // queue.
+        let source_keeps_unacked =
+            self.source.is_queue || self.source.acks.is_yes() && !route.is_request;
+        // On a route that rejects, a source broker with its own dead-lettering would remove the
+        // rejected message from its queue. Apply backpressure instead, which leaves the message in
+        // the queue.
         let must_block = self.overflow == Overflow::Reject
             && self.source.native_dead_letters != NativeDeadLetters::No
             && !route.is_request;
@@ -227,10 +236,10 @@ impl RouteConfig {
             requests: request_timeout.map(|timeout| RequestSettings {
                 timeout,
                 idempotent,
-                attempt_timeout: (idempotent && limits_attempts).then_some(attempt_timeout),
+                attempt_timeout: (idempotent && has_attempt_timeout).then_some(attempt_timeout),
             }),
             at_most_once,
-            keeps_until_sent: !at_most_once || source_retains && !self.accepts_loss,
+            keeps_until_sent: !at_most_once || source_keeps_unacked && !self.accepts_loss,
             buffer_messages: self.buffer.0,
             buffer_bytes: self.buffer.1,
             max_in_flight: match route.is_request {
@@ -246,7 +255,7 @@ impl RouteConfig {
             fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
             ordering: self.ordering,
             timeout: route.timeout.filter(|_| !route.is_request),
-            silent_after: attempt_timeout,
+            unresponsive_after: attempt_timeout,
             backoff: (retry.backoff_min.get(), retry.backoff_max.get()),
             on_unroutable: self.on_unroutable,
             dead_letter: self.dead_letter,
@@ -276,32 +285,35 @@ impl RouteConfig {
         }
     }
 
-    /// Returns the size above which bodies are streamed and how many at once, unless an end or a
-    /// setting needs whole messages. See `docs/decisions/0045-streamed-bodies.md`.
+    /// Returns the payload size above which bodies are streamed, and the maximum number of
+    /// concurrently streamed bodies. Returns `None` if the source, the destination or a setting
+    /// needs whole messages. See `docs/decisions/0045-streamed-bodies.md`.
     fn streaming(&self) -> Option<(usize, usize)> {
-        /// An unread body occupies one of the sixteen stream windows of its weida connection.
-        const MAX_BODIES: usize = 8;
+        /// Maximum number of concurrently streamed bodies. A weida connection's receive window
+        /// covers sixteen streams, and each unread body occupies one.
+        const MAX_STREAMED_BODIES: usize = 8;
 
-        let ((Streaming::Above(above), Streaming::Supported)
-        | (Streaming::Supported, Streaming::Above(above))) =
+        let ((Streaming::Above(threshold), Streaming::Supported)
+        | (Streaming::Supported, Streaming::Above(threshold))) =
             (self.source.streaming, self.sink.streaming)
         else {
             return None;
         };
         let options = &self.options;
-        let stores = self.overflow == Overflow::Spill
+        let uses_store = self.overflow == Overflow::Spill
             || ![DeadLetterTo::Store, DeadLetterTo::Discard].contains(&self.dead_letter_to);
-        // Other messages would wait for the slow sender of a body.
-        let serializes = self.ordering != Ordering::None
+        // With these settings, other messages would have to wait behind a body that its sender
+        // transmits slowly.
+        let processes_in_sequence = self.ordering != Ordering::None
             || options.dedup.is_some()
             || options.circuit_breaker.is_some();
         let mut conditions = options.conditions.iter();
-        let measures = conditions.any(|condition| condition.max_payload.is_some());
+        let needs_payload_size = conditions.any(|condition| condition.max_payload.is_some());
         let is_one_to_one = !(self.route.is_request || self.source.fan_out || self.sink.fan_out);
-        let streams = is_one_to_one
-            && above < self.route.max_message_bytes
-            && !(stores || serializes || measures);
-        // Half of the window stays free for whole messages.
-        streams.then_some((above, MAX_BODIES.min(self.max_in_flight / 2)))
+        let can_stream = is_one_to_one
+            && threshold < self.route.max_message_bytes
+            && !(uses_store || processes_in_sequence || needs_payload_size);
+        // Leave half of `max_in_flight` for messages that are not streamed.
+        can_stream.then_some((threshold, MAX_STREAMED_BODIES.min(self.max_in_flight / 2)))
     }
 }

@@ -1,4 +1,4 @@
-//! The keys of `[[route]]`, apart from those of its ends.
+//! The keys of a `[[route]]` table, except `from` and `to`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,13 +22,13 @@ pub struct RouteOptions {
     /// a subscription. To keep those too, use `weida-gateway routes pause`.
     #[default(true)]
     pub enabled: bool,
-    /// The delivery guarantee. The default is the strongest that both ends allow, and `check`
-    /// prints it.
+    /// The delivery guarantee. The default is the strongest that both the source and the
+    /// destination support, and `check` prints it.
     pub delivery: Option<DeliveryClass>,
     /// The policy for a new message when the buffer is full. The default is `block`, or
-    /// `drop-newest` for a source that cannot wait.
+    /// `drop-newest` for a source without backpressure.
     pub overflow: Option<Overflow>,
-    /// The largest payload. The default is `limits.max_message_bytes`.
+    /// Maximum payload size. The default is `limits.max_message_bytes`.
     pub max_message_bytes: Option<Size<1, GIB>>,
     /// The size of the route's buffer in memory.
     pub buffer: Buffer,
@@ -39,55 +39,59 @@ pub struct RouteOptions {
     pub conditions: Vec<Condition>,
     /// Changes to a message's headers.
     pub headers: HeaderChanges,
-    /// The policy for a message without a subscriber, queue or endpoint at the destination. By
-    /// default it is retried, except from a publish/subscribe source: then it counts as filtered,
-    /// or becomes a dead letter if no binding of an exchange matches.
+    /// The policy for a message that has no subscriber, queue or endpoint at the destination. By
+    /// default the message is retried. If the source is publish/subscribe, the message instead
+    /// counts as filtered, or is dead-lettered if it matches no binding of an exchange.
     pub on_unroutable: Option<Unroutable>,
-    /// Which messages keep their order even if the destination does not preserve it.
+    /// The scope within which messages stay in order, even if the destination does not preserve
+    /// order.
     pub ordering: Ordering,
-    /// A template for the key by which messages keep their order, such as `"{1}"` or
-    /// `"{meta.NAME}"`. The default is the topic.
+    /// A template for the ordering key, such as `"{1}"` or `"{meta.NAME}"`. Messages with the same
+    /// key stay in order. The default is the topic.
     pub ordering_key: Option<String>,
-    /// How fast messages leave the route.
+    /// Limits the rate at which the route delivers messages.
     pub rate_limit: Option<RateLimit>,
-    /// Skips messages whose ID was delivered recently. IDs count per sender and topic.
+    /// Skips messages whose ID was delivered recently. IDs are tracked per sender and topic.
     pub dedup: Option<Dedup>,
     /// How long a message may stay in the gateway. The default is 10 s for requests and with
     /// `delivery = "at-most-once"`. Other messages do not expire.
     pub timeout: Option<Time<1, YEAR>>,
     /// The confirmation that the destination must give before the source is acknowledged. The
-    /// default is `receipt`, `accepted` toward a weida peer, and `sent` if nothing is confirmed.
+    /// default is `receipt`. For a weida peer it is `accepted`, and for a destination without
+    /// confirmations it is `sent`.
     pub ack_on: Option<AckOn>,
-    /// The most messages at the destination at once.
+    /// Maximum number of messages that are sent to the destination and not yet acknowledged.
     #[default(Count::new(256))]
     pub max_in_flight: Count<1, 65_536>,
     /// The handling of retained messages.
     pub retain: RetainPolicy,
     /// Adds the sender's client ID and principal as headers.
     pub add_client_headers: bool,
-    /// How topics with `/` map to the other end's names.
+    /// How topics are converted when only one of the source and the destination separates levels
+    /// with `/`.
     pub topic_mapping: TopicMapping,
-    /// Whether a request may be sent again if it may have been executed.
+    /// Whether a request may be retried even though the destination may already have executed it.
     pub idempotent: bool,
-    /// The most requests that wait for a reply.
+    /// Maximum number of requests that wait for a reply.
     #[default(Count::new(4096))]
     pub max_pending_replies: Count<1, 1_000_000>,
-    /// How long one attempt of an idempotent request may take, and how long the destination may
-    /// be silent before the status reports it. The default is 2 s, or 30 s for a broker that
-    /// syncs before it confirms.
+    /// The timeout of one attempt of an idempotent request. Also the time after which the route's
+    /// status reports a destination that does not respond. The default is 2 s, or 30 s for a broker
+    /// that syncs to disk before it confirms.
     pub attempt_timeout: Option<Time<1, HOUR>>,
     /// The delays between retries.
     pub retry: Retry,
     /// Pauses delivery to a destination that keeps failing.
     pub circuit_breaker: Option<CircuitBreaker>,
-    /// The most routes that a message may have passed before this one, in any gateway.
+    /// Maximum number of routes, in any gateway, that a message may have passed through before this
+    /// one.
     #[default(Count::new(8))]
     pub max_hops: Count<1, 16>,
-    /// Accepts that this route is part of a cycle.
+    /// Allows this route to be part of a cycle.
     pub allow_cycle: bool,
     /// The tenant whose limits apply. The default is the tenant of the route's listener.
     pub tenant: Option<String>,
-    /// Accepts that the route connects two tenants.
+    /// Allows the route to connect two tenants.
     pub cross_tenant: bool,
 }
 
@@ -95,9 +99,11 @@ pub struct RouteOptions {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Buffer {
-    /// The most messages. The default is 4096, and more for a source that cannot wait.
+    /// Maximum number of buffered messages. The default is 4096, or more for a source without
+    /// backpressure.
     pub messages: Option<Count<1, 1_000_000>>,
-    /// Their total size. The default is 16 MiB, and more for a source that cannot wait.
+    /// Maximum total size of the buffered messages. The default is 16 MiB, or more for a source
+    /// without backpressure.
     pub bytes: Option<Size<KIB, { 64 * GIB }>>,
 }
 
@@ -107,7 +113,7 @@ pub struct Buffer {
 pub struct Condition {
     /// The content type that the message must have.
     pub content_type: Option<String>,
-    /// The largest payload.
+    /// The maximum payload size that the message may have.
     pub max_payload: Option<Size<0, GIB>>,
 }
 
@@ -142,21 +148,22 @@ pub struct RateLimit {
     /// Messages per second. 0 means no limit.
     #[default(Count::new(0))]
     pub per_second: Count<0, 100_000_000>,
-    /// Messages that may leave at once after a pause. The default is a tenth of `per_second`.
+    /// Maximum number of messages that may be sent at once after an idle period. The default is a
+    /// tenth of `per_second`.
     pub burst: Option<Count<0, 100_000_000>>,
 }
 
-/// A route's circuit breaker. Messages wait while it is open, and their `timeout` does not run.
+/// A route's circuit breaker. While it is open, messages wait and their `timeout` is suspended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct CircuitBreaker {
-    /// Consecutive failures that open it.
+    /// Number of consecutive failures that open the circuit breaker.
     #[default(Count::new(20))]
     pub failures: Count<1, 1_000_000>,
-    /// How long it stays open.
+    /// How long the circuit breaker stays open.
     #[default(Time::new(5000))]
     pub open_for: Time<1, HOUR>,
-    /// Successful attempts that close it.
+    /// Number of successful attempts that close the circuit breaker.
     #[default(Count::new(3))]
     pub probes: Count<1, 65_536>,
 }
@@ -165,13 +172,13 @@ pub struct CircuitBreaker {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct Dedup {
-    /// The header that holds the ID. A message without it passes.
+    /// The header that holds the ID. A message without this header is never skipped.
     #[default("message-id".to_owned())]
     pub header: String,
     /// How long an ID is remembered.
     #[default(Time::new(300_000))]
     pub window: Time<1, YEAR>,
-    /// The most IDs that are remembered.
+    /// Maximum number of remembered IDs.
     #[default(Count::new(100_000))]
     pub entries: Count<1, 10_000_000>,
 }
@@ -180,19 +187,22 @@ pub struct Dedup {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct DeadLetterOptions {
-    /// Where they go. A table like a route's `to` sends them there over a route named `NAME.dead`.
-    /// The default is `store`, or `discard` if the source does not wait for acknowledgements.
+    /// Where undeliverable messages go. If this is a table like a route's `to`, they are sent to
+    /// that destination over a route named `NAME.dead`. The default is `store`, or `discard` if the
+    /// source does not wait for acknowledgements.
     pub to: Option<DeadLetterDestination>,
-    /// The most dead letters in the store.
+    /// Maximum number of stored dead letters.
     #[default(Count::new(10_000))]
     pub max_messages: Count<1, 1_000_000>,
-    /// Their total size.
+    /// Maximum total size of the stored dead letters.
     #[default(Size::new(64 * MIB))]
     pub max_bytes: Size<KIB, { 64 * GIB }>,
-    /// The policy at either limit. By default a queue waits, a client has its message rejected, and
-    /// a broker subscription evicts from the topic that uses the most space.
+    /// The policy when `max_messages` or `max_bytes` is reached. The default depends on the source.
+    /// With a queue, the route waits. With a client, its message is rejected. With a broker
+    /// subscription, a dead letter of the topic that uses the most space is evicted.
     pub on_full: Option<DeadLetterFullPolicy>,
-    /// The most connection losses that one message may be in flight for. Waiting does not count.
+    /// Maximum number of times that the connection may be lost while a message is in flight, before
+    /// the message is dead-lettered. Time spent waiting for a connection does not count.
     #[default(Count::new(16))]
     pub max_attempts: Count<1, 1_000_000>,
     /// With `to = "broker"`, states that the source queue has a dead-letter exchange.
@@ -203,7 +213,7 @@ pub struct DeadLetterOptions {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeadLetterFullPolicy {
-    /// The route waits until an operator makes room.
+    /// The route waits until an operator replays or discards dead letters.
     Block,
     /// The oldest dead letter is removed.
     DropOldest,
@@ -213,20 +223,21 @@ pub enum DeadLetterFullPolicy {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum DeadLetterTo {
-    /// To the store, until an operator replays or discards them.
+    /// They are kept in the store until an operator replays or discards them.
     Store,
-    /// Nowhere. The route stops, and the message stays at its source.
+    /// The route stops, and the message stays at its source.
     Stop,
-    /// Back to the source's broker, which dead-letters them itself.
+    /// They are returned to the source's broker, which dead-letters them itself.
     Broker,
-    /// Nowhere. They are counted as dropped.
+    /// They are discarded and counted as dropped.
     Discard,
-    /// To another destination, and to the store if that rejects them.
+    /// They are sent to another destination, and kept in the store if that destination rejects
+    /// them.
     #[serde(skip)]
     Route,
 }
 
-/// The value of `dead_letter.to`: a word, or a table that is read as a route end.
+/// The value of `dead_letter.to`: a keyword, or a table with the same keys as a route's `to`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeadLetterDestination(pub DeadLetterTo);
 
@@ -265,7 +276,7 @@ impl JsonSchema for DeadLetterDestination {
     }
 }
 
-/// The keys that name the broker or listener of a route end.
+/// The keys of a route's `from` or `to` table that name its broker or listener.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct EndTarget {
@@ -273,6 +284,7 @@ pub struct EndTarget {
     pub broker: Option<String>,
     /// The name of a `[[listener]]`.
     pub listener: Option<String>,
-    /// The name of either, for protocols in which both are just sockets.
+    /// The name of a `[[broker]]` or a `[[listener]]`, for protocols in which both are just
+    /// sockets.
     pub socket: Option<String>,
 }

@@ -43,8 +43,9 @@ pub(super) fn copy<M: Media>(damaged: M, into: &Database) -> Result<SalvageRepor
             ScanEnd::More => Some(next_key(&last)),
             ScanEnd::Damaged => {
                 report.gaps += 1;
-                let beyond = successors(&last).find(|key| readable(&damaged, key));
-                let mut until = beyond.clone();
+                let first_key_after_gap =
+                    successors(&last).find(|key| is_readable_from(&damaged, key));
+                let mut until = first_key_after_gap.clone();
                 loop {
                     let (rows, end) = scan_backward(&damaged, &last, until.as_deref());
                     write(into, &rows, &mut report, &mut bytes)?;
@@ -53,7 +54,7 @@ pub(super) fn copy<M: Media>(damaged: M, into: &Database) -> Result<SalvageRepor
                         _ => break,
                     }
                 }
-                beyond
+                first_key_after_gap
             }
         };
     }
@@ -138,7 +139,7 @@ fn scan_backward(
     (rows, end.unwrap_or(ScanEnd::Damaged))
 }
 
-fn readable(damaged: &ReadOnlyDatabase, from: &[u8]) -> bool {
+fn is_readable_from(damaged: &ReadOnlyDatabase, from: &[u8]) -> bool {
     let found = try_read(|| {
         let transaction = damaged.begin_read().ok()?;
         let table = transaction.open_table(ROWS).ok()?;

@@ -88,8 +88,8 @@ async fn data_survives_a_restart_and_files_are_private() {
         assert_eq!(store.get("a".into()).await.unwrap().unwrap().len(), 3);
         let mode = |path: &std::path::Path| path.metadata().unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(settings.path.parent().unwrap()), 0o700, "{engine:?}");
-        let own = if settings.path.is_dir() { 0o700 } else { 0o600 };
-        assert_eq!(mode(&settings.path), own, "{engine:?}");
+        let expected_mode = if settings.path.is_dir() { 0o700 } else { 0o600 };
+        assert_eq!(mode(&settings.path), expected_mode, "{engine:?}");
     }
 }
 

@@ -44,7 +44,7 @@ impl Medium for RedbMedium {
     }
 
     fn flip(&mut self, rng: &mut StdRng) {
-        self.disk.flip(rng);
+        self.disk.flip_random_bit(rng);
     }
 }
 

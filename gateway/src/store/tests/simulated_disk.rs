@@ -114,7 +114,7 @@ impl SimulatedDisk {
         disk.boot += 1;
     }
 
-    pub(super) fn flip(&self, rng: &mut StdRng) {
+    pub(super) fn flip_random_bit(&self, rng: &mut StdRng) {
         let mut disk = self.state();
         let byte = rng.random_range(0..disk.visible.len());
         let bit = rng.random_range(0..8);
@@ -123,7 +123,7 @@ impl SimulatedDisk {
 }
 
 impl DiskState {
-    fn operate(&mut self, boot: u32) -> io::Result<()> {
+    fn count_operation(&mut self, boot: u32) -> io::Result<()> {
         match &mut self.operations_left {
             Some(0) => self.is_off = true,
             Some(operations_left) => *operations_left -= 1,
@@ -193,7 +193,7 @@ impl StorageBackend for SimulatedFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut disk = self.simulated.state();
-        disk.operate(self.boot)?;
+        disk.count_operation(self.boot)?;
         if disk.max_len.is_some_and(|max_len| len > max_len) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -205,7 +205,7 @@ impl StorageBackend for SimulatedFile {
 
     fn sync_data(&self) -> io::Result<()> {
         let mut disk = self.simulated.state();
-        disk.operate(self.boot)?;
+        disk.count_operation(self.boot)?;
         disk.syncs += 1;
         if disk.syncs_fail {
             return Err(io::Error::other("simulated sync failure"));
@@ -224,7 +224,7 @@ impl StorageBackend for SimulatedFile {
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let mut disk = self.simulated.state();
-        disk.operate(self.boot)?;
+        disk.count_operation(self.boot)?;
         if disk.read_only {
             return Err(io::ErrorKind::ReadOnlyFilesystem.into());
         }

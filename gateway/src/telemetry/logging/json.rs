@@ -41,9 +41,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, JsonFields> for Json
                 add(object);
             }
         }
-        let mut own = String::new();
-        context.format_fields(Writer::new(&mut own), event)?;
-        add(&own);
+        let mut event_fields = String::new();
+        context.format_fields(Writer::new(&mut event_fields), event)?;
+        add(&event_fields);
         if suppressed > 0 {
             fields.insert("suppressed".to_owned(), suppressed.into());
         }

@@ -69,8 +69,9 @@ impl BackgroundWriter {
 
 impl Drop for BackgroundWriter {
     fn drop(&mut self) {
-        let is_behind = |queue: &mut LineQueue| queue.is_writing || !queue.bytes.is_empty();
-        CHANGED.wait_while_for(&mut QUEUE.lock(), is_behind, FLUSH_TIMEOUT);
+        let has_unwritten_lines =
+            |queue: &mut LineQueue| queue.is_writing || !queue.bytes.is_empty();
+        CHANGED.wait_while_for(&mut QUEUE.lock(), has_unwritten_lines, FLUSH_TIMEOUT);
     }
 }
 

@@ -1,4 +1,8 @@
-//! A running route: its engine, its storage, and its current configuration.
+//! A running route: its engine, its storage and its current configuration.
+//!
+//! [`RouteShared`] lives as long as the route's name is in use. A reload that changes the route
+//! creates a new [`RouteHandle`] for the same `RouteShared`, so the route keeps its messages and
+//! counters.
 
 mod peer;
 mod replay;
@@ -35,7 +39,7 @@ use crate::telemetry::traces::{RouteTracer, Tracer};
 /// Maximum number of queued replay commands per route.
 const MAX_REPLAYS: usize = 16;
 
-/// The parts of a route that outlive its configurations.
+/// The parts of a route that are kept across reloads.
 #[derive(Debug)]
 pub struct RouteShared {
     engine: Engine,
@@ -51,14 +55,14 @@ impl RouteShared {
         let storage = persistence
             .map(|persistence| persistence.route(&config.route.id, !config.route.is_request));
         let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
-        let (replays, received) = mpsc::channel(MAX_REPLAYS);
+        let (replays, replay_rx) = mpsc::channel(MAX_REPLAYS);
         Arc::new(Self {
             engine: Engine::new(config.route.id.clone(), store),
             storage,
             stats: Arc::default(),
             reports: DeliveryReports::default(),
             ends: ArcSwapOption::empty(),
-            replays: (replays, Mutex::new(received)),
+            replays: (replays, Mutex::new(replay_rx)),
         })
     }
 
@@ -82,12 +86,12 @@ impl RouteShared {
             let _: Option<()> = stop.run_until_cancelled(close_routes.cancelled()).await;
             self.engine.close();
         };
-        let maintain = async {
+        let maintenance = async {
             let Some(storage) = &self.storage else { return };
             tokio::join!(storage.clean_history(), self.run_replays(storage));
         };
-        let (engine, maintain) = (self.engine.clone(), stop.run_until_cancelled(maintain));
-        tokio::join!(biased; close, engine.run(stop.clone()), maintain);
+        let (engine, maintenance) = (self.engine.clone(), stop.run_until_cancelled(maintenance));
+        tokio::join!(biased; close, engine.run(stop.clone()), maintenance);
     }
 
     async fn run_replays(&self, storage: &RouteStorage) {
@@ -100,7 +104,7 @@ impl RouteShared {
     }
 }
 
-/// A route under one configuration.
+/// One configuration of a route, with the source and sink handles that belong to it.
 #[derive(Debug)]
 pub struct RouteHandle {
     config: RouteConfig,
@@ -123,7 +127,7 @@ impl RouteFilter for RuleFilter {
     }
 
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
-        self.route_tracer.begin(envelope)
+        self.route_tracer.start_spans(envelope)
     }
 }
 
@@ -142,8 +146,8 @@ impl RouteHandle {
         settings.streaming = settings.streaming.filter(|_| !settings.keep_history);
         let ends = shared.engine.prepare(settings);
         for (end, reason) in [
-            (End::Source, config.source.until_connected),
-            (End::Sink, config.sink.until_connected),
+            (End::Source, config.source.initial_status),
+            (End::Sink, config.sink.initial_status),
         ] {
             if let Some(reason) = reason {
                 ends.set_state(end, ConnectionState::Reconnecting(reason.into()));
@@ -167,14 +171,14 @@ impl RouteHandle {
     ) -> Arc<Self> {
         let shared = RouteShared::new(&config, persistence);
         let route = Self::new(config, shared, None);
-        route.link(&[], gateway_id, &Arc::default(), None);
+        route.update_dependent_state(&[], gateway_id, &Arc::default(), None);
         route.ends.activate();
         route
     }
 
-    /// Updates the state that depends on `all` the routes: loop detection, and the route that
-    /// carries this one's dead letters.
-    pub(crate) fn link(
+    /// Updates the state that depends on the other routes in `all`: loop detection, and the route
+    /// that carries this route's dead letters.
+    pub(crate) fn update_dependent_state(
         &self,
         all: &[RouteConfig],
         gateway_id: GatewayId,
@@ -210,8 +214,9 @@ impl RouteHandle {
         &self.config.route.id
     }
 
-    /// Returns whether this route has the ends of a `removed` one, as after a rename. To
-    /// keep the order, it then starts when that route has drained.
+    /// Returns whether this route has the same source and destination as the `removed` route, as
+    /// after a rename. To keep messages in order, this route then starts only when the removed one
+    /// has drained.
     pub(crate) fn replaces(&self, removed: &Self) -> bool {
         let (new, old) = (&self.config, &removed.config);
         let has_same_ends = new.from == old.from && new.to == old.to;
@@ -224,7 +229,7 @@ impl RouteHandle {
         &self.shared.engine
     }
 
-    /// Returns the source and sink of this configuration.
+    /// Returns the source and sink handles of this configuration.
     #[must_use]
     pub const fn ends(&self) -> &RouteEnds {
         &self.ends
@@ -242,7 +247,7 @@ impl RouteHandle {
         &self.shared
     }
 
-    /// Returns the delivery reports that weida pushers have requested.
+    /// Returns the state of the delivery reports that weida pushers have requested.
     #[must_use]
     pub fn reports(&self) -> &DeliveryReports {
         &self.shared.reports
@@ -259,24 +264,24 @@ impl RouteHandle {
         self.storage().map(RouteStorage::dead_letters)
     }
 
-    /// Replays dead letters, and returns how many of `numbers` it found. Dead letters without a
-    /// payload are skipped.
+    /// Replays dead letters, and returns how many of `numbers` were queued for replay. Dead letters
+    /// without a payload are skipped.
     ///
-    /// A route also dead-letters messages that its broker had queued for a filter that no route has
-    /// any more. Such a message is replayed through each of `all` routes that now reads its topic,
-    /// or is skipped.
+    /// A broker may still deliver messages for a filter that was removed from the configuration,
+    /// and a route dead-letters those. Such a message is replayed through every route in `all` that
+    /// now subscribes to its topic, and is skipped if no route does.
     pub(crate) async fn replay(&self, numbers: Vec<u64>, all: &[Arc<Self>]) -> usize {
         let Some(dead_letters) = self.dead_letters() else {
             return 0;
         };
-        let may_have_other_filter = matches!(self.config.source.node, GraphNode::Broker(_));
+        let may_be_from_removed_filter = matches!(self.config.source.node, GraphNode::Broker(_));
         let mut by_readers = BTreeMap::<Vec<usize>, Vec<u64>>::new();
         for number in numbers {
             if !dead_letters.can_replay(number) {
                 continue;
             }
             let mut readers = Vec::new();
-            if may_have_other_filter {
+            if may_be_from_removed_filter {
                 let Ok(Some(dead_letter)) = dead_letters.get(number).await else {
                     continue;
                 };
@@ -284,9 +289,9 @@ impl RouteHandle {
                     let source = &self.config.source.node;
                     readers.extend((0..all.len()).filter(|&index| {
                         let route = &all[index];
-                        route.config.source.node.is(source)
+                        route.config.source.node.is_same_node(source)
                             && !route.config.route.is_request
-                            && route.config.reads(&dead_letter.topic)
+                            && route.config.subscribes_to(&dead_letter.topic)
                     }));
                     if readers.is_empty() {
                         continue;
@@ -338,7 +343,7 @@ impl RouteHandle {
         self.engine().set_memory_limit(limit);
     }
 
-    /// Returns the size of the largest payload.
+    /// Returns the maximum payload size, in bytes.
     #[must_use]
     pub fn max_message_bytes(&self) -> usize {
         self.config.route.max_message_bytes

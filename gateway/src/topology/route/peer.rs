@@ -1,4 +1,5 @@
-//! Interfaces through which the weida end of a route exposes its state to the rest of the gateway.
+//! Interfaces through which the weida source or sink of a route exposes its state to the rest of
+//! the gateway.
 
 use std::fmt;
 use std::sync::Weak;
@@ -11,25 +12,27 @@ use weida_core::Filter;
 
 use super::RouteHandle;
 
-/// The subscribers of a path at which routes publish.
+/// The weida peers that subscribe to a path at which routes publish.
 pub trait FanOut: Send + Sync + fmt::Debug {
     /// Returns whether any peer subscribes.
     fn has_subscribers(&self) -> bool;
 
-    /// Returns the copies that were not sent, by topic.
+    /// Returns the number of per-subscriber copies that were dropped, by topic.
     fn topic_drops(&self) -> Vec<TopicDrops>;
 }
 
-/// A remote publisher at which routes subscribe.
+/// A remote weida publisher that routes subscribe to.
 pub trait Upstream: Send + Sync + fmt::Debug {
-    /// Sets the topics that a route's sink has subscribers for.
+    /// Sets the filters to subscribe to for `route`: those for which the route's destination
+    /// currently has subscribers.
     ///
     /// # Errors
     /// Fails if the publisher accepts no more subscriptions.
     fn set_demand(&self, route: &RouteId, filters: &[Filter]) -> Result<(), Refusal>;
 }
 
-/// The copies of one topic that were not sent to subscribers.
+/// Counts of the messages on one topic that were not sent to a subscriber, by cause. A message
+/// counts once for each subscriber that missed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TopicDrops {
     /// The topic.
@@ -65,12 +68,12 @@ impl TopicDrops {
 
 // The references are weak, so that a handle of a removed route does not keep its path bound.
 impl RouteHandle {
-    /// Sets the subscribers that the route publishes to, once.
+    /// Sets the subscribers that the route publishes to. Later calls have no effect.
     pub fn set_fan_out(&self, fan_out: Weak<dyn FanOut>) {
         self.fan_out.get_or_init(|| fan_out);
     }
 
-    /// Sets the publisher that the route subscribes at, once.
+    /// Sets the publisher that the route subscribes to. Later calls have no effect.
     pub fn set_upstream(&self, upstream: Weak<dyn Upstream>) {
         self.upstream.get_or_init(|| upstream);
     }
@@ -82,7 +85,7 @@ impl RouteHandle {
         fan_out.is_none_or(|fan_out| fan_out.has_subscribers())
     }
 
-    /// Returns the copies that a route to weida subscribers has not sent, by topic.
+    /// Returns the number of copies that were dropped for weida subscribers, by topic.
     #[must_use]
     pub fn topic_drops(&self) -> Vec<TopicDrops> {
         let fan_out = self.fan_out.get().and_then(Weak::upgrade);
@@ -96,7 +99,8 @@ impl RouteHandle {
     }
 }
 
-/// The state of a route's delivery reports that outlives its sources.
+/// Tracks the delivery reports that a route sends to weida pushers. This state is kept across
+/// reloads, which replace the route's sources.
 #[derive(Debug, Default)]
 pub struct DeliveryReports {
     stopped_sources: TaskTracker,
@@ -104,12 +108,13 @@ pub struct DeliveryReports {
 }
 
 impl DeliveryReports {
-    /// Runs the remaining work of a stopped source, which still has messages to read or report.
+    /// Spawns the remaining work of a stopped source: reading the messages that it has started to
+    /// receive, and reporting their outcomes.
     pub fn spawn(&self, source: impl Future<Output = ()> + Send + 'static) {
         self.stopped_sources.spawn(source);
     }
 
-    /// Waits until all stopped sources have read and reported their messages.
+    /// Waits until all stopped sources have finished reading and reporting their messages.
     ///
     /// # Cancel safety
     /// This method is cancel safe.

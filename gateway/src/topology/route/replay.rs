@@ -11,21 +11,22 @@ use weida_bridge::{Envelope, MessageId, Outcome, SourceHandle};
 use crate::persistence::{DeadLetterQueue, DeadLetterUsage, RouteStorage};
 
 /// Maximum number of replayed messages in the route at once.
-const WINDOW: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 
 /// The stored messages to send again, by number.
 #[derive(Debug)]
 pub(super) enum Replay {
-    /// If any routes are listed, the messages enter each of those instead.
+    /// Dead letters. If the list of routes is not empty, the messages are sent through each of
+    /// those routes instead of their own.
     DeadLetters(Vec<u64>, Vec<RouteEnds>),
     History(Vec<u64>),
 }
 
 impl Replay {
-    /// Sends the messages in order, and returns when the route has finished with them.
+    /// Sends the messages in order, and returns when all of them have an outcome.
     ///
-    /// A dead letter is removed once it is delivered or has become a new dead letter, in every
-    /// route that does not filter it out.
+    /// A dead letter is removed once every route that does not filter it out has delivered it or
+    /// dead-lettered it again.
     pub(super) async fn run(self, storage: &RouteStorage, ends: &RouteEnds) {
         let sources = match &self {
             Self::DeadLetters(_, routes) if !routes.is_empty() => {
@@ -46,11 +47,15 @@ impl Replay {
         for &number in numbers {
             let envelope = match &self {
                 Self::DeadLetters(..) => window.take_dead_letter(storage, number).await,
-                // A destination that deduplicates by ID would drop the message otherwise.
-                Self::History(_) => storage.delivered(number).await.map(|envelope| Envelope {
-                    id: MessageId::next_replay(),
-                    ..envelope
-                }),
+                // Assign a new ID, because a destination that deduplicates by ID would drop the
+                // message otherwise.
+                Self::History(_) => storage
+                    .read_delivered(number)
+                    .await
+                    .map(|envelope| Envelope {
+                        id: MessageId::next_replay(),
+                        ..envelope
+                    }),
             };
             let Some(mut envelope) = envelope else {
                 continue;
@@ -60,9 +65,9 @@ impl Replay {
             for source in &mut window.sources {
                 source.push(Some(number), envelope.clone());
             }
-            window.wait_for(WINDOW - 1).await;
+            window.wait_until_at_most(MAX_IN_FLIGHT - 1).await;
         }
-        window.wait_for(0).await;
+        window.wait_until_at_most(0).await;
     }
 }
 
@@ -76,11 +81,11 @@ struct ReplayWindow<'a> {
 
 struct ReplayedDeadLetter {
     usage: DeadLetterUsage,
-    /// The number of routes that have not finished with it.
+    /// The number of routes that have not reported an outcome yet.
     pending: usize,
-    /// Whether a route has delivered it or stored it again.
+    /// Whether any route has delivered the message or dead-lettered it again.
     is_handled: bool,
-    /// Whether a route that accepted it has done neither.
+    /// Whether any route reported an outcome other than delivered, dead-lettered or filtered.
     has_failed: bool,
 }
 
@@ -97,10 +102,10 @@ impl ReplayWindow<'_> {
         Some(envelope)
     }
 
-    async fn wait_for(&mut self, outstanding: usize) {
+    async fn wait_until_at_most(&mut self, outstanding: usize) {
         let mut acks = Vec::new();
-        let is_behind = |source: &SourceHandle| source.outstanding() > outstanding;
-        while self.sources.iter().any(is_behind) {
+        let exceeds_limit = |source: &SourceHandle| source.outstanding() > outstanding;
+        while self.sources.iter().any(exceeds_limit) {
             poll_fn(|cx| {
                 let mut poll = Poll::Pending;
                 for source in &mut self.sources {

@@ -31,7 +31,7 @@ pub struct RouteRules {
 }
 
 impl RouteRules {
-    /// Builds the rules of `config`, which is one of `all` the routes of gateway `own`.
+    /// Builds the rules of the route `config`. `all` lists all routes of this gateway.
     ///
     /// Loop detection depends on the other routes, so the rules must be rebuilt when they change.
     #[must_use]
@@ -59,7 +59,7 @@ impl RouteRules {
     /// Checks a message, marks it as having passed this route, and changes its headers.
     ///
     /// # Errors
-    /// The outcome of a message that the route must not deliver, and the reason.
+    /// If the route must not deliver the message, returns its outcome and the reason.
     pub fn apply(&self, envelope: &mut Envelope, now: Instant) -> Result<(), (Outcome, Reason)> {
         // Filter first, so that an excluded message cannot become a dead letter.
         let matches_condition = |condition| matches_condition(condition, envelope);
@@ -67,14 +67,15 @@ impl RouteRules {
             let reason = "a `where` condition does not match";
             return Err((Outcome::Filtered, reason.into()));
         }
-        let entered = self.loops.enter(&self.route, envelope);
-        if matches!(entered, Err((Outcome::Filtered, _))) {
-            return entered;
+        let loop_check = self.loops.check_and_mark(&self.route, envelope);
+        if matches!(loop_check, Err((Outcome::Filtered, _))) {
+            return loop_check;
         }
-        // A replay skips these rules, so a dead letter must have its final headers already.
-        let keyed = self.set_ordering_key(envelope);
+        // Change the headers before returning any error. A replay skips these rules, so a dead
+        // letter must already have its final headers.
+        let key_result = self.set_ordering_key(envelope);
         self.change_headers(envelope)?;
-        entered.and(keyed)?;
+        loop_check.and(key_result)?;
         let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
         if size > limit {
             let reason = format!("the payload has {size} bytes; `max_message_bytes` is {limit}");

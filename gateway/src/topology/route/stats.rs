@@ -30,7 +30,7 @@ impl LoopKind {
     }
 }
 
-/// Counters of a route's loop detection and of its weida end.
+/// Counters of a route's loop detection and of its weida source or destination.
 #[derive(Debug, Default)]
 pub struct RouteStats {
     loops: [AtomicU64; LoopKind::ALL.len()],
@@ -46,7 +46,7 @@ impl RouteStats {
         self.loops[kind as usize].fetch_add(1, Relaxed);
     }
 
-    /// Counts a topic that does not survive a round trip through the destination's syntax.
+    /// Counts a topic that changes when it is converted to the destination's syntax and back.
     pub fn record_respelled(&self) {
         self.respelled.fetch_add(1, Relaxed);
     }
@@ -61,19 +61,19 @@ impl RouteStats {
         self.connects.fetch_add(1, Relaxed);
     }
 
-    /// Returns the count of [`record_loop`](Self::record_loop).
+    /// Returns the number of messages that were stopped as a loop of this kind.
     #[must_use]
     pub fn loops(&self, kind: LoopKind) -> u64 {
         self.loops[kind as usize].load(Relaxed)
     }
 
-    /// Returns the count of [`respelled`](Self::respelled).
+    /// Returns the number of topics counted by [`record_respelled`](Self::record_respelled).
     #[must_use]
     pub fn names_respelled(&self) -> u64 {
         self.respelled.load(Relaxed)
     }
 
-    /// Returns the count of [`refused`](Self::refused).
+    /// Returns the number of rejected operations with this cause.
     #[must_use]
     pub fn rejections(&self, cause: RefusedCause) -> u64 {
         self.rejections[cause as usize].load(Relaxed)

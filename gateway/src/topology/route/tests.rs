@@ -27,7 +27,8 @@ const SECOND: Duration = Duration::from_secs(1);
 const REJECTED: Outcome = Outcome::Refused(Refusal::Rejected);
 const SPILL: &str = "overflow = \"spill\"";
 
-/// A broker that is only configured. The tests take its route ends.
+/// A broker adapter that is only used for configuration. The tests drive the route's source and
+/// sink handles directly.
 struct TestBroker;
 
 #[derive(Debug, Clone, PartialEq, serde::Deserialize, schemars::JsonSchema)]
@@ -69,7 +70,7 @@ impl Adapter for TestBroker {
 
     fn sink_caps(_: &mut Empty, _: &EndContext<'_, Self>, _: &mut Diagnostics) -> SinkCaps {
         SinkCaps {
-            until_connected: Some("not connected"),
+            initial_status: Some("not connected"),
             ..SinkCaps::new(&WEIDA)
         }
     }
@@ -90,7 +91,7 @@ struct TestRoute {
     _task: JoinSet<()>,
 }
 
-async fn open(disk: &FaultyStore) -> Persistence {
+async fn open_persistence(disk: &FaultyStore) -> Persistence {
     let persistence = Persistence::load(disk.store(), CancellationToken::new());
     persistence.await.unwrap()
 }
@@ -176,7 +177,7 @@ impl TestRoute {
 #[tokio::test(start_paused = true)]
 async fn damaged_row_is_quarantined_and_the_others_are_delivered() {
     let disk = FaultyStore::new();
-    let mut route = TestRoute::new(&open(&disk).await, "r", SPILL);
+    let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);
     assert_eq!(route.send("t", 1..=3).await, 0);
     disk.damage_first(b'P').await;
     assert_eq!(route.complete_all(Outcome::Receipt).await, [2, 3]);
@@ -188,21 +189,21 @@ async fn damaged_row_is_quarantined_and_the_others_are_delivered() {
 #[tokio::test(start_paused = true)]
 async fn full_disk_delays_acknowledgements_until_it_has_space() {
     let disk = FaultyStore::new();
-    let mut route = TestRoute::new(&open(&disk).await, "r", SPILL);
+    let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);
     disk.set_full(true);
     assert_eq!(route.send("t", 1..=3).await, 3);
     disk.set_full(false);
     assert_eq!(route.unacknowledged().await, 0);
     drop(route);
 
-    let mut route = TestRoute::new(&open(&disk).await, "r", SPILL);
+    let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);
     assert_eq!(route.complete_all(Outcome::Receipt).await, [1, 2, 3]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn full_tenant_quota_blocks_only_that_tenant() {
     let tenant: Arc<str> = "small".into();
-    let persistence = open(&FaultyStore::new())
+    let persistence = open_persistence(&FaultyStore::new())
         .await
         .with_quotas([(Arc::clone(&tenant), 3500)]);
     let [mut limited, mut other] =
@@ -219,7 +220,7 @@ async fn full_tenant_quota_blocks_only_that_tenant() {
 #[tokio::test(start_paused = true)]
 async fn replayed_dead_letter_is_removed_or_replaced_once() {
     let disk = FaultyStore::new();
-    let mut route = TestRoute::new(&open(&disk).await, "r", SPILL);
+    let mut route = TestRoute::new(&open_persistence(&disk).await, "r", SPILL);
     route.send("t", 1..=2).await;
     route.complete_all(REJECTED).await;
     assert_eq!((disk.rows(b'P').await, disk.rows(b'D').await), (0, 2));
@@ -236,7 +237,7 @@ async fn replayed_dead_letter_is_removed_or_replaced_once() {
 
 #[tokio::test(start_paused = true)]
 async fn dead_letter_without_its_payload_is_not_replayed() {
-    let mut route = TestRoute::new(&open(&FaultyStore::new()).await, "r", "");
+    let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", "");
     let envelope = Envelope::new(Topic::default(), Vec::new().into(), Instant::now());
     route
         .source
@@ -248,10 +249,10 @@ async fn dead_letter_without_its_payload_is_not_replayed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn backlog_of_a_removed_filter_is_replayed_to_the_routes_that_read_it() {
+async fn dead_letter_of_a_removed_filter_is_replayed_through_matching_routes() {
     let disk = FaultyStore::new();
-    let persistence = open(&disk).await;
-    let mut owner = TestRoute::with_filter(&persistence, "keeper", "other.#", "");
+    let persistence = open_persistence(&disk).await;
+    let mut dead_letter_route = TestRoute::with_filter(&persistence, "keeper", "other.#", "");
     let mut reader = TestRoute::with_filter(&persistence, "reader", "plant.#", "");
     let mut archive = TestRoute::with_filter(&persistence, "archive", "#", "");
     let filtering = TestRoute::with_filter(
@@ -265,26 +266,33 @@ async fn backlog_of_a_removed_filter_is_replayed_to_the_routes_that_read_it() {
         vec![7, 0].into(),
         Instant::now(),
     );
-    owner
+    dead_letter_route
         .source
         .reject(Some(7), orphan, DropCause::BadName, REMOVED_FILTER);
-    assert_eq!(owner.unacknowledged().await, 0);
-    let numbers = owner.handle.dead_letters().unwrap().numbers();
-    let all = [&owner, &reader, &archive, &filtering].map(|route| Arc::clone(&route.handle));
-    assert_eq!(owner.handle.replay(numbers.clone(), &all[..1]).await, 0);
-    assert_eq!(owner.handle.replay(numbers, &all).await, 1);
+    assert_eq!(dead_letter_route.unacknowledged().await, 0);
+    let numbers = dead_letter_route.handle.dead_letters().unwrap().numbers();
+    let all =
+        [&dead_letter_route, &reader, &archive, &filtering].map(|route| Arc::clone(&route.handle));
+    assert_eq!(
+        dead_letter_route
+            .handle
+            .replay(numbers.clone(), &all[..1])
+            .await,
+        0
+    );
+    assert_eq!(dead_letter_route.handle.replay(numbers, &all).await, 1);
     assert_eq!(archive.complete_all(Outcome::Receipt).await, [7]);
     assert_eq!(disk.rows(b'D').await, 1);
     assert_eq!(reader.complete_all(Outcome::Receipt).await, [7]);
     assert_eq!(disk.rows(b'D').await, 0);
-    assert_eq!(owner.handle.engine().counters().received, 1);
-    assert!(owner.dead_letters().await.is_empty());
+    assert_eq!(dead_letter_route.handle.engine().counters().received, 1);
+    assert!(dead_letter_route.dead_letters().await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn filter_applies_to_a_message_that_its_adapter_rejects() {
     let keys = "where = [{ max_payload = '1B' }]";
-    let mut route = TestRoute::new(&open(&FaultyStore::new()).await, "r", keys);
+    let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", keys);
     for payload in [vec![1], vec![2, 2]] {
         let envelope = Envelope::new(Topic::default(), payload.into(), Instant::now());
         route
@@ -304,7 +312,7 @@ async fn full_dead_letter_queue_follows_on_full() {
         (", on_full = \"block\"", [1, 2, 3], 1),
     ] {
         let keys = format!("dead_letter = {{ max_messages = 3{on_full} }}");
-        let mut route = TestRoute::new(&open(&FaultyStore::new()).await, "r", &keys);
+        let mut route = TestRoute::new(&open_persistence(&FaultyStore::new()).await, "r", &keys);
         route.send("quiet", [1]).await;
         route.send("noisy", 2..=4).await;
         route.complete_all(REJECTED).await;
@@ -340,7 +348,13 @@ async fn history_is_evicted_for_a_spool_when_the_store_is_full() {
 #[tokio::test(start_paused = true)]
 async fn delivered_messages_can_be_replayed_within_the_window() {
     let disk = FaultyStore::new();
-    let mut route = TestRoute::new(&open(&disk).await.with_replay_window(SECOND * 60), "r", "");
+    let mut route = TestRoute::new(
+        &open_persistence(&disk)
+            .await
+            .with_replay_window(SECOND * 60),
+        "r",
+        "",
+    );
     route.send("t", 1..=2).await;
     route.complete_all(Outcome::Receipt).await;
     assert_eq!(route.handle.replay_since(SECOND * 30).await, 2);

@@ -15,9 +15,9 @@ use crate::config::Config;
 pub(super) struct ActiveConfig {
     /// `None` until the first configuration is set.
     pub(super) config: Option<Arc<Config>>,
-    /// The expiry of each certificate, by the subject of its alarm.
+    /// The expiry time of each certificate, with the subject that its alarm uses.
     pub(super) certificates: Vec<(Arc<str>, SystemTime)>,
-    /// The identity is read only at startup.
+    /// The expiry of the identity certificate, which is read only at startup.
     identity_expiry: Option<SystemTime>,
     /// Owns the expiry gauges, so that those of removed listeners disappear.
     _metrics: MetricsScope,
@@ -40,11 +40,11 @@ impl ActiveConfig {
 }
 
 impl GatewayState {
-    /// Adopts a configuration and reads the expiry of its certificates.
+    /// Sets the active configuration and reads the expiry of its certificates.
     ///
     /// Call this at startup, after a reload, and after certificate files have changed.
     pub fn configure(&self, config: &Config) {
-        let previous = self.configured.load();
+        let previous = self.active_config.load();
         let mut identity_expiry = previous.identity_expiry;
         if previous.config.is_none() {
             let identity = &config.settings.identity;
@@ -81,7 +81,7 @@ impl GatewayState {
             admin.and_then(|tls| certificate_expiry(&tls.cert_file)),
         );
         add("identity", identity_expiry);
-        self.configured.store(Arc::new(ActiveConfig {
+        self.active_config.store(Arc::new(ActiveConfig {
             config: Some(Arc::new(config.clone())),
             certificates,
             identity_expiry,
@@ -92,11 +92,11 @@ impl GatewayState {
     /// Returns the active configuration, once there is one.
     #[must_use]
     pub fn config(&self) -> Option<Arc<Config>> {
-        self.configured.load().config.clone()
+        self.active_config.load().config.clone()
     }
 
     /// Returns when the certificate of the gateway's weida identity expires.
     pub(crate) fn identity_expiry(&self) -> Option<SystemTime> {
-        self.configured.load().identity_expiry
+        self.active_config.load().identity_expiry
     }
 }

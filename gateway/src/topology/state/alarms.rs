@@ -23,16 +23,17 @@ use crate::telemetry::process_metrics::near_file_limit;
 pub(super) const ALARM_DELAY: Duration = Duration::from_secs(60);
 /// The smallest jump of the system clock that raises an alarm.
 const CLOCK_STEP: Duration = Duration::from_secs(60);
-/// How long a jump of the system clock remains an alarm.
+/// How long the alarm stays active after a jump of the system clock.
 const CLOCK_STEP_ALARM_DURATION: Duration = Duration::from_mins(10);
-/// How long an eviction of dead letters remains an alarm.
+/// How long the alarm stays active after dead letters were evicted.
 const EVICTION_ALARM_DURATION: Duration = Duration::from_secs(3600);
-/// How long a component's incident remains an alarm.
+/// How long the alarm stays active after a component reported an incident.
 const INCIDENT_ALARM_DURATION: Duration = Duration::from_mins(10);
 /// The number of past alarms that are kept.
 const MAX_RECENT: usize = 100;
 const DAY: Duration = Duration::from_hours(24);
-/// The days before a certificate's expiry at which its alarm is raised again.
+/// The number of days before a certificate's expiry at which its alarm is raised again, with the
+/// message for each stage.
 const EXPIRY_STAGES: [(u32, &str); 4] = [
     (0, "certificate has expired"),
     (1, "certificate expires within a day"),
@@ -132,11 +133,11 @@ impl Alarms {
         Some(alarm("clock_step", "process", message))
     }
 
-    /// Makes `found` the active alarms, and reports the differences.
+    /// Makes `current` the active alarms, and logs those that were raised or cleared.
     fn update(&mut self, state: &GatewayState, current: Vec<Alarm>) {
         let same = |a: &Alarm, b: &Alarm| a.code == b.code && a.subject == b.subject;
         let timestamp = || format_time(SystemTime::now());
-        let mut end = |old: &Alarm| {
+        let mut mark_cleared = |old: &Alarm| {
             if let Some(raised) = self
                 .recent
                 .iter_mut()
@@ -148,7 +149,7 @@ impl Alarms {
         let mut raised = Vec::new();
         for new in &current {
             match self.active.iter().find(|old| same(old, new)) {
-                Some(old) if old.code == CERTIFICATE_EXPIRY_CODE && old != new => end(old),
+                Some(old) if old.code == CERTIFICATE_EXPIRY_CODE && old != new => mark_cleared(old),
                 Some(_) => continue,
                 None => {}
             }
@@ -179,7 +180,7 @@ impl Alarms {
                 state
                     .events()
                     .push("alarm", json!({ "alarm": old, "active": false }));
-                end(old);
+                mark_cleared(old);
             }
         }
         for new in raised {
@@ -223,7 +224,7 @@ fn current_alarms(
         }
     }
     let clock = SystemTime::now();
-    for (subject, expiry) in &state.configured.load().certificates {
+    for (subject, expiry) in &state.active_config.load().certificates {
         if let Some((_, message)) = EXPIRY_STAGES
             .iter()
             .find(|(days, _)| *expiry <= clock + DAY * *days)
@@ -305,7 +306,7 @@ mod tests {
         let sample = |days: u32| {
             let mut configured = ActiveConfig::default();
             configured.certificates = vec![("tls".into(), SystemTime::now() + DAY * days)];
-            state.configured.store(Arc::new(configured));
+            state.active_config.store(Arc::new(configured));
             state.sample(Instant::now());
             state.monitor().recent_alarms().len()
         };
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_incident_is_an_alarm_for_ten_minutes() {
+    fn incident_alarm_lasts_ten_minutes() {
         let (mut alarms, start) = (Alarms::default(), Instant::now());
         for (count, minutes, expected) in [(0, 0, 0), (3, 1, 1), (3, 10, 1), (3, 11, 0), (4, 12, 1)]
         {
@@ -341,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_jump_is_an_alarm_for_ten_minutes() {
+    fn clock_jump_alarm_lasts_ten_minutes() {
         let (now, wall) = (Instant::now(), SystemTime::now());
         for stepped in [wall + CLOCK_STEP * 2, wall - CLOCK_STEP * 2] {
             let mut alarms = Alarms::default();

@@ -112,7 +112,7 @@ impl ReloadResult {
     }
 }
 
-/// The most keys or codes in a summary.
+/// Maximum number of keys or codes in a summary.
 const MAX_SUMMARY_ITEMS: usize = 20;
 
 /// The reason why a command was not queued.

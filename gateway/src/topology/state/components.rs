@@ -1,4 +1,5 @@
-//! The running listeners and broker connections.
+//! The running listeners and broker connections, as the admin API and the readiness checks see
+//! them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,13 +17,14 @@ use super::GatewayState;
 /// A running component.
 #[derive(Clone)]
 pub struct ComponentEntry {
-    /// The name of its table, or its protocol if it serves several.
+    /// The name of the listener or broker. For a component that serves several of them, the name of
+    /// its protocol.
     pub name: Arc<str>,
-    /// Its adapter.
+    /// The component's adapter.
     pub adapter: AnyAdapter,
-    /// The handle to it.
+    /// The handle for querying and controlling the component.
     pub handle: Arc<dyn AnyComponent>,
-    /// Its connection status, if it is a broker connection.
+    /// The connection status. Only meaningful for a broker.
     pub status: BrokerStatus,
 }
 
@@ -43,7 +45,7 @@ impl fmt::Debug for ComponentEntry {
 pub struct BoundAddress {
     /// The listener's name.
     pub name: Arc<str>,
-    /// Its protocol.
+    /// The listener's protocol.
     pub protocol: &'static str,
     /// The address, with the port that the system chose.
     pub address: Bind,
@@ -54,13 +56,13 @@ pub struct BoundAddress {
 pub struct BrokerSnapshot {
     /// The broker's name.
     pub name: Arc<str>,
-    /// Its protocol.
+    /// The broker's protocol.
     pub protocol: &'static str,
     /// The protocol or server version of the open connection.
     pub version: Option<String>,
     /// `connecting`, `running`, `blocked` or `broken`.
     pub state: &'static str,
-    /// The reason it is not running.
+    /// Why the connection is not running.
     pub reason: Option<Reason>,
     /// When the state last changed.
     pub since: Instant,
@@ -70,8 +72,8 @@ pub struct BrokerSnapshot {
     pub in_flight: u64,
     /// The round-trip time of the last protocol-level ping.
     pub rtt: Option<Duration>,
-    /// Whether it is required and has never connected.
-    pub missing: bool,
+    /// Whether the broker has `required = true` and has never connected.
+    pub is_required_and_never_connected: bool,
 }
 
 impl BrokerSnapshot {
@@ -104,7 +106,7 @@ impl GatewayState {
                 address,
             }));
         }
-        let configured = self.configured.load();
+        let configured = self.active_config.load();
         bound.sort_by_key(|bound| configured.position(RoleKind::Listener, &bound.name));
         bound
     }
@@ -112,7 +114,7 @@ impl GatewayState {
     /// Returns the status of each broker, in file order.
     #[must_use]
     pub fn brokers(&self) -> Vec<BrokerSnapshot> {
-        let (components, configured) = (self.components(), self.configured.load());
+        let (components, configured) = (self.components(), self.active_config.load());
         let is_required = |name: &str| {
             configured
                 .config
@@ -124,7 +126,8 @@ impl GatewayState {
             BrokerSnapshot {
                 name: Arc::clone(&component.name),
                 protocol: component.adapter.protocol,
-                missing: status.connects == 0 && is_required(&component.name),
+                is_required_and_never_connected: status.connects == 0
+                    && is_required(&component.name),
                 version: status.version,
                 state: status.state.as_str(),
                 reason: status.reason,
@@ -170,7 +173,8 @@ impl GatewayState {
             .brokers()
             .into_iter()
             .find(|broker| broker.connects == 0);
-        // Brokers that a later reload adds are not part of the start.
+        // Stop waiting once all brokers have connected, so that `strict_start` does not apply to
+        // brokers that a later reload adds.
         self.awaits_brokers
             .fetch_and(found.is_some(), Ordering::Relaxed);
         found
@@ -179,7 +183,11 @@ impl GatewayState {
     /// Returns the reason that the brokers keep the gateway from being ready, if any.
     pub(super) fn broker_problem(&self) -> Option<&'static str> {
         let brokers = self.brokers();
-        if brokers.iter().any(|broker| broker.missing) || self.pending_broker().is_some() {
+        if brokers
+            .iter()
+            .any(|broker| broker.is_required_and_never_connected)
+            || self.pending_broker().is_some()
+        {
             return Some("a required broker has not connected yet");
         }
         let is_strict = self

@@ -36,7 +36,7 @@ pub struct EventLog {
 
 #[derive(Debug, Default)]
 struct Ring {
-    next: u64,
+    last_id: u64,
     events: VecDeque<Event>,
     /// The IDs of the buffered `rates` events.
     rates: VecDeque<u64>,
@@ -47,8 +47,8 @@ impl EventLog {
     pub fn push(&self, kind: &'static str, data: impl Serialize) {
         let data = serde_json::to_value(data).unwrap_or_default();
         let mut ring = self.ring.lock();
-        ring.next += 1;
-        let id = ring.next;
+        ring.last_id += 1;
+        let id = ring.last_id;
         if ring.events.len() == MAX_EVENTS {
             ring.events.pop_front();
         }
@@ -95,7 +95,7 @@ impl EventLog {
     /// Returns the ID of the newest event, or 0 before the first one.
     #[must_use]
     pub fn newest(&self) -> u64 {
-        self.ring.lock().next
+        self.ring.lock().last_id
     }
 }
 

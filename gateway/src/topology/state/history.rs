@@ -25,7 +25,8 @@ pub enum HistoryRange {
 }
 
 impl HistoryRange {
-    /// Returns the seconds between two points, which is also the number of samples.
+    /// Returns the seconds between two points. Samples are taken once a second, so this is also the
+    /// number of samples per point.
     #[must_use]
     pub const fn seconds(self) -> u64 {
         match self {

@@ -18,7 +18,7 @@ use super::GatewayState;
 use super::alarms::{ALARM_DELAY, Alarm, Alarms, RaisedAlarm, format_time};
 use super::history::{HistoryRange, TrafficHistory, TrafficSeries};
 
-/// How long a route that is healthy again shows the error that lost a message.
+/// How long a route keeps showing the error that caused a message to be dropped or dead-lettered.
 const LOSS_ERROR_DURATION: Duration = Duration::from_secs(60);
 
 /// The traffic of a route, per second.
@@ -68,7 +68,7 @@ struct RouteSample {
     rate: TrafficRate,
     history: TrafficHistory,
     counters: Counters,
-    /// The most recent loss of a message, and until when it is shown.
+    /// The most recent drop or dead letter, and the time until which it is shown.
     last_loss: Option<(LastError, Instant)>,
 }
 
@@ -120,7 +120,8 @@ impl Monitor {
         self.alarms.lock().recent.iter().cloned().collect()
     }
 
-    /// Returns the error that delays a route now, or that lost a message in the last minute.
+    /// Returns the error that is delaying a route now, or else one that caused a drop or dead
+    /// letter in the last minute.
     #[must_use]
     pub fn route_error(
         &self,
@@ -161,7 +162,7 @@ impl Monitor {
                     last_loss: None,
                 });
             sample.last_loss.take_if(|(_, until)| *until <= now);
-            if let Some(error) = loss(&sample.counters, &counters) {
+            if let Some(error) = describe_loss(&sample.counters, &counters) {
                 sample.last_loss = Some((LastError::now(error), now + LOSS_ERROR_DURATION));
             }
             sample.counters = counters;
@@ -240,14 +241,14 @@ const fn is_stuck(state: RouteState) -> bool {
 }
 
 /// Describes a message that was dropped or dead-lettered between two samples.
-fn loss(before: &Counters, now: &Counters) -> Option<String> {
-    let ends = [
+fn describe_loss(before: &Counters, now: &Counters) -> Option<String> {
+    let kinds = [
         ("dead letter", &before.dead_lettered, &now.dead_lettered),
         ("dropped", &before.dropped, &now.dropped),
     ];
-    ends.into_iter().find_map(|(end, before, now)| {
+    kinds.into_iter().find_map(|(kind, before, now)| {
         let mut causes = now.iter().zip(before.iter());
         let ((cause, _), _) = causes.find(|(now, before)| now.1 > before.1)?;
-        Some(format!("{end}: {}", cause.as_str()))
+        Some(format!("{kind}: {}", cause.as_str()))
     })
 }

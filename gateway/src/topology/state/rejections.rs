@@ -58,7 +58,7 @@ pub struct RejectionLog(Mutex<Ring>);
 
 #[derive(Debug, Default)]
 struct Ring {
-    next: u64,
+    last_id: u64,
     entries: VecDeque<RejectionEntry>,
 }
 
@@ -87,9 +87,9 @@ impl RejectionLog {
             entry.count += 1;
             return None;
         }
-        ring.next += 1;
+        ring.last_id += 1;
         let entry = RejectionEntry {
-            id: ring.next,
+            id: ring.last_id,
             at: humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
             listener: rejection.listener.to_string(),
             op: rejection.op.as_str().to_owned(),

@@ -1,4 +1,4 @@
-//! The active configuration, and the results of reloads.
+//! Tracks the active configuration and the results of reloads.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,24 +61,24 @@ impl ReloadStatus {
         self.loaded.load_full().unwrap_or_default()
     }
 
-    /// Sets the first configuration.
-    pub fn begin(&self, loaded: Arc<ConfigSource>) {
+    /// Sets the configuration that the process started with.
+    pub fn set_initial(&self, loaded: Arc<ConfigSource>) {
         self.loaded.store(Some(loaded));
     }
 
     /// Records a reload that activated `loaded`.
-    pub fn applied(&self, loaded: Arc<ConfigSource>) {
+    pub fn record_applied(&self, loaded: Arc<ConfigSource>) {
         self.loaded.store(Some(loaded));
         self.record(&self.applied, true);
     }
 
     /// Records a reload that found no change.
-    pub fn unchanged(&self) {
+    pub fn record_unchanged(&self) {
         self.record(&self.unchanged, true);
     }
 
     /// Records a rejected reload.
-    pub fn rejected(&self) {
+    pub fn record_rejected(&self) {
         self.record(&self.rejected, false);
     }
 

@@ -65,7 +65,7 @@ impl RequestMetrics {
     }
 }
 
-/// Returns the position of `value`, or the last one.
+/// Returns the index of `value` in `values`, or the last index if it is not found.
 fn index(values: &[&str], value: &str) -> usize {
     let position = values.iter().position(|known| *known == value);
     position.unwrap_or(values.len() - 1)

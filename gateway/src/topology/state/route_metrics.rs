@@ -27,18 +27,19 @@ impl Collector for RouteMetrics {
         let Some(routes) = routes.filter(|routes| !routes.is_empty()) else {
             return Ok(());
         };
-        // One copy of the counters per route, so that they balance within a scrape.
+        // Take one snapshot of each route's counters, so that they are consistent with each other
+        // within a scrape.
         let with_counters =
             |route: &Arc<RouteHandle>| (Arc::clone(route), route.engine().counters());
         let mut writer = RouteEncoder {
             encoder,
             routes: routes.iter().map(with_counters).collect(),
         };
-        writer.totals()?;
-        writer.causes()?;
-        writer.gauges(Instant::now())?;
-        writer.single(&metrics::ROUTE_LATENCY, |route, _| route.engine().latency())?;
-        writer.single(&metrics::ROUTE_ATTEMPT, |route, _| {
+        writer.write_totals()?;
+        writer.write_causes()?;
+        writer.write_gauges(Instant::now())?;
+        writer.write_per_route(&metrics::ROUTE_LATENCY, |route, _| route.engine().latency())?;
+        writer.write_per_route(&metrics::ROUTE_ATTEMPT, |route, _| {
             route.engine().attempt_time()
         })
     }
@@ -52,7 +53,7 @@ struct RouteEncoder<'a> {
 }
 
 impl RouteEncoder<'_> {
-    fn totals(&mut self) -> fmt::Result {
+    fn write_totals(&mut self) -> fmt::Result {
         let totals: [(Metric, ReadCounter); 13] = [
             (metrics::ROUTE_RECEIVED, |_, counters| counters.received),
             (metrics::ROUTE_RECEIVED_BYTES, |_, counters| {
@@ -85,45 +86,45 @@ impl RouteEncoder<'_> {
             }),
         ];
         totals.iter().try_for_each(|(metric, read)| {
-            self.single(metric, |route, counters| {
+            self.write_per_route(metric, |route, counters| {
                 ConstCounter::new(read(route, counters))
             })
         })
     }
 
-    fn causes(&mut self) -> fmt::Result {
+    fn write_causes(&mut self) -> fmt::Result {
         let count = |label: &'static str, value: u64| (label, ConstCounter::new(value));
-        self.labelled(&metrics::ROUTE_DROPPED, |_, counters| {
+        self.write_labelled(&metrics::ROUTE_DROPPED, |_, counters| {
             let causes = counters.dropped.iter();
             causes
                 .map(|(cause, value)| count(cause.as_str(), value))
                 .collect()
         })?;
-        self.labelled(&metrics::ROUTE_DEAD_LETTERED, |_, counters| {
+        self.write_labelled(&metrics::ROUTE_DEAD_LETTERED, |_, counters| {
             let causes = counters.dead_lettered.iter();
             causes
                 .map(|(cause, value)| count(cause.as_str(), value))
                 .collect()
         })?;
-        self.labelled(&metrics::ROUTE_RETRIES, |_, counters| {
+        self.write_labelled(&metrics::ROUTE_RETRIES, |_, counters| {
             let read = |cause: &RetryCause| count(cause.as_str(), counters.retries(*cause));
             RetryCause::ALL.iter().map(read).collect()
         })?;
-        self.labelled(&metrics::ROUTE_REFUSED, |route, _| {
+        self.write_labelled(&metrics::ROUTE_REFUSED, |route, _| {
             let read =
                 |cause: &RefusedCause| count(cause.as_str(), route.stats().rejections(*cause));
             RefusedCause::ALL.iter().map(read).collect()
         })?;
-        self.labelled(&metrics::LOOP_SUPPRESSED, |route, _| {
+        self.write_labelled(&metrics::LOOP_SUPPRESSED, |route, _| {
             let read = |kind: LoopKind| count(kind.as_str(), route.stats().loops(kind));
             LoopKind::ALL.map(read).into()
         })?;
-        self.labelled(&metrics::ROUTE_REPORTS_LOST, |route, _| {
+        self.write_labelled(&metrics::ROUTE_REPORTS_LOST, |route, _| {
             let read =
                 |cause: &ReportLossCause| count(cause.as_str(), route.reports().lost(*cause));
             ReportLossCause::ALL.iter().map(read).collect()
         })?;
-        self.labelled(&metrics::ROUTE_COPIES_DROPPED, |route, _| {
+        self.write_labelled(&metrics::ROUTE_COPIES_DROPPED, |route, _| {
             let topics = route.topic_drops();
             let read = |cause: &CopyDropCause| {
                 let counts = topics.iter().map(|topic| topic.count(*cause));
@@ -134,7 +135,7 @@ impl RouteEncoder<'_> {
     }
 
     #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
-    fn gauges(&mut self, now: Instant) -> fmt::Result {
+    fn write_gauges(&mut self, now: Instant) -> fmt::Result {
         let levels: [(Metric, ReadCounter); 5] = [
             (metrics::ROUTE_IN_FLIGHT, |_, counters| counters.in_flight),
             (metrics::ROUTE_QUEUED, |_, counters| counters.queued),
@@ -151,35 +152,35 @@ impl RouteEncoder<'_> {
             }),
         ];
         for (metric, read) in levels {
-            self.single(&metric, |route, counters| {
+            self.write_per_route(&metric, |route, counters| {
                 ConstGauge::new(read(route, counters) as f64)
             })?;
         }
-        self.single(&metrics::ROUTE_OLDEST_AGE, |route, _| {
+        self.write_per_route(&metrics::ROUTE_OLDEST_AGE, |route, _| {
             ConstGauge::new(route.oldest_age(now).as_secs_f64())
         })?;
-        self.single(&metrics::ROUTE_DIFFERENCE, |_, counters| {
+        self.write_per_route(&metrics::ROUTE_DIFFERENCE, |_, counters| {
             ConstGauge::new(counters.difference() as f64)
         })?;
         let flag = |is_set: bool| ConstGauge::new(f64::from(is_set));
-        self.labelled(&metrics::ROUTE_STATE, |route, _| {
+        self.write_labelled(&metrics::ROUTE_STATE, |route, _| {
             let (current, _) = route.state(now);
             let read = |state: &RouteState| (state.as_str(), flag(*state == current));
             RouteState::ALL.iter().map(read).collect()
         })?;
-        self.labelled(&metrics::ROUTE_BREAKER_STATE, |route, _| {
+        self.write_labelled(&metrics::ROUTE_BREAKER_STATE, |route, _| {
             let current = route.engine().breaker_state();
             let read = |state: &BreakerState| (state.as_str(), flag(*state == current));
             BreakerState::ALL.iter().map(read).collect()
         })?;
-        self.labelled(&metrics::ROUTE_TENANT, |route, _| {
+        self.write_labelled(&metrics::ROUTE_TENANT, |route, _| {
             let tenant = route.config().route.tenant.as_deref();
             vec![(tenant.unwrap_or_default(), flag(true))]
         })
     }
 
     /// Writes a metric with one series per route.
-    fn single<T: EncodeMetric>(
+    fn write_per_route<T: EncodeMetric>(
         &mut self,
         metric: &Metric,
         read: impl Fn(&RouteHandle, &Counters) -> T,
@@ -193,7 +194,7 @@ impl RouteEncoder<'_> {
     }
 
     /// Writes a metric with two labels. `read` returns a series for each value of the second one.
-    fn labelled<T: EncodeMetric>(
+    fn write_labelled<T: EncodeMetric>(
         &mut self,
         metric: &Metric,
         read: impl for<'r> Fn(&'r RouteHandle, &Counters) -> Vec<(&'r str, T)>,

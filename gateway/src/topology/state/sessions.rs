@@ -1,6 +1,7 @@
-//! The client sessions of all listeners, under numbers that are unique in the process.
+//! Lists and ends the client sessions of all listeners, and gives each a number that is unique in
+//! the process.
 //!
-//! Each adapter numbers its own sessions below 2^40, and the bits above identify the adapter.
+//! Each adapter numbers its own sessions below 2^40, and the higher bits identify the adapter.
 //! Clients in the [`ClientRegistry`] have numbers above all of those.
 
 use serde::Serialize;
@@ -94,8 +95,8 @@ fn registered_session(number: u64, client: &dyn Client) -> ClientSession {
 impl GatewayState {
     /// Adds the registry's clients to the sessions. Later calls have no effect.
     pub fn set_client_registry(&self, registry: ClientRegistry) {
-        // The registry counts from 0. A random base keeps a number from before a restart from
-        // ending another client's session.
+        // The registry counts from 0. The random base prevents a session number from before a
+        // restart from referring to a different client afterwards.
         let base = REGISTRY_BASE + u64::from(rand::random::<u32>());
         self.client_registry.get_or_init(|| (registry, base));
     }
@@ -109,8 +110,10 @@ impl GatewayState {
                 self.session_base(&component.adapter),
                 component.adapter.protocol,
             );
-            let own = component.handle.sessions().into_iter();
-            sessions.extend(own.map(|session| SessionInfo::new(base, protocol, session)));
+            let component_sessions = component.handle.sessions().into_iter();
+            sessions.extend(
+                component_sessions.map(|session| SessionInfo::new(base, protocol, session)),
+            );
         }
         if let Some((registry, base)) = self.client_registry.get() {
             sessions.extend(registry.clients().into_iter().map(|(number, client)| {
@@ -124,7 +127,7 @@ impl GatewayState {
         sessions.sort_by_key(|session| session.number);
         // Components of one adapter may share a session table.
         sessions.dedup_by_key(|session| session.number);
-        let configured = self.configured.load();
+        let configured = self.active_config.load();
         for session in &mut sessions {
             if let Some(instance) = session
                 .listener
@@ -152,14 +155,15 @@ impl GatewayState {
                 .inspect(|client| client.disconnect())
                 .is_some();
         }
-        let own_number = number % (1 << SESSION_BITS);
+        let local_number = number % (1 << SESSION_BITS);
         self.components().iter().any(|component| {
-            self.session_base(&component.adapter) == number - own_number
-                && component.handle.end_session(own_number, purge)
+            self.session_base(&component.adapter) == number - local_number
+                && component.handle.end_session(local_number, purge)
         })
     }
 
-    /// Returns the number of an adapter's session 0. It does not change with a reload.
+    /// Returns the offset that is added to an adapter's session numbers. It does not change with a
+    /// reload.
     fn session_base(&self, adapter: &AnyAdapter) -> u64 {
         let loaded = self.reloads.loaded();
         let listeners = loaded.input.adapters.iter();

@@ -1,8 +1,12 @@
 //! Pushes a route's messages to one weida peer.
 //!
-//! Messages are written one after the other, each on its own stream, and confirmed concurrently by
-//! the transport's receipt or the peer's report. Neither wait has a timeout: a message is resent
-//! only after the peer has rejected it or the connection has ended.
+//! Messages are written one after the other, each on its own stream. They are confirmed
+//! concurrently, either by a transport receipt or by a delivery report from the peer's application
+//! (`docs/wire-protocol.md#cursors`). Neither wait has a timeout: a message is resent only after
+//! the peer has rejected it or the connection has ended.
+//!
+//! A peer counts as a gateway only if it announces the gateway capability, which older gateways do
+//! not.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -22,18 +26,22 @@ use weida_bridge::{
 
 use super::super::dial::LinkState;
 use super::super::errors::SendFailure;
-use super::super::extension::{EncodedMetadata, MetadataEncoder, Sequence, needs_gateway};
+use super::super::extension::{
+    EncodedMetadata, MetadataEncoder, Sequence, gateway_required_failure,
+};
 use super::super::streamed;
 use super::{BATCH, write_payload};
 use crate::topology::route::RouteHandle;
 
-/// How long a peer that is not a gateway may send no report before the route is marked as failed.
+/// How long to wait for the first delivery report from a peer that is not a gateway, before the
+/// route is marked as failed.
 const REPORT_WARNING_DELAY: Duration = Duration::from_secs(3);
-/// How long a resent message waits for its next attempt, after a peer that is not a current gateway
-/// has ended its report without a result. That peer may have delivered every copy.
+/// Delay before another attempt if a peer that is not a gateway ends the delivery report of a
+/// resent message without a result. Such a peer may have delivered every attempt, so retrying at
+/// once could flood it with duplicates.
 const RESEND_DELAY: Duration = Duration::from_secs(10);
-/// How long a peer that is not a current gateway has to reject a path, in addition to two round
-/// trips.
+/// How long to wait, in addition to two round trips, for a peer that is not a gateway to reject the
+/// path.
 const PATH_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// Pushes a route's messages to one address.
@@ -53,7 +61,7 @@ impl PushSink {
         let mut state = PushState::new(&self, config.sink_route().ack_on);
         let mut link_states = self.link.subscribe();
         let mut stopped = pin!(stop.cancelled());
-        let mut silence = pin!(sleep(REPORT_WARNING_DELAY));
+        let mut report_timer = pin!(sleep(REPORT_WARNING_DELAY));
         let mut writing = pin!(Fuse::terminated());
         let mut unconfirmed = FuturesUnordered::new();
         let mut batch = Vec::new();
@@ -65,7 +73,7 @@ impl PushSink {
                     return;
                 }
                 if state.expects_first_report() && !state.unsent.is_empty() {
-                    silence
+                    report_timer
                         .as_mut()
                         .reset(Instant::now() + REPORT_WARNING_DELAY);
                 }
@@ -74,20 +82,22 @@ impl PushSink {
                 && let Some(push) = state.next_push(&mut encoder)
             {
                 if push.delivery.envelope.body.is_some() {
-                    // A body arrives at its source's pace, and must not delay other keys.
+                    // A streamed body arrives at its source's pace, so write it concurrently. It
+                    // must not delay messages with other ordering keys.
                     let sent = async move { push.write(pusher, link).await.confirm().await };
                     unconfirmed.push(Either::Right(Box::pin(sent)));
                     continue;
                 }
                 writing.set(push.write(pusher, link).fuse());
                 if let Some(written) = writing.as_mut().now_or_never() {
-                    state.note_written(&written);
+                    state.record_written(&written);
                     unconfirmed.push(confirm(written));
                 }
             }
             let is_busy = !writing.is_terminated() || !unconfirmed.is_empty();
-            let may_be_silent =
-                is_busy && state.expects_first_report() && (state.is_closed || !state.is_silent);
+            let awaits_first_report = is_busy
+                && state.expects_first_report()
+                && (state.is_closed || !state.is_missing_reports);
             let capacity = if writing.is_terminated() {
                 state.capacity()
             } else {
@@ -105,13 +115,14 @@ impl PushSink {
                     state.link_changed(link_state, pusher.peers_have_capability());
                 }
                 written = &mut writing => {
-                    state.note_written(&written);
+                    state.record_written(&written);
                     unconfirmed.push(confirm(written));
                 }
-                () = &mut silence, if may_be_silent => match state.is_closed {
-                    // The next sink, whose `ack_on` may suit this peer, resends the messages.
+                () = &mut report_timer, if awaits_first_report => match state.is_closed {
+                    // The sink was closed by a reload. Its replacement resends the messages,
+                    // possibly with an `ack_on` that this peer supports.
                     true => return,
-                    false => state.report_silence(),
+                    false => state.fail_for_missing_reports(),
                 },
                 taken = self.sink.recv_many(&mut batch, capacity), if !state.is_closed => {
                     state.unsent.extend(batch.drain(..));
@@ -134,19 +145,20 @@ struct PushState {
     ack_on: AckOn,
     unsent: VecDeque<Delivery>,
     delivered: Vec<(DeliveryId, Outcome)>,
-    /// The keys that have unconfirmed transfers.
+    /// The ordering keys that have unconfirmed transfers.
     keys: HashMap<u64, KeyTransfers>,
-    /// Distinguishes the sequences of this sink from those of others on the same connection.
-    sender: u64,
+    /// A random ID that distinguishes this sink's sequences from those of other sinks on the same
+    /// connection.
+    sender_id: u64,
     is_connected: bool,
     is_gateway: bool,
-    /// Whether the peer has had time to reject the path since it connected or last rejected a
+    /// Whether the peer has had time to reject the path. Reset when the peer connects or fails a
     /// message.
     is_path_checked: bool,
-    /// Whether the peer has reported a message on this connection.
+    /// Whether the peer has sent a delivery report on this connection.
     has_reported: bool,
     /// Whether the route is marked as failed because the peer sends no reports.
-    is_silent: bool,
+    is_missing_reports: bool,
     is_closed: bool,
 }
 
@@ -155,10 +167,10 @@ struct PushState {
 struct KeyTransfers {
     unconfirmed: usize,
     next_number: u64,
-    /// Whether a streamed body is in flight or in `waiting`. It is sent alone, to preserve the
-    /// order.
-    has_body: bool,
-    /// Messages that wait until all transfers are confirmed.
+    /// Whether a message with a streamed body is in flight or in `waiting`. Such a message is sent
+    /// alone, to preserve the order.
+    has_streamed_body: bool,
+    /// Messages that are held back until all of this key's transfers are confirmed.
     waiting: Vec<Delivery>,
 }
 
@@ -172,12 +184,12 @@ impl PushState {
             unsent: VecDeque::new(),
             delivered: Vec::new(),
             keys: HashMap::new(),
-            sender: rand::random(),
+            sender_id: rand::random(),
             is_connected: false,
             is_gateway: false,
             is_path_checked: false,
             has_reported: false,
-            is_silent: false,
+            is_missing_reports: false,
             is_closed: false,
         }
     }
@@ -196,14 +208,19 @@ impl PushState {
             && !self.has_reported
     }
 
-    const fn note_written(&mut self, written: &WrittenTransfer) {
-        // Only writing a payload reveals that the peer has stopped the stream.
+    const fn record_written(&mut self, written: &WrittenTransfer) {
+        // An empty payload does not check the path, because only writing payload bytes reveals that
+        // the peer has stopped the stream.
         self.is_path_checked |= written.receipt.is_ok() && written.bytes > 0;
     }
 
     fn link_changed(&mut self, state: ConnectionState, is_gateway: bool) {
         self.is_connected = matches!(state, ConnectionState::Connected);
-        (self.has_reported, self.is_silent, self.is_path_checked) = (false, false, false);
+        (
+            self.has_reported,
+            self.is_missing_reports,
+            self.is_path_checked,
+        ) = (false, false, false);
         if self.is_connected {
             self.is_gateway = is_gateway;
             self.sink.set_preserves_order(is_gateway);
@@ -213,8 +230,8 @@ impl PushState {
         self.sink.set_state(state);
     }
 
-    fn report_silence(&mut self) {
-        self.is_silent = true;
+    fn fail_for_missing_reports(&mut self) {
+        self.is_missing_reports = true;
         let reason = format!(
             "the weida peer {} sends no delivery reports; make it report `{}`, or set \
              ack_on = \"receipt\" (it may also be paused, or have no endpoint at this path)",
@@ -230,9 +247,9 @@ impl PushState {
             let is_streamed = delivery.envelope.body.is_some();
             if self.is_gateway
                 && let Some(key) = self.keys.get_mut(&delivery.key)
-                && (is_streamed || key.has_body)
+                && (is_streamed || key.has_streamed_body)
             {
-                key.has_body = true;
+                key.has_streamed_body = true;
                 key.waiting.push(delivery);
                 continue;
             }
@@ -256,12 +273,12 @@ impl PushState {
             let key = self.keys.entry(delivery.key).or_default();
             if self.is_gateway {
                 let sequence = Sequence {
-                    id: self.sender ^ delivery.key,
+                    id: self.sender_id ^ delivery.key,
                     number: key.next_number,
                 };
-                encoded.order(delivery.key, level.map(|_| sequence));
+                encoded.set_ordering(delivery.key, level.map(|_| sequence));
                 key.next_number += 1;
-                key.has_body = is_streamed;
+                key.has_streamed_body = is_streamed;
             }
             key.unconfirmed += 1;
             let is_checked = self.is_gateway || self.is_path_checked || self.ack_on == AckOn::Sent;
@@ -270,7 +287,7 @@ impl PushState {
                 encoded,
                 ack_on: self.ack_on,
                 to_gateway: self.is_gateway,
-                checks_path: !is_checked && !is_streamed,
+                waits_for_path_check: !is_checked && !is_streamed,
             });
         }
     }
@@ -295,15 +312,15 @@ impl PushState {
         }
         if !self.delivered.is_empty() {
             (self.has_reported, self.is_path_checked) = (true, true);
-            if std::mem::take(&mut self.is_silent) {
+            if std::mem::take(&mut self.is_missing_reports) {
                 self.sink.set_state(ConnectionState::Connected);
             }
             self.sink.complete(self.delivered.drain(..));
         }
     }
 
-    /// Returns to the route the unsent messages that would overtake the resend of a failed message
-    /// of `key`.
+    /// After a message with this ordering key has failed, returns to the route the unsent messages
+    /// that would otherwise overtake its resend.
     fn requeue_successors(&mut self, key: u64, failure: &SendFailure) {
         match failure {
             SendFailure::Draining => {
@@ -335,7 +352,7 @@ impl PushState {
     }
 }
 
-/// Returns the level to request a report for, or `None` if the transport confirms the message.
+/// Returns the level for which to request a delivery report, or `None` if `ack_on` needs no report.
 const fn report_level(ack_on: AckOn) -> Option<Acknowledgement> {
     match ack_on {
         AckOn::Sent | AckOn::Receipt | AckOn::Reply => None,
@@ -351,9 +368,10 @@ struct EncodedPush {
     encoded: EncodedMetadata,
     ack_on: AckOn,
     to_gateway: bool,
-    /// Whether to pause between header and payload. A peer rejects a path by stopping the stream,
-    /// which the sender cannot detect once the transport has acknowledged the whole transfer.
-    checks_path: bool,
+    /// Whether to pause between the header and the payload, so that the peer can reject the path. A
+    /// peer does that by stopping the stream, which the sender cannot detect once the transport has
+    /// acknowledged the whole transfer.
+    waits_for_path_check: bool,
 }
 
 impl EncodedPush {
@@ -366,7 +384,9 @@ impl EncodedPush {
             let needs_capability = meta.needs_capability;
             let mut transfer = match link.while_connected(pusher.open(meta)).await {
                 Ok(transfer) => transfer,
-                Err(Error::Unsupported) if needs_capability => return Err(needs_gateway(envelope)),
+                Err(Error::Unsupported) if needs_capability => {
+                    return Err(gateway_required_failure(envelope));
+                }
                 // Gateways accept every header that the encoder produces.
                 Err(Error::LimitExceeded(None))
                     if !self.to_gateway && !envelope.headers.is_empty() =>
@@ -377,7 +397,7 @@ impl EncodedPush {
                 Err(error) => return Err(SendFailure::from_error(&error, None)),
             };
             cursors = transfer.cursors();
-            if self.checks_path {
+            if self.waits_for_path_check {
                 let connections = pusher.connection_stats();
                 let transports = connections.iter().filter_map(|stats| stats.transport);
                 let rtt = transports.map(|transport| transport.path.rtt).max();
@@ -390,7 +410,7 @@ impl EncodedPush {
                     DropCause::Expired => {
                         SendFailure::Unavailable("the streamed body stalled".into())
                     }
-                    cause => SendFailure::dropped(cause, "the streamed body broke off"),
+                    cause => SendFailure::dropped(cause, "the streamed body was interrupted"),
                 };
                 written = streamed.map_err(body_failure)?;
                 bytes += body.bytes_read();
@@ -399,8 +419,9 @@ impl EncodedPush {
             let finished = written.and_then(|()| transfer.finish());
             let may_be_poison = !self.to_gateway && cursors.is_some() && !envelope.at_most_once;
             finished.map_err(|error| match error {
-                // The peer cannot have received the whole message, but the message may have made it
-                // close the connection.
+                // The peer cannot have received the whole message, but the message may have caused
+                // it to close the connection. Report it as lost, so that it counts toward
+                // `dead_letter.max_attempts`.
                 Error::ConnectionLost(_) if may_be_poison && stop.is_none() => SendFailure::Lost,
                 error => SendFailure::from_error(&error, stop),
             })
@@ -418,7 +439,7 @@ impl EncodedPush {
     }
 }
 
-/// A transfer whose writing has ended.
+/// A transfer that has been written, or that failed while being written.
 struct WrittenTransfer {
     receipt: Result<weida::Delivery, SendFailure>,
     cursors: Option<Cursors>,
@@ -438,7 +459,7 @@ struct Confirmation {
 }
 
 impl WrittenTransfer {
-    /// Waits until the peer has accepted the message, or can no longer do so on this connection.
+    /// Waits until the peer has confirmed the message, or can no longer do so on this connection.
     async fn confirm(self) -> Confirmation {
         let receipt = async {
             let receipt = self.receipt?;
@@ -458,13 +479,14 @@ impl WrittenTransfer {
                     from_gateway: self.to_gateway,
                     is_resend: self.is_resend,
                 };
-                report.result(receipt).await
+                report.wait_for_result(receipt).await
             }
             None => receipt.await,
         };
         let result = result.map_err(|failure| match failure {
             // A gateway holds messages while its own destination is down, and never closes a
-            // connection because of one. An unstable link must not make them poison messages.
+            // connection because of a message. So do not count this toward
+            // `dead_letter.max_attempts`, or an unstable link would dead-letter healthy messages.
             SendFailure::Lost if self.to_gateway && self.is_resend => {
                 SendFailure::Unavailable("the connection was lost".into())
             }
@@ -485,7 +507,7 @@ struct PendingReport {
 }
 
 impl PendingReport {
-    async fn result(
+    async fn wait_for_result(
         mut self,
         receipt: impl Future<Output = Result<Outcome, SendFailure>>,
     ) -> Result<Outcome, SendFailure> {
@@ -497,8 +519,8 @@ impl PendingReport {
                     return self.result_at_end(receipt).await;
                 },
                 received = &mut receipt => match received {
-                    // A gateway uses this stop code for every rejection, and sends the reason in
-                    // its report.
+                    // A gateway stops the stream with the same code for every rejection. Keep
+                    // waiting, because its report has the actual reason.
                     Err(SendFailure::Final(Outcome::Refused(_), _)) if self.from_gateway => {}
                     Err(SendFailure::Lost) | Ok(_) => {}
                     Err(failure) => return Err(failure),
@@ -512,21 +534,22 @@ impl PendingReport {
         })
     }
 
-    /// Interprets a report that has ended below the requested level.
+    /// Interprets a delivery report that ended without reaching the requested level.
     async fn result_at_end(
         &self,
         receipt: impl Future<Output = Result<Outcome, SendFailure>>,
     ) -> Result<Outcome, SendFailure> {
         let is_accepted = self.has_reached(Acknowledgement::Accepted);
         if self.from_gateway && is_accepted {
-            // Its route has released the message at the highest level that its destination has.
+            // The receiving gateway has delivered the message with the highest level that its own
+            // destination supports.
             return Ok(Outcome::Accepted);
         }
         if let Some(code) = self.cursors.offset(REFUSED_LEVEL) {
             return Err(SendFailure::from_code(code));
         }
         let delay = match (is_accepted, self.is_resend) {
-            // The peer has the message, so this connection gets no second copy.
+            // The peer has accepted the message, so never resend it on this connection.
             (true, _) => Duration::MAX,
             (false, true) => RESEND_DELAY,
             (false, false) => Duration::ZERO,

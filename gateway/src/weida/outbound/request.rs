@@ -17,7 +17,8 @@ use weida_bridge::{
 use super::super::dial::LinkState;
 use super::super::errors::SendFailure;
 use super::super::extension::{
-    EncodedMetadata, MetadataEncoder, decode, max_prefix_bytes, needs_gateway, set_payload,
+    EncodedMetadata, MetadataEncoder, decode, gateway_required_failure, max_prefix_bytes,
+    set_payload,
 };
 use super::{BATCH, write_payload};
 use crate::topology::route::RouteHandle;
@@ -84,7 +85,8 @@ struct ExchangeContext<'a> {
 }
 
 impl ExchangeContext<'_> {
-    /// Completes one delivery. Dropping the exchange cancels the request at the replier.
+    /// Sends one request and completes its delivery. Dropping the future cancels the request at the
+    /// replier.
     async fn run(&self, delivery: Delivery, encoded: EncodedMetadata) {
         let abandoned = async {
             loop {
@@ -124,26 +126,32 @@ impl ExchangeContext<'_> {
         let (mut transfer, reply) = match self.link.while_connected(self.requester.open(meta)).await
         {
             Ok(exchange) => exchange,
-            Err(Error::Unsupported) if prefix.is_some() => return Err(needs_gateway(envelope)),
-            Err(error) => return Err(failure(&error, None)),
+            Err(Error::Unsupported) if prefix.is_some() => {
+                return Err(gateway_required_failure(envelope));
+            }
+            Err(error) => return Err(classify_error(&error, None)),
         };
         let send = async {
             let written = write_payload(&mut transfer, prefix, envelope.payload.clone()).await;
             let stop = transfer.stop_reason();
             let finished = written.and_then(|()| transfer.finish());
-            finished.map(drop).map_err(|error| failure(&error, stop))
+            finished
+                .map(drop)
+                .map_err(|error| classify_error(&error, stop))
         };
         // A replier may reply or reject before it has read the whole request.
         let (sent, reply) = tokio::join!(send, reply.recv_detailed());
         match reply {
             Ok(reply) => self.read(reply).await,
-            Err(error) => Err(match (failure(error.error(), error.stop_reason()), sent) {
-                // A request that was not written completely was not executed.
-                (SendFailure::Lost, Err(unsent)) | (_, Err(unsent @ SendFailure::Draining)) => {
-                    unsent
-                }
-                (failed, _) => failed,
-            }),
+            Err(error) => Err(
+                match (classify_error(error.error(), error.stop_reason()), sent) {
+                    // A request that was not written completely was not executed.
+                    (SendFailure::Lost, Err(unsent)) | (_, Err(unsent @ SendFailure::Draining)) => {
+                        unsent
+                    }
+                    (failed, _) => failed,
+                },
+            ),
         }
     }
 
@@ -155,7 +163,7 @@ impl ExchangeContext<'_> {
             .await
             .map_err(|error| match error {
                 Error::LimitExceeded(None) => too_large(),
-                other => no_reply(format!("the reply broke off: {other}")),
+                other => no_reply(format!("the reply was interrupted: {other}")),
             })?;
         let mut envelope = decode(reply.meta(), Instant::now());
         set_payload(&mut envelope, reply.meta(), bytes.into())
@@ -167,15 +175,15 @@ impl ExchangeContext<'_> {
             payload: envelope.payload,
             content_type: envelope.content_type,
             headers: envelope.headers,
-            achieved: reply.meta().achieved.map(level),
+            achieved: reply.meta().achieved.map(level_of),
             peer: envelope.peer,
         }))
     }
 }
 
-/// Classifies the error of an exchange. Unlike a message, a request does not wait for an endpoint
-/// to appear.
-fn failure(error: &Error, stop: Option<StopReason>) -> SendFailure {
+/// Classifies the error of a request. Unlike a one-way message, a request is not retried until the
+/// peer has an endpoint at the path.
+fn classify_error(error: &Error, stop: Option<StopReason>) -> SendFailure {
     let refused = |refusal| SendFailure::refused(refusal, error.to_string());
     match error {
         Error::UnknownEndpoint => refused(Refusal::UnknownEndpoint),
@@ -193,7 +201,7 @@ fn no_reply(reason: impl Into<String>) -> SendFailure {
     SendFailure::Final(Outcome::Indeterminate, reason.into())
 }
 
-const fn level(achieved: Acknowledgement) -> Level {
+const fn level_of(achieved: Acknowledgement) -> Level {
     match achieved {
         Acknowledgement::None | Acknowledgement::TransportReceipt => Level::Receipt,
         Acknowledgement::Accepted => Level::Accepted,

@@ -26,33 +26,34 @@ use crate::topology::route::{RouteHandle, RouteShared};
 use crate::weida::acl::ListenerAcl;
 use crate::weida::report::{DeliveryReport, ReportQueue};
 
-/// Maximum number of unread transfers that a full route accepts from the runtime. Further ones stay
-/// with their connections, which then count against the listener's limits even after they have
-/// closed.
+/// Maximum number of unread transfers that the source takes from the runtime while its route is
+/// full. Further transfers stay queued in their connections, which then count against the
+/// listener's limits even after they have closed.
 const MAX_UNREAD_WHILE_FULL: usize = 1024;
 /// Interval between checks for unread transfers of lost connections.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A puller, and the transfers that have been accepted from it. It outlives reloads.
+/// A puller, and the transfers that have been taken from it but not yet pushed into a route. It is
+/// kept across reloads.
 pub(in crate::weida) struct PullEndpoint {
     puller: Puller,
     /// Locked by the source that reads the endpoint.
-    intake: tokio::sync::Mutex<Intake>,
-    /// Cancelled when another source is waiting for `intake`.
+    queue: tokio::sync::Mutex<PullQueue>,
+    /// Cancelled when a newer source is waiting for `queue`.
     superseded: Mutex<CancellationToken>,
 }
 
-struct Intake {
+struct PullQueue {
     unread: FairQueue<SenderKey, (IncomingTransfer, Instant)>,
     reader: PayloadReader<ReadPermit>,
     sequences: Sequences<(ConnectionId, u64)>,
-    /// The route that has the earlier messages of those sequences.
+    /// The route that received the earlier messages of `sequences`.
     route: Weak<RouteShared>,
 }
 
 impl PullEndpoint {
     pub(in crate::weida) fn new(puller: Puller) -> Self {
-        let intake = Intake {
+        let queue = PullQueue {
             unread: FairQueue::new(usize::MAX),
             reader: PayloadReader::default(),
             sequences: Sequences::default(),
@@ -60,13 +61,13 @@ impl PullEndpoint {
         };
         Self {
             puller,
-            intake: intake.into(),
+            queue: queue.into(),
             superseded: Mutex::default(),
         }
     }
 
-    /// Signals the current source to hand over, and returns the token that signals the caller in
-    /// turn.
+    /// Signals the current source to release `queue`. Returns the token with which the next source
+    /// will signal the caller.
     fn supersede(&self) -> CancellationToken {
         let mut current = self.superseded.lock();
         std::mem::take(&mut *current).cancel();
@@ -84,7 +85,7 @@ impl fmt::Debug for PullEndpoint {
 pub(in crate::weida) struct PullSource {
     pub(in crate::weida) route: Arc<RouteHandle>,
     pub(in crate::weida) puller: Arc<PullEndpoint>,
-    /// The largest payload.
+    /// Maximum payload size, in bytes.
     pub(in crate::weida) max_bytes: usize,
     pub(in crate::weida) acl: ListenerAcl,
     pub(in crate::weida) source: SourceHandle,
@@ -93,18 +94,19 @@ pub(in crate::weida) struct PullSource {
 impl PullSource {
     /// Accepts transfers until `stop` is cancelled.
     ///
-    /// Transfers that have arrived by then are still read, or left to the next source, and
-    /// reported. [`DeliveryReports::finished`](crate::topology::route::DeliveryReports::finished)
-    /// waits for that.
+    /// Transfers that have arrived by then are still read and reported in a background task, or
+    /// left to the next source.
+    /// [`DeliveryReports::finished`](crate::topology::route::DeliveryReports::finished) waits for
+    /// that task.
     pub(in crate::weida) async fn run(self, stop: CancellationToken) {
         let route = Arc::clone(&self.route);
-        let mut work = Box::pin(self.work(stop.clone()));
+        let mut work = Box::pin(self.read_and_report(stop.clone()));
         if stop.run_until_cancelled(&mut work).await.is_none() {
             route.reports().spawn(work);
         }
     }
 
-    async fn work(self, stop: CancellationToken) {
+    async fn read_and_report(self, stop: CancellationToken) {
         let superseded = self.puller.supersede();
         let mut source = PullReader {
             route: &self.route,
@@ -116,42 +118,44 @@ impl PullSource {
             reporters: HashMap::new(),
             next_tag: 0,
         };
-        let mut intake = self.puller.intake.lock().await;
+        let mut queue = self.puller.queue.lock().await;
         let route = Arc::downgrade(self.route.shared());
-        if !std::mem::replace(&mut intake.route, route).ptr_eq(&intake.route) {
-            // The previous route may still return messages, which later ones must not overtake.
-            intake.sequences.interrupt_all();
+        if !std::mem::replace(&mut queue.route, route).ptr_eq(&queue.route) {
+            // Another route has taken over the path. The previous route may still reject messages,
+            // and later messages must not overtake their resends.
+            queue.sequences.interrupt_all();
         }
-        source.read(&mut intake, &stop, &superseded).await;
-        drop(intake);
+        source.read(&mut queue, &stop, &superseded).await;
+        drop(queue);
         let PullReader {
             mut handle,
             mut reports,
             mut reporters,
             ..
         } = source;
-        // The path of a removed route is released before its last reports are sent.
+        // Release the path now, so that a removed route does not keep it bound while it sends its
+        // last reports.
         drop(self.puller);
         let mut acks = Vec::new();
         while !reporters.is_empty() || !reports.is_empty() {
             tokio::select! {
-                () = handle.acks(&mut acks) => report(&mut acks, &mut reporters, &mut reports),
+                () = handle.acks(&mut acks) => send_reports(&mut acks, &mut reporters, &mut reports),
                 Some(()) = reports.next() => {}
             }
         }
     }
 }
 
-/// The reporter and payload size of each message that the route has not released.
+/// The reporter and the transfer size of each message that the route has not acknowledged yet.
 type Reporters = HashMap<AckTag, (Reporter, u64)>;
 
-fn report(acks: &mut Vec<Ack>, reporters: &mut Reporters, reports: &mut ReportQueue<'_>) {
+fn send_reports(acks: &mut Vec<Ack>, reporters: &mut Reporters, reports: &mut ReportQueue<'_>) {
     for ack in acks.drain(..) {
         let Some((reporter, bytes)) = reporters.remove(&ack.tag) else {
             continue;
         };
         let report = match ack.action {
-            AckAction::Acknowledge => DeliveryReport::Released(ack.outcome.reached(), bytes),
+            AckAction::Acknowledge => DeliveryReport::Acknowledged(ack.outcome.reached(), bytes),
             AckAction::Reject => DeliveryReport::Refused(rejection_code(&ack.outcome)),
             AckAction::Requeue => DeliveryReport::Refused(codes::CANCELED),
         };
@@ -171,11 +175,11 @@ struct PullReader<'a, 'p> {
 }
 
 impl PullReader<'_, '_> {
-    /// Reads until the source is stopped and the route has admitted everything that was read.
-    /// Unread transfers remain only if the source is `superseded`.
+    /// Reads until the source is stopped and the route has accepted everything that was read.
+    /// Leaves unread transfers behind only if a newer source takes over (`superseded`).
     async fn read(
         &mut self,
-        intake: &mut Intake,
+        queue: &mut PullQueue,
         stop: &CancellationToken,
         superseded: &CancellationToken,
     ) {
@@ -186,36 +190,37 @@ impl PullReader<'_, '_> {
         let mut acks = Vec::new();
         loop {
             if !is_superseded {
-                self.start_reads(intake);
+                self.start_reads(queue);
             }
-            let is_drained = intake.unread.is_empty() && intake.reader.is_empty();
+            let is_drained = queue.unread.is_empty() && queue.reader.is_empty();
             if is_stopped && (is_superseded || is_drained) && self.handle.backlog() == 0 {
                 return;
             }
-            let accepts = !is_stopped && self.may_accept(intake);
+            let may_accept = !is_stopped && self.may_accept(queue);
             tokio::select! {
                 biased;
                 () = &mut stopped, if !is_stopped => {
                     is_stopped = true;
-                    // Their senders may have receipts for the transfers that are queued.
-                    self.accept_queued(intake, usize::MAX, Instant::now());
+                    // Take the transfers that are already queued, because their senders may have
+                    // transport receipts for them.
+                    self.accept_queued(queue, usize::MAX, Instant::now());
                 }
                 () = &mut superseded, if is_stopped && !is_superseded => is_superseded = true,
                 () = self.handle.acks(&mut acks) => {
-                    report(&mut acks, &mut self.reporters, &mut self.reports);
+                    send_reports(&mut acks, &mut self.reporters, &mut self.reports);
                 }
                 Some(()) = self.reports.next() => {}
-                Some(received) = intake.reader.next(), if !is_superseded => {
-                    self.push(intake, received);
+                Some(received) = queue.reader.next(), if !is_superseded => {
+                    self.push(queue, received);
                 }
-                _ = sweep.tick(), if !intake.unread.is_empty() => {
-                    intake.unread.retain(|_, (transfer, _)| !is_abandoned(transfer));
+                _ = sweep.tick(), if !queue.unread.is_empty() => {
+                    queue.unread.retain(|_, (transfer, _)| !is_abandoned(transfer));
                 }
-                transfer = self.puller.recv(), if accepts => match transfer {
+                transfer = self.puller.recv(), if may_accept => match transfer {
                     Ok(transfer) => {
                         let now = Instant::now();
-                        self.accept(intake, transfer, now);
-                        self.accept_queued(intake, BATCH - 1, now);
+                        self.accept(queue, transfer, now);
+                        self.accept_queued(queue, BATCH - 1, now);
                         tokio::task::coop::consume_budget().await;
                     }
                     Err(_closed) => is_stopped = true,
@@ -224,71 +229,71 @@ impl PullReader<'_, '_> {
         }
     }
 
-    fn may_accept(&self, intake: &Intake) -> bool {
+    fn may_accept(&self, queue: &PullQueue) -> bool {
         match has_capacity(&self.handle) {
-            true => !intake.unread.is_full(),
-            false => intake.unread.len() < MAX_UNREAD_WHILE_FULL,
+            true => !queue.unread.is_full(),
+            false => queue.unread.len() < MAX_UNREAD_WHILE_FULL,
         }
     }
 
-    fn accept_queued(&mut self, intake: &mut Intake, max: usize, now: Instant) {
+    fn accept_queued(&mut self, queue: &mut PullQueue, max: usize, now: Instant) {
         for _ in 0..max {
-            if intake.unread.is_full() {
+            if queue.unread.is_full() {
                 break;
             }
             let Some(Ok(transfer)) = self.puller.recv().now_or_never() else {
                 break;
             };
-            self.accept(intake, transfer, now);
+            self.accept(queue, transfer, now);
         }
     }
 
     /// Queues a transfer for reading, unless the ACL denies its sender or it is out of sequence.
-    fn accept(&mut self, intake: &mut Intake, transfer: IncomingTransfer, now: Instant) {
+    fn accept(&mut self, queue: &mut PullQueue, transfer: IncomingTransfer, now: Instant) {
         let sequence = extension::sequence(transfer.meta());
         let sequence = sequence.map(|s| ((transfer.connection(), s.id), s.number));
         if !self.acl.may_publish(&transfer, self.puller.path()) {
             if let Some((id, _)) = sequence {
-                intake.sequences.interrupt(id);
+                queue.sequences.interrupt(id);
             }
             self.route
                 .stats()
                 .record_rejection(RefusedCause::NotAuthorized);
             return self.refuse(&transfer, NOT_AUTHORIZED);
         }
-        if sequence.is_some_and(|(id, number)| !intake.sequences.advance(id, number)) {
+        if sequence.is_some_and(|(id, number)| !queue.sequences.advance(id, number)) {
             // An earlier message was rejected, and this one must not overtake its resend.
             return self.refuse(&transfer, codes::CANCELED);
         }
         let sender = SenderKey::new(transfer.meta().peer, transfer.connection());
-        intake.unread.push(sender, (transfer, now));
+        queue.unread.push(sender, (transfer, now));
     }
 
-    fn start_reads(&mut self, intake: &mut Intake) {
+    fn start_reads(&mut self, queue: &mut PullQueue) {
         while has_capacity(&self.handle)
-            && !intake.reader.is_full()
-            && let Some((permit, (transfer, received_at))) = intake.unread.next()
+            && !queue.reader.is_full()
+            && let Some((permit, (transfer, received_at))) = queue.unread.next()
         {
             if let Some((slot, bytes)) =
-                streamed::reserve_slot(self.route, &transfer, self.max_bytes)
+                streamed::reserve_stream_permit(self.route, &transfer, self.max_bytes)
             {
                 let mut envelope = extension::decode(transfer.meta(), received_at);
                 inbound::record_stats(self.route, &envelope);
                 let reporter = transfer.reporter();
                 envelope.set_body(streamed::read(slot, bytes, transfer));
-                self.offer(envelope, reporter, bytes as u64);
+                self.push_to_route(envelope, reporter, bytes as u64);
                 continue;
             }
             let key = extension::ordering_key(transfer.meta());
-            let reader = &mut intake.reader;
+            let reader = &mut queue.reader;
             if let Some(received) = reader.start(transfer, key, self.max_bytes, received_at, permit)
             {
-                self.push(intake, received);
+                self.push(queue, received);
             }
         }
     }
 
-    fn push(&mut self, intake: &mut Intake, received: ReceivedTransfer<ReadPermit>) {
+    fn push(&mut self, queue: &mut PullQueue, received: ReceivedTransfer<ReadPermit>) {
         let ReceivedTransfer {
             transfer,
             envelope,
@@ -303,15 +308,15 @@ impl PullReader<'_, '_> {
                 return;
             }
             if matches!(error, Some(ReadError::Incomplete | ReadError::Stalled)) {
-                intake.sequences.interrupt(id);
-            } else if intake.sequences.is_interrupted(id) {
+                queue.sequences.interrupt(id);
+            } else if queue.sequences.is_interrupted(id) {
                 return self.refuse(&transfer, codes::CANCELED);
             }
         }
         let reporter = transfer.reporter();
         let Some(error) = error else {
             inbound::record_stats(self.route, &envelope);
-            return self.offer(envelope, reporter, bytes);
+            return self.push_to_route(envelope, reporter, bytes);
         };
         error.record(self.route, self.acl, &transfer);
         let code = match error {
@@ -321,22 +326,23 @@ impl PullReader<'_, '_> {
         };
         match reporter {
             Some(reporter) => self.reports.send(reporter, DeliveryReport::Refused(code)),
-            // The sender may already have a receipt, so it cannot be informed of the rejection.
+            // Without a delivery report, the sender cannot be informed: it may already have its
+            // transport receipt. Let the route dead-letter or count the message instead.
             None if code != codes::CANCELED => {
                 let handle = &mut self.handle;
                 handle.reject(None, envelope, error.cause(), error.reason());
             }
             None => {}
         }
-        if error == ReadError::Stalled && intake.unread.is_full() {
-            self.evict(intake, &transfer);
+        if error == ReadError::Stalled && queue.unread.is_full() {
+            self.evict(queue, &transfer);
         }
     }
 
     /// Rejects the unread transfers of a stalled sender, which would otherwise block other senders.
-    fn evict(&mut self, intake: &mut Intake, stalled: &IncomingTransfer) {
+    fn evict(&mut self, queue: &mut PullQueue, stalled: &IncomingTransfer) {
         let stalled = SenderKey::new(stalled.meta().peer, stalled.connection());
-        intake.unread.retain(|sender, (transfer, _)| {
+        queue.unread.retain(|sender, (transfer, _)| {
             if *sender == stalled {
                 self.route.stats().record_rejection(RefusedCause::Limit);
                 self.refuse(transfer, codes::LIMIT_EXCEEDED);
@@ -345,7 +351,7 @@ impl PullReader<'_, '_> {
         });
     }
 
-    fn offer(&mut self, mut envelope: Envelope, reporter: Option<Reporter>, bytes: u64) {
+    fn push_to_route(&mut self, mut envelope: Envelope, reporter: Option<Reporter>, bytes: u64) {
         envelope.redeliverable = reporter.is_some();
         let tag = reporter.map(|reporter| {
             self.next_tag += 1;

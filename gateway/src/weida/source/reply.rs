@@ -30,7 +30,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(in crate::weida) struct ReplySource {
     pub(in crate::weida) route: Arc<RouteHandle>,
     pub(in crate::weida) replier: Arc<Replier>,
-    /// The largest payload.
+    /// Maximum payload size, in bytes.
     pub(in crate::weida) max_bytes: usize,
     pub(in crate::weida) acl: ListenerAcl,
     pub(in crate::weida) source: SourceHandle,
@@ -125,7 +125,7 @@ impl ReplySource {
     }
 }
 
-/// The requests that are in the route.
+/// The requests that were pushed into the route and are waiting for an outcome.
 #[derive(Default)]
 struct PendingRequests {
     requests: HashMap<AckTag, IncomingRequest>,
@@ -148,7 +148,8 @@ async fn send_reply(route: &RouteHandle, request: IncomingRequest, outcome: Outc
     }
 }
 
-/// Returns the reply for an outcome. A one-way destination yields an empty reply with its level.
+/// Returns the reply for an outcome. If the destination is one-way, the reply is empty and carries
+/// the acknowledgement level that the message reached.
 fn reply(outcome: Outcome) -> Result<(EncodedMetadata, Bytes), ErrorCode> {
     if let Outcome::Reply(reply) = outcome {
         return Ok((encode_reply(&reply), reply.payload));

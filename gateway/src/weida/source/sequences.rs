@@ -1,15 +1,20 @@
-//! Detects gaps in the per-key sequences of pushing gateways.
+//! Detects gaps in the sequence numbers that a pushing gateway attaches to the messages of each
+//! ordering key.
+//!
+//! After a gap, a sequence is *interrupted*: its messages are rejected until the sender restarts it
+//! at 0. This keeps later messages from overtaking the resend of a rejected one.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 
 use smart_default::SmartDefault;
 
-/// A sequence is evicted after at least this many others were used. If it then continues, its
-/// sender has to restart it.
-const GENERATION: usize = 8192;
+/// Maximum number of sequences in each of the two maps. A sequence is evicted only after at least
+/// this many others were used. Its sender must then restart it.
+const GENERATION_SIZE: usize = 8192;
 
-/// The next number of each recently used sequence, or `None` if it was interrupted.
+/// The next expected number of each recently used sequence, or `None` if the sequence is
+/// interrupted.
 #[derive(Debug, SmartDefault)]
 pub(super) struct Sequences<K> {
     current: HashMap<K, Option<u64>>,
@@ -50,7 +55,7 @@ impl<K: Copy + Eq + Hash> Sequences<K> {
     }
 
     fn set(&mut self, id: K, next: Option<u64>) {
-        if self.current.len() >= GENERATION {
+        if self.current.len() >= GENERATION_SIZE {
             self.previous = std::mem::take(&mut self.current);
         }
         self.current.insert(id, next);
@@ -73,10 +78,10 @@ mod tests {
     #[test]
     fn busy_sequence_outlives_idle_ones() {
         let mut sequences = Sequences::default();
-        for number in 0..5 * GENERATION as u64 {
+        for number in 0..5 * GENERATION_SIZE as u64 {
             assert!(sequences.advance(0, number) && sequences.advance(number + 1, 0));
         }
-        assert!(sequences.current.len() + sequences.previous.len() <= 2 * GENERATION);
+        assert!(sequences.current.len() + sequences.previous.len() <= 2 * GENERATION_SIZE);
         assert!(!sequences.advance(1, 1));
     }
 }

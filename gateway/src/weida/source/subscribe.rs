@@ -1,4 +1,5 @@
-//! Routes that subscribe at a remote weida publisher.
+//! The source for routes that subscribe to a remote weida publisher. A *copy* is one published
+//! message, as this subscriber receives it.
 
 use std::future::poll_fn;
 use std::hash::{BuildHasher as _, RandomState};
@@ -20,7 +21,8 @@ use super::super::inbound::{self, PayloadReader, ReceivedTransfer};
 use super::{BATCH, has_capacity};
 use crate::topology::route::RouteHandle;
 
-/// The most copies that wait for a full route while other routes read from the same publisher.
+/// Maximum backlog of a full route while other routes read from the same publisher. Further copies
+/// are dropped for that route.
 const MAX_WAITING: usize = 16;
 
 /// One route that a shared subscriber feeds.
@@ -41,10 +43,11 @@ impl SubscribedRoute {
     }
 }
 
-/// Reads the copies of one remote publisher for every route that subscribes there.
+/// Reads the messages of one remote publisher for all routes that subscribe to it.
 ///
-/// The routes share a subscriber, which holds all their filters, so each copy is matched again
-/// here. A single route that is full stops the reading. One of several loses its copies instead.
+/// The routes share one subscriber with all their filters, so each copy is matched against each
+/// route's filters here. If there is only one route, reading pauses while it is full. With several
+/// routes, a full one drops its copies instead, so that it does not block the others.
 pub(in crate::weida) struct SubscribeSource {
     pub(in crate::weida) subscriber: Arc<Subscriber>,
     pub(in crate::weida) routes: Vec<Arc<SubscribedRoute>>,
@@ -59,7 +62,8 @@ impl SubscribeSource {
             .iter()
             .map(|subscribed| subscribed.source.fork())
             .collect();
-        // Each route rejects what exceeds its own limit.
+        // Read up to the largest limit. Each route then rejects the messages that exceed its own
+        // limit.
         let limits = self
             .routes
             .iter()
@@ -80,7 +84,7 @@ impl SubscribeSource {
             tokio::select! {
                 biased;
                 () = &mut stopped, if !is_stopped => is_stopped = true,
-                () = admit(&mut sources) => {}
+                () = flush_backlogs(&mut sources) => {}
                 Ok(()) = link_states.changed(), if !is_stopped => {
                     let state = link_states.borrow_and_update().clone();
                     sources.iter().for_each(|source| source.set_state(state.clone()));
@@ -128,8 +132,8 @@ impl SubscribeSource {
     }
 }
 
-/// Moves the backlogs into their routes, and waits until one has shrunk.
-async fn admit(sources: &mut [SourceHandle]) {
+/// Moves the backlogs into their routes, and waits until one of them has made progress.
+async fn flush_backlogs(sources: &mut [SourceHandle]) {
     let is_shared = sources.len() > 1;
     poll_fn(|cx| {
         let mut progress = Poll::Pending;

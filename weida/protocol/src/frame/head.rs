@@ -1,4 +1,5 @@
-//! Encoding and decoding of frame heads (preamble and header).
+//! Encoding and decoding of frame heads. A head is the start of a stream: a preamble (magic byte,
+//! frame kind and header length) followed by the CBOR header.
 
 use bytes::{Buf, Bytes, BytesMut};
 

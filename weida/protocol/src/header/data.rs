@@ -72,7 +72,7 @@ impl<'a> DataHeader<'a> {
         let mut keys = reader.header_map()?;
         let mut data = Self::default();
         let mut has_layer = false;
-        let mut tail = (reader.rest(), 0usize);
+        let mut extension_tail = (reader.rest(), 0usize);
         loop {
             let before = reader.rest();
             let Some(key) = reader.key(&mut keys)? else {
@@ -99,15 +99,19 @@ impl<'a> DataHeader<'a> {
                 _ => {
                     reader.skip(key)?;
                     if key >= caps::FIRST_EXTENSION_KEY {
-                        tail.0 = if tail.1 == 0 { before } else { tail.0 };
-                        tail.1 = tail.1.saturating_add(1);
+                        extension_tail.0 = if extension_tail.1 == 0 {
+                            before
+                        } else {
+                            extension_tail.0
+                        };
+                        extension_tail.1 = extension_tail.1.saturating_add(1);
                     }
                 }
             }
         }
         reader.end()?;
-        if tail.1 > 0 {
-            data.extensions = Extensions::from_checked(tail.0, tail.1);
+        if extension_tail.1 > 0 {
+            data.extensions = Extensions::from_checked(extension_tail.0, extension_tail.1);
         }
         match (data.report_id, data.report.is_empty()) {
             (None, false) => return Err(DecodeError::ReportWithoutId),

@@ -22,24 +22,49 @@ pub(super) fn read(reader: &mut Reader<'_>, hello_key: u64) -> Result<GuaranteeS
         }
         let value = reader.uint(key)?;
         match key {
-            0 => set.delivery = level(DeliveryLevel::from_wire(value), "delivery", value)?,
-            1 => {
-                set.acknowledgement =
-                    level(Acknowledgement::from_wire(value), "acknowledgement", value)?;
+            0 => {
+                set.delivery =
+                    require_known_level(DeliveryLevel::from_wire(value), "delivery", value)?
             }
-            2 => set.durability = Some(level(Durability::from_wire(value), "durability", value)?),
+            1 => {
+                set.acknowledgement = require_known_level(
+                    Acknowledgement::from_wire(value),
+                    "acknowledgement",
+                    value,
+                )?;
+            }
+            2 => {
+                set.durability = Some(require_known_level(
+                    Durability::from_wire(value),
+                    "durability",
+                    value,
+                )?)
+            }
             3 => set.replicas = Some(value),
-            4 => set.ordering = level(OrderingMode::from_wire(value), "ordering", value)?,
+            4 => {
+                set.ordering =
+                    require_known_level(OrderingMode::from_wire(value), "ordering", value)?
+            }
             5 => {
-                set.deduplication = level(Deduplication::from_wire(value), "deduplication", value)?;
+                set.deduplication =
+                    require_known_level(Deduplication::from_wire(value), "deduplication", value)?;
             }
             6 => set.dedup_window_ms = Some(value),
-            7 => set.backpressure = level(Backpressure::from_wire(value), "backpressure", value)?,
-            8 => {
-                set.producer_naming =
-                    level(ProducerNaming::from_wire(value), "producer_naming", value)?;
+            7 => {
+                set.backpressure =
+                    require_known_level(Backpressure::from_wire(value), "backpressure", value)?
             }
-            _ => set.control_isolated = level(flag(value), "control_isolated", value)?,
+            8 => {
+                set.producer_naming = require_known_level(
+                    ProducerNaming::from_wire(value),
+                    "producer_naming",
+                    value,
+                )?;
+            }
+            _ => {
+                set.control_isolated =
+                    require_known_level(decode_bool(value), "control_isolated", value)?
+            }
         }
     }
     set.check_wire().map_err(DecodeError::InvalidGuarantees)?;
@@ -76,11 +101,15 @@ pub(super) fn write<B: EncodeBuf>(set: &GuaranteeSet, map: &mut Writer<'_, B>) {
     }
 }
 
-fn level<T>(found: Option<T>, dimension: &'static str, value: u64) -> Result<T, DecodeError> {
+fn require_known_level<T>(
+    found: Option<T>,
+    dimension: &'static str,
+    value: u64,
+) -> Result<T, DecodeError> {
     found.ok_or(DecodeError::UnknownLevel { dimension, value })
 }
 
-const fn flag(value: u64) -> Option<bool> {
+const fn decode_bool(value: u64) -> Option<bool> {
     match value {
         0 => Some(false),
         1 => Some(true),

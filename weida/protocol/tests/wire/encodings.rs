@@ -34,8 +34,8 @@ golden! {
     g2 "G2" Hello Hello = Hello::v0(16_384, 2048);
     g3 "G3" Hello Hello = Hello { capabilities: vec![1], ..Hello::v0(16_384, 2048) };
     g4 "G4" Hello Hello = Hello { capabilities: vec![1, 2], ..Hello::v0(16_384, 2048) };
-    g5 "G5" Hello Hello = hello_with(detect(), 1024);
-    g6 "G6" Hello Hello = hello_with(detect_dedup(), 2048);
+    g5 "G5" Hello Hello = hello_with(gap_detection(), 1024);
+    g6 "G6" Hello Hello = hello_with(gap_detection_with_dedup(), 2048);
     g7 "G7" Hello Hello = hello_with(GuaranteeSet::CORE, 1024);
     g8 "G8" Data DataHeader<'_> = DataHeader::addressed("/t");
     g9 "G9" Data DataHeader<'_> = DataHeader::reply();
@@ -237,18 +237,18 @@ fn check_datagram(id: &str, flow: u64) {
     );
 }
 
-fn detect() -> GuaranteeSet {
+fn gap_detection() -> GuaranteeSet {
     GuaranteeSet {
         ordering: OrderingMode::PerProducerDetect,
         ..GuaranteeSet::CORE
     }
 }
 
-fn detect_dedup() -> GuaranteeSet {
+fn gap_detection_with_dedup() -> GuaranteeSet {
     GuaranteeSet {
         deduplication: Deduplication::Bounded,
         dedup_window_ms: Some(60_000),
-        ..detect()
+        ..gap_detection()
     }
 }
 

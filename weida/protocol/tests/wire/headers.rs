@@ -10,7 +10,7 @@ use weida_protocol::{
     SubscriptionHeader, caps, encode_cursor_record, encode_frame,
 };
 
-use crate::vectors::{ENCODINGS, MAX_HEADER_BYTES, all, hex, row};
+use crate::vectors::{ENCODINGS, MAX_HEADER_BYTES, all_rows, hex, row};
 
 fn frame(kind: FrameKind, header: &impl FrameHeader) -> Vec<u8> {
     let mut frame = Vec::new();
@@ -100,7 +100,7 @@ fn fingerprints_are_never_encoded_as_text() {
             .any(|window| window == fingerprint.as_bytes())
     );
     assert!(!bytes.windows(7).any(|window| window == b"sha256:"));
-    for (id, vector) in all(ENCODINGS) {
+    for (id, vector) in all_rows(ENCODINGS) {
         assert!(
             !vector.bytes[0]
                 .windows(7)
@@ -183,7 +183,8 @@ fn subscribe_requires_bounded_path_and_filter() {
     }
 }
 
-/// There is no frame kind for a subscription verdict, and a version 0 peer rejects any new kind.
+/// The protocol has no frame kind for accepting or rejecting a subscription, and a version 0 peer
+/// rejects any new kind.
 #[test]
 fn only_nine_frame_kinds_are_accepted() {
     let names: Vec<_> = FrameKind::ALL.iter().map(ToString::to_string).collect();

@@ -63,7 +63,7 @@ impl OwnedData {
 }
 
 fn text(max: usize) -> impl Strategy<Value = String> {
-    ".{0,40}".prop_filter("within the cap", move |text| text.len() <= max)
+    ".{0,40}".prop_filter("within the length limit", move |text| text.len() <= max)
 }
 
 fn any_filter() -> impl Strategy<Value = String> {
@@ -199,14 +199,14 @@ fn any_hello() -> impl Strategy<Value = Hello> {
                 offered,
                 strict,
             )| {
-                let core_reached = offered.reaches(&GuaranteeSet::CORE);
+                let satisfies_core = offered.reaches(&GuaranteeSet::CORE);
                 Hello {
                     versions,
                     max_header_bytes,
                     max_transfers,
                     capabilities,
                     required_capabilities: required,
-                    required: if strict || !core_reached {
+                    required: if strict || !satisfies_core {
                         offered
                     } else {
                         GuaranteeSet::CORE
@@ -363,10 +363,10 @@ proptest! {
 
     #[test]
     fn negotiation_is_symmetric(a in any_hello(), b in any_hello()) {
-        let open = |hello: Hello| Hello {
+        let make_compatible = |hello: Hello| Hello {
             versions: vec![0], required_capabilities: vec![], ..hello
         };
-        let (a, b) = (open(a), open(b));
+        let (a, b) = (make_compatible(a), make_compatible(b));
         let (forward, reverse) = (negotiate(&a, &b), negotiate(&b, &a));
         prop_assert_eq!(forward.is_ok(), reverse.is_ok());
         if let (Ok(forward), Ok(reverse)) = (forward, reverse) {

@@ -162,7 +162,8 @@ fn fin_is_a_violation_only_inside_the_preamble() {
     );
 }
 
-/// A reply may be an ERROR or a DATA header without a path, which R43 and R44 reject elsewhere.
+/// A reply may be an ERROR or a DATA header without a path. On other streams, both are rejected
+/// (vectors R43 and R44).
 #[test]
 fn frame_kinds_are_allowed_by_stream_position() {
     assert!(DataHeader::decode(&[0xA0]).is_ok());
@@ -186,7 +187,7 @@ fn frame_kinds_are_allowed_by_stream_position() {
 
 #[test]
 fn violations_convert_to_single_line_protocol_errors() {
-    for (id, vector) in crate::vectors::all(REJECTED) {
+    for (id, vector) in crate::vectors::all_rows(REJECTED) {
         let error = decode_with(vector.decoder, &vector.bytes[0]).unwrap_err();
         let text = weida_core::Error::from(error).to_string();
         assert!(

@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use weida_protocol::fuzzing;
 
-use crate::vectors::{ACCEPTED, ENCODINGS, NEGOTIATION, REJECTED, all};
+use crate::vectors::{ACCEPTED, ENCODINGS, NEGOTIATION, REJECTED, all_rows};
 
 /// Number of mutated inputs per target.
 const MUTATIONS: usize = 14_500;
@@ -69,7 +69,7 @@ fn replay(name: &str, target: fn(&[u8])) {
     assert!(!seeds.is_empty(), "{name} has a corpus");
     for (_, row) in [ENCODINGS, ACCEPTED, REJECTED, NEGOTIATION]
         .into_iter()
-        .flat_map(all)
+        .flat_map(all_rows)
     {
         seeds.extend(row.bytes);
     }

@@ -21,7 +21,7 @@ pub(crate) struct Vector {
 
 /// Returns the rows of `id` in file order. Panics if there are none.
 pub(crate) fn rows(file: &'static str, id: &str) -> Vec<Vector> {
-    let found: Vec<_> = all(file)
+    let found: Vec<_> = all_rows(file)
         .filter(|(found, _)| *found == id)
         .map(|(_, row)| row)
         .collect();
@@ -36,7 +36,7 @@ pub(crate) fn row(file: &'static str, id: &str) -> Vector {
     found.remove(0)
 }
 
-pub(crate) fn all(file: &'static str) -> impl Iterator<Item = (&'static str, Vector)> {
+pub(crate) fn all_rows(file: &'static str) -> impl Iterator<Item = (&'static str, Vector)> {
     file.lines()
         .filter(|line| !line.starts_with('#') && !line.is_empty())
         .map(|line| {

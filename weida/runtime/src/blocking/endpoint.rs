@@ -22,7 +22,7 @@ macro_rules! endpoint {
 }
 
 /// Generates the connection methods of a client endpoint.
-macro_rules! dialing {
+macro_rules! impl_client_methods {
     (
         $(#[$connect:meta])* connect;
         $(#[$disconnect:meta])* disconnect;
@@ -54,4 +54,4 @@ macro_rules! dialing {
     };
 }
 
-pub(super) use {dialing, endpoint};
+pub(super) use {endpoint, impl_client_methods};

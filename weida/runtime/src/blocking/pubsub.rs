@@ -7,7 +7,7 @@ use bytes::Bytes;
 use weida_core::{Result, TraceContext};
 
 use super::IncomingTransfer;
-use super::endpoint::{dialing, endpoint};
+use super::endpoint::{endpoint, impl_client_methods};
 use super::wait::BlockingExecutor;
 use crate::pubsub::{Admission, Published, SubscriptionRequest, TopicDrops};
 use crate::transfer::TransferMeta;
@@ -175,7 +175,7 @@ pub struct Subscriber {
 impl Subscriber {
     endpoint!(crate::Subscriber);
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to a publisher and sends the current subscriptions. `Ok` does not mean that the
         /// publisher accepted them.
         ///

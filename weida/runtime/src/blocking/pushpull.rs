@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use weida_core::Result;
 
-use super::endpoint::{dialing, endpoint};
+use super::endpoint::{endpoint, impl_client_methods};
 use super::wait::BlockingExecutor;
 use super::{IncomingTransfer, OutgoingTransfer};
 use crate::transfer::TransferMeta;
@@ -19,7 +19,7 @@ pub struct Pusher {
 impl Pusher {
     endpoint!(crate::Pusher);
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to a puller and remembers the address for reconnecting.
         ///
         /// # Errors

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use weida_core::Result;
 
-use super::endpoint::{dialing, endpoint};
+use super::endpoint::{endpoint, impl_client_methods};
 use super::wait::BlockingExecutor;
 use super::{IncomingRequest, IncomingTransfer, OutgoingTransfer, ReplyStream};
 use crate::transfer::TransferMeta;
@@ -20,7 +20,7 @@ pub struct Requester {
 impl Requester {
     endpoint!(crate::Requester);
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to a replier and remembers the address for reconnecting.
         ///
         /// # Errors

@@ -19,7 +19,7 @@ pub const DEFAULT_WAIT: Duration = Duration::from_secs(30);
 /// Runs futures on the calling thread, with a timeout.
 #[derive(Clone)]
 pub(super) struct BlockingExecutor {
-    limit: Duration,
+    timeout: Duration,
     /// Keeps an owned tokio runtime, which drives the connections, alive for as long as any handle.
     runtime: crate::Runtime,
 }
@@ -27,7 +27,7 @@ pub(super) struct BlockingExecutor {
 impl BlockingExecutor {
     pub(super) fn new(runtime: crate::Runtime) -> Self {
         Self {
-            limit: DEFAULT_WAIT,
+            timeout: DEFAULT_WAIT,
             runtime,
         }
     }
@@ -40,8 +40,8 @@ impl BlockingExecutor {
         self.runtime
     }
 
-    pub(super) fn with_limit(mut self, limit: Duration) -> Self {
-        self.limit = limit;
+    pub(super) fn with_limit(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
@@ -58,14 +58,14 @@ impl BlockingExecutor {
 
     /// Calls `poll` until it is ready.
     pub(super) fn poll<T>(&self, poll: impl FnMut(&mut Context<'_>) -> Poll<T>) -> Result<T> {
-        park_until(self.limit, poll)
+        park_until(self.timeout, poll)
     }
 }
 
 impl fmt::Debug for BlockingExecutor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("BlockingExecutor")
-            .field(&self.limit)
+            .field(&self.timeout)
             .finish()
     }
 }
@@ -83,7 +83,7 @@ pub(super) fn ensure_blocking_allowed() -> Result<()> {
 
 /// Calls `poll` after every wakeup until it is ready or `limit` has elapsed.
 pub(super) fn park_until<T>(
-    limit: Duration,
+    timeout: Duration,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
 ) -> Result<T> {
     ensure_blocking_allowed()?;
@@ -94,17 +94,17 @@ pub(super) fn park_until<T>(
         if let Poll::Ready(output) = poll(&mut cx) {
             return Ok(output);
         }
-        let remaining = limit.saturating_sub(started.elapsed());
+        let remaining = timeout.saturating_sub(started.elapsed());
         if remaining.is_zero() {
-            return Err(timed_out(limit));
+            return Err(timed_out(timeout));
         }
         // A spurious wakeup only causes an extra poll.
         thread::park_timeout(remaining);
     }
 }
 
-fn timed_out(limit: Duration) -> Error {
-    let text = format!("timed out after {limit:?}");
+fn timed_out(timeout: Duration) -> Error {
+    let text = format!("timed out after {timeout:?}");
     Error::Io(io::Error::new(io::ErrorKind::TimedOut, text))
 }
 

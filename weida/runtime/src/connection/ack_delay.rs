@@ -1,7 +1,8 @@
-//! Computes how long a finished copy may wait for its acknowledgement after it is superseded.
+//! Computes how long a fully written radio segment may wait for its acknowledgement after a newer
+//! segment supersedes it. When this grace period ends, the segment's stream is reset.
 //!
 //! The grace period is the larger of two estimates: one from the round-trip time and congestion
-//! window, and one from earlier copies on the connection (mean plus four deviations). On local
+//! window, and one from earlier segments on the connection (mean plus four deviations). On local
 //! transports it is zero.
 
 use std::time::Duration;
@@ -19,7 +20,7 @@ pub(crate) struct PathEstimate {
     pub(crate) cwnd: u64,
 }
 
-/// Estimates the time from FIN to acknowledgement for the copies of one connection.
+/// Estimates the time from FIN to acknowledgement for the segments sent on one connection.
 #[derive(Debug, Default)]
 pub(crate) struct AckDelayEstimator(Mutex<Option<Estimate>>);
 
@@ -49,8 +50,8 @@ impl AckDelayEstimator {
         });
     }
 
-    /// Returns the grace period for a finished copy of `bytes` bytes on `path`.
-    pub(crate) fn grace(&self, path: Option<PathEstimate>, bytes: usize) -> Duration {
+    /// Returns the grace period for a finished segment of `bytes` bytes on the network path `path`.
+    pub(crate) fn grace_period(&self, path: Option<PathEstimate>, bytes: usize) -> Duration {
         let Some(path) = path else {
             return Duration::ZERO;
         };
@@ -84,18 +85,18 @@ mod tests {
         };
         let estimator = AckDelayEstimator::default();
         assert_eq!(
-            estimator.grace(None, 1 << 20),
+            estimator.grace_period(None, 1 << 20),
             Duration::ZERO,
             "local transport"
         );
-        assert_eq!(estimator.grace(Some(path), 0), 70 * MS);
-        assert_eq!(estimator.grace(Some(path), 50_000), 170 * MS);
+        assert_eq!(estimator.grace_period(Some(path), 0), 70 * MS);
+        assert_eq!(estimator.grace_period(Some(path), 50_000), 170 * MS);
         estimator.record(100 * MS);
-        assert_eq!(estimator.grace(Some(path), 0), 300 * MS);
+        assert_eq!(estimator.grace_period(Some(path), 0), 300 * MS);
         for _ in 0..200 {
             estimator.record(100 * MS);
         }
-        let converged = estimator.grace(Some(path), 0);
+        let converged = estimator.grace_period(Some(path), 0);
         assert!(
             converged >= 100 * MS && converged < 101 * MS,
             "{converged:?}"

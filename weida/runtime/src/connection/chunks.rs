@@ -1,4 +1,4 @@
-//! Splits a complete transfer into chunks for writing.
+//! Splits a complete transfer (encoded frame head and body) into chunks for writing.
 
 use bytes::Bytes;
 

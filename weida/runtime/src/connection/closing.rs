@@ -49,7 +49,7 @@ impl Connection {
     }
 
     /// Closes the connection because the peer violated the protocol.
-    pub(crate) fn violation(&self, reason: &str) {
+    pub(crate) fn close_for_violation(&self, reason: &str) {
         tracing::debug!(connection = %self.0.id, what = reason, "protocol violation");
         self.close_with(
             LocalClose::Violation(reason.into()),
@@ -148,14 +148,14 @@ fn reason_text(reason: &CloseReason) -> String {
 }
 
 /// Converts a STOP_SENDING code to an error.
-pub(crate) fn stopped(code: u64) -> Error {
+pub(crate) fn stop_error(code: u64) -> Error {
     codes::stop_reason(code).into()
 }
 
 /// Converts a write failure to an error.
 pub(crate) fn send_error(error: SendError, local: Option<&LocalClose>) -> Error {
     match error {
-        SendError::Stopped(code) => stopped(code),
+        SendError::Stopped(code) => stop_error(code),
         SendError::Lost(cause) => lost_before_fin(&cause, local),
         SendError::Closed => Error::Canceled,
     }
@@ -165,7 +165,7 @@ pub(crate) fn send_error(error: SendError, local: Option<&LocalClose>) -> Error 
 /// unknown.
 pub(crate) fn receipt_error(error: SendError) -> Error {
     match error {
-        SendError::Stopped(code) => stopped(code),
+        SendError::Stopped(code) => stop_error(code),
         SendError::Lost(_) => Error::Indeterminate,
         SendError::Closed => Error::Canceled,
     }

@@ -1,5 +1,6 @@
-//! The control socket of a Unix socket group. It carries HELLO and then detects when the peer
-//! disconnects. See `docs/wire-protocol.md#local-transports`.
+//! The control socket of a Unix socket peer. A peer is a group of sockets: one per stream, plus the
+//! control socket, which carries HELLO and then detects when the peer disconnects. See
+//! `docs/wire-protocol.md#local-transports`.
 
 use std::io;
 use std::time::Duration;
@@ -17,12 +18,13 @@ use crate::link::unix::{
 
 /// Time allowed for finishing the streams of a peer that has disconnected.
 const DISCONNECT_GRACE: Duration = Duration::from_secs(10);
-/// Number of bytes ignored after HELLO before the connection is closed.
-const IGNORED_BYTES: usize = 64 << 10;
+/// Maximum number of bytes that are ignored after HELLO. If the peer sends more, the connection is
+/// closed.
+const MAX_IGNORED_BYTES: usize = 64 << 10;
 
 /// Exchanges HELLO, then monitors the peer until the group is closed.
 pub(crate) async fn run(connection: Connection, group: SocketGroup) {
-    let Some(ControlSocket { socket, early }) = group.take_control() else {
+    let Some(ControlSocket { socket, read_ahead }) = group.take_control() else {
         return group.close(CloseCause::Local);
     };
     let closed = group.closed();
@@ -30,7 +32,7 @@ pub(crate) async fn run(connection: Connection, group: SocketGroup) {
         biased;
         // Returning closes the socket, which signals the close to the peer.
         _ = closed => {}
-        () = serve(&connection, &group, &socket, early) => {}
+        () = serve(&connection, &group, &socket, read_ahead) => {}
     }
 }
 
@@ -38,16 +40,18 @@ async fn serve(
     connection: &Connection,
     group: &SocketGroup,
     socket: &LazyUnixSocket,
-    early: Bytes,
+    read_ahead: Bytes,
 ) {
     let shared = connection.shared();
     let limit = shared.config.limits.hello_timeout();
     let exchanged = shared
         .exec
-        .timeout(limit, exchange_hello(connection, group, socket, early));
+        .timeout(limit, exchange_hello(connection, group, socket, read_ahead));
     match exchanged.await {
         None => return connection.close_timed_out("timed out waiting for HELLO"),
-        Some(Err(ControlError::Violation(reason))) => return connection.violation(&reason),
+        Some(Err(ControlError::Violation(reason))) => {
+            return connection.close_for_violation(&reason);
+        }
         Some(Err(ControlError::Disconnected)) => return group.close(CloseCause::Peer(None)),
         Some(Ok(())) => {}
     }
@@ -58,7 +62,8 @@ async fn serve(
         return group.close(CloseCause::Peer(None));
     }
     if !read_to_end(socket).await {
-        return connection.violation("too much data after HELLO on the control connection");
+        return connection
+            .close_for_violation("too much data after HELLO on the control connection");
     }
     group.flush_backlog().await;
     let finished = async {
@@ -88,7 +93,7 @@ async fn exchange_hello(
     connection: &Connection,
     group: &SocketGroup,
     socket: &LazyUnixSocket,
-    early: Bytes,
+    read_ahead: Bytes,
 ) -> Result<(), ControlError> {
     let config = &connection.shared().config;
     let local_hello = EncodedHead::encode(
@@ -116,7 +121,7 @@ async fn exchange_hello(
         drop(socket.shut_down_writing());
     }
     hello::on_sent(connection);
-    let peer_hello = read_hello(socket, early, config.limits.max_header_bytes).await?;
+    let peer_hello = read_hello(socket, read_ahead, config.limits.max_header_bytes).await?;
     match Hello::decode(&peer_hello) {
         Ok(peer_hello) => hello::on_received(connection, &peer_hello),
         Err(error) => return Err(ControlError::Violation(error.to_string())),
@@ -127,13 +132,13 @@ async fn exchange_hello(
 /// Reads the header of the peer's HELLO and ignores any bytes after it.
 async fn read_hello(
     socket: &LazyUnixSocket,
-    early: Bytes,
+    read_ahead: Bytes,
     max: u64,
 ) -> Result<Bytes, ControlError> {
     let violation = |reason: &dyn ToString| ControlError::Violation(reason.to_string());
     let mut chunks = ChunkDecoder::new();
     let mut decoder = HeadDecoder::new(max);
-    let mut input = early;
+    let mut input = read_ahead;
     loop {
         match chunks.next(&mut input) {
             Ok(Some(ChunkEvent::Payload(mut bytes))) => {
@@ -182,7 +187,7 @@ async fn read_to_end(socket: &LazyUnixSocket) -> bool {
             return true;
         };
         ignored += bytes.len();
-        if ignored > IGNORED_BYTES {
+        if ignored > MAX_IGNORED_BYTES {
             return false;
         }
     }

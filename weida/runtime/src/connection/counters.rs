@@ -1,4 +1,5 @@
-//! Allocates sequence numbers for outgoing messages.
+//! Allocates sequence numbers for outgoing messages. Each *scope* (an endpoint path or a topic) has
+//! its own counter. See `docs/wire-protocol.md#sequence-numbers`.
 
 use std::collections::HashMap;
 
@@ -38,7 +39,7 @@ impl SequenceCounters {
         Some(0)
     }
 
-    /// Returns the number of a message that was never sent.
+    /// Releases the number of a message that was never sent, so that the next message reuses it.
     ///
     /// Only the latest number can be reused. An earlier one remains a gap, because reusing it would
     /// order a later message before ones already in flight.
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_number_can_be_returned() {
+    fn only_the_latest_number_can_be_released() {
         let mut counters = SequenceCounters::new(16);
         assert_eq!(counters.allocate("/a"), Some(0));
         counters.release("/a", 0);

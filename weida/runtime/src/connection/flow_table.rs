@@ -1,4 +1,5 @@
-//! The flows of one connection, and datagrams that arrived before their FLOW header.
+//! The datagram flows of one connection, and a buffer for "early" datagrams, which arrived before
+//! their FLOW header. See `docs/wire-protocol.md#flows-and-datagrams`.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::pin;
@@ -27,7 +28,7 @@ pub(crate) struct FlowTable {
     next: AtomicU64,
     inbound: Mutex<InboundFlows>,
     /// Notified when an inbound flow ends.
-    ends: Notify,
+    flow_ended: Notify,
     max_flows: usize,
     queue_bytes: usize,
     early_bytes: usize,
@@ -37,13 +38,14 @@ pub(crate) struct FlowTable {
 #[derive(Default)]
 struct InboundFlows {
     live: HashMap<u64, Arc<DatagramQueue>>,
-    /// Number of permits in use: open flows, plus ended flows that have not been accepted yet.
+    /// Number of flows that count against `max_flows`: open flows, plus ended flows that the
+    /// application has not accepted yet. Each holds a `FlowPermit`.
     permits: usize,
     /// Datagrams of flows that are not registered, oldest first.
     early: VecDeque<EarlyDatagram>,
     early_bytes: usize,
-    /// Number of datagrams discarded because no flow claimed them in time.
-    strays: u64,
+    /// Number of datagrams discarded because their flow was not registered in time.
+    unmatched_datagrams: u64,
 }
 
 struct EarlyDatagram {
@@ -74,7 +76,7 @@ impl FlowTable {
         Self {
             next: AtomicU64::new(0),
             inbound: Mutex::default(),
-            ends: Notify::new(),
+            flow_ended: Notify::new(),
             max_flows: limits.max_flows,
             queue_bytes: limits.flow_queue_bytes,
             early_bytes: limits.flow_early_bytes,
@@ -83,7 +85,7 @@ impl FlowTable {
     }
 
     /// Returns the maximum number of inbound flows.
-    pub(crate) fn max(&self) -> usize {
+    pub(crate) fn max_flows(&self) -> usize {
         self.max_flows
     }
 
@@ -118,7 +120,7 @@ impl FlowTable {
                 break;
             };
             if now.saturating_duration_since(early.received_at) > self.early_hold {
-                inbound.strays += 1;
+                inbound.unmatched_datagrams += 1;
             } else if early.flow == flow {
                 queue.push(early.payload);
             } else {
@@ -133,7 +135,7 @@ impl FlowTable {
     /// Frees the ID of an ended flow. Its permit is released separately.
     pub(crate) fn remove(&self, flow: u64) {
         self.inbound.lock().live.remove(&flow);
-        self.ends.notify_waiters();
+        self.flow_ended.notify_waiters();
     }
 
     /// Waits until no inbound flow has the ID `flow`.
@@ -141,15 +143,15 @@ impl FlowTable {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
-    pub(crate) async fn ended(&self, flow: u64) {
+    pub(crate) async fn wait_until_ended(&self, flow: u64) {
         loop {
-            let mut ends = pin!(self.ends.notified());
+            let mut flow_ended = pin!(self.flow_ended.notified());
             // Register before checking, to avoid a lost wakeup.
-            ends.as_mut().enable();
+            flow_ended.as_mut().enable();
             if !self.is_live(flow) {
                 return;
             }
-            ends.await;
+            flow_ended.await;
         }
     }
 
@@ -163,7 +165,7 @@ impl FlowTable {
     pub(crate) fn route(&self, datagram: &[u8], now: Instant) {
         let mut inbound = self.inbound.lock();
         let Some((flow, payload)) = split_flow_datagram(datagram) else {
-            inbound.strays += 1;
+            inbound.unmatched_datagrams += 1;
             return;
         };
         let payload = Bytes::copy_from_slice(payload);
@@ -184,23 +186,23 @@ impl FlowTable {
             if inbound.pop_early().is_none() {
                 break;
             }
-            inbound.strays += 1;
+            inbound.unmatched_datagrams += 1;
         }
     }
 
-    /// Returns the number of datagrams that no flow claimed in time.
-    pub(crate) fn strays(&self) -> u64 {
-        self.inbound.lock().strays
+    /// Returns the number of datagrams discarded because their flow was not registered in time.
+    pub(crate) fn unmatched_datagrams(&self) -> u64 {
+        self.inbound.lock().unmatched_datagrams
     }
 
-    /// Discards early datagrams when the connection closes, and returns the total number of
-    /// unclaimed ones.
+    /// Discards the early datagrams when the connection closes, and returns the total number of
+    /// datagrams that matched no flow.
     pub(crate) fn close(&self) -> u64 {
         let mut inbound = self.inbound.lock();
         while inbound.pop_early().is_some() {
-            inbound.strays += 1;
+            inbound.unmatched_datagrams += 1;
         }
-        std::mem::take(&mut inbound.strays)
+        std::mem::take(&mut inbound.unmatched_datagrams)
     }
 }
 

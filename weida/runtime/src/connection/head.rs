@@ -1,4 +1,5 @@
-//! Reads and encodes frame heads (preamble and header).
+//! Reads and encodes frame heads. A head is the start of a stream: a preamble (magic byte, frame
+//! kind and header length) followed by the CBOR header. See `docs/wire-protocol.md#stream-framing`.
 
 use bytes::{Bytes, BytesMut};
 use weida_core::{Error, ErrorCode, Result};
@@ -40,7 +41,7 @@ impl HeadReader {
     pub(crate) fn feed(
         &mut self,
         chunk: Result<Option<Bytes>, RecvError>,
-        exchange: bool,
+        is_exchange: bool,
     ) -> ParseResult {
         if let Err(error) = self.push_chunk(chunk) {
             return ParseResult::Failed(error);
@@ -48,7 +49,7 @@ impl HeadReader {
         if self.kind().is_none() {
             return ParseResult::Incomplete;
         }
-        if let Err(error) = self.check_opening(exchange) {
+        if let Err(error) = self.check_frame_kind(is_exchange) {
             return ParseResult::Failed(error);
         }
         match self.complete.take() {
@@ -86,9 +87,9 @@ impl HeadReader {
     }
 
     /// Checks that an exchange starts with DATA. This is the only check made before HELLO.
-    pub(crate) fn check_opening(&self, exchange: bool) -> Result<(), HeadError> {
+    pub(crate) fn check_frame_kind(&self, is_exchange: bool) -> Result<(), HeadError> {
         match self.kind() {
-            Some(kind) if exchange => kind
+            Some(kind) if is_exchange => kind
                 .check_position(FramePosition::Exchange)
                 .map_err(violation),
             Some(_) | None => Ok(()),

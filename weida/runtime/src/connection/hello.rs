@@ -50,7 +50,7 @@ pub(crate) struct PendingHello {
 /// Starts sending HELLO before the peer has completed the handshake, so that it travels with the
 /// last handshake flight and saves a round trip. Returns `None` if no stream can be opened
 /// immediately.
-pub(crate) fn begin(config: &RuntimeConfig, link: &Link) -> Option<PendingHello> {
+pub(crate) fn start_early(config: &RuntimeConfig, link: &Link) -> Option<PendingHello> {
     let frame = EncodedHead::encode(FrameKind::Hello, &local_hello(config, link)).ok()?;
     let Poll::Ready(Ok(stream)) = poll_once(link.open_uni()) else {
         return None;
@@ -100,7 +100,7 @@ pub(crate) async fn exchange(connection: Connection, pending: Option<PendingHell
         let _: weida_core::Result<()> = sent.await;
         on_sent(&connection);
         tokio::select! {
-            () = connection.handshake_ended() => {}
+            () = connection.wait_for_handshake_end() => {}
             _ = connection.link().closed() => {}
         }
     };
@@ -119,7 +119,7 @@ pub(super) fn on_sent(connection: &Connection) {
     connection
         .0
         .phase
-        .send_if_modified(|phase| advance(connection, phase));
+        .send_if_modified(|phase| try_mark_ready(connection, phase));
 }
 
 /// Handles the peer's HELLO.
@@ -130,7 +130,10 @@ pub(crate) fn on_received(connection: &Connection, peer_hello: &Hello) {
         Ok(negotiated) => {
             let code = config.private_capability;
             let shared = code.is_some_and(|code| peer_hello.capabilities.contains(&code));
-            connection.0.has_capability.store(shared, Ordering::Release);
+            connection
+                .0
+                .shares_capability
+                .store(shared, Ordering::Release);
             apply_negotiated(connection, negotiated);
         }
         Err(error) => connection.negotiation_failed(&error.to_string()),
@@ -154,7 +157,7 @@ fn apply_negotiated(connection: &Connection, negotiated: Agreed) {
         let _: Result<(), _> = connection.0.flows.set(flows);
     }
     if connection.0.negotiated.set(negotiated).is_err() {
-        return connection.violation("duplicate HELLO");
+        return connection.close_for_violation("duplicate HELLO");
     }
     if datagrams {
         connection
@@ -165,13 +168,14 @@ fn apply_negotiated(connection: &Connection, negotiated: Agreed) {
     connection
         .0
         .phase
-        .send_if_modified(|phase| advance(connection, phase));
+        .send_if_modified(|phase| try_mark_ready(connection, phase));
 }
 
 /// Moves to `Ready` once the local HELLO is written and the peer's is negotiated.
-fn advance(connection: &Connection, phase: &mut ConnectionPhase) -> bool {
-    let both = connection.negotiated().is_some() && connection.0.hello_sent.load(Ordering::Acquire);
-    if both && *phase == ConnectionPhase::Handshake {
+fn try_mark_ready(connection: &Connection, phase: &mut ConnectionPhase) -> bool {
+    let both_hellos_done =
+        connection.negotiated().is_some() && connection.0.hello_sent.load(Ordering::Acquire);
+    if both_hellos_done && *phase == ConnectionPhase::Handshake {
         *phase = ConnectionPhase::Ready;
         return true;
     }

@@ -1,4 +1,5 @@
-//! Tracks the latest segment received per topic, in order to discard older ones.
+//! Tracks the latest radio segment received per topic, in order to discard older ones. See
+//! `docs/wire-protocol.md#segments`.
 
 use parking_lot::Mutex;
 
@@ -14,7 +15,7 @@ pub(crate) struct LatestSegments {
 struct State {
     scopes: ScopeTable<LatestSegment>,
     /// Reusable buffer for the lookup key.
-    name: Vec<u8>,
+    key_buffer: Vec<u8>,
 }
 
 /// The latest segment of one topic.
@@ -31,7 +32,7 @@ impl LatestSegments {
         Self {
             state: Mutex::new(State {
                 scopes: ScopeTable::new(max),
-                name: Vec::new(),
+                key_buffer: Vec::new(),
             }),
         }
     }
@@ -40,28 +41,28 @@ impl LatestSegments {
     /// already received.
     pub(crate) fn accept(&self, path: &str, topic: Option<&str>, number: u64, layer: u8) -> bool {
         let mut state = self.state.lock();
-        let State { scopes, name } = &mut *state;
-        name.clear();
-        name.extend_from_slice(&(path.len() as u64).to_be_bytes());
-        name.extend_from_slice(path.as_bytes());
+        let State { scopes, key_buffer } = &mut *state;
+        key_buffer.clear();
+        key_buffer.extend_from_slice(&(path.len() as u64).to_be_bytes());
+        key_buffer.extend_from_slice(path.as_bytes());
         if let Some(topic) = topic {
-            name.push(1);
-            name.extend_from_slice(topic.as_bytes());
+            key_buffer.push(1);
+            key_buffer.extend_from_slice(topic.as_bytes());
         }
         let bit = 1_u16 << (layer & 15);
         let initial = LatestSegment { number, layers: 0 };
-        let Some(id) = scopes.get_or_insert(name, || initial) else {
+        let Some(id) = scopes.get_or_insert(key_buffer, || initial) else {
             return true; // The limit is zero, so nothing is tracked.
         };
         let entry = scopes.get_mut(id);
         if number > entry.number {
             *entry = initial;
         }
-        let fresh = number == entry.number && entry.layers & bit == 0;
-        if fresh {
+        let is_new = number == entry.number && entry.layers & bit == 0;
+        if is_new {
             entry.layers |= bit;
         }
-        fresh
+        is_new
     }
 }
 

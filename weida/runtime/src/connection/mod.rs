@@ -98,7 +98,8 @@ struct Inner {
     shared: Arc<RuntimeShared>,
     established: Instant,
     negotiated: OnceLock<Agreed>,
-    /// Numbers for outgoing messages, by path. Set if an ordering guarantee was negotiated.
+    /// Sequence numbers for outgoing messages, by path. Set if an ordering guarantee was
+    /// negotiated.
     counters: OnceLock<Box<Mutex<SequenceCounters>>>,
     ack_delay: AckDelayEstimator,
     /// Datagram flows. Set if the datagram capability was negotiated.
@@ -107,8 +108,9 @@ struct Inner {
     latest_segments: OnceLock<Box<LatestSegments>>,
     /// Whether the local HELLO has been written.
     hello_sent: AtomicBool,
-    /// Whether both sides listed the same private capability.
-    has_capability: AtomicBool,
+    /// Whether both sides listed the same application-defined capability code
+    /// (`RuntimeConfig::private_capability`) in their HELLO.
+    shares_capability: AtomicBool,
     phase: watch::Sender<ConnectionPhase>,
     local_close: OnceLock<LocalClose>,
     read_limits: ReadLimits,
@@ -136,7 +138,7 @@ impl Connection {
             flows: OnceLock::new(),
             latest_segments: OnceLock::new(),
             hello_sent: AtomicBool::new(false),
-            has_capability: AtomicBool::new(false),
+            shares_capability: AtomicBool::new(false),
             phase: watch::Sender::new(ConnectionPhase::Handshake),
             local_close: OnceLock::new(),
             read_limits: ReadLimits::new(limits),
@@ -195,7 +197,7 @@ impl Connection {
     }
 
     /// Returns whether outgoing one-way messages get a sequence number.
-    pub(crate) fn numbers_messages(&self) -> bool {
+    pub(crate) fn assigns_sequence_numbers(&self) -> bool {
         self.0.counters.get().is_some()
     }
 
@@ -204,14 +206,16 @@ impl Connection {
         &self.0.ack_delay
     }
 
-    /// Returns whether both sides listed the same private capability in their HELLO.
-    pub(crate) fn has_capability(&self) -> bool {
-        self.0.has_capability.load(Ordering::Acquire)
+    /// Returns whether both sides listed the same application-defined capability code
+    /// (`RuntimeConfig::private_capability`) in their HELLO.
+    pub(crate) fn shares_capability(&self) -> bool {
+        self.0.shares_capability.load(Ordering::Acquire)
     }
 
-    /// Fails with [`Error::Unsupported`] if the private capability is `needed` but not shared.
+    /// Fails with [`Error::Unsupported`] if `needed` is set and the peer did not list this
+    /// runtime's capability code.
     pub(crate) fn check_capability(&self, needed: bool) -> Result<()> {
-        if needed && !self.has_capability() {
+        if needed && !self.shares_capability() {
             return Err(Error::Unsupported);
         }
         Ok(())
@@ -248,7 +252,7 @@ impl Connection {
     /// Opens a unidirectional stream, waiting for stream credit if necessary.
     ///
     /// The peer sees the stream only once data is written. The caller must write a complete frame
-    /// head first.
+    /// head (preamble and header) first.
     ///
     /// # Cancel safety
     ///
@@ -302,13 +306,13 @@ impl Connection {
     }
 
     /// Returns a counter that changes with any traffic other than path reports.
-    pub(crate) fn activity(&self) -> u64 {
+    pub(crate) fn activity_counter(&self) -> u64 {
         let reports = self.path_reports().map_or(0, |reports| reports.traffic());
         self.0.link.activity().wrapping_sub(reports)
     }
 
     /// Returns the peer's path statistics, if path reports were negotiated.
-    pub(crate) fn remote(&self) -> Option<RemoteStats> {
+    pub(crate) fn remote_stats(&self) -> Option<RemoteStats> {
         self.path_reports()?.remote(self.0.shared.exec.now())
     }
 

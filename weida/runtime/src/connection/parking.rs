@@ -39,12 +39,14 @@ impl Connection {
             return Ok(());
         };
         // Concurrent callers wait for the first. If that one is cancelled, the next takes over.
-        let parked = parking.get_or_try_init(|| self.park(group, max)).await;
+        let parked = parking
+            .get_or_try_init(|| self.open_parked(group, max))
+            .await;
         parked.copied()
     }
 
     /// Parks up to `max` connections, at least one.
-    async fn park(&self, group: &SocketGroup, max: usize) -> Result<()> {
+    async fn open_parked(&self, group: &SocketGroup, max: usize) -> Result<()> {
         let mut parked = Vec::new();
         while parked.len() < max {
             match group.park_one().await {
@@ -94,7 +96,7 @@ async fn replenish(group: &SocketGroup, mut parked: Option<LazyUnixSocket>) {
             None => group.park_one().await,
         };
         let used = match socket {
-            Ok(socket) => first_bytes(socket).await,
+            Ok(socket) => wait_for_first_bytes(socket).await,
             Err(error) => Err(error),
         };
         match used {
@@ -115,7 +117,7 @@ async fn replenish(group: &SocketGroup, mut parked: Option<LazyUnixSocket>) {
     }
 }
 
-async fn first_bytes(socket: LazyUnixSocket) -> io::Result<GroupEvent> {
+async fn wait_for_first_bytes(socket: LazyUnixSocket) -> io::Result<GroupEvent> {
     // Allocate the buffer only once the socket is readable, because it may stay parked for long.
     loop {
         socket.readable().await?;

@@ -45,12 +45,12 @@ impl PathReports {
         Some(RemoteStats::from_record(record, now - *received_at))
     }
 
-    /// Returns the share of the connection's activity counter that is due to reports.
+    /// Returns how much of the connection's activity counter is caused by path reports.
     pub(super) fn traffic(&self) -> u64 {
         self.traffic.load(Ordering::Relaxed)
     }
 
-    fn count(&self) {
+    fn record_traffic(&self) {
         self.traffic.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -71,14 +71,15 @@ pub(super) async fn send(connection: &Connection, reports: &PathReports) {
     while let Some(stats) = connection.link().stats() {
         let mut record = BytesMut::with_capacity(RECORD_BYTES);
         to_record(&stats).encode(&mut record);
-        reports.count();
+        reports.record_traffic();
         let mut chunks = [head.take().unwrap_or_default(), record.freeze()];
         // This blocks if the peer does not read. Records are cumulative, so skipping some loses
         // nothing.
         if stream.write_chunks(&mut chunks).await.is_err() {
             return;
         }
-        // End promptly on close: the connection holds its slot at the binding until this returns.
+        // End promptly on close: the connection counts against its binding's connection limit until
+        // this returns.
         tokio::select! {
             biased;
             () = connection.link().closed() => return,
@@ -112,11 +113,11 @@ fn to_record(stats: &TransportStats) -> PathRecord {
 /// Handles a REPORT stream whose head has been read.
 pub(crate) fn handle_stream(connection: &Connection, recv: RecvHalf, first: Bytes) {
     let Some(reports) = connection.path_reports() else {
-        connection.violation("REPORT without the path-report capability");
+        connection.close_for_violation("REPORT without the path-report capability");
         return;
     };
     if reports.stream_opened.swap(true, Ordering::Relaxed) {
-        connection.violation("duplicate REPORT stream");
+        connection.close_for_violation("duplicate REPORT stream");
         return;
     }
     let read = read(connection.clone(), Arc::clone(reports), recv, first);
@@ -129,10 +130,10 @@ async fn read(connection: Connection, reports: Arc<PathReports>, mut recv: RecvH
     let mut rest = BytesMut::new();
     let mut chunk = first;
     for reads in 1u32.. {
-        reports.count();
+        reports.record_traffic();
         rest.extend_from_slice(&chunk);
         if let Err(error) = consume_records(&connection, &reports, &mut rest) {
-            return connection.violation(&error.to_string());
+            return connection.close_for_violation(&error.to_string());
         }
         if reads.is_multiple_of(BATCH) {
             tokio::task::yield_now().await;
@@ -140,7 +141,9 @@ async fn read(connection: Connection, reports: Arc<PathReports>, mut recv: RecvH
         chunk = match recv.chunk(READ_BYTES).await {
             Ok(Some(chunk)) => chunk,
             Ok(None) if rest.is_empty() => return,
-            Ok(None) => return connection.violation(&DecodeError::EndInsideRecord.to_string()),
+            Ok(None) => {
+                return connection.close_for_violation(&DecodeError::EndInsideRecord.to_string());
+            }
             // The stream was reset or the connection lost.
             Err(_) => return,
         };

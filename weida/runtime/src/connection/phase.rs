@@ -27,7 +27,7 @@ impl Connection {
     }
 
     /// Waits until HELLO is negotiated or the connection is closed.
-    pub(crate) async fn handshake_ended(&self) {
+    pub(crate) async fn wait_for_handshake_end(&self) {
         let mut phase = self.0.phase.subscribe();
         // The sender lives as long as `self`.
         drop(
@@ -42,7 +42,7 @@ impl Connection {
         self.0.phase.send_replace(ConnectionPhase::Closed(cause));
         self.report_requests().close();
         if let Some(flows) = self.flows() {
-            self.shared().count_strays(flows.close());
+            self.shared().count_stray_datagrams(flows.close());
         }
     }
 
@@ -62,7 +62,7 @@ impl Connection {
     ///
     /// Fails if the connection closes first.
     pub(crate) async fn ready(&self) -> Result<()> {
-        self.handshake_ended().await;
+        self.wait_for_handshake_end().await;
         if self.is_live() {
             Ok(())
         } else {

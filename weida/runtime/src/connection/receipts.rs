@@ -1,5 +1,5 @@
-//! Tracks finished streams whose receipt the application dropped, so that a drain can wait for
-//! them.
+//! Tracks finished streams whose transport receipt (`Delivery`) the application dropped, so that a
+//! drain can still wait until the peer has acknowledged them.
 
 use std::collections::VecDeque;
 use std::task::Poll;
@@ -83,8 +83,8 @@ mod tests {
     use crate::link::inproc::{InprocLink, LinkLimits};
 
     fn link() -> (InprocLink, InprocLink) {
-        let allowance = LinkLimits::from_limits(&Limits::default());
-        InprocLink::pair(allowance, allowance)
+        let limits = LinkLimits::from_limits(&Limits::default());
+        InprocLink::pair(limits, limits)
     }
 
     /// Opens an unfinished stream, whose receipt stays pending.

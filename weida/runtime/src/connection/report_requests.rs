@@ -1,4 +1,5 @@
-//! Tracks the reports requested on a connection until their CURSOR streams arrive.
+//! Tracks the progress reports requested on a connection until their CURSOR streams arrive. See
+//! `docs/wire-protocol.md#cursors`.
 
 use std::collections::HashMap;
 
@@ -33,7 +34,7 @@ struct State {
 pub(crate) struct ReportRequest {
     /// Requested levels in ascending order; at most 16.
     pub(crate) levels: Box<[CursorLevel]>,
-    /// Dropping it ends the report.
+    /// Publishes the latest offsets to the `Cursors` handle. Dropping this sender ends the report.
     pub(crate) latest: watch::Sender<CursorSet>,
 }
 

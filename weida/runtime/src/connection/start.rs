@@ -14,7 +14,7 @@ use crate::exec::poll_once;
 use crate::link::{SendError, SendHalf};
 
 /// Maximum number of bytes that a sequence number adds to a header.
-const MAX_NUMBER_BYTES: usize = 10;
+const MAX_SEQUENCE_NUMBER_BYTES: usize = 10;
 
 /// Error from starting a transfer.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ impl StartError {
 /// FIN, in as few writes as possible.
 ///
 /// With an ordering guarantee, the head gets the path's next sequence number. The number is
-/// allocated after the stream is opened, and is returned if the head is not fully written.
+/// allocated after the stream is opened, and is released if the head is not fully written.
 ///
 /// # Cancel safety
 ///
@@ -51,13 +51,14 @@ pub(crate) async fn start_stream(
     body: Option<&[u8]>,
 ) -> Result<SendHalf, StartError> {
     let counters = connection.0.counters.get();
-    let number_bytes = counters.map_or(0, |_| MAX_NUMBER_BYTES);
+    let number_bytes = counters.map_or(0, |_| MAX_SEQUENCE_NUMBER_BYTES);
     connection
         .check_header(head.header_bytes() + number_bytes)
         .map_err(StartError::Failed)?;
     let mut stream = match connection.open_uni().await {
         Ok(stream) => stream,
-        // The connection is still open; the peer just has no parked socket.
+        // The connection is still open; the Unix socket peer just has no spare socket to receive
+        // on.
         Err(error @ Error::NoParkedConnection) => return Err(StartError::Failed(error)),
         Err(_) => return Err(StartError::ConnectionLost),
     };
@@ -67,7 +68,7 @@ pub(crate) async fn start_stream(
             write(&mut stream, &mut chunks, body.is_some()).await
         }
         Some(counters) => {
-            let mut guard = NumberGuard::new(counters, path);
+            let mut guard = SequenceNumberGuard::new(counters, path);
             let first = {
                 // Write the head before releasing the lock. Otherwise a preempted thread could make
                 // the receiver wait for this number.
@@ -115,8 +116,8 @@ fn chunks(head: EncodedHead, body: Option<&[u8]>) -> [Bytes; 2] {
     }
 }
 
-/// Returns a sequence number on drop unless its head was written.
-struct NumberGuard<'a> {
+/// Releases a sequence number on drop unless the frame head that carries it was written.
+struct SequenceNumberGuard<'a> {
     counters: &'a Mutex<SequenceCounters>,
     path: &'a str,
     number: Option<u64>,
@@ -126,7 +127,7 @@ struct NumberGuard<'a> {
     head_bytes: usize,
 }
 
-impl<'a> NumberGuard<'a> {
+impl<'a> SequenceNumberGuard<'a> {
     fn new(counters: &'a Mutex<SequenceCounters>, path: &'a str) -> Self {
         Self {
             counters,
@@ -143,7 +144,7 @@ impl<'a> NumberGuard<'a> {
     }
 }
 
-impl Drop for NumberGuard<'_> {
+impl Drop for SequenceNumberGuard<'_> {
     fn drop(&mut self) {
         // The receiver sees the number only if the head is complete.
         if self.chunk_bytes - self.remaining() < self.head_bytes

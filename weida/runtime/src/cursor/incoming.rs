@@ -12,7 +12,7 @@ use crate::exec::{YieldEvery, poll_once};
 use crate::link::RecvHalf;
 
 /// Number of reads attempted on the accept task before spawning a task. A short report usually
-/// arrives together with its head.
+/// arrives together with its header.
 const INLINE_READS: usize = 2;
 
 /// Maximum number of bytes per read.
@@ -99,7 +99,7 @@ impl ReportReader {
             Ok(Some(records)) => self.apply_records(connection, &records),
             Ok(None) => {
                 if !self.partial.is_empty() {
-                    connection.violation(&DecodeError::EndInsideRecord.to_string());
+                    connection.close_for_violation(&DecodeError::EndInsideRecord.to_string());
                 }
                 Err(ReportEnded)
             }
@@ -120,7 +120,7 @@ impl ReportReader {
             changed
         });
         parsed.map_err(|error| {
-            connection.violation(&error.to_string());
+            connection.close_for_violation(&error.to_string());
             ReportEnded
         })
     }

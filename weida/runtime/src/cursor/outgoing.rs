@@ -103,7 +103,7 @@ impl Reporter {
     /// This method is cancel safe. It never waits.
     #[expect(
         clippy::unused_async,
-        reason = "the published API declares this method async"
+        reason = "the released weida API declares this method async"
     )]
     pub async fn report(&mut self, level: CursorLevel, offset: u64) -> Result<()> {
         if offset > varint::MAX {
@@ -188,7 +188,7 @@ impl Reporter {
 
     /// Queues a record for every level that matches `predicate`.
     fn push_records(&mut self, now: Instant, predicate: impl Fn(&LevelProgress) -> bool) {
-        self.stream.begin(&self.connection);
+        self.stream.queue_head(&self.connection);
         for (level, entry) in self.levels.iter().zip(&mut self.progress) {
             if let Some(offset) = entry.reached
                 && predicate(entry)
@@ -201,7 +201,8 @@ impl Reporter {
     }
 }
 
-/// Closes the connection when a report that its sender waits for is abandoned.
+/// Closes the connection if a report is abandoned while the transfer's sender is waiting for it
+/// (see `REFUSED_LEVEL`).
 struct CloseOnAbandon<'a>(Option<&'a Connection>);
 
 impl Drop for CloseOnAbandon<'_> {

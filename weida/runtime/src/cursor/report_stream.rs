@@ -65,8 +65,8 @@ impl ReportStream {
         self.unsent.is_empty()
     }
 
-    /// Queues the frame head if that has not been done yet.
-    pub(super) fn begin(&mut self, connection: &Connection) {
+    /// Queues the CURSOR frame's preamble and header if that has not been done yet.
+    pub(super) fn queue_head(&mut self, connection: &Connection) {
         if !self.unsent.is_empty() || !matches!(self.state, State::Unopened) {
             return;
         }
@@ -160,8 +160,8 @@ impl ReportStream {
     }
 }
 
-/// Opens the stream, waiting for stream credit or, on a Unix socket, briefly for a parked
-/// connection.
+/// Opens the stream, waiting for stream credit or, on a Unix socket, briefly for the peer to open a
+/// spare ("parked") connection.
 async fn open(connection: Connection) -> Result<SendHalf> {
     let mut tries = PARKED_RETRIES;
     loop {

@@ -1,9 +1,9 @@
 //! The accept loop of a connection.
 //!
-//! One task per connection accepts streams. The frame head usually arrives in a stream's first
-//! packet, so the task reads and dispatches it inline. A stream gets its own task only if its head
-//! is incomplete or it must wait for HELLO. The stream limits bound these tasks, and
-//! `max_header_streams` bounds the heads being read.
+//! One task per connection accepts streams. The frame head (preamble and header) usually arrives in
+//! a stream's first packet, so the task reads and dispatches it inline. A stream gets its own task
+//! only if its head is incomplete or it must wait for HELLO. The stream limits bound these tasks,
+//! and `max_header_streams` bounds the heads being read.
 //!
 //! After the connection is lost, the loop continues until it has accepted every stream that had
 //! arrived, so complete transfers are still delivered.
@@ -62,7 +62,7 @@ pub(super) async fn serve(
         Link::Quic(quic) => {
             CloseCause::Quic(accept(&connection, quic, &mut scope, &mut backlog).await)
         }
-        Link::Inproc(end) => accept_inproc(&connection, end, &mut scope, &mut backlog).await,
+        Link::Inproc(link) => accept_inproc(&connection, link, &mut scope, &mut backlog).await,
         Link::Unix(group) => accept_unix(&connection, group, &mut scope, &mut backlog).await,
     };
     let cause = closing::loss_cause(&close_cause);
@@ -103,9 +103,11 @@ async fn deliver_remaining(connection: &ServedConnection, mut scope: TaskScope) 
 }
 
 /// Notifies an acceptor that a consumer disconnected. There is no timeout, because the acceptor
-/// gets no other notification. Without a permit from
-/// [`RuntimeShared::disconnect_permits`](crate::shared::RuntimeShared::disconnect_permits), the
-/// notification waits in the connection's scope and keeps its slot at the binding.
+/// gets no other notification.
+///
+/// [`RuntimeShared::disconnect_permits`](crate::shared::RuntimeShared::disconnect_permits) bounds
+/// the notifications that wait in their own task. Beyond that, a notification waits in the
+/// connection's task scope, so the connection keeps counting against its binding's limit.
 fn notify_disconnect(
     connection: &ServedConnection,
     notification: PendingDelivery,
@@ -187,7 +189,7 @@ async fn accept(
             quic_config::grant_all_streams(quic, connection.limits());
         }
         backlog.add(pending, scope).await;
-        if connection.has_capability() {
+        if connection.shares_capability() {
             wait_for_dispatch(connection, quic).await;
         }
         if let (Some(_), Some(error)) = (&uni_error, &bi_error) {
@@ -197,18 +199,19 @@ async fn accept(
     }
 }
 
-/// Waits until the accepted streams are dispatched, so that the next one needs no task to wait
-/// for them.
+/// Waits until all accepted streams are dispatched, so that the next stream can be dispatched
+/// inline instead of waiting for them in its own task.
 async fn wait_for_dispatch(connection: &ServedConnection, quic: &quinn::Connection) {
-    let Some(emptied) = connection.0.dispatch_order.emptied() else {
+    let Some(queue_empty) = connection.0.dispatch_order.empty_token() else {
         return;
     };
     let shared = connection.shared();
-    let wait = emptied.run_until_cancelled(quic.closed());
+    let wait = queue_empty.run_until_cancelled(quic.closed());
     let limit = shared.config.limits.header_timeout();
-    // Later streams may occupy the flow-control window that the missing head needs.
+    // Stop waiting after the timeout: later streams may be using up the flow-control window that
+    // the delayed header needs.
     if Box::pin(shared.exec.timeout(limit, wait)).await.is_none() {
-        connection.0.dispatch_order.skip();
+        connection.0.dispatch_order.reset();
     }
 }
 
@@ -235,14 +238,14 @@ fn poll_fairly<T>(
 /// Accepts in-process streams until the link is closed, then returns the cause.
 async fn accept_inproc(
     connection: &ServedConnection,
-    end: &InprocLink,
+    link: &InprocLink,
     scope: &mut TaskScope,
     backlog: &mut Backlog,
 ) -> CloseCause {
-    let Some(mut incoming) = end.take_incoming() else {
+    let Some(mut incoming) = link.take_incoming() else {
         return CloseCause::Local;
     };
-    let mut closed = pin!(end.closed());
+    let mut closed = pin!(link.closed());
     let mut batch = YieldEvery::new(BATCH);
     loop {
         let stream = tokio::select! {
@@ -252,8 +255,8 @@ async fn accept_inproc(
             () = closed.as_mut() => None,
         };
         let Some(stream) = stream else {
-            end.mark_peer_dropped();
-            return end.close_cause().unwrap_or(CloseCause::Local);
+            link.mark_peer_dropped();
+            return link.close_cause().unwrap_or(CloseCause::Local);
         };
         let recv = RecvHalf::Inproc(stream.recv);
         let inbound_stream = match stream.reply {
@@ -310,7 +313,7 @@ async fn accept_unix(
                 tokio::select! {
                     biased;
                     close_cause = closed.as_mut() => return close_cause,
-                    () = group.all_served() => {}
+                    () = group.wait_until_all_served() => {}
                 }
                 group.close(CloseCause::Peer(None));
             }

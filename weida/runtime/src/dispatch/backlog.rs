@@ -1,4 +1,4 @@
-//! Transfers of one connection that wait for capacity in an endpoint queue.
+//! Incoming transfers of one connection that wait for capacity in an endpoint's receive queue.
 //!
 //! With a slow reader every transfer waits, so they are tracked here instead of in one task each.
 //! Each is an open stream, so the stream limit bounds their number.

@@ -54,8 +54,8 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// Returns [`Failed::LimitExceeded`](crate::Failed::LimitExceeded) if the metadata exceeds a
-    /// size limit, or the connection error.
+    /// Returns [`Error::LimitExceeded`](crate::Error::LimitExceeded) if the metadata exceeds a size
+    /// limit, or the connection error.
     ///
     /// # Cancel safety
     ///

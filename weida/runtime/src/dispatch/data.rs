@@ -67,12 +67,12 @@ pub(super) fn handle_data(
     })
 }
 
-/// The sequence number of an inbound transfer, with its scope.
+/// The sequence number of an inbound transfer, with its scope (producer, path and topic).
 struct SequenceNumber<'a> {
     sequence: &'a Sequencer,
     scope: SequenceScope<'a>,
     number: u64,
-    /// The stream's position among those with an incomplete head.
+    /// The stream's arrival position among the streams whose header arrived incomplete.
     position: u64,
 }
 

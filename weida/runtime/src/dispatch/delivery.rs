@@ -220,7 +220,7 @@ impl EventStream {
 /// send STOP_SENDING, which the sender would interpret as a rejection.
 pub(super) fn discard_rest(connection: &Connection, mut recv: RecvHalf) {
     let fin = async move {
-        for _ in 0..IGNORED_CHUNKS {
+        for _ in 0..MAX_IGNORED_CHUNKS {
             if !matches!(recv.chunk(usize::MAX).await, Ok(Some(_))) {
                 return;
             }
@@ -239,7 +239,7 @@ pub(super) fn discard_rest(connection: &Connection, mut recv: RecvHalf) {
 }
 
 /// Maximum number of chunks ignored after a header-only frame before the stream is stopped.
-const IGNORED_CHUNKS: usize = 16;
+const MAX_IGNORED_CHUNKS: usize = 16;
 
 #[cfg(test)]
 mod tests {

@@ -37,7 +37,7 @@ pub(super) fn handle_stream(
 ) -> Result<Option<PendingDelivery>, DecodeError> {
     let decoded = FlowHeader::decode(header)?;
     let Some(flows) = connection.flows() else {
-        connection.violation("FLOW without the datagram capability");
+        connection.close_for_violation("FLOW without the datagram capability");
         return Ok(None);
     };
     if !flows.is_live(decoded.flow) {
@@ -45,22 +45,23 @@ pub(super) fn handle_stream(
     }
     // The sender may reuse an ID after finishing its flow, and the new stream can overtake that
     // FIN.
-    let (owned, header) = (connection.clone(), header.clone());
+    let (task_connection, header) = (connection.clone(), header.clone());
     connection.deliver_later(async move {
-        let (Some(flows), Ok(header)) = (owned.flows(), FlowHeader::decode(&header)) else {
+        let (Some(flows), Ok(header)) = (task_connection.flows(), FlowHeader::decode(&header))
+        else {
             return;
         };
-        let ended = flows.ended(header.flow);
-        if owned
+        let ended = flows.wait_until_ended(header.flow);
+        if task_connection
             .shared()
             .exec
             .timeout(ID_REUSE_TIMEOUT, ended)
             .await
             .is_none()
         {
-            return owned.violation("FLOW reuses the id of an open flow");
+            return task_connection.close_for_violation("FLOW reuses the id of an open flow");
         }
-        if let Some(pending) = accept_flow(&owned, recv, &header, rest) {
+        if let Some(pending) = accept_flow(&task_connection, recv, &header, rest) {
             pending.deliver().await;
         }
     });
@@ -77,7 +78,7 @@ fn accept_flow(
     let flows = connection.flows()?;
     let as_records = !matches!(connection.link(), Link::Quic(_));
     if !as_records && !rest.is_empty() {
-        connection.violation("unexpected data after a FLOW header");
+        connection.close_for_violation("unexpected data after a FLOW header");
         return None;
     }
     let handler = connection.table().get(header.endpoint);
@@ -99,7 +100,7 @@ fn accept_flow(
     let buffer = match flows.register(header.flow, notify, connection.exec().now()) {
         Ok(buffer) => buffer,
         Err(RegisterError::DuplicateId) => {
-            connection.violation("FLOW reuses the id of an open flow");
+            connection.close_for_violation("FLOW reuses the id of an open flow");
             return None;
         }
         Err(RegisterError::Full) => {
@@ -168,7 +169,7 @@ impl FlowWatcher {
         match ended {
             Err(code) => self.recv.stop(code),
             Ok(FlowEnd::Closed) => {}
-            Ok(FlowEnd::Violation(reason)) => self.connection.violation(reason),
+            Ok(FlowEnd::Violation(reason)) => self.connection.close_for_violation(reason),
         }
     }
 }

@@ -35,7 +35,7 @@ pub(super) fn dispatch(
     match try_dispatch(connection, stream, head, rest) {
         Ok(pending) => pending,
         Err(error) => {
-            connection.violation(&error.to_string());
+            connection.close_for_violation(&error.to_string());
             None
         }
     }
@@ -56,9 +56,9 @@ fn try_dispatch(
         FrameKind::Hello => {
             let peer_hello = Hello::decode(bytes)?;
             if stream.is_unix {
-                connection.violation("HELLO outside the control connection");
+                connection.close_for_violation("HELLO outside the control connection");
             } else if connection.negotiated().is_some() {
-                connection.violation("duplicate HELLO");
+                connection.close_for_violation("duplicate HELLO");
             } else {
                 hello::on_received(connection, &peer_hello);
             }

@@ -1,4 +1,18 @@
-//! Reads the frame head of a stream that the peer opened, then dispatches the stream.
+//! Reads the frame head (preamble and header) of a stream that the peer opened, then dispatches the
+//! stream to its endpoint.
+//!
+//! A head that arrived complete is dispatched inline. Otherwise a task reads it, and holds a
+//! *header permit* meanwhile. There are `max_header_streams` permits, which bounds the memory used
+//! for heads.
+//!
+//! Tasks finish in any order, but one-way streams must keep their order in two cases:
+//!
+//! - The connection uses sequence numbers. Streams that arrive before HELLO wait in the dispatch
+//!   queue (`order.rs`). After HELLO, the sequencer is notified of each incomplete head instead
+//!   (see `IncompleteHeadGuard`).
+//! - Both peers listed the same `RuntimeConfig::private_capability` code, which requires dispatch
+//!   in the order in which the streams were opened. Every stream that cannot be dispatched inline
+//!   waits in the dispatch queue.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -10,7 +24,7 @@ use weida_core::codes;
 use weida_protocol::FrameHead;
 
 use super::delivery::PendingDelivery;
-use super::order::DispatchTurn;
+use super::order::DispatchTicket;
 use super::sequence::LAST_POSITION;
 use super::{ServedConnection, frames};
 use crate::connection::{HeadError, HeadReader, ParseResult};
@@ -25,7 +39,8 @@ pub(super) struct InboundStream {
     /// Whether the stream is a Unix socket. These are always bidirectional, so the endpoint type
     /// determines whether the stream is an exchange.
     pub(super) is_unix: bool,
-    /// Position among the streams with an incomplete head. Used only with sequence numbers.
+    /// Arrival position among the streams whose head arrived incomplete, or `LAST_POSITION` if the
+    /// head was complete. Used only with sequence numbers.
     pub(super) position: u64,
 }
 
@@ -71,38 +86,45 @@ impl InboundStream {
         scope: &mut TaskScope,
     ) -> Option<PendingDelivery> {
         if connection.shared().is_draining() {
-            self.refuse_draining();
+            self.reject_during_drain();
             return None;
         }
         let mut reader = HeadReader::new(connection.limits().max_header_bytes);
-        let ready = connection.is_ready();
-        // Exchanges have no sequence number, so their order does not matter.
-        let in_order = match ready {
-            true => connection.has_capability(),
+        let hello_done = connection.is_ready();
+        // A shared capability code requires strict dispatch order. Before HELLO, assume that the
+        // peer lists the code too. Exchanges are never ordered.
+        let needs_strict_order = match hello_done {
+            true => connection.shares_capability(),
             false => connection.shared().config.private_capability.is_some(),
         };
-        let ordered = !self.is_exchange() && (in_order || connection.is_sequenced());
-        let mut turn = ordered
-            .then(|| connection.0.dispatch_order.join(!ready))
+        let order_matters =
+            !self.is_exchange() && (needs_strict_order || connection.is_sequenced());
+        let mut queue_ticket = order_matters
+            .then(|| connection.0.dispatch_order.join(!hello_done))
             .flatten();
-        // Read only if a header slot is free, which bounds the memory used for heads.
-        let reads_ahead = ready
-            && turn.is_none()
-            && connection.read_limits().head_slots().available_permits() > 0
+        // Fast path: read the head inline, unless the stream is queued behind others or no header
+        // permit is free.
+        let can_read_inline = hello_done
+            && queue_ticket.is_none()
+            && connection
+                .read_limits()
+                .header_permits()
+                .available_permits()
+                > 0
             && connection.read_limits().may_read_ahead();
-        if reads_ahead {
+        if can_read_inline {
             let mut cx = Context::from_waker(Waker::noop());
             match self.recv.poll_chunk(&mut cx, usize::MAX) {
                 Poll::Ready(chunk) => match reader.feed(chunk, self.is_exchange()) {
                     ParseResult::Done(head, rest) => {
                         let pending = frames::dispatch(connection, self, &head, rest)?;
-                        if is_small(&head) {
+                        if is_small_head(&head) {
                             return Some(pending);
                         }
                         let pending = pending.reserve_position()?;
-                        let slot = Arc::clone(connection.read_limits().head_slots());
-                        let slot = slot.try_acquire_owned().ok();
-                        scope.spawn(deliver(Some((pending, slot))));
+                        let header_permit = Arc::clone(connection.read_limits().header_permits());
+                        let header_permit = header_permit.try_acquire_owned().ok();
+                        scope.spawn(deliver(Some((pending, header_permit))));
                         return None;
                     }
                     ParseResult::Incomplete => {}
@@ -114,31 +136,34 @@ impl InboundStream {
                 Poll::Pending => {}
             }
         }
-        let permit = Arc::clone(connection.read_limits().head_slots())
+        let permit = Arc::clone(connection.read_limits().header_permits())
             .try_acquire_owned()
             .ok();
         let connection = connection.clone();
-        let missing = match ordered && ready && turn.is_none() {
-            true => MissingHead::new(&connection),
+        let incomplete_head = match order_matters && hello_done && queue_ticket.is_none() {
+            true => IncompleteHeadGuard::new(&connection),
             false => None,
         };
-        if let Some(missing) = &missing {
-            self.position = missing.position;
+        if let Some(incomplete_head) = &incomplete_head {
+            self.position = incomplete_head.position;
         }
-        if ordered && in_order && turn.is_none() {
-            turn = connection.0.dispatch_order.join(true);
+        if order_matters && needs_strict_order && queue_ticket.is_none() {
+            queue_ticket = connection.0.dispatch_order.join(true);
         }
         let task = async move {
-            let read = self.read(&connection, reader, permit, turn.as_ref()).await;
-            let pending = read.and_then(|(stream, head, rest, slot)| {
+            let read = self
+                .read_head(&connection, reader, permit, queue_ticket.as_ref())
+                .await;
+            let pending = read.and_then(|(stream, head, rest, header_permit)| {
                 let pending =
                     frames::dispatch(&connection, stream, &head, rest)?.reserve_position()?;
-                Some((pending, slot.filter(|_| !is_small(&head))))
+                Some((pending, header_permit.filter(|_| !is_small_head(&head))))
             });
-            drop(missing);
-            // Release the turn now, so that later streams do not wait for this endpoint's queue.
-            if let Some(turn) = turn {
-                turn.leave().await;
+            drop(incomplete_head);
+            // Leave the dispatch queue now, so that later streams do not wait for this endpoint's
+            // receive queue.
+            if let Some(queue_ticket) = queue_ticket {
+                queue_ticket.leave().await;
             }
             pending
         };
@@ -146,7 +171,7 @@ impl InboundStream {
         // Polling inline handles data that has already arrived in order. It also avoids delaying
         // HELLO, which all other streams wait for.
         let mut task = Box::pin(task);
-        let polled = match reads_ahead && !ordered {
+        let polled = match can_read_inline && !order_matters {
             // The stream was polled above and had no complete head.
             true => Poll::Pending,
             false => poll_once(task.as_mut()),
@@ -154,25 +179,25 @@ impl InboundStream {
         match polled {
             Poll::Ready(None) => {}
             Poll::Ready(Some((pending, None))) => return Some(pending),
-            Poll::Ready(large) => scope.spawn(deliver(large)),
+            Poll::Ready(with_permit) => scope.spawn(deliver(with_permit)),
             Poll::Pending => scope.spawn(async { deliver(task.await).await }),
         }
         None
     }
 
-    /// Waits for a header slot, the head and, if necessary, HELLO. Returns the head together with
-    /// the slot.
-    async fn read(
+    /// Waits for a header permit, the head and, if necessary, HELLO and the streams ahead in the
+    /// dispatch queue. Returns the head together with the permit.
+    async fn read_head(
         mut self,
         connection: &ServedConnection,
         mut reader: HeadReader,
         permit: Option<OwnedSemaphorePermit>,
-        turn: Option<&DispatchTurn>,
+        queue_ticket: Option<&DispatchTicket>,
     ) -> Option<(Self, FrameHead, Bytes, Option<OwnedSemaphorePermit>)> {
         let exec = connection.exec();
         let mut permit = match permit {
             Some(permit) => permit,
-            None => acquire_slot(connection).await?,
+            None => acquire_header_permit(connection).await?,
         };
         let read = exec.timeout(
             head_timeout(connection),
@@ -189,22 +214,22 @@ impl InboundStream {
                 return None;
             }
         }
-        if let Err(error) = reader.check_opening(self.is_exchange()) {
+        if let Err(error) = reader.check_frame_kind(self.is_exchange()) {
             self.handle_error(connection, &error);
             return None;
         }
-        // Release the slot while waiting for HELLO, so that early streams cannot starve it. The
-        // wait includes our own HELLO: the peer may receive it and respond before the writing task
-        // has recorded that it was sent.
+        // Release the permit while waiting for HELLO, so that early streams cannot use up the
+        // permits that HELLO needs. The wait includes our own HELLO: the peer may receive it and
+        // respond before the writing task has recorded that it was sent.
         let in_handshake = connection.in_handshake();
-        if !reader.is_hello() && (in_handshake || turn.is_some()) {
+        if !reader.is_hello() && (in_handshake || queue_ticket.is_some()) {
             drop(permit);
-            connection.handshake_ended().await;
+            connection.wait_for_handshake_end().await;
             connection.negotiated()?;
-            if let Some(turn) = turn {
-                turn.wait().await;
+            if let Some(queue_ticket) = queue_ticket {
+                queue_ticket.wait().await;
             }
-            permit = acquire_slot(connection).await?;
+            permit = acquire_header_permit(connection).await?;
         }
         let read = exec.timeout(head_timeout(connection), reader.read_header(&mut self.recv));
         match read.await {
@@ -223,7 +248,7 @@ impl InboundStream {
     /// Handles a failure to read the head.
     fn handle_error(self, connection: &ServedConnection, error: &HeadError) {
         match error {
-            HeadError::Violation(reason) => connection.violation(reason),
+            HeadError::Violation(reason) => connection.close_for_violation(reason),
             // The peer abandoned the stream.
             HeadError::Recv(_) | HeadError::Truncated => self.abandon(connection),
         }
@@ -243,7 +268,7 @@ impl InboundStream {
     }
 
     /// Rejects a stream that was opened during a drain.
-    fn refuse_draining(mut self) {
+    fn reject_during_drain(mut self) {
         self.recv.stop(codes::SHUTDOWN);
         if let Some(mut reply) = self.reply {
             reply.reset(codes::SHUTDOWN);
@@ -253,32 +278,33 @@ impl InboundStream {
 
 /// Returns how long a frame head may take to arrive.
 ///
-/// A stream that is stopped before its head was read gets no report, and its sender may already
-/// have the receipt. A peer that shares the private capability would wait for that report forever,
-/// so only the connection's idle timeout applies to it.
+/// If a stream is stopped before its head was read, no progress report is sent for it, although its
+/// sender may already have the transport receipt. A peer that listed the same capability code would
+/// wait for that report forever, so only the connection's idle timeout applies to such a peer.
 fn head_timeout(connection: &ServedConnection) -> Duration {
-    match connection.has_capability() {
+    match connection.shares_capability() {
         true => Duration::from_secs(u32::MAX.into()),
         false => connection.limits().header_timeout(),
     }
 }
 
-/// Waits for queue capacity. A transfer with a large head holds its header slot meanwhile.
+/// Waits for queue capacity. A transfer with a large head holds its header permit meanwhile.
 async fn deliver(pending: Option<(PendingDelivery, Option<OwnedSemaphorePermit>)>) {
-    if let Some((pending, slot)) = pending {
+    if let Some((pending, header_permit)) = pending {
         pending.deliver().await;
-        drop(slot);
+        drop(header_permit);
     }
 }
 
-/// Guard for a stream whose incomplete head may belong to the first message of a sequence scope.
-/// Dropped when the stream is dispatched or abandoned.
-struct MissingHead {
+/// Registers a stream with the sequencer while its head is incomplete. The stream may carry the
+/// first sequence number of a path or topic, so the sequencer holds back later messages until this
+/// guard is dropped, which happens when the stream is dispatched or abandoned.
+struct IncompleteHeadGuard {
     connection: ServedConnection,
     position: u64,
 }
 
-impl MissingHead {
+impl IncompleteHeadGuard {
     fn new(connection: &ServedConnection) -> Option<Self> {
         let position = connection.sequence()?.register_incomplete_head()?;
         Some(Self {
@@ -288,7 +314,7 @@ impl MissingHead {
     }
 }
 
-impl Drop for MissingHead {
+impl Drop for IncompleteHeadGuard {
     fn drop(&mut self) {
         if let Some(sequence) = self.connection.sequence() {
             sequence.on_head_resolved(&self.connection, self.position);
@@ -297,17 +323,17 @@ impl Drop for MissingHead {
 }
 
 /// Returns whether a head is small enough that the stream limit alone bounds its memory. A larger
-/// head keeps its header slot while the transfer waits for queue capacity.
-fn is_small(head: &FrameHead) -> bool {
+/// head keeps its header permit while the transfer waits for queue capacity.
+fn is_small_head(head: &FrameHead) -> bool {
     head.header.len() <= SMALL_HEAD_BYTES
 }
 
 /// Enough for a path, topic, content type and trace context of typical length.
 const SMALL_HEAD_BYTES: usize = 1 << 10;
 
-/// Acquires a header slot. Returns `None` if the connection is closed.
-async fn acquire_slot(connection: &ServedConnection) -> Option<OwnedSemaphorePermit> {
-    Arc::clone(connection.read_limits().head_slots())
+/// Acquires a header permit. Returns `None` if the connection is closed.
+async fn acquire_header_permit(connection: &ServedConnection) -> Option<OwnedSemaphorePermit> {
+    Arc::clone(connection.read_limits().header_permits())
         .acquire_owned()
         .await
         .ok()

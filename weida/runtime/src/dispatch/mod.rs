@@ -1,4 +1,5 @@
-//! Accepts the streams that a peer opens and routes them to the endpoint at their path.
+//! Accepts the streams that a peer opens and routes them to the endpoint at their path. A stream's
+//! *head* is its preamble and header.
 //!
 //! ```text
 //! accept_loop ─▶ inbound_stream ─▶ frames ─▶ data ─▶ sequence ─▶ delivery ─▶ endpoint queue
@@ -75,7 +76,7 @@ impl ServedConnection {
 
     /// Waits until the connection is closed and all its messages are delivered or discarded. The
     /// connection counts against its binding's limits until then.
-    pub(crate) async fn fully_delivered(&self) {
+    pub(crate) async fn wait_until_delivered(&self) {
         self.0.undelivered.wait().await;
     }
 
@@ -96,7 +97,8 @@ impl ServedConnection {
         uses_sequence_numbers(&self.shared().config.guarantees)
     }
 
-    /// Runs `delivery` in a task that outlives the accept loop and that `fully_delivered` awaits.
+    /// Runs `delivery` in a task that outlives the accept loop and that `wait_until_delivered`
+    /// awaits.
     fn deliver_later(&self, delivery: impl Future<Output = ()> + Send + 'static) {
         let stop = self.shared().stop.clone();
         let undelivered = self.0.undelivered.token();

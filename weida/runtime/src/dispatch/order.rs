@@ -1,55 +1,58 @@
 //! Keeps inbound streams in accept order while some of them cannot be dispatched yet.
 //!
 //! Each stream that arrives before HELLO waits in its own task, and tasks resume in any order. With
-//! sequence numbers the order matters, because the first number received sets the start of its
-//! scope. These streams therefore form a queue, and later streams join it until it is empty.
+//! sequence numbers the order matters, because the first number received for a path or topic
+//! becomes its starting point. These streams therefore form a queue, and later streams join it
+//! until it is empty.
 //!
-//! If both sides share a private capability, a later stream with an incomplete head also joins the
-//! queue, so that streams are dispatched in the order in which they were opened.
+//! If both peers listed the same `RuntimeConfig::private_capability` code, a later stream with an
+//! incomplete header also joins the queue, so that streams are dispatched in the order in which
+//! they were opened.
 
 use parking_lot::Mutex;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// A FIFO of waiting streams, represented by the token that the last one cancels when it leaves.
+/// A FIFO queue of waiting streams. Each stream waits for its predecessor's token, so only the
+/// token of the last stream is stored. A stream cancels its token when it leaves.
 #[derive(Debug, Default)]
 pub(super) struct DispatchOrder(Mutex<Option<CancellationToken>>);
 
 impl DispatchOrder {
     /// Returns a token that is cancelled when the queue is empty, or `None` if it is empty now.
-    pub(super) fn emptied(&self) -> Option<CancellationToken> {
+    pub(super) fn empty_token(&self) -> Option<CancellationToken> {
         let last = self.0.lock();
         last.clone().filter(|last| !last.is_cancelled())
     }
 
     /// Lets later streams overtake those that are queued now.
-    pub(super) fn skip(&self) {
+    pub(super) fn reset(&self) {
         *self.0.lock() = None;
     }
 
     /// Joins the queue. Returns `None` if the queue is empty and `force` is false.
-    pub(super) fn join(&self, force: bool) -> Option<DispatchTurn> {
+    pub(super) fn join(&self, force: bool) -> Option<DispatchTicket> {
         let mut last = self.0.lock();
         let previous = last.take().filter(|last| !last.is_cancelled());
         if previous.is_none() && !force {
             return None;
         }
-        let own = CancellationToken::new();
-        *last = Some(own.clone());
-        Some(DispatchTurn {
+        let token = CancellationToken::new();
+        *last = Some(token.clone());
+        Some(DispatchTicket {
             previous,
-            _guard: own.drop_guard(),
+            _guard: token.drop_guard(),
         })
     }
 }
 
 /// A position in a [`DispatchOrder`].
 #[derive(Debug)]
-pub(super) struct DispatchTurn {
+pub(super) struct DispatchTicket {
     previous: Option<CancellationToken>,
     _guard: DropGuard,
 }
 
-impl DispatchTurn {
+impl DispatchTicket {
     /// Waits until all earlier streams have left the queue.
     pub(super) async fn wait(&self) {
         if let Some(previous) = &self.previous {
@@ -58,7 +61,7 @@ impl DispatchTurn {
     }
 
     /// Leaves the queue after all earlier streams have. The wait is needed because HELLO and failed
-    /// streams can finish before their turn.
+    /// streams can finish before the streams ahead of them.
     pub(super) async fn leave(self) {
         self.wait().await;
     }
@@ -70,7 +73,7 @@ mod tests {
     use crate::exec::poll_once;
 
     #[test]
-    fn turns_complete_in_fifo_order() {
+    fn tickets_complete_in_fifo_order() {
         let order = DispatchOrder::default();
         assert!(order.join(false).is_none(), "the queue is empty");
         let first = order.join(true).unwrap();
@@ -81,7 +84,7 @@ mod tests {
         let mut second = Box::pin(second.leave());
         assert!(
             poll_once(second.as_mut()).is_pending(),
-            "done before its turn"
+            "a stream cannot leave before its predecessor"
         );
         assert!(poll_once(third.wait()).is_pending());
         assert!(poll_once(first.leave()).is_ready());

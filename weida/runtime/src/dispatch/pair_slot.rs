@@ -1,4 +1,4 @@
-//! Tracks which connection is the peer of a bound pair.
+//! Tracks which connection is the single peer of a listening PAIR endpoint.
 //!
 //! ```text
 //!            first transfer of a connection
@@ -43,7 +43,7 @@ impl PairSlot {
         let mut holder = self.holder.lock();
         match &*holder {
             Some((id, _)) if *id == connection.id() => return true,
-            Some((_, other)) if live(other).is_some() => return false,
+            Some((_, other)) if upgrade_if_live(other).is_some() => return false,
             Some(_) | None => {}
         }
         *holder = Some((connection.id(), connection.downgrade()));
@@ -57,7 +57,7 @@ impl PairSlot {
         self.holder
             .lock()
             .as_ref()
-            .and_then(|(_, holder)| live(holder))
+            .and_then(|(_, holder)| upgrade_if_live(holder))
     }
 
     /// Waits until an open connection holds the slot.
@@ -78,6 +78,6 @@ impl PairSlot {
     }
 }
 
-fn live(connection: &WeakConnection) -> Option<Connection> {
+fn upgrade_if_live(connection: &WeakConnection) -> Option<Connection> {
     connection.upgrade().filter(Connection::is_live)
 }

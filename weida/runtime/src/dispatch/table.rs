@@ -26,17 +26,17 @@ use crate::transfer::{IncomingRequest, IncomingTransfer};
 /// The endpoint registered at a path.
 #[derive(Clone)]
 pub(crate) enum EndpointHandler {
-    /// Receives exchanges.
+    /// Receives requests.
     Replier(Arc<EndpointQueue<IncomingRequest>>),
     /// Receives one-way transfers, for a puller or a subscriber.
     Puller(Arc<EndpointQueue<IncomingTransfer>>),
     /// Receives one-way transfers from one connection at a time.
     Pair(Arc<PairSlot>),
-    /// Receives segments, as streams or datagrams.
+    /// Receives radio segments, as streams or datagrams.
     Dish(Arc<DishInbox>),
-    /// Only sends.
+    /// A publisher or radio, which only sends.
     Publisher,
-    /// Receives both kinds of stream, and subscription events.
+    /// A raw acceptor, which receives one-way transfers, requests, flows and subscription events.
     Raw(Arc<EndpointQueue<Incoming>>),
 }
 
@@ -116,7 +116,7 @@ impl EndpointTable {
         let mut retried = false;
         loop {
             match self.register(path, handler.clone()) {
-                Err(Error::AlreadyRegistered) => match self.closing(path) {
+                Err(Error::AlreadyRegistered) => match self.closing_token(path) {
                     Some(token) => token.cancelled_owned().await,
                     None if retried => return Err(Error::AlreadyRegistered),
                     // The registration may have been dropped between the two lookups, so retry
@@ -129,7 +129,7 @@ impl EndpointTable {
     }
 
     /// If `path` is about to be unregistered, returns a token that is cancelled when it is.
-    fn closing(&self, path: &str) -> Option<CancellationToken> {
+    fn closing_token(&self, path: &str) -> Option<CancellationToken> {
         let closing = self.closing.lock();
         closing.get(path).cloned()
     }

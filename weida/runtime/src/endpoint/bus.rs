@@ -23,7 +23,7 @@ use crate::dispatch::{
 };
 use crate::guard::RuntimeGuard;
 use crate::pubsub::{ByteBudget, CopyWriter, DropCause, MessageCopy, UnnumberedHead};
-use crate::slot::{ConnectionHook, Dialer, InstallFuture, dialing};
+use crate::slot::{ConnectionHook, Dialer, InstallFuture, impl_client_methods};
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, TransferMeta};
 
@@ -107,7 +107,7 @@ impl BusMember {
         &self.state.dialer
     }
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to another member at `url` and reconnects if the connection is lost. See
         /// [`Peer::connect`](crate::Peer::connect).
         ///
@@ -160,7 +160,7 @@ impl BusMember {
     /// Same as [`BusMember::send`].
     #[expect(
         clippy::unused_async,
-        reason = "the published API declares this method async"
+        reason = "the released weida API declares this method async"
     )]
     pub async fn send_with(&self, mut meta: TransferMeta, body: &[u8]) -> Result<usize> {
         let members = &self.state.members;
@@ -238,9 +238,9 @@ impl Members {
         // Members usually use the same path, so reuse the encoded frame.
         let mut encoded: Option<(Arc<str>, bool, usize, MessageCopy)> = None;
         for member in self.list.lock().iter().filter(|member| member.is_live()) {
-            let sequenced = member.connection().numbers_messages();
+            let sequenced = member.connection().assigns_sequence_numbers();
             let (_, _, header_bytes, copy) = match &mut encoded {
-                Some(same) if *same.0 == *member.path && same.1 == sequenced => &*same,
+                Some(cached) if *cached.0 == *member.path && cached.1 == sequenced => &*cached,
                 other => {
                     let head = meta.frame(&member.path, &RequestedReport::None)?;
                     let header_bytes = head.header_bytes();
@@ -273,7 +273,7 @@ impl ConnectionHook for Members {
             .iter_mut()
             .find(|member| member.matches(connection, path))
         {
-            Some(known) => known.ref_count += 1,
+            Some(existing) => existing.ref_count += 1,
             None => {
                 let budget = Arc::new(ByteBudget::new(self.budget_bytes));
                 let lost = Arc::clone(&self.lost);
@@ -308,11 +308,11 @@ impl ConnectionHook for Members {
         }
     }
 
-    fn carries_filters(&self) -> bool {
+    fn sends_filters(&self) -> bool {
         false
     }
 
-    fn receives(&self) -> bool {
+    fn receives_streams(&self) -> bool {
         false
     }
 }

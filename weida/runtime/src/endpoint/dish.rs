@@ -1,4 +1,7 @@
 //! Receiving side of RADIO/DISH: joins topics and receives the latest segment of each.
+//!
+//! A *segment* is a message that the next one on its topic makes obsolete, such as a video frame.
+//! See `docs/wire-protocol.md#segments`.
 
 use std::sync::Arc;
 
@@ -9,7 +12,7 @@ use super::filters::FilterClient;
 use crate::dispatch::EndpointHandler;
 use crate::guard::RuntimeGuard;
 use crate::radio::{DishInbox, JoinTerms, Received};
-use crate::slot::{Dialer, dialing};
+use crate::slot::{Dialer, impl_client_methods};
 use crate::tls::ClientTls;
 
 /// Internal state of a [`Dish`].
@@ -44,7 +47,7 @@ impl Dish {
         &self.state.client.dialer
     }
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to a radio at `url` and joins all current filters.
         ///
         /// If the connection is lost, the dish reconnects and joins again. Segments sent in between

@@ -30,7 +30,7 @@ impl FilterClient {
     pub(super) fn new(runtime: &RuntimeGuard, tls: ClientTls, target: EndpointHandler) -> Self {
         let filters = Arc::new(FilterSet {
             target,
-            max_on_unix: runtime.shared.config.limits.max_subscriptions,
+            max_filters_on_unix: runtime.shared.config.limits.max_subscriptions,
             state: Mutex::default(),
         });
         let hook = Arc::clone(&filters) as Arc<dyn ConnectionHook>;
@@ -85,9 +85,9 @@ impl FilterClient {
 pub(super) struct FilterSet {
     /// The handler that receives matching messages.
     target: EndpointHandler,
-    /// Maximum number of filters if any publisher is on a Unix socket, which cannot report a close
-    /// caused by too many filters.
-    max_on_unix: usize,
+    /// Maximum number of filters if any publisher is on a Unix socket. The limit is enforced
+    /// locally, because a Unix socket cannot carry the close code for too many filters.
+    max_filters_on_unix: usize,
     state: Mutex<State>,
 }
 
@@ -109,11 +109,11 @@ impl FilterSet {
         let filter = filter.parse::<Filter>()?;
         let command = FilterCommand::Subscribe(filter.clone(), options);
         let adds_filter = self.state.lock().adds_filter(&command);
-        let result = self.change(command, has_unix_peer).await;
+        let result = self.apply_and_send(command, has_unix_peer).await;
         if adds_filter && matches!(result, Err(Error::LimitExceeded(None))) {
             // The header is too large for this publisher. Keeping the filter would fail every
             // reconnect.
-            self.change(FilterCommand::Unsubscribe(filter), false)
+            self.apply_and_send(FilterCommand::Unsubscribe(filter), false)
                 .await?;
         }
         result
@@ -122,13 +122,14 @@ impl FilterSet {
     /// Unsubscribes from `filter` on all connections. Does nothing if it is not subscribed.
     pub(super) async fn unsubscribe(&self, filter: &str) -> Result<()> {
         let filter = filter.parse::<Filter>()?;
-        self.change(FilterCommand::Unsubscribe(filter), false).await
+        self.apply_and_send(FilterCommand::Unsubscribe(filter), false)
+            .await
     }
 
     /// Sends the cumulative message credit for `filter` on all connections.
     pub(super) async fn grant(&self, filter: &str, limit: u64) -> Result<()> {
         let filter = filter.parse::<Filter>()?;
-        self.change(FilterCommand::Credit(filter, limit), false)
+        self.apply_and_send(FilterCommand::Credit(filter, limit), false)
             .await
     }
 
@@ -140,7 +141,7 @@ impl FilterSet {
     /// Applies `command` to the filter set, queues it on every connection, and waits until it is
     /// written. Applying and queueing happen under one lock, so cancellation leaves no partial
     /// state and a new connection misses nothing.
-    async fn change(&self, command: FilterCommand, has_unix_peer: bool) -> Result<()> {
+    async fn apply_and_send(&self, command: FilterCommand, has_unix_peer: bool) -> Result<()> {
         let mut permits: Vec<(ConnectionId, Option<CommandPermit>)> = Vec::new();
         let written = loop {
             let senders = self.state.lock().senders.clone();
@@ -151,12 +152,12 @@ impl FilterSet {
                 }
             }
             let mut state = self.state.lock();
-            let known = |sender: &SubscriptionSender| {
+            let has_permit = |sender: &SubscriptionSender| {
                 permits
                     .iter()
                     .any(|(id, _)| *id == sender.connection().id())
             };
-            if !state.senders.iter().all(known) {
+            if !state.senders.iter().all(has_permit) {
                 continue;
             }
             let has_unix_peer = has_unix_peer
@@ -165,7 +166,7 @@ impl FilterSet {
                     .iter()
                     .any(SubscriptionSender::lacks_close_reason);
             if has_unix_peer
-                && state.filters.len() >= self.max_on_unix
+                && state.filters.len() >= self.max_filters_on_unix
                 && state.adds_filter(&command)
             {
                 return Err(Error::LimitExceeded(None));
@@ -250,7 +251,7 @@ impl ConnectionHook for FilterSet {
             };
             let filters = {
                 let mut state = self.state.lock();
-                if sender.lacks_close_reason() && state.filters.len() > self.max_on_unix {
+                if sender.lacks_close_reason() && state.filters.len() > self.max_filters_on_unix {
                     sender.close();
                     return Err(Error::LimitExceeded(None));
                 }
@@ -288,7 +289,7 @@ impl ConnectionHook for FilterSet {
         self.state.lock().remove(connection);
     }
 
-    fn carries_filters(&self) -> bool {
+    fn sends_filters(&self) -> bool {
         !self.state.lock().filters.is_empty()
     }
 }

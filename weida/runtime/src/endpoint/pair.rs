@@ -44,7 +44,7 @@ enum PairSide {
     Bound {
         registration: PathRegistration,
         slot: Arc<PairSlot>,
-        /// Pre-encoded head for transfers without metadata.
+        /// Pre-encoded preamble and header for transfers without metadata.
         plain_head: EncodedHead,
     },
 }
@@ -191,14 +191,15 @@ impl Paired {
     ///
     /// A dialing end waits like [`Peer::open`](crate::Peer::open). A bound end waits without a
     /// timeout until it has received a transfer from a peer. On a Unix socket, it then waits up to
-    /// [`Limits::header_timeout_ms`](crate::Limits::header_timeout_ms) for a parked connection.
+    /// [`Limits::header_timeout_ms`](crate::Limits::header_timeout_ms) for the peer to open a spare
+    /// ("parked") connection; see `docs/wire-protocol.md#local-transports`.
     ///
     /// # Errors
     ///
     /// On a dialing end, the same as [`Peer::open`](crate::Peer::open). On a bound end:
     ///
     /// - [`Error::LimitExceeded`] if the metadata exceeds a size limit.
-    /// - [`Error::NoParkedConnection`] if a Unix socket peer parked no connection in time.
+    /// - [`Error::NoParkedConnection`] if a Unix socket peer opened no spare connection in time.
     /// - [`Error::ConnectionLost`] if the runtime has shut down.
     ///
     /// # Cancel safety
@@ -214,7 +215,7 @@ impl Paired {
             } => (registration, slot),
         };
         loop {
-            let peer = self.peer(slot).await?;
+            let peer = self.wait_for_peer(slot).await?;
             let report = RequestedReport::tracked(&peer, &meta.report)?;
             let head = meta.frame(registration.path(), &report)?;
             if let Some(stream) = start_transfer(&peer, registration.path(), head, None).await? {
@@ -261,7 +262,7 @@ impl Paired {
             } => (registration, slot, plain_head),
         };
         loop {
-            let peer = self.peer(slot).await?;
+            let peer = self.wait_for_peer(slot).await?;
             let head = if meta.is_plain() {
                 plain_head.clone()
             } else {
@@ -293,7 +294,7 @@ impl Paired {
     }
 
     /// Waits until the bound end has a peer.
-    async fn peer(&self, slot: &PairSlot) -> Result<Connection> {
+    async fn wait_for_peer(&self, slot: &PairSlot) -> Result<Connection> {
         if let Some(peer) = slot.holder() {
             return Ok(peer);
         }
@@ -322,14 +323,14 @@ async fn start_transfer(
             Ok(stream) => return Ok(Some(stream)),
             Err(StartError::ConnectionLost) => return Ok(None),
             Err(StartError::Failed(Error::NoParkedConnection)) => {
-                // The peer parks a new connection whenever one is used.
+                // The peer opens a new spare connection whenever one is used.
                 let now = exec.now();
                 let limit = peer.limits().header_timeout();
                 let remaining = deadline
                     .get_or_insert(now + limit)
                     .saturating_duration_since(now);
                 if exec
-                    .timeout(remaining, peer.link().parked())
+                    .timeout(remaining, peer.link().wait_for_parked())
                     .await
                     .is_none()
                 {
@@ -382,7 +383,7 @@ impl ConnectionHook for PairInbox {
         self.set_registration(None);
     }
 
-    fn carries_filters(&self) -> bool {
+    fn sends_filters(&self) -> bool {
         false
     }
 }

@@ -92,7 +92,7 @@ impl Publisher {
         &self,
         decide: impl Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync + 'static,
     ) {
-        self.state.attachment.admit(decide);
+        self.state.attachment.set_admission(decide);
     }
 
     /// Queues a copy of `payload` for every connection with a filter that matches `topic`, and

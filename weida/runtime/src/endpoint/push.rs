@@ -7,7 +7,7 @@ use weida_core::Result;
 use super::Pusher;
 use crate::guard::RuntimeGuard;
 use crate::outbox::Outbox;
-use crate::slot::{Dialer, dialing};
+use crate::slot::{Dialer, impl_client_methods};
 use crate::stream;
 use crate::tls::ClientTls;
 use crate::transfer::{OutgoingTransfer, TransferMeta};
@@ -33,7 +33,7 @@ impl Pusher {
         self.state.outbox.dialer()
     }
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to a puller and reconnects if the connection is lost. See
         /// [`Peer::connect`](crate::Peer::connect).
         ///
@@ -46,11 +46,12 @@ impl Pusher {
         peer_count;
     }
 
-    /// Returns whether at least one peer is connected, and every connected peer shares this
-    /// runtime's [`private_capability`](crate::RuntimeConfig::private_capability).
+    /// Returns whether at least one peer is connected, and every connected peer listed the same
+    /// capability code as this runtime; see
+    /// [`private_capability`](crate::RuntimeConfig::private_capability).
     pub fn peers_have_capability(&self) -> bool {
         let live = self.dialer().live();
-        !live.is_empty() && live.iter().all(|(peer, _)| peer.has_capability())
+        !live.is_empty() && live.iter().all(|(peer, _)| peer.shares_capability())
     }
 
     /// Returns the number of messages that the outbox has discarded.

@@ -1,4 +1,7 @@
 //! Sending side of RADIO/DISH: sends the latest segment of each topic to all joined dishes.
+//!
+//! A *segment* is a message that the next one on its topic makes obsolete, such as a video frame.
+//! It may consist of several *layers*. See `docs/wire-protocol.md#segments`.
 
 use std::sync::Arc;
 
@@ -59,7 +62,7 @@ impl Radio {
     /// so it is not a credential.
     #[must_use]
     pub fn with_admission(self, admit: impl Fn(&Join<'_>) -> bool + Send + Sync + 'static) -> Self {
-        self.state.attachment.admit_joins(admit);
+        self.state.attachment.set_join_admission(admit);
         self
     }
 

@@ -6,7 +6,7 @@ use weida_core::Result;
 
 use super::Requester;
 use crate::guard::RuntimeGuard;
-use crate::slot::{Dialer, dialing};
+use crate::slot::{Dialer, impl_client_methods};
 use crate::stream;
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, OutgoingTransfer, ReplyStream, TransferMeta};
@@ -32,7 +32,7 @@ impl Requester {
         &self.state.dialer
     }
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to a replier and reconnects if the connection is lost. See
         /// [`Peer::connect`](crate::Peer::connect).
         ///

@@ -9,7 +9,7 @@ use super::filters::FilterClient;
 use crate::dispatch::{EndpointHandler, EndpointReceiver};
 use crate::guard::RuntimeGuard;
 use crate::pubsub::FilterOptions;
-use crate::slot::{Dialer, dialing};
+use crate::slot::{Dialer, impl_client_methods};
 use crate::tls::ClientTls;
 use crate::transfer::IncomingTransfer;
 
@@ -39,7 +39,7 @@ impl Subscriber {
         &self.state.client.dialer
     }
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to a publisher at `url` and sends all current filters.
         ///
         /// If the connection is lost, the subscriber reconnects and sends its filters again.

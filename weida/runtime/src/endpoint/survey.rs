@@ -9,7 +9,7 @@ use weida_core::Result;
 use super::Surveyor;
 use crate::cursor::RequestedReport;
 use crate::guard::RuntimeGuard;
-use crate::slot::{Dialer, dialing};
+use crate::slot::{Dialer, impl_client_methods};
 use crate::tls::ClientTls;
 use crate::transfer::TransferMeta;
 
@@ -39,7 +39,7 @@ impl Surveyor {
         &self.state.dialer
     }
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to a respondent and includes it in future surveys. See
         /// [`Peer::connect`](crate::Peer::connect).
         ///
@@ -53,7 +53,7 @@ impl Surveyor {
 
     /// Returns the number of connected respondents. An address that was dialed twice counts once.
     pub fn peer_count(&self) -> usize {
-        self.state.dialer.distinct().len()
+        self.state.dialer.distinct_live().len()
     }
 
     /// Sends `body` to every connected respondent and collects replies for the duration `deadline`.
@@ -100,7 +100,7 @@ impl Surveyor {
     /// Same as [`Surveyor::survey`].
     #[expect(
         clippy::unused_async,
-        reason = "the published API declares this method async"
+        reason = "the released weida API declares this method async"
     )]
     pub async fn survey_with(
         &self,
@@ -110,7 +110,7 @@ impl Surveyor {
     ) -> Result<SurveyRun> {
         drop(meta.frame("/", &RequestedReport::placeholder(&meta.report))?);
         let body = Bytes::copy_from_slice(body);
-        let respondents = self.state.dialer.distinct();
+        let respondents = self.state.dialer.distinct_live();
         let exec = &self.state.dialer.shared().exec;
         Ok(SurveyRun::start(exec, &respondents, &meta, &body, deadline))
     }

@@ -52,7 +52,7 @@ thread_local! {
 }
 
 /// Counts a message written on this thread. Drivers use the count to decide whether yielding helps.
-pub(crate) fn note_message() {
+pub(crate) fn count_written_message() {
     MESSAGES.set(MESSAGES.get().wrapping_add(1));
 }
 

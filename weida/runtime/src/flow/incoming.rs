@@ -23,8 +23,9 @@ pub struct IncomingFlow {
     buffer: Arc<DatagramQueue>,
     connection: Connection,
     /// Sends the stop code to the task that reads the FLOW stream.
-    release: Option<oneshot::Sender<u64>>,
-    /// Held until the application accepts the flow, even if the flow has already ended.
+    stop_sender: Option<oneshot::Sender<u64>>,
+    /// Counts the flow against `max_flows` until the application accepts it, even if the flow has
+    /// already ended.
     permit: Option<Arc<FlowPermit>>,
 }
 
@@ -33,14 +34,14 @@ impl IncomingFlow {
         info: FlowInfo,
         buffer: Arc<DatagramQueue>,
         connection: Connection,
-        release: oneshot::Sender<u64>,
+        stop_sender: oneshot::Sender<u64>,
         permit: Arc<FlowPermit>,
     ) -> Self {
         Self {
             info,
             buffer,
             connection,
-            release: Some(release),
+            stop_sender: Some(stop_sender),
             permit: Some(permit),
         }
     }
@@ -85,7 +86,8 @@ impl IncomingFlow {
         self.stop(codes::REJECTED);
     }
 
-    /// Releases this handle's share of the flow permit once the flow leaves the endpoint queue.
+    /// Releases this handle's reference to the `max_flows` permit once the flow leaves the endpoint
+    /// queue.
     pub(crate) fn release_permit(&mut self) {
         self.permit = None;
     }
@@ -105,21 +107,21 @@ impl IncomingFlow {
     }
 
     pub(crate) fn stop(mut self, code: u64) {
-        self.release_with(code);
+        self.stop_with(code);
     }
 
-    fn release_with(&mut self, code: u64) {
+    fn stop_with(&mut self, code: u64) {
         self.buffer.close();
-        if let Some(release) = self.release.take() {
+        if let Some(stop_sender) = self.stop_sender.take() {
             // The stream may have ended already.
-            let _: Result<(), u64> = release.send(code);
+            let _: Result<(), u64> = stop_sender.send(code);
         }
     }
 }
 
 impl Drop for IncomingFlow {
     fn drop(&mut self) {
-        self.release_with(codes::CANCELED);
+        self.stop_with(codes::CANCELED);
     }
 }
 

@@ -36,12 +36,7 @@ impl FlowMeta {
         self
     }
 
-    /// Encodes the FLOW head for flow `id`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::LimitExceeded`](weida_core::Error::LimitExceeded) if a field exceeds its
-    /// size limit.
+    /// Encodes the preamble and FLOW header for flow `id`.
     pub(crate) fn frame(&self, path: &str, id: u64) -> Result<EncodedHead> {
         let trace = self.trace.map(|trace| trace.to_traceparent());
         EncodedHead::encode(

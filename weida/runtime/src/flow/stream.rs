@@ -9,7 +9,7 @@ use super::sender::DatagramSender;
 use crate::connection::DatagramQueue;
 use crate::link::{SendError, SendHalf};
 
-/// Opens the FLOW stream for `sender` and writes its head. Returns `None` if the connection is
+/// Opens the FLOW stream for `sender` and writes its header. Returns `None` if the connection is
 /// closed.
 pub(crate) async fn open_stream(
     sender: &DatagramSender,
@@ -42,17 +42,17 @@ pub(crate) async fn serve(
     unsent: &mut [Bytes; 1],
 ) -> Result<(), SendError> {
     let receipt = stream.acknowledged();
-    let pumping = pump(stream, sender.records().map(|buffer| &**buffer), unsent);
+    let writing = write_records(stream, sender.records().map(|buffer| &**buffer), unsent);
     tokio::select! {
         biased;
         receipt = receipt => receipt,
-        pumped = pumping => pumped,
+        written = writing => written,
     }
 }
 
 /// Writes queued records on a local transport. The rest of a partially written record remains in
 /// `unsent` for the next call.
-async fn pump(
+async fn write_records(
     stream: &mut SendHalf,
     records: Option<&DatagramQueue>,
     unsent: &mut [Bytes; 1],
@@ -66,20 +66,20 @@ async fn pump(
             unsent[0].clear();
         }
         match records.pop().await {
-            Some(payload) => unsent[0] = record(&payload),
+            Some(payload) => unsent[0] = encode_record(&payload),
             None => return Ok(()),
         }
     }
 }
 
-/// Finishes or resets the FLOW stream according to `release`.
+/// Finishes or resets the FLOW stream according to `mode`.
 pub(crate) async fn end(
-    release: CloseMode,
+    mode: CloseMode,
     mut stream: SendHalf,
     sender: &DatagramSender,
     mut unsent: [Bytes; 1],
 ) {
-    if matches!(release, CloseMode::Abort) {
+    if matches!(mode, CloseMode::Abort) {
         return stream.reset(codes::CANCELED);
     }
     if let Some(records) = sender.records() {
@@ -87,9 +87,9 @@ pub(crate) async fn end(
         records.close();
         let limit = sender.connection().limits().header_timeout();
         let exec = sender.connection().exec();
-        let pumping = pump(&mut stream, Some(records), &mut unsent);
-        let pumped = exec.timeout(limit, pumping).await;
-        if !matches!(pumped, Some(Ok(()))) {
+        let writing = write_records(&mut stream, Some(records), &mut unsent);
+        let written = exec.timeout(limit, writing).await;
+        if !matches!(written, Some(Ok(()))) {
             return stream.reset(codes::CANCELED);
         }
     }
@@ -99,7 +99,7 @@ pub(crate) async fn end(
 }
 
 /// Encodes `payload` as a length-prefixed record.
-fn record(payload: &[u8]) -> Bytes {
+fn encode_record(payload: &[u8]) -> Bytes {
     let mut record = BytesMut::with_capacity(MAX_LENGTH_BYTES + payload.len());
     // Oversized payloads were rejected before they were queued.
     let _: Result<(), _> = encode_datagram_record(payload, &mut record);

@@ -1,8 +1,8 @@
 //! Entry point of the handoff fuzz target. Unit tests replay its corpus.
 
 use super::{
-    FORMAT, MAX_HELD_BYTES, MAX_HELD_DATAGRAMS, decode, is_client_address, put_addr, put_ip,
-    take_addr,
+    FORMAT, MAX_HANDOFF_DATAGRAM_BYTES, MAX_HANDOFF_DATAGRAMS, decode, is_client_address, put_addr,
+    put_ip, take_addr,
 };
 
 /// Decodes `data` for the socket address that it contains.
@@ -19,13 +19,13 @@ pub fn hand_over(data: &[u8]) {
     let Ok(datagrams) = decode(data, local) else {
         return;
     };
-    assert!(datagrams.len() <= MAX_HELD_DATAGRAMS);
+    assert!(datagrams.len() <= MAX_HANDOFF_DATAGRAMS);
     let mut encoded = vec![FORMAT];
     put_addr(&mut encoded, local);
     for datagram in &datagrams {
         assert!(is_client_address(datagram.to), "{datagram:?}");
         assert_eq!(datagram.to.is_ipv4(), local.is_ipv4());
-        assert!((1..=MAX_HELD_BYTES).contains(&datagram.bytes.len()));
+        assert!((1..=MAX_HANDOFF_DATAGRAM_BYTES).contains(&datagram.bytes.len()));
         put_addr(&mut encoded, datagram.to);
         put_ip(&mut encoded, datagram.from);
         // The length is at most 1500.

@@ -18,9 +18,11 @@ fn transmit<'a>(to: &str, bytes: &'a [u8]) -> Transmit<'a> {
     }
 }
 
-fn encode(local: &str, closes: ClosePackets) -> Vec<u8> {
+fn encode(local: &str, close_packets: ClosePackets) -> Vec<u8> {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    Handoff::new(socket, addr(local), closes).into_parts().1
+    Handoff::new(socket, addr(local), close_packets)
+        .into_parts()
+        .1
 }
 
 /// Encodes a handoff with one datagram, bypassing the encoder's checks.
@@ -42,14 +44,14 @@ fn error_kind(bytes: &[u8]) -> io::ErrorKind {
 
 #[test]
 fn close_packets_round_trip() {
-    let mut closes = ClosePackets::default();
-    closes.push(&transmit("192.0.2.1:1024", b"first"));
+    let mut close_packets = ClosePackets::default();
+    close_packets.push(&transmit("192.0.2.1:1024", b"first"));
     let mut second = transmit("192.0.2.2:9", b"second");
     second.src_ip = Some("127.0.0.1".parse().unwrap());
     second.segment_size = Some(6);
-    closes.push(&second);
-    assert_eq!(closes.count, 2);
-    let bytes = encode(LOCAL, closes);
+    close_packets.push(&second);
+    assert_eq!(close_packets.count, 2);
+    let bytes = encode(LOCAL, close_packets);
     let read = decode(&bytes, addr(LOCAL)).unwrap();
     assert_eq!(read.len(), 2);
     assert_eq!(
@@ -67,20 +69,23 @@ fn close_packets_round_trip() {
 
 #[test]
 fn segmented_oversized_and_excess_datagrams_are_skipped() {
-    let mut closes = ClosePackets::default();
-    closes.push(&transmit("192.0.2.1:1", &[0; MAX_HELD_BYTES + 1]));
+    let mut close_packets = ClosePackets::default();
+    close_packets.push(&transmit(
+        "192.0.2.1:1",
+        &[0; MAX_HANDOFF_DATAGRAM_BYTES + 1],
+    ));
     let mut segmented = transmit("192.0.2.1:1", &[0; 100]);
     segmented.segment_size = Some(50);
-    closes.push(&segmented);
-    assert_eq!(closes.count, 0);
-    for _ in 0..MAX_HELD_DATAGRAMS + 5 {
-        closes.push(&transmit("192.0.2.1:1", b"x"));
+    close_packets.push(&segmented);
+    assert_eq!(close_packets.count, 0);
+    for _ in 0..MAX_HANDOFF_DATAGRAMS + 5 {
+        close_packets.push(&transmit("192.0.2.1:1", b"x"));
     }
-    assert_eq!(closes.count, MAX_HELD_DATAGRAMS);
-    let bytes = encode(LOCAL, closes);
+    assert_eq!(close_packets.count, MAX_HANDOFF_DATAGRAMS);
+    let bytes = encode(LOCAL, close_packets);
     assert_eq!(
         decode(&bytes, addr(LOCAL)).unwrap().len(),
-        MAX_HELD_DATAGRAMS
+        MAX_HANDOFF_DATAGRAMS
     );
 }
 
@@ -120,7 +125,7 @@ fn malformed_handoff_is_rejected() {
     }
     let invalid = [
         encode_one("192.0.2.1:1", &[]),
-        encode_one("192.0.2.1:1", &[0; MAX_HELD_BYTES + 1]),
+        encode_one("192.0.2.1:1", &[0; MAX_HANDOFF_DATAGRAM_BYTES + 1]),
         [encode_one("192.0.2.1:1", b"x"), vec![9]].concat(),
         [vec![FORMAT + 1], bytes[1..].to_vec()].concat(),
     ];
@@ -130,7 +135,7 @@ fn malformed_handoff_is_rejected() {
     let mut many = encode_one("192.0.2.1:1", b"x");
     let head = encode(LOCAL, ClosePackets::default()).len();
     let datagram = many[head..].to_vec();
-    for _ in 0..MAX_HELD_DATAGRAMS {
+    for _ in 0..MAX_HANDOFF_DATAGRAMS {
         many.extend_from_slice(&datagram);
     }
     assert_eq!(error_kind(&many), io::ErrorKind::InvalidData);

@@ -29,8 +29,8 @@ pub enum IdentityEvent {
     },
     /// A reload, renewal or refresh failed. The previous value remains in use.
     RenewalFailed(String),
-    /// An external source reported that another party has already redeemed this process's one-time
-    /// credential. The process should stop.
+    /// An external source reported that another party has already used the one-time credential with
+    /// which this process was to obtain its identity. The process should stop.
     HandoffStolen,
     /// A trust source was given new anchors or pins.
     TrustRefreshed,

@@ -42,9 +42,10 @@ pub(super) struct FilesWatch {
 
 struct State {
     due: Instant,
-    /// File stamps of the current identity.
+    /// Modification times and sizes of the files from which the current identity was loaded.
     loaded: FileStamps,
-    /// File stamps at the last failure, so that each failed renewal is reported only once.
+    /// Modification times and sizes at the last failure, so that each failed reload is reported
+    /// only once.
     failed: Option<FileStamps>,
 }
 

@@ -1,7 +1,7 @@
 //! PEM encoding. Decoding is done by `rustls-pki-types`.
 
 /// Number of characters per PEM line.
-const LINE: usize = 64;
+const LINE_LEN: usize = 64;
 
 /// Appends `der` as one PEM section named `label`.
 pub(super) fn encode_into(out: &mut String, label: &str, der: &[u8]) {
@@ -9,7 +9,7 @@ pub(super) fn encode_into(out: &mut String, label: &str, der: &[u8]) {
     for part in ["-----BEGIN ", label, "-----\n"] {
         out.push_str(part);
     }
-    for line in der.chunks(LINE / 4 * 3) {
+    for line in der.chunks(LINE_LEN / 4 * 3) {
         data_encoding::BASE64.encode_append(line, out);
         out.push('\n');
     }
@@ -21,7 +21,7 @@ pub(super) fn encode_into(out: &mut String, label: &str, der: &[u8]) {
 /// Returns an upper bound for the number of bytes that [`encode_into`] appends.
 pub(super) fn encoded_len(label: &str, der_len: usize) -> usize {
     let body = der_len.div_ceil(3) * 4;
-    body + body.div_ceil(LINE) + 2 * label.len() + 32
+    body + body.div_ceil(LINE_LEN) + 2 * label.len() + 32
 }
 
 #[cfg(test)]

@@ -128,7 +128,7 @@ impl IdentitySource {
     /// Returns [`Error::Tls`] if the source was created with `From<Identity>` and the identity
     /// fails to load.
     pub fn fingerprint(&self) -> Result<Fingerprint> {
-        self.material().map(|material| material.fingerprint)
+        self.loaded_identity().map(|material| material.fingerprint)
     }
 
     /// Replaces the identity of an external source. Emits [`IdentityEvent::Renewed`] if the key is
@@ -197,7 +197,7 @@ impl IdentitySource {
     }
 
     /// Returns the loaded identity for the next handshake.
-    pub(crate) fn material(&self) -> Result<LoadedIdentity> {
+    pub(crate) fn loaded_identity(&self) -> Result<LoadedIdentity> {
         self.poll_files();
         if let Some(material) = self.read(|current| current.material.clone()) {
             return Ok(material);
@@ -209,7 +209,7 @@ impl IdentitySource {
 
     /// Replaces the certified key without validation.
     #[cfg(test)]
-    pub(crate) fn present_for_test(&self, certified: Arc<rustls::sign::CertifiedKey>) {
+    pub(crate) fn set_certified_key_for_test(&self, certified: Arc<rustls::sign::CertifiedKey>) {
         self.write(|current| {
             let material = current.material.as_mut().expect("a loaded source");
             material.certified = certified;

@@ -74,7 +74,7 @@ fn debug_and_error_output_omit_the_private_key() {
     let secret = pem.lines().rev().nth(1).unwrap();
     assert!(pem.contains(secret) && secret.len() > 20);
     let source = IdentitySource::external(identity.clone()).unwrap();
-    let material = source.material().unwrap();
+    let material = source.loaded_identity().unwrap();
     let outputs = [
         format!("{identity:?}"),
         format!("{source:?}"),

@@ -15,7 +15,7 @@ use tokio::io::ReadBuf;
 use super::CloseCause;
 use super::inproc::{PipeReader, PipeWriter};
 use super::unix::{UnixRecv, UnixSend};
-use crate::exec::note_message;
+use crate::exec::count_written_message;
 
 /// The send half of a stream. Dropping it before the FIN resets the stream, so that the peer cannot
 /// mistake a truncated payload for a complete one.
@@ -119,7 +119,7 @@ impl SendHalf {
         self.ended = true;
         match &mut self.stream {
             SendKind::Quic(stream) => {
-                note_message();
+                count_written_message();
                 stream.finish().map_err(|_| SendError::Closed)
             }
             SendKind::Inproc(pipe) => pipe.finish(),
@@ -170,7 +170,8 @@ impl SendHalf {
     }
 }
 
-/// Converts the result of quinn's `stopped` to a receipt.
+/// Converts the result of quinn's `stopped` to a transport receipt: `Ok` if the peer acknowledged
+/// all data.
 fn receipt(stopped: Result<Option<VarInt>, quinn::StoppedError>) -> Result<(), SendError> {
     match stopped {
         Ok(None) => Ok(()),

@@ -46,7 +46,8 @@ pub(crate) enum CloseCause {
 pub(crate) enum OpenError {
     /// The link is closed.
     Closed(CloseCause),
-    /// The peer on a Unix socket has no parked connection available.
+    /// The Unix socket client has no spare ("parked") connection on which the server could open a
+    /// stream.
     NoParkedConnection,
 }
 
@@ -98,7 +99,7 @@ impl Link {
         matches!(self, Self::Unix(_))
     }
 
-    /// Returns the number of concurrent unidirectional streams that the peer is guaranteed.
+    /// Returns how many unidirectional streams the peer can always have open at the same time.
     pub(crate) fn guaranteed_inbound_streams(&self, limits: &Limits) -> usize {
         match self {
             Self::Quic(_) => {
@@ -144,13 +145,13 @@ impl Link {
         }
     }
 
-    /// Reserves a stream for a published message. The server side of a Unix socket group must take
-    /// the peer's oldest parked connection at publish time. Other links return `None` and open the
-    /// stream when the message is written.
+    /// Reserves a stream for a pub/sub message. A Unix socket server cannot connect to its client,
+    /// so it must take one of the client's spare ("parked") connections at publish time. Other
+    /// links return `None` and open the stream when the message is written.
     ///
     /// # Errors
     ///
-    /// Returns [`OpenError::NoParkedConnection`] if the peer has no parked connection.
+    /// Returns [`OpenError::NoParkedConnection`] if the peer has no spare connection.
     pub(crate) fn reserve(&self) -> Result<Option<SendHalf>, OpenError> {
         match self {
             Self::Quic(_) | Self::Inproc(_) => Ok(None),
@@ -169,10 +170,10 @@ impl Link {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
-    pub(crate) async fn parked(&self) {
+    pub(crate) async fn wait_for_parked(&self) {
         match self {
             Self::Quic(_) | Self::Inproc(_) => {}
-            Self::Unix(group) => group.parked().await,
+            Self::Unix(group) => group.wait_for_parked().await,
         }
     }
 

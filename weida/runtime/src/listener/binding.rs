@@ -12,7 +12,7 @@ use quinn::{Connecting, ConnectionError, Endpoint, Incoming};
 use tokio_util::sync::CancellationToken;
 use weida_core::{Fingerprint, PeerIdentity, Result, codes};
 
-use super::limiter::{ConnectionLimiter, ConnectionPermit, HandshakeSlot};
+use super::limiter::{ConnectionLimiter, ConnectionPermit, HandshakePermit};
 use crate::connection::{Connection, ConnectionId, PeerAuth, PendingHello, WeakConnection, hello};
 use crate::dispatch::{ConnectionRegistry, EndpointTable};
 use crate::drain::HANDSHAKE_GRACE;
@@ -47,7 +47,7 @@ impl Binding {
         let mut config = quinn::ServerConfig::with_crypto(tls::server_crypto(tls)?);
         config.transport_config(quic_config::server(&shared.config.limits));
         let local_addr = socket.local_addr()?;
-        let reset = tls.identity.material()?.reset_key(local_addr);
+        let reset = tls.identity.loaded_identity()?.reset_key(local_addr);
         let suppress_resets = reset.suppression();
         let taken_over = CancellationToken::new();
         if origin == SocketOrigin::Inherited {
@@ -286,7 +286,7 @@ async fn accept(binding: Arc<BindingInner>) {
 
 impl BindingInner {
     /// Admits, refuses or retries a connection attempt before any state is allocated for it.
-    fn admit(&self, incoming: Incoming) -> Option<(Incoming, ConnectionPermit, HandshakeSlot)> {
+    fn admit(&self, incoming: Incoming) -> Option<(Incoming, ConnectionPermit, HandshakePermit)> {
         let config = &self.shared.config;
         if self.shared.is_draining() {
             incoming.refuse();
@@ -336,7 +336,7 @@ impl BindingInner {
             Ok(early) => early,
             Err(connecting) => return Ok((connecting.await?, None)),
         };
-        let pending_hello = hello::begin(&self.shared.config, &Link::Quic(quic.clone()));
+        let pending_hello = hello::start_early(&self.shared.config, &Link::Quic(quic.clone()));
         // The result indicates whether 0-RTT data was accepted, and we never use any.
         let _: bool = complete.await;
         match quic.close_reason() {
@@ -354,7 +354,7 @@ async fn serve(
     binding: Arc<BindingInner>,
     incoming: Incoming,
     permit: ConnectionPermit,
-    handshake_permit: HandshakeSlot,
+    handshake_permit: HandshakePermit,
 ) {
     let start = binding.shared.exec.now();
     let result = match incoming.accept() {
@@ -413,6 +413,6 @@ async fn serve(
     binding.stats.lock().record_close(&cause);
     binding.live.lock().remove(&connection.id());
     // Keep the permits until the connection's messages have been queued.
-    connection.fully_delivered().await;
+    connection.wait_until_delivered().await;
     drop((permit, peer_permit));
 }

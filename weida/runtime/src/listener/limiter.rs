@@ -38,13 +38,13 @@ pub(super) struct ConnectionPermit(Arc<ConnectionLimiter>);
 
 /// A permit for one handshake, released on drop.
 #[derive(Debug)]
-pub(super) struct HandshakeSlot {
+pub(super) struct HandshakePermit {
     limiter: Arc<ConnectionLimiter>,
     id: u64,
     evicted: CancellationToken,
 }
 
-impl HandshakeSlot {
+impl HandshakePermit {
     /// Waits until this handshake is evicted for a newer one.
     pub(super) async fn evicted(&self) {
         self.evicted.cancelled().await;
@@ -69,7 +69,7 @@ impl ConnectionLimiter {
         self: &Arc<Self>,
         max: usize,
         now: Instant,
-    ) -> Option<HandshakeSlot> {
+    ) -> Option<HandshakePermit> {
         let mut handshakes = self.handshakes.lock();
         if handshakes.running.len() >= max {
             let oldest = handshakes.running.first_entry()?;
@@ -83,7 +83,7 @@ impl ConnectionLimiter {
         let evicted = CancellationToken::new();
         let entry = (now, evicted.clone());
         handshakes.running.insert(id, entry);
-        Some(HandshakeSlot {
+        Some(HandshakePermit {
             limiter: Arc::clone(self),
             id,
             evicted,
@@ -139,7 +139,7 @@ impl Drop for ConnectionPermit {
     }
 }
 
-impl Drop for HandshakeSlot {
+impl Drop for HandshakePermit {
     fn drop(&mut self) {
         let mut handshakes = self.limiter.handshakes.lock();
         handshakes.running.remove(&self.id);
@@ -189,7 +189,7 @@ mod tests {
         let third = limiter
             .admit_handshake(2, start + MIN_EVICTION_AGE)
             .unwrap();
-        let cancelled = [&first, &second, &third].map(|slot| slot.evicted.is_cancelled());
+        let cancelled = [&first, &second, &third].map(|permit| permit.evicted.is_cancelled());
         assert_eq!((cancelled, limiter.handshakes()), ([true, false, false], 2));
         drop(first);
         assert_eq!(

@@ -103,7 +103,7 @@ impl BusListener for InprocListener {
             self.connections
                 .start(Link::Inproc(end), PeerAuth::ANONYMOUS, table, None);
         self.shared.tasks.spawn(async move {
-            connection.fully_delivered().await;
+            connection.wait_until_delivered().await;
             drop(permit);
         });
         Ok(())

@@ -97,7 +97,7 @@ impl Listener {
 
     #[expect(
         clippy::unused_async,
-        reason = "the published API is async; reading key files may later move to the blocking pool"
+        reason = "the released weida API is async; reading key files may later move to the blocking pool"
     )]
     async fn bind(
         &self,

@@ -94,7 +94,7 @@ struct UnixBindingInner {
     connections: Arc<ConnectionRegistry>,
     table: Arc<EndpointTable>,
     groups: Arc<GroupTable>,
-    /// Limits the number of groups to `max_connections`.
+    /// Limits the number of connected clients (socket groups) to `max_connections`.
     connection_permits: Arc<Semaphore>,
     /// Limits the peers waiting for a connection permit to `max_handshakes`. They cannot be left in
     /// the kernel's backlog, because the sockets of existing groups arrive through it too.

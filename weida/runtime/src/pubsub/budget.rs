@@ -7,7 +7,8 @@ use parking_lot::Mutex;
 
 /// The byte budget of one connection, shared by all its paths.
 ///
-/// Bytes are charged when a copy is queued and released when the transport has accepted it.
+/// Bytes are charged when a message is queued for the subscriber and released when the transport
+/// has accepted it.
 #[derive(Debug)]
 pub(crate) struct ByteBudget {
     queued: AtomicUsize,

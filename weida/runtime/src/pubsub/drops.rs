@@ -1,4 +1,5 @@
-//! Counts a publisher's dropped copies per topic and cause.
+//! Counts a publisher's dropped messages per topic and cause. A *copy* is one subscriber's instance
+//! of a message.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ pub struct TopicDrops {
     pub subscriber_budget: u64,
     /// Dropped because the subscriber's queue was full.
     pub subscriber_queue: u64,
-    /// Dropped because a Unix socket subscriber had no parked connection.
+    /// Dropped because a Unix socket subscriber had no spare ("parked") connection to receive on.
     pub no_parked_connection: u64,
     /// Declined by the application. See
     /// [`Publisher::with_admission`](crate::Publisher::with_admission).
@@ -55,7 +56,7 @@ pub(crate) enum DropCause {
     Budget,
     /// The subscriber's queue is full.
     Queue,
-    /// The subscriber has no parked connection.
+    /// The Unix socket subscriber has no spare connection to receive on.
     NoParkedConnection,
     /// The admission callback declined the subscription.
     Declined,

@@ -1,4 +1,5 @@
-//! Streamed publishing: writes a payload chunk by chunk to one stream per subscriber.
+//! Streamed publishing: writes a payload chunk by chunk to one stream per subscriber. A *copy* is
+//! one subscriber's instance of the message.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -101,7 +102,7 @@ impl FanOut {
         limit: Duration,
     ) -> Result<usize> {
         let chunk = chunk.into();
-        self.check(&chunk)?;
+        self.check_writable(&chunk)?;
         self.copies.retain(|copy| !copy.has_ended());
         let mut waiting = Vec::new();
         for copy in &self.copies {
@@ -145,7 +146,7 @@ impl FanOut {
     /// Same as [`FanOut::write_within`].
     pub fn write_now(&mut self, chunk: impl Into<Bytes>) -> Result<usize> {
         let chunk = chunk.into();
-        self.check(&chunk)?;
+        self.check_writable(&chunk)?;
         for copy in &self.copies {
             if let Err(cause) = copy.push(&chunk) {
                 self.drop_copy(copy, cause);
@@ -165,7 +166,7 @@ impl FanOut {
         copies.iter().filter(|copy| copy.finish()).count()
     }
 
-    fn check(&self, chunk: &Bytes) -> Result<()> {
+    fn check_writable(&self, chunk: &Bytes) -> Result<()> {
         if self.interrupted {
             return Err(Error::Canceled);
         }
@@ -322,8 +323,8 @@ impl StreamedCopy {
                 Err(_) => return,
             },
         };
-        // Write the head immediately, so that the subscriber sees the stream before the first
-        // chunk.
+        // Write the frame header immediately, so that the subscriber sees the stream before the
+        // first chunk.
         let mut written = stream.write_chunks(&mut [head]).await;
         while written.is_ok()
             && let Some(chunk) = self.next().await

@@ -133,13 +133,13 @@ impl FilterIndex {
 
     /// Calls `visit` for every entry whose filter matches `topic`, once per matching filter.
     pub(super) fn visit(&self, topic: &str, mut visit: impl FnMut(FilterEntry)) {
-        let mut all = |entries: &Entries| entries.iter().copied().for_each(&mut visit);
+        let mut visit_entries = |entries: &Entries| entries.iter().copied().for_each(&mut visit);
         if let Some(entries) = self.exact.get(topic) {
-            all(entries);
+            visit_entries(entries);
         }
         for (filter, entries) in &self.unprefixed {
             if filter.matches(topic) {
-                all(entries);
+                visit_entries(entries);
             }
         }
         // The first segment is matched by a wildcard.
@@ -150,7 +150,7 @@ impl FilterIndex {
         {
             for (filter, entries) in literals.get(segment).into_iter().flatten() {
                 if filter.matches(topic) {
-                    all(entries);
+                    visit_entries(entries);
                 }
             }
         }
@@ -164,7 +164,7 @@ impl FilterIndex {
             }
             for (filter, entries) in self.prefixed.get(&topic[..end]).into_iter().flatten() {
                 if filter.matches(topic) {
-                    all(entries);
+                    visit_entries(entries);
                 }
             }
         }

@@ -130,10 +130,10 @@ impl SubscriptionRegistry {
             let (hook, epoch) = existing
                 .as_ref()
                 .map_or((None, 0), |existing| existing.hook());
-            let verdict = hook.map_or(AdmissionDecision::Record, |hook| {
+            let decision = hook.map_or(AdmissionDecision::Record, |hook| {
                 path::call_hook(&hook, connection, path, filter.as_str())
             });
-            if verdict == AdmissionDecision::Refuse {
+            if decision == AdmissionDecision::Refuse {
                 if existing.is_some_and(|existing| existing.hook().1 != epoch) {
                     continue;
                 }
@@ -143,7 +143,7 @@ impl SubscriptionRegistry {
             let new_filter = NewFilter {
                 filter,
                 options,
-                declined: verdict == AdmissionDecision::Decline,
+                declined: decision == AdmissionDecision::Decline,
             };
             match self.record(connection, path, &new_filter, epoch, max) {
                 Some(SubscribeOutcome::New) if repeated => is_new = true,
@@ -154,7 +154,8 @@ impl SubscriptionRegistry {
         }
     }
 
-    /// Records the filter. Returns `None` if the admission callback was replaced since `epoch`.
+    /// Records the filter. Returns `None` if the admission callback was replaced since `epoch`, the
+    /// callback's version number.
     fn record(
         &self,
         connection: &Connection,
@@ -287,16 +288,23 @@ impl PathAttachment {
 
     /// Installs a publisher's admission callback. See
     /// [`Publisher::with_admission`](crate::Publisher::with_admission).
-    pub(crate) fn admit(
+    pub(crate) fn set_admission(
         &self,
         decide: impl Fn(&SubscriptionRequest<'_>) -> Admission + Send + Sync + 'static,
     ) {
-        self.path.admit(AdmissionHook::for_publisher(decide));
+        self.path
+            .install_admission_hook(AdmissionHook::for_publisher(decide));
     }
 
     /// Installs a radio's admission callback and removes existing joins that it rejects.
-    pub(crate) fn admit_joins(&self, decide: impl Fn(&Join<'_>) -> bool + Send + Sync + 'static) {
-        for (connection, filter) in self.path.admit(AdmissionHook::for_radio(decide)) {
+    pub(crate) fn set_join_admission(
+        &self,
+        decide: impl Fn(&Join<'_>) -> bool + Send + Sync + 'static,
+    ) {
+        for (connection, filter) in self
+            .path
+            .install_admission_hook(AdmissionHook::for_radio(decide))
+        {
             self.registry
                 .unsubscribe(&connection, self.path.name(), &filter);
         }

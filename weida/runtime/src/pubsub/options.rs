@@ -24,7 +24,7 @@ impl FilterOptions {
     /// Builds the SUBSCRIBE header for `filter` at `path` with these options.
     pub(crate) fn header<'a>(&self, path: &'a str, filter: &'a str) -> SubscriptionHeader<'a> {
         SubscriptionHeader {
-            max_age_ms: self.max_age.map(whole_millis),
+            max_age_ms: self.max_age.map(ceil_millis),
             max_layer: self.max_layer,
             ..SubscriptionHeader::new(path, filter)
         }
@@ -42,7 +42,7 @@ impl FilterOptions {
 }
 
 /// Converts `duration` to milliseconds, rounding up so that a short duration does not become zero.
-fn whole_millis(duration: Duration) -> u64 {
+fn ceil_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
@@ -56,10 +56,14 @@ mod tests {
             max_age: max_age.map(Duration::from_millis),
             max_layer,
         };
-        let open = FilterOptions::default();
-        for (a, b, both) in [
-            (open, open, open),
-            (options(Some(5), Some(2)), open, options(Some(5), None)),
+        let unrestricted = FilterOptions::default();
+        for (a, b, merged) in [
+            (unrestricted, unrestricted, unrestricted),
+            (
+                options(Some(5), Some(2)),
+                unrestricted,
+                options(Some(5), None),
+            ),
             (
                 options(Some(5), Some(2)),
                 options(Some(9), Some(1)),
@@ -71,7 +75,7 @@ mod tests {
                 options(Some(0), Some(15)),
             ),
         ] {
-            assert_eq!((a.merge(b), b.merge(a)), (both, both));
+            assert_eq!((a.merge(b), b.merge(a)), (merged, merged));
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The subscriptions at one path, and the fan-out of published messages.
+//! The subscriptions at one endpoint path, and the fan-out of published messages. A *copy* is one
+//! subscriber's instance of a message; its *head* is the encoded preamble and header.
 
 use std::collections::hash_map::Entry;
 use std::sync::Arc;
@@ -72,7 +73,8 @@ pub(crate) struct PublishMeta<'a> {
     pub(crate) tracestate: Option<&'a str>,
     pub(crate) content_type: Option<&'a str>,
     pub(crate) extensions: Extensions<'a>,
-    /// Only subscribers that share the private capability get a copy.
+    /// Whether only subscribers that listed this runtime's `RuntimeConfig::private_capability` code
+    /// get a copy.
     pub(crate) needs_capability: bool,
 }
 
@@ -120,7 +122,8 @@ impl PathSubscriptions {
             .is_some_and(|member| member.filters.contains_key(filter))
     }
 
-    /// Returns the admission callback and its epoch.
+    /// Returns the admission callback and its epoch, which changes whenever the callback is
+    /// replaced.
     pub(super) fn hook(&self) -> (Option<Arc<AdmissionHook>>, u64) {
         let state = self.state.lock();
         (state.hook.clone(), state.hook_epoch)
@@ -233,18 +236,18 @@ impl PathSubscriptions {
         let mut state = self.state.lock();
         state.publishers = state.publishers.saturating_sub(1);
         if state.publishers == 0 {
-            state.install(None, false);
+            state.set_hook(None, false);
         }
     }
 
     /// Installs `hook` and applies it to all existing filters, which are declined until their call
     /// returns. Returns the filters that it rejects.
-    pub(super) fn admit(&self, hook: AdmissionHook) -> Vec<(Connection, Filter)> {
+    pub(super) fn install_admission_hook(&self, hook: AdmissionHook) -> Vec<(Connection, Filter)> {
         let mut refused = Vec::new();
         let hook = Arc::new(hook);
         let (epoch, existing) = {
             let mut state = self.state.lock();
-            state.install(Some(Arc::clone(&hook)), true);
+            state.set_hook(Some(Arc::clone(&hook)), true);
             (state.hook_epoch, state.subscriptions())
         };
         for (connection, filter) in existing {
@@ -285,7 +288,7 @@ impl PathSubscriptions {
     pub(crate) fn segment_recipients(&self, topic: &str) -> Vec<SegmentRecipient> {
         let mut state = self.state.lock();
         state.find_matches(topic);
-        let recipients = state.hits.iter().filter_map(|index| {
+        let recipients = state.matched_members.iter().filter_map(|index| {
             let member = state.members[*index as usize].as_ref()?;
             if member.declined {
                 return None;
@@ -325,23 +328,25 @@ impl PathSubscriptions {
         }
         let mut state = self.state.lock();
         state.find_matches(topic);
-        let sequence = state.take_number(topic);
+        let sequence = state.allocate_sequence_number(topic);
         let mut published = Published::default();
-        if state.hits.is_empty() {
+        if state.matched_members.is_empty() {
             return Ok(published);
         }
         let payload_bytes = payload.len();
         let length = Some(payload_bytes as u64);
         let encoded = self.encode(topic, length, meta, sequence, payload);
         let (header_bytes, chunks) =
-            encoded.inspect_err(|_| state.return_number(topic, sequence))?;
+            encoded.inspect_err(|_| state.release_sequence_number(topic, sequence))?;
         let copy = MessageCopy::shared(chunks, payload_bytes);
-        for index in &state.hits {
+        for index in &state.matched_members {
             let Some(member) = &state.members[*index as usize] else {
                 continue;
             };
             let sent = match member.drop_cause(header_bytes) {
-                None if meta.needs_capability && !member.writer.connection().has_capability() => {
+                None if meta.needs_capability
+                    && !member.writer.connection().shares_capability() =>
+                {
                     Err(DropCause::TooLarge)
                 }
                 None => member.writer.push(&copy),
@@ -372,16 +377,16 @@ impl PathSubscriptions {
         check_topic(topic)?;
         let mut state = self.state.lock();
         state.find_matches(topic);
-        let sequence = state.take_number(topic);
+        let sequence = state.allocate_sequence_number(topic);
         let meta = PublishMeta {
             trace,
             ..PublishMeta::default()
         };
         let encoded = self.encode(topic, None, &meta, sequence, Bytes::new());
         let (header_bytes, [head, _]) =
-            encoded.inspect_err(|_| state.return_number(topic, sequence))?;
-        let mut targets = Vec::with_capacity(state.hits.len());
-        for index in &state.hits {
+            encoded.inspect_err(|_| state.release_sequence_number(topic, sequence))?;
+        let mut targets = Vec::with_capacity(state.matched_members.len());
+        for index in &state.matched_members {
             let Some(member) = &state.members[*index as usize] else {
                 continue;
             };
@@ -421,19 +426,19 @@ impl PathSubscriptions {
             extensions: meta.extensions,
             ..DataHeader::addressed(&self.name)
         };
-        let joined = payload.len() <= ONE_CHUNK_BYTES;
+        let single_chunk = payload.len() <= ONE_CHUNK_BYTES;
         let head_capacity = HEAD_OVERHEAD_BYTES
             + self.name.len()
             + topic.len()
             + trace.as_ref().map_or(0, String::len);
-        let body_capacity = if joined { payload.len() } else { 0 };
+        let body_capacity = if single_chunk { payload.len() } else { 0 };
         let mut frame = BytesMut::with_capacity(head_capacity + body_capacity);
         encode_frame(FrameKind::Data, &header, &mut frame)
             .map_err(|_| Error::LimitExceeded(None))?;
         // Magic, kind, and a length of one byte, or two bytes above 63.
         let preamble_bytes = if frame.len() <= 3 + 63 { 3 } else { 4 };
         let header_bytes = (frame.len() - preamble_bytes) as u64;
-        if joined {
+        if single_chunk {
             frame.extend_from_slice(&payload);
             return Ok((header_bytes, [frame.freeze(), Bytes::new()]));
         }

@@ -1,8 +1,8 @@
 //! Writes complete messages to one subscriber from a bounded queue.
 //!
-//! Publishing only queues a copy and never waits. A task writes each copy to its own stream without
-//! waiting for receipts. There is one writer per connection and path, so a subscriber that stops
-//! reading one path does not block its other paths.
+//! Publishing only queues a *copy* (one subscriber's instance of the message) and never waits. A
+//! task writes each copy to its own stream without waiting for receipts. There is one writer per
+//! connection and path, so a subscriber that stops reading one path does not block its other paths.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -28,7 +28,8 @@ const BATCH: u32 = 64;
 /// One subscriber's copy of a message. All copies share the same buffers.
 #[derive(Clone, Debug)]
 pub(crate) struct MessageCopy {
-    /// Frame head and payload; the second may be empty.
+    /// Frame head (preamble and header) and payload. The second chunk is empty if the first
+    /// contains both.
     chunks: [Bytes; 2],
     /// The amount charged to the subscriber's budget.
     payload_bytes: usize,
@@ -56,7 +57,7 @@ impl MessageCopy {
     }
 }
 
-/// A frame head without a sequence number, and the path that scopes the number.
+/// A frame head without a sequence number, and the path from whose counter the number is taken.
 #[derive(Debug)]
 pub(crate) struct UnnumberedHead {
     head: EncodedHead,
@@ -145,7 +146,8 @@ impl CopyWriter {
 
     /// Queues `copy` without waiting, or returns the reason for dropping it.
     pub(crate) fn push(&self, copy: &MessageCopy) -> Result<(), DropCause> {
-        // If a limit is hit below, the reserved socket is closed and the peer parks a new one.
+        // If a limit is hit below, the reserved Unix socket is closed and the peer opens a new
+        // spare one.
         let reserved = reserve(&self.connection)?;
         let mut queue = self.queue.lock();
         if queue.copies.len() >= MAX_QUEUED_COPIES || queue.phase != Phase::Open {
@@ -293,7 +295,7 @@ impl CopyWriter {
 pub(crate) fn reserve(connection: &Connection) -> Result<Option<SendHalf>, DropCause> {
     match connection.link().reserve() {
         Ok(reserved) => Ok(reserved),
-        // A closed link is reported like a missing parked connection until its writers are removed.
+        // A closed link is reported like a missing spare connection until its writers are removed.
         Err(OpenError::NoParkedConnection | OpenError::Closed(_)) => {
             Err(DropCause::NoParkedConnection)
         }

@@ -1,4 +1,5 @@
-//! Sends one segment to one receiver, with one stream per layer.
+//! Sends one radio segment to one receiver, with one stream per layer. A *copy* is that receiver's
+//! instance of the segment. See `docs/wire-protocol.md#segments`.
 //!
 //! ```text
 //! write ─▶ queue of layer 0 ─▶ stream
@@ -61,12 +62,12 @@ struct State {
     /// The layers up to the highest one opened.
     layers: Vec<Layer>,
     /// The lowest layer that is cut, or 16 if none is.
-    cut: u8,
+    lowest_cut_layer: u8,
     superseded: bool,
     degraded: bool,
 }
 
-/// The encoded frame head of one layer, shared by all copies.
+/// The encoded preamble and header of one layer's stream, shared by all copies.
 #[derive(Clone, Debug)]
 pub(super) struct LayerHead {
     pub(super) bytes: Bytes,
@@ -79,7 +80,7 @@ impl SegmentCopy {
             params,
             state: Mutex::new(State {
                 layers: Vec::new(),
-                cut: LAYERS,
+                lowest_cut_layer: LAYERS,
                 superseded: false,
                 degraded: false,
             }),
@@ -95,7 +96,7 @@ impl SegmentCopy {
     /// Queues `chunk` on `layer`, opening it if necessary. Returns `false` if the layer is cut or
     /// the receiver did not request it.
     pub(super) fn write(self: &Arc<Self>, layer: u8, head: &LayerHead, chunk: &Bytes) -> bool {
-        if layer > self.params.max_layer || layer >= self.state.lock().cut {
+        if layer > self.params.max_layer || layer >= self.state.lock().lowest_cut_layer {
             return false;
         }
         if let Err(cause) = self.open(layer, head) {
@@ -111,7 +112,7 @@ impl SegmentCopy {
         if let Err(cause) = pushed {
             self.cut_from(layer, Some(cause));
         }
-        layer < self.state.lock().cut
+        layer < self.state.lock().lowest_cut_layer
     }
 
     fn open(self: &Arc<Self>, layer: u8, head: &LayerHead) -> Result<(), DropCause> {
@@ -129,7 +130,7 @@ impl SegmentCopy {
         }
         let reserved = reserve(&self.params.connection)?;
         let mut state = self.state.lock();
-        if layer >= state.cut {
+        if layer >= state.lowest_cut_layer {
             return Ok(());
         }
         state.layer(layer).open();
@@ -178,7 +179,7 @@ impl SegmentCopy {
         let empty = {
             let state = self.state.lock();
             let unopened = |layer: &Layer| layer.phase == LayerPhase::Unopened;
-            state.cut > 0 && state.layers.iter().all(unopened)
+            state.lowest_cut_layer > 0 && state.layers.iter().all(unopened)
         };
         if empty {
             self.write(0, head, &Bytes::new());
@@ -187,7 +188,7 @@ impl SegmentCopy {
             self.finish(layer);
         }
         let state = self.state.lock();
-        state.cut > 0 && state.phase(0) != LayerPhase::Unopened
+        state.lowest_cut_layer > 0 && state.phase(0) != LayerPhase::Unopened
     }
 
     /// Resets the layers that the application did not finish.
@@ -225,10 +226,10 @@ impl SegmentCopy {
     /// Cuts layer `from` and all higher ones. `cause` is the drop cause to count, if any.
     fn cut_from(&self, from: u8, cause: Option<DropCause>) {
         let mut state = self.state.lock();
-        if from >= state.cut {
+        if from >= state.lowest_cut_layer {
             return;
         }
-        state.cut = from;
+        state.lowest_cut_layer = from;
         let (mut released, mut finished, mut lost) = (0, 0, false);
         let mut wakers = Vec::new();
         for layer in state.layers.iter_mut().skip(usize::from(from)) {
@@ -371,7 +372,7 @@ impl SegmentCopy {
             rtt: stats.path.rtt,
             cwnd: stats.path.cwnd,
         });
-        self.params.connection.ack_delay().grace(path, bytes)
+        self.params.connection.ack_delay().grace_period(path, bytes)
     }
 
     fn mark_acknowledged(&self, layer: u8) {

@@ -49,7 +49,7 @@ struct State {
 
 enum Phase {
     Unopened,
-    /// The FLOW head is being written. Holds the latest datagram.
+    /// The FLOW header is being written. Holds the latest datagram.
     Opening(Option<Bytes>),
     Live(DatagramSender),
     /// The time of the next attempt, and the drop cause to count until then.

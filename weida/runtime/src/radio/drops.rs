@@ -1,4 +1,5 @@
-//! Counts dropped segment copies per topic and per dish.
+//! Counts a radio's dropped segments per topic and per dish. A *copy* is one dish's instance of a
+//! segment.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use crate::pubsub::{DropCause, DropTable};
 
 /// Numbers of copies that a radio dropped for one dish connection, summed over all topics.
 ///
-/// Drops caused by a missing parked connection are counted only per topic.
+/// Drops caused by a Unix socket dish without a spare connection are counted only per topic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DishDrops {

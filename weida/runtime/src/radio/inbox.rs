@@ -102,7 +102,10 @@ impl DishInbox {
         let topic = flow.info().topic.as_deref().unwrap_or_default().into();
         // `max_flows` bounds only open flows. Evict an ended but unread one, so that a peer cannot
         // accumulate them.
-        let max = flow.connection().flows().map_or(0, |flows| flows.max());
+        let max = flow
+            .connection()
+            .flows()
+            .map_or(0, |flows| flows.max_flows());
         let same_connection =
             |entry: &&TopicFlow| entry.flow.connection().is_same(flow.connection());
         if flows.open.iter().filter(same_connection).count() >= max
@@ -116,7 +119,7 @@ impl DishInbox {
         }
         flows.open.push(TopicFlow { flow, topic });
         drop(flows);
-        // The flow may already contain early datagrams.
+        // The flow may already contain datagrams that arrived before its header.
         self.notify.notify_one();
     }
 
@@ -194,7 +197,7 @@ impl DishInbox {
     fn decode_if_fresh(&self, entry: &TopicFlow, datagram: Bytes) -> Option<Received> {
         let connection: &Connection = entry.flow.connection();
         let Some((segment, payload)) = split_segment_datagram(datagram) else {
-            connection.shared().count_strays(1);
+            connection.shared().count_stray_datagrams(1);
             return None;
         };
         let (path, topic) = (&entry.flow.info().endpoint, &entry.topic);

@@ -1,11 +1,12 @@
-//! The queue and state of one layer of a segment copy.
+//! The send queue and state of one layer of a radio segment, for one receiver. See
+//! `docs/wire-protocol.md#segments`.
 
 use std::collections::VecDeque;
 use std::task::Waker;
 
 use bytes::Bytes;
 
-/// One layer of a copy. A task writes its chunks to a stream.
+/// One layer of a `SegmentCopy`. A task writes its chunks to a stream.
 #[derive(Default)]
 pub(super) struct Layer {
     pub(super) chunks: VecDeque<Bytes>,
@@ -27,7 +28,7 @@ pub(super) enum LayerPhase {
     Finished,
     /// The receiver's transport has acknowledged the layer.
     Acknowledged,
-    /// Cut locally, stopped by the receiver, or lost with the connection.
+    /// Reset locally, stopped by the receiver, or lost with the connection.
     Aborted,
 }
 
@@ -40,7 +41,7 @@ impl LayerPhase {
 impl Layer {
     pub(super) fn open(&mut self) {
         self.phase = LayerPhase::Open;
-        // The head has not been written yet.
+        // The frame header has not been written yet.
         self.writing = true;
     }
 

@@ -1,4 +1,5 @@
-//! Segments sent by a dialing `Peer`. Each goes to one connection, round-robin.
+//! Radio-style segments sent by a client `Peer` rather than by a `Radio`. Each goes to one
+//! connection, round-robin. See `docs/wire-protocol.md#segments`.
 
 use std::sync::Arc;
 

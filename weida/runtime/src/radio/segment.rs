@@ -1,4 +1,5 @@
-//! The application's handle for writing one segment to all its receivers.
+//! The application's handle for writing one radio segment to all its receivers. A *copy* is one
+//! receiver's instance of the segment. See `docs/wire-protocol.md#segments`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub struct SegmentTerms {
     /// first. Lower layers always take precedence. Has no effect on local transports.
     pub priority: i16,
     /// Set this in a relay whose source may still be streaming this segment when the next one
-    /// opens. The next segment then cuts a layer only if its write blocks, and layers finished
+    /// opens. The next segment then resets a layer only if its write blocks, and layers finished
     /// later still get their grace period.
     pub follows_upstream: bool,
 }
@@ -65,7 +66,7 @@ pub struct Segment {
     topic: Arc<str>,
     number: u64,
     copies: Vec<Arc<SegmentCopy>>,
-    /// Encoded heads by layer, created on first write.
+    /// Encoded preamble and header of each layer, created on first write.
     heads: Vec<Option<LayerHead>>,
     /// Bit mask of the finished layers.
     finished: u16,
@@ -111,7 +112,7 @@ impl Segment {
     /// it.
     ///
     /// Receivers that did not request the layer are skipped without counting a drop. A layer that
-    /// is opened after the segment was superseded or has expired is cut immediately.
+    /// is opened after the segment was superseded or has expired is dropped immediately.
     ///
     /// # Errors
     ///

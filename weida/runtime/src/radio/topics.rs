@@ -1,4 +1,5 @@
-//! A sender's per-topic state: segment numbers and the copies of the latest segment.
+//! A radio sender's per-topic state: segment numbers and the in-flight copies (one per receiver) of
+//! the latest segment. See `docs/wire-protocol.md#segments`.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,7 +30,7 @@ pub(crate) struct TopicTable {
     clock: u64,
     /// First number for a new topic. It exceeds the numbers of all evicted topics, so that segments
     /// of a returning topic are not discarded as stale.
-    first: u64,
+    first_number: u64,
 }
 
 pub(super) struct TopicState {
@@ -37,7 +38,7 @@ pub(super) struct TopicState {
     next: u64,
     last_used: u64,
     /// The latest copies. Their writer tasks hold the strong references.
-    last: Vec<(SenderId, Weak<SegmentCopy>)>,
+    latest_copies: Vec<(SenderId, Weak<SegmentCopy>)>,
     /// The datagram flows of this topic, by dish connection.
     pub(super) flows: HashMap<ConnectionId, DishFlow>,
 }
@@ -48,7 +49,7 @@ impl TopicTable {
             by_name: HashMap::new(),
             max,
             clock: 0,
-            first: 0,
+            first_number: 0,
         }
     }
 
@@ -64,9 +65,9 @@ impl TopicTable {
             let name: Arc<str> = name.into();
             let topic = TopicState {
                 name: Arc::clone(&name),
-                next: self.first,
+                next: self.first_number,
                 last_used: 0,
-                last: Vec::new(),
+                latest_copies: Vec::new(),
                 flows: HashMap::new(),
             };
             self.by_name.insert(name, topic);
@@ -88,7 +89,7 @@ impl TopicTable {
         let oldest = oldest.map(|topic| Arc::clone(&topic.name));
         let evicted = oldest.and_then(|oldest| self.by_name.remove(&oldest));
         let evicted = evicted.ok_or(Error::LimitExceeded(None))?;
-        self.first = self.first.max(evicted.next);
+        self.first_number = self.first_number.max(evicted.next);
         Ok(())
     }
 }
@@ -100,7 +101,7 @@ impl TopicState {
 
     /// Supersedes the latest copies of `sender` and returns the next segment number.
     pub(super) fn next_segment(&mut self, sender: SenderId) -> u64 {
-        self.last.retain(|(copy_sender, copy)| {
+        self.latest_copies.retain(|(copy_sender, copy)| {
             let Some(copy) = copy.upgrade() else {
                 return false;
             };
@@ -118,11 +119,14 @@ impl TopicState {
     /// Stores the copies of the segment that was just numbered.
     pub(super) fn track(&mut self, sender: SenderId, copies: &[Arc<SegmentCopy>]) {
         let copies = copies.iter().map(|copy| (sender, Arc::downgrade(copy)));
-        self.last.extend(copies);
+        self.latest_copies.extend(copies);
     }
 
     fn is_idle(&self) -> bool {
-        let mut copies = self.last.iter().filter_map(|(_, copy)| copy.upgrade());
+        let mut copies = self
+            .latest_copies
+            .iter()
+            .filter_map(|(_, copy)| copy.upgrade());
         copies.all(|copy| copy.is_complete())
     }
 }

@@ -55,7 +55,7 @@ impl RuntimePair {
     }
 
     /// Returns all six connection ends after HELLO has been negotiated.
-    async fn ends(&self) -> Vec<ServedConnection> {
+    async fn wait_for_ends(&self) -> Vec<ServedConnection> {
         let ends = async {
             loop {
                 let mut ends = self.client.guard.connections.all();
@@ -67,7 +67,7 @@ impl RuntimePair {
             }
         };
         let ends = tokio::time::timeout(Duration::from_secs(20), ends).await;
-        ends.expect("took too long")
+        ends.expect("timed out waiting for HELLO on all connections")
     }
 }
 
@@ -79,9 +79,9 @@ async fn flow_state_exists_only_if_both_sides_enable_datagrams() {
     };
     for (server, client) in [(1 << 16, 1 << 16), (1 << 16, 0), (0, 1 << 16), (0, 0)] {
         let pair = RuntimePair::connect(limits(server), limits(client), "flows-or-none").await;
-        for end in pair.ends().await {
-            let has_any = end.flows().is_some();
-            assert_eq!(has_any, server > 0 && client > 0, "{:?}", end.id());
+        for end in pair.wait_for_ends().await {
+            let has_flow_table = end.flows().is_some();
+            assert_eq!(has_flow_table, server > 0 && client > 0, "{:?}", end.id());
         }
     }
 }
@@ -96,13 +96,18 @@ async fn configured_congestion_controller_is_used() {
             Congestion::Bbr => controller.is::<Bbr>(),
         }
     };
-    let with = |congestion| Limits {
+    let limits_with = |congestion| Limits {
         congestion,
         ..Limits::default()
     };
     for congestion in [Congestion::Cubic, Congestion::NewReno, Congestion::Bbr] {
-        let pair = RuntimePair::connect(with(congestion), with(congestion), "congestion").await;
-        let ends = pair.ends().await;
+        let pair = RuntimePair::connect(
+            limits_with(congestion),
+            limits_with(congestion),
+            "congestion",
+        )
+        .await;
+        let ends = pair.wait_for_ends().await;
         let quic = ends.iter().filter_map(|end| match end.link() {
             Link::Quic(quic) => Some(quic.congestion_state()),
             Link::Inproc(_) | Link::Unix(_) => None,
@@ -117,7 +122,7 @@ async fn configured_congestion_controller_is_used() {
 #[tokio::test]
 async fn second_close_keeps_the_first_reason() {
     let pair = RuntimePair::connect(Limits::default(), Limits::default(), "closed-twice").await;
-    let mut ends = pair.ends().await;
+    let mut ends = pair.wait_for_ends().await;
     ends.retain(|end| matches!(end.link(), Link::Quic(_)));
     let [client, server] = &ends[..] else {
         panic!("{} QUIC ends", ends.len());

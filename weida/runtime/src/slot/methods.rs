@@ -3,7 +3,7 @@
 /// Generates `connect`, `disconnect`, `connection_stats`, `events` and optionally `peer_count` for
 /// an endpoint with a private `fn dialer(&self) -> &Dialer`. The caller supplies the docs of the
 /// first two.
-macro_rules! dialing {
+macro_rules! impl_client_methods {
     (
         $(#[$connect:meta])* connect;
         $(#[$disconnect:meta])* disconnect;
@@ -41,4 +41,4 @@ macro_rules! dialing {
     };
 }
 
-pub(crate) use dialing;
+pub(crate) use impl_client_methods;

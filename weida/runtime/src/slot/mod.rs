@@ -40,7 +40,7 @@ mod reconnect;
 mod selector;
 mod watcher;
 
-pub(crate) use methods::dialing;
+pub(crate) use methods::impl_client_methods;
 pub(crate) use selector::PeerSelector;
 pub(crate) use watcher::SlotWatcher;
 
@@ -59,11 +59,11 @@ pub(crate) trait ConnectionHook: Send + Sync + 'static {
     fn uninstall(&self, connection: &Connection, path: &str, live: bool);
 
     /// Returns whether the setup sends filters, which could be the cause of a LIMIT_EXCEEDED close.
-    fn carries_filters(&self) -> bool;
+    fn sends_filters(&self) -> bool;
 
-    /// Returns whether the peer opens streams to this endpoint, which requires parked connections
-    /// on Unix sockets.
-    fn receives(&self) -> bool {
+    /// Returns whether the peer opens streams to this endpoint. On a Unix socket, this requires
+    /// spare ("parked") connections to the server.
+    fn receives_streams(&self) -> bool {
         true
     }
 }
@@ -91,7 +91,7 @@ struct SlotSet {
 pub(crate) struct AddressSlot {
     url: Arc<str>,
     target: DialTarget,
-    /// Pre-encoded head for transfers without metadata.
+    /// Pre-encoded preamble and header for transfers without metadata.
     plain_head: EncodedHead,
     state: Mutex<SlotState>,
     redials: AtomicU64,
@@ -167,10 +167,14 @@ impl Dialer {
     pub(crate) async fn connect(&self, url: &str) -> Result<()> {
         let set = &self.0;
         let addr = Address::parse(url)?;
-        let parks = set.shared.config.limits.max_parked_reverse > 0;
-        let receives = set.hook.as_ref().is_some_and(|hook| hook.receives());
-        if receives && !parks && matches!(addr, Address::Unix(_)) {
-            // Without parked connections, the peer could never send to this endpoint.
+        let allows_spare_connections = set.shared.config.limits.max_parked_reverse > 0;
+        let needs_spare_connections = set
+            .hook
+            .as_ref()
+            .is_some_and(|hook| hook.receives_streams());
+        if needs_spare_connections && !allows_spare_connections && matches!(addr, Address::Unix(_))
+        {
+            // Without spare connections, the Unix socket server could never send to this endpoint.
             return Err(Error::Unsupported);
         }
         let plain_head = TransferMeta::default().frame(addr.path(), &RequestedReport::None)?;
@@ -180,7 +184,7 @@ impl Dialer {
         };
         let lease = set.pool.lease(&target, None).await?;
         set.install(&lease).await?;
-        let pinned = peer_key(&lease);
+        let pinned_key = peer_key(&lease);
         let slot = Arc::new(AddressSlot {
             url: url.into(),
             target,
@@ -193,7 +197,7 @@ impl Dialer {
         // share.
         set.slots.write().push(Arc::clone(&slot));
         if set.set_live(&slot, lease) {
-            let task = reconnect::run(Arc::clone(set), slot, pinned);
+            let task = reconnect::run(Arc::clone(set), slot, pinned_key);
             set.shared.tasks.spawn(task);
         }
         Ok(())
@@ -238,7 +242,7 @@ impl Dialer {
     }
 
     /// Like [`Dialer::live`], without duplicate pairs of connection and path.
-    pub(crate) fn distinct(&self) -> Vec<(Connection, Arc<str>)> {
+    pub(crate) fn distinct_live(&self) -> Vec<(Connection, Arc<str>)> {
         let mut live = self.live();
         let mut known = HashSet::with_capacity(live.len());
         live.retain(|(connection, path)| known.insert((connection.id(), Arc::clone(path))));
@@ -257,7 +261,7 @@ impl Dialer {
                     age: now - connection.established(),
                     redials: slot.redials.load(Ordering::Relaxed),
                     transport: connection.link().stats(),
-                    remote: connection.remote(),
+                    remote: connection.remote_stats(),
                 })
             })
             .collect()
@@ -293,7 +297,7 @@ impl Dialer {
 
     /// Returns the last slot's error if all slots have given up.
     pub(crate) fn terminal_error(&self) -> Option<Error> {
-        match self.0.summary() {
+        match self.0.state_without_connection() {
             Selection::GaveUp(error) => Some(error),
             Selection::Live(..) | Selection::Reconnecting | Selection::Empty => None,
         }
@@ -335,11 +339,11 @@ impl SlotSet {
             }
         }
         drop(slots);
-        self.summary()
+        self.state_without_connection()
     }
 
     /// Returns the outcome of a selection that finds no open connection.
-    fn summary(&self) -> Selection {
+    fn state_without_connection(&self) -> Selection {
         let slots = self.slots.read();
         let mut last = Selection::Empty;
         for slot in slots.iter() {
@@ -438,7 +442,7 @@ impl AddressSlot {
         }
     }
 
-    /// Returns the segment numbers of `connection`, if this slot still uses it.
+    /// Returns the table of radio segment numbers for `connection`, if this slot still uses it.
     pub(crate) fn segment_topics(&self, connection: &Connection) -> Option<Arc<Mutex<TopicTable>>> {
         match &*self.state.lock() {
             SlotState::Live(lease) if lease.connection().is_same(connection) => {

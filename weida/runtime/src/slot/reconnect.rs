@@ -1,4 +1,4 @@
-//! The task that reconnects one slot.
+//! The task that reconnects one dialed address (a *slot*) after its connection is lost.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,7 +11,11 @@ use crate::dial::DialFailure;
 use crate::reconnect::{GiveUp, PeerEvent, ReconnectPolicy};
 
 /// Waits for the slot's connection to close and reconnects, until the slot gives up or is removed.
-pub(super) async fn run(set: Arc<SlotSet>, slot: Arc<AddressSlot>, pinned: Option<Fingerprint>) {
+pub(super) async fn run(
+    set: Arc<SlotSet>,
+    slot: Arc<AddressSlot>,
+    pinned_key: Option<Fingerprint>,
+) {
     let mut attempt = 0;
     loop {
         let Some(connection) = slot.live() else {
@@ -50,7 +54,7 @@ pub(super) async fn run(set: Arc<SlotSet>, slot: Arc<AddressSlot>, pinned: Optio
             set.give_up(&slot, failure.0, failure.1);
             return;
         }
-        if !reconnect(&set, &slot, pinned, &cause, &mut attempt).await {
+        if !reconnect(&set, &slot, pinned_key, &cause, &mut attempt).await {
             return;
         }
     }
@@ -73,10 +77,7 @@ impl SlotSet {
             LossCause::LocallyClosed => by_policy(),
             LossCause::PeerClosed(Some(reason))
                 if reason.code() == codes::LIMIT_EXCEEDED
-                    && self
-                        .hook
-                        .as_ref()
-                        .is_some_and(|hook| hook.carries_filters()) =>
+                    && self.hook.as_ref().is_some_and(|hook| hook.sends_filters()) =>
             {
                 // The same filters would exceed the limit on every attempt.
                 Some((
@@ -95,7 +96,7 @@ impl SlotSet {
 async fn reconnect(
     set: &Arc<SlotSet>,
     slot: &AddressSlot,
-    pinned: Option<Fingerprint>,
+    pinned_key: Option<Fingerprint>,
     cause: &LossCause,
     attempt: &mut u32,
 ) -> bool {
@@ -127,8 +128,8 @@ async fn reconnect(
         let dial = async {
             set.shared.exec.sleep(delay).await;
             slot.target.wait_for_listener().await;
-            let lease = set.pool.lease(&slot.target, pinned).await?;
-            if peer_key(&lease) != pinned {
+            let lease = set.pool.lease(&slot.target, pinned_key).await?;
+            if peer_key(&lease) != pinned_key {
                 return Err(ReconnectError::PeerChanged(peer_key(&lease)));
             }
             set.install(&lease).await.map_err(ReconnectError::Install)?;

@@ -42,7 +42,7 @@ impl PeerSelector {
                 Selection::Live(connection, slot) => return Ok((connection, slot)),
                 Selection::GaveUp(error) => return Err(error),
                 Selection::Empty => return Err(Error::NotConnected),
-                Selection::Reconnecting => Box::pin(self.wait()).await?,
+                Selection::Reconnecting => Box::pin(self.wait_for_change()).await?,
             }
         }
     }
@@ -58,13 +58,13 @@ impl PeerSelector {
             if !slot.live().is_some_and(|live| live.is_same(connection)) {
                 return Ok(());
             }
-            Box::pin(self.wait()).await?;
+            Box::pin(self.wait_for_change()).await?;
         }
     }
 
     /// Waits for a slot change. Callers box this rarely used future to keep its timer out of every
     /// send future.
-    async fn wait(&mut self) -> Result<()> {
+    async fn wait_for_change(&mut self) -> Result<()> {
         let changed = self.changes.changed();
         let result = match self.deadline {
             None => Some(changed.await),

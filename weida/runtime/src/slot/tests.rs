@@ -1,4 +1,4 @@
-//! Tests for removing a slot.
+//! Tests for removing a dialed address (a *slot*) from an endpoint.
 
 use super::*;
 use crate::{Runtime, RuntimeConfig, Trust};
@@ -21,7 +21,7 @@ impl ConnectionHook for CountingHook {
         self.uninstalled.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn carries_filters(&self) -> bool {
+    fn sends_filters(&self) -> bool {
         false
     }
 }

@@ -8,7 +8,7 @@ use weida_core::{Error, LossCause, Result};
 use super::{AddressSlot, SlotSet, SlotState};
 use crate::connection::Connection;
 
-/// Yields the successive connections of one slot.
+/// Yields the successive connections of one dialed address.
 pub(crate) struct SlotWatcher {
     // Keeps the sender of `changes` alive.
     _set: Arc<SlotSet>,

@@ -1,4 +1,4 @@
-//! Opens streams to the next connected peer and writes their frame heads.
+//! Opens streams to the next connected peer and writes their frame heads (preamble and header).
 
 use std::future::Future;
 use std::pin::Pin;

@@ -23,8 +23,8 @@ use crate::stats::PathStats;
 /// address.
 pub struct Flow {
     shared: Arc<FlowShared>,
-    /// Tells the flow's task how to end the stream.
-    release: Option<oneshot::Sender<CloseMode>>,
+    /// Sends the close mode to the flow's task, which then ends the stream.
+    close_sender: Option<oneshot::Sender<CloseMode>>,
 }
 
 /// State shared between a [`Flow`] and its task.
@@ -85,17 +85,17 @@ impl FlowShared {
         self.discarded.fetch_add(dropped, Ordering::Relaxed);
     }
 
-    fn not_live(&self) -> Result<()> {
+    fn count_dropped_while_disconnected(&self) -> Result<()> {
         self.not_live.fetch_add(1, Ordering::Relaxed);
         Ok(())
     }
 }
 
 impl Flow {
-    fn new(shared: Arc<FlowShared>, release: oneshot::Sender<CloseMode>) -> Self {
+    fn new(shared: Arc<FlowShared>, close_sender: oneshot::Sender<CloseMode>) -> Self {
         Self {
             shared,
-            release: Some(release),
+            close_sender: Some(close_sender),
         }
     }
 
@@ -117,7 +117,7 @@ impl Flow {
         let shared = &*self.shared;
         let sender = match &*shared.state.lock() {
             FlowState::Live(sender) => sender.clone(),
-            FlowState::Reconnecting => return shared.not_live(),
+            FlowState::Reconnecting => return shared.count_dropped_while_disconnected(),
             FlowState::Stopped(code) => {
                 return Err(closing::send_error(SendError::Stopped(*code), None));
             }
@@ -133,7 +133,7 @@ impl Flow {
                 return Err(Error::TooLarge { max });
             }
             Err(DatagramError::Unavailable) => return Err(Error::DatagramsUnavailable),
-            Err(DatagramError::Closed) => return shared.not_live(),
+            Err(DatagramError::Closed) => return shared.count_dropped_while_disconnected(),
         }
         shared.sent.fetch_add(1, Ordering::Relaxed);
         Ok(())
@@ -167,25 +167,25 @@ impl Flow {
 
     /// Closes the flow gracefully. This is equivalent to dropping it.
     pub fn close(mut self) {
-        self.release_with(CloseMode::Finish);
+        self.close_with(CloseMode::Finish);
     }
 
     /// Aborts the flow by resetting its stream.
     pub fn abort(mut self) {
-        self.release_with(CloseMode::Abort);
+        self.close_with(CloseMode::Abort);
     }
 
-    fn release_with(&mut self, release: CloseMode) {
-        if let Some(released) = self.release.take() {
+    fn close_with(&mut self, mode: CloseMode) {
+        if let Some(released) = self.close_sender.take() {
             // The flow may have ended already.
-            let _: Result<(), CloseMode> = released.send(release);
+            let _: Result<(), CloseMode> = released.send(mode);
         }
     }
 }
 
 impl Drop for Flow {
     fn drop(&mut self) {
-        self.release_with(CloseMode::Finish);
+        self.close_with(CloseMode::Finish);
     }
 }
 
@@ -202,13 +202,13 @@ pub(super) async fn open(dialer: &Dialer, meta: FlowMeta) -> Result<Flow> {
     let mut selector = dialer.selector();
     let (slot, stream, sender) = loop {
         let (connection, slot) = selector.next().await?;
-        match register(&connection, &slot, &meta).await? {
+        match open_on_connection(&connection, &slot, &meta).await? {
             Some((stream, sender)) => break (slot, stream, sender),
             None => selector.wait_for_loss(&connection, &slot).await?,
         }
     };
     let shared = FlowShared::new(meta, Arc::clone(&slot), sender.clone());
-    let (release, released) = oneshot::channel();
+    let (close_sender, released) = oneshot::channel();
     let task = run(
         Arc::clone(&shared),
         dialer.watch(&slot),
@@ -216,11 +216,11 @@ pub(super) async fn open(dialer: &Dialer, meta: FlowMeta) -> Result<Flow> {
         released,
     );
     dialer.shared().tasks.spawn(task);
-    Ok(Flow::new(shared, release))
+    Ok(Flow::new(shared, close_sender))
 }
 
 /// Opens the flow on `connection`. Returns `None` if the connection is closed.
-async fn register(
+async fn open_on_connection(
     connection: &Connection,
     slot: &AddressSlot,
     meta: &FlowMeta,
@@ -233,7 +233,7 @@ async fn register(
 /// Runs the flow across reconnects until it is dropped, rejected, or reconnection is abandoned.
 async fn run(
     shared: Arc<FlowShared>,
-    mut tracker: SlotWatcher,
+    mut watcher: SlotWatcher,
     mut current: (SendHalf, DatagramSender),
     mut released: oneshot::Receiver<CloseMode>,
 ) {
@@ -242,14 +242,14 @@ async fn run(
         let mut unsent = [Bytes::new()];
         let result = tokio::select! {
             biased;
-            release = &mut released => Err(release.unwrap_or(CloseMode::Finish)),
+            mode = &mut released => Err(mode.unwrap_or(CloseMode::Finish)),
             served = flow::serve(stream, sender, &mut unsent) => Ok(served),
         };
         let connection = sender.connection().clone();
         match result {
-            Err(release) => {
+            Err(mode) => {
                 let (stream, sender) = current;
-                return flow::end(release, stream, &sender, unsent).await;
+                return flow::end(mode, stream, &sender, unsent).await;
             }
             Ok(Err(SendError::Stopped(code))) => return shared.set_state(FlowState::Stopped(code)),
             Ok(_) => shared.set_state(FlowState::Reconnecting),
@@ -260,8 +260,10 @@ async fn run(
         let reopened = async {
             let mut connection = connection;
             loop {
-                connection = tracker.next_after(&connection).await?;
-                if let Some(current) = register(&connection, &shared.slot, &shared.meta).await? {
+                connection = watcher.next_after(&connection).await?;
+                if let Some(current) =
+                    open_on_connection(&connection, &shared.slot, &shared.meta).await?
+                {
                     return Ok(current);
                 }
             }

@@ -12,7 +12,7 @@ use crate::guard::RuntimeGuard;
 use crate::outbox::Outbox;
 use crate::pubsub::{TopicDrops, check_topic};
 use crate::radio::{PeerSegments, Segment, SegmentTerms};
-use crate::slot::{Dialer, dialing};
+use crate::slot::{Dialer, impl_client_methods};
 use crate::tls::ClientTls;
 use crate::transfer::{OutgoingTransfer, ReplyStream, TransferMeta};
 
@@ -41,7 +41,7 @@ impl Peer {
         self.outbox.dialer()
     }
 
-    dialing! {
+    impl_client_methods! {
         /// Connects to `url` and reconnects if the connection is lost.
         ///
         /// `url` is `weida://[fingerprint@]host[:port]/path`,
@@ -73,7 +73,7 @@ impl Peer {
         self.outbox.dropped()
     }
 
-    /// Opens a one-way transfer to the next peer and writes its frame head.
+    /// Opens a one-way transfer to the next peer and writes its header.
     ///
     /// If all peers are disconnected, waits up to
     /// [`RuntimeConfig::send_timeout`](crate::RuntimeConfig::send_timeout) for a reconnect. At the
@@ -89,7 +89,7 @@ impl Peer {
     ///
     /// # Cancel safety
     ///
-    /// This method is cancel safe. A stream with a partly written head is reset.
+    /// This method is cancel safe. A stream with a partly written header is reset.
     pub async fn open(&self, meta: TransferMeta) -> Result<OutgoingTransfer> {
         open::open_uni(self.dialer(), &meta).await
     }

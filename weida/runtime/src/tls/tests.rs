@@ -65,8 +65,8 @@ impl Server {
             // completed.
             let mut greeting = connection.accept_uni().await.map_err(failed)?;
             greeting.read_to_end(8).await.unwrap();
-            let seen = peer_info(&connection);
-            Ok(((endpoint, connection), seen))
+            let peer_seen = peer_info(&connection);
+            Ok(((endpoint, connection), peer_seen))
         };
         let server = async {
             let incoming = self.endpoint.accept().await.unwrap();
@@ -75,13 +75,13 @@ impl Server {
             let mut greeting = connection.open_uni().await.unwrap();
             greeting.write_all(b"hi").await.unwrap();
             greeting.finish().unwrap();
-            let seen = peer_info(&connection);
-            Ok((connection, seen))
+            let peer_seen = peer_info(&connection);
+            Ok((connection, peer_seen))
         };
         let within = Duration::from_secs(20);
         let (client, server) = tokio::time::timeout(within, async { tokio::join!(client, server) })
             .await
-            .expect("a handshake ends");
+            .expect("handshake timed out");
         Connected { client, server }
     }
 }
@@ -110,7 +110,7 @@ fn params_for(tls: &ClientTls) -> DialTlsParams<'_> {
 }
 
 /// Returns the expected key of an authenticated peer.
-fn key(fingerprint: Fingerprint) -> Option<Fingerprint> {
+fn some_key(fingerprint: Fingerprint) -> Option<Fingerprint> {
     Some(fingerprint)
 }
 
@@ -148,8 +148,8 @@ async fn each_side_sees_the_others_key() {
     let server = Server::bind(&tls).unwrap();
     let dial = ClientTls::new(Trust::pin(alice.fingerprint().unwrap())).with_identity(bob.clone());
     let (client, server) = server.handshake(params_for(&dial), "localhost").await;
-    assert_eq!(client.unwrap().0, key(alice.fingerprint().unwrap()));
-    assert_eq!(server.unwrap().0, key(bob.fingerprint().unwrap()));
+    assert_eq!(client.unwrap().0, some_key(alice.fingerprint().unwrap()));
+    assert_eq!(server.unwrap().0, some_key(bob.fingerprint().unwrap()));
 }
 
 #[tokio::test]
@@ -172,13 +172,13 @@ async fn peer_identity_is_determined_by_the_key() {
     let trust = Trust::pin(alice.fingerprint().unwrap());
     let bob = ClientTls::new(trust.clone()).with_identity(Identity::generate().unwrap());
     let eve = ClientTls::new(trust).with_identity(Identity::generate().unwrap());
-    let mut seen = Vec::new();
+    let mut peer_seen = Vec::new();
     for dial in [&bob, &bob, &eve] {
         let (_, server) = server.handshake(params_for(dial), "localhost").await;
-        seen.push(server.unwrap().0.unwrap());
+        peer_seen.push(server.unwrap().0.unwrap());
     }
-    assert_eq!(seen[0], seen[1]);
-    assert_ne!(seen[0], seen[2]);
+    assert_eq!(peer_seen[0], peer_seen[1]);
+    assert_ne!(peer_seen[0], peer_seen[2]);
 }
 
 /// Combines one identity's certificate with another's signing key, which the handshake must reject.
@@ -204,10 +204,10 @@ async fn server_rejects_a_certificate_without_its_private_key() {
         let server = Server::bind(&tls).unwrap();
         let honest = ClientTls::new(pinned.clone()).with_identity(victim.clone());
         let (_, accepted) = server.handshake(params_for(&honest), "localhost").await;
-        assert_eq!(accepted.unwrap().0, key(victim.fingerprint().unwrap()));
+        assert_eq!(accepted.unwrap().0, some_key(victim.fingerprint().unwrap()));
 
         let source = IdentitySource::external(victim.clone()).unwrap();
-        source.present_for_test(stolen_certificate(&victim, &thief));
+        source.set_certified_key_for_test(stolen_certificate(&victim, &thief));
         let dial = ClientTls::new(pinned.clone()).with_identity(source);
         let (client, accepted) = server.handshake(params_for(&dial), "localhost").await;
         assert!(matches!(accepted, Err(Error::Tls(_))), "{accepted:?}");
@@ -225,16 +225,24 @@ async fn client_rejects_a_certificate_without_its_private_key() {
     let by_address = ClientTls::from(Trust::by_address());
     let by_pin = ClientTls::from(Trust::pin(victim_key));
     let by_anchor = ClientTls::from(Trust::anchor(ca.pem.clone()));
-    let named = DialTlsParams {
+    let with_address_key = DialTlsParams {
         address_key: Some(victim_key),
         ..params_for(&by_address)
     };
-    for params in [named, params_for(&by_pin), params_for(&by_anchor)] {
+    for params in [
+        with_address_key,
+        params_for(&by_pin),
+        params_for(&by_anchor),
+    ] {
         let (client, _) = server.handshake(params, "localhost").await;
-        assert_eq!(client.unwrap().0, key(victim_key));
+        assert_eq!(client.unwrap().0, some_key(victim_key));
     }
-    source.present_for_test(stolen_certificate(&victim, &Identity::generate().unwrap()));
-    for params in [named, params_for(&by_pin), params_for(&by_anchor)] {
+    source.set_certified_key_for_test(stolen_certificate(&victim, &Identity::generate().unwrap()));
+    for params in [
+        with_address_key,
+        params_for(&by_pin),
+        params_for(&by_anchor),
+    ] {
         let (client, server) = server.handshake(params, "localhost").await;
         // The error is not `Untrusted`: the key is trusted, but the signature is invalid.
         assert!(matches!(client, Err(Error::Tls(_))), "{client:?}");
@@ -250,14 +258,14 @@ async fn key_rotation_affects_only_new_connections() {
     let server = Server::bind(&source.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::pin(alice_key).and_pin(bob_key));
     let connected = server.connect(params_for(&dial), "localhost").await;
-    let ((_endpoint, connection), seen) = connected.client.unwrap();
-    assert_eq!(seen.0, key(alice_key));
+    let ((_endpoint, connection), peer_seen) = connected.client.unwrap();
+    assert_eq!(peer_seen.0, some_key(alice_key));
 
     source.update(bob).unwrap();
-    assert_eq!(peer_info(&connection).0, key(alice_key));
+    assert_eq!(peer_info(&connection).0, some_key(alice_key));
     // The new key is served without rebinding.
     let (client, _) = server.handshake(params_for(&dial), "localhost").await;
-    assert_eq!(client.unwrap().0, key(bob_key));
+    assert_eq!(client.unwrap().0, some_key(bob_key));
 }
 
 #[tokio::test]
@@ -267,7 +275,7 @@ async fn ca_verified_peer_is_identified_by_its_own_key() {
     let server = Server::bind(&alice.clone().into()).unwrap();
     let dial = ClientTls::from(Trust::anchor(ca.pem));
     let (client, _) = server.handshake(params_for(&dial), "localhost").await;
-    assert_eq!(client.unwrap().0, key(alice.fingerprint().unwrap()));
+    assert_eq!(client.unwrap().0, some_key(alice.fingerprint().unwrap()));
 }
 
 #[tokio::test]
@@ -372,7 +380,7 @@ async fn server_must_be_pinned_or_certified_for_the_host() {
     let sign = |name| ca.sign(&KeyPair::generate().unwrap(), &[name]);
     let (right, wrong, ip) = (sign("localhost"), sign("elsewhere"), sign("127.0.0.1"));
     let self_signed = Identity::generate_for(["localhost"]).unwrap();
-    let itself = Trust::anchor(self_signed.certificate_pem().unwrap());
+    let self_anchor = Trust::anchor(self_signed.certificate_pem().unwrap());
     let pin = |identity: &Identity| Trust::pin(identity.fingerprint().unwrap());
     let anchor = || Trust::anchor(ca.pem.clone());
     for (server, host, trust, accepted) in [
@@ -397,14 +405,14 @@ async fn server_must_be_pinned_or_certified_for_the_host() {
         (&right, "localhost", pin(&wrong), false),
         (&self_signed, "localhost", anchor(), false),
         // A generated certificate can be its own anchor.
-        (&self_signed, "localhost", itself, true),
+        (&self_signed, "localhost", self_anchor, true),
     ] {
         let dial = ClientTls::from(trust);
         let bound = Server::bind(&server.clone().into()).unwrap();
         let (client, _) = bound.handshake(params_for(&dial), host).await;
         let presented = server.fingerprint().unwrap();
         match client {
-            Ok((peer, _)) => assert!(accepted && peer == key(presented), "{host} {dial:?}"),
+            Ok((peer, _)) => assert!(accepted && peer == some_key(presented), "{host} {dial:?}"),
             Err(Error::Untrusted(fp)) => assert!(!accepted && fp == presented, "{host} {dial:?}"),
             Err(other) => panic!("{other} for {host} {dial:?}"),
         }
@@ -425,19 +433,19 @@ async fn address_fingerprint_overrides_pins_and_anchors() {
             .0
             .is_ok()
     );
-    let named = |fp| DialTlsParams {
+    let with_address_key = |fp| DialTlsParams {
         address_key: Some(fp),
         ..params_for(&dial)
     };
     assert!(
         server
-            .handshake(named(alice_key), "localhost")
+            .handshake(with_address_key(alice_key), "localhost")
             .await
             .0
             .is_ok()
     );
     let other = Fingerprint::from_bytes([1; 32]);
-    let (client, _) = server.handshake(named(other), "localhost").await;
+    let (client, _) = server.handshake(with_address_key(other), "localhost").await;
     assert!(
         matches!(client, Err(Error::Untrusted(fp)) if fp == alice_key),
         "{client:?}"
@@ -447,11 +455,11 @@ async fn address_fingerprint_overrides_pins_and_anchors() {
 #[test]
 fn empty_trust_without_an_address_key_fails_before_connecting() {
     let dial = ClientTls::from(Trust::by_address());
-    let named = DialTlsParams {
+    let with_address_key = DialTlsParams {
         address_key: Some(Fingerprint::from_bytes([1; 32])),
         ..params_for(&dial)
     };
-    assert!(client_crypto(named).is_ok());
+    assert!(client_crypto(with_address_key).is_ok());
     // No endpoint exists, so no packet can have been sent.
     assert!(matches!(
         client_crypto(params_for(&dial)),
@@ -494,13 +502,15 @@ async fn any_key_accepts_unknown_keys_but_not_anonymous_clients() {
     let trust = Trust::pin(alice.fingerprint().unwrap());
     let server = Server::bind(&ServerTls::new(alice).require_client(ClientTrust::AnyKey)).unwrap();
     let bob = Identity::generate().unwrap();
-    let known = ClientTls::new(trust.clone()).with_identity(bob.clone());
-    let (_, seen) = server.handshake(params_for(&known), "localhost").await;
-    assert_eq!(seen.unwrap().0, key(bob.fingerprint().unwrap()));
+    let authenticated = ClientTls::new(trust.clone()).with_identity(bob.clone());
+    let (_, peer_seen) = server
+        .handshake(params_for(&authenticated), "localhost")
+        .await;
+    assert_eq!(peer_seen.unwrap().0, some_key(bob.fingerprint().unwrap()));
 
     let anonymous = ClientTls::from(trust);
-    let (client, seen) = server.handshake(params_for(&anonymous), "localhost").await;
-    assert!(matches!(seen, Err(Error::Tls(_))), "{seen:?}");
+    let (client, peer_seen) = server.handshake(params_for(&anonymous), "localhost").await;
+    assert!(matches!(peer_seen, Err(Error::Tls(_))), "{peer_seen:?}");
     let Err(Error::Tls(text)) = client else {
         panic!("{client:?}")
     };
@@ -514,14 +524,16 @@ async fn any_key_or_none_accepts_both_and_reports_the_key() {
     let tls = ServerTls::new(alice).require_client(ClientTrust::AnyKeyOrNone);
     let server = Server::bind(&tls).unwrap();
     let bob = Identity::generate().unwrap();
-    let known = ClientTls::new(trust.clone()).with_identity(bob.clone());
-    let (_, seen) = server.handshake(params_for(&known), "localhost").await;
-    assert_eq!(seen.unwrap().0, key(bob.fingerprint().unwrap()));
-    let (client, seen) = server
+    let authenticated = ClientTls::new(trust.clone()).with_identity(bob.clone());
+    let (_, peer_seen) = server
+        .handshake(params_for(&authenticated), "localhost")
+        .await;
+    assert_eq!(peer_seen.unwrap().0, some_key(bob.fingerprint().unwrap()));
+    let (client, peer_seen) = server
         .handshake(params_for(&ClientTls::from(trust)), "localhost")
         .await;
     assert!(client.is_ok());
-    assert_eq!(seen.unwrap().0, None);
+    assert_eq!(peer_seen.unwrap().0, None);
 }
 
 /// Builds a chain of `certs` certificates with a total DER size of about `bytes`.
@@ -559,14 +571,18 @@ async fn oversized_chain_fails_with_any_key_and_is_omitted_with_a_pin() {
         let bob = chain_of(certs, bytes);
         let bob_key = bob.fingerprint().unwrap();
         let dial = ClientTls::new(trust.clone()).with_identity(bob);
-        let (_, seen) = any.handshake(params_for(&dial), "localhost").await;
-        assert_eq!(seen.is_ok(), fits, "{certs} certificates, {bytes} bytes");
+        let (_, peer_seen) = any.handshake(params_for(&dial), "localhost").await;
+        assert_eq!(
+            peer_seen.is_ok(),
+            fits,
+            "{certs} certificates, {bytes} bytes"
+        );
 
         let pinned = ServerTls::new(alice.clone()).require_client(Trust::pin(bob_key));
         let pinned = Server::bind(&pinned).unwrap();
-        let (_, seen) = pinned.handshake(params_for(&dial), "localhost").await;
-        let (peer, chain) = seen.unwrap();
-        assert_eq!(peer, key(bob_key));
+        let (_, peer_seen) = pinned.handshake(params_for(&dial), "localhost").await;
+        let (peer, chain) = peer_seen.unwrap();
+        assert_eq!(peer, some_key(bob_key));
         let retained = chain.map(|chain| chain.certs().len());
         assert_eq!(
             retained,

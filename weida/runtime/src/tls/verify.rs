@@ -108,7 +108,7 @@ impl ServerCertVerifier for ServerVerifier {
         match self.check_trust(presented, end_entity, intermediates, server_name, now) {
             Ok(()) => Ok(ServerCertVerified::assertion()),
             Err(error) => {
-                // each verifier handles one handshake
+                // Each verifier handles one handshake, so the key is not set yet.
                 let _: Result<(), Fingerprint> = self.rejected.set(presented);
                 Err(error)
             }

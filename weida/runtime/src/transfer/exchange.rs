@@ -105,7 +105,7 @@ impl IncomingRequest {
         }
     }
 
-    /// Starts the reply and writes its frame head.
+    /// Starts the reply and writes its header.
     ///
     /// An attached payload that was not fully read is stopped with REJECTED. The reply inherits the
     /// request's trace context unless `meta` has one.
@@ -152,7 +152,7 @@ impl IncomingRequest {
     /// This method never waits. If the future is dropped without being polled, NO_REPLY is sent.
     #[expect(
         clippy::unused_async,
-        reason = "the published API declares this method async"
+        reason = "the released weida API declares this method async"
     )]
     pub async fn refuse(mut self, code: ErrorCode) {
         self.reject(codes::REJECTED, code);
@@ -253,7 +253,7 @@ impl ReplyStream {
         let stream = self.stream.as_mut().expect("taken only below and on drop");
         let head = match read_reply(stream, max).await {
             Ok(head) => head,
-            Err(failure) => return Err(self.to_failure(failure)),
+            Err(failure) => return Err(self.transfer_failure(failure)),
         };
         match head {
             ReplyHead::Data(header, rest) => {
@@ -274,7 +274,7 @@ impl ReplyStream {
         }
     }
 
-    fn to_failure(&mut self, failure: HeadError) -> TransferFailure {
+    fn transfer_failure(&mut self, failure: HeadError) -> TransferFailure {
         let stop = match &failure {
             HeadError::Recv(RecvError::Reset(code)) => Some(codes::stop_reason(*code)),
             _ => None,

@@ -26,14 +26,16 @@ pub struct IncomingTransfer {
     /// Boxed to make moving the transfer cheap.
     meta: Box<IncomingMeta>,
     connection: Connection,
-    /// Payload bytes read together with the head. They count against the read-ahead limit.
-    first: Bytes,
+    /// Payload bytes that were read together with the header. They count against the read-ahead
+    /// limit.
+    read_ahead: Bytes,
     /// `None` after the end of the stream, a failure or a stop.
     stream: Option<RecvHalf>,
     /// The read error, which every later read repeats. A transport may report a reset only once and
     /// then appear to have ended.
     failed: Option<Box<RecvError>>,
-    /// Set for a reply, which may outlive the requester.
+    /// Keeps the connection from being closed as idle. Set for a reply, which may outlive the
+    /// requester.
     in_use: Option<InUseGuard>,
 }
 
@@ -41,14 +43,14 @@ impl IncomingTransfer {
     pub(crate) fn new(
         connection: Connection,
         stream: RecvHalf,
-        first: Bytes,
+        read_ahead: Bytes,
         meta: IncomingMeta,
     ) -> Self {
-        connection.read_limits().read_ahead(first.len());
+        connection.read_limits().add_read_ahead(read_ahead.len());
         Self {
             meta: Box::new(meta),
             connection,
-            first,
+            read_ahead,
             stream: Some(stream),
             failed: None,
             in_use: None,
@@ -61,11 +63,11 @@ impl IncomingTransfer {
         self
     }
 
-    /// Copies the bytes that were read with the head. They are a slice of a receive buffer of up to
-    /// 64 KiB, which they would otherwise keep alive.
+    /// Copies the bytes that were read with the header. They are a slice of a receive buffer of up
+    /// to 64 KiB, which they would otherwise keep alive.
     pub(crate) fn detach_from_packet(&mut self) {
-        if !self.first.is_empty() {
-            self.first = Bytes::copy_from_slice(&self.first);
+        if !self.read_ahead.is_empty() {
+            self.read_ahead = Bytes::copy_from_slice(&self.read_ahead);
         }
     }
 
@@ -224,8 +226,8 @@ impl IncomingTransfer {
     pub(super) fn stop(&mut self, code: u64) {
         self.connection
             .read_limits()
-            .consumed_ahead(self.first.len());
-        self.first = Bytes::new();
+            .release_read_ahead(self.read_ahead.len());
+        self.read_ahead = Bytes::new();
         if let Some(mut stream) = self.stream.take() {
             stream.stop(code);
             self.failed = Some(Box::new(RecvError::Closed));
@@ -233,10 +235,10 @@ impl IncomingTransfer {
     }
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>, max: usize) -> Poll<Result<Option<Bytes>>> {
-        if !self.first.is_empty() {
-            let take = self.first.len().min(max.max(1));
-            self.connection.read_limits().consumed_ahead(take);
-            return Poll::Ready(Ok(Some(self.first.split_to(take))));
+        if !self.read_ahead.is_empty() {
+            let take = self.read_ahead.len().min(max.max(1));
+            self.connection.read_limits().release_read_ahead(take);
+            return Poll::Ready(Ok(Some(self.read_ahead.split_to(take))));
         }
         let Some(stream) = &mut self.stream else {
             return Poll::Ready(match self.failed.clone() {
@@ -260,7 +262,7 @@ impl IncomingTransfer {
         if buf.remaining() == 0 {
             return Poll::Ready(Ok(()));
         }
-        if self.first.is_empty()
+        if self.read_ahead.is_empty()
             && let Some(stream) = &mut self.stream
         {
             let before = buf.filled().len();

@@ -30,12 +30,13 @@ pub struct TransferMeta {
     pub report: Vec<CursorLevel>,
     /// How often the receiver should report.
     pub report_mode: ReportMode,
-    /// Private header fields, with keys of 64 and above.
+    /// Application-defined header fields, with keys of 64 and above.
     pub extensions: ExtensionsBuf,
-    /// Sends the transfer only to a peer that shares this runtime's
-    /// [`private_capability`](crate::RuntimeConfig::private_capability). For any other peer, a
-    /// push, request or reply fails with [`Error::Unsupported`] before anything is sent, and a
-    /// published copy is dropped and counted as too large. Other patterns ignore this field.
+    /// Sends the transfer only to a peer that listed the same
+    /// [`private_capability`](crate::RuntimeConfig::private_capability) code as this runtime. For
+    /// any other peer, a push, request or reply fails with [`Error::Unsupported`] before anything
+    /// is sent, and a pub/sub message is dropped and counted as too large. Other patterns ignore
+    /// this field.
     pub needs_capability: bool,
 }
 
@@ -94,7 +95,8 @@ impl TransferMeta {
         self
     }
 
-    /// Adds a private header field with a key of 64 or above. Receivers ignore unknown keys.
+    /// Adds an application-defined header field with a key of 64 or above. Receivers ignore unknown
+    /// keys.
     ///
     /// # Errors
     ///
@@ -107,7 +109,7 @@ impl TransferMeta {
         Ok(self)
     }
 
-    /// Returns whether no header field is set, so that a pre-encoded head can be used.
+    /// Returns whether no header field is set, so that a pre-encoded header can be used.
     pub(crate) fn is_plain(&self) -> bool {
         self.content_type.is_none()
             && self.content_len.is_none()
@@ -123,7 +125,7 @@ impl TransferMeta {
         self.tracestate.as_deref().filter(|_| self.trace.is_some())
     }
 
-    /// Encodes the frame head for a transfer or request to `path`.
+    /// Encodes the frame head (preamble and header) for a transfer or request to `path`.
     ///
     /// # Errors
     ///
@@ -236,7 +238,7 @@ impl IncomingMeta {
         }
     }
 
-    /// Returns the value of a private header field (key 64 or above).
+    /// Returns the value of an application-defined header field (key 64 or above).
     pub fn extension(&self, key: u64) -> Option<ExtensionValue<'_>> {
         self.extensions.as_extensions().get(key)
     }

@@ -42,7 +42,7 @@ struct Deadline {
 }
 
 impl OutgoingTransfer {
-    /// Wraps a stream whose frame head has been written.
+    /// Wraps a stream whose header has been written.
     pub(crate) fn new(
         stream: SendHalf,
         connection: Connection,

@@ -67,7 +67,8 @@ async fn usage_errors_exit_2() {
     }
 }
 
-/// Invalid options fail before connecting; the valid filter fails only at the connection.
+/// An invalid filter or CA file exits with 2 before connecting. The valid filter gets as far as the
+/// connection attempt, which exits with 7.
 #[tokio::test]
 async fn invalid_filter_or_ca_file_exits_2() {
     let dir = tempfile::tempdir().unwrap();
@@ -93,7 +94,7 @@ async fn invalid_filter_or_ca_file_exits_2() {
 #[tokio::test]
 async fn unknown_endpoint_exits_4() {
     let server = ServerProcess::start(&["--echo"], "/echo").await;
-    let output = run_with_stdin(&["request", &server.other_path("/nope")], b"x").await;
+    let output = run_with_stdin(&["request", &server.url_for_path("/nope")], b"x").await;
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
 }
 
@@ -122,7 +123,9 @@ async fn mqtt_style_topics_get_a_hint() {
 #[tokio::test]
 async fn unknown_subscription_path_is_reported_on_both_sides() {
     let mut server = ServerProcess::start_with(&["-v", "--pub"], "/md", Stdio::piped()).await;
-    let mut subscriber = weida(&["sub", &server.other_path("/dm")]).spawn().unwrap();
+    let mut subscriber = weida(&["sub", &server.url_for_path("/dm")])
+        .spawn()
+        .unwrap();
     let mut diagnostics = BufReader::new(subscriber.stderr.take().unwrap()).lines();
     let mut log = BufReader::new(server.child.stderr.take().unwrap()).lines();
     let both = async {
@@ -230,16 +233,17 @@ async fn sub_prints_payloads_on_stdout_and_escaped_topics_on_stderr() {
     let subscriber = weida(&["sub", "--filter", "a.#", "--count", "2", &server.address])
         .spawn()
         .unwrap();
-    let mut reports = BufReader::new(server.child.stderr.take().unwrap()).lines();
-    // Earlier messages may be published before the subscription is registered, so count the copies.
+    let mut server_log = BufReader::new(server.child.stderr.take().unwrap()).lines();
+    // Earlier messages may be published before the subscription is registered, so publish until two
+    // have reached a subscriber.
     let publishing = async {
-        let mut copies = 0;
-        while copies < 2 {
+        let mut delivered = 0;
+        while delivered < 2 {
             tokio::io::AsyncWriteExt::write_all(&mut stdin, b"a.\x1b[2J 21.5\n")
                 .await
                 .unwrap();
-            if reports.next_line().await.unwrap().unwrap() == "published to 1" {
-                copies += 1;
+            if server_log.next_line().await.unwrap().unwrap() == "published to 1" {
+                delivered += 1;
             }
         }
     };
@@ -373,7 +377,7 @@ async fn sub_prints_buffered_messages_after_disconnect() {
             delivery.write_all(body).await.unwrap();
             delivery.finish().unwrap().delivered().await.unwrap();
         }
-        consumer.close(codes::LIMIT_EXCEEDED, "no more of you");
+        consumer.close(codes::LIMIT_EXCEEDED, "closed by the test");
     };
     with_timeout(deliveries).await;
     let output = with_timeout(subscriber.wait_with_output()).await.unwrap();
@@ -394,7 +398,7 @@ async fn serve_pub_can_wait_for_its_subscribers() {
     assert_eq!(output.stdout, b"first\n", "{}", stderr(&output));
 }
 
-/// The expected bytes are the output of the published command, 0.1.0-alpha.11.
+/// The expected bytes are the output of the released command, 0.1.0-alpha.11.
 #[tokio::test]
 async fn length_framing_writes_an_8_byte_big_endian_prefix() {
     let mut lines = tempfile::tempfile().unwrap();

@@ -19,7 +19,7 @@ fn stdout_json(output: &Output) -> Value {
 }
 
 #[track_caller]
-fn assert_ordered(latencies: &Value) {
+fn assert_percentiles_ordered(latencies: &Value) {
     let value = |key: &str| {
         latencies[key]
             .as_f64()
@@ -50,7 +50,7 @@ async fn ping_counts_round_trips_over_quic_and_a_socket() {
             (&5.into(), &5.into())
         );
         assert_eq!(report["errors"], serde_json::json!({}));
-        assert_ordered(&report["round_trip_us"]);
+        assert_percentiles_ordered(&report["round_trip_us"]);
     }
 }
 
@@ -80,7 +80,7 @@ async fn ping_keeps_its_interval_and_prints_percentiles() {
 async fn ping_exit_code_reflects_the_error() {
     let server = ServerProcess::start(&["--echo"], "/x").await;
     let arguments = ["ping", "--count", "2", "--interval", "0", "--json"];
-    let output = run(&[&arguments[..], &[&server.other_path("/y")]].concat()).await;
+    let output = run(&[&arguments[..], &[&server.url_for_path("/y")]].concat()).await;
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
     let report = stdout_json(&output);
     assert_eq!(
@@ -162,12 +162,16 @@ async fn bench_measures_requests_over_quic_and_a_socket() {
         assert_eq!(report["pattern"], "request");
         let messages = report["messages"].as_u64().unwrap();
         assert!(messages >= 4, "{report}");
-        assert_eq!(report["bytes"], messages * 200, "both ways");
+        assert_eq!(
+            report["bytes"],
+            messages * 200,
+            "counts request and reply bytes"
+        );
         let seconds = report["seconds"].as_f64().unwrap();
         let rate = report["messages_per_second"].as_f64().unwrap();
         assert!((rate * seconds - messages as f64).abs() < 1.0, "{report}");
         assert_eq!(report["errors"], serde_json::json!({}));
-        assert_ordered(&report["latency_us"]);
+        assert_percentiles_ordered(&report["latency_us"]);
     }
 }
 
@@ -229,7 +233,7 @@ async fn bench_push_and_stream_counts_match_the_sink() {
             let bytes = report["bytes"].as_u64().unwrap();
             let messages = report["messages"].as_u64().unwrap();
             assert_eq!(bytes, messages * report["size"].as_u64().unwrap());
-            assert_ordered(&report["latency_us"]);
+            assert_percentiles_ordered(&report["latency_us"]);
             // One probe message is sent before the measurement.
             let (payloads, bytes) = match pattern {
                 "push" => (messages + 1, bytes + 64),
@@ -246,7 +250,7 @@ async fn bench_push_and_stream_counts_match_the_sink() {
 async fn bench_exit_code_reflects_the_error() {
     let server = ServerProcess::start(&["--echo"], "/x").await;
     let arguments = ["bench", "--seconds", "1", "--in-flight", "1", "--json"];
-    let output = run(&[&arguments[..], &[&server.other_path("/y")]].concat()).await;
+    let output = run(&[&arguments[..], &[&server.url_for_path("/y")]].concat()).await;
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
     let report = stdout_json(&output);
     // The worker stops after 16 consecutive failures.
@@ -263,7 +267,7 @@ async fn bench_exit_code_reflects_the_error() {
 async fn bench_push_fails_on_unknown_endpoint() {
     let server = ServerProcess::start(&["--sink", "--discard"], "/x").await;
     let arguments = ["bench", "--pattern", "push", "--seconds", "1", "--json"];
-    let output = run(&[&arguments[..], &[&server.other_path("/y")]].concat()).await;
+    let output = run(&[&arguments[..], &[&server.url_for_path("/y")]].concat()).await;
     assert_eq!(output.status.code(), Some(4), "{}", stderr(&output));
     assert!(output.stdout.is_empty());
 }

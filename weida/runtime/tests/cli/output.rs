@@ -19,7 +19,7 @@ fn parse_json_line(bytes: &[u8]) -> Value {
 }
 
 /// Creates a temporary file of `bytes` bytes.
-fn file(bytes: usize) -> (tempfile::NamedTempFile, String) {
+fn temp_file(bytes: usize) -> (tempfile::NamedTempFile, String) {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), vec![b'x'; bytes]).unwrap();
     let path = file.path().to_str().unwrap().to_owned();
@@ -30,7 +30,7 @@ fn file(bytes: usize) -> (tempfile::NamedTempFile, String) {
 async fn send_prints_json_receipt_to_stderr() {
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let (_file, path) = file(5);
+    let (_file, path) = temp_file(5);
     let output = run(&["send", "--json", &server.url("/jobs"), &path]).await;
     assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
     assert_eq!(
@@ -42,12 +42,13 @@ async fn send_prints_json_receipt_to_stderr() {
     assert_eq!(body.unwrap(), b"xxxxx");
 }
 
-/// With `--wait`, the command succeeds only if the level is reported for the whole payload.
+/// With `--wait`, the command succeeds only if the receiver reports the requested acknowledgement
+/// level for the whole payload.
 #[tokio::test]
 async fn send_waits_for_a_report() {
     let server = Server::start().await;
     let puller = server.listener.puller("/jobs").unwrap();
-    let (_file, path) = file(5);
+    let (_file, path) = temp_file(5);
     let url = server.url("/jobs");
     let arguments = ["send", "--json", "--wait", "accepted", &url, &path];
     for (offset, code) in [(5, 0), (4, 1)] {
@@ -171,8 +172,8 @@ async fn progress_bar_appears_only_for_large_bodies_on_a_terminal() {
         }
     });
     let url = server.url("/jobs");
-    let (_large, large) = file(LARGE);
-    let (_small, small) = file(1000);
+    let (_large, large) = temp_file(LARGE);
+    let (_small, small) = temp_file(1000);
 
     let (code, screen) = send_on_terminal(&url, &large).await;
     assert_eq!(code, Some(0), "{screen}");

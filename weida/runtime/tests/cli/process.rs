@@ -103,7 +103,7 @@ impl ServerProcess {
     }
 
     /// Returns the address of another path on this server.
-    pub(crate) fn other_path(&self, path: &str) -> String {
+    pub(crate) fn url_for_path(&self, path: &str) -> String {
         let (base, _) = self.address.rsplit_once('/').unwrap();
         format!("{base}{path}")
     }

@@ -68,7 +68,7 @@ async fn unwritable_stderr_does_not_change_the_outcome() {
     assert_eq!(stop(sink).await.code(), Some(0));
 }
 
-fn echo(setup: &str, key: &Path) -> Command {
+fn echo_server_command(setup: &str, key: &Path) -> Command {
     let mut command = weida_after(setup);
     command.args(["serve", "--echo", "--identity"]).arg(key);
     command.arg("weida://127.0.0.1:0/echo");
@@ -80,14 +80,14 @@ fn echo(setup: &str, key: &Path) -> Command {
 async fn identity_file_is_written_atomically() {
     let dir = tempfile::tempdir().unwrap();
     let key = dir.path().join("key.pem");
-    let output = run(echo("trap '' XFSZ; ulimit -f 0", &key)).await;
+    let output = run(echo_server_command("trap '' XFSZ; ulimit -f 0", &key)).await;
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
     // SIGXFSZ kills the process during the write.
-    let output = run(echo("ulimit -c 0; ulimit -f 0", &key)).await;
+    let output = run(echo_server_command("ulimit -c 0; ulimit -f 0", &key)).await;
     assert_eq!(output.status.code(), None, "{output:?}");
     assert!(!key.exists());
-    let (child, _, _) = start_server(echo(":", &key)).await;
+    let (child, _, _) = start_server(echo_server_command(":", &key)).await;
     assert_eq!(stop(child).await.code(), Some(0));
 }
 
@@ -97,7 +97,7 @@ async fn concurrent_commands_create_one_identity() {
     let key = dir.path().join("key.pem");
     let mut children = Vec::new();
     for _ in 0..6 {
-        children.push(echo(":", &key).spawn().unwrap());
+        children.push(echo_server_command(":", &key).spawn().unwrap());
     }
     let mut keys = Vec::new();
     for child in &mut children {
@@ -110,10 +110,10 @@ async fn concurrent_commands_create_one_identity() {
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 1);
 }
 
-/// Messages with a receipt arrive even if the client exits while the server is out of file
-/// descriptors.
+/// Messages that got a transport receipt arrive even if the client exits while the server is out of
+/// file descriptors.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn descriptor_exhaustion_loses_no_receipted_messages() {
+async fn descriptor_exhaustion_loses_no_confirmed_messages() {
     const SENT: usize = 20;
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("s");

@@ -1,4 +1,5 @@
-//! A raw QUIC client and server that send arbitrary bytes.
+//! A plain quinn client and server that send arbitrary bytes, for testing the runtime's side of
+//! `docs/wire-protocol.md`.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use weida::Identity;
 
 use super::{loopback, with_timeout};
 
-/// The HELLO frame of the published release (test vector G2).
+/// The HELLO frame that alpha.11 sends (test vector G2 in `docs/wire-protocol.md`).
 pub(crate) const HELLO: &[u8] = &[
     0x57, 0x00, 0x10, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
     0x80, 0x04, 0x80,

@@ -51,9 +51,10 @@ impl LiveAllocations {
         least
     }
 
-    /// Compares with a baseline, allowing less than one object per two connections and 1 MiB.
-    /// Tables keep their peak capacity, which varies between runs.
-    fn is_no_more_than(self, baseline: Self) -> bool {
+    /// Returns `true` if this exceeds `baseline` by less than 1 MiB and by less than one allocation
+    /// per two measured connections. The slack is needed because hash tables keep their peak
+    /// capacity, which varies between runs.
+    fn is_close_to(self, baseline: Self) -> bool {
         self.objects < baseline.objects + CONNECTIONS_PER_ROUND * ROUNDS
             && self.bytes < baseline.bytes + (1 << 20)
     }
@@ -77,7 +78,7 @@ async fn start_server(config: RuntimeConfig) -> (Server, JoinSet<()>) {
 }
 
 /// Opens `CONNECTIONS_PER_ROUND` connections concurrently and sends one message on each.
-async fn round(server: &Server, runtime: impl Fn() -> Runtime) {
+async fn run_round(server: &Server, runtime: impl Fn() -> Runtime) {
     let mut dials = JoinSet::new();
     for _ in 0..CONNECTIONS_PER_ROUND {
         let (runtime, url) = (runtime(), server.url("/jobs"));
@@ -96,7 +97,7 @@ async fn round(server: &Server, runtime: impl Fn() -> Runtime) {
 async fn assert_no_leak(server: &Server, runtime: impl Fn() -> Runtime) {
     let run_batch = || async {
         for _ in 0..ROUNDS {
-            round(server, &runtime).await;
+            run_round(server, &runtime).await;
         }
         eventually(|| server.binding.connection_count() == 0).await;
     };
@@ -104,7 +105,7 @@ async fn assert_no_leak(server: &Server, runtime: impl Fn() -> Runtime) {
     let baseline = LiveAllocations::settled().await;
     run_batch().await;
     run_batch().await;
-    eventually(|| LiveAllocations::now().is_no_more_than(baseline)).await;
+    eventually(|| LiveAllocations::now().is_close_to(baseline)).await;
 }
 
 /// Each connection has its own runtime and socket.

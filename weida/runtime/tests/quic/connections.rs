@@ -125,7 +125,7 @@ async fn only_identical_tls_configs_share_a_connection() {
         with_timeout(peer.connect(url)).await.unwrap();
         peer.send(TransferMeta::default(), b"x").await.unwrap();
         let weida::Incoming::Stream(stream) = with_timeout(acceptor.accept()).await.unwrap() else {
-            panic!("a one-way stream");
+            panic!("expected a one-way stream");
         };
         ids.push(stream.connection());
     }
@@ -411,10 +411,10 @@ async fn disconnect_closes_all_connections_of_one_key() {
     };
     let (one, two) = (Identity::generate().unwrap(), Identity::generate().unwrap());
     let runtime = client();
-    let dial = |identity: &Identity| {
+    let peer_with_identity = |identity: &Identity| {
         runtime.peer(ClientTls::new(Trust::by_address()).with_identity(identity.clone()))
     };
-    let (a, b) = (dial(&one), dial(&two));
+    let (a, b) = (peer_with_identity(&one), peer_with_identity(&two));
     with_timeout(a.connect(&url("/a"))).await.unwrap();
     with_timeout(a.connect(&url("/b"))).await.unwrap();
     with_timeout(b.connect(&url("/a"))).await.unwrap();
@@ -619,18 +619,18 @@ async fn acceptor_receives_subscription_events_and_delivers() {
     send_uni(&raw.connection, &subscribe).await;
     let credit = [0x57, 5, 10, 0xA3, 0, 0x62, b'/', b'q', 1, 0x61, b'a', 2, 5];
     send_uni(&raw.connection, &credit).await;
-    let weida::Incoming::Credit(grant) = with_timeout(acceptor.accept()).await.unwrap() else {
+    let weida::Incoming::Credit(credit) = with_timeout(acceptor.accept()).await.unwrap() else {
         panic!("a duplicate SUBSCRIBE produces no event");
     };
     assert_eq!(
-        (grant.id, &*grant.filter, grant.limit),
+        (credit.id, &*credit.filter, credit.limit),
         (consumer.id(), "a", 5)
     );
     with_timeout(consumer.deliver(TransferMeta::default().with_topic("a"), b"m"))
         .await
         .unwrap();
-    let mut copy = with_timeout(raw.connection.accept_uni()).await.unwrap();
-    let bytes = with_timeout(copy.read_to_end(64)).await.unwrap();
+    let mut delivery = with_timeout(raw.connection.accept_uni()).await.unwrap();
+    let bytes = with_timeout(delivery.read_to_end(64)).await.unwrap();
     assert!(bytes.ends_with(b"m"));
     assert!(stays_pending(other.connection.accept_uni()).await);
     let mut unknown = subscribe;

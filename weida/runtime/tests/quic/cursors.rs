@@ -1,4 +1,7 @@
-//! Tests of cursor reports, which a sender requests and a receiver sends back.
+//! Tests of cursor reports (`docs/wire-protocol.md#cursors`).
+//!
+//! A sender can request a report for a message. The receiver then sends records, each with an
+//! acknowledgement level and the payload offset up to which that level has been reached.
 
 use std::time::Duration;
 
@@ -14,7 +17,7 @@ const RECEIPT: CursorLevel = CursorLevel::Known(Acknowledgement::TransportReceip
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 const PROCESSED: CursorLevel = CursorLevel::Known(Acknowledgement::Processed);
 
-fn stage(value: u64) -> CursorLevel {
+fn application_level(value: u64) -> CursorLevel {
     CursorLevel::application(value).unwrap()
 }
 
@@ -79,7 +82,7 @@ async fn unencodable_level_is_never_reported() {
     let server = Server::start().await;
     let runtime = client();
     let (pusher, puller) = server.push_pull(&runtime, "/x").await;
-    let unencodable = stage(u64::MAX);
+    let unencodable = application_level(u64::MAX);
     let mut cursors = push(&pusher, with_report([ACCEPTED, unencodable]), b"x").await;
     let mut reporter = with_timeout(puller.recv())
         .await
@@ -152,7 +155,7 @@ async fn at_most_sixteen_levels_can_be_requested() {
     let server = Server::start().await;
     let runtime = client();
     let (pusher, puller) = server.push_pull(&runtime, "/x").await;
-    let many = (16..16 + 17).rev().map(stage);
+    let many = (16..16 + 17).rev().map(application_level);
     let result = with_timeout(pusher.open(with_report(many.clone()))).await;
     assert!(matches!(result, Err(Error::LimitExceeded(None))));
     let result = with_timeout(pusher.send_with(with_report(many), b"never")).await;
@@ -163,7 +166,9 @@ async fn at_most_sixteen_levels_can_be_requested() {
     assert!(matches!(result, Err(Error::LimitExceeded(None))));
 
     // Order and duplicates do not affect the encoding.
-    let sixteen: Vec<_> = (0..16_u64).map(|index| stage((1 << 40) + index)).collect();
+    let sixteen: Vec<_> = (0..16_u64)
+        .map(|index| application_level((1 << 40) + index))
+        .collect();
     let requested = sixteen.iter().rev().chain(&sixteen).copied();
     let mut cursors = push(&pusher, with_report(requested), b"these").await;
     let incoming = with_timeout(puller.recv()).await.unwrap();
@@ -283,8 +288,8 @@ async fn request_and_reply_can_both_be_reported() {
     );
 }
 
-/// A report is requested even if the sender has no handle for it. Its stream is then stopped, and
-/// the connection stays open.
+/// A report is requested even if the sender has no `Cursors` handle for it. The sender then stops
+/// the report's stream, and the connection stays open.
 #[tokio::test]
 async fn report_without_a_handle_is_stopped() {
     let server = Server::start().await;
@@ -330,22 +335,22 @@ async fn reporter_writes_the_expected_bytes() {
     let puller = server.listener.puller("/x").unwrap();
     let raw = RawClient::handshake(server.binding.local_addr()).await;
     // DATA to /x with keys 9 (id 7), 10 ([2, 16]) and 11 (final only).
-    let head = [
+    let header = [
         0x57, 0x01, 0x0C, 0xA4, 0x00, 0x62, b'/', b'x', 0x09, 0x07, 0x0A, 0x82, 0x02, 0x10, 0x0B,
         0x01,
     ];
-    let head = [&[0x57, 0x01, head.len() as u8 - 3][..], &head[3..]].concat();
-    raw::send_uni(&raw.connection, &[&head[..], b"body"].concat()).await;
+    let header = [&[0x57, 0x01, header.len() as u8 - 3][..], &header[3..]].concat();
+    raw::send_uni(&raw.connection, &[&header[..], b"body"].concat()).await;
     let incoming = with_timeout(puller.recv()).await.unwrap();
     let mut reporter = incoming.reporter().unwrap();
-    reporter.report(stage(16), 3).await.unwrap();
-    reporter.report(stage(16), 64).await.unwrap();
+    reporter.report(application_level(16), 3).await.unwrap();
+    reporter.report(application_level(16), 64).await.unwrap();
     reporter.report(ACCEPTED, 4).await.unwrap();
     with_timeout(reporter.finish()).await.unwrap();
     let mut stream = with_timeout(raw.connection.accept_uni()).await.unwrap();
     let bytes = with_timeout(stream.read_to_end(64)).await.unwrap();
-    let head = [0x57, 0x06, 0x03, 0xA1, 0x00, 0x07];
-    assert_eq!(bytes, [&head[..], &[2, 4], &[16, 0x40, 64]].concat());
+    let header = [0x57, 0x06, 0x03, 0xA1, 0x00, 0x07];
+    assert_eq!(bytes, [&header[..], &[2, 4], &[16, 0x40, 64]].concat());
 }
 
 /// Reporting never blocks. If the peer grants no stream credit, the reporter times out and the
@@ -364,12 +369,12 @@ async fn reporter_times_out_without_stream_credit() {
     // The peer allows one stream and never reads the HELLO that occupies it.
     let raw = RawClient::dial_with_stream_limit(server.binding.local_addr(), 1).await;
     raw::send_uni(&raw.connection, raw::HELLO).await;
-    let head = [
+    let header = [
         0x57, 0x01, 0x0B, 0xA3, 0x00, 0x62, b'/', b'x', 0x09, 0x01, 0x0A, 0x81, 0x02,
     ];
-    let head = [&[0x57, 0x01, head.len() as u8 - 3][..], &head[3..]].concat();
+    let header = [&[0x57, 0x01, header.len() as u8 - 3][..], &header[3..]].concat();
     for _ in 0..2 {
-        raw::send_uni(&raw.connection, &head).await;
+        raw::send_uni(&raw.connection, &header).await;
     }
     let started = tokio::time::Instant::now();
     let mut reporter = with_timeout(puller.recv())
@@ -407,7 +412,8 @@ async fn reporter_times_out_without_stream_credit() {
     assert!(raw.connection.close_reason().is_none());
 }
 
-/// A transfer that would exceed the limit is not sent. Dropping a handle frees its entry.
+/// A connection has at most 4096 pending reports. A transfer that would exceed the limit is not
+/// sent, and dropping a `Cursors` handle frees its entry.
 #[tokio::test]
 async fn pending_reports_are_limited() {
     let server = RawServer::start("/x");
@@ -433,7 +439,7 @@ async fn pending_reports_are_limited() {
     };
     assert!(matches!(error, Error::LimitExceeded(None)));
     assert_eq!(handles.len(), 4096);
-    with_timeout(pusher.send(b"one that orders nothing"))
+    with_timeout(pusher.send(b"no report requested"))
         .await
         .unwrap();
     handles.pop();
@@ -441,7 +447,7 @@ async fn pending_reports_are_limited() {
         .await
         .unwrap();
     drop(transfer);
-    // A report leaves the table when its stream arrives.
+    // A report stops counting against the limit when its CURSOR stream arrives.
     let cursor = raw::send_uni(&raw, &[0x57, 0x06, 0x03, 0xA1, 0x00, 0x05]).await;
     assert_eq!(stop_code(&cursor).await, None);
     assert_eq!(with_timeout(handles[4].changed()).await, None);

@@ -19,7 +19,7 @@ pub(crate) fn datagram_config(adjust: impl FnOnce(&mut Limits)) -> RuntimeConfig
 }
 
 /// Encodes a FLOW frame for `/v`. `id` must be below 24.
-fn flow(id: u8) -> Vec<u8> {
+fn flow_frame(id: u8) -> Vec<u8> {
     [b"\x57\x07\x07\xA2\x00\x62\x2Fv\x01", &[id][..]].concat()
 }
 
@@ -48,12 +48,12 @@ impl Fixture {
         raw::open_uni(&self.raw.connection, bytes).await
     }
 
-    fn datagram(&self, bytes: &[u8]) {
+    fn send_datagram(&self, bytes: &[u8]) {
         let sent = self.raw.connection.send_datagram(bytes.to_vec().into());
         sent.unwrap();
     }
 
-    async fn accepted(&self) -> IncomingFlow {
+    async fn accept_flow(&self) -> IncomingFlow {
         match with_timeout(self.acceptor.accept()).await.unwrap() {
             Incoming::Flow(flow) => flow,
             other => panic!("{other:?}"),
@@ -77,15 +77,15 @@ async fn flow_has_the_expected_wire_format() {
         let meta = FlowMeta::default().with_topic("t");
         let flow = with_timeout(peer.open_flow(meta)).await.unwrap();
         let mut stream = with_timeout(connection.accept_uni()).await.unwrap();
-        let mut head = [0; 15];
-        with_timeout(stream.read_exact(&mut head)).await.unwrap();
+        let mut header = [0; 15];
+        with_timeout(stream.read_exact(&mut header)).await.unwrap();
         let expected = [
             b"\x57\x07\x0C\xA3\x00\x64\x2Fcam\x01",
             &[id][..],
             b"\x05\x61t",
         ]
         .concat();
-        assert_eq!(head[..], expected);
+        assert_eq!(header[..], expected);
         (flow, stream)
     };
     let (first, mut first_stream) = open_flow(0).await;
@@ -132,18 +132,18 @@ async fn flow_has_the_expected_wire_format() {
 async fn datagrams_that_overtake_their_header_are_delivered() {
     let fixture = Fixture::start(datagram_config(|_| {})).await;
     for datagram in [&b"\x05first"[..], b"\x05second", b"\x06other"] {
-        fixture.datagram(datagram);
+        fixture.send_datagram(datagram);
     }
     eventually(|| fixture.raw.connection.stats().frame_tx.datagram == 3).await;
-    let mut stream = fixture.open(&flow(5)).await;
-    let incoming = fixture.accepted().await;
+    let mut stream = fixture.open(&flow_frame(5)).await;
+    let incoming = fixture.accept_flow().await;
     assert_eq!(incoming.info().endpoint, "/v");
     assert_eq!(with_timeout(incoming.recv()).await.unwrap(), "first");
     assert_eq!(with_timeout(incoming.recv()).await.unwrap(), "second");
     assert!(stays_pending(incoming.recv()).await);
     // Datagrams received before the FIN can still be read.
     for _ in 0..20 {
-        fixture.datagram(b"\x05late");
+        fixture.send_datagram(b"\x05late");
     }
     eventually(|| incoming.stats().received == 22).await;
     stream.finish().unwrap();
@@ -165,12 +165,12 @@ async fn datagrams_without_a_flow_are_counted_and_dropped() {
     }))
     .await;
     for datagram in [&b"\x3Fnobody"[..], b"", b"\x40", b"\xC0\x00"] {
-        fixture.datagram(datagram);
+        fixture.send_datagram(datagram);
     }
     eventually(|| fixture.server.runtime.stray_datagrams() == 4).await;
-    let _stream = fixture.open(&flow(0)).await;
-    let incoming = fixture.accepted().await;
-    fixture.datagram(b"\x00here");
+    let _stream = fixture.open(&flow_frame(0)).await;
+    let incoming = fixture.accept_flow().await;
+    fixture.send_datagram(b"\x00here");
     assert_eq!(with_timeout(incoming.recv()).await.unwrap(), "here");
     fixture.raw.connection.close(raw::code(0), b"");
     assert_eq!(with_timeout(incoming.recv()).await, None);
@@ -180,14 +180,14 @@ async fn datagrams_without_a_flow_are_counted_and_dropped() {
 #[tokio::test]
 async fn flood_of_unknown_flow_ids_does_not_block_other_flows() {
     let fixture = Fixture::start(datagram_config(|_| {})).await;
-    let _stream = fixture.open(&flow(0)).await;
-    let incoming = fixture.accepted().await;
+    let _stream = fixture.open(&flow_frame(0)).await;
+    let incoming = fixture.accept_flow().await;
     for round in 0..50_u64 {
         for _ in 0..100 {
-            fixture.datagram(b"\x0F");
-            fixture.datagram(b"\x00");
+            fixture.send_datagram(b"\x0F");
+            fixture.send_datagram(b"\x00");
         }
-        fixture.datagram(b"\x00mark");
+        fixture.send_datagram(b"\x00mark");
         eventually(|| {
             while let Some(datagram) = incoming.try_recv() {
                 if datagram == "mark" {
@@ -197,7 +197,8 @@ async fn flood_of_unknown_flow_ids_does_not_block_other_flows() {
             false
         })
         .await;
-        // The early buffer holds 4096 bytes, and each datagram counts as 64.
+        // The buffer for datagrams that arrive before their FLOW header holds 4096 bytes, and each
+        // datagram counts as 64.
         let strays = fixture.server.runtime.stray_datagrams();
         assert!(strays <= (round + 1) * 100);
     }
@@ -211,24 +212,26 @@ async fn unaccepted_flows_count_against_the_limit() {
     config.endpoint_queue = 1;
     let fixture = Fixture::start(config).await;
     for id in 0..3 {
-        let mut stream = fixture.open(&flow(id)).await;
-        fixture.datagram(&[&[id][..], b"last words"].concat());
+        let mut stream = fixture.open(&flow_frame(id)).await;
+        fixture.send_datagram(&[&[id][..], b"last words"].concat());
         stream.finish().unwrap();
     }
     // Further flows are rejected.
     for id in 3..20 {
-        let stream = fixture.open(&flow(id)).await;
+        let stream = fixture.open(&flow_frame(id)).await;
         assert_eq!(raw::stop_code(&stream).await, Some(5), "{id}");
     }
     for _ in 0..3 {
-        let incoming = fixture.accepted().await;
+        let incoming = fixture.accept_flow().await;
         assert_eq!(with_timeout(incoming.recv()).await.unwrap(), "last words");
         assert_eq!(with_timeout(incoming.recv()).await, None);
     }
-    let _stream = fixture.open(&flow(20)).await;
-    fixture.datagram(b"\x14here");
+    let _stream = fixture.open(&flow_frame(20)).await;
+    fixture.send_datagram(b"\x14here");
     assert_eq!(
-        with_timeout(fixture.accepted().await.recv()).await.unwrap(),
+        with_timeout(fixture.accept_flow().await.recv())
+            .await
+            .unwrap(),
         "here"
     );
 }
@@ -252,34 +255,34 @@ async fn flows_are_rejected_by_path_and_limit() {
         (b"b", 9),
         (b"n", 8),
     ] {
-        let head = [b"\x57\x07\x07\xA2\x00\x62\x2F", &path[..], b"\x01\x09"].concat();
-        let stream = fixture.open(&head).await;
+        let header = [b"\x57\x07\x07\xA2\x00\x62\x2F", &path[..], b"\x01\x09"].concat();
+        let stream = fixture.open(&header).await;
         assert_eq!(raw::stop_code(&stream).await, Some(code), "{path:?}");
     }
-    let first = fixture.open(&flow(1)).await;
-    let incoming = fixture.accepted().await;
-    let second = fixture.open(&flow(2)).await;
+    let first = fixture.open(&flow_frame(1)).await;
+    let incoming = fixture.accept_flow().await;
+    let second = fixture.open(&flow_frame(2)).await;
     assert_eq!(raw::stop_code(&second).await, Some(5));
     drop(incoming);
     assert_eq!(raw::stop_code(&first).await, Some(3));
     // The slot is released asynchronously.
     let third = with_timeout(async {
         for id in 3..20 {
-            let stream = fixture.open(&flow(id)).await;
+            let stream = fixture.open(&flow_frame(id)).await;
             let stopped = tokio::time::timeout(Duration::from_millis(200), stream.stopped());
             if stopped.await.is_err() {
                 return stream;
             }
         }
-        panic!("still full");
+        panic!("the flow limit is still reached");
     })
     .await;
-    fixture.accepted().await.refuse();
+    fixture.accept_flow().await.refuse();
     assert_eq!(raw::stop_code(&third).await, Some(7));
     // Dropping the acceptor rejects its queued flows as UNKNOWN_ENDPOINT.
     let unread = with_timeout(async {
         loop {
-            let stream = fixture.open(&flow(0)).await;
+            let stream = fixture.open(&flow_frame(0)).await;
             let stopped = tokio::time::timeout(Duration::from_millis(200), stream.stopped());
             if stopped.await.is_err() {
                 return stream;
@@ -296,12 +299,12 @@ async fn flows_are_rejected_by_path_and_limit() {
 #[tokio::test]
 async fn flow_id_can_be_reused_after_the_flow_ends() {
     let fixture = Fixture::start(datagram_config(|_| {})).await;
-    let mut first = fixture.open(&flow(0)).await;
-    let incoming = fixture.accepted().await;
-    let _reused = fixture.open(&flow(0)).await;
+    let mut first = fixture.open(&flow_frame(0)).await;
+    let incoming = fixture.accept_flow().await;
+    let _reused = fixture.open(&flow_frame(0)).await;
     first.finish().unwrap();
     assert_eq!(with_timeout(incoming.recv()).await, None);
-    let _incoming = fixture.accepted().await;
+    let _incoming = fixture.accept_flow().await;
     assert!(fixture.raw.connection.close_reason().is_none());
 }
 
@@ -309,22 +312,22 @@ async fn flow_id_can_be_reused_after_the_flow_ends() {
 #[tokio::test]
 async fn flow_violations_close_the_connection() {
     let fixture = Fixture::start(datagram_config(|_| {})).await;
-    let mut first = fixture.open(&flow(0)).await;
-    let incoming = fixture.accepted().await;
+    let mut first = fixture.open(&flow_frame(0)).await;
+    let incoming = fixture.accept_flow().await;
     first.finish().unwrap();
     assert_eq!(with_timeout(incoming.recv()).await, None);
-    let _reused = fixture.open(&flow(0)).await;
-    let _incoming = fixture.accepted().await;
-    let _repeated = fixture.open(&flow(0)).await;
+    let _reused = fixture.open(&flow_frame(0)).await;
+    let _incoming = fixture.accept_flow().await;
+    let _repeated = fixture.open(&flow_frame(0)).await;
     assert_eq!(raw::close_code(&fixture.raw.connection).await, 2);
 
     let fixture = Fixture::start(datagram_config(|_| {})).await;
-    let mut stream = fixture.open(&flow(0)).await;
-    let _incoming = fixture.accepted().await;
+    let mut stream = fixture.open(&flow_frame(0)).await;
+    let _incoming = fixture.accept_flow().await;
     with_timeout(stream.write_all(b"x")).await.unwrap();
     assert_eq!(raw::close_code(&fixture.raw.connection).await, 2);
 
     let fixture = Fixture::start(datagram_config(|_| {})).await;
-    let _stream = fixture.open(&[flow(0), b"x".to_vec()].concat()).await;
+    let _stream = fixture.open(&[flow_frame(0), b"x".to_vec()].concat()).await;
     assert_eq!(raw::close_code(&fixture.raw.connection).await, 2);
 }

@@ -54,8 +54,8 @@ async fn each_path_has_its_own_connection_and_the_same_hello() {
     for url in [&server.url, &other] {
         let hello = async {
             let connection = server.accept().await;
-            let mut theirs = with_timeout(connection.accept_uni()).await.unwrap();
-            let hello = with_timeout(theirs.read_to_end(1024)).await.unwrap();
+            let mut hello_stream = with_timeout(connection.accept_uni()).await.unwrap();
+            let hello = with_timeout(hello_stream.read_to_end(1024)).await.unwrap();
             raw::send_uni(&connection, HELLO).await;
             (connection, hello)
         };

@@ -41,7 +41,7 @@ fn owned_runtime_can_be_dropped_on_its_own_worker() {
 fn only_the_exec_module_spawns_and_sleeps() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut dirs = vec![root.clone()];
-    let mut read = 0;
+    let mut files_scanned = 0;
     while let Some(dir) = dirs.pop() {
         for entry in std::fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
@@ -54,7 +54,7 @@ fn only_the_exec_module_spawns_and_sleeps() {
             if path == root.join("exec.rs") || path.ends_with("tests.rs") {
                 continue;
             }
-            read += 1;
+            files_scanned += 1;
             let text = std::fs::read_to_string(&path).unwrap();
             let code = text.split("#[cfg(test)]").next().unwrap();
             for banned in [
@@ -71,7 +71,7 @@ fn only_the_exec_module_spawns_and_sleeps() {
             }
         }
     }
-    assert!(read > 20, "the scan found the sources");
+    assert!(files_scanned > 20, "the scan found the sources");
 }
 
 #[tokio::test]

@@ -13,7 +13,7 @@ use crate::common::raw::RawServer;
 use crate::common::with_timeout;
 
 /// Creates a runtime that never reconnects.
-fn runtime(limits: Limits) -> Runtime {
+fn runtime_without_reconnect(limits: Limits) -> Runtime {
     let config = RuntimeConfig {
         limits,
         reconnect: ReconnectPolicy::never(),
@@ -32,10 +32,11 @@ async fn next_loss(events: &mut PeerEvents) -> LossCause {
 
 #[tokio::test]
 async fn each_loss_cause_is_reported() {
-    // The peer closes, with a reason and for a restart.
+    // The peer closes the connection: first with code 6 and a reason, then with code 10, which
+    // announces a restart.
     for (code, text) in [(6_u32, "bye"), (10, "successor")] {
         let server = RawServer::start("/x");
-        let runtime = runtime(Limits::default());
+        let runtime = runtime_without_reconnect(Limits::default());
         let peer = runtime.peer(Trust::by_address());
         let (connected, connection) = tokio::join!(
             with_timeout(peer.connect(&server.url)),
@@ -60,7 +61,7 @@ async fn each_loss_cause_is_reported() {
         idle_timeout: Duration::from_millis(300),
         ..Limits::default()
     };
-    let idle = runtime(short_idle);
+    let idle = runtime_without_reconnect(short_idle);
     let peer = idle.peer(Trust::by_address());
     let (connected, _connection) = tokio::join!(
         with_timeout(peer.connect(&server.url)),
@@ -79,7 +80,7 @@ async fn each_loss_cause_is_reported() {
 
     // The connection is closed locally.
     let server = RawServer::start("/x");
-    let closing = runtime(Limits::default());
+    let closing = runtime_without_reconnect(Limits::default());
     let peer = closing.peer(Trust::by_address());
     let (connected, _connection) = tokio::join!(
         with_timeout(peer.connect(&server.url)),
@@ -97,7 +98,7 @@ async fn each_loss_cause_is_reported() {
 
     // The server refuses the QUIC connection.
     let server = RawServer::start("/x");
-    let refused = runtime(Limits::default());
+    let refused = runtime_without_reconnect(Limits::default());
     let peer = refused.peer(Trust::by_address());
     let refuse = async {
         with_timeout(server.endpoint.accept())
@@ -140,7 +141,7 @@ async fn stateless_reset_is_reported_as_reset() {
     let relay = UdpRelay::start(server.endpoint.local_addr().unwrap(), 1)
         .await
         .unwrap();
-    let runtime = runtime(Limits::default());
+    let runtime = runtime_without_reconnect(Limits::default());
     let peer = runtime.peer(Trust::by_address());
     let url = server.url_via(relay.addr());
     let (connected, _connection) =

@@ -27,7 +27,7 @@ async fn stop(server: Server) -> impl AsyncFn() -> Server {
     async move || Server::bind(RuntimeConfig::default(), identity.clone(), addr).await
 }
 
-async fn until_connected(events: &mut PeerEvents) {
+async fn wait_for_connected(events: &mut PeerEvents) {
     while !matches!(
         with_timeout(events.recv()).await.unwrap(),
         PeerEvent::Connected { .. }
@@ -88,7 +88,7 @@ async fn outbox_is_not_persisted() {
     assert!(stays_pending(puller.recv()).await);
 }
 
-const BODIES: u8 = 50;
+const MESSAGE_COUNT: u8 = 50;
 
 /// Returns a pusher that has just reconnected and is slowly flushing its outbox.
 async fn flushing_pusher() -> (Runtime, Pusher, Server, Puller) {
@@ -101,12 +101,12 @@ async fn flushing_pusher() -> (Runtime, Pusher, Server, Puller) {
         .unwrap();
     with_timeout(server.runtime.shutdown()).await;
     eventually(|| pusher.peer_count() == 0).await;
-    for n in 0..BODIES {
+    for n in 0..MESSAGE_COUNT {
         with_timeout(pusher.send(&[n])).await.unwrap();
     }
-    let mut narrow = RuntimeConfig::default();
-    narrow.limits.max_concurrent_uni_streams = 4;
-    let server = Server::bind(narrow, identity, addr).await;
+    let mut few_streams = RuntimeConfig::default();
+    few_streams.limits.max_concurrent_uni_streams = 4;
+    let server = Server::bind(few_streams, identity, addr).await;
     let puller = server.listener.puller("/x").unwrap();
     eventually(|| pusher.peer_count() == 1).await;
     assert!(pusher.outbox_messages() > 0);
@@ -115,12 +115,12 @@ async fn flushing_pusher() -> (Runtime, Pusher, Server, Puller) {
 
 async fn assert_all_arrive(puller: &Puller) {
     let mut received = Vec::new();
-    for _ in 0..BODIES {
+    for _ in 0..MESSAGE_COUNT {
         let body = with_timeout(puller.recv()).await.unwrap();
         received.extend(with_timeout(body.collect(1)).await.unwrap());
     }
     received.sort_unstable();
-    assert_eq!(received, (0..BODIES).collect::<Vec<u8>>());
+    assert_eq!(received, (0..MESSAGE_COUNT).collect::<Vec<u8>>());
 }
 
 #[tokio::test]
@@ -194,7 +194,7 @@ async fn open_and_request_are_not_buffered() {
     let server = restart().await;
     let puller = server.listener.puller("/x").unwrap();
     let replier = server.listener.replier("/ask").unwrap();
-    until_connected(&mut events.1).await;
+    wait_for_connected(&mut events.1).await;
     let received = with_timeout(puller.recv()).await.unwrap();
     assert_eq!(with_timeout(received.collect(16)).await.unwrap(), b"kept");
     assert!(stays_pending(puller.recv()).await);

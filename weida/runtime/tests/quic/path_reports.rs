@@ -1,4 +1,5 @@
-//! Tests of malformed REPORT streams.
+//! Tests of malformed REPORT streams, on which a peer sends its statistics of the network path. See
+//! `docs/wire-protocol.md#report`.
 
 use weida::{Limits, RuntimeConfig};
 
@@ -11,7 +12,7 @@ const REPORTING_HELLO: &[u8] = &[
     0x81, 0x02, 0x04, 0x80,
 ];
 
-const HEAD: [u8; 4] = [0x57, 8, 1, 0xA0];
+const REPORT_FRAME: [u8; 4] = [0x57, 8, 1, 0xA0];
 
 async fn connect_with_reports() -> (Server, RawClient) {
     let server = Server::with_config(RuntimeConfig {
@@ -40,12 +41,12 @@ async fn malformed_report_closes_the_connection() {
     ];
     for record in records {
         let (_server, raw) = connect_with_reports().await;
-        send_uni(&raw.connection, &[&HEAD, record].concat()).await;
+        send_uni(&raw.connection, &[&REPORT_FRAME, record].concat()).await;
         assert_eq!(close_code(&raw.connection).await, 2, "{record:02X?}");
     }
     let (_server, raw) = connect_with_reports().await;
-    let _first = open_uni(&raw.connection, &HEAD).await;
-    let _second = open_uni(&raw.connection, &HEAD).await;
+    let _first = open_uni(&raw.connection, &REPORT_FRAME).await;
+    let _second = open_uni(&raw.connection, &REPORT_FRAME).await;
     assert_eq!(close_code(&raw.connection).await, 2);
 }
 
@@ -53,7 +54,7 @@ async fn malformed_report_closes_the_connection() {
 #[tokio::test]
 async fn unusual_but_valid_report_is_accepted() {
     let (server, raw) = connect_with_reports().await;
-    let mut stream = open_uni(&raw.connection, &HEAD).await;
+    let mut stream = open_uni(&raw.connection, &REPORT_FRAME).await;
     for byte in [0x04, 0xA1, 0x18, 0x40, 0x05, 0x01, 0xA0] {
         with_timeout(stream.write_all(&[byte])).await.unwrap();
     }

@@ -40,14 +40,14 @@ async fn pushed_body_arrives_once_with_its_metadata() {
 
 #[tokio::test]
 async fn pushes_are_distributed_round_robin() {
-    let (push_one, two) = (Server::start().await, Server::start().await);
+    let (one, two) = (Server::start().await, Server::start().await);
     let (a, b) = (
-        push_one.listener.puller("/jobs").unwrap(),
+        one.listener.puller("/jobs").unwrap(),
         two.listener.puller("/jobs").unwrap(),
     );
     let runtime = client();
     let pusher = runtime.pusher(Trust::by_address());
-    with_timeout(pusher.connect(&push_one.url("/jobs")))
+    with_timeout(pusher.connect(&one.url("/jobs")))
         .await
         .unwrap();
     with_timeout(pusher.connect(&two.url("/jobs")))
@@ -86,7 +86,7 @@ async fn ten_thousand_small_pushes_all_arrive_exactly_once() {
     with_timeout(async { tokio::join!(send, receive) }).await;
 }
 
-fn streams(uni: u32) -> RuntimeConfig {
+fn config_with_stream_limit(uni: u32) -> RuntimeConfig {
     RuntimeConfig {
         limits: Limits {
             max_concurrent_uni_streams: uni,
@@ -101,14 +101,17 @@ fn streams(uni: u32) -> RuntimeConfig {
 #[tokio::test]
 async fn stream_limit_bounds_unread_messages() {
     // The HELLO stream's credit is returned as soon as it has been read.
-    let server = Server::with_config(streams(2)).await;
+    let server = Server::with_config(config_with_stream_limit(2)).await;
     let runtime = client();
     let (pusher, puller) = server.push_pull(&runtime, "/jobs").await;
     for n in 0..2u8 {
         with_timeout(pusher.send(&[n])).await.unwrap();
     }
     let mut third = Box::pin(pusher.open(TransferMeta::default()));
-    assert!(stays_pending(&mut third).await, "the budget is used up");
+    assert!(
+        stays_pending(&mut third).await,
+        "the stream limit is reached"
+    );
     let first = with_timeout(puller.recv()).await.unwrap();
     assert!(
         stays_pending(&mut third).await,
@@ -120,7 +123,7 @@ async fn stream_limit_bounds_unread_messages() {
 
 #[tokio::test]
 async fn canceled_open_leaks_no_stream_credit() {
-    let server = Server::with_config(streams(2)).await;
+    let server = Server::with_config(config_with_stream_limit(2)).await;
     let runtime = client();
     let (pusher, puller) = server.push_pull(&runtime, "/jobs").await;
     for n in 0..2u8 {

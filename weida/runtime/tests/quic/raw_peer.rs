@@ -52,7 +52,7 @@ impl Fixture {
 const PUSH: &[u8] = &[0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'p', b'x'];
 
 /// Returns a message for `/p` with a header of 16384 bytes.
-fn largest_head() -> Vec<u8> {
+fn message_with_largest_header() -> Vec<u8> {
     // Pad the header with a byte string under key 64.
     let mut header = vec![0xA2, 0, 0x62, b'/', b'p', 0x18, 0x40, 0x59];
     let fill = 16_384 - header.len() - 2;
@@ -79,7 +79,7 @@ async fn large_headers_are_subject_to_backpressure() {
     let raw = RawClient::handshake(server.binding.local_addr()).await;
     let mut sending = Box::pin(async {
         for _ in 0..SENT {
-            send_uni(&raw.connection, &largest_head()).await;
+            send_uni(&raw.connection, &message_with_largest_header()).await;
         }
     });
     assert!(
@@ -242,10 +242,10 @@ async fn unread_payload_is_bounded_by_the_windows() {
     let server = Server::with_config(config).await;
     let _puller = server.listener.puller("/x").unwrap();
     let raw = RawClient::handshake(server.binding.local_addr()).await;
-    let head = [0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'x'];
+    let header = [0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'x'];
     let mut streams = Vec::new();
     for _ in 0..16 {
-        streams.push(open_uni(&raw.connection, &head).await);
+        streams.push(open_uni(&raw.connection, &header).await);
     }
     let mut total = 0;
     for stream in &mut streams {

@@ -158,7 +158,9 @@ async fn crashed_server_is_detected_when_it_restarts() {
     // The outcome of this transfer is unknown.
     let _: weida::Result<()> = transfer.write_all(&[0; 2000]).await;
     let lost = tokio::time::timeout(Duration::from_secs(8), events.recv());
-    let lost = lost.await.expect("far less than the idle timeout");
+    let lost = lost
+        .await
+        .expect("the loss is detected long before the idle timeout");
     assert!(matches!(lost, Some(PeerEvent::Lost { .. })), "{lost:?}");
     with_timeout(pusher.send(b"again")).await.unwrap();
     let incoming = with_timeout(puller.recv()).await.unwrap();
@@ -320,20 +322,20 @@ async fn events_report_every_transition_in_order() {
         peer,
     } = next_event(&mut events).await
     else {
-        panic!("first Connected");
+        panic!("expected `Connected`");
     };
     assert_eq!(&*event_url, url);
     assert_eq!(peer.and_then(|peer| peer.key()), Some(fingerprint));
     host.stop().await;
     let PeerEvent::Lost { cause, .. } = next_event(&mut events).await else {
-        panic!("then Lost");
+        panic!("expected `Lost`");
     };
     let LossCause::PeerClosed(Some(reason)) = cause else {
         panic!("a shutdown is a deliberate close: {cause:?}");
     };
     assert_eq!(reason.code(), weida::codes::SHUTDOWN);
     let PeerEvent::Retrying { attempt: 1, .. } = next_event(&mut events).await else {
-        panic!("then Retrying");
+        panic!("expected `Retrying`");
     };
     assert_eq!(pusher.peer_count(), 0);
     assert!(pusher.connection_stats().is_empty());
@@ -367,7 +369,7 @@ async fn never_policy_gives_up_immediately() {
         PeerEvent::Lost { .. }
     ));
     let PeerEvent::GaveUp { why, .. } = next_event(&mut events).await else {
-        panic!("no redial");
+        panic!("expected `GaveUp` without a retry");
     };
     assert_eq!(why, GiveUp::Policy { attempts: 0 });
     let error = with_timeout(peer.open(TransferMeta::default()))
@@ -416,7 +418,7 @@ async fn exhausted_policy_reports_its_attempts() {
             .refuse();
     }
     let PeerEvent::GaveUp { why, .. } = next_event(&mut events).await else {
-        panic!("the policy ran out");
+        panic!("expected `GaveUp` after the last attempt");
     };
     assert_eq!(why, GiveUp::Policy { attempts: 3 });
 }
@@ -443,11 +445,11 @@ async fn stop_on_peer_closed_still_reconnects_after_a_restart() {
     let mut events = peer.events();
     connection.close(10u32.into(), b"successor");
     let PeerEvent::Lost { cause, .. } = next_event(&mut events).await else {
-        panic!("Lost first");
+        panic!("expected `Lost`");
     };
     assert_eq!(cause, LossCause::PeerRestarting);
     let PeerEvent::Retrying { delay, .. } = next_event(&mut events).await else {
-        panic!("redialed at once");
+        panic!("expected `Retrying`");
     };
     assert_eq!(delay, Duration::ZERO);
     let connection = server.accept_with_hello().await;
@@ -549,7 +551,7 @@ async fn full_outbox_applies_its_policy() {
 }
 
 #[tokio::test]
-async fn send_fails_after_all_addresses_gave_up() {
+async fn send_fails_after_reconnecting_is_abandoned() {
     let server = Server::start().await;
     let config = RuntimeConfig {
         reconnect: ReconnectPolicy::never(),

@@ -76,7 +76,7 @@ async fn stop_reason_distinguishes_shutdown_for_requests() {
     assert!(failure.to_string().contains("shutting down"));
     assert!(matches!(failure.into_error(), Error::Rejected));
 
-    // `recv` returns the plain error, as in the published API.
+    // `recv` returns the plain error, as it does in alpha.11.
     let (_request, reply) = with_timeout(requester.open(TransferMeta::default()))
         .await
         .unwrap();

@@ -1,5 +1,8 @@
 //! Tests of segments against raw QUIC peers: wire format, and stale or malformed segments.
 //! Behaviour on all transports is tested in `tests/transports/radio.rs`.
+//!
+//! A segment is a numbered piece of live data that the next one makes obsolete. A radio sends
+//! segments, and a dish receives them. See `docs/wire-protocol.md#segments`.
 
 use std::time::Duration;
 
@@ -14,13 +17,13 @@ use crate::flows::datagram_config;
 
 /// Encodes a segment for `/v` with topic `t` and payload `x`. `number` and `layer` must be
 /// below 24.
-fn segment(number: u8, layer: u8) -> Vec<u8> {
+fn segment_frame(number: u8, layer: u8) -> Vec<u8> {
     let (keys, length, end) = match layer {
         0 => (0xA3, 0x0A, vec![]),
         layer => (0xA4, 0x0C, vec![0x0E, layer]),
     };
-    let head = [&[0x57, 0x01, length, keys][..], b"\x00\x62/v\x05\x61t\x0D"];
-    [&head.concat()[..], &[number], &end, b"x"].concat()
+    let frame_start = [&[0x57, 0x01, length, keys][..], b"\x00\x62/v\x05\x61t\x0D"];
+    [&frame_start.concat()[..], &[number], &end, b"x"].concat()
 }
 
 /// A dish that has joined "#" at a raw server.
@@ -78,7 +81,7 @@ async fn stop_code_for(connection: &Connection, bytes: &[u8]) -> Option<u64> {
     raw::stop_code(&raw::open_uni(connection, bytes).await).await
 }
 
-/// The expected bytes were captured from the published release.
+/// The expected bytes were captured from alpha.11.
 #[tokio::test]
 async fn radio_and_dish_have_the_expected_wire_format() {
     let server = Server::start().await;
@@ -90,7 +93,11 @@ async fn radio_and_dish_have_the_expected_wire_format() {
     for number in 0..2_u8 {
         let mut segment = radio.segment("v", SegmentTerms::default()).unwrap();
         assert_eq!(segment.write("k").unwrap(), 1);
-        assert_eq!(segment.write_layer(1, "enh").unwrap(), 0, "capped");
+        assert_eq!(
+            segment.write_layer(1, "enh").unwrap(),
+            0,
+            "layer 1 is above the dish's maximum"
+        );
         assert_eq!(segment.finish(), 1);
         let sent = [
             &b"\x57\x01\x0E\xA3\x00\x66/radio\x05\x61v\x0D"[..],
@@ -147,7 +154,8 @@ async fn peer_segment_has_the_expected_wire_format() {
     );
 }
 
-/// This applies to any kind of endpoint, here a puller.
+/// A segment is stale if a newer one, or the same number and layer, has already arrived. This
+/// applies to any kind of endpoint, here a puller.
 #[tokio::test]
 async fn stale_segment_is_stopped() {
     let server = Server::start().await;
@@ -163,7 +171,7 @@ async fn stale_segment_is_stopped() {
         (5, 3, false),
         (9, 0, true),
     ] {
-        let bytes = segment(number, layer);
+        let bytes = segment_frame(number, layer);
         if !fresh {
             let code = stop_code_for(&raw.connection, &bytes).await;
             assert_eq!(code, Some(3), "{number} {layer}");
@@ -171,13 +179,13 @@ async fn stale_segment_is_stopped() {
         }
         raw::send_uni(&raw.connection, &bytes).await;
         let meta = with_timeout(puller.recv()).await.unwrap().meta().clone();
-        let head = (meta.segment, meta.layer);
-        assert_eq!(head, (Some(number.into()), Some(layer)));
+        let number_and_layer = (meta.segment, meta.layer);
+        assert_eq!(number_and_layer, (Some(number.into()), Some(layer)));
     }
     assert!(stays_pending(puller.recv()).await);
     // Segment numbers are tracked per connection.
     let other = RawClient::handshake(server.binding.local_addr()).await;
-    raw::send_uni(&other.connection, &segment(0, 0)).await;
+    raw::send_uni(&other.connection, &segment_frame(0, 0)).await;
     assert_eq!(
         with_timeout(puller.recv()).await.unwrap().meta().segment,
         Some(0)
@@ -187,10 +195,10 @@ async fn stale_segment_is_stopped() {
 #[tokio::test]
 async fn dish_accepts_only_segments() {
     let fixture = DishFixture::start().await;
-    fixture.send(&segment(3, 0)).await;
+    fixture.send(&segment_frame(3, 0)).await;
     assert_eq!(fixture.next_segment_number().await, 3);
-    assert_eq!(fixture.stop_code_for(&segment(3, 0)).await, Some(3));
-    assert_eq!(fixture.stop_code_for(&segment(2, 0)).await, Some(3));
+    assert_eq!(fixture.stop_code_for(&segment_frame(3, 0)).await, Some(3));
+    assert_eq!(fixture.stop_code_for(&segment_frame(2, 0)).await, Some(3));
     assert_eq!((fixture.dish.stale(), fixture.dish.overflow()), (2, 0));
     for (case, bytes) in [
         ("plain", &b"\x57\x01\x05\xA1\x00\x62/vx"[..]),
@@ -244,7 +252,7 @@ async fn dish_drops_stale_datagrams() {
     }
     assert_eq!(fixture.dish.stale(), 2);
     // The streams and datagrams of a topic share one sequence.
-    assert_eq!(fixture.stop_code_for(&segment(23, 0)).await, Some(3));
+    assert_eq!(fixture.stop_code_for(&segment_frame(23, 0)).await, Some(3));
     drop(flow);
     assert!(stays_pending(fixture.dish.recv()).await);
     assert_eq!(fixture.dish.peer_count(), 1);
@@ -314,7 +322,7 @@ async fn new_segment_resets_a_blocked_predecessor() {
     assert_eq!(
         next_frame(&raw.connection).await.last(),
         Some(&1),
-        "number 1, empty"
+        "segment 1 has an empty payload"
     );
 }
 
@@ -339,12 +347,12 @@ async fn dish_above_max_subscriptions_gets_the_close_reason() {
 async fn unread_datagrams_of_ended_flows_are_bounded() {
     let fixture = DishFixture::start().await;
     for id in 0..200_u8 {
-        let head = [
+        let flow_frame = [
             b"\x57\x07\x0B\xA3\x00\x62/v\x01\x18",
             &[id][..],
             b"\x05\x61t",
         ];
-        let mut flow = raw::open_uni(&fixture.connection, &head.concat()).await;
+        let mut flow = raw::open_uni(&fixture.connection, &flow_frame.concat()).await;
         // A two-byte varint, used as both flow ID and segment number.
         let number = (0x4000 | u16::from(id)).to_be_bytes();
         let datagram = [&number[..], &number, &[7; 1000]].concat();

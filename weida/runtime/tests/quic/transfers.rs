@@ -440,8 +440,8 @@ async fn dropped_transfer_is_stopped_with_rejected() {
     let server = Server::start().await;
     let puller = server.listener.puller("/x").unwrap();
     let raw = crate::common::raw::RawClient::handshake(server.binding.local_addr()).await;
-    let head = [0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'x'];
-    let stream = crate::common::raw::open_uni(&raw.connection, &head).await;
+    let header = [0x57, 1, 5, 0xA1, 0, 0x62, b'/', b'x'];
+    let stream = crate::common::raw::open_uni(&raw.connection, &header).await;
     drop(with_timeout(puller.recv()).await.unwrap());
     assert_eq!(stop_code(&stream).await, Some(7));
 }

@@ -40,7 +40,7 @@ async fn prompt_receipts_avoid_the_ack_delay() {
     assert!(prompt * 5 < default, "{prompt:?} and {default:?}");
 }
 
-/// Sends more messages than the queue and the read-ahead can hold.
+/// Sends more messages than the puller's queue holds, so that the rest wait in their streams.
 #[tokio::test(start_paused = true)]
 async fn waiting_transfers_spawn_no_tasks_and_keep_their_order() {
     let fixture = Fixture::start(2).await;
@@ -71,7 +71,8 @@ async fn waiting_transfers_spawn_no_tasks_and_keep_their_order() {
     }
 }
 
-/// Senders connect, get their receipts and disconnect, while the queue of 256 is full.
+/// The first sender fills the puller's queue of 256. Then 100 more senders connect, get their
+/// receipts and disconnect.
 #[tokio::test(start_paused = true)]
 async fn transfers_of_disconnected_senders_wait_for_their_reader() {
     let fixture = Fixture::start(3).await;

@@ -1,4 +1,7 @@
-//! Tests of the private capability and of rejections in cursor reports.
+//! Tests of `RuntimeConfig::private_capability`, and of rejections in cursor reports.
+//!
+//! A private capability is an application-defined code that a runtime lists in its HELLO. It is
+//! enabled on a connection if both peers list the same code.
 
 use std::time::Duration;
 

@@ -8,7 +8,7 @@ use weida::{Drained, Error, Limits, Runtime, SimLink, TransferMeta, Trust};
 use super::fixture::{Fixture, unreliable_link, with_timeout};
 
 /// Pushes numbered messages and asserts that each arrives exactly once.
-async fn push_and_count(fixture: &Fixture, runtime: &Runtime, messages: u32) {
+async fn assert_each_push_arrives_once(fixture: &Fixture, runtime: &Runtime, messages: u32) {
     let puller = fixture.listener().puller("/x").unwrap();
     let pusher = runtime.pusher(Trust::by_address());
     with_timeout(pusher.connect(&fixture.url("/x")))
@@ -41,7 +41,7 @@ async fn loss_delays_messages_and_loses_none() {
         loss: 0.2,
         ..SimLink::default()
     });
-    push_and_count(&fixture, &fixture.client().0, 500).await;
+    assert_each_push_arrives_once(&fixture, &fixture.client().0, 500).await;
     let stats = fixture.net.stats();
     assert!(stats.lost > 10, "{stats:?}");
 }
@@ -54,7 +54,7 @@ async fn duplicated_packets_do_not_duplicate_messages() {
         reorder: 0.3,
         ..SimLink::default()
     });
-    push_and_count(&fixture, &fixture.client().0, 500).await;
+    assert_each_push_arrives_once(&fixture, &fixture.client().0, 500).await;
     let stats = fixture.net.stats();
     assert_eq!(stats.duplicated, stats.carried, "{stats:?}");
     assert!(stats.reordered > 5, "{stats:?}");
@@ -64,7 +64,7 @@ async fn duplicated_packets_do_not_duplicate_messages() {
 async fn combined_faults_lose_no_messages() {
     let fixture = Fixture::start(3).await;
     fixture.net.set_link(unreliable_link());
-    push_and_count(&fixture, &fixture.client().0, 500).await;
+    assert_each_push_arrives_once(&fixture, &fixture.client().0, 500).await;
     let stats = fixture.net.stats();
     let faults = [stats.lost, stats.duplicated, stats.reordered];
     assert!(faults.iter().all(|count| *count > 5), "{stats:?}");

@@ -12,7 +12,8 @@ use weida::{
 /// Test timeout in virtual time, longer than any timeout under test.
 const TEST_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The server's private capability. Only clients that configure it too are affected.
+/// The server's `private_capability`, an application-defined code in its HELLO. It affects only
+/// clients that configure the same code.
 pub(crate) const CAPABILITY: u64 = 0x1234_5678;
 
 /// The server's port.

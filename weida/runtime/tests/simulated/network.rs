@@ -12,7 +12,7 @@ use weida::{
 use super::fixture::{Fixture, unreliable_link, with_timeout};
 
 /// Returns the duration of twenty requests on an unreliable link.
-async fn round_trips(seed: u64) -> Duration {
+async fn time_requests(seed: u64) -> Duration {
     let fixture = Fixture::start(seed).await;
     let replier = fixture.listener().replier("/x").unwrap();
     let (runtime, _) = fixture.client();
@@ -37,14 +37,14 @@ async fn round_trips(seed: u64) -> Duration {
 
 #[tokio::test(start_paused = true)]
 async fn simulation_is_deterministic_per_seed() {
-    let first = round_trips(7).await;
-    assert_eq!(first, round_trips(7).await);
-    assert_ne!(first, round_trips(8).await);
+    let first = time_requests(7).await;
+    assert_eq!(first, time_requests(7).await);
+    assert_ne!(first, time_requests(8).await);
 }
 
 /// Returns the time to connect over a link with 50 ms latency, with or without client
 /// authentication.
-async fn dial(requires_client_key: bool) -> Duration {
+async fn time_connect(requires_client_key: bool) -> Duration {
     let fixture = Fixture::start(1).await;
     let tls = ServerTls::new(fixture.identity.clone());
     let tls = match requires_client_key {
@@ -72,13 +72,13 @@ async fn dial(requires_client_key: bool) -> Duration {
 #[tokio::test(start_paused = true)]
 async fn connect_takes_one_round_trip_or_two_with_client_auth() {
     let rounding = Duration::from_millis(10);
-    let anonymous = dial(false).await;
+    let anonymous = time_connect(false).await;
     assert!(anonymous >= Duration::from_millis(100), "{anonymous:?}");
     assert!(
         anonymous <= Duration::from_millis(100) + rounding,
         "{anonymous:?}"
     );
-    let authenticated = dial(true).await;
+    let authenticated = time_connect(true).await;
     assert!(
         authenticated >= Duration::from_millis(200),
         "{authenticated:?}"
@@ -102,7 +102,7 @@ async fn port_is_in_use_until_its_binding_closes() {
     let listener = runtime.listener();
     let result = listener.bind_quic(addr, fixture.identity.clone()).await;
     let Err(Error::Io(error)) = result else {
-        panic!("two sockets on one address");
+        panic!("binding the same address twice succeeded");
     };
     assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse);
     fixture.binding().close().await;

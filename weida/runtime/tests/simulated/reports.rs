@@ -1,4 +1,5 @@
-//! Tests of the exchange of path statistics.
+//! Tests of path reports, with which each peer sends its QUIC statistics (RTT, congestion window,
+//! MTU) to the other.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -29,7 +30,7 @@ async fn connect_pusher(fixture: &Fixture, limits: Limits) -> (Runtime, Pusher) 
     (runtime, pusher)
 }
 
-fn remote(pusher: &Pusher) -> Option<RemoteStats> {
+fn remote_stats(pusher: &Pusher) -> Option<RemoteStats> {
     pusher.connection_stats()[0].remote
 }
 
@@ -43,13 +44,13 @@ async fn path_is_reported_if_both_peers_enable_it() {
     });
     let _puller = fixture.listener().puller("/x").unwrap();
     let (_runtime, pusher) = connect_pusher(&fixture, reporting_limits()).await;
-    eventually(|| remote(&pusher).is_some()).await;
-    let first = remote(&pusher).unwrap();
+    eventually(|| remote_stats(&pusher).is_some()).await;
+    let first = remote_stats(&pusher).unwrap();
     assert!(first.age <= Duration::from_millis(50), "{:?}", first.age);
     let body = vec![7; 100_000];
     with_timeout(pusher.send(&body)).await.unwrap();
     tokio::time::sleep(Duration::from_millis(4500)).await;
-    let later = remote(&pusher).unwrap();
+    let later = remote_stats(&pusher).unwrap();
     assert!(later.age < Duration::from_secs(2), "{:?}", later.age);
     let rtt = Duration::from_millis(80)..Duration::from_millis(120);
     assert!(rtt.contains(&later.min_rtt), "{:?}", later.min_rtt);
@@ -72,7 +73,7 @@ async fn path_is_not_reported_if_one_peer_disables_it() {
         tokio::time::sleep(Duration::from_secs(5)).await;
         let sent_before = fixture.net.stats().sent;
         tokio::time::sleep(Duration::from_secs(8)).await;
-        assert!(remote(&pusher).is_none());
+        assert!(remote_stats(&pusher).is_none());
         let sent = fixture.net.stats().sent - sent_before;
         assert!(sent < 10, "{sent} datagrams on an idle connection");
     }
@@ -103,13 +104,13 @@ async fn report_age_grows_during_a_partition() {
     with_timeout(pusher.connect(&fixture.url("/x")))
         .await
         .unwrap();
-    eventually(|| remote(&pusher).is_some()).await;
+    eventually(|| remote_stats(&pusher).is_some()).await;
     fixture.net.isolate(fixture.ip());
     tokio::time::sleep(Duration::from_secs(9)).await;
-    let age = remote(&pusher).unwrap().age;
+    let age = remote_stats(&pusher).unwrap().age;
     assert!(age > Duration::from_secs(7), "{age:?}");
     fixture.net.rejoin(fixture.ip());
-    eventually(|| remote(&pusher).unwrap().age < Duration::from_secs(2)).await;
+    eventually(|| remote_stats(&pusher).unwrap().age < Duration::from_secs(2)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,7 +139,7 @@ async fn report_stream_does_not_hold_a_closed_connections_slot() {
     });
     let pusher = runtime.pusher(Trust::by_address());
     with_timeout(pusher.connect(&url)).await.unwrap();
-    eventually(|| remote(&pusher).is_some()).await;
+    eventually(|| remote_stats(&pusher).is_some()).await;
     with_timeout(runtime.shutdown()).await;
     let ended = Instant::now();
     let (runtime, _) = fixture.client();

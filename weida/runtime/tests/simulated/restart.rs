@@ -141,7 +141,7 @@ async fn close_right_after_the_handshake_reaches_the_peer() {
         let started = Instant::now();
         fixture.stop().await;
         let PeerEvent::Lost { cause, .. } = next_after_retries(&mut events).await else {
-            panic!("not lost");
+            panic!("expected a `Lost` event");
         };
         assert!(matches!(cause, LossCause::PeerClosed(Some(_))), "{cause:?}");
         let elapsed = started.elapsed();
@@ -181,7 +181,8 @@ async fn backoff_resets_only_after_30_seconds_of_uptime() {
     }
 }
 
-/// The UNSUBSCRIBE and the following SUBSCRIBE could otherwise be reordered.
+/// After an unsubscribe, the next SUBSCRIBE must not overtake the UNSUBSCRIBE. Otherwise the server
+/// would briefly count too many subscriptions and close the connection.
 #[tokio::test(start_paused = true)]
 async fn replacing_a_filter_at_the_limit_does_not_exceed_it() {
     const MAX: usize = 4;

@@ -62,7 +62,7 @@ async fn long_partition_times_out_and_then_reconnects() {
     eventually(|| fixture.binding().connection_count() == 1).await;
     fixture.partition(ip);
     let PeerEvent::Lost { cause, .. } = next_after_retries(&mut events).await else {
-        panic!("not lost");
+        panic!("expected a `Lost` event");
     };
     assert_eq!(cause, LossCause::IdleTimeout);
     let elapsed = started.elapsed();
@@ -116,7 +116,7 @@ async fn smaller_idle_timeout_applies() {
     ));
     let started = Instant::now();
     let PeerEvent::Lost { cause, .. } = next_after_retries(&mut events).await else {
-        panic!("not lost");
+        panic!("expected a `Lost` event");
     };
     assert_eq!(cause, LossCause::IdleTimeout);
     let elapsed = started.elapsed();

@@ -1,4 +1,4 @@
-//! Tests of datagram flows on every transport.
+//! Tests of datagram flows on every transport. See `docs/wire-protocol.md#flows-and-datagrams`.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ fn datagram_runtime() -> Runtime {
     Runtime::new(datagram_config(|_| {})).unwrap()
 }
 
-async fn peer(fixture: &Fixture, runtime: &Runtime, path: &str) -> Peer {
+async fn connect_peer(fixture: &Fixture, runtime: &Runtime, path: &str) -> Peer {
     let peer = runtime.peer(trust());
     with_timeout(peer.connect(&fixture.url(path)))
         .await
@@ -77,7 +77,7 @@ async fn flow_carries_datagrams_until_closed(transport: Transport) {
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let acceptor = fixture.listener.acceptor("/cam").unwrap();
     let runtime = datagram_runtime();
-    let peer = peer(&fixture, &runtime, "/cam").await;
+    let peer = connect_peer(&fixture, &runtime, "/cam").await;
     let trace = weida::new_trace();
     let meta = FlowMeta::default()
         .with_content_type("video")
@@ -147,7 +147,7 @@ async fn flow_requires_the_capability_on_both_sides(transport: Transport) {
         let fixture = Fixture::with_config(transport, config(server_enabled)).await;
         let acceptor = fixture.listener.acceptor("/cam").unwrap();
         let runtime = Runtime::new(config(client_enabled)).unwrap();
-        let peer = peer(&fixture, &runtime, "/cam").await;
+        let peer = connect_peer(&fixture, &runtime, "/cam").await;
         let error = with_timeout(peer.open_flow(FlowMeta::default()))
             .await
             .unwrap_err();
@@ -168,8 +168,8 @@ async fn flow_rejections_reach_the_sender(transport: Transport) {
     let acceptor = fixture.listener.acceptor("/cam").unwrap();
     let _puller = fixture.listener.puller("/pull").unwrap();
     let runtime = datagram_runtime();
-    let peer_of = async |path| peer(&fixture, &runtime, path).await;
-    let expect = async |flow: Flow, expected: Error| {
+    let peer_of = async |path| connect_peer(&fixture, &runtime, path).await;
+    let assert_rejected = async |flow: Flow, expected: Error| {
         if transport == Transport::Unix {
             // Unix sockets cannot signal a rejection.
             flow.send("discarded").unwrap();
@@ -180,13 +180,13 @@ async fn flow_rejections_reach_the_sender(transport: Transport) {
         assert_eq!(flow.max_payload(), None);
     };
     let unknown = peer_of("/nope").await;
-    expect(
+    assert_rejected(
         open_flow(&unknown, FlowMeta::default()).await,
         Error::UnknownEndpoint,
     )
     .await;
     let wrong = peer_of("/pull").await;
-    expect(
+    assert_rejected(
         open_flow(&wrong, FlowMeta::default()).await,
         Error::Unsupported,
     )
@@ -198,7 +198,7 @@ async fn flow_rejections_reach_the_sender(transport: Transport) {
     );
     let (a, b) = (accept_flow(&acceptor).await, accept_flow(&acceptor).await);
     let third = open_flow(&cam, FlowMeta::default()).await;
-    expect(third, Error::LimitExceeded(None)).await;
+    assert_rejected(third, Error::LimitExceeded(None)).await;
     assert!(stays_pending(acceptor.accept()).await);
     // The order in which the two flows were accepted is unspecified.
     a.refuse();
@@ -213,7 +213,7 @@ async fn flow_rejections_reach_the_sender(transport: Transport) {
         expected.sort();
         assert_eq!(errors, expected);
     }
-    // Their slots are released.
+    // The two ended flows no longer count against `max_flows`.
     let reopened = with_timeout(async {
         loop {
             let flow = open_flow(&cam, FlowMeta::default()).await;
@@ -237,7 +237,7 @@ async fn oversized_datagram_is_rejected(transport: Transport) {
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let acceptor = fixture.listener.acceptor("/cam").unwrap();
     let runtime = datagram_runtime();
-    let peer = peer(&fixture, &runtime, "/cam").await;
+    let peer = connect_peer(&fixture, &runtime, "/cam").await;
     let flow = open_flow(&peer, FlowMeta::default()).await;
     let incoming = accept_flow(&acceptor).await;
     // Over QUIC, the maximum grows with MTU discovery.
@@ -262,7 +262,7 @@ async fn full_send_buffer_drops_the_oldest_datagrams(transport: Transport) {
     let acceptor = fixture.listener.acceptor("/cam").unwrap();
     let runtime =
         Runtime::new(datagram_config(|limits| limits.datagram_send_bytes = 4096)).unwrap();
-    let peer = peer(&fixture, &runtime, "/cam").await;
+    let peer = connect_peer(&fixture, &runtime, "/cam").await;
     let flow = open_flow(&peer, FlowMeta::default()).await;
     let incoming = accept_flow(&acceptor).await;
     // On a single thread, nothing is sent until the loop ends.
@@ -286,7 +286,7 @@ async fn full_receive_queue_drops_the_oldest_datagrams(transport: Transport) {
     .await;
     let acceptor = fixture.listener.acceptor("/cam").unwrap();
     let runtime = datagram_runtime();
-    let peer = peer(&fixture, &runtime, "/cam").await;
+    let peer = connect_peer(&fixture, &runtime, "/cam").await;
     let flow = open_flow(&peer, FlowMeta::default()).await;
     let incoming = accept_flow(&acceptor).await;
     for n in 0..200_u64 {
@@ -306,7 +306,7 @@ async fn flow_is_reopened_after_a_server_restart(transport: Transport) {
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let acceptor = fixture.listener.acceptor("/cam").unwrap();
     let runtime = datagram_runtime();
-    let peer = peer(&fixture, &runtime, "/cam").await;
+    let peer = connect_peer(&fixture, &runtime, "/cam").await;
     let flow = open_flow(&peer, FlowMeta::default().with_topic("t")).await;
     let incoming = accept_flow(&acceptor).await;
     flow.send("before").unwrap();

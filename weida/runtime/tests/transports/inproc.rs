@@ -1,4 +1,5 @@
-//! Tests specific to the in-process transport.
+//! Tests specific to the in-process transport, on which a server binds a bus name instead of a
+//! socket address.
 
 use std::time::Duration;
 
@@ -171,7 +172,8 @@ impl LimitedServer {
     }
 }
 
-/// This bounds the unread messages of closed connections.
+/// A closed connection counts against `max_connections` until its messages have been read. This
+/// bounds the memory used by unread messages.
 #[tokio::test]
 async fn unread_messages_hold_their_connections_slot() {
     let server = LimitedServer::with_max_connections(1);
@@ -212,7 +214,8 @@ async fn subscriber_churn_is_bounded_by_max_connections() {
         with_timeout(runtime.shutdown()).await;
         admitted += 1;
     }
-    // One event is queued, two disconnects are buffered, and two hold their slots.
+    // At most five subscribers get in: one whose event is in the acceptor's queue, two whose
+    // disconnects are buffered, and two that still count against `max_connections`.
     assert!(
         (1..=5).contains(&admitted),
         "{admitted} subscribers were admitted"

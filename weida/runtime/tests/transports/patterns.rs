@@ -33,7 +33,7 @@ const SHORT_DEADLINE: Duration = Duration::from_millis(300);
 
 // === PAIR ===
 
-async fn pair(fixture: &Fixture, runtime: &Runtime, path: &str) -> (Paired, Paired) {
+async fn connect_pair(fixture: &Fixture, runtime: &Runtime, path: &str) -> (Paired, Paired) {
     let bound = fixture.listener.pair(path).unwrap();
     let client_pair = runtime.pair(trust());
     assert_eq!((bound.path(), client_pair.path()), (path, ""));
@@ -44,7 +44,7 @@ async fn pair(fixture: &Fixture, runtime: &Runtime, path: &str) -> (Paired, Pair
     (bound, client_pair)
 }
 
-async fn body(pair: &Paired) -> Vec<u8> {
+async fn receive_body(pair: &Paired) -> Vec<u8> {
     let transfer = with_timeout(pair.recv()).await.unwrap();
     with_timeout(transfer.collect(32 << 20)).await.unwrap()
 }
@@ -52,7 +52,7 @@ async fn body(pair: &Paired) -> Vec<u8> {
 async fn pair_is_bidirectional_after_the_first_message(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (bound, client_pair) = pair(&fixture, &runtime, "/pair").await;
+    let (bound, client_pair) = connect_pair(&fixture, &runtime, "/pair").await;
     assert_eq!(
         bound.peer_count(),
         0,
@@ -101,7 +101,7 @@ async fn pair_is_bidirectional_after_the_first_message(transport: Transport) {
     with_timeout(streamed.finish().unwrap().delivered())
         .await
         .unwrap();
-    assert_eq!(body(&bound).await, b"back");
+    assert_eq!(receive_body(&bound).await, b"back");
 
     assert!(bound.connection_stats().is_empty() && bound.events().is_none());
     assert_eq!(client_pair.connection_stats().len(), 1);
@@ -112,7 +112,7 @@ async fn pair_is_bidirectional_after_the_first_message(transport: Transport) {
 async fn pair_has_exactly_one_peer(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let (first_runtime, second_runtime) = (client(), client());
-    let (bound, first) = pair(&fixture, &first_runtime, "/pair").await;
+    let (bound, first) = connect_pair(&fixture, &first_runtime, "/pair").await;
     let url = fixture.url("/pair");
     // The client side connects only once.
     let error = with_timeout(first.connect(&url)).await.unwrap_err();
@@ -122,7 +122,7 @@ async fn pair_has_exactly_one_peer(transport: Transport) {
     assert_eq!(first.peer_count(), 1);
     // On the bound side, the first sender becomes the peer.
     with_timeout(first.send(b"first")).await.unwrap();
-    assert_eq!(body(&bound).await, b"first");
+    assert_eq!(receive_body(&bound).await, b"first");
     let second = second_runtime.pair(trust());
     with_timeout(second.connect(&url)).await.unwrap();
     let mut rejected = with_timeout(second.open(TransferMeta::default()))
@@ -146,27 +146,27 @@ async fn pair_has_exactly_one_peer(transport: Transport) {
         "only the first peer is accepted"
     );
     with_timeout(bound.send(b"to the first")).await.unwrap();
-    assert_eq!(body(&first).await, b"to the first");
+    assert_eq!(receive_body(&first).await, b"to the first");
     assert!(stays_pending(second.recv()).await);
     with_timeout(first.send(b"still")).await.unwrap();
-    assert_eq!(body(&bound).await, b"still");
+    assert_eq!(receive_body(&bound).await, b"still");
     // When the first peer disconnects, the second can take over.
     drop(first);
     with_timeout(first_runtime.shutdown()).await;
     eventually(|| bound.peer_count() == 0).await;
     with_timeout(second.send(b"mine")).await.unwrap();
-    assert_eq!(body(&bound).await, b"mine");
+    assert_eq!(receive_body(&bound).await, b"mine");
     with_timeout(bound.send(b"yours")).await.unwrap();
-    assert_eq!(body(&second).await, b"yours");
+    assert_eq!(receive_body(&second).await, b"yours");
 }
 
 /// The client reconnects and flushes its outbox, after which the bound side can send again.
 async fn pair_reconnects_after_a_restart(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = fast_reconnect_client();
-    let (bound, client_pair) = pair(&fixture, &runtime, "/pair").await;
+    let (bound, client_pair) = connect_pair(&fixture, &runtime, "/pair").await;
     with_timeout(client_pair.send(b"before")).await.unwrap();
-    assert_eq!(body(&bound).await, b"before");
+    assert_eq!(receive_body(&bound).await, b"before");
     drop(bound);
     let address = with_timeout(fixture.stop()).await;
     eventually(|| client_pair.peer_count() == 0).await;
@@ -179,19 +179,20 @@ async fn pair_reconnects_after_a_restart(transport: Transport) {
     let (_fixture, bound) =
         Fixture::start_with_endpoints(runtime, address, |listener| listener.pair("/pair").unwrap())
             .await;
-    assert_eq!(body(&bound).await, b"held");
+    assert_eq!(receive_body(&bound).await, b"held");
     with_timeout(bound.send(b"again")).await.unwrap();
-    assert_eq!(body(&client_pair).await, b"again");
+    assert_eq!(receive_body(&client_pair).await, b"again");
     assert_eq!(client_pair.connection_stats()[0].redials, 1);
 }
 
-/// Sends more messages than a Unix socket client has parked connections.
+/// Sends more messages than a Unix socket client keeps reverse sockets open for. The server needs
+/// one such socket per message; see `docs/wire-protocol.md#local-transports`.
 async fn bound_pair_sends_bursts_and_large_bodies(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (bound, client_pair) = pair(&fixture, &runtime, "/pair").await;
+    let (bound, client_pair) = connect_pair(&fixture, &runtime, "/pair").await;
     with_timeout(client_pair.send(b"hello")).await.unwrap();
-    assert_eq!(body(&bound).await, b"hello");
+    assert_eq!(receive_body(&bound).await, b"hello");
     let send = async {
         for n in 0..100_u8 {
             with_timeout(bound.send(&[n])).await.unwrap();
@@ -200,14 +201,15 @@ async fn bound_pair_sends_bursts_and_large_bodies(transport: Transport) {
     let receive = async {
         let mut received = BTreeSet::new();
         for _ in 0..100 {
-            received.extend(body(&client_pair).await);
+            received.extend(receive_body(&client_pair).await);
         }
         received
     };
     let ((), received) = tokio::join!(send, receive);
     assert_eq!(received, (0..100).collect());
     let large = vec![9; 17 << 20];
-    let (sent, received_body) = tokio::join!(with_timeout(bound.send(&large)), body(&client_pair));
+    let (sent, received_body) =
+        tokio::join!(with_timeout(bound.send(&large)), receive_body(&client_pair));
     sent.unwrap();
     assert!(received_body == large);
 }
@@ -215,7 +217,7 @@ async fn bound_pair_sends_bursts_and_large_bodies(transport: Transport) {
 // === SURVEY ===
 
 /// Starts `count` respondents on separate listeners.
-async fn respondents(transport: Transport, count: usize) -> Vec<(Fixture, Respondent)> {
+async fn start_respondents(transport: Transport, count: usize) -> Vec<(Fixture, Respondent)> {
     let mut servers = Vec::new();
     for _ in 0..count {
         let fixture = Fixture::start(transport).await;
@@ -226,7 +228,7 @@ async fn respondents(transport: Transport, count: usize) -> Vec<(Fixture, Respon
     servers
 }
 
-async fn surveyor(runtime: &Runtime, servers: &[(Fixture, Respondent)]) -> Surveyor {
+async fn connect_surveyor(runtime: &Runtime, servers: &[(Fixture, Respondent)]) -> Surveyor {
     let surveyor = runtime.surveyor(trust());
     for (fixture, _) in servers {
         with_timeout(surveyor.connect(&fixture.url("/s")))
@@ -257,9 +259,9 @@ async fn reply_with(request: IncomingRequest, body: &[u8]) {
 }
 
 async fn survey_reaches_each_respondent_once(transport: Transport) {
-    let servers = respondents(transport, 3).await;
+    let servers = start_respondents(transport, 3).await;
     let runtime = client();
-    let surveyor = surveyor(&runtime, &servers).await;
+    let surveyor = connect_surveyor(&runtime, &servers).await;
     // Connecting to the same address twice adds no respondent.
     with_timeout(surveyor.connect(&servers[0].0.url("/s")))
         .await
@@ -308,7 +310,7 @@ async fn survey_without_respondents_is_empty(transport: Transport) {
     assert_eq!(run.respondents(), 0);
     assert!(with_timeout(run.next(16)).await.is_none());
     // A disconnected respondent does not count.
-    let servers = respondents(transport, 1).await;
+    let servers = start_respondents(transport, 1).await;
     let url = servers[0].0.url("/s");
     with_timeout(surveyor.connect(&url)).await.unwrap();
     assert!(surveyor.disconnect(&url) && !surveyor.disconnect(&url));
@@ -320,9 +322,9 @@ async fn survey_without_respondents_is_empty(transport: Transport) {
 }
 
 async fn survey_yields_one_error_per_failed_respondent(transport: Transport) {
-    let servers = respondents(transport, 4).await;
+    let servers = start_respondents(transport, 4).await;
     let runtime = client();
-    let surveyor = surveyor(&runtime, &servers).await;
+    let surveyor = connect_surveyor(&runtime, &servers).await;
     let mut run = with_timeout(surveyor.survey(b"?", LONG_DEADLINE))
         .await
         .unwrap();
@@ -351,9 +353,9 @@ async fn survey_yields_one_error_per_failed_respondent(transport: Transport) {
 
 /// Replies after the deadline are canceled and counted as late.
 async fn survey_ends_at_its_deadline(transport: Transport) {
-    let servers = respondents(transport, 3).await;
+    let servers = start_respondents(transport, 3).await;
     let runtime = client();
-    let surveyor = surveyor(&runtime, &servers).await;
+    let surveyor = connect_surveyor(&runtime, &servers).await;
     let mut run = with_timeout(surveyor.survey(b"?", SHORT_DEADLINE))
         .await
         .unwrap();
@@ -381,9 +383,9 @@ async fn survey_ends_at_its_deadline(transport: Transport) {
 }
 
 async fn dropped_survey_cancels_its_requests(transport: Transport) {
-    let servers = respondents(transport, 1).await;
+    let servers = start_respondents(transport, 1).await;
     let runtime = client();
-    let surveyor = surveyor(&runtime, &servers).await;
+    let surveyor = connect_surveyor(&runtime, &servers).await;
     let run = with_timeout(surveyor.survey(b"?", LONG_DEADLINE))
         .await
         .unwrap();
@@ -422,7 +424,7 @@ async fn survey_and_request_reply_interoperate(transport: Transport) {
 // === BUS ===
 
 /// Starts a bus member on its own listener.
-async fn member(transport: Transport) -> (Fixture, BusMember) {
+async fn start_member(transport: Transport) -> (Fixture, BusMember) {
     let fixture = Fixture::start(transport).await;
     let member = fixture.listener.bus("/bus", trust()).unwrap();
     assert_eq!(member.path(), "/bus");
@@ -440,9 +442,9 @@ async fn next_body(member: &BusMember) -> Vec<u8> {
 
 async fn bus_reaches_every_member_except_the_sender(transport: Transport) {
     let servers = [
-        member(transport).await,
-        member(transport).await,
-        member(transport).await,
+        start_member(transport).await,
+        start_member(transport).await,
+        start_member(transport).await,
     ];
     for (n, (_, from)) in servers.iter().enumerate() {
         assert_eq!(with_timeout(from.send(b"alone")).await.unwrap(), 0);
@@ -492,9 +494,9 @@ async fn bus_reaches_every_member_except_the_sender(transport: Transport) {
 
 async fn bus_does_not_relay(transport: Transport) {
     let (a, b, c) = (
-        member(transport).await,
-        member(transport).await,
-        member(transport).await,
+        start_member(transport).await,
+        start_member(transport).await,
+        start_member(transport).await,
     );
     join(&a.1, &b.0).await;
     join(&b.1, &c.0).await;
@@ -511,7 +513,7 @@ async fn bus_does_not_relay(transport: Transport) {
 }
 
 async fn bus_member_reconnects_after_a_restart(transport: Transport) {
-    let (remote, other) = member(transport).await;
+    let (remote, other) = start_member(transport).await;
     let runtime = fast_reconnect_client();
     let listener = runtime.listener();
     let local = listener.bus("/bus", trust()).unwrap();

@@ -1,4 +1,8 @@
 //! Tests of radio/dish and segments on every transport.
+//!
+//! A segment is a numbered piece of live data that the next one makes obsolete, and it may have
+//! several layers. A radio sends a copy of each segment to every dish that has joined a matching
+//! filter. See `docs/wire-protocol.md#segments`.
 
 use std::time::Duration;
 
@@ -71,10 +75,10 @@ async fn next_segment(dish: &Dish) -> IncomingTransfer {
 async fn read_segment(dish: &Dish) -> (String, u64, u8, Vec<u8>) {
     let transfer = next_segment(dish).await;
     let meta = transfer.meta();
-    let head = (meta.topic.clone(), meta.segment, meta.layer);
+    let header_fields = (meta.topic.clone(), meta.segment, meta.layer);
     let payload = with_timeout(transfer.collect(1 << 20)).await.unwrap();
-    let (Some(topic), Some(number), Some(layer)) = head else {
-        panic!("{head:?}");
+    let (Some(topic), Some(number), Some(layer)) = header_fields else {
+        panic!("{header_fields:?}");
     };
     (topic, number, layer, payload)
 }
@@ -99,9 +103,14 @@ async fn radio_sends_one_copy_to_each_matching_dish(transport: Transport) {
     );
     let runtimes = [datagram_runtime(), datagram_runtime()];
     // Two matching filters result in one copy.
-    let open = JoinTerms::default();
-    let all = connect_dish(&fixture, &runtimes[0], &[("a.*", open), ("#", open)]).await;
-    let one = connect_dish(&fixture, &runtimes[1], &[("a.b", open)]).await;
+    let default_terms = JoinTerms::default();
+    let all = connect_dish(
+        &fixture,
+        &runtimes[0],
+        &[("a.*", default_terms), ("#", default_terms)],
+    )
+    .await;
+    let one = connect_dish(&fixture, &runtimes[1], &[("a.b", default_terms)]).await;
     wait_for_dishes(&radio, 2).await;
     assert_eq!((all.peer_count(), one.peer_count()), (1, 1));
     let mut segment = radio.segment("a.b", SegmentTerms::default()).unwrap();
@@ -125,10 +134,12 @@ async fn radio_sends_one_copy_to_each_matching_dish(transport: Transport) {
     let long = radio.segment(&"t".repeat(257), SegmentTerms::default());
     assert!(matches!(long.unwrap_err(), Error::LimitExceeded(None)));
     for invalid in ["a*", "#.b"] {
-        let error = with_timeout(all.join(invalid, open)).await.unwrap_err();
+        let error = with_timeout(all.join(invalid, default_terms))
+            .await
+            .unwrap_err();
         assert!(matches!(error, Error::Protocol(_)), "{error}");
     }
-    let too_high = open.with_max_layer(16);
+    let too_high = default_terms.with_max_layer(16);
     let error = with_timeout(all.join("x", too_high)).await.unwrap_err();
     assert!(matches!(error, Error::LimitExceeded(None)), "{error}");
 }
@@ -137,9 +148,14 @@ async fn layers_are_sent_up_to_each_dishs_maximum(transport: Transport) {
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     let runtimes = [datagram_runtime(), datagram_runtime()];
-    let open = JoinTerms::default();
-    let all = connect_dish(&fixture, &runtimes[0], &[("v", open)]).await;
-    let base = connect_dish(&fixture, &runtimes[1], &[("v", open.with_max_layer(0))]).await;
+    let default_terms = JoinTerms::default();
+    let all = connect_dish(&fixture, &runtimes[0], &[("v", default_terms)]).await;
+    let base = connect_dish(
+        &fixture,
+        &runtimes[1],
+        &[("v", default_terms.with_max_layer(0))],
+    )
+    .await;
     wait_for_dishes(&radio, 2).await;
     let mut segment = radio.segment("v", SegmentTerms::default()).unwrap();
     assert_eq!(segment.write("base").unwrap(), 2);
@@ -169,18 +185,18 @@ async fn layers_are_sent_up_to_each_dishs_maximum(transport: Transport) {
     );
     assert!(stays_pending(base.recv()).await);
     // Joining again replaces the options. The highest maximum among the matching filters applies.
-    with_timeout(base.join("v", open.with_max_layer(2)))
+    with_timeout(base.join("v", default_terms.with_max_layer(2)))
         .await
         .unwrap();
-    with_timeout(base.join("*", open.with_max_layer(1)))
+    with_timeout(base.join("*", default_terms.with_max_layer(1)))
         .await
         .unwrap();
-    let mut reached = 0;
+    let mut recipient_count = 0;
     eventually(|| {
         let mut segment = radio.segment("v", SegmentTerms::default()).unwrap();
-        reached = segment.write_layer(2, "2").unwrap();
+        recipient_count = segment.write_layer(2, "2").unwrap();
         segment.finish();
-        reached == 2
+        recipient_count == 2
     })
     .await;
     let mut segment = radio.segment("v", SegmentTerms::default()).unwrap();
@@ -228,7 +244,8 @@ async fn new_segment_supersedes_an_unfinished_one(transport: Transport) {
         (counts.superseded, counts.total(), radio.dropped()),
         (1, 1, 1)
     );
-    // A segment that follows an upstream is not superseded unless a write blocks.
+    // With `follows_upstream`, which is meant for relayed segments, a newer segment does not reset
+    // this one unless a write blocks.
     let relayed = SegmentTerms::default().with_follows_upstream(true);
     let mut retained = radio.segment("v", relayed).unwrap();
     retained.write("a").unwrap();
@@ -352,7 +369,7 @@ async fn full_buffer_drops_upper_layers_first(transport: Transport) {
     let counts = drops(&radio, "queue");
     assert_eq!((counts.subscriber_queue, counts.total()), (1, 1));
     let [dish] = &radio.dish_drops()[..] else {
-        panic!("one dish");
+        panic!("expected exactly one dish");
     };
     assert_eq!(
         (
@@ -523,8 +540,13 @@ async fn radio_admission_rejects_joins_silently(transport: Transport) {
     .await;
     let radio = fixture.listener.radio("/r").unwrap();
     let runtime = datagram_runtime();
-    let open = JoinTerms::default();
-    let dish = connect_dish(&fixture, &runtime, &[("a", open), ("secret", open)]).await;
+    let default_terms = JoinTerms::default();
+    let dish = connect_dish(
+        &fixture,
+        &runtime,
+        &[("a", default_terms), ("secret", default_terms)],
+    )
+    .await;
     wait_for_dishes(&radio, 1).await;
     let recipients = |radio: &Radio, topic: &str| {
         let segment = radio.segment(topic, SegmentTerms::default()).unwrap();
@@ -539,16 +561,18 @@ async fn radio_admission_rejects_joins_silently(transport: Transport) {
     // Rejected joins do not count against `max_subscriptions`.
     for _ in 0..4 {
         with_timeout(dish.leave("secret")).await.unwrap();
-        with_timeout(dish.join("secret", open)).await.unwrap();
+        with_timeout(dish.join("secret", default_terms))
+            .await
+            .unwrap();
     }
-    with_timeout(dish.join("b", open)).await.unwrap();
+    with_timeout(dish.join("b", default_terms)).await.unwrap();
     eventually(|| recipients(&radio, "b") == 1).await;
     assert_eq!((recipients(&radio, "secret"), dish.peer_count()), (0, 1));
     assert_eq!(radio.dropped(), 0);
     let radio = radio.with_admission(|_| panic!("cannot decide"));
     assert_eq!((radio.dish_count(), recipients(&radio, "a")), (0, 0));
     let radio = radio.with_admission(|_| true);
-    with_timeout(dish.join("c", open)).await.unwrap();
+    with_timeout(dish.join("c", default_terms)).await.unwrap();
     eventually(|| recipients(&radio, "c") == 1).await;
     let Some(peer) = next_segment(&dish).await.meta().peer else {
         return;
@@ -570,8 +594,13 @@ async fn dish_rejoins_after_a_restart(transport: Transport) {
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
     let runtime = datagram_runtime();
-    let open = JoinTerms::default();
-    let dish = connect_dish(&fixture, &runtime, &[("v", open.with_max_layer(0))]).await;
+    let default_terms = JoinTerms::default();
+    let dish = connect_dish(
+        &fixture,
+        &runtime,
+        &[("v", default_terms.with_max_layer(0))],
+    )
+    .await;
     wait_for_dishes(&radio, 1).await;
     for number in 0..3 {
         radio

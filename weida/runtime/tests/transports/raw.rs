@@ -1,4 +1,8 @@
-//! Raw Unix socket peers and frame encoders.
+//! A raw client for the Unix socket transport, and encoders for its chunks and frames.
+//!
+//! One weida connection is a group of sockets: a control socket plus one socket per stream. Each
+//! socket starts with a preface, which is a type byte and, except on the control socket, the
+//! group's token. See `docs/wire-protocol.md#local-transports`.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +12,7 @@ use tokio::net::UnixStream;
 
 use crate::common::with_timeout;
 
-/// The published release's HELLO, in one chunk.
+/// The HELLO that alpha.11 sends, in one chunk.
 pub(crate) const HELLO: &str = "00 13000000 57 00 10 A5008100011940000219080003800480";
 
 /// A HELLO with the datagram capability.
@@ -38,7 +42,7 @@ pub(crate) fn data(path: &str, body: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes a frame of `kind` with a header of less than 16 KiB.
-pub(crate) fn framed(kind: u8, header: &[u8]) -> Vec<u8> {
+pub(crate) fn frame_with_header(kind: u8, header: &[u8]) -> Vec<u8> {
     let mut frame = vec![0x57, kind];
     match u8::try_from(header.len()) {
         Ok(short) if short < 64 => frame.push(short),
@@ -53,14 +57,14 @@ pub(crate) fn framed(kind: u8, header: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes `bytes` as one chunk, followed by FIN.
-pub(crate) fn finished(bytes: &[u8]) -> Vec<u8> {
+pub(crate) fn chunk_with_fin(bytes: &[u8]) -> Vec<u8> {
     let mut chunks = chunk(bytes);
     chunks.push(1);
     chunks
 }
 
 /// Encodes a CBOR text string.
-pub(crate) fn text(text: &str) -> Vec<u8> {
+pub(crate) fn cbor_text(text: &str) -> Vec<u8> {
     let mut bytes = match u8::try_from(text.len()) {
         Ok(short) if short < 24 => vec![0x60 | short],
         Ok(middle) => vec![0x78, middle],
@@ -75,16 +79,27 @@ pub(crate) fn text(text: &str) -> Vec<u8> {
 
 /// Encodes a SUBSCRIBE (kind 3) or UNSUBSCRIBE (kind 4) frame.
 pub(crate) fn subscription(kind: u8, path: &str, filter: &str) -> Vec<u8> {
-    let parts = [&[0xA2, 0x00][..], &text(path), &[0x01], &text(filter)];
-    framed(kind, &parts.concat())
+    let parts = [
+        &[0xA2, 0x00][..],
+        &cbor_text(path),
+        &[0x01],
+        &cbor_text(filter),
+    ];
+    frame_with_header(kind, &parts.concat())
 }
 
 /// Encodes a CREDIT frame with a limit of one.
 pub(crate) fn credit(path: &str, filter: &str) -> Vec<u8> {
-    let parts = [&[0xA3, 0x00][..], &text(path), &[0x01], &text(filter)];
-    framed(5, &[&parts.concat()[..], &[0x02, 0x01]].concat())
+    let parts = [
+        &[0xA3, 0x00][..],
+        &cbor_text(path),
+        &[0x01],
+        &cbor_text(filter),
+    ];
+    frame_with_header(5, &[&parts.concat()[..], &[0x02, 0x01]].concat())
 }
 
+/// Encodes a DATA frame for `path`, followed by `body`.
 pub(crate) fn frame(path: &str, body: &[u8]) -> Vec<u8> {
     let mut header = vec![0xA1, 0x00, 0x60 | u8::try_from(path.len()).unwrap()];
     assert!(path.len() < 24);
@@ -105,8 +120,8 @@ pub(crate) struct RawPeer {
 impl RawPeer {
     /// Connects, reads the token and exchanges HELLOs.
     pub(crate) async fn connect(socket: &Path) -> Self {
-        let (peer, theirs) = Self::connect_with_hello(socket, HELLO).await;
-        assert_eq!(theirs[..5], hex("00 13000000")[..]);
+        let (peer, server_hello) = Self::connect_with_hello(socket, HELLO).await;
+        assert_eq!(server_hello[..5], hex("00 13000000")[..]);
         peer
     }
 
@@ -115,9 +130,9 @@ impl RawPeer {
         let mut peer = Self::connect_without_hello(socket).await;
         peer.control.write_all(&hex(hello)).await.unwrap();
         // The server sends its HELLO and a FIN, then shuts down its write half.
-        let theirs = read_remaining(&mut peer.control).await;
-        assert_eq!(theirs.last(), Some(&1));
-        (peer, theirs)
+        let server_hello = read_remaining(&mut peer.control).await;
+        assert_eq!(server_hello.last(), Some(&1));
+        (peer, server_hello)
     }
 
     /// Connects and reads the token, without sending a HELLO.
@@ -133,7 +148,8 @@ impl RawPeer {
         }
     }
 
-    /// Opens another connection of the group with the preface `kind`.
+    /// Opens another socket of the group with the type byte `kind`, and writes `bytes` after the
+    /// preface.
     pub(crate) async fn open(&self, kind: u8, bytes: &[u8]) -> UnixStream {
         open(&self.socket, kind, &self.token, bytes).await
     }

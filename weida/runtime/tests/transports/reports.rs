@@ -1,5 +1,7 @@
-//! Tests of cursor reports on every transport. On a Unix socket, a report to the client needs a
-//! parked connection.
+//! Tests of cursor reports (`docs/wire-protocol.md#cursors`) on every transport.
+//!
+//! On a Unix socket, the server can send a report only on a parked connection: an idle socket that
+//! the client has opened in advance for streams from the server.
 
 use tokio::task::JoinSet;
 use weida::{Acknowledgement, CursorLevel, Limits, ReportMode, RuntimeConfig, TransferMeta};

@@ -58,7 +58,7 @@ impl ClientError {
     }
 
     /// Converts the error into the reason for a disconnect.
-    pub(crate) fn disconnect(&self) -> Disconnect {
+    pub(crate) fn to_disconnect(&self) -> Disconnect {
         let (kind, reason) = match self.code() {
             // An operator closed the connection, or the broker is shutting down.
             Some(320) => (DisconnectKind::Refused, "the broker closed the connection"),
@@ -305,13 +305,13 @@ impl Channel {
 
     /// Limits the unacknowledged deliveries per consumer. Applies only to consumers created
     /// afterwards.
-    pub(crate) async fn prefetch(&self, deliveries: u16) -> Result<(), ClientError> {
+    pub(crate) async fn set_prefetch(&self, deliveries: u16) -> Result<(), ClientError> {
         let options = BasicQosOptions { global: false };
         Ok(self.inner.basic_qos(deliveries, options).await?)
     }
 
     /// Enables publisher confirms.
-    pub(crate) async fn confirm(&self) -> Result<(), ClientError> {
+    pub(crate) async fn enable_confirms(&self) -> Result<(), ClientError> {
         let options = ConfirmSelectOptions::default();
         Ok(self.inner.confirm_select(options).await?)
     }
@@ -361,7 +361,7 @@ impl Channel {
 
     /// Returns whether the properties fit into one frame. A larger content header would close the
     /// connection, which other routes share.
-    pub(crate) fn fits(&self, properties: &Properties) -> bool {
+    pub(crate) fn fits_in_frame(&self, properties: &Properties) -> bool {
         properties.frame_len() <= self.frame_max
     }
 
@@ -387,7 +387,7 @@ impl Channel {
         let names =
             short_string(exchange).and_then(|exchange| Ok((exchange, short_string(routing_key)?)));
         let names = names.and_then(|names| {
-            self.fits(&properties)
+            self.fits_in_frame(&properties)
                 .then_some(names)
                 .ok_or(ClientError::Unencodable)
         });

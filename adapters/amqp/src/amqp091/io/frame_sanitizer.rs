@@ -197,11 +197,11 @@ fn sanitize_frame(kind: u8, payload: &mut [u8], channel: u16, returns: &ReturnTr
     let mut fields = FieldCursor { rest: payload };
     if kind == 1 {
         if let Some((RETURN, routing_key)) = fields.method() {
-            returns.begin(channel, routing_key);
+            returns.record_return(channel, routing_key);
         }
     } else {
         let message_id = fields.header();
-        returns.header(channel, message_id.unwrap_or_default());
+        returns.record_header(channel, message_id.unwrap_or_default());
     }
 }
 
@@ -288,7 +288,7 @@ impl<'a> FieldCursor<'a> {
     fn headers(&mut self) -> Option<()> {
         let size = self.long()?;
         let entries = self.take(size)?;
-        if table(entries, 0).is_none() {
+        if sanitize_table(entries, 0).is_none() {
             overwrite_table(entries);
         }
         Some(())
@@ -310,7 +310,7 @@ impl<'a> FieldCursor<'a> {
             b'S' | b'x' => self.long()?,
             b'F' => {
                 let size = self.long()?;
-                return table(self.take(size)?, depth + 1);
+                return sanitize_table(self.take(size)?, depth + 1);
             }
             b'A' => {
                 let size = self.long()?;
@@ -328,7 +328,7 @@ impl<'a> FieldCursor<'a> {
     }
 }
 
-fn table(rest: &mut [u8], depth: usize) -> Option<()> {
+fn sanitize_table(rest: &mut [u8], depth: usize) -> Option<()> {
     let mut entries = FieldCursor { rest };
     while !entries.rest.is_empty() {
         entries.short_string()?;
@@ -455,7 +455,10 @@ mod tests {
         let mut stream = SanitizedStream::new(&*wire, 4096, returns.clone(), heartbeat());
         stream.read_u8().await.unwrap();
         assert!(returns.take(1, "us.new", "id-1"));
-        assert!(!returns.take(1, "us.new", "id-2"), "a delivery");
+        assert!(
+            !returns.take(1, "us.new", "id-2"),
+            "the second header belongs to a delivery, not to a return"
+        );
     }
 
     #[tokio::test]
@@ -486,12 +489,12 @@ mod tests {
             noisy.extend(&noise);
             let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
             let (out, length) = runtime.block_on(async {
-                let mut builder = Vec::new();
+                let mut output = Vec::new();
                 let trickle = ChunkedReader { rest: &clean, chunk };
                 let returns = ReturnTracker::default();
                 let mut stream = SanitizedStream::new(trickle, 4096, returns, heartbeat());
-                stream.read_to_end(&mut builder).await.unwrap();
-                (builder, sanitize(&noisy, 4096).await.len())
+                stream.read_to_end(&mut output).await.unwrap();
+                (output, sanitize(&noisy, 4096).await.len())
             });
             prop_assert_eq!(out, clean);
             prop_assert_eq!(length, noisy.len());

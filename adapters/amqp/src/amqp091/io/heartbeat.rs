@@ -21,7 +21,7 @@ pub(super) struct HeartbeatMonitor {
 struct State {
     last_read: Instant,
     has_expired: bool,
-    reader: Waker,
+    read_waker: Waker,
 }
 
 impl HeartbeatMonitor {
@@ -29,7 +29,7 @@ impl HeartbeatMonitor {
         let state = State {
             last_read: Instant::now(),
             has_expired: false,
-            reader: Waker::noop().clone(),
+            read_waker: Waker::noop().clone(),
         };
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -48,7 +48,7 @@ impl HeartbeatMonitor {
         match read {
             _ if state.has_expired => return Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
             Poll::Ready(_) => state.last_read = Instant::now(),
-            Poll::Pending => state.reader.clone_from(cx.waker()),
+            Poll::Pending => state.read_waker.clone_from(cx.waker()),
         }
         read
     }
@@ -65,7 +65,7 @@ impl HeartbeatMonitor {
             let mut state = self.state.lock();
             if state.last_read == last_read {
                 state.has_expired = true;
-                return state.reader.wake_by_ref();
+                return state.read_waker.wake_by_ref();
             }
         }
     }

@@ -110,7 +110,7 @@ async fn handshake(
         .map(|inner| Connection::new(inner, returns, heartbeat_monitor))
         .map_err(|error| match error.kind() {
             ErrorKind::IOError(error) => {
-                tls_failure(error).unwrap_or_else(|| ClientError::Lost.disconnect())
+                tls_failure(error).unwrap_or_else(|| ClientError::Lost.to_disconnect())
             }
             _ => handshake_failure(broker, &map_error(&error)),
         })
@@ -120,7 +120,7 @@ fn handshake_failure(broker: &Broker, error: &ClientError) -> Disconnect {
     match error.code() {
         Some(403) => broker.bad_login().with_detail(error),
         Some(530 | 402) => broker.bad_vhost().with_detail(error),
-        _ => error.disconnect(),
+        _ => error.to_disconnect(),
     }
 }
 

@@ -31,7 +31,7 @@ struct ReturnedMessage {
 
 impl ReturnTracker {
     /// Records a `basic.return` method. Its content header follows on the same channel.
-    pub(super) fn begin(&self, channel: u16, routing_key: &[u8]) {
+    pub(super) fn record_return(&self, channel: u16, routing_key: &[u8]) {
         self.0
             .lock()
             .awaiting_header
@@ -39,7 +39,7 @@ impl ReturnTracker {
     }
 
     /// Records a content header, which completes a pending `basic.return` on its channel.
-    pub(super) fn header(&self, channel: u16, message_id: &[u8]) {
+    pub(super) fn record_header(&self, channel: u16, message_id: &[u8]) {
         let mut state = self.0.lock();
         if let Some(routing_key) = state.awaiting_header.remove(&channel) {
             let returned = ReturnedMessage {
@@ -91,17 +91,20 @@ mod tests {
     fn returned_message_is_matched_by_channel_key_and_id() {
         let returns = ReturnTracker::default();
         for (channel, key, id) in [(1, "us.new", "b"), (2, "us.new", "a")] {
-            returns.begin(channel, key.as_bytes());
-            returns.header(channel, id.as_bytes());
+            returns.record_return(channel, key.as_bytes());
+            returns.record_header(channel, id.as_bytes());
         }
-        returns.header(1, b"c");
+        returns.record_header(1, b"c");
         assert!(!returns.take(1, "eu.new", "a"), "it was delivered");
         assert!(
             !returns.take(1, "us.new", "c"),
             "that header followed no basic.return"
         );
         assert!(returns.take(1, "us.new", "b"));
-        assert!(!returns.take(1, "us.new", "b"), "once");
+        assert!(
+            !returns.take(1, "a record can be taken only once", "b"),
+            "once"
+        );
         returns.clear_channel(2);
         assert!(!returns.take(2, "us.new", "a"));
         assert!(returns.0.lock().returned.is_empty());

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::reserved::{Toward, is_protocol_field, is_reserved};
+use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_bridge::{DropCause, Envelope, HeaderType, Headers, HeadersError, Reply, Trace, Via};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
@@ -27,9 +27,9 @@ const TIMESTAMP: &str = "amqp.timestamp";
 pub(super) struct PropertyMapper<'a> {
     pub(super) message: &'a ReceivedMessage,
     /// Whether the route replaces the topic, so that the routing key must be kept as a header.
-    pub(super) renamed: bool,
+    pub(super) rewrites_topic: bool,
     /// Whether to add the publisher's `user-id` as a header.
-    pub(super) labels: bool,
+    pub(super) add_client_headers: bool,
 }
 
 impl PropertyMapper<'_> {
@@ -121,8 +121,8 @@ impl PropertyMapper<'_> {
             (!value.is_empty() && !value.contains(INVALID_UTF8_MARKER)).then(|| value.to_owned())
         };
         let owned = |value: &Option<Box<str>>| value.as_deref().and_then(text);
-        let user_id = owned(&properties.user_id).filter(|_| self.labels);
-        let key = text(&message.routing_key).filter(|_| self.renamed);
+        let user_id = owned(&properties.user_id).filter(|_| self.add_client_headers);
+        let key = text(&message.routing_key).filter(|_| self.rewrites_topic);
         for (name, value) in [
             ("amqp.user-id", user_id),
             ("amqp.exchange", text(&message.exchange)),
@@ -199,8 +199,8 @@ impl PropertyBuilder {
         };
         let mut dropped = 0;
         let mut table = Table::new();
-        // Earlier builds put a header's type in a second entry. Their spools and gateways still have
-        // them.
+        // Earlier versions sent a header's type as a separate header. Such messages may still come
+        // from a spool or from an older gateway.
         let tags = headers.iter().filter_map(|(name, code)| {
             Some((
                 name.strip_prefix(LEGACY_TYPE_PREFIX)?,
@@ -218,7 +218,7 @@ impl PropertyBuilder {
                 APP_ID => properties.app_id = owned(),
                 TIMESTAMP => properties.timestamp = value.parse().ok(),
                 "CC" | "BCC" if !self.allow_cc => dropped += 1,
-                _ if is_reserved(name, Toward::External) || is_protocol_field(name) => {}
+                _ if is_reserved(name, HeaderDirection::External) || is_protocol_field(name) => {}
                 _ => {
                     let typed = from_text(value, tags.get(name).copied().unwrap_or(value_type));
                     table.push((name.into(), typed.unwrap_or_else(|| value.into())));
@@ -310,9 +310,9 @@ mod tests {
 
     #[test]
     fn stored_message_keeps_its_peer_header() {
-        let mut spilled = envelope();
-        spilled.stored_peer_id = Some("sha256:ab".into());
-        let (properties, _) = BUILDER.for_envelope(&spilled, Instant::now());
+        let mut stored = envelope();
+        stored.stored_peer_id = Some("sha256:ab".into());
+        let (properties, _) = BUILDER.for_envelope(&stored, Instant::now());
         assert_eq!(
             properties.headers,
             [(PEER.into(), Value::from("sha256:ab"))]
@@ -333,8 +333,8 @@ mod tests {
         let mut envelope = envelope();
         let mapper = PropertyMapper {
             message,
-            renamed: false,
-            labels: false,
+            rewrites_topic: false,
+            add_client_headers: false,
         };
         let dropped = mapper.fill(&mut envelope)?;
         Ok((envelope, dropped))
@@ -382,16 +382,20 @@ mod tests {
         });
         let (converted, _) = convert(&message).unwrap();
         assert_eq!(converted.headers.get("amqp.user-id"), None);
-        let mut labelled = envelope();
+        let mut with_client_headers = envelope();
         let mapper = PropertyMapper {
             message: &message,
-            renamed: false,
-            labels: true,
+            rewrites_topic: false,
+            add_client_headers: true,
         };
-        mapper.fill(&mut labelled).unwrap();
-        assert_eq!(labelled.headers.get("amqp.user-id"), Some("root"));
-        assert!(labelled.peer.is_none());
-        let (restored, _) = BUILDER.for_envelope(&labelled, labelled.received_at);
+        mapper.fill(&mut with_client_headers).unwrap();
+        assert_eq!(
+            with_client_headers.headers.get("amqp.user-id"),
+            Some("root")
+        );
+        assert!(with_client_headers.peer.is_none());
+        let (restored, _) =
+            BUILDER.for_envelope(&with_client_headers, with_client_headers.received_at);
         assert_eq!(restored.user_id, None);
     }
 
@@ -419,7 +423,7 @@ mod tests {
 
     #[test]
     fn oversized_headers_and_invalid_names_are_rejected() {
-        let with = |count: usize, name: &str| {
+        let header_count = |count: usize, name: &str| {
             let header = |n: usize| (format!("{name}{n}").into(), Value::I32(7));
             convert(&received(Properties {
                 headers: (0..count).map(header).collect(),
@@ -428,13 +432,17 @@ mod tests {
             }))
             .map(|(converted, _)| converted.headers.len())
         };
-        assert_eq!(with(1000, "k"), Ok(1001), "and `amqp.exchange`");
-        assert_eq!(with(20_000, "k"), Err(DropCause::HeadersTooLarge));
-        assert_eq!(with(1, "\u{1a}"), Err(DropCause::BadPayload));
+        assert_eq!(
+            header_count(1000, "k"),
+            Ok(1001),
+            "1000 headers plus `amqp.exchange`"
+        );
+        assert_eq!(header_count(20_000, "k"), Err(DropCause::HeadersTooLarge));
+        assert_eq!(header_count(1, "\u{1a}"), Err(DropCause::BadPayload));
     }
 
     #[test]
-    fn type_entries_of_older_gateways_are_understood() {
+    fn legacy_type_headers_are_applied() {
         let mut old = envelope();
         old.headers.push("count", "5").unwrap();
         old.headers.push("amqp.t.count", "I").unwrap();

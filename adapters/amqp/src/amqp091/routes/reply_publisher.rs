@@ -20,14 +20,14 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(crate) struct ReplyPublisher {
     state: watch::Receiver<ConnectionSnapshot>,
-    open: Mutex<Option<(u64, Channel)>>,
+    cached_channel: Mutex<Option<(u64, Channel)>>,
 }
 
 impl ReplyPublisher {
     pub(crate) fn new(state: watch::Receiver<ConnectionSnapshot>) -> Self {
         Self {
             state,
-            open: Mutex::new(None),
+            cached_channel: Mutex::new(None),
         }
     }
 
@@ -44,7 +44,7 @@ impl ReplyPublisher {
         let result = timeout(CONFIRM_TIMEOUT, confirmed).await;
         let result = result.unwrap_or(Err(ClientError::Timeout));
         if result.is_err() {
-            let mut open = self.open.lock().await;
+            let mut open = self.cached_channel.lock().await;
             if open
                 .as_ref()
                 .is_some_and(|(current, _)| *current == generation)
@@ -88,14 +88,14 @@ impl ReplyPublisher {
     async fn channel(&self) -> Result<(u64, Channel), ClientError> {
         let state = self.state.borrow().clone();
         let connection = state.usable().ok_or(ClientError::Lost)?;
-        let mut open = self.open.lock().await;
+        let mut open = self.cached_channel.lock().await;
         if let Some((generation, channel)) = &*open
             && *generation == state.generation
         {
             return Ok((*generation, channel.clone()));
         }
         let channel = connection.channel().await?;
-        channel.confirm().await?;
+        channel.enable_confirms().await?;
         *open = Some((state.generation, channel.clone()));
         Ok((state.generation, channel))
     }

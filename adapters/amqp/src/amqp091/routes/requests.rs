@@ -23,7 +23,7 @@ const MIN_PRUNE_AT: usize = 64;
 #[derive(Debug)]
 pub(super) struct ReplyConsumer {
     consumer: Consumer,
-    /// The `reply-to` of requests.
+    /// The `reply-to` address that is set on requests.
     address: Box<str>,
     /// Requests by correlation ID: at most twice as many as the route's `max_pending_replies`.
     pending: HashMap<Box<str>, DeliveryId>,
@@ -65,7 +65,7 @@ impl ReplyConsumer {
     }
 
     /// Sets the reply address of a request and returns its new correlation ID.
-    pub(super) fn expect(
+    pub(super) fn register(
         &mut self,
         id: DeliveryId,
         properties: &mut Properties,
@@ -98,7 +98,7 @@ impl ReplyConsumer {
     }
 
     /// Matches a reply to its request. The first reply wins.
-    pub(super) fn take(
+    pub(super) fn match_reply(
         &mut self,
         reply: ReceivedMessage,
         max_bytes: usize,

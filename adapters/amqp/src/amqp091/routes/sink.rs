@@ -41,15 +41,16 @@ pub(crate) struct ExchangePublisher {
     connection: SharedConnection,
     /// The dedicated connection to move to. `None` if no other route publishes on `connection`.
     dedicated: Option<ManagedConnection>,
-    /// Whether a connection has ended with a resent message in flight.
-    has_suspect: bool,
+    /// Whether a connection was lost while a resent message was in flight, which suggests a poison
+    /// message.
+    suspects_poison_message: bool,
     /// The login to put in `user-id`, if configured.
     user_id: Option<Box<str>>,
     /// Whether `CC` and `BCC` headers are forwarded.
     allow_cc: bool,
     pacing: Pacing,
-    /// Whether the broker closed the last channel because of a publish. Opening a new channel then
-    /// does not clear the route's problem.
+    /// Whether the broker closed the last channel because of a publish. If so, the route's error
+    /// stays in the status when a new channel opens.
     was_rejected: bool,
 }
 
@@ -68,7 +69,7 @@ impl ExchangePublisher {
             metrics: Arc::clone(metrics),
             connection: SharedConnection::new(snapshot),
             dedicated,
-            has_suspect: false,
+            suspects_poison_message: false,
             user_id: broker.amqp.set_user_id.then(|| broker.user_name().into()),
             allow_cc: broker.amqp.allow_cc,
             pacing: Pacing::default(),
@@ -83,7 +84,7 @@ impl ExchangePublisher {
         while let Some(connection) = self.next_connection(&stop).await
             && self.publish(connection, &stop, drain).await.is_continue()
         {
-            if let Some(managed) = dedicated.as_ref().filter(|_| self.has_suspect)
+            if let Some(managed) = dedicated.as_ref().filter(|_| self.suspects_poison_message)
                 && Box::pin(self.publish_dedicated(managed, &stop, drain))
                     .await
                     .is_break()
@@ -123,7 +124,7 @@ impl ExchangePublisher {
             }
         };
         let flow = Box::pin(managed.run_during(publish)).await;
-        (self.connection, self.has_suspect) = (shared, false);
+        (self.connection, self.suspects_poison_message) = (shared, false);
         flow
     }
 
@@ -176,7 +177,7 @@ impl ExchangePublisher {
             .topology
             .prepare_exchange(&channel, &config.exchange)
             .await?;
-        channel.confirm().await?;
+        channel.enable_confirms().await?;
         let replies = match config.route.is_request {
             true => ReplyConsumer::open(&channel, &config.reply).await?,
             false => None,

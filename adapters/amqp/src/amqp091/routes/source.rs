@@ -159,7 +159,7 @@ impl QueueConsumer {
             .prepare_queue(&channel, &config.queue)
             .await?;
         self.found_in_generation = generation;
-        channel.prefetch(config.prefetch).await?;
+        channel.set_prefetch(config.prefetch).await?;
         info!(route = %config.route.id, %queue, "source ready");
         Ok((channel, queue))
     }
@@ -203,7 +203,7 @@ impl QueueConsumer {
         envelope.at_most_once = self.is_at_most_once();
         envelope.redeliverable = !envelope.at_most_once;
         envelope.session = Some(Arc::clone(&self.origin));
-        match self.fill(message, &mut envelope) {
+        match self.fill_envelope(message, &mut envelope) {
             Ok(()) => self.handle.push(tag, envelope),
             Err((cause, reason)) => {
                 envelope.expires_at = None;
@@ -213,7 +213,7 @@ impl QueueConsumer {
     }
 
     /// Copies the properties and headers. On error, `envelope` has those that could be converted.
-    fn fill(
+    fn fill_envelope(
         &self,
         message: &ReceivedMessage,
         envelope: &mut Envelope,
@@ -221,8 +221,8 @@ impl QueueConsumer {
         let route = &self.config.route;
         let mapper = PropertyMapper {
             message,
-            renamed: !route.topic.is_identity(),
-            labels: route.add_client_headers,
+            rewrites_topic: !route.topic.is_identity(),
+            add_client_headers: route.add_client_headers,
         };
         let dropped = mapper.fill(envelope).map_err(|cause| {
             let reason = match cause {

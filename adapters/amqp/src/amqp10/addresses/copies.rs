@@ -1,4 +1,5 @@
-//! The queues of fan-out copies, and the byte budget for messages that wait for a client's credit.
+//! Per-link queues for the messages of a fan-out address, where every receiver gets a copy. Also
+//! the byte budget for messages that wait for a client's link credit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -12,7 +13,8 @@ use crate::names::AMQP;
 
 /// The maximum number of queued copies per link.
 const MAX_QUEUED_COPIES: usize = 256;
-/// The share of one link in its client's budget, so that a stalled link cannot block the others.
+/// The part of a client's budget that one link may use, so that a stalled link cannot block the
+/// others.
 const LINK_BYTES: usize = MAX_BUFFERED_BYTES / 2;
 /// The size that a copy is charged in addition to its payload.
 const OVERHEAD: usize = 256;

@@ -1,8 +1,9 @@
-//! The source for the links on which one client sends.
+//! The route source for the links on which one client sends.
 //!
 //! Each link has its own handle on its route, and an unsettled message uses up one of the link's
-//! credits. A link whose route admits nothing loses its credit before its backlog can fill the
-//! connection's buffer, so the client's other links continue.
+//! credits. Messages that the route has not admitted yet form the link's backlog. A link loses its
+//! credit before its backlog can fill the connection's buffer, so the client's other links
+//! continue.
 
 mod pipes;
 
@@ -70,7 +71,7 @@ pub(crate) struct Settlement {
     pub(crate) reply: Option<(Box<str>, Bytes)>,
 }
 
-/// The messages that one client has in its routes.
+/// The links on which one client sends, with their unsettled messages.
 pub(crate) struct IncomingLinks {
     sender: SenderInfo,
     /// The state of each link and route. A link without a target address may use several routes.
@@ -117,7 +118,7 @@ impl IncomingLinks {
         }
     }
 
-    /// Registers a link that sends to `inlet`.
+    /// Registers a link that sends to `address`.
     pub(crate) fn attach(&mut self, link: LinkId, address: &Arc<IncomingAddress>) {
         self.entries.insert((link, 0), LinkSource::new(address));
     }
@@ -211,14 +212,15 @@ impl IncomingLinks {
                 .all(|entry| entry.unsettled.is_empty())
     }
 
-    /// Recalls the unsettled messages that are not at a sink, to release them to the client.
+    /// Takes back the unsettled messages that have not reached a sink, so that they can be released
+    /// to the client.
     pub(crate) fn recall(&mut self) {
         for entry in self.entries.values_mut() {
             entry.source.recall();
         }
     }
 
-    /// Gives the routes up to `within` to admit the pre-settled messages of a closed connection.
+    /// Gives the routes up to `limit` to admit the pre-settled messages of a closed connection.
     pub(crate) async fn finish(&mut self, limit: Duration) {
         for link in Vec::from_iter(self.entries.keys().map(|(link, _)| *link)) {
             self.detach(link);
@@ -230,7 +232,7 @@ impl IncomingLinks {
                 false => Poll::Pending,
             }
         });
-        // Dropping a handle counts what is left of its backlog.
+        // On timeout, dropping the handles counts their remaining backlog as dropped.
         let _: Result<(), _> = timeout(limit, admitted).await;
     }
 

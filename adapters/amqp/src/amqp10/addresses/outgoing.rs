@@ -2,8 +2,8 @@
 //!
 //! On a queue-like address each message goes to one receiver that has credit. A message that the
 //! receiver does not accept is returned to its route, which retries it in order. Only two kinds of
-//! messages are queued here: those in the store of durable links, which the route has released, and
-//! those that one client declined as `undeliverable-here` while another may still accept them.
+//! messages are queued here: those stored for durable links, which the route considers delivered,
+//! and those that one client declined as `undeliverable-here` while another may still accept them.
 //!
 //! On a fan-out address every receiver gets a copy, and a receiver that is too slow misses it.
 
@@ -31,9 +31,11 @@ use super::copies::{ByteBudget, CopyReceiver, CopySender, copy_channel};
 use super::requests::PendingRequests;
 use super::unsettled::{DeliveryOwner, DeliveryResult, UnsettledDelivery};
 use crate::amqp10::ListenerMetrics;
-use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, encode_data_head};
+use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, encode_data_header};
 use crate::amqp10::config::{EgressRoute, MAX_BUFFERED_BYTES};
-use crate::amqp10::mapping::{allow_long_subjects, describe, encoded, from_envelope, is_sent_once};
+use crate::amqp10::mapping::{
+    allow_long_subjects, describe, encode_message, from_envelope, must_not_resend,
+};
 use crate::amqp10::termini::StoredRow;
 
 /// Maximum number of messages taken from the route at once.
@@ -41,9 +43,9 @@ const BATCH: usize = 32;
 /// The first and the longest delay of a stored message that receivers keep returning.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(30));
 /// Number of stored messages waiting to be dead-lettered at which the address accepts no new ones.
-const MAX_DEAD: usize = 64;
+const MAX_PENDING_DEAD_LETTERS: usize = 64;
 /// Number and bytes of returned, stored messages at which the address accepts no new ones. The
-/// route has released them, so nothing else applies backpressure.
+/// route considers them delivered, so nothing else applies backpressure.
 const MAX_RETURNED: usize = 2048;
 const MAX_RETURNED_BYTES: usize = 2 * MAX_BUFFERED_BYTES;
 
@@ -83,7 +85,7 @@ impl AddressQueue {
     fn is_full(&self) -> bool {
         self.returned.len() >= MAX_RETURNED
             || self.returned_bytes >= MAX_RETURNED_BYTES
-            || self.dead_letters.len() >= MAX_DEAD
+            || self.dead_letters.len() >= MAX_PENDING_DEAD_LETTERS
     }
 
     fn requeue(&mut self, message: UnsettledDelivery, due: Instant) {
@@ -92,7 +94,8 @@ impl AddressQueue {
         self.next_return += 1;
     }
 
-    /// Takes the first returned message that `client` may have, or registers for the next one.
+    /// Takes the first returned message that `client` has not declined. If it is not due yet, sets
+    /// a timer for it.
     fn poll_returned(&mut self, client: u64, cx: &mut Context<'_>) -> Poll<UnsettledDelivery> {
         let mut returned = self.returned.iter();
         let first = returned.find(|(_, message)| !message.declined_by.contains(&client));
@@ -122,7 +125,7 @@ impl AddressQueue {
         Some(message)
     }
 
-    /// Returns whether an attached client has not declined the message.
+    /// Returns whether at least one attached client has not declined the message.
     fn has_eligible_receiver(&self, message: &UnsettledDelivery) -> bool {
         self.receivers
             .iter()
@@ -191,7 +194,7 @@ impl OutgoingAddress {
         self.config.allows_durable && self.is_queue() && !self.is_presettled() && !self.is_request()
     }
 
-    /// Returns whether its messages are requests.
+    /// Returns whether the address carries requests.
     pub(crate) const fn is_request(&self) -> bool {
         self.config.route.is_request
     }
@@ -293,7 +296,7 @@ impl OutgoingAddress {
         }
         loop {
             while let Some(delivery) = queue.unsent.pop_front() {
-                if let Some(message) = self.accept(delivery) {
+                if let Some(message) = self.prepare(delivery) {
                     return Poll::Ready(message);
                 }
             }
@@ -309,7 +312,7 @@ impl OutgoingAddress {
     }
 
     /// Renders the subject of a delivery, or rejects the delivery.
-    fn accept(&self, delivery: Delivery) -> Option<UnsettledDelivery> {
+    fn prepare(&self, delivery: Delivery) -> Option<UnsettledDelivery> {
         let Delivery { id, key, .. } = delivery;
         if self.is_request() && !self.completer.is_pending(id) {
             return None;
@@ -323,8 +326,8 @@ impl OutgoingAddress {
                 envelope: delivery.envelope,
                 subject,
                 owner: DeliveryOwner::Route { id, key },
-                failed: delivery.attempt,
-                returns: 0,
+                delivery_count: delivery.attempt,
+                return_count: 0,
                 declined_by: Vec::new(),
                 request: None,
             }),
@@ -337,7 +340,7 @@ impl OutgoingAddress {
     }
 
     /// Handles the disposition of a message at a receiver of `client`.
-    pub(crate) fn settled(
+    pub(crate) fn on_settled(
         &self,
         mut message: UnsettledDelivery,
         disposition: &DeliveryResult,
@@ -360,9 +363,9 @@ impl OutgoingAddress {
             DeliveryResult::Lost => (None, "the connection to the receiver was lost".to_owned()),
         };
         if let Some((requests, correlation)) = message.request.take() {
-            requests.close(&correlation);
+            requests.remove(&correlation);
         }
-        let (is_untouched, is_declined) = match state {
+        let (is_unprocessed, is_declined) = match state {
             Some(DeliveryState::Rejected(error)) => {
                 let is_full = |error: &ErrorBody| error.is(Condition::ResourceLimitExceeded);
                 if !error.as_ref().is_some_and(is_full) {
@@ -377,20 +380,21 @@ impl OutgoingAddress {
             }) => (!delivery_failed, *undeliverable_here),
             _ => (*disposition == DeliveryResult::Unsent, false),
         };
-        // A body can be read only once, and the others must not be processed twice.
+        // A streamed body can be read only once, and a message that may be sent only once must not
+        // be processed twice.
         let is_consumed = message.envelope.body.as_ref().is_some_and(Body::is_taken);
-        let is_once = is_sent_once(&self.config.route, &message.envelope);
-        if is_consumed || (is_once && !is_untouched) {
+        let is_at_most_once = must_not_resend(&self.config.route, &message.envelope);
+        if is_consumed || (is_at_most_once && !is_unprocessed) {
             return self.fail(message, Outcome::Indeterminate, detail);
         }
         self.metrics.returned.inc();
-        message.failed += u32::from(!is_untouched);
+        message.delivery_count += u32::from(!is_unprocessed);
         if is_declined {
             message.declined_by.push(client);
             self.decline(&mut self.queue.lock(), message);
         } else if message.is_stored() {
-            message.returns += u32::from(matches!(disposition, DeliveryResult::Settled(_)));
-            let delay = match (disposition, message.returns) {
+            message.return_count += u32::from(matches!(disposition, DeliveryResult::Settled(_)));
+            let delay = match (disposition, message.return_count) {
                 (DeliveryResult::Settled(_), returns @ 2..) => BACKOFF
                     .0
                     .saturating_mul(1 << (returns - 2).min(16))
@@ -401,7 +405,7 @@ impl OutgoingAddress {
         } else if *disposition == DeliveryResult::Lost {
             return self.fail(message, Outcome::Indeterminate, detail);
         } else {
-            if let (DeliveryOwner::Route { id, .. }, false) = (&message.owner, is_untouched) {
+            if let (DeliveryOwner::Route { id, .. }, false) = (&message.owner, is_unprocessed) {
                 self.completer.count_attempt(*id);
             }
             return self.fail(message, Outcome::Unavailable, detail);
@@ -476,11 +480,11 @@ impl OutgoingAddress {
         self.fail(message, Outcome::Refused(Refusal::TooLarge), detail);
     }
 
-    /// Makes the store responsible for a message that it now holds as `row`.
+    /// Records that the message is now stored as `row`, and completes it at its route.
     pub(crate) fn mark_stored(&self, message: &mut UnsettledDelivery, row: StoredRow) {
         match std::mem::replace(&mut message.owner, DeliveryOwner::Store(row)) {
             DeliveryOwner::Route { id, .. } => self.completer.complete([(id, Outcome::Stored)]),
-            // It has moved to another link.
+            // The message has moved to another durable link.
             DeliveryOwner::Store(older) => older.delete(),
         }
     }
@@ -492,7 +496,9 @@ impl OutgoingAddress {
 
     /// Encodes a message. Returns `None` if it has expired.
     pub(crate) fn encode(delivery: &UnsettledDelivery, now: Instant) -> Option<Bytes> {
-        Self::build_message(delivery, now).as_ref().map(encoded)
+        Self::build_message(delivery, now)
+            .as_ref()
+            .map(encode_message)
     }
 
     /// Encodes a request and records it in `requests`. Returns `None` if it has expired.
@@ -503,20 +509,20 @@ impl OutgoingAddress {
         now: Instant,
     ) -> Option<Bytes> {
         let mut request = Self::build_message(delivery, now)?;
-        let correlation = requests.address_request(&mut request);
+        let correlation = requests.set_reply_properties(&mut request);
         if let DeliveryOwner::Route { id, .. } = delivery.owner {
-            requests.open(
+            requests.register(
                 correlation.clone(),
                 (self.completer.clone(), id),
                 max_reply_bytes,
             );
         }
         delivery.request = Some((Arc::clone(requests), correlation));
-        Some(encoded(&request))
+        Some(encode_message(&request))
     }
 
     /// Encodes the sections before a streamed body, and returns them with the total size.
-    pub(crate) fn encode_head(
+    pub(crate) fn encode_stream_prefix(
         delivery: &UnsettledDelivery,
         body: &Body,
         now: Instant,
@@ -539,7 +545,7 @@ impl OutgoingAddress {
         head_message.body.clear();
         let mut head = BytesMut::new();
         head_message.encode(&mut head);
-        encode_data_head(length, &mut head);
+        encode_data_header(length, &mut head);
         let total = head.len() + bytes;
         Ok((head.freeze(), total))
     }
@@ -547,7 +553,7 @@ impl OutgoingAddress {
     fn build_message(delivery: &UnsettledDelivery, now: Instant) -> Option<Message> {
         let envelope = &delivery.envelope;
         (!envelope.is_expired(now))
-            .then(|| from_envelope(envelope, &delivery.subject, delivery.failed, now))
+            .then(|| from_envelope(envelope, &delivery.subject, delivery.delivery_count, now))
     }
 
     fn reason(&self, detail: impl std::fmt::Display) -> String {

@@ -15,7 +15,8 @@ use crate::text::random_id;
 /// The smallest number of requests at which those that timed out are removed.
 const MIN_SWEEP_THRESHOLD: usize = 256;
 
-/// The open requests of one reply address: at most twice as many as its routes allow.
+/// The pending requests of one reply address. The table holds at most twice as many as its routes
+/// allow, because timed-out requests are removed in batches.
 #[derive(Debug)]
 pub(crate) struct PendingRequests {
     address: Box<str>,
@@ -53,7 +54,7 @@ impl PendingRequests {
     }
 
     /// Sets the reply address and a new correlation ID, which it returns.
-    pub(crate) fn address_request(&self, request: &mut Message) -> Box<str> {
+    pub(crate) fn set_reply_properties(&self, request: &mut Message) -> Box<str> {
         let correlation = random_id();
         request.properties.reply_to = Some(self.address.clone());
         request.properties.correlation_id = Value::String(correlation.clone());
@@ -61,7 +62,7 @@ impl PendingRequests {
     }
 
     /// Records a request that is being sent.
-    pub(crate) fn open(
+    pub(crate) fn register(
         &self,
         correlation: Box<str>,
         (completer, id): (Completer, DeliveryId),
@@ -83,7 +84,7 @@ impl PendingRequests {
     }
 
     /// Forgets a request that will get no reply.
-    pub(crate) fn close(&self, correlation: &str) {
+    pub(crate) fn remove(&self, correlation: &str) {
         self.table.lock().requests.remove(correlation);
     }
 

@@ -15,10 +15,11 @@ pub(crate) struct UnsettledDelivery {
     pub(super) subject: String,
     pub(super) owner: DeliveryOwner,
     /// The value of the `delivery-count` header.
-    pub(super) failed: u32,
-    /// How often receivers have returned it from the store.
-    pub(super) returns: u32,
-    /// The clients that settled it as `undeliverable-here`.
+    pub(super) delivery_count: u32,
+    /// How often receivers have returned the message since it was stored. It determines the
+    /// redelivery delay.
+    pub(super) return_count: u32,
+    /// The clients that settled the message as `undeliverable-here`.
     pub(super) declined_by: Vec<u64>,
     /// The table and correlation ID of a request that was sent.
     pub(super) request: Option<(Arc<PendingRequests>, Box<str>)>,
@@ -29,20 +30,20 @@ pub(crate) struct UnsettledDelivery {
 pub(super) enum DeliveryOwner {
     /// The route, which waits for the outcome.
     Route { id: DeliveryId, key: u64 },
-    /// The store of durable links. The route has released the message.
+    /// The store of durable links. The route considers the message delivered.
     Store(StoredRow),
 }
 
 /// The result of sending a message to a receiver.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum DeliveryResult {
-    /// The receiver settled it, with this outcome or none.
+    /// The receiver settled the message, with this outcome or none.
     Settled(Option<DeliveryState>),
-    /// It was never sent.
+    /// The message was never sent.
     Unsent,
-    /// The link or connection was closed in an orderly way before it was settled.
+    /// The link or connection was closed in an orderly way before the message was settled.
     Detached,
-    /// The connection failed before it was settled.
+    /// The connection failed before the message was settled.
     Lost,
 }
 
@@ -61,13 +62,13 @@ impl UnsettledDelivery {
         if self.is_stored() { self.bytes() } else { 0 }
     }
 
-    /// Builds the row to store. `place` is the listener and the address.
+    /// Builds the row to store. `location` is the listener and the address.
     pub(crate) fn row(&self, location: (&str, &str)) -> MessageRow {
         MessageRow::new(
             &self.envelope,
             &self.subject,
             location,
-            (self.failed, self.returns),
+            (self.delivery_count, self.return_count),
         )
     }
 }

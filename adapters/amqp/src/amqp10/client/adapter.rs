@@ -116,7 +116,7 @@ impl Adapter for Amqp10Broker {
         };
         Some(Subscriptions {
             filters: vec![filter.to_owned()],
-            may_read_more: false,
+            may_have_other_bindings: false,
         })
     }
 
@@ -149,13 +149,15 @@ impl Adapter for Amqp10Broker {
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
         let mut config = connector_config(spec);
-        // A running gateway must keep its links.
+        // Use another container ID, so that the probe does not take over the links of a running
+        // gateway.
         config.broker.amqp.container_id = Some(format!("{}-check", spec.settings.name));
         Box::pin(config.probe()).await
     }
 }
 
-/// Checks that a route end has either an address or a queue, and derives the queue's address.
+/// Checks that a `from` or `to` table has either an address or a queue, and derives the queue's
+/// address.
 fn resolve_address(
     address: &mut Option<String>,
     queue: Option<&str>,
@@ -167,12 +169,17 @@ fn resolve_address(
         (Some(address), None) => ("address", address),
         (None, Some(queue)) => ("queue", queue),
         (Some(_), Some(_)) => {
-            let message = "`queue` and `address` both name the same end";
+            let message = "`queue` and `address` cannot both be set";
             return out.error("E031", section.key("queue"), message, "remove one of them");
         }
         (None, None) => {
-            let help = "add `queue = \"NAME\"`, or `address` as the broker spells it";
-            return out.error("E009", section.location(), "this end has no address", help);
+            let help = "add `queue = \"NAME\"`, or `address` in the broker's syntax";
+            return out.error(
+                "E009",
+                section.location(),
+                "neither `queue` nor `address` is set",
+                help,
+            );
         }
     };
     check::length(section, key, 1..=MAX_ADDRESS, "E035", out);

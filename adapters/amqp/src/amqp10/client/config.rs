@@ -1,4 +1,4 @@
-//! The configuration tables of an AMQP 1.0 broker and its route ends.
+//! The `[[broker]]`, `from` and `to` configuration tables for AMQP 1.0.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ pub struct AmqpOptions {
     /// The container ID. Gateways with the same one take over each other's links. The default is
     /// `gateway.name` followed by the gateway's ID.
     pub container_id: Option<String>,
-    /// The silence after which the connection is closed.
+    /// How long the broker may be silent before the connection is closed.
     #[default(Time::new(30 * SECOND))]
     pub idle_timeout: Time<SECOND, HOUR>,
     /// The largest frame in either direction.
@@ -68,7 +68,7 @@ pub struct SourceConfig {
     pub queue: Option<String>,
     /// The address to receive from, in the broker's syntax.
     pub address: Option<String>,
-    /// The most unsettled deliveries.
+    /// The maximum number of unsettled deliveries.
     #[default(Count::new(128))]
     pub credit: Count<1, 65_535>,
     /// How a message's body becomes the payload.
@@ -106,11 +106,13 @@ pub struct SinkConfig {
 pub enum ReplyVia {
     /// Through an address that the broker creates for the connection.
     Dynamic,
-    /// Not at all. The requester gets an empty reply once the broker has accepted the request.
+    /// No reply is awaited. The requester gets an empty reply once the broker has accepted the
+    /// request.
     None,
 }
 
-/// A route from an address of the broker.
+/// The settings of a route that receives from a node, which is AMQP's term for a queue or topic at
+/// the broker.
 #[derive(Debug, Clone)]
 pub struct NodeSource {
     /// The route.
@@ -143,7 +145,8 @@ impl NodeSource {
     }
 }
 
-/// A route to an address of the broker.
+/// The settings of a route that sends to a node, which is AMQP's term for a queue or topic at the
+/// broker.
 #[derive(Debug, Clone)]
 pub struct NodeSink {
     /// The route. Its template makes the subject.

@@ -55,7 +55,7 @@ impl ClientError {
     }
 
     /// Converts the error into the reason for a disconnect.
-    pub(super) fn disconnect(&self) -> Disconnect {
+    pub(super) fn to_disconnect(&self) -> Disconnect {
         let (kind, reason) = match self {
             Self::Closed(Some(_)) if !self.is(Condition::ConnectionForced) => (
                 DisconnectKind::Refused,
@@ -160,7 +160,7 @@ impl BrokerConnection {
                 }
             }
             // The first session always gets channel 0, which every broker permits.
-            connection.session = connection.machine.begin().unwrap_or_default();
+            connection.session = connection.machine.begin_session().unwrap_or_default();
             Ok(connection)
         };
         with_timeout(broker.connect_timeout(), Box::pin(opened)).await
@@ -185,7 +185,7 @@ impl BrokerConnection {
     }
 
     /// Returns whether the output buffer can accept another message.
-    pub(crate) fn has_room(&mut self) -> bool {
+    pub(crate) fn has_output_capacity(&mut self) -> bool {
         self.machine.output().len() < MAX_OUTPUT_BYTES
     }
 
@@ -202,7 +202,7 @@ impl BrokerConnection {
             loop {
                 match self.next().await? {
                     Event::Attached(id, attach) if id == link => return Ok((link, attach)),
-                    Event::Detached(id) if id == link => return Err(self.detached()),
+                    Event::Detached(id) if id == link => return Err(self.take_detach_error()),
                     _ => {}
                 }
             }
@@ -221,7 +221,7 @@ impl BrokerConnection {
     }
 
     /// Returns the error for the link that was detached last.
-    pub(crate) fn detached(&mut self) -> ClientError {
+    pub(crate) fn take_detach_error(&mut self) -> ClientError {
         ClientError::Detached(self.machine.take_error())
     }
 
@@ -327,7 +327,7 @@ fn handshake_failure(broker: &Broker, error: &ClientError) -> Disconnect {
     } else if error.is(Condition::NotAllowed) || error.is(Condition::NotFound) {
         broker.bad_vhost().with_detail(error)
     } else {
-        error.disconnect()
+        error.to_disconnect()
     }
 }
 

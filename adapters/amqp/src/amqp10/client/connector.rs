@@ -40,15 +40,16 @@ pub struct Connector {
 }
 
 impl Connector {
-    /// Takes the route ends from `cx`. Nothing connects until [`run`](Self::run).
+    /// Creates the connector and takes its routes' sources and sinks from `cx`. Nothing connects
+    /// until [`run`](Self::run).
     ///
     /// # Errors
     ///
-    /// Fails if `cx` lacks one of the route ends.
+    /// Fails if `cx` lacks the source or sink of a configured route.
     pub fn new(config: ConnectorConfig, cx: &ComponentContext) -> Result<Self, RouteTableError> {
         let broker = Arc::new(config.broker);
         let metrics = Arc::new(BrokerMetrics::new(&broker.name, cx));
-        let (container_id, origin) = (broker.container_id(), broker.session());
+        let (container_id, origin) = (broker.container_id(), broker.session_ref());
         let mut endpoints = Vec::new();
         for source in config.sources {
             let receiver = NodeReader::new(source, container_id, cx, &metrics, &origin)?;

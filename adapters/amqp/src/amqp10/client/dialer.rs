@@ -12,7 +12,7 @@ use super::config::Broker;
 use super::connection::{BrokerConnection, ClientError};
 use super::routes::{NodeReader, NodeWriter, ServeEnd};
 
-/// The route end that uses a connection.
+/// The route source or sink that uses a connection.
 pub(super) enum RouteEndpoint {
     Source(Box<NodeReader>),
     Sink(Box<NodeWriter>),
@@ -39,8 +39,8 @@ pub(super) struct Dialer {
 }
 
 impl weida_net::Connector for Dialer {
-    /// The sender makes the connection fail, so that the route cleans up as after any lost
-    /// connection.
+    /// The connection, and a `watch` sender that makes it fail when an operator requests a
+    /// reconnect. The route then cleans up as after any lost connection.
     type Connection = (BrokerConnection, watch::Sender<()>);
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
@@ -90,7 +90,7 @@ impl weida_net::Connector for Dialer {
                 requested.map_or(Disconnect::SHUTDOWN, |()| Disconnect::REQUESTED)
             }
             Ok(ServeEnd::Interrupted) => {
-                let reason = "the broker ended the session over a message";
+                let reason = "the broker ended the session because of a message";
                 Disconnect::new(DisconnectKind::Refused, reason)
                     .with_retry(Retry::Now)
                     .route_only()
@@ -98,9 +98,9 @@ impl weida_net::Connector for Dialer {
             Err(_) if is_requested => Disconnect::REQUESTED,
             // The broker is reachable, and the route has already reported the link error.
             Err(error @ ClientError::Detached(_)) => {
-                error.disconnect().with_progress(true).route_only()
+                error.to_disconnect().with_progress(true).route_only()
             }
-            Err(error) => error.disconnect().with_progress(true),
+            Err(error) => error.to_disconnect().with_progress(true),
         }
     }
 

@@ -34,7 +34,10 @@ impl BodyDecoder {
     /// # Errors
     ///
     /// Returns a [`DecodeError`] if the body does not start within `message`.
-    pub fn begin(message: &mut Bytes, text_body: bool) -> Result<(Self, Bytes), DecodeError> {
+    pub fn split_leading_sections(
+        message: &mut Bytes,
+        text_body: bool,
+    ) -> Result<(Self, Bytes), DecodeError> {
         let mut reader = Reader::new(message);
         let (section, body_bytes) = loop {
             let remaining = reader.remaining();
@@ -51,8 +54,8 @@ impl BodyDecoder {
             remaining: 0,
             pending: Bytes::new(),
         };
-        let head = message.split_to(message.len().saturating_sub(body_bytes));
-        Ok((decoder, head))
+        let leading_sections = message.split_to(message.len().saturating_sub(body_bytes));
+        Ok((decoder, leading_sections))
     }
 
     /// Returns whether the payload keeps its AMQP encoding.
@@ -139,7 +142,7 @@ impl BodyDecoder {
 }
 
 /// Appends the header of a `data` section with `bytes` bytes of content.
-pub fn encode_data_head(bytes: u32, out: &mut BytesMut) {
+pub fn encode_data_header(bytes: u32, out: &mut BytesMut) {
     out.extend_from_slice(&[0x00, 0x53, 0x75, 0xb0]);
     out.extend_from_slice(&bytes.to_be_bytes());
 }

@@ -219,7 +219,7 @@ mod tests {
     #[test]
     fn an_extended_header_is_skipped() {
         let Ok(Decoded::Frame(frame)) = decode(b"\0\0\0\x0e\x03\0\0\x07xxxxhi") else {
-            panic!("a whole frame");
+            panic!("expected a complete frame");
         };
         assert_eq!((frame.channel, &*frame.body), (7, &b"hi"[..]));
     }

@@ -65,7 +65,7 @@ pub fn amqp10_message(data: &[u8]) {
 /// Returns the payload of a message whose body arrives in chunks of `part_bytes`.
 fn decode_streamed(data: &[u8], part_bytes: usize) -> Option<BytesMut> {
     let mut body = Bytes::copy_from_slice(data);
-    let (mut decoder, _head) = BodyDecoder::begin(&mut body, false).ok()?;
+    let (mut decoder, _head) = BodyDecoder::split_leading_sections(&mut body, false).ok()?;
     let mut payload = BytesMut::new();
     for part in body.chunks(part_bytes) {
         decoder.decode(body.slice_ref(part), &mut payload).ok()?;

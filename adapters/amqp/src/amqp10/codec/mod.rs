@@ -44,7 +44,7 @@ mod transfer;
 mod value;
 mod writer;
 
-pub use body_decoder::{BodyDecoder, encode_data_head};
+pub use body_decoder::{BodyDecoder, encode_data_header};
 pub use error::{Condition, DecodeError, ErrorBody};
 pub use frame::{
     Decoded, Frame, FrameError, FrameKind, ProtocolHeader, decode_frame, encode_empty,

@@ -54,7 +54,7 @@ impl AttachRejection {
 }
 
 /// The kind of link that an accepted `attach` creates.
-pub(super) enum LinkGrant {
+pub(super) enum AuthorizedLink {
     /// The client sends to this address.
     Incoming(Arc<IncomingAddress>, LinkParams),
     /// The client sends replies to requests from routes.
@@ -80,7 +80,7 @@ pub(super) struct ReceiverSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Lifetime(Option<u32>);
 
-impl LinkGrant {
+impl AuthorizedLink {
     /// Returns the address and the lifetime in seconds, if the link is durable.
     pub(super) fn durable_address(&self) -> Option<(&str, Option<u32>)> {
         match self {
@@ -98,7 +98,7 @@ pub(super) fn authorize_attach(
     shared: &ListenerShared,
     identity: &ClientIdentity,
     attach: &Attach,
-) -> Result<LinkGrant, AttachRejection> {
+) -> Result<AuthorizedLink, AttachRejection> {
     if attach.name.len() > MAX_NAME {
         return Err(AttachRejection::over_limit("link name is too long"));
     }
@@ -108,7 +108,7 @@ pub(super) fn authorize_attach(
     }
 }
 
-fn unsupported(description: &str) -> Result<LinkGrant, AttachRejection> {
+fn unsupported(description: &str) -> Result<AuthorizedLink, AttachRejection> {
     let (cause, condition) = (RefusedCause::Unsupported, Condition::NotImplemented);
     Err(AttachRejection::new(cause, condition, description))
 }
@@ -118,7 +118,7 @@ fn authorize_sender(
     shared: &ListenerShared,
     identity: &ClientIdentity,
     attach: &Attach,
-) -> Result<LinkGrant, AttachRejection> {
+) -> Result<AuthorizedLink, AttachRejection> {
     // Even an empty `unsettled` map requests resumption.
     let is_resuming = attach.unsettled.is_some();
     let requested_durability = attach.target.as_ref().map_or(0, durability);
@@ -152,7 +152,7 @@ fn authorize_sender(
         Some(Target::Node { address: None, .. })
             if shared.config.options.amqp.anonymous_relay || has_request_routes =>
         {
-            return Ok(LinkGrant::Relay(params(Target::node(None))));
+            return Ok(AuthorizedLink::Relay(params(Target::node(None))));
         }
         Some(Target::Node { address, .. }) => address.as_deref(),
         None => None,
@@ -162,7 +162,7 @@ fn authorize_sender(
     };
     if has_request_routes && *address == *shared.requests.address() {
         let target = Target::node(Some(address));
-        return Ok(LinkGrant::IncomingReplies(params(target)));
+        return Ok(AuthorizedLink::IncomingReplies(params(target)));
     }
     let found = shared.find_incoming(address).map(|(_, incoming)| incoming);
     let incoming = check_access(shared, identity, address, attach.role, found)?;
@@ -178,7 +178,7 @@ fn authorize_sender(
         credit: incoming.config.table.credit.as_u32(),
         ..params(target)
     };
-    Ok(LinkGrant::Incoming(Arc::clone(incoming), params))
+    Ok(AuthorizedLink::Incoming(Arc::clone(incoming), params))
 }
 
 /// Authorizes a link on which the client receives.
@@ -186,7 +186,7 @@ fn authorize_receiver(
     shared: &ListenerShared,
     identity: &ClientIdentity,
     attach: &Attach,
-) -> Result<LinkGrant, AttachRejection> {
+) -> Result<AuthorizedLink, AttachRejection> {
     let is_resuming = attach.unsettled.is_some();
     let Some(source) = &attach.source else {
         return unsupported("a receiving link requires a source");
@@ -219,7 +219,7 @@ fn authorize_receiver(
             dynamic: true,
             ..Source::default()
         };
-        return Ok(LinkGrant::OutgoingReplies(address, params(source)));
+        return Ok(AuthorizedLink::OutgoingReplies(address, params(source)));
     }
     let address = source.address.as_deref().unwrap_or_default();
     let mut candidates = shared.outgoing.iter();
@@ -270,7 +270,7 @@ fn authorize_receiver(
         topics,
         lifetime,
     };
-    Ok(LinkGrant::Outgoing(spec, params(response)))
+    Ok(AuthorizedLink::Outgoing(spec, params(response)))
 }
 
 /// Returns `found` if the address exists and the client may use it. The two errors are identical

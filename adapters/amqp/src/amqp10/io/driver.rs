@@ -158,7 +158,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             if self.connection.is_closed() {
                 let until = Instant::now() + CLOSE_TIMEOUT;
                 self.close_deadline.get_or_insert(until);
-            } else if drain_deadline.is_some() && self.is_done() {
+            } else if drain_deadline.is_some() && self.is_idle() {
                 self.close_forced("the gateway is shutting down", CloseReason::Shutdown);
                 continue;
             }
@@ -167,7 +167,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             {
                 // Send the available messages before draining the remaining credit.
                 let next = match drain_deadline {
-                    // An exhausted cooperative budget must not look like an empty route.
+                    // `unconstrained` keeps tokio's cooperative budget from making a route with
+                    // messages look empty.
                     None => unconstrained(poll_fn(|cx| self.outgoing.poll_next(SendMode::All, cx)))
                         .now_or_never(),
                     Some(_) => None,
@@ -258,7 +259,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         if handshake_permit.is_none() {
             self.shared.metrics.sessions.dec();
         }
-        // Only a connection that failed can point to a poison message.
+        // Only a connection that failed suggests that one of its unsettled messages is a poison
+        // message.
         let result = match close_reason {
             CloseReason::Client | CloseReason::Shutdown | CloseReason::Admin => {
                 DeliveryResult::Detached
@@ -268,7 +270,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             }
         };
         self.outgoing.detach_all(&result, &self.shared);
-        // Other connections may now take over its links, once their pending writes complete.
+        // Other connections may now take over this one's links, once their pending store writes
+        // complete.
         self.attaches.release_all();
 
         // Bounded, so that a client that does not read cannot delay the task.
@@ -306,7 +309,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     }
 
     /// Returns whether no delivery is in flight in either direction.
-    fn is_done(&self) -> bool {
+    fn is_idle(&self) -> bool {
         self.incoming.as_ref().is_none_or(IncomingLinks::is_idle) && self.outgoing.unsettled() == 0
     }
 
@@ -423,7 +426,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Event::Credit(_) | Event::SessionEnded => {}
             Event::Settled(link, id, state) => {
                 self.outgoing
-                    .settled(link, id, &DeliveryResult::Settled(state));
+                    .on_settled(link, id, &DeliveryResult::Settled(state));
             }
             Event::Detached(link) => {
                 let is_closed = self.connection.is_link_closed(link);

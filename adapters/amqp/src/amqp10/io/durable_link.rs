@@ -13,7 +13,7 @@ use crate::amqp10::state::{DeliveryTag, LinkId};
 use crate::amqp10::termini::{Attachment, LinkLease, StoredMessage, StoredRow};
 
 /// The maximum number of messages per link that are being stored or wait for credit.
-const MAX_AHEAD: usize = 128;
+const MAX_QUEUED_MESSAGES: usize = 128;
 /// The size of an entry in the `unsettled` map: a delivery tag and a null state.
 const ENTRY_BYTES: usize = 11;
 /// The allowance for the other fields of an `attach` frame.
@@ -89,7 +89,7 @@ impl DurableLink {
         stored: Vec<StoredMessage>,
         remote: RemoteUnsettled<'_>,
         generation: u64,
-        mut settled: impl FnMut(UnsettledDelivery, &DeliveryResult),
+        mut on_settled: impl FnMut(UnsettledDelivery, &DeliveryResult),
     ) -> (Self, LocalUnsettled) {
         let remote_states = remote.unsettled.map(parse_unsettled);
         let mut ready = VecDeque::new();
@@ -110,7 +110,7 @@ impl DurableLink {
             };
             match remote_state {
                 Some(Some(disposition)) => {
-                    settled(delivery, disposition);
+                    on_settled(delivery, disposition);
                     ready.push_back(ReadyTransfer::Settle(tag));
                 }
                 // Absence from an incomplete map proves nothing, so the message stays in the store.
@@ -139,7 +139,7 @@ impl DurableLink {
     /// Returns whether the link can accept another message from its route, given its `credit`.
     pub(super) fn can_accept(&self, credit: u32) -> bool {
         let queued = self.ready.len() + self.writing;
-        !self.is_incomplete && queued < MAX_AHEAD && queued < credit as usize
+        !self.is_incomplete && queued < MAX_QUEUED_MESSAGES && queued < credit as usize
     }
 
     /// Starts to store a message.

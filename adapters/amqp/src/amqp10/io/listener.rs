@@ -66,7 +66,7 @@ pub(crate) async fn accept(
                         .count_rejection(RefusedOp::Connect, RefusedCause::Limit);
                     continue;
                 };
-                let connection = drive(
+                let connection = run_connection(
                     Arc::clone(&shared),
                     tls.as_ref().map(ServerTls::acceptor),
                     socket,
@@ -115,7 +115,7 @@ pub(crate) async fn accept(
 }
 
 /// Runs one connection, from the TLS handshake until it closes.
-async fn drive(
+async fn run_connection(
     shared: Arc<ListenerShared>,
     tls: Option<TlsAcceptor>,
     socket: TcpStream,

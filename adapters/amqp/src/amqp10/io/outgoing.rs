@@ -1,4 +1,5 @@
-//! The links on which one client receives.
+//! The links on which one client receives: polls their addresses in round-robin order, sends the
+//! messages and tracks their settlement.
 
 mod durable;
 mod streams;
@@ -72,8 +73,8 @@ pub(super) struct OutgoingLinks {
     replies: HashMap<Box<str>, LinkId>,
     /// The messages that the client has not settled.
     in_flight: InFlight,
-    /// Bytes of messages that are in the store or being written to it. The others count toward
-    /// their route's buffer.
+    /// The bytes of messages that are in the store or being written to it. Other messages count
+    /// toward their route's buffer.
     stored_bytes: usize,
     /// The link that got the last message, for round-robin scheduling.
     last: Option<LinkId>,
@@ -230,8 +231,9 @@ impl OutgoingLinks {
         };
         self.last_generation += 1;
         let (client, ownership) = (self.client, (lease, attachment));
-        let settled =
-            |delivery, disposition: &DeliveryResult| source.settled(delivery, disposition, client);
+        let settled = |delivery, disposition: &DeliveryResult| {
+            source.on_settled(delivery, disposition, client)
+        };
         let (durable, unsettled) = DurableLink::new(
             Arc::clone(&source),
             ownership,
@@ -273,7 +275,7 @@ impl OutgoingLinks {
         for key in keys {
             let entry = self.remove_in_flight(key);
             if let Some((source, delivery)) = entry.filter(|_| !is_retained) {
-                source.settled(delivery, disposition, self.client);
+                source.on_settled(delivery, disposition, self.client);
             }
         }
         match state.feed {
@@ -285,7 +287,7 @@ impl OutgoingLinks {
                         && is_closed
                     {
                         let source = &durable.address;
-                        source.settled(*delivery, &DeliveryResult::Unsent, self.client);
+                        source.on_settled(*delivery, &DeliveryResult::Unsent, self.client);
                     }
                 }
                 durable.address.detach(self.client);
@@ -465,7 +467,7 @@ impl OutgoingLinks {
             return source.reject_too_large(delivery, message.len());
         }
         let Some(id) = connection.send(link, message, source.is_presettled()) else {
-            return source.settled(delivery, &DeliveryResult::Unsent, self.client);
+            return source.on_settled(delivery, &DeliveryResult::Unsent, self.client);
         };
         shared.metrics.sent.inc();
         if source.is_presettled() {
@@ -476,10 +478,10 @@ impl OutgoingLinks {
     }
 
     /// Handles the client's disposition of a delivery.
-    pub(super) fn settled(&mut self, link: LinkId, id: u32, disposition: &DeliveryResult) {
-        self.streams.settled(link, id, disposition);
+    pub(super) fn on_settled(&mut self, link: LinkId, id: u32, disposition: &DeliveryResult) {
+        self.streams.on_settled(link, id, disposition);
         if let Some((source, delivery)) = self.remove_in_flight((link, id)) {
-            source.settled(delivery, disposition, self.client);
+            source.on_settled(delivery, disposition, self.client);
         }
     }
 

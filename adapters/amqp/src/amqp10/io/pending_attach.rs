@@ -1,5 +1,5 @@
-//! Acquires a link before its `attach` is answered: waits until its previous connection releases
-//! it, then loads its stored messages.
+//! Acquires a link before the response to its `attach` is sent: waits until the link's previous
+//! connection releases it, then loads its stored messages.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use weida_bridge::metrics::RefusedCause;
 use weida_bridge::{BoxFuture, Principal};
 
-use super::attach::{AttachRejection, LinkGrant};
+use super::attach::{AttachRejection, AuthorizedLink};
 use super::durable_link::LocalUnsettled;
 use super::shared::ListenerShared;
 use crate::amqp10::codec::{Attach, Condition, Role};
@@ -45,7 +45,7 @@ pub(super) struct AcquiredLink {
 pub(super) struct CompletedAttach {
     pub(super) link: LinkId,
     pub(super) attach: Box<Attach>,
-    pub(super) grant: LinkGrant,
+    pub(super) authorized: AuthorizedLink,
     pub(super) acquired: Result<AcquiredLink, AttachRejection>,
 }
 
@@ -73,7 +73,7 @@ pub(super) struct AttachTracker {
     pending: BTreeMap<LinkId, (u64, Option<TerminusRef>)>,
     /// Pending attaches whose links the client has closed.
     closed: BTreeMap<u64, Option<TerminusRef>>,
-    next: u64,
+    last_number: u64,
     attachments: BTreeMap<LinkId, Arc<Attachment>>,
 }
 
@@ -82,7 +82,7 @@ impl AttachTracker {
     /// otherwise [`next`](Self::next) returns it.
     pub(super) fn acquire(
         &mut self,
-        (link, attach, grant): (LinkId, Box<Attach>, LinkGrant),
+        (link, attach, authorized): (LinkId, Box<Attach>, AuthorizedLink),
         shared: &Arc<ListenerShared>,
         (principal, container_id): (&Principal, &str),
         peer_addr: SocketAddr,
@@ -93,7 +93,7 @@ impl AttachTracker {
             container_id: container_id.into(),
             name: attach.name.clone(),
             role: attach.role,
-            durable_spec: grant
+            durable_spec: authorized
                 .durable_address()
                 .map(|(address, lifetime_secs)| DurableSpec {
                     address: strip_slash(address).into(),
@@ -112,7 +112,7 @@ impl AttachTracker {
         let complete = move |acquired| CompletedAttach {
             link,
             attach,
-            grant,
+            authorized,
             acquired,
         };
         // Usually there is nothing to wait for.
@@ -123,8 +123,8 @@ impl AttachTracker {
             let text = "too many attach requests in progress; try again later";
             return Some(complete(Err(AttachRejection::over_limit(text))));
         }
-        self.next += 1;
-        let number = self.next;
+        self.last_number += 1;
+        let number = self.last_number;
         self.pending.insert(link, (number, terminus));
         let completed = async move { (number, complete(acquiring.await)) };
         self.in_progress.push(Box::pin(completed));

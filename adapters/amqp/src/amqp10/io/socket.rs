@@ -41,6 +41,21 @@ impl AsyncRead for QuickAck {
     }
 }
 
+/// Writes part of `out`, or flushes if `out` is empty.
+///
+/// # Cancel safety
+///
+/// This function is cancel safe.
+pub(crate) async fn write_or_flush<W: AsyncWrite + Unpin>(
+    write: &mut W,
+    out: &mut BytesMut,
+) -> io::Result<usize> {
+    match out.is_empty() {
+        true => write.flush().await.map(|()| 0),
+        false => write.write_buf(out).await,
+    }
+}
+
 #[cfg(test)]
 #[cfg(target_os = "linux")]
 mod tests {
@@ -61,20 +76,5 @@ mod tests {
             socket.read_u8().await.unwrap();
             assert!(socket.reader().0.as_ref().quickack().unwrap());
         }
-    }
-}
-
-/// Writes part of `out`, or flushes if `out` is empty.
-///
-/// # Cancel safety
-///
-/// This function is cancel safe.
-pub(crate) async fn write_or_flush<W: AsyncWrite + Unpin>(
-    write: &mut W,
-    out: &mut BytesMut,
-) -> io::Result<usize> {
-    match out.is_empty() {
-        true => write.flush().await.map(|()| 0),
-        false => write.write_buf(out).await,
     }
 }

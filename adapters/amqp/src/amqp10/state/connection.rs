@@ -166,8 +166,8 @@ impl Connection {
         }
     }
 
-    /// Consumes `input` until an event occurs. Returns `None` if more bytes are needed, or if a
-    /// login has not been answered yet.
+    /// Consumes `input` until an event occurs. Returns `None` if more bytes are needed, or if the
+    /// caller has not finished a login yet.
     ///
     /// # Errors
     ///
@@ -257,11 +257,11 @@ impl Connection {
             .filter(|(channel, _)| Some(**channel) != except);
         let live = others.filter(|(_, session)| !session.ending);
         // On a dialed connection, only sessions with a receiving link get transfers.
-        let receives = |session: &&Session| {
+        let has_receiving_link = |session: &&Session| {
             let mut links = session.links.values();
             self.client.is_none() || links.any(|link| matches!(link, Link::Receiver(_)))
         };
-        let live = live.map(|(_, session)| session).filter(receives);
+        let live = live.map(|(_, session)| session).filter(has_receiving_link);
         live.map(Session::window_bytes).sum()
     }
 
@@ -544,8 +544,8 @@ impl Connection {
             return;
         };
         for (handle, link) in std::mem::take(&mut session.links) {
-            // The caller is already handling a peer's pending attach. `on_client_session` reports
-            // our own.
+            // A pending attach from the peer is reported, because the caller is already handling
+            // it. `on_client_session` reports the pending attaches that we sent.
             let is_pending = matches!(link, Link::Attaching { .. }) && self.client.is_none();
             if is_pending || matches!(link, Link::Receiver(_) | Link::Sender(_)) {
                 let link = LinkId { channel, handle };

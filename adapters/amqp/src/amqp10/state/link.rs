@@ -93,7 +93,7 @@ pub(super) enum Link {
         role: Role,
         max_message_bytes: u64,
         /// The sender's `initial-delivery-count`.
-        count: u32,
+        delivery_count: u32,
     },
     /// We are the receiver.
     Receiver(ReceiverLink),
@@ -108,7 +108,7 @@ pub(super) enum Link {
 pub(super) struct ReceiverLink {
     pub(super) name: Box<str>,
     /// The link's `delivery-count`.
-    pub(super) count: u32,
+    pub(super) delivery_count: u32,
     /// The remaining link credit.
     pub(super) credit: u32,
     /// The number of deliveries that the caller has not settled.
@@ -165,10 +165,10 @@ pub(super) enum TransferResult {
 pub(super) struct LinkError(pub(super) Condition, pub(super) &'static str);
 
 impl ReceiverLink {
-    pub(super) fn new(name: Box<str>, count: u32, params: &LinkParams) -> Self {
+    pub(super) fn new(name: Box<str>, delivery_count: u32, params: &LinkParams) -> Self {
         Self {
             name,
-            count,
+            delivery_count,
             credit: params.credit,
             unsettled: 0,
             window: params.credit,
@@ -203,7 +203,7 @@ impl ReceiverLink {
     ) -> Result<TransferResult, LinkError> {
         let mut partial = match self.partial.take() {
             Some(partial) => partial,
-            None => self.begin(transfer)?,
+            None => self.begin_delivery(transfer)?,
         };
         if transfer.aborted {
             return Ok(match partial.streamed_bytes {
@@ -316,7 +316,7 @@ impl ReceiverLink {
             .is_some()
     }
 
-    fn begin(&mut self, transfer: &Transfer) -> Result<PartialMessage, LinkError> {
+    fn begin_delivery(&mut self, transfer: &Transfer) -> Result<PartialMessage, LinkError> {
         let may_overdraw =
             self.tolerates_overdraft && self.unsettled < self.window.saturating_mul(2);
         if self.credit == 0 && !may_overdraw {
@@ -333,7 +333,7 @@ impl ReceiverLink {
             return Err(LinkError(Condition::InvalidField, description));
         };
         self.credit = self.credit.saturating_sub(1);
-        self.count = self.count.wrapping_add(1);
+        self.delivery_count = self.delivery_count.wrapping_add(1);
         Ok(PartialMessage {
             id,
             settled: false,
@@ -382,7 +382,7 @@ impl ReceiverLink {
 #[derive(Debug)]
 pub(super) struct SenderLink {
     pub(super) name: Box<str>,
-    pub(super) count: u32,
+    pub(super) delivery_count: u32,
     pub(super) credit: u32,
     /// Whether the receiver has requested a drain.
     pub(super) drain: bool,
@@ -408,7 +408,7 @@ impl SenderLink {
     pub(super) const fn new(name: Box<str>, max_message_bytes: u64) -> Self {
         Self {
             name,
-            count: 0,
+            delivery_count: 0,
             credit: 0,
             drain: false,
             unsettled: 0,
@@ -420,7 +420,9 @@ impl SenderLink {
     /// Applies the receiver's credit, which is relative to its `delivery-count`.
     pub(super) fn grant(&mut self, flow: &Flow) {
         // Deliveries that the receiver has not seen yet have already used some of the credit.
-        let in_flight = self.count.wrapping_sub(flow.delivery_count.unwrap_or(0));
+        let in_flight = self
+            .delivery_count
+            .wrapping_sub(flow.delivery_count.unwrap_or(0));
         let credit = flow.link_credit.unwrap_or(0);
         self.credit = match i32::try_from(in_flight) {
             Ok(_) => credit.saturating_sub(in_flight),

@@ -38,7 +38,7 @@ pub(super) struct Session {
     /// The expected size of the transfers in the current window.
     expected_frame: usize,
     next_outgoing: u32,
-    next_own_delivery: u32,
+    next_outgoing_delivery: u32,
     /// The number of transfers that the peer can receive.
     remote_window: u32,
     /// The range of accepted deliveries whose disposition has not been sent.
@@ -46,7 +46,7 @@ pub(super) struct Session {
     /// The `flow` frames for links whose attach is pending, by handle.
     pub(super) early_flows: BTreeMap<u32, Flow>,
     /// Whether all local receivers use the settle mode `first`.
-    pub(super) receiver_first: bool,
+    pub(super) receivers_settle_first: bool,
 }
 
 impl Session {
@@ -69,11 +69,11 @@ impl Session {
             largest_frame: 0,
             expected_frame: largest_frame,
             next_outgoing: 0,
-            next_own_delivery: 0,
+            next_outgoing_delivery: 0,
             remote_window: begin.incoming_window,
             accepted: None,
             early_flows: BTreeMap::new(),
-            receiver_first: true,
+            receivers_settle_first: true,
         }
     }
 
@@ -180,8 +180,8 @@ impl Session {
     /// Sends the flow state of the session and one link.
     pub(super) fn write_link_flow(&self, handle: u32, out: &mut BytesMut) {
         let (count, credit, drain) = match self.links.get(&handle) {
-            Some(Link::Receiver(link)) => (link.count, link.granted(), false),
-            Some(Link::Sender(link)) => (link.count, link.credit, link.drain),
+            Some(Link::Receiver(link)) => (link.delivery_count, link.granted(), false),
+            Some(Link::Sender(link)) => (link.delivery_count, link.credit, link.drain),
             _ => return self.write(&Performative::Flow(self.flow()), out),
         };
         let flow = Flow {
@@ -247,7 +247,7 @@ impl Session {
             role,
             first,
             last: (last != first).then_some(last),
-            settled: role == Role::Sender || self.receiver_first,
+            settled: role == Role::Sender || self.receivers_settle_first,
             state: Some(state),
         };
         self.write(&Performative::Disposition(disposition), out);
@@ -265,10 +265,10 @@ impl Session {
             return None;
         };
         link.credit = link.credit.checked_sub(1)?;
-        link.count = link.count.wrapping_add(1);
-        let id = self.next_own_delivery;
+        link.delivery_count = link.delivery_count.wrapping_add(1);
+        let id = self.next_outgoing_delivery;
         // A message has one delivery ID, regardless of its number of frames.
-        self.next_own_delivery = id.wrapping_add(1);
+        self.next_outgoing_delivery = id.wrapping_add(1);
         if !settled {
             link.unsettled += 1;
             self.unsettled.insert(id, handle);

@@ -22,7 +22,7 @@ struct AttachmentState {
     /// The address of the connection that requested a takeover.
     takeover_by: OnceLock<SocketAddr>,
     /// Notifies the owning connection of a takeover request.
-    holder: Arc<Notify>,
+    takeover_notify: Arc<Notify>,
     /// Cancelled when the link is released.
     released: CancellationToken,
 }
@@ -36,17 +36,12 @@ pub(crate) struct Attachment {
 }
 
 impl Attachments {
-    /// Acquires a link, and waits for its current owner to release it. `holder` is notified when
-    /// another connection requests the link in turn.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the link is not acquired, but its previous owner may still lose
-    /// it.
+    /// Acquires a link, and waits for its current owner to release it. `takeover_notify` is
+    /// notified when another connection requests the link in turn.
     pub(crate) async fn acquire(
         self: &Arc<Self>,
         key: LinkKey,
-        holder: &Arc<Notify>,
+        takeover_notify: &Arc<Notify>,
         peer_addr: SocketAddr,
     ) -> Attachment {
         loop {
@@ -55,7 +50,7 @@ impl Attachments {
                 Entry::Vacant(vacant) => {
                     let state = vacant.insert(Arc::new(AttachmentState {
                         takeover_by: OnceLock::new(),
-                        holder: Arc::clone(holder),
+                        takeover_notify: Arc::clone(takeover_notify),
                         released: CancellationToken::new(),
                     }));
                     return Attachment {
@@ -67,7 +62,7 @@ impl Attachments {
             };
             // Only the first requester is recorded.
             let _: Result<(), SocketAddr> = older.takeover_by.set(peer_addr);
-            older.holder.notify_one();
+            older.takeover_notify.notify_one();
             older.released.cancelled().await;
         }
     }

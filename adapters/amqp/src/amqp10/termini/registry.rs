@@ -55,7 +55,7 @@ struct RegistryState {
     /// The IDs of the termini in `links`.
     ids: HashSet<TerminusId>,
     /// The number of the most recent link.
-    next: u64,
+    last_link_number: u64,
 }
 
 #[derive(Debug)]
@@ -246,8 +246,9 @@ impl TerminusRegistry {
             key: request.key,
             id: row.id,
             location: Arc::new((row.listener.clone(), row.address.clone())),
-            // Derive numbers from the clock, so that tags are not reused after a restart.
-            next: rows::now_millis() << 16,
+            // Derive message numbers from the clock, so that delivery tags are not reused after a
+            // restart.
+            next_message_number: rows::now_millis() << 16,
             is_closed: is_new,
         };
         let key = request.key.row();
@@ -262,12 +263,13 @@ impl TerminusRegistry {
             false => self.messages(row.id).await.map_err(OpenError::Store)?,
         };
         if let Some(last) = loaded.last() {
-            lease.next = lease.next.max(last.number + 1);
+            lease.next_message_number = lease.next_message_number.max(last.number + 1);
         }
         Ok((lease, loaded))
     }
 
-    /// Loads all messages of a terminus that are not checked out.
+    /// Loads all messages of a terminus that are not checked out, that is, not already held in
+    /// memory.
     async fn messages(&self, id: TerminusId) -> Result<Vec<StoredMessage>, StoreError> {
         let mut messages = Vec::new();
         let mut range = id.messages();
@@ -542,13 +544,13 @@ impl RegistryState {
         expires_at: Option<Instant>,
         is_attached: bool,
     ) {
-        self.next += 1;
+        self.last_link_number += 1;
         self.ids.insert(row.id);
         let terminus = Terminus {
             row,
             expires_at,
             is_attached,
-            number: self.next,
+            number: self.last_link_number,
         };
         self.links.insert(link, terminus);
     }
@@ -605,7 +607,7 @@ pub(crate) struct LinkLease {
     key: LinkKey,
     id: TerminusId,
     location: Arc<AddressKey>,
-    next: u64,
+    next_message_number: u64,
     is_closed: bool,
 }
 
@@ -615,8 +617,8 @@ impl LinkLease {
         &mut self,
         message: impl FnOnce((&str, &str)) -> MessageRow,
     ) -> (u64, BoxFuture<'static, Result<StoredRow, StoreError>>) {
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_message_number;
+        self.next_message_number += 1;
         let key = self.id.message(number);
         let (listener, address) = &*self.location;
         let value = rows::seal(&key, &message((&**listener, &**address)));

@@ -116,12 +116,14 @@ fn build_key(table: u8, parts: &[&[u8]]) -> Bytes {
     key.freeze()
 }
 
+/// Serializes a row, with the format version and a checksum.
 pub(super) fn seal<T: Serialize>(key: &[u8], row: &T) -> Bytes {
-    record::seal(key, VERSION, row)
+    record::encode(key, VERSION, row)
 }
 
+/// Verifies and deserializes a row that [`seal`] wrote.
 pub(super) fn open<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
-    record::open(key, VERSION, value)
+    record::decode(key, VERSION, value)
 }
 
 /// A stored terminus. The key is a hash, so the names are repeated here.
@@ -159,7 +161,7 @@ pub(crate) struct MessageRow {
     /// The topic in weida syntax.
     #[serde(rename = "t")]
     topic: String,
-    /// The subject to send it with. Earlier builds did not store one.
+    /// The subject to send the message with. Earlier versions did not store one.
     #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
     pub(super) subject: Option<String>,
     #[serde(rename = "p")]
@@ -173,7 +175,7 @@ pub(crate) struct MessageRow {
     expires_at: Option<u64>,
     #[serde(rename = "m", default, skip_serializing_if = "Vec::is_empty")]
     meta: Vec<(Box<str>, Box<str>)>,
-    /// The type code of each header. Earlier builds stored types as headers.
+    /// The type code of each header. Earlier versions stored types as separate headers.
     #[serde(rename = "y", default, skip_serializing_if = "Vec::is_empty")]
     meta_types: Vec<u8>,
     #[serde(rename = "v", default, skip_serializing_if = "Vec::is_empty")]

@@ -1,4 +1,7 @@
-//! Stores the messages of durable links, tracks which are checked out, and batches writes.
+//! Stores the messages of durable links and batches writes.
+//!
+//! A stored message is "checked out" while a [`StoredRow`] handle to it exists. Scans skip such
+//! messages, so that none is delivered twice.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Sources, their backlogs, and admission into the route.
+//! Admission control: moves messages from each source's backlog into the route's memory or spool,
+//! and applies the `overflow` policy when the route is full.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,7 +20,8 @@ enum Admission {
     Wait,
     /// Queue it in memory.
     Queue,
-    /// Write it to the spool, because its key is parked or because the whole route spills.
+    /// Write it to the spool, either because its ordering key is blocked or because the route
+    /// spools all messages.
     Spill { whole_route: bool },
     /// Finish it at once.
     Finish(Outcome),
@@ -47,14 +49,14 @@ impl RouteCore {
     pub(crate) fn remove_source(&mut self, id: SourceId, now: Instant) {
         self.blocked.retain(|other| *other != id);
         let source = self.sources.remove(id);
-        for offer in source.backlog {
-            if !offer.envelope.redeliverable {
-                let lost = Outcome::Dropped(self.backlog_loss());
-                self.discard(offer.envelope.payload.len(), &lost, now);
+        for message in source.backlog {
+            if !message.envelope.redeliverable {
+                let lost = Outcome::Dropped(self.backlog_drop_cause());
+                self.discard(message.envelope.payload.len(), &lost, now);
             }
         }
-        for offer in source.requests {
-            self.finish_request(&offer, &Outcome::Unavailable, now);
+        for message in source.requests {
+            self.finish_request(&message, &Outcome::Unavailable, now);
         }
         if source.entries > 0 {
             for (_, entry) in &mut self.entries {
@@ -64,7 +66,7 @@ impl RouteCore {
     }
 
     /// Moves `batch` to the end of a source's backlog, and admits what fits.
-    pub(crate) fn offer(
+    pub(crate) fn append_to_backlog(
         &mut self,
         id: SourceId,
         batch: &mut VecDeque<PendingMessage>,
@@ -76,7 +78,7 @@ impl RouteCore {
         self.advance_clock(now);
         self.last_input = Some(now);
         let source = &mut self.sources[id];
-        source.backlog_bytes += batch.iter().map(|offer| offer.size).sum::<usize>();
+        source.backlog_bytes += batch.iter().map(|message| message.size).sum::<usize>();
         if source.backlog.is_empty() {
             std::mem::swap(&mut source.backlog, batch);
             self.blocked.push_back(id);
@@ -114,31 +116,31 @@ impl RouteCore {
         self.counters.finish(payload_bytes, outcome);
     }
 
-    /// Drops the messages of a backlog that no window of the source limits, except the first
-    /// `keep`.
+    /// Drops the at-most-once messages in a backlog, which the source's flow control does not
+    /// limit, except the first `keep`.
     pub(crate) fn shed(&mut self, id: SourceId, keep: usize, now: Instant) -> usize {
         let at_most_once = self.settings.at_most_once;
         let is_request = self.settings.requests.is_some();
         let mut seen = 0;
-        let shed = self.remove_from_backlog(id, |offer| {
-            let may_drop = match offer.tag {
+        let shed = self.remove_from_backlog(id, |message| {
+            let may_drop = match message.tag {
                 // A request has a tag for its reply, even if it is not acknowledged.
-                Some(_) => is_request && offer.envelope.at_most_once,
-                None => at_most_once || offer.envelope.at_most_once,
+                Some(_) => is_request && message.envelope.at_most_once,
+                None => at_most_once || message.envelope.at_most_once,
             };
             seen += usize::from(may_drop);
             may_drop && seen > keep
         });
         let outcome = Outcome::Dropped(DropCause::QueueFull);
-        for offer in &shed {
-            self.discard(offer.envelope.payload.len(), &outcome, now);
-            self.report(id, offer, AckAction::Acknowledge, outcome.clone());
+        for message in &shed {
+            self.discard(message.envelope.payload.len(), &outcome, now);
+            self.report(id, message, AckAction::Acknowledge, outcome.clone());
         }
         shed.len()
     }
 
-    /// Returns to a source the messages that it can redeliver. `batch` holds those that it has not
-    /// offered yet.
+    /// Returns to a source the messages that it can redeliver. `batch` holds those that the source
+    /// has not handed to the route yet.
     pub(crate) fn recall(
         &mut self,
         id: SourceId,
@@ -149,7 +151,7 @@ impl RouteCore {
         if source.backlog.is_empty() {
             self.blocked.push_back(id);
         }
-        source.backlog_bytes += batch.iter().map(|offer| offer.size).sum::<usize>();
+        source.backlog_bytes += batch.iter().map(|message| message.size).sum::<usize>();
         source.backlog.append(batch);
 
         let is_recalled = |entry: &Entry| {
@@ -162,7 +164,7 @@ impl RouteCore {
                 State::Queued | State::DeadLettering if probes.contains(&index) => {
                     self.acknowledge(index, AckAction::Requeue, Outcome::Unavailable, now);
                 }
-                // Later messages of its key may already have rows, and would overtake it.
+                // Later messages of its key may already be in the spool, and would overtake it.
                 State::Queued if entry.row == Row::Pending => {}
                 State::Queued => {
                     self.dequeue(index, now);
@@ -172,13 +174,14 @@ impl RouteCore {
                 State::Spilling | State::DeadLettering => {}
             }
         }
-        for offer in self.remove_from_backlog(id, |offer| offer.envelope.redeliverable) {
-            self.report(id, &offer, AckAction::Requeue, Outcome::Unavailable);
+        for message in self.remove_from_backlog(id, |message| message.envelope.redeliverable) {
+            self.report(id, &message, AckAction::Requeue, Outcome::Unavailable);
         }
     }
 
-    /// Returns the messages that a route keeps while it is suspended for a stall. Retrying them is
-    /// the only way to detect that the stall has ended, which justifies a possible duplicate.
+    /// Returns the messages that the route keeps as probes while it is suspended because the
+    /// destination stalled. Retrying them is the only way to detect that the stall has ended, which
+    /// justifies a possible duplicate.
     fn probes(&self) -> Vec<usize> {
         if !self.outage.is_stalled() {
             return Vec::new();
@@ -200,9 +203,9 @@ impl RouteCore {
     ) -> VecDeque<PendingMessage> {
         let source = &mut self.sources[id];
         let backlog = std::mem::take(&mut source.backlog).into_iter();
-        let (removed, remaining): (VecDeque<_>, _) = backlog.partition(|offer| remove(offer));
+        let (removed, remaining): (VecDeque<_>, _) = backlog.partition(|message| remove(message));
         source.backlog = remaining;
-        source.backlog_bytes -= removed.iter().map(|offer| offer.size).sum::<usize>();
+        source.backlog_bytes -= removed.iter().map(|message| message.size).sum::<usize>();
         if source.backlog.is_empty() {
             self.blocked.retain(|other| *other != id);
         }
@@ -213,11 +216,11 @@ impl RouteCore {
     fn report(
         &mut self,
         id: SourceId,
-        offer: &PendingMessage,
+        message: &PendingMessage,
         action: AckAction,
         outcome: Outcome,
     ) {
-        if let Some(tag) = offer.tag {
+        if let Some(tag) = message.tag {
             self.sources[id].acks.push(Ack {
                 tag,
                 action,
@@ -226,7 +229,7 @@ impl RouteCore {
         }
     }
 
-    fn backlog_loss(&self) -> DropCause {
+    fn backlog_drop_cause(&self) -> DropCause {
         match self.phase {
             Phase::Running => DropCause::QueueFull,
             Phase::Draining | Phase::Closed => DropCause::Shutdown,
@@ -252,24 +255,24 @@ impl RouteCore {
                 return;
             }
             let source = &mut self.sources[id];
-            let Some(offer) = source.backlog.pop_front() else {
+            let Some(message) = source.backlog.pop_front() else {
                 self.blocked.pop_front();
                 continue;
             };
-            source.backlog_bytes -= offer.size;
+            source.backlog_bytes -= message.size;
             if source.backlog.is_empty() {
                 self.blocked.pop_front();
             } else if self.blocked.len() > 1 && source.options == SourceOptions::default() {
                 self.blocked.rotate_left(1);
             }
             self.notify(id);
-            self.admit(id, offer, admission, now);
+            self.admit(id, message, admission, now);
         }
     }
 
     fn admission(&mut self, id: SourceId, now: Instant) -> Admission {
         let source = &self.sources[id];
-        let (options, Some(offer)) = (source.options, source.backlog.front()) else {
+        let (options, Some(message)) = (source.options, source.backlog.front()) else {
             return Admission::Queue;
         };
         if self.epoch == 0 {
@@ -278,17 +281,18 @@ impl RouteCore {
         if self.phase == Phase::Closed {
             return Admission::Finish(Outcome::Unavailable);
         }
-        let can_spill = self.spool.exists && offer.envelope.body.is_none();
+        let can_spill = self.spool.exists && message.envelope.body.is_none();
         let parks = options.parking && self.settings.can_spool && can_spill;
         let is_held = self.paused || self.halted || self.are_dead_letters_full();
         let is_held = is_held && !options.replay;
         if is_held && !parks {
             return Admission::Wait;
         }
-        let size = offer.size + ENTRY_OVERHEAD;
+        let size = message.size + ENTRY_OVERHEAD;
         let has_room = self.has_capacity(size);
-        if offer.verdict.is_some() {
-            // It needs memory only while its dead letter is written.
+        if message.verdict.is_some() {
+            // A message whose outcome is already decided needs memory only while its dead letter is
+            // written.
             let waits = self.dead_letters.len() >= self.settings.max_in_flight.max(1);
             return if waits {
                 Admission::Wait
@@ -299,11 +303,11 @@ impl RouteCore {
         let is_spool_drained = self.spool.cursor == self.next_seq;
         let spills = can_spill && self.settings.overflow == Overflow::Spill;
         let is_parked = !self.keys.states.is_empty() && {
-            let key = self.keys.states.get(&self.key_of(&offer.envelope));
+            let key = self.keys.states.get(&self.key_of(&message.envelope));
             can_spill && key.is_some_and(|key| key.parked || !key.skipped.is_empty())
         };
         let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);
-        let parks = parks && (is_held || !drops) && !self.is_expendable(&offer.envelope);
+        let parks = parks && (is_held || !drops) && !self.is_expendable(&message.envelope);
         let is_parked = is_parked && (spills || parks || self.may_look_ahead());
         let prefers_spool = (spills || parks) && (is_held || !self.is_connected())
             || spills && self.settings.store_first
@@ -338,35 +342,35 @@ impl RouteCore {
     fn admit(
         &mut self,
         id: SourceId,
-        mut offer: PendingMessage,
+        mut message: PendingMessage,
         admission: Admission,
         now: Instant,
     ) {
-        self.counters.receive(offer.envelope.payload.len());
-        let verdict = offer.verdict.take();
+        self.counters.receive(message.envelope.payload.len());
+        let verdict = message.verdict.take();
         if self.settings.requests.is_some() {
             match (admission, verdict) {
                 (Admission::Finish(outcome), _) => {
-                    offer.verdict = Some(Box::new((outcome, "".into())))
+                    message.verdict = Some(Box::new((outcome, "".into())))
                 }
                 (Admission::Wait | Admission::Queue | Admission::Spill { .. }, verdict) => {
-                    offer.verdict = verdict;
+                    message.verdict = verdict;
                 }
             }
             self.open_requests += 1;
-            self.request_bytes += offer.size;
-            self.sources[id].requests.push(offer);
+            self.request_bytes += message.size;
+            self.sources[id].requests.push(message);
             return;
         }
         let spills = matches!(admission, Admission::Spill { .. });
         let seq = self.take_seq(spills);
-        let index = self.insert(offer, Some(id), seq, now);
+        let index = self.insert(message, Some(id), seq, now);
         match (admission, verdict) {
             (Admission::Finish(outcome), _) => self.finish(index, outcome, now),
-            (_, Some(verdict)) => self.end_unsent(index, verdict.0, verdict.1, now),
+            (_, Some(verdict)) => self.finish_unsent(index, verdict.0, verdict.1, now),
             (Admission::Spill { whole_route }, None) => self.spill(index, whole_route),
             (Admission::Queue | Admission::Wait, None) => {
-                self.spool.has_rowless = true;
+                self.spool.has_unspooled_entries = true;
                 self.enqueue(index, now);
             }
         }
@@ -427,12 +431,12 @@ impl RouteCore {
     /// Queues one attempt of an admitted request. The returned source receives its outcome.
     pub(crate) fn start_attempt(
         &mut self,
-        offer: PendingMessage,
+        message: PendingMessage,
         now: Instant,
     ) -> (SourceId, usize) {
         let id = self.add_source(SourceOptions::default());
         let seq = self.take_seq(false);
-        let index = self.insert(offer, Some(id), seq, now);
+        let index = self.insert(message, Some(id), seq, now);
         if self.is_closed() {
             self.finish(index, Outcome::Unavailable, now);
         } else {
@@ -476,14 +480,15 @@ impl RouteCore {
     /// Counts the outcome of an admitted request.
     pub(crate) fn finish_request(
         &mut self,
-        offer: &PendingMessage,
+        message: &PendingMessage,
         outcome: &Outcome,
         now: Instant,
     ) {
         self.open_requests -= 1;
-        self.request_bytes -= offer.size;
-        self.counters.finish(offer.envelope.payload.len(), outcome);
-        let took = now.saturating_duration_since(offer.envelope.received_at);
+        self.request_bytes -= message.size;
+        self.counters
+            .finish(message.envelope.payload.len(), outcome);
+        let took = now.saturating_duration_since(message.envelope.received_at);
         self.latency.record(took);
     }
 }

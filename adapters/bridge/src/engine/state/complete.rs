@@ -17,7 +17,7 @@ use crate::outcome::{DropCause, Outcome, Reason, Refusal};
 
 /// A message that was in flight at this many connection losses is sent alone.
 pub(super) const SUSPECT_AFTER: u32 = 2;
-/// A message that is alone in flight at this loss is poison.
+/// A message is poison once this many connections were lost with it in flight, the last time alone.
 const POISON_AFTER: u32 = 4;
 /// Replaces [`POISON_AFTER`] while nothing has been delivered since the last poison message,
 /// because a broken link is then the more likely cause.
@@ -120,7 +120,8 @@ impl RouteCore {
 
     /// Stops counting a delivery toward the limits of the route and of its key.
     pub(crate) fn park(&mut self, id: DeliveryId, now: Instant) {
-        if !self.is_pending(id) || self.is_strict() || self.entries[id.index].parked {
+        if !self.is_pending(id) || self.is_one_in_flight_per_key() || self.entries[id.index].parked
+        {
             return;
         }
         let entry = &mut self.entries[id.index];
@@ -174,8 +175,8 @@ impl RouteCore {
                 self.after_poison = false;
                 self.note_progress();
                 let state = self.keys.states.get(&key);
-                self.keys.others_flow |= !state.is_some_and(KeyState::is_delayed);
-                self.end_wait(key);
+                self.keys.other_keys_delivering |= !state.is_some_and(KeyState::is_delayed);
+                self.end_backoff(key);
                 if self.settings.keep_history {
                     let envelope = Arc::clone(&self.entries[index].envelope);
                     self.spool.add_to_history(envelope);
@@ -185,7 +186,7 @@ impl RouteCore {
             OutcomeClass::Removed => self.finish(index, outcome, now),
             OutcomeClass::Rejected(cause) => {
                 let reason = reason();
-                self.end_wait(key);
+                self.end_backoff(key);
                 self.reject(index, outcome, cause, reason, now);
             }
             OutcomeClass::Unavailable
@@ -201,8 +202,8 @@ impl RouteCore {
         }
     }
 
-    /// Takes back the deliveries of the sinks up to `epoch`. They may have arrived, but they did
-    /// not cause the sink to end.
+    /// Takes back the deliveries of the sinks of all configurations up to `up_to`. The messages may
+    /// have arrived, but this does not count as a connection loss against them.
     pub(crate) fn abandon_deliveries(&mut self, up_to: u64, now: Instant) {
         let is_abandoned =
             |entry: &Entry| matches!(entry.state, State::InFlight { epoch, .. } if epoch <= up_to);
@@ -244,7 +245,7 @@ impl RouteCore {
             state.in_flight = state.in_flight.saturating_sub(1);
         }
         if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
-            dedup.completed(id, delivered, now);
+            dedup.record_completed(id, delivered, now);
         }
         if epoch != self.epoch {
             let remaining = |(left, until): (usize, _)| (left > 1).then(|| (left - 1, until));
@@ -252,8 +253,8 @@ impl RouteCore {
         }
     }
 
-    /// Ends a key's wait, unless the outcome belongs to a message sent before the failure.
-    fn end_wait(&mut self, key: u64) {
+    /// Ends a key's retry backoff, unless the outcome belongs to a message sent before the failure.
+    fn end_backoff(&mut self, key: u64) {
         if let Some(state) = self.keys.states.get_mut(&key)
             && !state.settling
         {
@@ -303,12 +304,12 @@ impl RouteCore {
                     }),
                     Unroutable::Drop => Some(Outcome::Dropped(DropCause::NoSubscriber)),
                     Unroutable::DeadLetter => {
-                        self.end_wait(entry.key);
+                        self.end_backoff(entry.key);
                         return self.reject(index, outcome, DropCause::Unroutable, reason, now);
                     }
                 };
                 if let Some(outcome) = outcome {
-                    self.end_wait(entry.key);
+                    self.end_backoff(entry.key);
                     return self.finish(index, outcome, now);
                 }
                 WaitCause::NoSubscriber
@@ -320,12 +321,12 @@ impl RouteCore {
                     POISON_AFTER
                 };
                 let entry = &mut self.entries[index];
-                entry.losses += 1;
-                if was_alone && entry.losses >= limit.min(self.settings.max_attempts) {
+                entry.connection_losses += 1;
+                if was_alone && entry.connection_losses >= limit.min(self.settings.max_attempts) {
                     let cause = DropCause::AttemptsExhausted;
                     let reason = format!(
                         "the connection ended {} times with this message in flight: {reason}",
-                        entry.losses
+                        entry.connection_losses
                     );
                     self.after_poison = true;
                     return self.reject(index, Outcome::Dropped(cause), cause, reason.into(), now);
@@ -343,17 +344,17 @@ impl RouteCore {
         self.retry(index, Some((cause, reason)), now);
     }
 
-    /// Puts a message back in front of the later ones of its key.
+    /// Requeues a message in front of the later ones of its key.
     fn retry(&mut self, index: usize, wait: Option<(WaitCause, Reason)>, now: Instant) {
         let entry = &mut self.entries[index];
         if entry.recalled {
             return self.finish(index, Outcome::Unavailable, now);
         }
         entry.retried = true;
-        let (key, seq, losses) = (entry.key, entry.seq, entry.losses);
+        let (key, seq, losses) = (entry.key, entry.seq, entry.connection_losses);
         let (backoff, is_connected) = (self.settings.backoff, self.is_connected());
-        let others_flow = self.keys.others_flow && !self.keys.states.is_empty();
-        let others_had_consumers = self.sink.has_consumers.unwrap_or(others_flow);
+        let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.states.is_empty();
+        let others_had_consumers = self.sink.has_consumers.unwrap_or(other_keys_delivering);
         let state = self.key_state(key);
         let is_first_failure = !std::mem::replace(&mut state.settling, true);
         state.queue.insert(seq, index);
@@ -372,7 +373,8 @@ impl RouteCore {
                 .0
                 .saturating_mul(1 << failures.min(20))
                 .min(backoff.1);
-            // Spread the keys over the upper half, so that they do not all retry at once.
+            // Spread the keys over the upper half of the delay, so that they do not all retry at
+            // once.
             let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[0]));
             let until = now + (delay - jitter).max(Duration::from_millis(1));
             if matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull) && is_connected {
@@ -390,8 +392,8 @@ impl RouteCore {
         self.counters.retries[retry_cause as usize] += 1;
     }
 
-    /// Ends a message that the filter or the source's adapter has ruled out.
-    pub(super) fn end_unsent(
+    /// Finishes or dead-letters a message that the filter or the source's adapter has rejected.
+    pub(super) fn finish_unsent(
         &mut self,
         index: usize,
         outcome: Outcome,
@@ -421,7 +423,7 @@ impl RouteCore {
         self.note_failure(reason.clone(), now);
         let entry = &self.entries[index];
         let timed_out = self.settings.requests.is_some() && cause == DropCause::Expired;
-        // A replay has no broker behind it that could keep the message.
+        // A replayed message has no broker that could keep it.
         let is_at_broker = |(id, _): (usize, _)| !self.sources[id].options.replay;
         let can_return = entry.row == Row::None && entry.source.is_some_and(is_at_broker);
         let step = match self.settings.dead_letter {
@@ -432,7 +434,7 @@ impl RouteCore {
                 self.acknowledge(index, AckAction::Reject, outcome.clone(), now);
                 return self.finish(index, outcome, now);
             }
-            // Its source is about to send it again, and then it can be rejected there.
+            // The source is about to redeliver the message, and it can be rejected then.
             DeadLetterTarget::Source if entry.recalled => {
                 return self.finish(index, Outcome::Unavailable, now);
             }
@@ -446,7 +448,7 @@ impl RouteCore {
                 }
                 if entry.sent_at.is_some() || cause == DropCause::Expired {
                     let entry = &mut self.entries[index];
-                    (entry.losses, entry.clock) = (0, self.clock.elapsed);
+                    (entry.connection_losses, entry.clock) = (0, self.clock.elapsed);
                     let key = entry.key;
                     self.retry(index, None, now);
                     return self.refresh_key(key, now);
@@ -513,7 +515,7 @@ impl RouteCore {
         self.finish(index, outcome, now);
     }
 
-    /// Restarts a route that has stopped at a message, and retries that message if possible.
+    /// Resumes a halted route, and retries the message that halted it if possible.
     pub(crate) fn resume(&mut self, now: Instant) {
         self.advance_clock(now);
         self.halted = false;
@@ -522,7 +524,7 @@ impl RouteCore {
         let halted: Vec<_> = self.dead_letters.extract_if(.., is_halted).collect();
         for (_, PendingDeadLetter { index, letter, .. }) in halted {
             match letter.cause {
-                // The adapter still has it and can try again.
+                // The adapter still has the message and can try again.
                 DropCause::AttemptsExhausted | DropCause::RefusedByDestination => {
                     self.finish(index, Outcome::Unavailable, now);
                 }
@@ -535,7 +537,7 @@ impl RouteCore {
         }
     }
 
-    /// Reports to an entry's source, if it still waits.
+    /// Reports the outcome to an entry's source, if the source still waits for it.
     pub(super) fn acknowledge(
         &mut self,
         index: usize,
@@ -563,7 +565,8 @@ impl RouteCore {
         }
     }
 
-    /// Ends an entry that is in no queue: counts it, reports to its source and frees its row.
+    /// Finishes an entry that is in no queue: counts it, reports to its source and deletes it from
+    /// the spool.
     pub(super) fn finish(&mut self, index: usize, mut outcome: Outcome, now: Instant) {
         let entry = &self.entries[index];
         let envelope = &entry.envelope;
@@ -604,7 +607,7 @@ impl RouteCore {
         entry
     }
 
-    /// Ends everything in memory. Spooled messages stay on disk, and others return to their
+    /// Removes all messages from memory. Spooled messages stay on disk, and others return to their
     /// sources. With `reopen`, the route then starts again, as after a panic.
     pub(crate) fn close(&mut self, reopen: bool, now: Instant) {
         let keys = std::mem::take::<Keys>(&mut self.keys);

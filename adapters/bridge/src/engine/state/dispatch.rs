@@ -10,7 +10,8 @@ use crate::engine::breaker::CircuitBreaker;
 use crate::engine::sink::{Delivery, DeliveryId};
 use crate::outcome::Outcome;
 
-/// The next message's reservations at the route's rate limiter, and then at its tenant's.
+/// The rate limit permit for the next message, with the time at which it becomes valid. It is
+/// reserved first at the route's limiter, and then at the tenant's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Permit {
     None,
@@ -62,12 +63,12 @@ impl RouteCore {
                     continue;
                 }
             }
-            let is_suspect = self.entries[index].losses >= SUSPECT_AFTER;
+            let is_suspect = self.entries[index].connection_losses >= SUSPECT_AFTER;
             if (is_suspect && self.in_flight > 0) || !self.acquire_permit(now) {
                 break;
             }
             if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
-                dedup.sent(id);
+                dedup.record_sent(id);
             }
             self.isolating = is_suspect;
 
@@ -93,7 +94,7 @@ impl RouteCore {
             if !is_keyed {
                 self.ready.pop_front();
             }
-            if self.is_strict()
+            if self.is_one_in_flight_per_key()
                 || !self.keys.states.is_empty() && self.keys.states.contains_key(&key)
             {
                 let state = self.keys.states.entry(key).or_default();
@@ -110,7 +111,7 @@ impl RouteCore {
     /// Returns whether `take` would do anything.
     pub(crate) fn has_deliveries(&self, now: Instant) -> bool {
         let is_due = |(index, _): (usize, bool)| {
-            self.entries[index].losses < SUSPECT_AFTER || self.in_flight == 0
+            self.entries[index].connection_losses < SUSPECT_AFTER || self.in_flight == 0
         };
         self.may_send()
             && self.next_queued().is_some_and(is_due)
@@ -127,7 +128,7 @@ impl RouteCore {
             && self.phase != Phase::Closed
     }
 
-    /// Returns the oldest message that may be next, and whether it is in the queue of its key.
+    /// Returns the oldest message that can be sent next, and whether it is in the queue of its key.
     pub(super) fn next_queued(&self) -> Option<(usize, bool)> {
         let ready = self.ready.front();
         match self.keys.runnable.first() {

@@ -1,7 +1,8 @@
 //! Per-key queues for ordering keys that cannot use the route's main queue.
 //!
-//! A key has a [`KeyState`] only while it waits for a retry, has rows that the spool reader
-//! skipped, or is limited to one message in flight. Other messages never touch this table.
+//! A key has a [`KeyState`] only while it waits for a retry, has spooled messages (*rows*) that the
+//! spool reader skipped, or is limited to one message in flight. Other messages never touch this
+//! table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -61,12 +62,13 @@ pub(super) struct Keys {
     pub(super) runnable: BTreeSet<(u64, u64)>,
     /// Keys by the time at which their backoff or serial sending ends.
     pub(super) timers: BTreeSet<(Instant, u64)>,
-    /// Keys that need more of their skipped rows, by the first of those.
+    /// Keys that need their skipped rows read from the spool, ordered by the first such row.
     pub(super) starved: BTreeSet<(u64, u64)>,
     /// The number of skipped rows of all keys.
     pub(super) skipped: usize,
-    /// Whether a key that was not waiting has been delivered since the first of `states` was added.
-    pub(super) others_flow: bool,
+    /// Whether a message of a key without a backoff has been delivered since `states` was last
+    /// empty.
+    pub(super) other_keys_delivering: bool,
 }
 
 #[derive(Debug, Default)]
@@ -84,7 +86,7 @@ pub(super) struct KeyState {
     pub(super) serial_until: Option<Instant>,
     /// Whether the key's messages go to the spool so that they do not block other keys.
     pub(super) parked: bool,
-    /// Whether all of the key's messages in memory have been given rows.
+    /// Whether all of the key's messages in memory are in the spool or being written to it.
     pub(super) has_rows: bool,
     /// This key's entries in the indexes of [`Keys`].
     runnable: Option<u64>,
@@ -93,7 +95,7 @@ pub(super) struct KeyState {
 }
 
 impl KeyState {
-    /// Returns whether the destination has recently failed a message of this key.
+    /// Returns whether a delivery of this key has recently failed.
     pub(super) fn is_delayed(&self) -> bool {
         self.wait.is_some() || self.serial_until.is_some() || !self.skipped.is_empty()
     }
@@ -122,14 +124,14 @@ pub(super) enum WaitCause {
 
 impl RouteCore {
     /// Returns whether each key may have only one message in flight.
-    pub(super) fn is_strict(&self) -> bool {
+    pub(super) fn is_one_in_flight_per_key(&self) -> bool {
         let stops = self.settings.dead_letter == crate::engine::DeadLetterTarget::Stop;
         self.settings.ordering != Ordering::None && (!self.sink.preserves_order || stops)
     }
 
     /// Returns the state of a key, creating it if necessary. Call `refresh_key` after changing it.
     pub(super) fn key_state(&mut self, key: u64) -> &mut KeyState {
-        self.keys.others_flow &= !self.keys.states.is_empty();
+        self.keys.other_keys_delivering &= !self.keys.states.is_empty();
         let (entries, total) = (&self.entries, self.in_flight);
         self.keys.states.entry(key).or_insert_with(|| {
             let in_flight = entries.iter().map(|(_, entry)| entry);
@@ -146,7 +148,7 @@ impl RouteCore {
 
     /// Updates the indexes for a key, and removes its state if it is no longer needed.
     pub(super) fn refresh_key(&mut self, key: u64, now: Instant) {
-        let strict = self.is_strict();
+        let strict = self.is_one_in_flight_per_key();
         let Keys {
             states,
             runnable,

@@ -1,4 +1,4 @@
-//! The spool: which messages are written, and in which order they are read back.
+//! The on-disk spool of a route: which messages are written, and in which order they are read back.
 //!
 //! ```text
 //! sequence numbers:  ... 41 42 43 | 44 45 46 47 | 48 49 | 50
@@ -6,9 +6,13 @@
 //!                    skipped, done  ^ cursor
 //! ```
 //!
-//! While `cursor` equals `next_seq`, a new message is queued in memory. It gets a row only if it is
-//! not delivered promptly. Otherwise it goes behind the rows on disk. The reader leaves the rows of
-//! a waiting key on disk and notes their numbers, so that they do not block other keys.
+//! A *row* is a message's record in the spool. While `cursor` equals `next_seq`, a new message is
+//! queued in memory, and gets a row only if it is not delivered promptly. Otherwise it is appended
+//! behind the rows on disk.
+//!
+//! An ordering key that is in retry backoff is *waiting*. The reader skips its rows and records
+//! their numbers, so that they do not block other keys. A key that waits for long is *parked*: its
+//! messages are moved to the spool to free the buffer and the source's window.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,7 +34,7 @@ use crate::outcome::{DropCause, Outcome};
 const SPOOL_AFTER: Duration = Duration::from_secs(1);
 /// How long a key may wait before it is parked.
 const PARK_AFTER: Duration = Duration::from_secs(2);
-/// How long a key may wait before it is parked, if nothing shows that other keys have consumers.
+/// How long a key may wait before it is parked, if it is unknown whether other keys have consumers.
 const LOOK_AHEAD_AFTER: Duration = Duration::from_secs(10);
 /// The most messages that are spooled in search of a deliverable one.
 const LOOK_AHEAD: u64 = if cfg!(test) { 50 } else { 10_000 };
@@ -55,12 +59,12 @@ pub(super) struct Spool {
     /// The messages that are only on disk, and their payload bytes.
     pub(super) messages: u64,
     pub(super) bytes: u64,
-    /// About when the oldest of them arrived.
+    /// The approximate arrival time of the oldest message that is only on disk.
     pub(super) oldest: Instant,
     pub(super) spilling: Queue,
     pub(super) spilling_bytes: usize,
     /// Whether a message may have been queued without a row since the route last spilled.
-    pub(super) has_rowless: bool,
+    pub(super) has_unspooled_entries: bool,
 
     /// Entries that need a row.
     unwritten: BTreeSet<(u64, usize)>,
@@ -101,7 +105,7 @@ impl Spool {
             oldest: now,
             spilling: Queue::default(),
             spilling_bytes: 0,
-            has_rowless: false,
+            has_unspooled_entries: false,
             unwritten: BTreeSet::new(),
             appending: None,
             append_failed: false,
@@ -135,7 +139,7 @@ impl Spool {
         }
     }
 
-    /// Forgets all entries, and reads again from `first_row` if that is earlier.
+    /// Forgets all pending writes, and moves the cursor back to `first_row` if that is earlier.
     pub(super) fn rewind(&mut self, first_row: u64) {
         self.cursor = self.cursor.min(first_row);
         (self.spilling, self.spilling_bytes) = (Queue::default(), 0);
@@ -161,7 +165,7 @@ impl RouteCore {
         // order, a message therefore never gets a row before the earlier ones of its key.
         let key = self.entries[index].key;
         if whole_route {
-            if std::mem::take(&mut self.spool.has_rowless) {
+            if std::mem::take(&mut self.spool.has_unspooled_entries) {
                 self.request_rows(|_| true);
             }
         } else if !std::mem::replace(&mut self.key_state(key).has_rows, true) {
@@ -201,7 +205,7 @@ impl RouteCore {
         self.spool.bytes
     }
 
-    /// Returns whether the store has no calls running or to make.
+    /// Returns whether no store calls are running or outstanding.
     pub(crate) fn is_store_idle(&self) -> bool {
         let spool = &self.spool;
         spool.is_flushed() && spool.history.is_empty() && !spool.writing_history
@@ -273,7 +277,8 @@ impl RouteCore {
         None
     }
 
-    /// A row is not removed while a write that could create it is running.
+    /// Returns whether finished rows can be removed now. A row is not removed while a write that
+    /// could create it is running.
     fn can_remove(&self) -> bool {
         let spool = &self.spool;
         if spool.finished.is_empty() || spool.removing.is_some() {
@@ -382,10 +387,10 @@ impl RouteCore {
             if entry.state != State::Spilling {
                 continue;
             }
-            // If it is next anyway, it need not be read back.
-            let once = self.is_expendable(&entry.envelope);
+            // If the message is next in line, keep it in memory instead of reading it back.
+            let is_expendable = self.is_expendable(&entry.envelope);
             let (key, size) = (entry.key, entry.size);
-            let is_next = self.spool.cursor == seq && !once && self.can_promote(size);
+            let is_next = self.spool.cursor == seq && !is_expendable && self.can_promote(size);
             self.leave_spilling(index);
             if is_next && !self.is_skipped(key) {
                 self.spool.cursor = seq + 1;
@@ -428,7 +433,7 @@ impl RouteCore {
         }
     }
 
-    /// Drops an entry that has a row from memory.
+    /// Drops an entry from memory, leaving only its row in the spool.
     pub(super) fn unload(&mut self, index: usize) {
         let entry = self.remove(index);
         if self.spool.messages == 0 {
@@ -452,15 +457,15 @@ impl RouteCore {
             let envelope = row.envelope.as_ref();
             envelope.is_some_and(|envelope| self.is_expendable(envelope))
         };
-        let once: Vec<u64> = rows
+        let expendable_seqs: Vec<u64> = rows
             .iter()
             .filter(is_at_most_once_row)
             .map(|row| row.seq)
             .collect();
-        if once.is_empty() {
+        if expendable_seqs.is_empty() {
             self.load(&requested, rows, now);
         } else {
-            self.spool.finished.extend(once);
+            self.spool.finished.extend(expendable_seqs);
             self.spool.reading = Reading::Removing(requested, rows);
         }
     }
@@ -504,8 +509,8 @@ impl RouteCore {
                 continue;
             };
             let key = owner.unwrap_or_else(|| self.key_of(&envelope));
-            let once = self.is_expendable(&envelope);
-            if owner.is_none() && !once && self.is_skipped(key) {
+            let is_expendable = self.is_expendable(&envelope);
+            if owner.is_none() && !is_expendable && self.is_skipped(key) {
                 self.skip(key, seq, now);
                 continue;
             }
@@ -518,7 +523,11 @@ impl RouteCore {
             let index = self.insert(PendingMessage::new(None, envelope), None, seq, now);
             let entry = &mut self.entries[index];
             entry.key = key;
-            entry.row = if once { Row::None } else { Row::Written };
+            entry.row = if is_expendable {
+                Row::None
+            } else {
+                Row::Written
+            };
             self.enqueue(index, now);
         }
         if let Some(key) = owner {
@@ -573,17 +582,18 @@ impl RouteCore {
         }
     }
 
-    /// Returns whether the source may have deliverable messages behind those that wait. If not, a
-    /// route that blocks leaves the rest at its source instead of moving it to the spool.
+    /// Returns whether the source may have deliverable messages behind the waiting ones. If not, a
+    /// route with `overflow = "block"` leaves the rest at its source instead of moving them to the
+    /// spool.
     pub(super) fn may_look_ahead(&self) -> bool {
-        let others_flow = self.keys.others_flow && !self.keys.states.is_empty();
+        let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.states.is_empty();
         let is_spool_small = self.spool.messages < LOOK_AHEAD
             && self.spool.bytes < self.settings.buffer_bytes as u64;
         self.sink.has_consumers == Some(true)
-            || (!self.settings.fixed_destination && (others_flow || is_spool_small))
+            || (!self.settings.fixed_destination && (other_keys_delivering || is_spool_small))
     }
 
-    /// Returns whether a waiting key may be keeping others from their consumers.
+    /// Returns whether a waiting key may be blocking the messages of other keys.
     fn may_block_others(&self, wait: &RetryWait, now: Instant) -> bool {
         wait.since + PARK_AFTER <= now
             && self.is_connected()
@@ -594,7 +604,7 @@ impl RouteCore {
                     Some(any),
                 ) => any,
                 (WaitCause::QueueFull | WaitCause::NoSubscriber, None) => {
-                    self.keys.others_flow || wait.since + LOOK_AHEAD_AFTER <= now
+                    self.keys.other_keys_delivering || wait.since + LOOK_AHEAD_AFTER <= now
                 }
             }
     }
@@ -611,7 +621,8 @@ impl RouteCore {
         self.keys.states.values().any(|state| state.parked)
     }
 
-    /// Frees the memory of waiting keys, except for the message that each probes with.
+    /// Drops the spooled messages of waiting keys from memory, except each key's first message,
+    /// which is retried.
     pub(super) fn unload_waiting(&mut self, now: Instant) {
         let mut unloaded = Vec::new();
         for state in self.keys.states.values() {
@@ -637,11 +648,11 @@ impl RouteCore {
     /// moved to the spool.
     pub(super) fn evict_unroutable(&mut self, now: Instant) {
         let cannot_skip = self.keys.skipped >= MAX_SKIPPED && self.spool.cursor < self.next_seq;
-        let offered = self.blocked.front();
-        let offered = offered.and_then(|id| self.sources[*id].backlog.front());
+        let next_in_backlog = self.blocked.front();
+        let next_in_backlog = next_in_backlog.and_then(|id| self.sources[*id].backlog.front());
         let unread = (self.spool.cursor < self.next_seq).then(|| self.row_bytes());
-        let next = offered
-            .map(|offer| offer.size)
+        let next = next_in_backlog
+            .map(|message| message.size)
             .into_iter()
             .chain(unread)
             .max();

@@ -39,7 +39,8 @@ impl Status {
 }
 
 impl RouteCore {
-    /// Returns the status, given the state of the source's connection and when that began.
+    /// Returns the status. `source` is the source's connection state and the time at which it
+    /// began.
     pub(crate) fn status(&self, source: &(ConnectionState, Instant), now: Instant) -> Status {
         use RouteState::{Blocked, Broken, Failing, Flowing, Idle, Paused, Retrying};
 
@@ -97,7 +98,9 @@ impl RouteCore {
         let awaits_ack = |(_, entry): (_, &super::Entry)| {
             matches!(entry.state, State::InFlight { .. }) && entry.envelope.body.is_none()
         };
-        if active_at + self.settings.silent_after <= now && self.entries.iter().any(awaits_ack) {
+        if active_at + self.settings.unresponsive_after <= now
+            && self.entries.iter().any(awaits_ack)
+        {
             let reason = "the destination has not acknowledged the messages in flight";
             return Status::new(Blocked, reason, Some(active_at));
         }

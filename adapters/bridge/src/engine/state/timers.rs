@@ -11,9 +11,9 @@ use crate::outcome::{DropCause, Outcome};
 
 /// The interval of the periodic checks. They run only while the route holds messages.
 pub(super) const TICK: Duration = Duration::from_millis(100);
-/// How long a new sink waits for the outcomes of the one it replaces.
+/// How long a new sink waits for the outcomes of the sink that it replaces.
 pub(super) const HANDOVER: Duration = Duration::from_secs(10);
-/// A sink that takes and completes nothing for this long is stalled rather than slow.
+/// A sink that receives and completes no message for this long is stalled rather than slow.
 pub(super) const SINK_IDLE: Duration = Duration::from_secs(2);
 /// How long the destination may be disconnected before the route suspends its sources.
 const SUSPEND_AFTER: Duration = Duration::from_secs(10);
@@ -27,7 +27,8 @@ const STALLED_AFTER: Duration = Duration::from_secs(15 * 60);
 pub(super) struct RouteClock {
     pub(super) elapsed: Duration,
     updated_at: Instant,
-    /// When the sink last took or completed a message, or last had none to deal with.
+    /// When the sink last received or completed a message, or was last idle because the route was
+    /// empty.
     pub(super) active_at: Instant,
 }
 
@@ -50,8 +51,9 @@ impl RouteClock {
 pub(super) struct Outage {
     pub(super) disconnected_at: Option<Instant>,
     suspension: Option<Suspension>,
-    /// Whether sources were suspended since the last delivery. Each suspension costs the messages
-    /// that they hold a delivery attempt at the broker, so a flapping destination causes only one.
+    /// Whether sources were suspended since the last delivery. Each suspension requeues their
+    /// messages, which uses up a delivery attempt at the broker, so a flapping destination causes
+    /// only one.
     was_suspended: bool,
     /// When the route was first seen to hold messages without making progress.
     stuck_since: Option<Instant>,
@@ -117,7 +119,8 @@ impl RouteCore {
 
     pub(super) fn needs_ticks(&self) -> bool {
         let may_suspend = self.outage.disconnected_at.is_some() && !self.outage.was_suspended;
-        let may_suspend = may_suspend && !self.spools_outages() && self.phase == Phase::Running;
+        let may_suspend =
+            may_suspend && !self.consumes_during_outage() && self.phase == Phase::Running;
         !self.entries.is_empty() || may_suspend || self.outage.waits_for_progress()
     }
 
@@ -167,7 +170,7 @@ impl RouteCore {
                 || self.settings.timeout.is_some_and(is_timed_out))
     }
 
-    /// Ends a queued message if its time is up, and returns whether it did.
+    /// Removes a queued message if it has expired or timed out, and returns whether it did.
     pub(super) fn expire(&mut self, index: usize, now: Instant) -> bool {
         if !self.is_expired(&self.entries[index], now) {
             return false;
@@ -208,7 +211,7 @@ impl RouteCore {
     }
 
     /// Returns whether the route keeps consuming while its destination is disconnected.
-    fn spools_outages(&self) -> bool {
+    fn consumes_during_outage(&self) -> bool {
         match self.settings.overflow {
             Overflow::Block | Overflow::Reject => false,
             Overflow::Spill => !self.spool.is_failing(),
@@ -232,11 +235,12 @@ impl RouteCore {
         }
         let is_down = self.outage.disconnected_at;
         let is_down = is_down.is_some_and(|at| at + SUSPEND_AFTER <= now);
-        if is_down && !self.outage.was_suspended && !self.spools_outages() {
+        if is_down && !self.outage.was_suspended && !self.consumes_during_outage() {
             return self.set_suspension(Some(Suspension::Disconnected));
         }
-        let holds = |(_, source): (_, &Source)| source.entries > 0 || !source.backlog.is_empty();
-        if self.entries.is_empty() || !self.sources.iter().any(holds) {
+        let has_messages =
+            |(_, source): (_, &Source)| source.entries > 0 || !source.backlog.is_empty();
+        if self.entries.is_empty() || !self.sources.iter().any(has_messages) {
             self.outage.stuck_since = None;
         } else if *self.outage.stuck_since.get_or_insert(now) + STALLED_AFTER <= now {
             if !self.is_connected() {
@@ -258,7 +262,7 @@ impl RouteCore {
         let can_admit =
             self.spool.cursor == self.next_seq && self.has_capacity(self.settings.buffer_bytes / 2);
         (self.entries.is_empty() && self.spool.messages == 0)
-            || self.spools_outages()
+            || self.consumes_during_outage()
             || (can_admit && self.may_look_ahead())
     }
 

@@ -1,6 +1,6 @@
 //! A seeded simulation of the state machine in virtual time.
 //!
-//! A model queue feeds one route to model consumers, through a model store. The seed draws the
+//! A model queue feeds one route to model consumers, through a model store. The seed determines the
 //! route's settings and a sequence of faults. The invariants of `docs/delivery.md` are checked
 //! after every step, and then again while the faults are repaired.
 //!
@@ -14,12 +14,12 @@ use self::world::{Fault, Violation, World};
 
 const DEFAULT_SEEDS: u64 = 150;
 
-fn variable(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     Some(std::env::var(name).ok()?.parse().expect("a number"))
 }
 
 fn simulate(seed: u64, fault: Option<Fault>) -> Result<(), Violation> {
-    let mut world = World::new(seed, fault, variable("WEIDA_SEED").is_some());
+    let mut world = World::new(seed, fault, env_number("WEIDA_SEED").is_some());
     for _ in 0..400 {
         world.random_step()?;
     }
@@ -33,9 +33,9 @@ fn simulate(seed: u64, fault: Option<Fault>) -> Result<(), Violation> {
 
 #[test]
 fn route_keeps_the_delivery_contract_under_random_faults() {
-    let seeds = match variable("WEIDA_SEED") {
+    let seeds = match env_number("WEIDA_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..variable("WEIDA_SEEDS").unwrap_or(DEFAULT_SEEDS),
+        None => 0..env_number("WEIDA_SEEDS").unwrap_or(DEFAULT_SEEDS),
     };
     let mut failures = Vec::new();
     for seed in seeds {
@@ -55,7 +55,7 @@ fn route_keeps_the_delivery_contract_under_random_faults() {
 }
 
 #[test]
-fn simulation_detects_planted_faults() {
+fn simulation_detects_injected_faults() {
     type IsExpected = fn(&Violation) -> bool;
     let faults: [(Fault, IsExpected); 6] = [
         (Fault::NoSubscriberCountsAsDelivered, |v| {

@@ -17,10 +17,11 @@ pub(super) struct CopySummary {
 }
 
 impl CopySummary {
-    /// Returns the outcome of a delivered message, or the outcome and problem of any other.
+    /// Returns `Ok` with the outcome if the message was delivered, and otherwise `Err` with the
+    /// outcome and a description of the problem.
     ///
-    /// One subscriber with the message is enough. Waiting for one that is gone, stalled or full
-    /// would hold up the topic for all the others.
+    /// A message counts as delivered once one subscriber has it. Waiting for a subscriber that is
+    /// disconnected, stalled or full would block the topic for all the others.
     pub(super) fn outcome(
         &self,
         status: SettlementStatus,

@@ -1,8 +1,8 @@
-//! The messages of one connection on one route.
+//! A `RouteLink` passes the publishes of one client connection to one route.
 //!
-//! Links are independent, so a full route holds back only its own messages. QoS 1 and 2 messages
-//! stay unacknowledged, so the client's Receive Maximum provides the backpressure. QoS 0 has no
-//! such limit: it waits for `qos0_block`, and after that all but one message are dropped until the
+//! Links are independent, so a full route delays only its own messages. QoS 1 and 2 messages stay
+//! unacknowledged, so the client's Receive Maximum provides the backpressure. QoS 0 has no such
+//! limit: messages wait for up to `qos0_block`, and after that all but one are dropped until the
 //! route has capacity.
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::session::ConnectionHandle;
 /// How many QoS 0 messages may wait for a full route before the connection is no longer read.
 const MAX_WAITING_QOS0: usize = 64;
 
-/// The first tag of a request. The tag of any other message is its serial on the connection.
+/// The lowest tag used for requests. Any other message uses its serial number as its tag.
 const FIRST_REQUEST_TAG: AckTag = 1 << 63;
 
 /// A client's message for one route.
@@ -36,7 +36,7 @@ pub(super) struct ClientMessage<'a> {
     pub(super) publish: &'a Publish,
     pub(super) topic: Topic,
     pub(super) client: &'a ConnectionHandle,
-    /// `None` at QoS 0 and for a will.
+    /// The serial number of the publish on its connection. `None` at QoS 0 and for a will.
     pub(super) serial: Option<u64>,
     pub(super) now: Instant,
 }
@@ -62,7 +62,8 @@ pub(super) struct RouteLink {
     outdated: bool,
     headers: HeaderCache,
     acks: Vec<Ack>,
-    /// Open requests, with the serial of each one that is still to be acknowledged.
+    /// Open requests by tag. The serial number is set if the request's PUBLISH has not been
+    /// acknowledged yet.
     requests: FxHashMap<AckTag, (Requester, Option<u64>)>,
     next_request: AckTag,
     /// An upper bound on the QoS 0 messages in the backlog.
@@ -90,8 +91,8 @@ impl RouteLink {
         &self.source.config.route
     }
 
-    /// Moves to a new configuration. To keep their order, new messages go behind this link's
-    /// backlog for as long as it has one.
+    /// Switches to a new configuration. While this link has a backlog, new messages keep using it
+    /// so that they stay in order.
     pub(super) fn reload(&mut self, routes: &[Arc<RouteSource>]) {
         let same = |source: &Arc<RouteSource>| source.config.route.id == self.route().id;
         let keeps_order = self.index.is_some() && self.handle.backlog() > 0;
@@ -107,14 +108,15 @@ impl RouteLink {
         self.handle.discard(payload_bytes, outcome);
     }
 
-    /// Adds a message to the backlog. Returns its verdict if that does not depend on the route.
+    /// Adds a message to the backlog. Returns the result for the publisher if it is known without
+    /// waiting for the route.
     pub(super) fn push(
         &mut self,
         message: ClientMessage<'_>,
         requester: Option<Requester>,
     ) -> Option<PublishVerdict> {
         let serial = message.serial;
-        let (envelope, converted) = self.envelope(message);
+        let (envelope, result) = self.envelope(message);
         let (mut tag, mut verdict) = (serial, None);
         if let Some(requester) = requester {
             verdict = (self.route().ack_on == AckOn::Sent).then_some(PublishVerdict::Accepted);
@@ -123,7 +125,7 @@ impl RouteLink {
             tag = Some(self.next_request);
             self.next_request += 1;
         }
-        match converted {
+        match result {
             Ok(()) => self.handle.push(tag, envelope),
             Err(error) => {
                 let cause = DropCause::HeadersTooLarge;
@@ -179,8 +181,8 @@ impl RouteLink {
                 &[]
             },
         };
-        let converted = self.headers.fill(mapped, &mut envelope);
-        (envelope, converted)
+        let result = self.headers.fill(mapped, &mut envelope);
+        (envelope, result)
     }
 
     pub(super) fn set_parking(&mut self, enabled: bool) {

@@ -17,7 +17,8 @@ struct SourceFilter {
     id: SubscriptionId,
     status: SubscriptionStatus,
     generation: Option<u32>,
-    /// Identifiers of removed subscriptions whose messages this filter has its own copies of.
+    /// Identifiers of the removed subscriptions that existed at the same time as this filter. The
+    /// broker queued separate copies of their messages for this filter.
     outlived: Vec<u32>,
 }
 
@@ -81,21 +82,22 @@ impl SourceFilters {
         self.0.iter().any(|entry| entry.filter.matches(topic))
     }
 
-    /// Returns whether the route takes the copy of `publish` for subscription `id`, or `None` if
+    /// Returns whether the route accepts the copy of `publish` for subscription `id`, or `None` if
     /// that subscription does not match.
     ///
-    /// A copy is skipped only if another one is certain to arrive. A filter that the broker has not
-    /// granted has none, and an older filter gets no retained message when a newer one subscribes.
+    /// A copy is skipped only if a copy for an older filter is certain to arrive. That is not the
+    /// case if the broker has not granted the older filter, or for a retained message that was sent
+    /// because a newer filter subscribed.
     pub(super) fn accepts_copy(&self, id: SubscriptionId, publish: &Publish) -> Option<bool> {
         let matches = |entry: &&SourceFilter| entry.filter.matches(&publish.topic);
         let position = self
             .0
             .iter()
             .position(|entry| entry.id == id && matches(&entry))?;
-        let (older, own) = (&self.0[..position], &self.0[position]);
+        let (older, current) = (&self.0[..position], &self.0[position]);
         let has_copy = |entry: &SourceFilter| {
             entry.status == SubscriptionStatus::Granted
-                && (!publish.retain || entry.generation == own.generation)
+                && (!publish.retain || entry.generation == current.generation)
         };
         Some(!older.iter().filter(matches).any(has_copy))
     }

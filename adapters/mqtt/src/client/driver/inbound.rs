@@ -41,7 +41,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             if self.session.inbox.len() == 0 {
                 self.acked_at = self.now;
             }
-            tag = self.session.inbox.arrive(packet_id, &publish);
+            tag = self.session.inbox.insert(packet_id, &publish);
             if tag.is_none() {
                 return;
             }
@@ -125,7 +125,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         routed
     }
 
-    /// Answers a repeated QoS 2 message with PUBREC again, if the first one has been answered.
+    /// Sends PUBREC again for a repeated QoS 2 message, if PUBREC was already sent for the first
+    /// copy.
     pub(super) fn on_repeated(&mut self, packet_id: PacketId, qos: QoS) -> Result<(), CloseReason> {
         if qos != QoS::ExactlyOnce {
             return Ok(());

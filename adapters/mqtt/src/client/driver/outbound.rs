@@ -40,7 +40,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 Some(NextPacket::Publish(publish)) => self.send(publish)?,
                 None if self.closing.is_some() => break,
                 None => {
-                    // Messages that arrive while the next one waits for the store join its commit.
+                    // Keep queueing while the next message waits for the store, so that new
+                    // messages share its commit.
                     let (capacity, max_qos) =
                         (self.session.outbox.free_slots(), self.granted.max_qos);
                     match self.session.endpoints.next(cx, capacity, max_qos, self.now) {
@@ -92,19 +93,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         if let Some(packet_id) = publish.packet_id
             && qos == QoS::ExactlyOnce
             && !dup
-            && self.session.inherited == Some(true)
+            && self.session.is_inherited == Some(true)
             && self.session.outbox.is_first_use()
         {
-            // An earlier process may have left the identifier open, and the broker would take this
-            // message for a duplicate.
+            // An earlier process may have left a QoS 2 exchange with this identifier unfinished,
+            // and the broker would treat this message as a duplicate.
             self.send_pubrel(packet_id, ReasonCode::Success)?;
         }
         publish.retain &= self.granted.retain;
-        let hop = PublishRef {
+        let outgoing = PublishRef {
             message_expiry_secs: expires_at.map(|at| seconds_left(at, now)),
             ..PublishRef::from(&publish)
         };
-        match self.connection.publish(hop, self.write.publishes()) {
+        match self.connection.publish(outgoing, self.write.publishes()) {
             Ok(_) => {
                 let session = &mut *self.session;
                 session.metrics.packets_out(PacketType::Publish).add(1);
@@ -161,14 +162,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                     if let Some(reason) = reason {
                         warn!(%reason, "dropped a message that was restored from the store");
                     }
-                    self.session.record.delete(&stored);
+                    self.session.outbox_store.delete(&stored);
                 }
                 None => {}
             }
             return;
         };
         if let Some(stored) = &sent.stored {
-            self.session.record.delete(stored);
+            self.session.outbox_store.delete(stored);
         }
         self.session.endpoints.complete(&pending, outcome, reason);
         if is_unavailable {
@@ -264,7 +265,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 });
                 self.complete(sent, outcome, reason.map(Reason::from));
                 if code == ReasonCode::PacketIdentifierInUse {
-                    // An earlier process left it open. The message is retried with another one.
+                    // An earlier process left a QoS 2 exchange with this identifier unfinished.
+                    // Release it; the message is retried with another identifier.
                     return self.send_pubrel(ack.packet_id, ReasonCode::Success);
                 }
                 Ok(())
@@ -274,7 +276,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                 let sent = self.session.outbox.item(ack.packet_id);
                 let stored = sent.and_then(|sent| sent.stored.as_mut());
                 let token = stored.map_or(JournalToken::COMMITTED, |stored| {
-                    self.session.record.record_pubrec(stored);
+                    self.session.outbox_store.record_pubrec(stored);
                     stored.token()
                 });
                 let pubrel = Packet::PubRel(Ack::new(ack.packet_id, ReasonCode::Success));

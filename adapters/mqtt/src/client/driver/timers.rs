@@ -1,5 +1,5 @@
-//! Timers of a broker connection: keep-alive, stall detection, subscription retries and the end of
-//! a retained set.
+//! Timers of a broker connection: keep-alive, stall detection, subscription retries, and detecting
+//! that the broker has sent all retained messages.
 
 use std::future::Future;
 use std::task::Context;
@@ -48,7 +48,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             }
             HeartbeatAction::TimedOut | HeartbeatAction::WaitUntil(_) => {}
         }
-        if is_input_drained && is_due(self.stalls_at()) {
+        if is_input_drained && is_due(self.stall_deadline()) {
             self.on_stall()?;
         }
         if is_due(self.redeliver_at()) {
@@ -91,7 +91,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
     }
 
     /// Returns when a publish or subscription that the broker has not acknowledged is overdue.
-    fn stalls_at(&self) -> Option<Instant> {
+    fn stall_deadline(&self) -> Option<Instant> {
         let is_awaiting_ack = self.session.outbox.on_wire() > 0 && !self.is_broker_slow;
         let started_at = [
             is_awaiting_ack.then_some(self.last_progress_at),
@@ -101,8 +101,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         Some(started_at + self.session.broker.options.stall_timeout.get())
     }
 
-    /// Ends the connection if waiting cannot help. A broker that responds to pings and has skipped
-    /// no message is only applying backpressure, and resending would give it duplicates.
+    /// Handles an acknowledgement timeout, and ends the connection if waiting cannot help.
+    ///
+    /// A broker that responds to pings and has never acknowledged out of order is only applying
+    /// backpressure. Reconnecting and resending would create duplicates.
     fn on_stall(&mut self) -> Result<(), CloseReason> {
         let session = &mut *self.session;
         let timeout = session.broker.options.stall_timeout.get();
@@ -137,7 +139,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             .then(|| requeued_at + REDELIVER_AFTER)
     }
 
-    /// Returns when the unacknowledged messages will have held up the broker for too long.
+    /// Returns when to report backpressure, if the unacknowledged messages may have stopped the
+    /// broker from sending.
     fn backpressure_at(&self) -> Option<Instant> {
         let ClientSession {
             broker,
@@ -203,7 +206,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         };
         let candidates = [
             keep_alive,
-            self.stalls_at(),
+            self.stall_deadline(),
             self.subscriber.retry_at(),
             self.retained_set_deadline(),
             self.retry_at,

@@ -152,7 +152,7 @@ async fn unsupported_and_downgraded_subscriptions_are_rejected() {
         [
             SubscriptionStatus::Refused("the broker does not support wildcard subscriptions"),
             SubscriptionStatus::Refused("the broker does not support shared subscriptions"),
-            SubscriptionStatus::Refused(LOWER_QOS),
+            SubscriptionStatus::Refused(QOS_NOT_GRANTED),
         ]
     );
     let lower = SubscriberOptions {

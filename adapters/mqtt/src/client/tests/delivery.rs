@@ -16,7 +16,7 @@ fn puback(packet_id: u16) -> Option<Packet> {
     Some(Packet::PubAck(Ack::new(id(packet_id), ReasonCode::Success)))
 }
 
-fn id_of(filter: &str) -> SubscriptionId {
+fn subscription_id_of(filter: &str) -> SubscriptionId {
     subscription_id(&TopicFilter::parse(filter).unwrap())
 }
 
@@ -59,13 +59,13 @@ async fn poison_message_is_dead_lettered_and_the_rest_arrive_in_order() {
             vec![sink("out", qos)],
         );
         let _source = feed(&route_table, "out", &["1", "poison", "2", "3"]);
-        let (mut peer, mut arrived) = (fixture.connected(false).await, Vec::new());
+        let (mut peer, mut arrived) = (fixture.accept_connection(false).await, Vec::new());
         while arrived.len() < 3 {
             match peer.next().await.unwrap() {
                 Packet::Publish(publish) if publish.payload == "poison" => {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     drop(peer);
-                    peer = fixture.connected(true).await;
+                    peer = fixture.accept_connection(true).await;
                 }
                 Packet::Publish(publish) => {
                     peer.acknowledge(&publish).await;
@@ -100,13 +100,13 @@ async fn poison_message_does_not_affect_other_routes() {
             feed(&route_table, "a", &["poison"]),
             feed(&route_table, "b", &["1", "2"]),
         ];
-        let mut peer = fixture.connected(false).await;
+        let mut peer = fixture.accept_connection(false).await;
         let finished = |name| {
             let counters = route_table.counters(name);
             counters.delivered + counters.dead_lettered.total()
         };
         while finished("a") + finished("b") < 3 {
-            // The broker is slow, so it reads several packets before it answers.
+            // The broker is slow, so it reads several packets before it responds.
             let mut received = Vec::new();
             while let Ok(packet) = timeout(Duration::from_secs(1), peer.next()).await {
                 match packet.unwrap() {
@@ -117,7 +117,7 @@ async fn poison_message_does_not_affect_other_routes() {
             }
             if received.iter().any(|publish| publish.payload == "poison") {
                 drop(peer);
-                peer = fixture.connected(true).await;
+                peer = fixture.accept_connection(true).await;
                 continue;
             }
             for publish in &received {
@@ -133,7 +133,7 @@ async fn poison_message_does_not_affect_other_routes() {
 #[tokio::test(start_paused = true)]
 async fn slow_broker_gets_no_duplicate() {
     let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let outcome = out.push(envelope("a", "1"));
     let publish = peer.expect_publish().await;
     assert!(
@@ -162,7 +162,7 @@ async fn quota_exceeded_is_retried_and_rejections_include_the_reason_string() {
         Vec::new(),
         vec![sink("out", 1)],
     );
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let _source = feed(&route_table, "out", &["1"]);
     for _ in 0..30 {
         let packet_id = peer.expect_publish().await.packet_id.unwrap();
@@ -181,7 +181,7 @@ async fn quota_exceeded_is_retried_and_rejections_include_the_reason_string() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn no_matching_subscribers_is_reported_only_on_request() {
+async fn no_matching_subscribers_is_a_drop_if_the_sink_needs_a_subscriber() {
     let route_table = MemoryRouteTable::new();
     let out = route_table.add_egress("out", 8);
     let sinks = vec![BrokerSink {
@@ -189,7 +189,7 @@ async fn no_matching_subscribers_is_reported_only_on_request() {
         ..sink("out", 1)
     }];
     let mut fixture = Fixture::start(broker(), route_table, Vec::new(), sinks);
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let outcome = out.push(envelope("a", "1"));
     let packet_id = peer.expect_publish().await.packet_id.unwrap();
     peer.puback(packet_id, ReasonCode::NoMatchingSubscribers)
@@ -206,7 +206,7 @@ async fn stalled_route_spools_and_does_not_block_others() {
         let healthy = route_table.add_ingress("healthy", Outcome::Receipt);
         let sources = vec![source("stalled", "s", 1), source("healthy", "h", 1)];
         let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
-        let mut peer = fixture.connected(false).await;
+        let mut peer = fixture.accept_connection(false).await;
         peer.publish("s", "waits", QoS::AtLeastOnce, 1).await;
         peer.publish("h", "goes", QoS::AtLeastOnce, 2).await;
         assert_eq!(peer.next().await, puback(1));
@@ -228,13 +228,13 @@ async fn a_long_outage_or_pause_causes_no_redelivery_and_keeps_the_order() {
             vec![source("in", "a", 1)],
             Vec::new(),
         );
-        let mut peer = fixture.connected(false).await;
+        let mut peer = fixture.accept_connection(false).await;
         let payloads = ["1", "2", "3"];
         for (packet_id, payload) in (1..).zip(payloads) {
             peer.publish("a", payload, QoS::AtLeastOnce, packet_id)
                 .await;
         }
-        // Neither an acknowledgement nor the end of the connection.
+        // The client neither acknowledges nor disconnects.
         let hour = Duration::from_secs(3600);
         assert!(timeout(hour, peer.next()).await.is_err());
 
@@ -262,7 +262,7 @@ async fn a_message_that_expires_in_its_route_is_rejected_to_the_broker() {
         vec![source("in", "a", 1)],
         Vec::new(),
     );
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let mut publish = peer::publish("a", "x", QoS::AtLeastOnce, 1);
     publish.properties.message.message_expiry_secs = Some(2);
     peer.write(&Packet::Publish(publish)).await;
@@ -291,7 +291,7 @@ async fn denied_messages_are_dead_lettered_and_do_not_block_others() {
             Vec::new(),
             vec![sink("out", 1)],
         );
-        let mut peer = fixture.connected(false).await;
+        let mut peer = fixture.accept_connection(false).await;
         let (_source, start) = (feed(&route_table, "out", &payloads), Instant::now());
         for _ in 0..180 {
             let mut publish = peer.expect_publish().await;
@@ -302,7 +302,7 @@ async fn denied_messages_are_dead_lettered_and_do_not_block_others() {
                 } else {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                     drop(peer);
-                    peer = fixture.connected(true).await;
+                    peer = fixture.accept_connection(true).await;
                 }
                 publish = peer.expect_publish().await;
             }
@@ -323,7 +323,7 @@ async fn denied_messages_are_dead_lettered_and_do_not_block_others() {
 #[tokio::test(start_paused = true)]
 async fn a_long_topic_and_many_headers_reach_the_broker() {
     let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let topic = "x".repeat(60_000);
     let mut message = envelope(&topic, "");
     for number in 0..500 {
@@ -344,7 +344,7 @@ async fn backpressure_on_the_broker_is_reported_while_it_lasts() {
     slow.hold();
     let sources = vec![source("slow", "s", 1), source("other", "o", 1)];
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     for packet_id in 1..=20 {
         peer.publish("s", "x", QoS::AtLeastOnce, packet_id).await;
     }
@@ -368,7 +368,7 @@ async fn qos_0_for_a_stalled_route_blocks_the_connection_only_briefly() {
     let healthy = route_table.add_ingress("healthy", Outcome::Receipt);
     let sources = vec![source("stalled", "s", 0), source("healthy", "h", 0)];
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let start = Instant::now();
     for _ in 0..20_000 {
         peer.publish("s", "x", QoS::AtMostOnce, 0).await;
@@ -385,12 +385,12 @@ async fn qos_0_for_a_stalled_route_blocks_the_connection_only_briefly() {
 async fn a_redelivery_after_a_reconnect_is_not_routed_again() {
     let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 1));
     probe.hold();
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.publish("a", "1", QoS::AtLeastOnce, 1).await;
     peer.publish("a", "2", QoS::AtLeastOnce, 2).await;
     peer.expect_idle().await;
     drop(peer);
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     // The broker has lost the second message and uses its identifier for another.
     for (payload, packet_id) in [("1", 1), ("3", 2)] {
         let publish = peer::publish("a", payload, QoS::AtLeastOnce, packet_id);
@@ -414,12 +414,12 @@ async fn the_backlog_of_an_edited_filter_goes_to_the_routes_that_match() {
     let alarms = route_table.add_ingress("alarms", Outcome::Receipt);
     let sources = vec![source("wide", "p/#", 1), source("alarms", "p/+/alarm", 1)];
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     let legacy_id = SubscriptionId::new(1).unwrap();
     for (packet_id, topic, subscription, seen) in [
-        (1, "p/7/temp", id_of("p/+/temp"), (1, 0)),
+        (1, "p/7/temp", subscription_id_of("p/+/temp"), (1, 0)),
         (2, "p/7/temp", legacy_id, (2, 0)),
-        (3, "p/7/alarm", id_of("p/+/alarm"), (2, 1)),
+        (3, "p/7/alarm", subscription_id_of("p/+/alarm"), (2, 1)),
     ] {
         peer.write(&queued(topic, subscription, packet_id)).await;
         assert_eq!(peer.next().await, puback(packet_id));
@@ -432,7 +432,8 @@ async fn the_backlog_of_an_edited_filter_goes_to_the_routes_that_match() {
 async fn each_route_gets_a_backlog_once_across_configuration_changes() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
     let both = ["p/7/#", "p/+/t"];
-    // The routes, the subscriptions that the broker has queued a copy for, and what arrives.
+    // Each case: the routes, the subscriptions that the broker has queued a copy for, and the
+    // number of messages that each route receives.
     for (routes, backlog, expected) in [
         (&[("a", "p/7/#"), ("b", "p/+/t")][..], both, &[1, 1][..]),
         // Reordered and renamed.
@@ -453,11 +454,12 @@ async fn each_route_gets_a_backlog_once_across_configuration_changes() {
         }
         let mut fixture =
             Fixture::start_with_store(&store, broker(), route_table, sources, Vec::new()).await;
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         for (packet_id, filter) in (1..).zip(backlog) {
-            peer.write(&queued("p/7/t", id_of(filter), packet_id)).await;
+            peer.write(&queued("p/7/t", subscription_id_of(filter), packet_id))
+                .await;
         }
-        // No UNSUBSCRIBE is answered, as if the process were killed first.
+        // UNSUBSCRIBE is never acknowledged, as if the process were killed first.
         while timeout(Duration::from_secs(1), peer.next()).await.is_ok() {}
         let seen: Vec<_> = probes.iter().map(IngressProbe::seen).collect();
         assert_eq!(seen, expected, "{routes:?}");
@@ -469,7 +471,8 @@ async fn each_route_gets_a_backlog_once_across_configuration_changes() {
 async fn a_backlog_without_a_route_is_dead_lettered_or_stays_at_the_broker() {
     for version in [VersionChoice::V5, VersionChoice::V311] {
         let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
-        // The filters, and which route gets a message for `plant/#` and dead-letters it.
+        // Each case: the filters (one route each), and each route's received and dead-lettered
+        // counts for a message queued for `plant/#`.
         for (filters, expected) in [
             (&["other", "plant/#"][..], &[(0, 0), (1, 0)][..]),
             (&["other", "plnat/#"], &[(0, 0), (1, 1)]),
@@ -487,10 +490,10 @@ async fn a_backlog_without_a_route_is_dead_lettered_or_stays_at_the_broker() {
             broker.options.mqtt.version = version;
             let mut fixture =
                 Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
-            let mut peer = fixture.connected(true).await;
+            let mut peer = fixture.accept_connection(true).await;
             assert!(!peer.connect.as_ref().unwrap().clean_start);
             peer.write(&match version {
-                VersionChoice::V5 => queued("plant/7", id_of("plant/#"), 1),
+                VersionChoice::V5 => queued("plant/7", subscription_id_of("plant/#"), 1),
                 _ => Packet::Publish(peer::publish("plant/7", "x", QoS::AtLeastOnce, 1)),
             })
             .await;
@@ -519,9 +522,9 @@ async fn a_backlog_without_a_route_is_dead_lettered_or_stays_at_the_broker() {
 async fn removed_filter_backlog_is_dead_lettered_despite_overlapping_route() {
     // The filters of successive runs, and the dead letters of each route in the last one.
     for (runs, expected) in [
-        // The neighbour subscribed after the message was queued, so it has no copy.
+        // The `#` route subscribed after the message was queued, so it has no copy of its own.
         (&[&["p/+/t"][..], &["p/+/t", "#"], &["#"]][..], &[1][..]),
-        // The route with the typo keeps it.
+        // The route with the mistyped filter dead-letters the message.
         (&[&["#", "p/+/t"], &["#", "p/+/typo"]], &[0, 1]),
     ] {
         let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
@@ -535,9 +538,10 @@ async fn removed_filter_backlog_is_dead_lettered_despite_overlapping_route() {
             }
             let mut fixture =
                 Fixture::start_with_store(&store, broker(), route_table, sources, Vec::new()).await;
-            let mut peer = fixture.connected(run > 1).await;
+            let mut peer = fixture.accept_connection(run > 1).await;
             if run == runs.len() {
-                peer.write(&queued("p/7/t", id_of("p/+/t"), 1)).await;
+                peer.write(&queued("p/7/t", subscription_id_of("p/+/t"), 1))
+                    .await;
                 while timeout(Duration::from_secs(1), peer.next()).await.is_ok() {}
                 let counters = filters
                     .iter()
@@ -554,10 +558,10 @@ async fn removed_filter_backlog_is_dead_lettered_despite_overlapping_route() {
 #[tokio::test(start_paused = true)]
 async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
     let store = Arc::new(MemoryStore::new(1 << 16, 1 << 24));
-    let mut stored = stored(&store).await;
+    let mut stored = load_stored_broker(&store).await;
     let (rows, _) = stored.session("b", "gw");
     rows.save_session("b", "gw");
-    // As earlier builds wrote it.
+    // The row format of earlier builds, which implies No Local.
     rows.put_filter(&FilterRow::new("a/#", SubscribeOptions::default(), None));
     let stop = CancellationToken::new();
     let writing = stored.writer.run(BodyRefCounts::default(), stop);
@@ -578,12 +582,15 @@ async fn a_subscription_with_no_local_is_replaced_once_and_without_a_gap() {
         let (sources, sinks) = (vec![source("in", "a/#", 1)], vec![sink("out", 1)]);
         let mut fixture =
             Fixture::start_with_store(&store, broker, route_table, sources, sinks).await;
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         let mut requests = Vec::new();
         while let Ok(packet) = timeout(Duration::from_secs(1), peer.next_raw()).await {
             let (sign, filter) = match packet.unwrap() {
                 Packet::Subscribe(subscribe) => {
-                    assert_eq!(subscribe.properties.subscription_id, Some(id_of("a/#")));
+                    assert_eq!(
+                        subscribe.properties.subscription_id,
+                        Some(subscription_id_of("a/#"))
+                    );
                     peer.suback(&subscribe, vec![ReasonCode::GrantedQos1]).await;
                     ('+', subscribe.filters.iter().next().unwrap().filter)
                 }
@@ -618,7 +625,7 @@ async fn stored_client_id_overrides_the_default() {
         let sources = vec![source("in", "a", 1)];
         let mut fixture =
             Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         peer.expect_idle().await;
         assert_eq!(peer.connect.unwrap().client_id.as_str(), used);
         fixture.kill().await;
@@ -639,7 +646,7 @@ async fn a_two_way_bridge_ignores_the_retained_set_of_a_resumed_3_1_1_session() 
         }];
         let mut fixture =
             Fixture::start_with_store(&store, broker, route_table, sources, Vec::new()).await;
-        let mut peer = fixture.connected(session_present).await;
+        let mut peer = fixture.accept_connection(session_present).await;
         let mut publish = peer::publish("door", "closed", QoS::AtLeastOnce, 1);
         publish.retain = true;
         peer.expect_idle().await;

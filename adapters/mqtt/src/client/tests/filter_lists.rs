@@ -16,7 +16,7 @@ fn route_with(filters: &[&str]) -> Vec<BrokerSource> {
     vec![route]
 }
 
-/// Sends one copy that names the subscriptions of `filters`, and waits for its PUBACK.
+/// Sends one copy with the Subscription Identifiers of `filters`, and waits for its PUBACK.
 async fn deliver(peer: &mut ScriptedBroker, topic: &str, filters: &[&str]) {
     let mut publish = peer::publish(topic, "x", QoS::AtLeastOnce, 1);
     let ids = filters
@@ -34,7 +34,7 @@ async fn message_matching_several_filters_is_forwarded_once() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let sources = route_with(&["plant/#", "+/alarm"]);
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     assert_eq!(
         (peer.subscribes.len(), fixture.route_table.state_of("in")),
@@ -73,23 +73,23 @@ async fn the_backlog_of_an_older_filter_survives_adding_one_and_a_restart() {
             .await
         };
         let mut fixture = start(&[old]).await;
-        let mut peer = fixture.connected(false).await;
+        let mut peer = fixture.accept_connection(false).await;
         peer.expect_idle().await;
         fixture.reload(route_with(&[new, old]), Vec::new(), &[]);
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         peer.expect_idle().await;
         deliver(&mut peer, "plant/alarm", &[old]).await;
         fixture.kill().await;
 
         let mut fixture = start(&[new, old]).await;
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         peer.expect_idle().await;
         deliver(&mut peer, "plant/alarm", &[old]).await;
         deliver(&mut peer, "plant/alarm", &[new]).await;
         assert_eq!(probe.seen(), 2);
 
         fixture.reload(route_with(&[new]), Vec::new(), &[]);
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
             panic!("the removed filter is still subscribed");
         };
@@ -111,7 +111,7 @@ async fn a_refused_filter_does_not_hide_the_copies_of_another() {
             route_with(&[granted, refused]),
             Vec::new(),
         );
-        let mut peer = fixture.connected(false).await;
+        let mut peer = fixture.accept_connection(false).await;
         let (first, second) = (peer.expect_subscribe().await, peer.expect_subscribe().await);
         peer.suback(&first, vec![ReasonCode::GrantedQos1]).await;
         deliver(&mut peer, "plant/alarm", &[granted]).await;
@@ -119,8 +119,8 @@ async fn a_refused_filter_does_not_hide_the_copies_of_another() {
         deliver(&mut peer, "plant/alarm", &[granted]).await;
         drop(peer);
 
-        // The backlog arrives before the broker answers the subscriptions again.
-        let mut peer = fixture.connected(true).await;
+        // The backlog arrives before the broker acknowledges the new subscriptions.
+        let mut peer = fixture.accept_connection(true).await;
         deliver(&mut peer, "plant/alarm", &[granted]).await;
         assert_eq!(probe.seen(), 3);
         fixture.kill().await;

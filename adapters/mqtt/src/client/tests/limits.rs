@@ -128,7 +128,7 @@ async fn broker_that_exceeds_our_receive_maximum_is_tolerated() {
     broker.options.mqtt.receive_maximum = Count::new(2);
     let (mut fixture, probe) = Fixture::with_source(broker, source("in", "#", 1));
     probe.hold();
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     for packet_id in 1..=5 {
         peer.publish("a", "x", QoS::AtLeastOnce, packet_id).await;
     }

@@ -17,7 +17,7 @@ async fn via_marker_is_forwarded_in_both_directions() {
         vec![source("in", "a", 1)],
         vec![sink("out", 1)],
     );
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let mut marked = envelope("a", "1");
     marked.via.push([7; 8]).unwrap();
     let _outcome = out.push(marked);
@@ -45,7 +45,7 @@ async fn via_marker_is_forwarded_in_both_directions() {
 
 /// MQTT 3.1.1 carries no markers, so our own message is recognized by its content.
 #[tokio::test(start_paused = true)]
-async fn v311_echo_gets_its_markers_back_once() {
+async fn v311_echo_has_its_loop_markers_restored_once() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     let out = route_table.add_egress("out", 8);
@@ -57,7 +57,7 @@ async fn v311_echo_gets_its_markers_back_once() {
         vec![source("in", "a", 1)],
         vec![sink("out", 1)],
     );
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let mut marked = envelope("a", "1");
     marked.via.push([7; 8]).unwrap();
     let _outcome = out.push(marked);
@@ -83,7 +83,7 @@ async fn retained_set_is_synchronized_after_an_outage() {
     ];
     let mut forwarded = Vec::new();
     for set in sets {
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         peer.expect_idle().await;
         for (index, (topic, payload)) in set.iter().enumerate() {
             let packet_id = u16::try_from(index + 1).unwrap();
@@ -111,7 +111,7 @@ async fn overlapping_routes_both_get_the_retained_set() {
     let narrow = route_table.add_ingress("narrow", Outcome::Receipt);
     let sources = vec![source("wide", "a/#", 1), source("narrow", "a/b", 1)];
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     for (packet_id, subscribe) in (1..).zip(peer.subscribes.clone()) {
         let mut publish = peer::publish("a/b", "1", QoS::AtLeastOnce, packet_id);

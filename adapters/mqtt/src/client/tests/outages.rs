@@ -17,7 +17,7 @@ async fn unfinished_messages_are_resent_once_in_order() {
         Vec::new(),
         vec![sink("out", 2)],
     );
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let _first = feed(&route_table, "out", &["1", "2", "3"]);
     let mut ids = Vec::new();
     for _ in 0..3 {
@@ -30,7 +30,7 @@ async fn unfinished_messages_are_resent_once_in_order() {
     tokio::time::sleep(Duration::from_millis(1)).await;
     let _second = feed(&route_table, "out", &["4"]);
 
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     let first = peer.expect_publish().await;
     assert_eq!((first.packet_id, first.dup), (Some(ids[0]), true));
     assert_eq!(peer.next().await, Some(Packet::PubRel(second)));
@@ -67,13 +67,13 @@ async fn lost_session_with_a_full_window_resends_everything_as_new() {
         Vec::new(),
         vec![sink("out", 1)],
     );
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let _source = feed(&route_table, "out", &["1", "2", "3"]);
     let old = [peer.expect_publish().await, peer.expect_publish().await];
     peer.expect_idle().await;
     drop(peer);
 
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     for payload in ["1", "2", "3"] {
         let publish = peer.expect_publish().await;
         assert_eq!(
@@ -96,14 +96,14 @@ async fn reconnects_without_progress_back_off() {
     let mut waits = Vec::new();
     for _ in 0..7 {
         let (start, outcome) = (Instant::now(), out.push(envelope("a", "1")));
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         waits.push(start.elapsed().as_millis() / 100);
         peer.expect_publish().await;
         drop(peer);
         assert_eq!(outcome.await, Outcome::Indeterminate);
     }
     assert_eq!(waits, [0, 2, 4, 8, 16, 20, 20]);
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     let outcome = out.push(envelope("a", "1"));
     let publish = peer.expect_publish().await;
     peer.acknowledge(&publish).await;
@@ -111,7 +111,7 @@ async fn reconnects_without_progress_back_off() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     drop(peer);
     let start = Instant::now();
-    fixture.connected(true).await;
+    fixture.accept_connection(true).await;
     assert_eq!(
         start.elapsed(),
         Duration::ZERO,
@@ -130,12 +130,12 @@ async fn qos_2_messages_complete_across_disconnects() {
         Vec::new(),
         vec![sink("out", 2)],
     );
-    let mut peer = fixture.connected(false).await;
-    let (mut publishes, mut cuts) = (0, 0);
+    let mut peer = fixture.accept_connection(false).await;
+    let (mut publishes, mut disconnects) = (0, 0);
     for n in 0..40 {
         let _source = feed(&route_table, "out", &["x"]);
         // Disconnect before PUBREC, right after it, and before PUBCOMP, on every tenth message.
-        let mut cut_at = (n % 10 == 0).then_some((n / 10) % 3);
+        let mut disconnect_at = (n % 10 == 0).then_some((n / 10) % 3);
         loop {
             let packet = peer.next().await.unwrap();
             publishes += usize::from(matches!(packet, Packet::Publish(_)));
@@ -147,14 +147,14 @@ async fn qos_2_messages_complete_across_disconnects() {
                 Packet::PubRel(ack) => (2, Packet::PubComp(ack)),
                 other => panic!("{other:?}"),
             };
-            let cut = cut_at.take_if(|cut| *cut == stage || (*cut == 1 && stage == 0));
+            let cut = disconnect_at.take_if(|cut| *cut == stage || (*cut == 1 && stage == 0));
             if cut != Some(stage) {
                 peer.write(&response).await;
             }
             if cut.is_some() {
-                cuts += 1;
+                disconnects += 1;
                 drop(peer);
-                peer = fixture.connected(true).await;
+                peer = fixture.accept_connection(true).await;
             } else if stage == 2 {
                 break;
             }
@@ -162,7 +162,7 @@ async fn qos_2_messages_complete_across_disconnects() {
     }
     peer.expect_idle().await;
     assert_eq!(route_table.counters("out").delivered, 40);
-    assert_eq!(cuts, 4);
+    assert_eq!(disconnects, 4);
     assert!(publishes <= 48, "{publishes} for 40 messages");
     assert_eq!(fixture.metrics.status.snapshot().in_flight, 0);
     fixture.stop().await;
@@ -173,7 +173,7 @@ async fn unresponsive_broker_triggers_a_reconnect() {
     let mut broker = broker();
     broker.options.mqtt.keep_alive = Time::new(20000);
     let mut fixture = Fixture::start(broker, MemoryRouteTable::new(), Vec::new(), Vec::new());
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     let start = Instant::now();
     // The broker stays silent: 20 s until the ping, 10 s of timeout, and the minimum backoff.
@@ -189,7 +189,7 @@ async fn unresponsive_broker_triggers_a_reconnect() {
 #[tokio::test(start_paused = true)]
 async fn skipped_acknowledgement_is_a_stall_after_20_s() {
     let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 1));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let (skipped, _next) = (out.push(envelope("a", "1")), out.push(envelope("a", "2")));
     peer.expect_publish().await;
     let second = peer.expect_publish().await;
@@ -200,7 +200,7 @@ async fn skipped_acknowledgement_is_a_stall_after_20_s() {
     assert_eq!(start.elapsed().as_secs(), 20);
     assert_eq!(skipped.await, Outcome::Indeterminate);
     drop(peer);
-    fixture.connected(true).await;
+    fixture.accept_connection(true).await;
     assert_eq!(fixture.disconnects(DisconnectKind::Stalled), 1);
     fixture.stop().await;
 }
@@ -210,13 +210,13 @@ async fn skipped_acknowledgement_is_a_stall_after_20_s() {
 async fn requeued_message_triggers_a_reconnect() {
     let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "a", 1));
     probe.then(Outcome::Indeterminate);
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let start = Instant::now();
     peer.publish("a", "1", QoS::AtLeastOnce, 1).await;
     assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
     assert_eq!(start.elapsed().as_secs(), 1);
     drop(peer);
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     peer.publish("a", "1", QoS::AtLeastOnce, 1).await;
     assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));
     assert_eq!(probe.seen(), 2);
@@ -255,7 +255,7 @@ async fn zero_session_expiry_counts_a_lost_session_on_each_reconnect() {
 async fn repeated_takeovers_pause_reconnecting_for_five_minutes() {
     let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", 1));
     for _ in 0..3 {
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         peer.expect_idle().await;
         let takeover = Disconnect::new(ReasonCode::SessionTakenOver);
         peer.write(&Packet::Disconnect(takeover)).await;
@@ -283,7 +283,7 @@ async fn repeated_takeovers_pause_reconnecting_for_five_minutes() {
 async fn shutdown_drains_in_flight_messages_and_sends_disconnect() {
     let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "a", 1));
     probe.hold();
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.publish("a", "taken", QoS::AtLeastOnce, 1).await;
     probe.next().await;
     fixture.stop.cancel();

@@ -22,7 +22,7 @@ async fn reload_changes_routes_and_keeps_the_session() {
         sources,
         vec![sink("down", 1)],
     );
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     // This message is queued for the stalled route.
     peer.publish("a/1", "waits", QoS::AtLeastOnce, 7).await;
@@ -43,13 +43,13 @@ async fn reload_changes_routes_and_keeps_the_session() {
     peer.acknowledge(&open).await;
     assert_eq!(unfinished.await, Outcome::Receipt);
     assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
         panic!("expected UNSUBSCRIBE for the removed filter");
     };
     let filters: Vec<_> = unsubscribe.filters.iter().collect();
     assert_eq!(filters.len(), 1);
-    assert_eq!(peer.subscribes.len(), 2, "subscribing comes first");
+    assert_eq!(peer.subscribes.len(), 2, "SUBSCRIBE precedes UNSUBSCRIBE");
     // The broker redelivers the unacknowledged message.
     peer.publish("a/1", "waits", QoS::AtLeastOnce, 7).await;
     peer.publish("b/1", "new", QoS::AtLeastOnce, 8).await;
@@ -74,7 +74,7 @@ async fn reload_changes_routes_and_keeps_the_session() {
 async fn changing_the_client_id_needs_a_restart() {
     let route_table = MemoryRouteTable::new();
     let mut fixture = Fixture::start(broker(), route_table.clone(), Vec::new(), Vec::new());
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let mut next = config(broker(), Vec::new(), Vec::new());
     next.broker.options.mqtt.client_id = Some("other".into());
     let prepared = fixture
@@ -99,19 +99,19 @@ async fn the_first_route_of_a_broker_starts_a_stored_session() {
         Vec::new(),
     )
     .await;
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     assert!(peer.connect.as_ref().unwrap().clean_start);
 
     route_table.add_ingress("in", Outcome::Receipt);
     fixture.reload(vec![source("in", "a/#", 1)], Vec::new(), &[]);
     assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_subscribe().await;
     assert!(!peer.connect.unwrap().clean_start);
     fixture.kill().await;
     assert!(
-        stored(&store)
+        load_stored_broker(&store)
             .await
             .has_filter("gw", &TopicFilter::parse("a/#").unwrap())
     );

@@ -64,7 +64,7 @@ async fn broker_client_gets_the_reply_of_a_weida_peer() {
         vec![request_source("ask")],
         Vec::new(),
     );
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     for (packet_id, payload, error) in [(1, "yes", None), (2, "", Some("unknown-endpoint"))] {
         peer.write(&request(Some("back/7"), packet_id)).await;
         let response = next_publish(&mut peer).await;
@@ -118,7 +118,7 @@ async fn requests_beyond_max_pending_replies_are_rejected() {
     let mut route = request_source("ask");
     route.max_pending_replies = 1;
     let mut fixture = Fixture::start(broker(), route_table, vec![route], Vec::new());
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let mut codes = Vec::new();
     for packet_id in [1, 2] {
         peer.write(&request(Some("back/7"), packet_id)).await;
@@ -136,12 +136,12 @@ async fn requests_beyond_max_pending_replies_are_rejected() {
     fixture.stop().await;
 }
 
-/// The first reply with the right Correlation Data wins. Later ones are counted, and an unanswered
-/// request times out.
+/// The first reply with the right Correlation Data completes the request. Later replies are
+/// counted, and a request without a reply times out.
 #[tokio::test(start_paused = true)]
 async fn weida_peer_gets_the_reply_of_a_broker_client() {
     let (mut fixture, out) = Fixture::with_sink(broker(), request_sink("devices"));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     let deadline = Instant::now() + Duration::from_secs(5);
     let send_request = || out.request(envelope("press.7", "state?"), deadline);
@@ -177,7 +177,7 @@ async fn weida_peer_gets_the_reply_of_a_broker_client() {
 #[tokio::test(start_paused = true)]
 async fn request_without_subscribers_fails_immediately() {
     let (mut fixture, out) = Fixture::with_sink(broker(), request_sink("devices"));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let deadline = Instant::now() + Duration::from_secs(5);
     let forwarded = envelope("press.7", "state?");
     let outcome = out.request(forwarded, deadline);
@@ -199,7 +199,7 @@ async fn request_routes_fail_on_a_v311_broker() {
     broker.options.mqtt.version = VersionChoice::V311;
     let (sources, sinks) = (vec![request_source("ask")], vec![request_sink("devices")]);
     let mut fixture = Fixture::start(broker, route_table, sources, sinks);
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     peer.publish("ask/life", "42?", QoS::AtLeastOnce, 1).await;
     assert!(matches!(peer.next().await, Some(Packet::PubAck(_))));

@@ -8,10 +8,10 @@ use crate::codec::{Ack, Packet, QoS, ReasonCode};
 
 /// [MQTT5 4.6]
 #[tokio::test(start_paused = true)]
-async fn acks_wait_for_the_route_and_leave_in_receipt_order() {
+async fn acks_wait_for_the_route_and_are_sent_in_arrival_order() {
     let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "a/#", 1));
     probe.hold();
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     assert_eq!(fixture.route_table.state_of("in"), CONNECTED);
     for (payload, packet_id) in [("1", 7), ("2", 8)] {
@@ -33,13 +33,13 @@ async fn acks_wait_for_the_route_and_leave_in_receipt_order() {
 #[tokio::test(start_paused = true)]
 async fn qos_2_is_routed_once() {
     let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 2));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let pubrec = Packet::PubRec(Ack::new(id(5), ReasonCode::Success));
     peer.publish("a", "x", QoS::ExactlyOnce, 5).await;
     assert_eq!(peer.next().await.as_ref(), Some(&pubrec));
     drop(peer);
 
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     let mut redelivery = peer::publish("a", "x", QoS::ExactlyOnce, 5);
     redelivery.dup = true;
     peer.write(&Packet::Publish(redelivery)).await;
@@ -60,11 +60,11 @@ async fn qos_2_is_routed_once() {
 async fn qos_2_redelivery_waits_for_the_result_of_the_first_copy() {
     let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 2));
     probe.hold();
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.publish("a", "x", QoS::ExactlyOnce, 5).await;
     probe.next().await;
     drop(peer);
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     peer.publish("a", "x", QoS::ExactlyOnce, 5).await;
     peer.expect_idle().await;
     probe.release_all();
@@ -91,7 +91,7 @@ async fn oversized_message_is_dead_lettered_and_the_next_is_delivered() {
         broker.options.mqtt.version = version;
         let mut fixture =
             Fixture::start(broker, route_table, vec![source("in", "#", 2)], Vec::new());
-        let mut peer = fixture.connected(false).await;
+        let mut peer = fixture.accept_connection(false).await;
         let announced = &peer.connect.as_ref().unwrap().properties;
         assert_eq!(announced.maximum_packet_bytes, None);
         peer.publish("a", &"x".repeat(bytes), qos, 1).await;
@@ -122,7 +122,7 @@ async fn source_is_settled_by_the_broker_acknowledgement() {
     let two = route_table.add_egress("two", 8);
     let sinks = vec![sink("one", 1), sink("two", 2)];
     let mut fixture = Fixture::start(broker(), route_table, Vec::new(), sinks);
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
 
     let mut outcome = one.push(envelope("a.b", "1"));
     let publish = peer.expect_publish().await;
@@ -132,7 +132,11 @@ async fn source_is_settled_by_the_broker_acknowledgement() {
     let packet_id = publish.packet_id.unwrap();
     peer.puback(packet_id, ReasonCode::NoMatchingSubscribers)
         .await;
-    assert_eq!(outcome.await, Outcome::Receipt, "0x10 is delivered");
+    assert_eq!(
+        outcome.await,
+        Outcome::Receipt,
+        "reason code 0x10 counts as delivered"
+    );
 
     let outcome = one.push(envelope("a", "2"));
     let packet_id = peer.expect_publish().await.packet_id.unwrap();
@@ -156,7 +160,7 @@ async fn source_is_settled_by_the_broker_acknowledgement() {
 #[tokio::test(start_paused = true)]
 async fn unknown_pubrec_is_released_without_disconnecting() {
     let (mut fixture, out) = Fixture::with_sink(broker(), sink("out", 2));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let ack = |reason| Ack::new(id(77), reason);
     peer.write(&Packet::PubRec(ack(ReasonCode::Success))).await;
     let unknown = Packet::PubRel(ack(ReasonCode::PacketIdentifierNotFound));
@@ -171,8 +175,8 @@ async fn unknown_pubrec_is_released_without_disconnecting() {
     fixture.stop().await;
 }
 
-/// Otherwise an exchange that an earlier process left open would make the broker discard the new
-/// message.
+/// Without this PUBREL, a QoS 2 exchange that an earlier process left unfinished would make the
+/// broker discard the new message.
 #[tokio::test(start_paused = true)]
 async fn an_inherited_identifier_is_released_before_it_is_used() {
     let route_table = MemoryRouteTable::new();
@@ -180,10 +184,10 @@ async fn an_inherited_identifier_is_released_before_it_is_used() {
     let out_one = route_table.add_egress("one", 8);
     let sinks = vec![sink("out", 2), sink("one", 1)];
     let mut fixture = Fixture::start(broker(), route_table, Vec::new(), sinks);
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     let outcome = out.push(envelope("a", "new"));
     let Some(Packet::PubRel(stale)) = peer.next().await else {
-        panic!("no release");
+        panic!("expected PUBREL");
     };
     assert_eq!(peer.expect_publish().await.packet_id, Some(stale.packet_id));
     let ack = Ack::new(stale.packet_id, ReasonCode::Success);
@@ -241,7 +245,7 @@ async fn a_message_that_expired_during_an_outage_is_not_sent() {
 #[tokio::test(start_paused = true)]
 async fn a_long_topic_and_many_properties_reach_the_route() {
     let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 1));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let long = "x".repeat(60_000);
     let mut publish = peer::publish(&long, "", QoS::AtMostOnce, 0);
     let text = crate::codec::Utf8Bytes::from_static("k");
@@ -266,7 +270,7 @@ async fn a_long_topic_and_many_properties_reach_the_route() {
 #[tokio::test(start_paused = true)]
 async fn invalid_properties_are_dropped_and_the_message_is_forwarded() {
     let (mut fixture, probe) = Fixture::with_source(broker(), source("in", "#", 1));
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     // Payload Format Indicator 2, Response Topic `#`, an empty one, and a Content Type that is
     // fine.
     let properties = b"\x01\x02\x08\x00\x01#\x08\x00\x00\x03\x00\x01t";
@@ -300,7 +304,7 @@ async fn blocked_route_with_large_messages_does_not_block_others() {
     let out = route_table.add_egress("out", 8);
     let sources = vec![source("full", "full", 1), source("free", "free", 1)];
     let mut fixture = Fixture::start(broker(), route_table, sources, vec![sink("out", 1)]);
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     let large = "x".repeat(1 << 20);
     for n in 1..=20 {
@@ -322,7 +326,7 @@ async fn blocked_route_with_large_messages_does_not_block_others() {
     }
     assert_eq!(acknowledged, (1..=16).chain([21]).collect::<Vec<_>>());
     drop(peer);
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     for n in 17..=20 {
         peer.publish("full", &large, QoS::AtLeastOnce, n).await;
         let ack = Packet::PubAck(Ack::new(id(n), ReasonCode::Success));

@@ -20,7 +20,7 @@ async fn falls_back_to_v311_and_remembers_it() {
                 peer.write_raw(&[0x20, 2, 0, 1]).await;
             }
             _ => {
-                // One close may be an outage.
+                // A single close could be an outage, so the client tries MQTT 5 again.
                 drop(peer);
                 (_, peer) = fixture.next_dial().await;
                 peer.expect_connect().await;
@@ -29,9 +29,9 @@ async fn falls_back_to_v311_and_remembers_it() {
         assert_eq!(peer.connect.as_ref().unwrap().version, Version::V5);
         drop(peer);
         let start = Instant::now();
-        drop(fixture.connected(false).await);
+        drop(fixture.accept_connection(false).await);
         assert_eq!(start.elapsed(), Duration::ZERO, "case {case}");
-        let mut peer = fixture.connected(false).await;
+        let mut peer = fixture.accept_connection(false).await;
         assert_eq!(peer.connect.as_ref().unwrap().version, Version::V311);
         let quiet = timeout(Duration::from_secs(601), peer.next()).await;
         assert!(quiet.is_err());
@@ -45,7 +45,7 @@ async fn falls_back_to_v311_and_remembers_it() {
 #[tokio::test(start_paused = true)]
 async fn outage_behind_a_proxy_does_not_change_the_version() {
     let mut fixture = Fixture::start(broker(), MemoryRouteTable::new(), Vec::new(), Vec::new());
-    drop(fixture.connected(false).await);
+    drop(fixture.accept_connection(false).await);
     for _ in 0..10 {
         let (_, mut peer) = fixture.next_dial().await;
         assert_eq!(peer.expect_connect().await.version, Version::V5);
@@ -90,7 +90,7 @@ async fn connections_share_the_routes_and_have_distinct_client_ids() {
 async fn session_is_persistent_only_if_a_route_needs_it() {
     for (qos, clean, expiry) in [(1, false, Some(3600)), (0, true, None)] {
         let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", qos));
-        let connect = fixture.connected(false).await.connect.unwrap();
+        let connect = fixture.accept_connection(false).await.connect.unwrap();
         assert_eq!(connect.client_id.as_str(), "gw");
         assert_eq!(connect.clean_start, clean, "QoS {qos}");
         assert_eq!(connect.properties.session_expiry_secs, expiry);
@@ -103,7 +103,7 @@ async fn lost_session_is_resubscribed_and_counted() {
     let (mut fixture, _probe) = Fixture::with_source(broker(), source("in", "a", 1));
     let mut handling = Vec::new();
     for present in [false, true, false] {
-        let mut peer = fixture.connected(present).await;
+        let mut peer = fixture.accept_connection(present).await;
         peer.expect_idle().await;
         let options = peer.subscribes[0].filters.iter().next().unwrap().options;
         assert!(!options.no_local && options.retain_as_published);
@@ -161,7 +161,7 @@ async fn overlapping_routes_get_one_copy_each() {
     let narrow = route_table.add_ingress("narrow", Outcome::Receipt);
     let sources = vec![source("wide", "a/#", 1), source("narrow", "a/b", 1)];
     let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     let ids: Vec<_> = peer
         .subscribes
@@ -226,7 +226,7 @@ async fn availability_topic_reports_online_and_offline() {
     let mut broker = broker();
     broker.options.mqtt.availability = Some("gw/state".into());
     let mut fixture = Fixture::start(broker, MemoryRouteTable::new(), Vec::new(), Vec::new());
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let will = peer.connect.clone().unwrap().will.unwrap();
     assert_eq!((&will.payload[..], will.retain), (&b"offline"[..], true));
     let birth = peer.expect_publish().await;

@@ -10,7 +10,8 @@ fn store() -> Arc<MemoryStore> {
     Arc::new(MemoryStore::new(1 << 16, 1 << 24))
 }
 
-/// Returns the table letters of the remaining rows, except session and metadata rows.
+/// Returns the table of each remaining row as its one-letter key prefix (`F` for a filter, `Q` for
+/// a queued message). Session and metadata rows are left out.
 async fn rows(store: &MemoryStore) -> String {
     let rows = store.scan(weida_bridge::store::KeyRange::all(), 100).await;
     let tables = rows.unwrap().into_iter();
@@ -33,7 +34,7 @@ async fn qos_2_identifiers_are_durable_before_pubrec() {
         Fixture::start_with_store(&store, broker(), route_table.clone(), sources, Vec::new()).await
     };
     let mut fixture = start().await;
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     peer.expect_idle().await;
     store.hold_commits();
     peer.publish("a", "x", QoS::ExactlyOnce, 5).await;
@@ -44,7 +45,7 @@ async fn qos_2_identifiers_are_durable_before_pubrec() {
     fixture.kill().await;
     for _ in 0..3 {
         let mut fixture = start().await;
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         let mut redelivery = peer::publish("a", "x", QoS::ExactlyOnce, 5);
         redelivery.dup = true;
         peer.write(&Packet::Publish(redelivery)).await;
@@ -52,21 +53,21 @@ async fn qos_2_identifiers_are_durable_before_pubrec() {
         fixture.kill().await;
     }
     let mut fixture = start().await;
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     peer.write(&Packet::PubRel(success(id(5)))).await;
     assert_eq!(peer.next().await, Some(Packet::PubComp(success(id(5)))));
     fixture.kill().await;
     assert_eq!((probe.seen(), &*rows(&store).await), (1, "F"));
 
-    // The identifier means another message now.
+    // After PUBCOMP, the identifier can be reused for a new message.
     let mut fixture = start().await;
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     peer.publish("a", "y", QoS::ExactlyOnce, 5).await;
     assert_eq!(probe.next().await.payload, "y");
     fixture.kill().await;
 }
 
-/// They keep their identifiers: PUBLISH with DUP, or PUBREL after a PUBREC.
+/// The resent messages keep their packet identifiers: PUBLISH with DUP, or PUBREL after a PUBREC.
 #[tokio::test(start_paused = true)]
 async fn restart_resends_messages_that_the_source_does_not_redeliver() {
     let store = store();
@@ -80,7 +81,7 @@ async fn restart_resends_messages_that_the_source_does_not_redeliver() {
         route_table.add_egress("two", 8),
     );
     let mut fixture = start(&route_table).await;
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let (mut ids, mut outcomes) = (Vec::new(), Vec::new());
     for (out, payload) in [(&one, "1"), (&two, "2"), (&two, "3")] {
         outcomes.push(out.push(envelope("a", payload)));
@@ -97,7 +98,7 @@ async fn restart_resends_messages_that_the_source_does_not_redeliver() {
             route_table.add_egress("two", 8),
         );
         let mut fixture = start(&route_table).await;
-        let mut peer = fixture.connected(session_present).await;
+        let mut peer = fixture.accept_connection(session_present).await;
         let mut seen = Vec::new();
         let _new = one.push(envelope("a", "new"));
         loop {
@@ -142,7 +143,8 @@ async fn restart_resends_messages_that_the_source_does_not_redeliver() {
     assert_eq!(rows(&store).await, "", "all messages are completed");
 }
 
-/// After a restart, only the broker's half of a QoS 2 exchange is completed.
+/// After a restart, the client only sends PUBREL to finish the QoS 2 exchange that the broker has
+/// open.
 #[tokio::test(start_paused = true)]
 async fn restart_does_not_resend_messages_that_the_source_redelivers() {
     let store = store();
@@ -154,7 +156,7 @@ async fn restart_does_not_resend_messages_that_the_source_redelivers() {
     let sinks = || vec![sink("one", 1), sink("two", 2)];
     let mut fixture =
         Fixture::start_with_store(&store, broker(), route_table, Vec::new(), sinks()).await;
-    let mut peer = fixture.connected(false).await;
+    let mut peer = fixture.accept_connection(false).await;
     let mut ids = Vec::new();
     let mut outcomes = Vec::new();
     for out in [&one, &two] {
@@ -178,7 +180,7 @@ async fn restart_does_not_resend_messages_that_the_source_redelivers() {
     );
     let mut fixture =
         Fixture::start_with_store(&store, broker(), route_table, Vec::new(), sinks()).await;
-    let mut peer = fixture.connected(true).await;
+    let mut peer = fixture.accept_connection(true).await;
     assert_eq!(peer.next().await, Some(Packet::PubRel(success(ids[1]))));
     peer.write(&Packet::PubComp(success(ids[1]))).await;
     peer.expect_idle().await;
@@ -201,7 +203,7 @@ async fn removed_filters_are_unsubscribed() {
         }
         let mut fixture =
             Fixture::start_with_store(&store, broker(), route_table, sources, Vec::new()).await;
-        let mut peer = fixture.connected(true).await;
+        let mut peer = fixture.accept_connection(true).await;
         if let Some(removed) = removed {
             let Some(Packet::Unsubscribe(unsubscribe)) = peer.next().await else {
                 panic!("expected UNSUBSCRIBE for {removed}");
@@ -237,7 +239,7 @@ async fn new_client_id_sends_the_unfinished_messages_of_the_old_one() {
             vec![sink("out", 1)],
         )
         .await;
-        let mut peer = fixture.connected(present).await;
+        let mut peer = fixture.accept_connection(present).await;
         let mut outcome = None;
         if name == "old" {
             outcome = Some(out.push(envelope("a", "unsent")));
@@ -263,7 +265,7 @@ async fn restored_message_is_retried_after_quota_exceeded() {
         let sinks = vec![sink("out", 1)];
         let mut fixture =
             Fixture::start_with_store(&store, broker(), route_table, Vec::new(), sinks).await;
-        let mut peer = fixture.connected(run > 0).await;
+        let mut peer = fixture.accept_connection(run > 0).await;
         if run == 0 {
             let _outcome = out.push(envelope("a", "1"));
             peer.expect_publish().await;
@@ -298,7 +300,7 @@ async fn crash_loses_messages_queued_for_a_disconnected_broker() {
             fixture.kill().await;
             continue;
         }
-        let mut peer = fixture.connected(present).await;
+        let mut peer = fixture.accept_connection(present).await;
         peer.expect_idle().await;
         fixture.kill().await;
     }
@@ -314,7 +316,7 @@ async fn in_flight_messages_of_a_removed_broker_are_deleted_from_the_store() {
         let sinks = vec![sink("out", 1)];
         let mut fixture =
             Fixture::start_with_store(&store, broker(), route_table, Vec::new(), sinks).await;
-        let mut peer = fixture.connected(false).await;
+        let mut peer = fixture.accept_connection(false).await;
         let unfinished = out.push(envelope("a", "1"));
         peer.expect_publish().await;
         tokio::time::sleep(Duration::from_millis(20)).await;

@@ -9,7 +9,7 @@ use crate::session::DisconnectRequest;
 /// The reason for which a client connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CloseReason {
-    pub(crate) closed: CloseCause,
+    pub(crate) cause: CloseCause,
     /// Reason code of the DISCONNECT to send to an MQTT 5 client, if any.
     pub(crate) reason: Option<ReasonCode>,
     /// Whether the will is published, immediately or after its delay.
@@ -21,19 +21,19 @@ pub(crate) struct CloseReason {
 impl CloseReason {
     pub(crate) const LOST: Self = Self::silent(CloseCause::Lost);
 
-    pub(crate) const fn silent(closed: CloseCause) -> Self {
+    pub(crate) const fn silent(cause: CloseCause) -> Self {
         Self {
-            closed,
+            cause,
             reason: None,
             publish_will: true,
             expiry_secs: None,
         }
     }
 
-    pub(crate) const fn with_code(closed: CloseCause, reason: ReasonCode) -> Self {
+    pub(crate) const fn with_code(cause: CloseCause, reason: ReasonCode) -> Self {
         Self {
             reason: Some(reason),
-            ..Self::silent(closed)
+            ..Self::silent(cause)
         }
     }
 
@@ -49,7 +49,7 @@ impl CloseReason {
                     "closing connection: unsupported QoS or retain flag"
                 );
             }
-            // Clients that vanish are common.
+            // Clients often disappear without DISCONNECT, so log this at debug level.
             ReasonCode::KeepAliveTimeout => {
                 debug!(%violation, "closing connection: keep-alive timeout")
             }
@@ -57,7 +57,7 @@ impl CloseReason {
                 info!(rule = violation.rule(), %violation, "closing connection: protocol violation")
             }
         }
-        let closed = match reason {
+        let cause = match reason {
             ReasonCode::KeepAliveTimeout => CloseCause::KeepAlive,
             ReasonCode::PacketTooLarge => CloseCause::TooLarge,
             ReasonCode::ReceiveMaximumExceeded => CloseCause::ReceiveMaximum,
@@ -66,7 +66,7 @@ impl CloseReason {
             ReasonCode::MalformedPacket => CloseCause::Malformed,
             _ => CloseCause::ProtocolError,
         };
-        Self::with_code(closed, reason)
+        Self::with_code(cause, reason)
     }
 }
 
@@ -86,8 +86,8 @@ impl From<&Disconnect> for CloseReason {
 }
 
 impl From<DisconnectRequest> for CloseReason {
-    fn from(ending: DisconnectRequest) -> Self {
-        match ending {
+    fn from(request: DisconnectRequest) -> Self {
+        match request {
             DisconnectRequest::TakenOver => {
                 Self::with_code(CloseCause::TakenOver, ReasonCode::SessionTakenOver)
             }

@@ -1,4 +1,5 @@
-//! Per-connection counters that are flushed to the listener's metrics once per pass.
+//! Per-connection counters that are flushed to the listener's metrics once per pass of the driver's
+//! event loop.
 
 use crate::codec::{PacketType, QoS};
 use crate::metrics::{ListenerMetrics, PublishResult};

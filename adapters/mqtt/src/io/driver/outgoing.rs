@@ -22,7 +22,8 @@ pub(super) struct OutgoingMessages {
     pub(super) replays: RetainedReplays,
     /// Messages that are being loaded from the store.
     pub(super) loading: Option<PageLoad>,
-    /// Messages that the client acknowledged in this pass, each with whether PUBREC preceded that.
+    /// Messages that the client acknowledged since the last `settle`. The flag is set if the
+    /// message had received PUBREC.
     pub(super) finished: Vec<(MessageCopy, bool)>,
 }
 
@@ -62,12 +63,13 @@ impl OutgoingMessages {
     /// always the first.
     pub(super) fn position(&self, packet_id: PacketId) -> Option<usize> {
         let mut in_flight = self.in_flight.iter();
-        in_flight.position(|row| row.packet_id == packet_id)
+        in_flight.position(|entry| entry.packet_id == packet_id)
     }
 
-    /// Stops routes from waiting for the copies that this connection holds.
+    /// Marks the message copies that this connection holds as overdue, so that routes stop waiting
+    /// for their acknowledgement.
     pub(super) fn mark_overdue(&mut self) {
-        let sent = self.in_flight.iter_mut().map(|row| &mut row.copy);
+        let sent = self.in_flight.iter_mut().map(|entry| &mut entry.copy);
         sent.chain(&mut self.copies)
             .for_each(MessageCopy::mark_overdue);
     }

@@ -28,7 +28,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 self.outgoing.loading = None;
                 loaded = true;
                 // They may have been queued under the ACL rules of an earlier run.
-                let access = self.attachment.access();
+                let access = self.client_handle.access();
                 let is_allowed = |copy: &MessageCopy| access.may_deliver(copy.message.topic());
                 self.session
                     .outbound()

@@ -60,13 +60,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             Qos2Arrival::Duplicate(verdict) => {
                 match (verdict, serial, publish.packet_id) {
                     (Some(verdict), Some(serial), _) => self.acks.queue.settle(serial, verdict),
-                    (None, Some(serial), Some(id)) => self.repeated.push((id, serial)),
+                    (None, Some(serial), Some(id)) => self.pending_duplicates.push((id, serial)),
                     _ => {}
                 }
                 return Ok(());
             }
         };
-        let (verdict, offered) = match self.validate(&mut publish, skipped_bytes.is_some()) {
+        let (verdict, dispatched) = match self.validate(&mut publish, skipped_bytes.is_some()) {
             Ok(()) => self.dispatch(publish, serial, is_first),
             Err(rejection) => {
                 self.report_rejection(rejection, Some(&publish.topic));
@@ -79,7 +79,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         };
         match serial {
             Some(serial) => self.acks.queue.settle(serial, verdict),
-            None => self.finish_qos0(qos, verdict, offered)?,
+            None => self.finish_qos0(qos, verdict, dispatched)?,
         }
         Ok(())
     }
@@ -146,7 +146,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         publish: &mut Publish,
         is_skipped: bool,
     ) -> Result<(), PublishRejection> {
-        let access = self.attachment.access();
+        let access = self.client_handle.access();
         let is_allowed = access.may_publish(&publish.topic)
             && (!publish.retain || access.may_retain(&publish.topic));
         if !access.is_reserved(&publish.topic) && !is_allowed {
@@ -180,7 +180,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         serial: Option<u64>,
         is_first: bool,
     ) -> (PublishVerdict, DispatchResult) {
-        if self.attachment.access().is_reserved(&publish.topic) {
+        if self.client_handle.access().is_reserved(&publish.topic) {
             return (
                 self.handler.handle_reply(&publish),
                 DispatchResult::default(),
@@ -204,7 +204,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if retains {
             // Retain first, so that a message that cannot be retained is not delivered either.
             let message = Arc::new(Message::new(detached(publish.clone()), self.now));
-            let publisher = Some(self.attachment.publisher());
+            let publisher = Some(self.client_handle.publisher());
             let store = self.server.router.retained();
             match store.set_with_publisher(&message, publisher, self.now) {
                 Ok(token) => commit = token,
@@ -225,23 +225,23 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             && publish.qos == QoS::ExactlyOnce
             && is_first
         {
-            // All writes of one pass are one transaction, so the identifier is stored together with
-            // the message's effects.
+            // The writes of one pass of the event loop form one transaction, so the identifier is
+            // stored atomically with the queued and retained copies.
             commit = commit.max(self.session.inbound_qos2().persist(packet_id));
         }
-        let offered = self.handler.dispatch(&publish, serial, self.now);
-        if let Some(rejection) = offered.rejection {
+        let dispatched = self.handler.dispatch(&publish, serial, self.now);
+        if let Some(rejection) = dispatched.rejection {
             self.report_rejection(rejection, Some(&publish.topic));
         }
         if let Some(serial) = serial {
-            self.acks.queue.expect(serial, offered.matched_routes());
+            self.acks.queue.expect(serial, dispatched.matched_routes());
             self.acks.queue.wait_for_commit(serial, commit);
         }
         if !is_first {
-            return (PublishVerdict::Accepted, offered);
+            return (PublishVerdict::Accepted, dispatched);
         }
         if self.server.mqtt().routes_only {
-            return (PublishVerdict::NoSubscribers, offered);
+            return (PublishVerdict::NoSubscribers, dispatched);
         }
         let (origin, now) = (self.session.number(), self.now);
         let topic = publish.topic.clone();
@@ -266,11 +266,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             0 if !retains => PublishVerdict::NoSubscribers,
             _ => PublishVerdict::Accepted,
         };
-        (verdict, offered)
+        (verdict, dispatched)
     }
 
-    /// Returns whether the message needs to be stored and the store is full. An MQTT 3.1.1 client
-    /// cannot be rejected, so it waits instead.
+    /// Returns whether the message needs to be stored and the store is full. Always false for MQTT
+    /// 3.1.1, which has no negative acknowledgement; such a client waits for the store instead.
     fn is_store_full_for(&self, publish: &Publish, retains: bool) -> bool {
         publish.qos != QoS::AtMostOnce
             && self.is_v5()
@@ -284,7 +284,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         &mut self,
         qos: QoS,
         verdict: PublishVerdict,
-        offered: DispatchResult,
+        dispatched: DispatchResult,
     ) -> Result<(), CloseReason> {
         let result = match verdict {
             PublishVerdict::Refused(rejection) => {
@@ -298,7 +298,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 }
                 return self.refuse_v311(rejection, None);
             }
-            PublishVerdict::NoSubscribers => offered.result(),
+            PublishVerdict::NoSubscribers => dispatched.result(),
             PublishVerdict::Accepted | PublishVerdict::Withheld => PublishResult::Ok,
         };
         self.count_accepted(qos, result);
@@ -424,7 +424,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 topic.map(TopicName::as_str),
             );
             self.server
-                .record_rejection(&self.attachment, RefusedOp::Publish, record, topic);
+                .record_rejection(&self.client_handle, RefusedOp::Publish, record, topic);
         }
         let (code, cause) = (HexCode(code), cause.as_str());
         let topic = topic.map(|topic| tracing::field::debug(Untrusted(topic.as_str())));

@@ -42,7 +42,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             Ok(None) => Qos2Arrival::First,
             Ok(Some(Qos2State::Unconfirmed)) => Qos2Arrival::RetryRoutes,
             Ok(Some(Qos2State::Pending)) => Qos2Arrival::Duplicate(None),
-            Ok(Some(decided)) => Qos2Arrival::Duplicate(Some(verdict_of(decided))),
+            Ok(Some(state)) => Qos2Arrival::Duplicate(Some(verdict_of(state))),
             Err(_) => {
                 // A client that never sends PUBREL must not exhaust memory.
                 let reason = ReasonCode::ReceiveMaximumExceeded;
@@ -54,7 +54,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// Returns the next acknowledgement that is due, after settling any duplicates whose result is
     /// now known.
     pub(super) fn next_ack(&mut self) -> Option<PendingAck> {
-        if !self.repeated.is_empty() {
+        if !self.pending_duplicates.is_empty() {
             self.settle_repeated();
         }
         self.acks.queue.pop()
@@ -65,12 +65,12 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     fn settle_repeated(&mut self) {
         let mut received = self.session.inbound_qos2();
         let acks = &mut self.acks.queue;
-        self.repeated.retain(|(packet_id, serial)| {
-            let decided = received.take_result(*packet_id);
-            if let Some(decided) = decided {
-                acks.settle(*serial, verdict_of(decided));
+        self.pending_duplicates.retain(|(packet_id, serial)| {
+            let state = received.take_result(*packet_id);
+            if let Some(state) = state {
+                acks.settle(*serial, verdict_of(state));
             }
-            decided.is_none()
+            state.is_none()
         });
     }
 
@@ -106,8 +106,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     }
 }
 
-fn verdict_of(decided: Qos2State) -> PublishVerdict {
-    match decided {
+fn verdict_of(state: Qos2State) -> PublishVerdict {
+    match state {
         Qos2State::Accepted(ReasonCode::NoMatchingSubscribers) => PublishVerdict::NoSubscribers,
         Qos2State::Accepted(_) => PublishVerdict::Accepted,
         Qos2State::Pending | Qos2State::Unconfirmed => PublishVerdict::Withheld,

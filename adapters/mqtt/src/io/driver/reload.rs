@@ -17,16 +17,16 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let Some(server) = self.server.successor() else {
             return Ok(());
         };
-        let Ok(access) = server.access_of(&self.attachment) else {
+        let Ok(access) = server.permissions_of(&self.client_handle) else {
             return Err(CloseReason::with_code(
                 CloseCause::NotAuthorized,
                 ReasonCode::NotAuthorized,
             ));
         };
-        if access.rate() != self.attachment.access().rate() {
+        if access.rate() != self.client_handle.access().rate() {
             self.rate_limiter = RateLimiter::new(access.rate(), self.now);
         }
-        self.attachment.set_access(access);
+        self.client_handle.set_access(access);
         server.handlers.reload(&mut self.handler);
         self.server = server;
         Ok(())

@@ -28,9 +28,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         while self.write.pending_bytes() < BATCH_BYTES {
             if !self.outgoing.resend.is_empty()
                 && self.free_window() > 0
-                && let Some(row) = self.outgoing.resend.pop_front()
+                && let Some(entry) = self.outgoing.resend.pop_front()
             {
-                if let Some(blocked) = self.resend(row)? {
+                if let Some(blocked) = self.resend(entry)? {
                     self.outgoing.resend.push_front(blocked);
                     break;
                 }
@@ -39,8 +39,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             if self.outgoing.copies.is_empty() {
                 let resumed = self.outgoing.resend.is_empty();
                 if resumed {
-                    // If this slice of the retained store had no match, yield before scanning the
-                    // next one.
+                    // If this part of the retained messages had no match, yield before scanning the
+                    // next part.
                     let retained = self.server.router.retained();
                     self.should_yield |= self.outgoing.replays.advance(retained, self.now);
                     self.has_backlog = self.session.shares().pull(&self.session)
@@ -126,28 +126,28 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
 
     /// Resends what an earlier connection left unfinished: PUBREL after a PUBREC, otherwise PUBLISH
     /// with DUP. Such a message no longer expires.
-    fn resend(&mut self, row: InFlightCopy) -> Result<Option<InFlightCopy>, CloseReason> {
-        if row.pubrec_received {
-            return match self.connection.resume_released(row.packet_id) {
+    fn resend(&mut self, entry: InFlightCopy) -> Result<Option<InFlightCopy>, CloseReason> {
+        if entry.pubrec_received {
+            return match self.connection.resume_released(entry.packet_id) {
                 Ok(()) => {
-                    let pubrel = Packet::PubRel(Ack::new(row.packet_id, ReasonCode::Success));
-                    let commit = row.copy.commit;
-                    self.outgoing.in_flight.push_back(row);
+                    let pubrel = Packet::PubRel(Ack::new(entry.packet_id, ReasonCode::Success));
+                    let commit = entry.copy.commit;
+                    self.outgoing.in_flight.push_back(entry);
                     self.server.metrics.retransmitted.add(1);
                     self.send_after_commit(commit, pubrel).map(|()| None)
                 }
-                Err(_) => Ok(Some(row)),
+                Err(_) => Ok(Some(entry)),
             };
         }
-        match self.write_copy(&row.copy, row.packet_id, true)? {
+        match self.write_copy(&entry.copy, entry.packet_id, true)? {
             WriteResult::Written => {
                 self.server.metrics.retransmitted.add(1);
-                self.outgoing.in_flight.push_back(row);
+                self.outgoing.in_flight.push_back(entry);
                 Ok(None)
             }
-            WriteResult::Blocked => Ok(Some(row)),
+            WriteResult::Blocked => Ok(Some(entry)),
             WriteResult::Undeliverable => {
-                self.discard(row.copy, row.pubrec_received);
+                self.discard(entry.copy, entry.pubrec_received);
                 Ok(None)
             }
         }
@@ -160,7 +160,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         dup: bool,
     ) -> Result<WriteResult, CloseReason> {
         let expires_at = copy.message.expires_at();
-        let hop = PublishRef {
+        let outgoing = PublishRef {
             dup,
             qos: copy.qos,
             retain: copy.retain,
@@ -169,7 +169,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             message_expiry_secs: expires_at.map(|at| seconds_left(at, self.now)),
             ..PublishRef::from(copy.message.publish())
         };
-        match self.connection.publish(hop, self.write.publishes()) {
+        match self.connection.publish(outgoing, self.write.publishes()) {
             Ok(_) => {
                 self.counters.sent(copy.qos);
                 Ok(WriteResult::Written)
@@ -193,12 +193,12 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     }
 
     /// Completes a message that will not be sent.
-    fn discard(&self, mut copy: MessageCopy, received: bool) {
+    fn discard(&self, mut copy: MessageCopy, pubrec_received: bool) {
         if let Some(ticket) = copy.ticket.take() {
             ticket.rejected();
         }
         if copy.qos != QoS::AtMostOnce {
-            self.session.complete(&[(copy, received)]);
+            self.session.complete(&[(copy, pubrec_received)]);
         }
     }
 
@@ -207,11 +207,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let pubrel = Packet::PubRel(Ack::new(packet_id, ReasonCode::Success));
         let token = match self.outgoing.position(packet_id) {
             Some(index) => {
-                let row = &mut self.outgoing.in_flight[index];
-                if !std::mem::replace(&mut row.pubrec_received, true) {
-                    row.copy.commit = self.session.persister().save_pubrec(&row.copy);
+                let entry = &mut self.outgoing.in_flight[index];
+                if !std::mem::replace(&mut entry.pubrec_received, true) {
+                    entry.copy.commit = self.session.persister().save_pubrec(&entry.copy);
                 }
-                row.copy.commit
+                entry.copy.commit
             }
             None => JournalToken::COMMITTED,
         };

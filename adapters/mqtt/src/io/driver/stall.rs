@@ -43,10 +43,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 .waiting_since()
                 .map(|since| since + self.progress.timeout());
         }
-        // A route may be waiting for acknowledgements that are queued behind publishes for which
-        // the same route has no capacity. Only a new connection resolves that.
+        // Possible deadlock: reading is paused because a route is full, while that route waits for
+        // acknowledgements that are unread in the socket. Only closing the connection resolves
+        // that.
         let mut in_flight = self.outgoing.in_flight.iter();
-        let unread = self.is_paused() && in_flight.any(|row| row.copy.ticket.is_some());
+        let unread = self.is_paused() && in_flight.any(|entry| entry.copy.ticket.is_some());
         let since = self.progress.unacknowledged_since.filter(|_| unread)?;
         Some(since + self.server.mqtt().write_stall.get().max(STALL_TIMEOUT))
     }

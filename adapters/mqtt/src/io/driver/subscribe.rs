@@ -1,5 +1,5 @@
-//! Handles SUBSCRIBE and UNSUBSCRIBE. Each filter's reason code is decided locally, without asking
-//! weida peers (`docs/decisions/0007-subscription-verdicts.md`).
+//! Handles SUBSCRIBE and UNSUBSCRIBE. Each filter's reason code is decided locally, without
+//! consulting weida peers (`docs/decisions/0007-subscription-verdicts.md`).
 
 use std::sync::Arc;
 
@@ -68,8 +68,12 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 ConnectRejection::new(code, cause),
                 filter.map(|filter| filter.as_str()),
             );
-            self.server
-                .record_rejection(&self.attachment, RefusedOp::Subscribe, rejection, name);
+            self.server.record_rejection(
+                &self.client_handle,
+                RefusedOp::Subscribe,
+                rejection,
+                name,
+            );
         }
         let filter = filter.map(|filter| tracing::field::debug(Untrusted(filter.as_str())));
         let (code, cause) = (HexCode(code), cause.as_str());
@@ -102,7 +106,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 RejectionCause::Unsupported,
             ));
         }
-        let filtered = match self.attachment.access().authorize_subscribe(filter) {
+        let filtered = match self.client_handle.access().authorize_subscribe(filter) {
             SubscribeAccess::Granted => false,
             SubscribeAccess::Filtered => true,
             SubscribeAccess::Denied => {
@@ -144,7 +148,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             RetainHandling::DoNotSend => false,
         };
         if replay && self.server.mqtt().retain && !filter.is_shared() {
-            self.outgoing.replays.begin(filter, entry);
+            self.outgoing.replays.start(filter, entry);
         }
         Ok(match granted {
             QoS::AtMostOnce => ReasonCode::Success,

@@ -1,4 +1,4 @@
-//! Authenticates and authorizes a CONNECT, and claims its session.
+//! Authenticates and authorizes a CONNECT, and acquires its session.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -22,10 +22,10 @@ use crate::session::{
     StoreHealth,
 };
 
-/// A session that is claimed but not served yet.
-pub(super) struct Admitted {
-    pub(super) claim: SessionGuard,
-    pub(super) assigned: Option<String>,
+/// A session that has been acquired for a client but is not being served yet.
+pub(super) struct AcquiredSession {
+    pub(super) session_guard: SessionGuard,
+    pub(super) assigned_id: Option<String>,
 }
 
 impl<I: PublishHandlerFactory> Handshake<'_, I> {
@@ -38,7 +38,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         connect: &Connect,
         stop: &CancellationToken,
         slot: &mut HandshakeSlot,
-    ) -> Result<Admitted, Option<ConnectRejection>> {
+    ) -> Result<AcquiredSession, Option<ConnectRejection>> {
         let server = self.server;
         let reject = |reason, cause| Some(ConnectRejection { reason, cause });
         if stop.is_cancelled() {
@@ -59,11 +59,13 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let requested_id = connect.client_id.as_str();
         let now = Instant::now();
         if !server.limiter.may_log_in(remote.ip(), user, now)
-            || server.limiter.is_key_banned(remote.ip(), requested_id, now)
+            || server
+                .limiter
+                .is_client_id_banned(remote.ip(), requested_id, now)
         {
             return Err(Some(ConnectRejection::BANNED));
         }
-        let accepted = self
+        let identity = self
             .authenticate(stream, remote, connect, user, slot)
             .await?;
         if requested_id.len() > server.mqtt().max_client_id_bytes.get() {
@@ -72,10 +74,10 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 RejectionCause::NameTooLong,
             ));
         }
-        let assigned = requested_id.is_empty().then(assigned_client_id);
-        let client_id: Arc<str> = assigned.as_deref().unwrap_or(requested_id).into();
+        let assigned_id = requested_id.is_empty().then(assigned_client_id);
+        let client_id: Arc<str> = assigned_id.as_deref().unwrap_or(requested_id).into();
         let tenant = server.config.tenant();
-        let access = Permissions::resolve(&server.acl, &server.name, tenant, &accepted, &client_id)
+        let access = Permissions::resolve(&server.acl, &server.name, tenant, &identity, &client_id)
             .map_err(|denied| match denied {
                 AccessDenied::NoRule => Some(ConnectRejection::NOT_AUTHORIZED),
                 AccessDenied::ClientId => reject(
@@ -90,12 +92,12 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         {
             return Err(Some(ConnectRejection::NOT_AUTHORIZED));
         }
-        let key = server.table_key(&accepted.principal, &client_id);
+        let key = server.table_key(&identity.principal, &client_id);
         if !server.sessions.contains(&key) && server.is_full() {
             return Err(Some(ConnectRejection::LIMIT));
         }
         let expiry_secs =
-            server.session_expiry(server.requested_expiry(connect), &accepted.principal);
+            server.session_expiry(server.requested_expiry(connect), &identity.principal);
         if expiry_secs > 0 && server.persists_sessions() {
             // Do not start a session that cannot be persisted. With a full store, existing sessions
             // may still resume and drain their messages.
@@ -112,22 +114,22 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let request = SessionRequest {
             clean_start: connect.clean_start,
             persistent: expiry_secs > 0,
-            settings: server.session_settings(&accepted.principal),
+            settings: server.session_settings(&identity.principal),
             key: SessionKey::new(
                 Arc::clone(&server.group),
-                accepted.principal.clone(),
+                identity.principal.clone(),
                 client_id,
             ),
-            info: server.connection_info(accepted, access, &key.client_id, Some(remote)),
+            info: server.connection_info(identity, access, &key.client_id, Some(remote)),
             table_key: key,
         };
-        let claim = server.sessions.acquire(&request).await;
-        let mut claim =
-            claim.map_err(|refused| Some(self.claim_rejection(refused, remote, requested_id)))?;
-        if claim.took_over {
+        let session_guard = server.sessions.acquire(&request).await;
+        let mut session_guard = session_guard
+            .map_err(|error| Some(self.acquire_rejection(error, remote, requested_id)))?;
+        if session_guard.took_over {
             server.metrics.takeovers_same.add(1);
         }
-        let token = claim.persist(DisconnectPolicy {
+        let token = session_guard.persist(DisconnectPolicy {
             expiry_secs,
             will: connect.will.as_ref().map(detached).map(Box::new),
             keep_will_stored: false,
@@ -135,11 +137,14 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let mut waiter = CommitWaiter::new(server.sessions.journal());
         let committed = poll_fn(|cx| waiter.poll(token, cx));
         if token != JournalToken::COMMITTED && timeout_at(self.deadline, committed).await.is_err() {
-            // The client is rejected, so dropping the claim undoes this attempt.
+            // The client is rejected. Dropping the guard undoes the changes to the session.
             return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
         }
-        claim.confirm();
-        Ok(Admitted { claim, assigned })
+        session_guard.confirm();
+        Ok(AcquiredSession {
+            session_guard,
+            assigned_id,
+        })
     }
 
     #[cfg_attr(
@@ -175,12 +180,12 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             self.server.passwords.as_ref(),
         );
         let started_at = Instant::now();
-        let accepted = check.await;
+        let identity = check.await;
         self.server
             .metrics
             .logins
             .observe(started_at.elapsed().as_secs_f64());
-        accepted.map_err(|denied| match denied {
+        identity.map_err(|denied| match denied {
             AuthError::Busy => Some(ConnectRejection {
                 reason: ReasonCode::ServerBusy,
                 cause: RejectionCause::RateLimited,
@@ -194,13 +199,13 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         })
     }
 
-    fn claim_rejection(
+    fn acquire_rejection(
         &self,
-        refused: AcquireError,
+        error: AcquireError,
         remote: ClientAddr,
         requested_id: &str,
     ) -> ConnectRejection {
-        match refused {
+        match error {
             AcquireError::OtherPrincipal => {
                 self.server.metrics.takeovers_other.add(1);
                 ConnectRejection {
@@ -211,7 +216,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             AcquireError::Flapping => {
                 self.server
                     .limiter
-                    .ban_key(remote.ip(), requested_id, Instant::now());
+                    .ban_client_id(remote.ip(), requested_id, Instant::now());
                 ConnectRejection::BANNED
             }
             AcquireError::Busy => ConnectRejection {

@@ -20,7 +20,7 @@ use crate::state::Connection;
 
 /// An admitted client whose session is about to be served.
 pub(super) struct AdmittedClient {
-    pub(super) claim: SessionGuard,
+    pub(super) session_guard: SessionGuard,
     pub(super) gauge: SessionGaugeGuard,
     pub(super) permit: ConnectionPermit,
 }
@@ -67,7 +67,10 @@ pub(super) async fn run<I: PublishHandlerFactory>(
 ) {
     if stop.is_cancelled() {
         // The shutdown may have been broadcast before this session was registered.
-        connected.claim.attached.close(DisconnectRequest::Shutdown);
+        connected
+            .session_guard
+            .client_handle
+            .close(DisconnectRequest::Shutdown);
     }
     let close_reason = driver.serve().await;
     // Boxed, because the cleanup needs more memory than an idle session should hold.
@@ -81,31 +84,31 @@ async fn clean_up<I: PublishHandlerFactory>(
     stop: CancellationToken,
     close_reason: CloseReason,
 ) {
-    connected.gauge.record_close(close_reason.closed);
+    connected.gauge.record_close(close_reason.cause);
     if matches!(
-        close_reason.closed,
+        close_reason.cause,
         CloseCause::Malformed | CloseCause::ProtocolError
     ) {
         connected.permit.record_violation();
     }
-    debug!(reason = close_reason.closed.as_str(), "connection ended");
-    let session = Arc::clone(connected.claim.attached.session());
-    let pending_will = &mut connected.claim.on_disconnect;
+    debug!(reason = close_reason.cause.as_str(), "connection ended");
+    let session = Arc::clone(connected.session_guard.client_handle.session());
+    let policy = &mut connected.session_guard.on_disconnect;
     if !close_reason.publish_will {
-        pending_will.will = None;
+        policy.will = None;
     }
     if let Some(secs) = close_reason.expiry_secs {
-        pending_will.expiry_secs = server.session_expiry(secs, &session.key().principal);
+        policy.expiry_secs = server.session_expiry(secs, &session.key().principal);
     }
-    if close_reason.closed == CloseCause::QueueFull {
-        pending_will.expiry_secs = 0;
+    if close_reason.cause == CloseCause::QueueFull {
+        policy.expiry_secs = 0;
     }
-    pending_will.keep_will_stored = stop.is_cancelled()
-        && close_reason.closed == CloseCause::Shutdown
-        && pending_will.expiry_secs > 0
+    policy.keep_will_stored = stop.is_cancelled()
+        && close_reason.cause == CloseCause::Shutdown
+        && policy.expiry_secs > 0
         && session.persister().is_durable()
         && server.mqtt().will_on_shutdown == WillOnShutdown::Keep;
-    let will = pending_will.take_immediate_will();
+    let will = policy.take_immediate_will();
     let ReleasedConnection {
         stream,
         write,
@@ -114,18 +117,18 @@ async fn clean_up<I: PublishHandlerFactory>(
         mut acks,
     } = driver.release(will);
     handler.flush(|serial, verdict| acks.settle(serial, verdict));
-    // With no route results outstanding, record the state of the exchanges now, for a client that
-    // has already reconnected.
+    // If no route results are outstanding, drop `acks` now. That records the state of the QoS 2
+    // exchanges for a client that has already reconnected.
     let acks = (!handler.is_idle()).then_some(acks);
-    drop((connected.claim, connected.gauge));
+    drop((connected.session_guard, connected.gauge));
     if let Some(acks) = acks {
         Box::pin(finish(&server.finisher, handler, acks)).await;
     }
     send_disconnect(stream, write, connection, close_reason).await;
 }
 
-/// Passes publishes that are still in their routes to the finisher, or waits for them here if it is
-/// full.
+/// Passes publishes that are still in their routes to the `PublishFinisher`, or waits for them here
+/// if it is full.
 async fn finish<N: PublishHandler>(
     finisher: &PublishFinisher,
     mut handler: N,
@@ -155,7 +158,7 @@ async fn send_disconnect(
     mut connection: Connection,
     close_reason: CloseReason,
 ) {
-    if close_reason.closed == CloseCause::Lost {
+    if close_reason.cause == CloseCause::Lost {
         return;
     }
     if let Some(disconnect) = close_reason
@@ -166,7 +169,7 @@ async fn send_disconnect(
         let _: Result<usize, _> = connection.write(&disconnect, write.control());
     }
     let client_disconnected = matches!(
-        close_reason.closed,
+        close_reason.cause,
         CloseCause::Client | CloseCause::ClientWithWill
     );
     if client_disconnected && write.pending_bytes() == 0 && stream.is_raw_socket() {

@@ -30,7 +30,7 @@ pub(super) struct Transport {
     pub(super) slot: HandshakeSlot,
 }
 
-/// The slot that a connection occupies during its handshake.
+/// The concurrency slot that a connection occupies during its handshake.
 pub(super) enum HandshakeSlot {
     Admitted(HandshakePermit),
     /// One of the few slots for connections that only get a negative CONNACK.

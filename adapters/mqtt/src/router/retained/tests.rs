@@ -8,7 +8,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::codec::Publish;
 
-fn index(max_messages: usize, max_bytes: usize) -> (RetainedMessages, Arc<ListenerMetrics>) {
+fn retained_messages(
+    max_messages: usize,
+    max_bytes: usize,
+) -> (RetainedMessages, Arc<ListenerMetrics>) {
     let metrics = Arc::new(ListenerMetrics::default());
     let quota = RetainedQuota::new(max_messages, max_bytes);
     let journal = Arc::new(crate::session::NoopJournal);
@@ -55,7 +58,7 @@ fn matching_topics(
 
 #[test]
 fn repeated_updates_of_one_topic_use_constant_memory() {
-    let (retained, metrics) = index(1, 1000);
+    let (retained, metrics) = retained_messages(1, 1000);
     let now = Instant::now();
     for at in 0..200_000u32 {
         let update = message("state", &at.to_be_bytes(), Some(3600), now);
@@ -68,7 +71,7 @@ fn repeated_updates_of_one_topic_use_constant_memory() {
 
 #[test]
 fn quota_rejects_growth_but_allows_replacement() {
-    let (retained, metrics) = index(2, 400);
+    let (retained, metrics) = retained_messages(2, 400);
     let now = Instant::now();
     let set = |topic, bytes: usize| retained.set(&message(topic, &vec![7; bytes], None, now), now);
     assert_eq!(set("a", 100), Ok(JournalToken::COMMITTED));
@@ -88,7 +91,7 @@ fn quota_rejects_growth_but_allows_replacement() {
 
 #[test]
 fn expired_message_frees_its_quota() {
-    let (retained, metrics) = index(1, 1000);
+    let (retained, metrics) = retained_messages(1, 1000);
     let now = Instant::now();
     let short = message("short", b"1", Some(5), now);
     retained.set(&short, now).unwrap();
@@ -117,7 +120,7 @@ proptest! {
         batch in 1usize..5,
     ) {
         prop_assume!(!filter.is_empty());
-        let (retained, _) = index(100, 1 << 20);
+        let (retained, _) = retained_messages(100, 1 << 20);
         let now = Instant::now();
         let topics: Vec<_> = topics.into_iter().filter(|topic| !topic.is_empty()).collect();
         for topic in &topics {

@@ -46,8 +46,8 @@ struct State {
     /// Index of the next member in round-robin order.
     next: usize,
     queue: ShareQueue,
-    /// A routed message was rejected because the queue was full.
-    route_waits: bool,
+    /// Whether a route waits for space because the full queue rejected its message.
+    is_route_waiting: bool,
 }
 
 /// The result of offering a message to a shared subscription.
@@ -84,7 +84,7 @@ impl ShareGroup {
                 members: Vec::new(),
                 next: 0,
                 queue: ShareQueue::new(settings, persister),
-                route_waits: false,
+                is_route_waiting: false,
             }),
             store_key,
             has_queued: AtomicBool::new(false),
@@ -192,11 +192,12 @@ impl ShareGroup {
             false if tracker.confirm => QueueOutcome::Confirming,
             false | true => QueueOutcome::Sent,
         };
-        // An evicted copy that the route still waits for would become a dead letter.
+        // Do not evict a copy that the route still waits for, because its message would be
+        // dead-lettered.
         let may_evict = !(outcome == QueueOutcome::Confirming && tracker.backpressure);
         if !qos0 && state.queue.rejects(message.cost(), may_evict) {
             tracker.record(QueueOutcome::Full);
-            state.route_waits = true;
+            state.is_route_waiting = true;
             return (Dispatch::Dropped, JournalToken::COMMITTED);
         }
         let mut ticket = match outcome {
@@ -209,14 +210,14 @@ impl ShareGroup {
         if ticket.is_some() && !has_responsive_member(state) {
             ticket = ticket.and_then(DeliveryTicket::into_overdue);
         }
-        let (handed, commit) = self.assign_or_queue(state, message, context, ticket);
-        match handed {
+        let (dispatch, commit) = self.assign_or_queue(state, message, context, ticket);
+        match dispatch {
             Dispatch::Assigned(_) | Dispatch::Queued => tracker.record(outcome),
             Dispatch::Dropped => tracker.record(QueueOutcome::Dropped),
             Dispatch::TooLarge => tracker.confirmation(recipient, false).rejected(),
             Dispatch::NoMember => {}
         }
-        (handed, commit)
+        (dispatch, commit)
     }
 
     /// Stops routes from waiting for the queue if no member is responsive.
@@ -330,7 +331,7 @@ impl ShareGroup {
             state.queue.put_back(copy);
         }
         self.update_has_queued(&state);
-        if !state.queue.is_congested() && std::mem::take(&mut state.route_waits) {
+        if !state.queue.is_congested() && std::mem::take(&mut state.is_route_waiting) {
             session.notify_routes();
         }
         starved

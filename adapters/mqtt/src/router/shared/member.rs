@@ -58,9 +58,9 @@ impl Subscription {
         if !self.is_authorized(&copy) {
             return Err(copy);
         }
-        let published = copy.message.publish();
-        let qos = published.qos;
-        copy.retain = published.retain && self.options.retain_as_published;
+        let publish = copy.message.publish();
+        let qos = publish.qos;
+        copy.retain = publish.retain && self.options.retain_as_published;
         copy.qos = qos.min(self.options.max_qos);
         copy.subscription_ids = self.id.into_iter().collect();
         let accepted = self.session.try_enqueue(copy, |outbound, copy| {
@@ -90,8 +90,9 @@ impl Subscription {
             return false;
         };
         let qos = copy.message.publish().qos.min(self.options.max_qos);
-        let open = ready == Readiness::Connected || outbound.can_send_now(qos, copy.message.cost());
-        open && self.fits(copy, receiver)
+        let has_space =
+            ready == Readiness::Connected || outbound.can_send_now(qos, copy.message.cost());
+        has_space && self.fits(copy, receiver)
     }
 
     /// Returns whether the member is authorized for the message and accepts its size.

@@ -72,7 +72,7 @@ fn each_strategy_chooses_one_member() {
 }
 
 #[test]
-fn a_message_waits_for_the_first_open_window() {
+fn queued_message_goes_to_the_first_member_with_window_space() {
     let metrics = Arc::new(ListenerMetrics::default());
     let router = router_with(ShareStrategy::RoundRobin, &metrics);
     let (slow, fast) = (member(&router, "slow", 1), member(&router, "fast", 2));

@@ -60,7 +60,7 @@ impl OutboundQueue {
         if self.is_loading || self.client != ClientState::Online {
             return None;
         }
-        let range = self.waiting.range_to_load();
+        let range = self.unsent.range_to_load();
         self.is_loading = range.is_some();
         range
     }
@@ -75,12 +75,12 @@ impl OutboundQueue {
     ) {
         self.is_loading = false;
         let mut copies = copies.into_iter().peekable();
-        while let Some(stored) = self.waiting.pop_stored(last) {
+        while let Some(stored) = self.unsent.pop_stored(last) {
             while copies.next_if(|copy| copy.seq < stored.seq).is_some() {}
             match copies.next_if(|copy| copy.seq == stored.seq && allowed(copy)) {
                 Some(mut copy) => {
                     copy.payload_reservation = self.reservation.force_reserve(&copy.message);
-                    self.waiting.push_loaded(copy);
+                    self.unsent.push_loaded(copy);
                 }
                 None => {
                     self.metrics.queue_dropped(self.limits.full).add(1);
@@ -102,7 +102,7 @@ impl OutboundQueue {
         for in_flight in &mut self.unfinished {
             in_flight.copy.share = owner(&in_flight.copy);
         }
-        for copy in self.waiting.in_memory_mut() {
+        for copy in self.unsent.in_memory_mut() {
             copy.share = owner(copy);
         }
         let shared = self.take_shared();
@@ -147,7 +147,7 @@ impl OutboundQueue {
                 QoS::AtMostOnce => self.metrics.qos0_offline.add(1),
                 QoS::AtLeastOnce | QoS::ExactlyOnce => {
                     self.track_expiry(copy.message.expires_at());
-                    self.waiting.push_front(copy);
+                    self.unsent.push_front(copy);
                 }
             }
         }
@@ -168,14 +168,14 @@ impl OutboundQueue {
     /// stores them again.
     fn take_shared(&mut self) -> Vec<MessageCopy> {
         let mut shared = Vec::new();
-        if self.waiting.in_memory().any(|copy| copy.share.is_some()) {
-            for entry in self.waiting.take().into_entries() {
+        if self.unsent.in_memory().any(|copy| copy.share.is_some()) {
+            for entry in self.unsent.take().into_entries() {
                 match entry {
                     BacklogEntry::InMemory(copy) if copy.share.is_some() => {
                         self.release_usage(&copy);
                         shared.push(copy);
                     }
-                    entry => self.waiting.push_back(entry),
+                    entry => self.unsent.push_back(entry),
                 }
             }
             self.unblock();
@@ -195,13 +195,13 @@ impl OutboundQueue {
     /// Returns the first sequence number that was not sent to an offline client.
     pub(crate) fn first_unsent_seq(&self) -> u64 {
         let blocked = self.blocked.front().map(|(copy, _)| copy.seq);
-        let next = self.waiting.next_seq().or(blocked);
+        let next = self.unsent.next_seq().or(blocked);
         next.unwrap_or(self.next_seq)
     }
 
     /// Marks the client as online and returns the in-flight copies to resend, in order.
     pub(crate) fn on_connect(&mut self) -> VecDeque<InFlightCopy> {
-        (self.signalled, self.urged, self.stalled) = (false, false, false);
+        (self.was_woken, self.was_woken_urgently, self.stalled) = (false, false, false);
         if self.client == ClientState::Offline {
             self.client = ClientState::Online;
             self.metrics.sessions_offline.sub(1);
@@ -246,7 +246,7 @@ impl OutboundQueue {
                     .delete_copy(&in_flight.copy, in_flight.pubrec_received);
             }
         }
-        for entry in self.waiting.take().into_entries() {
+        for entry in self.unsent.take().into_entries() {
             match entry {
                 BacklogEntry::InMemory(copy) if copy.share.is_some() => {
                     closed.reassigned.push(copy)

@@ -15,7 +15,7 @@ impl OutboundQueue {
             return false;
         }
         self.next_expiry = None;
-        let waiting = self.waiting.take();
+        let waiting = self.unsent.take();
         let before = self.unacked;
         for entry in waiting.into_entries() {
             if entry.expires_at().is_some_and(|at| at <= now) {
@@ -37,7 +37,7 @@ impl OutboundQueue {
             ClientState::Offline | ClientState::Ended => 0,
         };
         let persister = &self.persister;
-        while let Some(copy) = self.waiting.spill(keep, |copy| can_spill(copy, persister)) {
+        while let Some(copy) = self.unsent.spill(keep, |copy| can_spill(copy, persister)) {
             self.reservation.release(&copy.message);
         }
     }
@@ -45,7 +45,7 @@ impl OutboundQueue {
     /// Spills one more copy to free memory. Returns `false` if none can be spilled.
     pub(super) fn spill_one(&mut self) -> bool {
         let persister = &self.persister;
-        let waiting = &mut self.waiting;
+        let waiting = &mut self.unsent;
         let back = waiting.spill(0, |copy| can_spill(copy, persister));
         // A read in progress appends to `front`, so `front` must not be spilled meanwhile.
         let front_is_idle = !self.is_loading;

@@ -25,7 +25,7 @@ impl OutboundQueue {
             self.metrics
                 .qos0_offline
                 .add(u64::from(qos0 && !tracker.backpressure));
-            self.route_waits = true;
+            self.is_route_waiting = true;
             return PushResult::DROPPED;
         }
         let placement = match qos0 {
@@ -37,12 +37,15 @@ impl OutboundQueue {
         let congested = !self.has_room(copy.qos, cost);
         let delays = congested && backpressure && self.is_responsive();
         let payload_reservation = loop {
-            // The route's in-flight limit bounds the copies that delay it.
-            let overflows = delays && !self.is_overfull;
+            // A copy that delays its route may exceed the queue limits, because the route's
+            // in-flight limit bounds the number of such copies.
+            let may_exceed_limits = delays && !self.is_overfull;
             let admitted = if qos0 {
-                overflows || !congested || self.qos0_bytes + cost <= self.limits.write_buffer_bytes
+                may_exceed_limits
+                    || !congested
+                    || self.qos0_bytes + cost <= self.limits.write_buffer_bytes
             } else {
-                self.blocked.is_empty() && (overflows || self.fits(cost))
+                self.blocked.is_empty() && (may_exceed_limits || self.fits(cost))
             };
             if admitted
                 && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)
@@ -61,7 +64,7 @@ impl OutboundQueue {
         };
         if payload_reservation.is_none() && !evicts {
             tracker.record(QueueOutcome::Full);
-            self.route_waits = true;
+            self.is_route_waiting = true;
             return PushResult::DROPPED;
         }
         if placement == QueueOutcome::Confirming {
@@ -111,8 +114,8 @@ impl OutboundQueue {
             || self.unacked_bytes / 2 > self.limits.bytes
             || self.qos0_bytes / 2 > self.limits.write_buffer_bytes;
         self.stalled = true;
-        let queued = self.waiting.in_memory_mut().chain(&mut self.qos0);
-        let sent = self.unfinished.iter_mut().map(|row| &mut row.copy);
+        let queued = self.unsent.in_memory_mut().chain(&mut self.qos0);
+        let sent = self.unfinished.iter_mut().map(|entry| &mut entry.copy);
         queued.chain(sent).for_each(MessageCopy::mark_overdue);
     }
 
@@ -123,10 +126,10 @@ impl OutboundQueue {
 
     /// Returns true, once, when the queue has space for a routed copy that it rejected.
     pub(crate) fn take_room_for_routes(&mut self) -> bool {
-        let has_room = (self.route_waits || self.is_overfull)
+        let has_room = (self.is_route_waiting || self.is_overfull)
             && self.has_room(QoS::AtMostOnce, 0)
             && self.has_room(QoS::AtLeastOnce, 0);
         self.is_overfull &= !has_room;
-        has_room && std::mem::take(&mut self.route_waits)
+        has_room && std::mem::take(&mut self.is_route_waiting)
     }
 }

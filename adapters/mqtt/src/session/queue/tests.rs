@@ -155,12 +155,12 @@ fn exhausted_memory_budget_triggers_the_overflow_policy() {
 }
 
 #[test]
-fn a_closed_window_holds_only_qos1() {
+fn full_send_window_blocks_only_qos1() {
     let (mut outbound, _) = outbound(QueueLimits::default());
     let first = outbound.push(copy(QoS::AtLeastOnce, "one"), None);
-    assert!(first.wake, "the first copy wakes");
+    assert!(first.wake, "the first copy wakes the driver");
     let second = outbound.push(copy(QoS::AtMostOnce, "zero"), None);
-    assert!(!second.wake, "the second need not");
+    assert!(!second.wake, "the driver is already woken");
     assert_eq!(pull_topics(&mut outbound, 0), ["zero"]);
     assert!(!has_more(&outbound, 0));
     assert!(has_more(&outbound, 1));
@@ -169,7 +169,7 @@ fn a_closed_window_holds_only_qos1() {
 
 /// Returns whether another [`pull`](OutboundQueue::pull) with this window would return a copy.
 fn has_more(outbound: &OutboundQueue, window: usize) -> bool {
-    !outbound.qos0.is_empty() || (window > 0 && outbound.waiting.next_seq().is_some())
+    !outbound.qos0.is_empty() || (window > 0 && outbound.unsent.next_seq().is_some())
 }
 
 fn disconnect(outbound: &mut OutboundQueue) {
@@ -407,7 +407,7 @@ fn long_queue_spills_its_middle_to_the_store() {
     for seq in 0..310 {
         outbound.push(stored_copy(seq), None);
     }
-    assert_eq!(outbound.waiting.sizes(), [54, 246, 0]);
+    assert_eq!(outbound.unsent.sizes(), [54, 246, 0]);
     outbound.on_connect();
     let pulled = pull_topics(&mut outbound, usize::MAX);
     assert_eq!((pulled.len(), pulled[0].as_str()), (54, "10"));

@@ -49,16 +49,16 @@ impl Established {
         match packet {
             Packet::Publish(publish) => self.on_publish(publish, limits),
             Packet::PubAck(ack) => {
-                let release = self.window.on_puback(ack.packet_id);
-                Ok(self.ack_event(packet_type, &ack, release))
+                let effect = self.window.on_puback(ack.packet_id);
+                Ok(self.ack_event(packet_type, &ack, effect))
             }
             Packet::PubRec(ack) => {
-                let release = self.window.on_pubrec(ack.packet_id, ack.reason);
-                Ok(self.ack_event(packet_type, &ack, release))
+                let effect = self.window.on_pubrec(ack.packet_id, ack.reason);
+                Ok(self.ack_event(packet_type, &ack, effect))
             }
             Packet::PubComp(ack) => {
-                let release = self.window.on_pubcomp(ack.packet_id);
-                Ok(self.ack_event(packet_type, &ack, release))
+                let effect = self.window.on_pubcomp(ack.packet_id);
+                Ok(self.ack_event(packet_type, &ack, effect))
             }
             Packet::PubRel(ack) => Ok(Event::Released {
                 packet_id: ack.packet_id,
@@ -121,9 +121,9 @@ impl Established {
         Ok(Event::Publish(publish))
     }
 
-    fn ack_event(&self, packet: PacketType, ack: &Ack, release: AckEffect) -> Event {
+    fn ack_event(&self, packet: PacketType, ack: &Ack, effect: AckEffect) -> Event {
         let packet_id = ack.packet_id;
-        match release {
+        match effect {
             AckEffect::Finished => Event::Acknowledged {
                 packet,
                 packet_id,

@@ -37,9 +37,9 @@ struct LiveCopy {
     message: Arc<Message>,
     qos: QoS,
     /// The token that the publisher waits for.
-    published: JournalToken,
+    publisher_token: JournalToken,
     /// The token that PUBREL waits for, once PUBREC is received.
-    received: Option<JournalToken>,
+    pubrel_token: Option<JournalToken>,
 }
 
 struct Model {
@@ -88,10 +88,10 @@ impl Model {
                 key: self.next_key(),
                 message: Arc::clone(&message),
                 qos: [QoS::AtLeastOnce, QoS::ExactlyOnce][self.rng.below(2)],
-                published: JournalToken::COMMITTED,
-                received: None,
+                publisher_token: JournalToken::COMMITTED,
+                pubrel_token: None,
             };
-            live.published = self.queue(&live, None);
+            live.publisher_token = self.queue(&live, None);
             self.live.push(live);
         }
     }
@@ -103,21 +103,21 @@ impl Model {
         let index = self.rng.below(self.live.len());
         match self.rng.below(8) {
             0..3 => self.publish(),
-            3..5 if self.live[index].received.is_none() => {
+            3..5 if self.live[index].pubrel_token.is_none() => {
                 let to = self.next_key();
                 let from = std::mem::replace(&mut self.live[index].key, to);
                 self.queue(&self.live[index], Some(from));
             }
             5 if self.live[index].qos == QoS::ExactlyOnce => {
                 let live = &mut self.live[index];
-                if live.received.is_none() {
+                if live.pubrel_token.is_none() {
                     let token = self.writer.save_pubrec(live.key, &live.message);
-                    live.received = Some(token);
+                    live.pubrel_token = Some(token);
                 }
             }
             _ => {
                 let live = self.live.swap_remove(index);
-                let content = match live.received {
+                let content = match live.pubrel_token {
                     Some(_) => ContentRef::Released,
                     None => ContentRef::Message(live.message),
                 };
@@ -152,13 +152,13 @@ impl Model {
     }
 
     /// Checks that every committed change is in the store.
-    async fn check(&self, seed: u64) {
+    async fn assert_committed_changes_are_stored(&self, seed: u64) {
         let (disk, _) = self.disk().await;
         let mut committed: HashMap<&str, usize> = HashMap::new();
         for live in &self.live {
             let topic = live.message.topic().as_str();
-            match live.received {
-                None if is_committed(&self.writer, live.published) => {
+            match live.pubrel_token {
+                None if is_committed(&self.writer, live.publisher_token) => {
                     *committed.entry(topic).or_default() += 1;
                 }
                 Some(received) if is_committed(&self.writer, received) => {
@@ -221,7 +221,7 @@ async fn committed_changes_survive_random_store_failures() {
             };
             tokio::join!(writing, meanwhile);
             model.bodies = bodies;
-            model.check(seed).await;
+            model.assert_committed_changes_are_stored(seed).await;
         }
         model.store.fail(None);
         model
@@ -232,16 +232,16 @@ async fn committed_changes_survive_random_store_failures() {
         let (disk, bodies) = model.disk().await;
         let expected = |live: &LiveCopy| {
             let topic = live.message.topic().as_str().to_owned();
-            let topic = live.received.is_none().then_some(topic);
+            let topic = live.pubrel_token.is_none().then_some(topic);
             (queued(live.key.0, live.key.1), topic)
         };
         let expected: BTreeMap<_, _> = model.live.iter().map(expected).collect();
         assert_eq!(disk, expected, "seed {seed}");
         for live in &model.live {
-            assert!(is_committed(&model.writer, live.published));
+            assert!(is_committed(&model.writer, live.publisher_token));
         }
         while let Some(live) = model.live.pop() {
-            let content = match live.received {
+            let content = match live.pubrel_token {
                 Some(_) => ContentRef::Released,
                 None => ContentRef::Message(live.message),
             };

@@ -106,19 +106,19 @@ async fn shared_body_is_deleted_with_its_last_copy() {
 async fn token_follows_a_copy_that_moves_between_queues() {
     let (writer, store) = memory_writer();
     let message = test_message("a");
-    let published = writer.save_copy(SHARED, &copy(&message, 1), None, false);
+    let token = writer.save_copy(SHARED, &copy(&message, 1), None, false);
     writer.save_copy(SESSION_A, &copy(&message, 7), Some((SHARED, 1)), true);
-    assert!(!is_committed(&writer, published), "nothing is written yet");
+    assert!(!is_committed(&writer, token), "nothing is written yet");
     writer.save_copy(SHARED, &copy(&message, 0), Some((SESSION_A, 7)), false);
-    assert!(!is_committed(&writer, published));
+    assert!(!is_committed(&writer, token));
     write_all(&writer, BodyRefCounts::default()).await;
-    assert!(is_committed(&writer, published));
+    assert!(is_committed(&writer, token));
     assert_eq!(tables(&store).await, "G", "only the final row is written");
     // An acknowledgement before the write also commits the token.
-    let published = writer.save_copy(SHARED, &copy(&message, 2), None, false);
+    let token = writer.save_copy(SHARED, &copy(&message, 2), None, false);
     writer.save_copy(SESSION_A, &copy(&message, 8), Some((SHARED, 2)), true);
     finish(&writer, SESSION_A, 8, &message);
-    assert!(is_committed(&writer, published));
+    assert!(is_committed(&writer, token));
 }
 
 #[tokio::test(start_paused = true)]

@@ -197,7 +197,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Asserts that no packet arrives within `duration`.
-    pub(crate) async fn silent_for(&mut self, duration: Duration) {
+    pub(crate) async fn assert_silent_for(&mut self, duration: Duration) {
         if let Ok(packet) = timeout(duration, self.next_unbounded()).await {
             panic!("expected silence, got {packet:?}");
         }
@@ -205,7 +205,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 
     /// Waits for the connection to close. Returns the reason code of the last DISCONNECT or
     /// CONNACK, if any.
-    pub(crate) async fn closed(&mut self) -> Option<ReasonCode> {
+    pub(crate) async fn wait_closed(&mut self) -> Option<ReasonCode> {
         let mut reason = None;
         loop {
             match self.next().await {
@@ -228,7 +228,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         }
     }
 
-    pub(crate) fn id(&mut self) -> PacketId {
+    pub(crate) fn next_packet_id(&mut self) -> PacketId {
         let id = PacketId::new(self.next_id).unwrap();
         self.next_id = self.next_id.wrapping_add(1).max(1);
         id
@@ -249,7 +249,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         options: SubscribeOptions,
         properties: SubscribeProperties,
     ) -> ReasonCode {
-        let packet_id = self.id();
+        let packet_id = self.next_packet_id();
         let filter = TopicFilter::parse(filter).unwrap();
         let filters = std::iter::once((filter, options)).collect();
         self.send(&Packet::Subscribe(Subscribe {
@@ -269,7 +269,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     pub(crate) async fn unsubscribe(&mut self, filters: &[&str]) -> Unsuback {
-        let packet_id = self.id();
+        let packet_id = self.next_packet_id();
         let filters = filters
             .iter()
             .map(|filter| TopicFilter::parse(filter).unwrap())
@@ -300,7 +300,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
 
     pub(crate) async fn publish_with(&mut self, mut publish: Publish) -> Option<PacketId> {
         if publish.qos != QoS::AtMostOnce && publish.packet_id.is_none() {
-            publish.packet_id = Some(self.id());
+            publish.packet_id = Some(self.next_packet_id());
         }
         let packet_id = publish.packet_id;
         self.send(&Packet::Publish(publish)).await;
@@ -343,7 +343,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
     }
 
     /// Returns the next PUBLISH without acknowledging it.
-    pub(crate) async fn message(&mut self) -> Publish {
+    pub(crate) async fn next_message(&mut self) -> Publish {
         match self.next().await {
             Some(Packet::Publish(publish)) => publish,
             other => panic!("expected PUBLISH, got {other:?}"),

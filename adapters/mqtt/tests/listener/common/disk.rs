@@ -11,7 +11,7 @@ use weida_bridge::{BoxFuture, CommitToken, MemoryStore, Store, StoreError};
 #[derive(Debug, Clone)]
 pub(crate) struct Disk(pub(crate) Arc<MemoryStore>);
 
-/// One run's view of a [`Disk`]. All operations fail once it is killed.
+/// The handle through which one server run accesses a [`Disk`]. All operations fail after `kill`.
 #[derive(Debug)]
 pub(crate) struct DiskHandle {
     disk: Arc<MemoryStore>,
@@ -45,7 +45,7 @@ impl DiskHandle {
         self.failed.store(false, Ordering::SeqCst);
     }
 
-    fn alive(&self) -> Result<&MemoryStore, StoreError> {
+    fn store_unless_failed(&self) -> Result<&MemoryStore, StoreError> {
         if self.failed.load(Ordering::SeqCst) {
             return Err(StoreError::Io(std::io::ErrorKind::NotConnected.into()));
         }
@@ -55,7 +55,7 @@ impl DiskHandle {
 
 impl Store for DiskHandle {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
-        Box::pin(async move { self.alive()?.get(key).await })
+        Box::pin(async move { self.store_unless_failed()?.get(key).await })
     }
 
     fn scan(
@@ -63,14 +63,14 @@ impl Store for DiskHandle {
         range: KeyRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
-        Box::pin(async move { self.alive()?.scan(range, limit).await })
+        Box::pin(async move { self.store_unless_failed()?.scan(range, limit).await })
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        Box::pin(async move { self.alive()?.batch(batch).await })
+        Box::pin(async move { self.store_unless_failed()?.batch(batch).await })
     }
 
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
-        Box::pin(async move { self.alive()?.stats().await })
+        Box::pin(async move { self.store_unless_failed()?.stats().await })
     }
 }

@@ -61,7 +61,7 @@ pub(crate) fn persistent_config() -> Config {
 }
 
 /// Returns the options of a 5.0 client whose session expires after an hour.
-pub(crate) fn persistent(id: &str) -> ConnectOptions {
+pub(crate) fn persistent_options(id: &str) -> ConnectOptions {
     ConnectOptions::v5(id).not_clean().expiry(HOUR)
 }
 
@@ -124,11 +124,11 @@ pub(crate) fn ingress(id: &str, filter: &str, ack_on: AckOn) -> IngressRoute {
     }
 }
 
-pub(crate) fn push(id: &str, filter: &str) -> IngressRoute {
+pub(crate) fn push_route(id: &str, filter: &str) -> IngressRoute {
     ingress(id, filter, AckOn::Receipt)
 }
 
-pub(crate) fn requests(id: &str, filter: &str, ack_on: AckOn) -> IngressRoute {
+pub(crate) fn request_route(id: &str, filter: &str, ack_on: AckOn) -> IngressRoute {
     let mut ingress = ingress(id, filter, ack_on);
     ingress.route.is_request = true;
     ingress
@@ -221,7 +221,7 @@ impl TestServer {
         }
     }
 
-    /// Disconnects the session with this client ID, and with `purge` deletes it.
+    /// Disconnects the session with this client ID. If `purge` is set, also deletes it.
     pub(crate) fn end_session(&self, client_id: &str, purge: bool) -> bool {
         let mut sessions = self.handle.sessions().into_iter();
         let session = sessions.find(|session| session.client_id == client_id);
@@ -290,7 +290,7 @@ pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() ->
 }
 
 /// Returns a configuration with password authentication, where each password equals the user name.
-/// The guard owns the password file.
+/// The returned directory contains the password file.
 pub(crate) fn with_passwords(users: &[&str]) -> (Config, tempfile::TempDir) {
     with_hashes(users, argon2::Params::new(8, 1, 1, None).unwrap())
 }

@@ -23,7 +23,7 @@ fn map_delivery(
         subject: "a.b",
         has_reply: false,
         headers: &headers,
-        delivered,
+        ack_subject: delivered,
         queue: None,
     };
     let mut mapped = envelope();
@@ -39,7 +39,7 @@ fn encoder(destination: Destination, allowed: &[&str]) -> HeaderEncoder {
     HeaderEncoder::new(destination, allowed.iter().copied().collect())
 }
 
-fn lines(
+fn encode_with(
     encoder: &mut HeaderEncoder,
     envelope: &Envelope,
 ) -> Result<Vec<String>, EncodeHeaderError> {
@@ -51,7 +51,7 @@ fn lines(
 }
 
 fn encode_lines(envelope: &Envelope) -> Result<Vec<String>, EncodeHeaderError> {
-    lines(&mut encoder(Destination::Subject, &[]), envelope)
+    encode_with(&mut encoder(Destination::Subject, &[]), envelope)
 }
 
 #[test]
@@ -67,17 +67,20 @@ fn sender_id_becomes_nats_msg_id_only_if_allowed() {
         "a stream may capture the subject"
     );
     for mut message in [from_nats, from_mqtt] {
-        let mut allowing = encoder(Destination::Stream, &["Nats-Msg-Id"]);
+        let mut permissive_encoder = encoder(Destination::Stream, &["Nats-Msg-Id"]);
         assert_eq!(
-            lines(&mut encoder(Destination::Stream, &[]), &message).unwrap(),
+            encode_with(&mut encoder(Destination::Stream, &[]), &message).unwrap(),
             plain
         );
-        assert_eq!(lines(&mut allowing, &message).unwrap(), as_command);
+        assert_eq!(
+            encode_with(&mut permissive_encoder, &message).unwrap(),
+            as_command
+        );
         message.id = MessageId::next_replay();
         assert_eq!(
-            lines(&mut allowing, &message).unwrap(),
+            encode_with(&mut permissive_encoder, &message).unwrap(),
             plain,
-            "replayed on purpose"
+            "a replayed message must not be deduplicated"
         );
     }
     let (both, _) = map(&[("Nats-Msg-Id", "7"), ("message-id", "8")]).unwrap();
@@ -95,14 +98,14 @@ fn reused_encoder_keeps_nothing_of_the_previous_message() {
     rejected.headers.push("b", "2").unwrap();
     rejected.headers.push("Nats-Rollup", "all").unwrap();
     assert_eq!(
-        lines(&mut encoder, &first).unwrap(),
+        encode_with(&mut encoder, &first).unwrap(),
         ["a: 1", "Content-Type: text/plain"]
     );
     first.content_type = None;
-    assert_eq!(lines(&mut encoder, &first).unwrap(), ["a: 1"]);
-    assert!(lines(&mut encoder, &rejected).is_err());
-    assert_eq!(lines(&mut encoder, &first).unwrap(), ["a: 1"]);
-    assert_eq!(lines(&mut encoder, &envelope()), Ok(Vec::new()));
+    assert_eq!(encode_with(&mut encoder, &first).unwrap(), ["a: 1"]);
+    assert!(encode_with(&mut encoder, &rejected).is_err());
+    assert_eq!(encode_with(&mut encoder, &first).unwrap(), ["a: 1"]);
+    assert_eq!(encode_with(&mut encoder, &envelope()), Ok(Vec::new()));
 }
 
 #[test]
@@ -162,7 +165,7 @@ fn invalid_or_disallowed_header_rejects_the_message() {
     }
     let mut allowed = envelope();
     allowed.headers.push("Nats-Rollup", "sub").unwrap();
-    let headers = lines(
+    let headers = encode_with(
         &mut encoder(Destination::Stream, &["Nats-Rollup"]),
         &allowed,
     );

@@ -3,7 +3,7 @@
 use sha2::{Digest, Sha256};
 use weida_bridge::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, Topic};
 
-use super::BrokerSink;
+use super::SinkSettings;
 use crate::bridge::headers::{Destination, EncodeHeaderError, HeaderEncoder, MSG_ID, push};
 use crate::bridge::names::reserved_subjects;
 use crate::codec::{HeaderList, Subject};
@@ -25,7 +25,7 @@ pub(super) struct MessageEncoder {
 }
 
 impl MessageEncoder {
-    pub(super) fn new(inbox_prefix: &Subject, config: &BrokerSink) -> Self {
+    pub(super) fn new(inbox_prefix: &Subject, config: &SinkSettings) -> Self {
         let destination = match config.to {
             Target::Subject | Target::Request(_) => Destination::Subject,
             Target::Stream { .. } => Destination::Stream,
@@ -114,8 +114,9 @@ fn key_subject(bucket: &str, key: &str) -> Option<Subject> {
 
 /// Returns the gateway's `Nats-Msg-Id` for a message, as hex digits.
 ///
-/// It is the same for every attempt, also from the spool or after a stream has redelivered the
-/// message. The hash keeps a reader of the stream from predicting the next ID and using it up.
+/// The ID is the same for every attempt, including attempts from the spool or after a source stream
+/// has redelivered the message. Hashing keeps an attacker from predicting the next ID and
+/// publishing it first, which would make the stream discard the real message as a duplicate.
 fn message_id(route: &Route, envelope: &Envelope, subject: &Subject) -> [u8; 32] {
     let mut hash = Sha256::new();
     for part in [route.id.as_str(), subject.as_str()] {
@@ -141,7 +142,7 @@ mod tests {
     use crate::NATS;
 
     fn encode(to: Target, envelope: &Envelope) -> Result<(Subject, HeaderList), EncodeFailure> {
-        let sink = BrokerSink {
+        let sink = SinkSettings {
             route: Route::new("jobs".into(), Template::identity(&NATS)),
             to,
             allow_headers: HeaderNames::default(),

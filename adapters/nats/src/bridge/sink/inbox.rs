@@ -1,4 +1,7 @@
-//! The inbox at which a publisher receives replies, each as `INBOX.TOKEN`.
+//! The inbox on which a publishing sink receives replies from the server.
+//!
+//! Each publish has the reply subject `INBOX.TOKEN`, where the token is a number that identifies
+//! the publish.
 
 use weida_net::Disconnect;
 

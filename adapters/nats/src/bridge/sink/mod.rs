@@ -26,7 +26,7 @@ use crate::client::{Broker, RouteHandler};
 use crate::config::{SinkConfig, Target};
 
 /// The settings of a sink, derived from its `to` table and its route.
-struct BrokerSink {
+struct SinkSettings {
     route: Route,
     to: Target,
     allow_headers: HeaderNames,
@@ -44,7 +44,7 @@ pub(crate) fn sink(
     endpoint: &RouteEndSpec<SinkConfig>,
 ) -> Result<Box<dyn RouteHandler>, RouteTableError> {
     let (spec, headers) = (&endpoint.spec, &endpoint.config.allow_nats_headers);
-    let config = &BrokerSink {
+    let config = &SinkSettings {
         route: spec.sink_route(),
         to: endpoint.config.target(spec.route.is_request),
         allow_headers: headers.iter().map(String::as_str).collect(),

@@ -1,4 +1,5 @@
-//! The deliveries that a publisher holds, from the route until their outcome is reported.
+//! Tracks the messages of a publishing sink, from when the route passes them to the sink until
+//! their outcome is reported to the route.
 
 use std::collections::VecDeque;
 
@@ -8,7 +9,7 @@ use weida_bridge::{
 };
 use weida_net::{Disconnect, DisconnectKind};
 
-use super::BrokerSink;
+use super::SinkSettings;
 use super::encode::MessageEncoder;
 use crate::client::{Broker, Connection};
 use crate::codec::{PublishRef, Subject};
@@ -21,12 +22,12 @@ pub(super) struct InFlight {
     pub(super) id: DeliveryId,
     pub(super) key: u64,
     pub(super) subject: Subject,
-    /// The number of the `PING` or reply that confirms it. Tokens never decrease.
+    /// Matches the message to the `PONG` or reply that confirms it. Tokens never decrease.
     pub(super) token: u64,
-    /// An estimate of the space that it takes in a stream.
+    /// Estimated size of the message in a stream, in bytes.
     pub(super) stored_size: u64,
-    /// Whether a second copy is preferred to a loss.
-    may_repeat: bool,
+    /// Whether the message may be resent after a timeout, at the risk of a duplicate.
+    may_resend: bool,
 }
 
 /// The unsent and unconfirmed messages of one route.
@@ -37,13 +38,13 @@ pub(super) struct Outbox {
     pub(super) in_flight: VecDeque<InFlight>,
     /// Delivered messages that have not been reported yet.
     pub(super) delivered: Vec<DeliveryId>,
-    /// The outcome of a delivered message.
+    /// The outcome to report for a successfully delivered message.
     success: Outcome,
-    may_repeat: bool,
+    may_resend: bool,
 }
 
 impl Outbox {
-    pub(super) fn new(broker: &Broker, config: &BrokerSink, sink: SinkHandle) -> Self {
+    pub(super) fn new(broker: &Broker, config: &SinkSettings, sink: SinkHandle) -> Self {
         let route = &config.route;
         let mut success = match config.to {
             Target::Subject if route.ack_on == AckOn::Sent => Outcome::Published {
@@ -69,7 +70,7 @@ impl Outbox {
             in_flight: VecDeque::new(),
             delivered: Vec::new(),
             success,
-            may_repeat: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
+            may_resend: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
         }
     }
 
@@ -116,7 +117,7 @@ impl Outbox {
             subject,
             token,
             stored_size: stored_size(delivery),
-            may_repeat: self.may_repeat && !envelope.at_most_once,
+            may_resend: self.may_resend && !envelope.at_most_once,
         })
     }
 
@@ -136,7 +137,8 @@ impl Outbox {
         position.is_some()
     }
 
-    /// Returns a message to the route, together with the unsent messages of its key.
+    /// Fails `message` with `outcome`. Unsent messages with the same ordering key are returned to
+    /// the route too, so that they do not overtake it.
     pub(super) fn return_to_route(&mut self, message: &InFlight, outcome: Outcome, reason: &str) {
         self.sink.fail(message.id, outcome, reason.to_owned());
         let sink = &self.sink;
@@ -156,9 +158,10 @@ impl Outbox {
         metrics.in_flight.set(self.in_flight.len());
     }
 
-    /// Returns everything to the route after the connection has ended.
+    /// Reports an outcome for every remaining message after a disconnect.
     pub(super) fn abandon(&mut self, disconnect: &Disconnect, metrics: &BrokerMetrics) {
-        // Only a connection that the server closed counts toward poison.
+        // A message may have caused the disconnect only if the server closed the connection, so
+        // only then does the attempt count toward poison message detection.
         let closed_by_server = matches!(
             disconnect.kind,
             DisconnectKind::Lost | DisconnectKind::ProtocolError
@@ -182,7 +185,7 @@ impl Outbox {
 impl InFlight {
     /// Returns the outcome for a message that the gateway has stopped waiting for.
     pub(super) const fn timeout_outcome(&self) -> Outcome {
-        match self.may_repeat {
+        match self.may_resend {
             true => Outcome::Unavailable,
             false => Outcome::Indeterminate,
         }
@@ -191,7 +194,7 @@ impl InFlight {
 
 /// Estimates the space that a message takes in a stream.
 pub(super) fn stored_size(delivery: &Delivery) -> u64 {
-    /// The gateway's headers and the server's record.
+    /// Estimated size of the gateway's headers and the server's record framing.
     const OVERHEAD: usize = 384;
     let envelope = &delivery.envelope;
     let content = envelope.payload.len() + envelope.headers.bytes() + envelope.topic.as_str().len();

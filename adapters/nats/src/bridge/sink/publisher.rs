@@ -1,8 +1,8 @@
 //! Publishes a route's messages to subjects, a stream or a bucket.
 //!
-//! Core NATS does not acknowledge a publish. A `PING` behind each batch shows that the server has
-//! read it, because the server reports a denied publish, or one without a subscriber, before its
-//! `PONG`.
+//! Core NATS does not acknowledge a publish. The sink sends a `PING` after each batch. The `PONG`
+//! confirms the batch, because the server reports a denied publish, or one without a subscriber,
+//! before its `PONG`.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -13,7 +13,7 @@ use tracing::{info, warn};
 use weida_bridge::{AckOn, ConnectionState, DropCause, Outcome, SinkHandle};
 use weida_net::Disconnect;
 
-use super::BrokerSink;
+use super::SinkSettings;
 use super::inbox;
 use super::outbox::Outbox;
 use super::stream::{StreamOptions, StreamSession};
@@ -25,12 +25,12 @@ use crate::codec::{MessageRef, Subject};
 
 /// Maximum number of deliveries received from the route at once.
 const BATCH_SIZE: usize = 1024;
-/// Maximum number of buffered deliveries, regardless of the route's `in_flight`.
+/// Maximum number of buffered deliveries, regardless of the route's `max_in_flight`.
 const MAX_BUFFERED: usize = 65_536;
 /// Interval for checking a stream's unacknowledged publishes.
 const TICK: Duration = Duration::from_millis(250);
-/// The token of a core publish is the number of its `PING`, followed by this many bits of its
-/// position among the held messages.
+/// Number of low bits in the token of a core publish that hold its position in the in-flight queue.
+/// The high bits hold the number of the `PING` that follows the publish.
 const POSITION_BITS: u32 = 20;
 
 /// The sink of a route that publishes.
@@ -40,14 +40,14 @@ pub(crate) struct Publisher {
     stream: Option<StreamOptions>,
     /// Whether a core publish waits for its `PONG`.
     needs_receipt: bool,
-    /// Set if a core publish needs a subscriber.
+    /// The inbox prefix, if a core publish must have a subscriber to count as delivered.
     inbox_prefix: Option<Subject>,
     /// The inbox at which the server reports that a core publish had no subscriber.
     inbox: Option<Subject>,
 }
 
 impl Publisher {
-    pub(super) fn new(broker: &Broker, config: &BrokerSink, sink: SinkHandle) -> Self {
+    pub(super) fn new(broker: &Broker, config: &SinkSettings, sink: SinkHandle) -> Self {
         Self {
             outbox: Outbox::new(broker, config, sink),
             stream: StreamOptions::new(broker, &config.to),
@@ -122,7 +122,7 @@ impl Publisher {
                     }
                     false
                 }
-                exchanged = connection.exchange() => exchanged.map(|()| false)?,
+                exchanged = connection.drive_io() => exchanged.map(|()| false)?,
                 received = self.outbox.sink.recv_many(&mut batch, BATCH_SIZE), if can_receive => {
                     self.outbox.unsent.extend(batch.drain(..));
                     received.is_none()
@@ -164,7 +164,8 @@ impl Publisher {
                                 outbox.deny(&subject);
                                 stream.on_denied(&subject);
                             }
-                            // The permission may have ended at any message of the batch.
+                            // The permission may have been revoked in the middle of the batch, so
+                            // all unconfirmed messages to this subject are failed.
                             None => while outbox.deny(&subject) {},
                         },
                         ServerNotice::SubscribeDenied { .. } => return Err(reason::NO_INBOX),

@@ -14,11 +14,11 @@ use tracing::info;
 use weida_bridge::{ConnectionState, Delivery, DeliveryId, Outcome, Refusal, Reply, SinkHandle};
 use weida_net::{Disconnect, DisconnectKind};
 
-use super::BrokerSink;
+use super::SinkSettings;
 use super::encode::MessageEncoder;
 use crate::bridge::headers::REVISION;
 use crate::bridge::into_disconnect;
-use crate::bridge::settle::request_error_outcome;
+use crate::bridge::service_error::request_error_outcome;
 use crate::client::{
     ApiError, Broker, ConnectionContext, ConnectionEvent, ConnectionHandler, JetStreamApi,
     LibraryConnection, OutgoingMessage, RequestError, ServerNotice, StoredMessage, code,
@@ -42,7 +42,7 @@ pub(crate) struct Requester {
 }
 
 impl Requester {
-    pub(super) fn new(broker: &Broker, config: &BrokerSink, sink: SinkHandle) -> Self {
+    pub(super) fn new(broker: &Broker, config: &SinkSettings, sink: SinkHandle) -> Self {
         Self {
             sink,
             encoder: MessageEncoder::new(&broker.nats.inbox_prefix, config),
@@ -104,14 +104,14 @@ impl Requester {
                     Err(disconnect) => return Err(disconnect),
                 },
                 Some(finished) = requests.next(), if !requests.is_empty() => {
-                    self.finish(finished, context);
+                    self.finish_request(finished, context);
                     while let Some(finished) = requests.next().now_or_never().flatten() {
-                        self.finish(finished, context);
+                        self.finish_request(finished, context);
                     }
                 }
                 received = self.sink.recv_many(&mut batch, capacity), if draining.is_none() => {
                     for delivery in batch.drain(..) {
-                        requests.extend(self.start(&delivery, &api, context));
+                        requests.extend(self.start_request(&delivery, &api, context));
                     }
                     if received.is_none() {
                         draining = Some((Disconnect::SHUTDOWN, Instant::now() + context.drain));
@@ -123,7 +123,7 @@ impl Requester {
     }
 
     /// Starts a request. Returns `None` if it was rejected instead.
-    fn start(
+    fn start_request(
         &mut self,
         delivery: &Delivery,
         api: &JetStreamApi,
@@ -171,7 +171,11 @@ impl Requester {
         }))
     }
 
-    fn finish(&mut self, (id, outcome, reason): RequestResult, context: &ConnectionContext) {
+    fn finish_request(
+        &mut self,
+        (id, outcome, reason): RequestResult,
+        context: &ConnectionContext,
+    ) {
         self.pending.remove(&id);
         context.metrics.in_flight.set(self.pending.len());
         match reason {
@@ -181,7 +185,8 @@ impl Requester {
     }
 }
 
-/// Gets the value of a key with its revision. A missing or deleted key is not an empty value.
+/// Gets the value of a key with its revision. A missing or deleted key yields `UnknownEndpoint`,
+/// not an empty value.
 async fn get(api: &JetStreamApi, stream: &str, key: &Subject) -> Result<Outcome, ApiError> {
     let is_deleted = |value: &StoredMessage| {
         let headers = value.headers.as_ref();

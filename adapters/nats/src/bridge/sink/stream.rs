@@ -27,7 +27,7 @@ const INFO_TOKEN: u64 = 0;
 pub(super) struct StreamOptions {
     /// The stream's name in error messages.
     name: String,
-    /// The subject that returns its limits and state, unless the user may not publish to it.
+    /// The subject for `STREAM.INFO` requests, or `None` if publishing to it is not permitted.
     info_subject: Option<Subject>,
     inbox_prefix: Subject,
 }
@@ -56,7 +56,7 @@ pub(super) struct StreamSession {
     timeout: Duration,
     next_token: u64,
     window: PublishWindow,
-    /// The subjects of the stream, when it was last found.
+    /// The stream's subjects according to the last `STREAM.INFO` response.
     subjects: Option<Vec<String>>,
     /// The capacity to assume if the stream's state cannot be read. It is zero until the stream has
     /// stored a message, because it may still be starting.
@@ -91,7 +91,7 @@ impl StreamSession {
 
     fn request_info(&mut self, connection: &mut Connection) {
         let now = Instant::now();
-        if !self.window.request_info(now) {
+        if !self.window.should_request_info(now) {
             return;
         }
         let Some(subject) = &self.options.info_subject else {
@@ -109,7 +109,8 @@ impl StreamSession {
         let _: Result<(), RequestError> = connection.publish(request);
     }
 
-    /// Writes the unsent messages that cannot overtake an earlier one of their key.
+    /// Writes unsent messages, skipping those that could overtake an earlier message with the same
+    /// ordering key.
     pub(super) fn send(
         &mut self,
         outbox: &mut Outbox,
@@ -125,15 +126,16 @@ impl StreamSession {
                 .duplicates
                 .inc_by(std::mem::take(&mut self.duplicates));
         }
-        // The keys with a message in flight, once the window has ended pipelining for this call.
-        let mut busy: Option<HashSet<u64>> = None;
+        // The ordering keys that have a message in flight. Set once the window allows no more
+        // pipelining, after which each key may have only one message in flight.
+        let mut busy_keys: Option<HashSet<u64>> = None;
         let mut next = 0;
         while connection.is_writable()
             && let Some(delivery) = outbox.unsent.get(next)
         {
-            if busy.is_some() || !self.window.pipeline(stored_size(delivery)) {
+            if busy_keys.is_some() || !self.window.try_pipeline(stored_size(delivery)) {
                 let keys = outbox.in_flight.iter().map(|message| message.key);
-                if !busy
+                if !busy_keys
                     .get_or_insert_with(|| keys.collect())
                     .insert(delivery.key)
                 {
@@ -146,8 +148,8 @@ impl StreamSession {
             };
             let written = outbox.write(connection, &delivery, Some(&self.inbox), self.next_token);
             self.next_token += 1;
-            if let (None, Some(busy)) = (&written, &mut busy) {
-                busy.remove(&delivery.key);
+            if let (None, Some(busy_keys)) = (&written, &mut busy_keys) {
+                busy_keys.remove(&delivery.key);
             }
             outbox.in_flight.extend(written);
         }
@@ -165,7 +167,7 @@ impl StreamSession {
             true => Err(ApiError::Request(RequestError::NoResponders)),
             false => parse_pub_ack(reply.payload),
         };
-        // A subscriber that is not a stream may reply too.
+        // A core subscriber to the subject may also reply. Its reply is not an acknowledgement.
         if result == Err(ApiError::Malformed) {
             return;
         }
@@ -252,8 +254,8 @@ impl StreamSession {
         self.window.on_pong(pong, Instant::now());
     }
 
-    /// Returns publishes that the server has read but not acknowledged to the route, which resends
-    /// them.
+    /// Checks for publishes that the server has read but not acknowledged in time, and returns them
+    /// to the route for a retry.
     pub(super) fn on_tick(&mut self, outbox: &mut Outbox, connection: &mut Connection) {
         let Some(oldest) = outbox.in_flight.front().map(|message| message.token) else {
             return;
@@ -282,7 +284,8 @@ impl StreamSession {
     }
 }
 
-/// Distinguishes the rejection of this message from a stream that is temporarily unavailable.
+/// Maps a publish error to an outcome: `Refused` if the message is at fault, or `Unavailable` if a
+/// retry may succeed.
 fn classify(error: &ApiError) -> Outcome {
     let ApiError::Server {
         status,

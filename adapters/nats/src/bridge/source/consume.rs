@@ -1,8 +1,8 @@
 //! Feeds the messages of a durable consumer into a route, and acknowledges them afterwards.
 //!
 //! A message that waits in the route is kept alive with progress acknowledgements, which do not
-//! count toward `max_deliver`. Unacknowledged messages outlive a connection, because they can be
-//! acknowledged on any.
+//! count toward `max_deliver`. Unacknowledged messages are kept across reconnects, because any
+//! connection can acknowledge them.
 
 mod max_deliver;
 mod poison;
@@ -30,9 +30,9 @@ use crate::client::{
 use crate::metrics::BrokerMetrics;
 use crate::state::{AckKind, AckSubject, PendingAcks};
 
-/// The source of a route that reads a stream. Its tags are stream sequences.
+/// The source of a route that reads a stream. Each message is tagged with its stream sequence.
 pub(crate) struct StreamSource {
-    origin: ConsumerSpec,
+    spec: ConsumerSpec,
     domain: Option<Box<str>>,
     is_at_most_once: bool,
     /// Makes the message IDs of two consumers of one stream differ.
@@ -43,7 +43,8 @@ pub(crate) struct StreamSource {
     pending: PendingAcks,
     /// Messages that have not been offered to the route, because earlier ones may be missing.
     received: Vec<(u64, ConvertedMessage)>,
-    /// Whether the route's messages have been recalled for the current suspension.
+    /// Whether the route has been asked to give its messages back since the source last started
+    /// pulling.
     recalled: bool,
     /// Whether another client has taken messages from the consumer; `None` before the first pull.
     is_shared: Option<bool>,
@@ -59,13 +60,13 @@ pub(crate) struct StreamSource {
 impl StreamSource {
     pub(super) fn new(
         route: &Route,
-        origin: ConsumerSpec,
+        spec: ConsumerSpec,
         domain: Option<Box<str>>,
         converter: Converter,
         source: SourceHandle,
     ) -> Self {
         Self {
-            origin,
+            spec,
             domain,
             is_at_most_once: route.delivery == DeliveryClass::AtMostOnce,
             id_salt: 0,
@@ -83,44 +84,51 @@ impl StreamSource {
         }
     }
 
-    fn set_name(&mut self, name: &str) {
+    fn set_id_salt(&mut self, name: &str) {
         let digest = Sha256::digest(name.as_bytes());
         self.id_salt = u64::from_be_bytes(digest.first_chunk().copied().unwrap_or_default());
     }
 
-    /// Records a delivery. Returns its address, and whether the message is new to this source.
+    /// Records a delivery. Returns its acknowledgement subject, and whether the message is new to
+    /// this source.
     fn receive(
         &mut self,
         message: IncomingMessage,
         now: Instant,
         metrics: &BrokerMetrics,
     ) -> Option<(AckSubject, bool)> {
-        let Ok(address) = AckSubject::parse(message.reply.as_deref().unwrap_or_default()) else {
+        let Ok(ack_subject) = AckSubject::parse(message.reply.as_deref().unwrap_or_default())
+        else {
             metrics.no_ack_subject.inc();
             return None;
         };
-        if address.delivered > 1 {
+        if ack_subject.delivered > 1 {
             metrics.redelivered.inc();
         }
-        if self.pending.conflicts_with(&address) {
-            // The route still delivers its old messages, which must not acknowledge the new ones.
+        if self.pending.conflicts_with(&ack_subject) {
+            // The stream was recreated or has lost messages, so sequences are reused. A new handle
+            // keeps late acknowledgements of old messages from applying to the new ones.
             self.received.clear();
             self.was_reset = true;
             self.source = self.source.fork();
             self.pending = PendingAcks::default();
         }
-        let is_new = self.pending.insert(address.clone());
+        let is_new = self.pending.insert(ack_subject.clone());
         if is_new {
-            let mut converted = self.converter.delivery(message, &address, now, metrics);
+            let mut converted =
+                self.converter
+                    .convert_delivery(message, &ack_subject, now, metrics);
             converted.envelope.redeliverable = true;
-            if address.timestamp != 0 {
-                // The same for each delivery, so that a destination can discard a second copy.
-                converted.envelope.id =
-                    MessageId::from_parts(address.timestamp ^ self.id_salt, address.stream_seq);
+            if ack_subject.timestamp != 0 {
+                // The ID is the same on every redelivery, so that the destination can deduplicate.
+                converted.envelope.id = MessageId::from_parts(
+                    ack_subject.timestamp ^ self.id_salt,
+                    ack_subject.stream_seq,
+                );
             }
-            self.received.push((address.stream_seq, converted));
+            self.received.push((ack_subject.stream_seq, converted));
         }
-        Some((address, is_new))
+        Some((ack_subject, is_new))
     }
 
     /// Offers the received messages to the route, in stream order.
@@ -131,7 +139,7 @@ impl StreamSource {
         }
     }
 
-    fn take_acks(&mut self) {
+    fn apply_route_acks(&mut self) {
         for ack in self.acks.drain(..) {
             match ack.action {
                 AckAction::Acknowledge => self.pending.acknowledge(ack.tag, AckKind::Ack),
@@ -141,30 +149,31 @@ impl StreamSource {
         }
     }
 
-    /// Returns whether the held messages can go back to the consumer.
+    /// Returns whether the pending messages may be returned to the server with a NAK.
     ///
-    /// Each return uses up a delivery. Under a `max_deliver`, only a first delivery is returned, so
-    /// that repeated outages or pauses cannot exhaust the limit.
+    /// Each redelivery counts toward `max_deliver`. If that limit is set, messages are returned
+    /// only on their first delivery, so that repeated outages or pauses cannot exhaust it.
     fn may_return(&self, bound: &BoundConsumer) -> bool {
         bound.max_deliver.is_none_or(|max| {
             self.pending
-                .held()
+                .unacked()
                 .all(|message| message.delivered == 1 && max > 2)
         })
     }
 
     /// Moves waiting messages to the spool once one of them has used more than half of its
     /// `max_deliver`, because each restart of the gateway costs another delivery.
-    fn park_if_nearly_exhausted(&mut self, bound: &BoundConsumer) {
+    fn spool_if_near_max_deliver(&mut self, bound: &BoundConsumer) {
         let is_at_risk = |max: u64| {
             self.pending
-                .held()
+                .unacked()
                 .any(|message| message.delivered > max / 2)
         };
-        let parks = bound.max_deliver.is_some_and(is_at_risk);
-        self.source.set_parking(parks);
+        let should_spool = bound.max_deliver.is_some_and(is_at_risk);
+        self.source.set_parking(should_spool);
     }
 
+    /// Asks the route to give back its undelivered messages, unless that was already requested.
     fn recall(&mut self) {
         if !std::mem::replace(&mut self.recalled, true) {
             self.source.recall();
@@ -194,7 +203,7 @@ impl ConnectionHandler for StreamSource {
     async fn idle(&mut self) -> Infallible {
         loop {
             self.source.acks(&mut self.acks).await;
-            self.take_acks();
+            self.apply_route_acks();
         }
     }
 

@@ -37,7 +37,8 @@ pub(super) struct Converter {
     queue: Option<Box<str>>,
     /// Shared by consecutive messages with the same subject.
     last_topic: Topic,
-    /// The metadata of a core message to `last_topic` without headers or a reply subject.
+    /// Cached envelope headers for a core message to `last_topic` that has no headers and no reply
+    /// subject.
     plain_headers: Option<Headers>,
     session: Arc<SessionRef>,
 }
@@ -59,8 +60,9 @@ impl Converter {
         }
     }
 
-    /// Converts a message of a core subscription. Returns `None` for a status of the server.
-    pub(super) fn message(
+    /// Converts a message of a core subscription. Returns `None` for a status message from the
+    /// server.
+    pub(super) fn convert_core(
         &mut self,
         message: MessageRef<'_>,
         now: Instant,
@@ -93,7 +95,7 @@ impl Converter {
             }
             (self.last_topic, self.plain_headers) = (Topic::new(&NATS, subject), None);
         }
-        let mut converted = self.start(Bytes::copy_from_slice(message.payload), error, now);
+        let mut converted = self.new_message(Bytes::copy_from_slice(message.payload), error, now);
         let has_reply = message.reply.is_some();
         let is_plain = !has_reply && block.headers.is_empty();
         match &self.plain_headers {
@@ -107,29 +109,30 @@ impl Converter {
     }
 
     /// Converts a message that a consumer delivered.
-    pub(super) fn delivery(
+    pub(super) fn convert_delivery(
         &mut self,
         message: IncomingMessage,
-        address: &AckSubject,
+        ack_subject: &AckSubject,
         now: Instant,
         metrics: &BrokerMetrics,
     ) -> ConvertedMessage {
         if self.last_topic.as_str() != message.subject.as_str() {
             self.last_topic = Topic::new(&NATS, message.subject.as_str());
         }
-        let mut converted = self.start(message.payload, message.header_error.map(malformed), now);
+        let mut converted =
+            self.new_message(message.payload, message.header_error.map(malformed), now);
         self.add_headers(
             &mut converted,
             &message.headers,
             true,
-            Some(address),
+            Some(ack_subject),
             metrics,
         );
         converted
     }
 
     /// Creates a message to `last_topic` without headers.
-    fn start(
+    fn new_message(
         &self,
         payload: Bytes,
         mut error: Option<(DropCause, String)>,
@@ -150,14 +153,14 @@ impl Converter {
         converted: &mut ConvertedMessage,
         headers: &HeaderList,
         has_reply: bool,
-        delivered: Option<&AckSubject>,
+        ack_subject: Option<&AckSubject>,
         metrics: &BrokerMetrics,
     ) {
         let mapped = MappedProperties {
             subject: self.last_topic.as_str(),
             has_reply,
             headers,
-            delivered,
+            ack_subject,
             queue: self.queue.as_deref(),
         };
         match mapped.fill(&mut converted.envelope) {

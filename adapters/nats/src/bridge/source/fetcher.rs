@@ -13,20 +13,20 @@ use crate::state::{PullOptions, PullRequest, PullTracker, StatusAction};
 
 /// Sends the pull requests for one consumer on one connection.
 pub(super) struct Fetcher {
-    next: Subject,
+    pull_subject: Subject,
     inbox: String,
 }
 
 impl Fetcher {
     pub(super) fn new(api: &JetStreamApi, bound: &BoundConsumer) -> Result<Self, Disconnect> {
-        let next = format!("CONSUMER.MSG.NEXT.{}.{}", bound.stream, bound.name);
+        let pull_subject = format!("CONSUMER.MSG.NEXT.{}.{}", bound.stream, bound.name);
         Ok(Self {
-            next: api.subject(&next)?,
+            pull_subject: api.subject(&pull_subject)?,
             inbox: String::new(),
         })
     }
 
-    /// Subscribes to `inbox`, to which the following requests deliver.
+    /// Subscribes to `inbox`, where the server delivers the messages for subsequent pull requests.
     pub(super) async fn subscribe(
         &mut self,
         client: &ClientHandle,
@@ -50,7 +50,9 @@ impl Fetcher {
         });
         let reply = format!("{}.{}", self.inbox, pull.id);
         let request = request.to_string().into();
-        client.publish_plain(&self.next, request, Some(reply)).await
+        client
+            .publish_plain(&self.pull_subject, request, Some(reply))
+            .await
     }
 
     /// Fails if `event` reports a missing permission that the consumer needs, including one that
@@ -65,7 +67,7 @@ impl Fetcher {
                 Err(subscribe_denied(&subject))
             }
             ConnectionEvent::Notice(ServerNotice::PublishDenied(subject))
-                if *subject == *self.next.as_str() =>
+                if *subject == *self.pull_subject.as_str() =>
             {
                 misconfigured(
                     "no permission to pull from the consumer; allow publishing to its \

@@ -20,7 +20,7 @@ use weida_net::{Disconnect, DisconnectKind};
 
 use super::convert::Converter;
 use crate::bridge::headers::from_reply;
-use crate::bridge::settle::ServiceError;
+use crate::bridge::service_error::ServiceError;
 use crate::client::{
     Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, subscribe_denied,
 };
@@ -28,11 +28,12 @@ use crate::codec::{HeaderList, MessageRef, PublishRef, QueueGroup, Subject, matc
 use crate::config::SourceConfig;
 use crate::metrics::BrokerMetrics;
 
-/// Replies are dropped while this many bytes wait for a server that does not read.
+/// Replies are dropped while the write buffer exceeds this size, which means that the server is not
+/// reading.
 const MAX_BUFFERED_REPLIES: usize = 64 << 20;
 
-/// How long a queue group keeps its subscription at a server in lame duck mode, so that the whole
-/// cluster learns of the new one first.
+/// How long a queue subscription stays open at a server in lame duck mode, so that its replacement
+/// can propagate through the cluster first.
 const HANDOVER: Duration = Duration::from_secs(1);
 
 /// The source of a route that reads core subjects.
@@ -40,13 +41,13 @@ pub(crate) struct SubjectSource {
     /// One subscription each. The index of a subject is its subscription ID.
     subjects: Vec<Subject>,
     queue: Option<QueueGroup>,
-    /// The bounds of the backlog.
+    /// Maximum number of messages in the backlog. `max_bytes` limits their total size.
     max_messages: usize,
     max_bytes: usize,
     is_request: bool,
     converter: Converter,
     source: SourceHandle,
-    /// Whether the route left a full backlog at the last poll.
+    /// Whether the backlog was still full after the route was last polled.
     is_full: bool,
     /// The reply subjects of open requests. They stay valid on the next connection.
     reply_subjects: HashMap<AckTag, Subject>,
@@ -54,7 +55,8 @@ pub(crate) struct SubjectSource {
     acks: Vec<Ack>,
     /// Replies and errors that have not been written yet.
     replies: Vec<(Subject, Outcome)>,
-    /// The connection to a server in lame duck mode, which is read until another one takes over.
+    /// The old connection to a server in lame duck mode. It is read until the new connection has
+    /// subscribed.
     previous: Option<(Connection, Arc<BrokerMetrics>)>,
 }
 
@@ -109,12 +111,12 @@ impl SubjectSource {
             tokio::select! {
                 biased;
                 () = &mut stopped => return Ok(()),
-                () = self.source.acks(&mut self.acks) => self.take_acks(),
+                () = self.source.acks(&mut self.acks) => self.queue_replies(),
                 () = &mut handover, if self.previous.is_some() => {
                     self.close_previous(context).await;
                 }
-                exchanged = exchange(&mut self.previous) => self.read_previous(exchanged),
-                exchanged = connection.exchange() => {
+                exchanged = poll_previous(&mut self.previous) => self.read_previous(exchanged),
+                exchanged = connection.drive_io() => {
                     exchanged?;
                     self.limit_backlog(&context.metrics);
                 }
@@ -134,20 +136,21 @@ impl SubjectSource {
         }
         // Outside a queue group both connections receive each message. Servers forward messages to
         // each other asynchronously, so one that is in transit between them now can be missed.
-        let is_duplicated = self.previous.is_some() && self.queue.is_none();
+        let both_receive = self.previous.is_some() && self.queue.is_none();
         let receive = |message: MessageRef<'_>| {
-            if !is_duplicated {
+            if !both_receive {
                 self.receive(message, Instant::now(), metrics);
             }
         };
         context.ping(connection, receive).await?;
-        if is_duplicated && self.close_previous(context).await {
+        if both_receive && self.close_previous(context).await {
             context.ping(connection, |_| {}).await?;
         }
         Ok(())
     }
 
-    /// Closes the previous connection. Returns whether it delivered everything until now.
+    /// Closes the previous connection. Returns `true` if all of its messages in transit were
+    /// received.
     async fn close_previous(&mut self, context: &ConnectionContext) -> bool {
         match self.previous.take() {
             Some((mut previous, _)) => self.unsubscribe(&mut previous, context).await.is_ok(),
@@ -161,7 +164,8 @@ impl SubjectSource {
         connection: &mut Connection,
         context: &ConnectionContext,
     ) -> Result<(), Disconnect> {
-        // In reverse, so that no message is skipped in favor of a subscription that has ended.
+        // Unsubscribe in reverse order. `is_duplicate` skips messages that an earlier subscription
+        // matches, so the earlier subscriptions must end last.
         for sid in (0..self.subjects.len()).rev() {
             connection.unsubscribe(sid);
         }
@@ -185,15 +189,15 @@ impl SubjectSource {
                 return context.ping(connection, |_| {}).await;
             }
             tokio::select! {
-                () = self.source.acks(&mut self.acks) => self.take_acks(),
-                exchanged = connection.exchange() => exchanged?,
+                () = self.source.acks(&mut self.acks) => self.queue_replies(),
+                exchanged = connection.drive_io() => exchanged?,
             }
         }
     }
 
     /// Returns whether an earlier subscription also receives this message. In a queue group, the
     /// server already picks only one of the subscriptions that match.
-    fn is_copy(&self, message: MessageRef<'_>) -> bool {
+    fn is_duplicate(&self, message: MessageRef<'_>) -> bool {
         if self.subjects.len() == 1 || self.queue.is_some() {
             return false;
         }
@@ -203,7 +207,7 @@ impl SubjectSource {
     }
 
     fn receive(&mut self, message: MessageRef<'_>, now: Instant, metrics: &BrokerMetrics) {
-        if self.is_copy(message) {
+        if self.is_duplicate(message) {
             return;
         }
         let reply_subject = self.is_request.then(|| reply_subject(message)).flatten();
@@ -221,7 +225,7 @@ impl SubjectSource {
             }
             return;
         }
-        let Some(mut converted) = self.converter.message(message, now, metrics) else {
+        let Some(mut converted) = self.converter.convert_core(message, now, metrics) else {
             return;
         };
         // A request may be retried if the route allows it.
@@ -246,7 +250,7 @@ impl SubjectSource {
             self.source.backlog() >= max_messages || self.source.backlog_bytes() >= self.max_bytes;
     }
 
-    fn take_acks(&mut self) {
+    fn queue_replies(&mut self) {
         for ack in self.acks.drain(..) {
             let subject = self.reply_subjects.remove(&ack.tag);
             self.replies
@@ -305,16 +309,16 @@ impl SubjectSource {
 }
 
 /// Polls the previous connection, if there is one. Cancel safe.
-async fn exchange(
+async fn poll_previous(
     previous: &mut Option<(Connection, Arc<BrokerMetrics>)>,
 ) -> Result<(), Disconnect> {
     match previous {
-        Some((connection, _)) => connection.exchange().await,
+        Some((connection, _)) => connection.drive_io().await,
         None => pending().await,
     }
 }
 
-/// Returns the subject for the reply, unless it is one of the server's own.
+/// Returns the subject for the reply, unless it is a system subject.
 ///
 /// The requester chooses this subject, so it could have the gateway call a system API or write to a
 /// bucket. Requests that the server itself sends get their replies below `$SYS._INBOX`.
@@ -362,8 +366,8 @@ impl ConnectionHandler for SubjectSource {
         loop {
             tokio::select! {
                 biased;
-                () = self.source.acks(&mut self.acks) => self.take_acks(),
-                exchanged = exchange(&mut self.previous) => self.read_previous(exchanged),
+                () = self.source.acks(&mut self.acks) => self.queue_replies(),
+                exchanged = poll_previous(&mut self.previous) => self.read_previous(exchanged),
             }
         }
     }

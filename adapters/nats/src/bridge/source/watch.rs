@@ -34,7 +34,8 @@ pub(crate) struct BucketSource {
     domain: Option<Box<str>>,
     converter: Converter,
     source: SourceHandle,
-    /// Unused: the tags only bound the number of values in the route.
+    /// Buffer for the route's acknowledgements, which are discarded. Messages are tagged only to
+    /// count those in flight.
     acks: Vec<Ack>,
     /// The newest revision received.
     last_revision: Option<u64>,
@@ -85,7 +86,7 @@ impl BucketSource {
         let mut reader = fetcher.subscribe(&client, client.new_inbox()).await?;
         context.round_trip(connection).await?;
         let mut pull = PullTracker::new(PullOptions::new(MAX_IN_FLIGHT), Instant::now());
-        let mut expected = 1;
+        let mut expected_seq = 1;
         self.source.set_state(ConnectionState::Connected);
         loop {
             let waiting = u32::try_from(self.source.outstanding()).unwrap_or(u32::MAX);
@@ -96,7 +97,7 @@ impl BucketSource {
                     .await
                     .map_err(|_closed| reason::LOST)?;
             }
-            let silent_at = pull.watchdog();
+            let silent_at = pull.heartbeat_deadline();
             let watchdog = sleep_until(silent_at.unwrap_or_else(Instant::now));
             tokio::select! {
                 () = context.stop.cancelled() => return Err(Disconnect::SHUTDOWN),
@@ -111,7 +112,7 @@ impl BucketSource {
                         continue;
                     }
                     pull.on_message(Instant::now());
-                    self.on_message(message, &mut expected, &context.metrics)?;
+                    self.on_message(message, &mut expected_seq, &context.metrics)?;
                 }
                 () = watchdog, if silent_at.is_some() => {
                     if pull.is_silent(Instant::now()) {
@@ -125,30 +126,31 @@ impl BucketSource {
     fn on_message(
         &mut self,
         mut message: IncomingMessage,
-        expected: &mut u64,
+        expected_seq: &mut u64,
         metrics: &BrokerMetrics,
     ) -> Result<(), Disconnect> {
-        let Ok(address) = AckSubject::parse(message.reply.as_deref().unwrap_or_default()) else {
+        let Ok(ack_subject) = AckSubject::parse(message.reply.as_deref().unwrap_or_default())
+        else {
             metrics.no_ack_subject.inc();
             return Ok(());
         };
-        if address.consumer_seq != *expected {
+        if ack_subject.consumer_seq != *expected_seq {
             debug!(
-                expected,
-                got = address.consumer_seq,
+                expected = expected_seq,
+                got = ack_subject.consumer_seq,
                 "gap in bucket updates"
             );
             return Err(reason::unavailable(
                 "missed a bucket update; restarting the watch",
             ));
         }
-        *expected += 1;
+        *expected_seq += 1;
         if let Some(key) = message.subject.strip_prefix(&*self.prefix) {
             message.subject = key.into();
         }
-        let mut converted = self
-            .converter
-            .delivery(message, &address, Instant::now(), metrics);
+        let mut converted =
+            self.converter
+                .convert_delivery(message, &ack_subject, Instant::now(), metrics);
         let envelope = &mut converted.envelope;
         if let Some(op) = envelope.headers.get("KV-Operation").map(str::to_owned) {
             envelope.headers.retain(|name, _| name != "KV-Operation");
@@ -156,8 +158,8 @@ impl BucketSource {
             let _: Result<(), _> = envelope.headers.push("nats.kv-op", op);
         }
         envelope.at_most_once = true;
-        converted.offer(&mut self.source, Some(address.stream_seq));
-        self.last_revision = Some(address.stream_seq);
+        converted.offer(&mut self.source, Some(ack_subject.stream_seq));
+        self.last_revision = Some(ack_subject.stream_seq);
         Ok(())
     }
 }

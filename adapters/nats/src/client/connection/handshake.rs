@@ -54,9 +54,9 @@ impl Connect for Connection {
         loop {
             match connection.next_event()? {
                 None => connection
-                    .exchange()
+                    .drive_io()
                     .await
-                    .map_err(|disconnect| login_closed(disconnect, is_tls))?,
+                    .map_err(|disconnect| classify_login_disconnect(disconnect, is_tls))?,
                 Some(Event::Pong(_)) => return Ok(connection),
                 Some(Event::Notice(ServerNotice::Other(text))) => return Err(login_error(&text)),
                 Some(Event::Notice(_) | Event::Message(_)) => {}
@@ -157,7 +157,7 @@ fn login_error(text: &str) -> Disconnect {
 
 /// Classifies a connection that ended during the login. With TLS 1.3, a rejected client certificate
 /// is reported only after the TLS handshake.
-fn login_closed(disconnect: Disconnect, is_tls: bool) -> Disconnect {
+fn classify_login_disconnect(disconnect: Disconnect, is_tls: bool) -> Disconnect {
     let detail = disconnect.detail.unwrap_or_default();
     match is_tls && detail.contains("alert") {
         true => reason::TLS.with_detail(&detail),

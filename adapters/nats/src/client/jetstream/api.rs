@@ -58,7 +58,7 @@ impl ApiError {
     }
 }
 
-/// Ends the connection, because its route cannot run.
+/// An API error ends the connection, because the route cannot run without the API.
 impl From<ApiError> for Disconnect {
     fn from(error: ApiError) -> Self {
         let disconnect = match &error {

@@ -29,8 +29,8 @@ pub(crate) struct ConsumerSpec {
     pub(crate) filters: Vec<Subject>,
     /// Maximum number of unacknowledged messages.
     pub(crate) in_flight: u32,
-    /// Whether no other client reads this consumer. If so, a new process has the messages that its
-    /// predecessor left unacknowledged redelivered at once, instead of after `ack_wait`.
+    /// Whether no other client reads this consumer. If so, the gateway requests immediate
+    /// redelivery of unacknowledged messages after a restart, instead of waiting for `ack_wait`.
     pub(crate) exclusive: bool,
     consumer: ConsumerName,
 }
@@ -57,7 +57,7 @@ impl ConsumerSpec {
                     u32::try_from(route.max_in_flight).unwrap_or(u32::MAX)
                 }
             },
-            // Clients that share a consumer cannot keep an order.
+            // An ordered route cannot share its consumer with other clients.
             exclusive: config.consumer.is_none() || route.ordering != Ordering::None,
             consumer: match &config.consumer {
                 Some(name) => ConsumerName::Configured(name.clone()),
@@ -65,9 +65,11 @@ impl ConsumerSpec {
                     prefix: format!("weida-{gateway}-"),
                     reader: StreamReader::new(endpoint),
                     others: {
-                        let (own, all) =
+                        let (this_reader, all) =
                             (StreamReader::new(endpoint), config.stream_readers.iter());
-                        all.filter(|reader| **reader != own).cloned().collect()
+                        all.filter(|reader| **reader != this_reader)
+                            .cloned()
+                            .collect()
                     },
                 }),
             },
@@ -148,12 +150,15 @@ pub(crate) async fn bind_consumer(
         Ok(existing) => (existing, false),
         Err(error) if error.is(code::NO_CONSUMER) && spec.config.manages_consumer() => {
             info!(stream, consumer, "creating consumer");
-            (create(api, spec, consumer, required.clone()).await?, true)
+            (
+                create_consumer(api, spec, consumer, required.clone()).await?,
+                true,
+            )
         }
         Err(error) => return Err(error.into()),
     };
     let Some(mut difference) = difference(&required, config(&existing), spec) else {
-        return to_bound(spec, consumer, config(&existing));
+        return to_bound_consumer(spec, consumer, config(&existing));
     };
     if was_created {
         // Delete the consumer that was just created, so that nothing uses its wrong configuration.
@@ -180,7 +185,7 @@ pub(crate) async fn bind_consumer(
             return Err(reason::misconfigured(message).with_detail(&difference));
         }
         info!(stream, consumer, difference, "updating consumer");
-        match put(
+        match put_consumer(
             api,
             stream,
             consumer,
@@ -189,7 +194,7 @@ pub(crate) async fn bind_consumer(
         .await
         {
             Ok(updated) if self::difference(&required, config(&updated), spec).is_none() => {
-                return to_bound(spec, consumer, config(&updated));
+                return to_bound_consumer(spec, consumer, config(&updated));
             }
             Ok(_) => {}
             // 503 is a cluster without a leader.
@@ -259,7 +264,7 @@ fn nanos(time: Duration) -> Value {
     json!(u64::try_from(time.as_nanos()).unwrap_or(u64::MAX))
 }
 
-async fn create(
+async fn create_consumer(
     api: &JetStreamApi,
     spec: &ConsumerSpec,
     name: &str,
@@ -272,10 +277,10 @@ async fn create(
     config.insert("durable_name".to_owned(), json!(name));
     config.insert("deliver_policy".to_owned(), json!(start));
     config.insert("max_ack_pending".to_owned(), json!(max_ack_pending(spec)));
-    put(api, &spec.stream, name, &config).await
+    put_consumer(api, &spec.stream, name, &config).await
 }
 
-async fn put(
+async fn put_consumer(
     api: &JetStreamApi,
     stream: &str,
     consumer: &str,
@@ -323,12 +328,12 @@ fn is_ack_pending_ok(pending: Option<i64>, spec: &ConsumerSpec) -> bool {
     }
 }
 
-/// Returns the `max_ack_pending` to configure, which all gateways share. It is 1 for a totally
-/// ordered route.
+/// Returns the `max_ack_pending` to configure, a limit shared by all gateways that read the
+/// consumer. It is 1 for a totally ordered route.
 fn max_ack_pending(spec: &ConsumerSpec) -> u32 {
     match spec.in_flight {
         1 => 1,
-        ours => ours.saturating_mul(4).max(1000),
+        in_flight => in_flight.saturating_mul(4).max(1000),
     }
 }
 
@@ -409,7 +414,11 @@ fn difference(
     })
 }
 
-fn to_bound(spec: &ConsumerSpec, name: &str, actual: &Value) -> Result<BoundConsumer, Disconnect> {
+fn to_bound_consumer(
+    spec: &ConsumerSpec,
+    name: &str,
+    actual: &Value,
+) -> Result<BoundConsumer, Disconnect> {
     let backoff = actual.get("backoff").and_then(Value::as_array);
     let waits = backoff.into_iter().flatten().chain(actual.get("ack_wait"));
     let waits = waits.filter_map(Value::as_u64).filter(|wait| *wait > 0);
@@ -494,14 +503,14 @@ mod tests {
         spec
     }
 
-    fn filters(spec: &mut ConsumerSpec, subjects: &[&str]) {
+    fn set_filters(spec: &mut ConsumerSpec, subjects: &[&str]) {
         spec.filters = subjects
             .iter()
             .map(|subject| Subject::parse(subject).unwrap())
             .collect();
     }
 
-    fn differs(spec: &ConsumerSpec, actual: Value) -> Option<String> {
+    fn mismatch(spec: &ConsumerSpec, actual: Value) -> Option<String> {
         difference(&required_config(spec), &actual, spec)
     }
 
@@ -509,7 +518,7 @@ mod tests {
     fn existing_consumer_is_validated_against_the_route() {
         let plain = spec_with(|_| {});
         let good = json!({ "ack_policy": "explicit", "max_ack_pending": 1000 });
-        assert_eq!(differs(&plain, good), None);
+        assert_eq!(mismatch(&plain, good), None);
         for (actual, message) in [
             (json!({ "ack_policy": "none" }), "ack_policy"),
             (json!({ "ack_policy": "all" }), "ack_policy"),
@@ -528,7 +537,7 @@ mod tests {
             (Value::Null, "ack_policy"),
         ] {
             assert!(
-                differs(&plain, actual.clone()).is_some_and(|text| text.contains(message)),
+                mismatch(&plain, actual.clone()).is_some_and(|text| text.contains(message)),
                 "{actual}"
             );
         }
@@ -537,37 +546,45 @@ mod tests {
     /// nats-server 2.9.10 omits multiple filters from its response.
     #[test]
     fn ignored_filters_are_detected() {
-        let two = spec_with(|spec| filters(spec, &["a", "b"]));
+        let two = spec_with(|spec| set_filters(spec, &["a", "b"]));
         let ignored = json!({ "ack_policy": "explicit" });
-        assert!(differs(&two, ignored).is_some());
+        assert!(mismatch(&two, ignored).is_some());
         let applied = json!({ "ack_policy": "explicit", "filter_subjects": ["b", "a"] });
-        assert_eq!(differs(&two, applied), None);
-        let one = spec_with(|spec| filters(spec, &["a"]));
+        assert_eq!(mismatch(&two, applied), None);
+        let one = spec_with(|spec| set_filters(spec, &["a"]));
         let as_list = json!({ "ack_policy": "explicit", "filter_subjects": ["a"] });
-        assert_eq!(differs(&one, as_list), None);
+        assert_eq!(mismatch(&one, as_list), None);
     }
 
     #[test]
     fn only_configured_keys_are_compared() {
         let actual =
             json!({ "ack_policy": "explicit", "ack_wait": 30_000_000_000u64, "max_deliver": -1 });
-        assert_eq!(differs(&spec_with(|_| {}), actual.clone()), None);
+        assert_eq!(mismatch(&spec_with(|_| {}), actual.clone()), None);
         let wait = spec_with(|spec| spec.config.ack_wait = Some(Time::new(60_000)));
-        assert!(differs(&wait, actual.clone()).unwrap().contains("ack_wait"));
+        assert!(
+            mismatch(&wait, actual.clone())
+                .unwrap()
+                .contains("ack_wait")
+        );
         let max_deliver = spec_with(|spec| spec.config.max_deliver = Some(20));
         assert!(
-            differs(&max_deliver, actual.clone())
+            mismatch(&max_deliver, actual.clone())
                 .unwrap()
                 .contains("max_deliver")
         );
         assert_eq!(
-            to_bound(&max_deliver, "weida", &actual).unwrap().ack_wait,
+            to_bound_consumer(&max_deliver, "weida", &actual)
+                .unwrap()
+                .ack_wait,
             Duration::from_secs(30)
         );
         let backoff = [5_000_000_000u64, 2_000_000_000];
         let waits = json!({ "ack_wait": backoff[0], "backoff": backoff });
         assert_eq!(
-            to_bound(&max_deliver, "weida", &waits).unwrap().ack_wait,
+            to_bound_consumer(&max_deliver, "weida", &waits)
+                .unwrap()
+                .ack_wait,
             Duration::from_secs(2)
         );
     }

@@ -1,9 +1,11 @@
-//! Finds the consumer of a route that does not name one.
+//! Finds the durable consumer of a route that has no `consumer` key.
 //!
-//! No part of a route survives every edit, so the name cannot be computed from it. Instead each
-//! consumer's description records the route that read it last, and a route takes the consumer that
-//! resembles it most. All routes of a stream compute the same assignment. It does not change when
-//! one of them updates or creates its consumer, so they need no coordination.
+//! A route's name, filters and destination can all be edited, so the consumer name cannot be
+//! derived from them. Instead, each consumer's description records the route that last read it, and
+//! a route takes the consumer whose recorded route is most similar to itself.
+//!
+//! All routes that read a stream compute the same assignment of consumers to routes. It does not
+//! change when one of them updates or creates its consumer, so they need no coordination.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
@@ -23,9 +25,9 @@ const MAX_LISTED: usize = 1 << 20;
 /// The data that identifies a route's default consumer among the consumers of its stream.
 #[derive(Debug, Clone)]
 pub(super) struct DefaultConsumer {
-    /// The start of the names of this gateway's consumers.
+    /// The name prefix of this gateway's consumers.
     pub(super) prefix: String,
-    /// The route itself.
+    /// The route whose consumer is looked up.
     pub(super) reader: StreamReader,
     /// The gateway's other routes that read the stream through a default consumer.
     pub(super) others: Vec<StreamReader>,
@@ -130,15 +132,25 @@ fn assign<'a>(
     None
 }
 
-/// Ranks how likely `reader` is an edit of `last`. Returns `None` if they are unrelated.
+/// Ranks how likely it is that `reader` is an edited version of the route `last`. Returns `None` if
+/// they are unrelated.
 fn similarity(reader: &StreamReader, last: &StreamReader) -> Option<[bool; 4]> {
-    let (ours, theirs) = (&reader.filters, &last.filters);
+    let (reader_filters, last_filters) = (&reader.filters, &last.filters);
     let same_name = reader.route == last.route;
     let same_destination = reader.destination == last.destination;
-    let same_filters = ours.iter().all(|filter| theirs.contains(filter))
-        && theirs.iter().all(|filter| ours.contains(filter));
-    let overlaps = |one: &Subject| theirs.iter().any(|two| overlap(one.as_str(), two.as_str()));
-    let shares_messages = ours.is_empty() || theirs.is_empty() || ours.iter().any(overlaps);
+    let same_filters = reader_filters
+        .iter()
+        .all(|filter| last_filters.contains(filter))
+        && last_filters
+            .iter()
+            .all(|filter| reader_filters.contains(filter));
+    let overlaps = |one: &Subject| {
+        last_filters
+            .iter()
+            .any(|two| overlap(one.as_str(), two.as_str()))
+    };
+    let shares_messages =
+        reader_filters.is_empty() || last_filters.is_empty() || reader_filters.iter().any(overlaps);
     let is_same_flow = same_destination && same_filters;
     (same_name || shares_messages).then_some([
         is_same_flow,
@@ -148,7 +160,8 @@ fn similarity(reader: &StreamReader, last: &StreamReader) -> Option<[bool; 4]> {
     ])
 }
 
-/// Derives a name from the route's. A renamed route may still have the first choice.
+/// Derives an unused consumer name from the route's name. The first candidate may be taken by a
+/// route that was renamed, in which case the name is hashed again.
 fn unused_name(consumer: &DefaultConsumer, existing: &HashMap<String, StreamReader>) -> String {
     let mut digest = Sha256::digest(consumer.reader.route.as_bytes());
     loop {
@@ -183,13 +196,13 @@ mod tests {
             ("both renamed", &["a x", "b y"], &["d y", "c x"], "10"),
             ("names swapped", &["a x", "b y"], &["b x", "a y"], "01"),
             (
-                "digests of another release",
+                "destination digests changed by an upgrade",
                 &["a p", "b q"],
                 &["b y", "a x"],
                 "10",
             ),
             (
-                "one digest for both",
+                "both had the same destination digest",
                 &["a p", "b p"],
                 &["b x", "a x"],
                 "10",

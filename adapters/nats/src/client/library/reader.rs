@@ -18,8 +18,8 @@ use crate::codec::{HeaderError, HeaderList};
 /// A subject as async-nats received it.
 pub(crate) use async_nats::Subject as Name;
 
-/// Payloads below this are copied out of the read buffer, so that a small message that waits does
-/// not keep 64 KiB alive.
+/// Payloads smaller than this are copied out of the read buffer, so that a small queued message
+/// does not keep the 64 KiB buffer alive.
 const DETACH_BELOW: usize = 16 << 10;
 /// Timeout of each round trip while unsubscribing.
 const ROUND_TRIP_TIMEOUT: Duration = Duration::from_millis(250);
@@ -101,8 +101,9 @@ impl SubscriptionReader {
         Some(IncomingMessage::new(message))
     }
 
-    /// Unsubscribes once a round trip has brought no message; [`next`](Self::next) then returns
-    /// `None`. async-nats would discard the messages in transit if it unsubscribed immediately.
+    /// Starts unsubscribing. The subscription is removed once a round trip passes without a
+    /// message, and [`next`](Self::next) then returns `None`. async-nats would discard the messages
+    /// in transit if it unsubscribed immediately.
     pub(crate) fn unsubscribe(&mut self, client: &ClientHandle) {
         self.state = UnsubscribeState::Waiting {
             client: client.clone(),

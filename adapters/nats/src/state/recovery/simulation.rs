@@ -1,7 +1,8 @@
-//! Runs the source's state against a model of nats-server under seeded faults.
+//! Simulates a stream source against a model of nats-server, with seeded random faults.
 //!
-//! The first copies of all messages must reach the route in stream order, and the consumer must
-//! settle once the faults stop. [`Source`] makes the same calls as the real session.
+//! The first delivery of each message must reach the route in stream order, and all messages must
+//! be acknowledged once the faults stop. [`Source`] makes the same calls as the real consumer
+//! session.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -21,7 +22,7 @@ const MAX_STEPS: u32 = FAULTY_STEPS + 1200;
 
 /// The part of a consumer that the server writes to disk, some time after it has changed.
 #[derive(Clone, Default)]
-struct Stored {
+struct PersistedConsumer {
     last: u64,
     /// The expiry and delivery count of each unacknowledged message.
     pending: BTreeMap<u64, (Instant, u64)>,
@@ -31,8 +32,8 @@ struct Stored {
 struct Server {
     /// The messages by sequence. Each has a unique, increasing timestamp.
     stream: Vec<u64>,
-    consumer: Stored,
-    flushed: Stored,
+    consumer: PersistedConsumer,
+    flushed: PersistedConsumer,
     redeliveries: BTreeSet<u64>,
     /// The number of messages that open pull requests wait for.
     credit: u32,
@@ -48,7 +49,7 @@ struct Link {
 
 impl Server {
     fn state(&self) -> ConsumerState {
-        let Stored { last, pending } = &self.consumer;
+        let PersistedConsumer { last, pending } = &self.consumer;
         ConsumerState {
             ack_floor: pending.keys().next().map_or(*last, |seq| seq - 1),
             last_stream_seq: *last,
@@ -58,12 +59,13 @@ impl Server {
     }
 
     fn run(&mut self, link: &mut Link, rng: &mut StdRng, now: Instant) {
-        let Stored { last, pending } = &mut self.consumer;
+        let PersistedConsumer { last, pending } = &mut self.consumer;
         for (seq, kind) in take_some(&mut link.acks, rng) {
             match (kind, pending.get_mut(&seq)) {
                 (AckKind::Progress, Some((expiry, _))) => *expiry = now + ACK_WAIT,
                 (AckKind::Nak, Some(_)) => self.redeliveries.extend([seq]),
-                // Versions since 2.10 do not confirm what they have not delivered.
+                // NATS 2.10 and later do not confirm the acknowledgement of a message that they
+                // have not delivered.
                 (AckKind::Ack, _) if seq <= *last => {
                     pending.remove(&seq);
                     self.redeliveries.remove(&seq);
@@ -99,7 +101,7 @@ fn take_some<T>(queue: &mut VecDeque<T>, rng: &mut StdRng) -> Vec<T> {
 #[derive(Default)]
 struct Source {
     pending: PendingAcks,
-    /// The sequence and timestamp of each message that was not offered yet.
+    /// The sequence and timestamp of each message that has not been passed to the route yet.
     received: Vec<(u64, u64)>,
     /// The sequences that the route has not finished.
     routed: Vec<u64>,
@@ -115,9 +117,9 @@ struct Simulation {
     link: Link,
     source: Source,
     progress_at: Instant,
-    /// The route takes no messages, and the source does not return the ones that it holds.
+    /// Until this time, the route is suspended and the source keeps the messages that it holds.
     suspended_until: Instant,
-    /// The destination finishes no messages.
+    /// Until this time, the destination completes no messages.
     blocked_until: Instant,
     /// The timestamps of the messages that have reached a route.
     offered: BTreeSet<u64>,
@@ -153,7 +155,11 @@ impl Simulation {
             7 => self.blocked_until = self.now + duration,
             _ => {
                 // An orderly restart returns the messages.
-                let held = self.source.pending.held().map(|message| message.stream_seq);
+                let held = self
+                    .source
+                    .pending
+                    .unacked()
+                    .map(|message| message.stream_seq);
                 let pending = &self.server.consumer.pending;
                 self.server
                     .redeliveries
@@ -172,7 +178,7 @@ impl Simulation {
         source.recovery = Recovery::start(&state, &source.pending, ACK_WAIT, self.now);
         source.pull = Some(PullTracker::new(PullOptions::new(4), self.now));
         if self.rng.random_bool(0.3) {
-            // A takeover.
+            // The source requests immediate redelivery of the missing messages.
             let pending = self.server.consumer.pending.keys();
             self.server
                 .redeliveries
@@ -198,7 +204,7 @@ impl Simulation {
         if self.progress_at <= self.now {
             self.progress_at = self.now + ACK_WAIT / 3;
             let held = pending
-                .held()
+                .unacked()
                 .map(|message| (message.stream_seq, AckKind::Progress));
             self.link.acks.extend(held);
         }
@@ -207,15 +213,15 @@ impl Simulation {
     fn receive_and_pull(&mut self, seed: u64) {
         let (source, now) = (&mut self.source, self.now);
         let pull = source.pull.as_mut().unwrap();
-        for address in take_some(&mut self.link.deliveries, &mut self.rng) {
-            if source.pending.conflicts_with(&address) {
+        for ack_subject in take_some(&mut self.link.deliveries, &mut self.rng) {
+            if source.pending.conflicts_with(&ack_subject) {
                 self.disconnect();
                 self.source = Source::default();
                 return;
             }
             pull.on_message(now);
-            let (seq, timestamp) = (address.stream_seq, address.timestamp);
-            let is_new = source.pending.insert(address);
+            let (seq, timestamp) = (ack_subject.stream_seq, ack_subject.timestamp);
+            let is_new = source.pending.insert(ack_subject);
             source.received.extend(is_new.then_some((seq, timestamp)));
             if let Some(recovery) = &mut source.recovery {
                 recovery.on_message(seq, is_new);
@@ -241,7 +247,7 @@ impl Simulation {
         }
         let capacity = match &mut source.recovery {
             _ if now < self.suspended_until => 0,
-            Some(recovery) => recovery.pull(&source.pending, self.in_flight, now),
+            Some(recovery) => recovery.pull_count(&source.pending, self.in_flight, now),
             None => source.pending.capacity(self.in_flight),
         };
         while let Some(request) = pull.next_request(capacity, now) {

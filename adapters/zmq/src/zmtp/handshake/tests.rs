@@ -46,18 +46,18 @@ fn plain_client() -> Mechanism {
 }
 
 /// Two connected handshakes, with their unread input and a transcript of their output.
-struct Pair {
-    ends: [Handshake; 2],
+struct HandshakePair {
+    sides: [Handshake; 2],
     inbox: [BytesMut; 2],
     sent: [Vec<u8>; 2],
     auth_requests: Vec<Credentials>,
 }
 
-impl Pair {
+impl HandshakePair {
     fn new(a: (SocketType, Mechanism), b: (SocketType, Mechanism)) -> Self {
         let end = |(kind, mechanism)| Handshake::new(LocalPeer::new(kind), mechanism);
         Self {
-            ends: [end(a), end(b)],
+            sides: [end(a), end(b)],
             inbox: [BytesMut::new(), BytesMut::new()],
             sent: [Vec::new(), Vec::new()],
             auth_requests: Vec::new(),
@@ -70,7 +70,7 @@ impl Pair {
         let mut wire: [BytesMut; 2] = [BytesMut::new(), BytesMut::new()];
         for _ in 0..100_000 {
             for side in 0..2 {
-                let out = self.ends[side].take_output();
+                let out = self.sides[side].take_output();
                 self.sent[side].extend_from_slice(&out);
                 wire[1 - side].extend_from_slice(&out);
             }
@@ -81,16 +81,16 @@ impl Pair {
                 if done[side].is_some() {
                     continue;
                 }
-                match self.ends[side].advance(&mut self.inbox[side]) {
+                match self.sides[side].advance(&mut self.inbox[side]) {
                     Ok(Progress::NeedMore) => {}
                     Ok(Progress::Done(established)) => done[side] = Some(established),
                     Ok(Progress::CheckIdentity) => {
-                        let accepted = self.ends[side].accept_identity();
+                        let accepted = self.sides[side].accept_identity();
                         done[side] = Some(accepted.map_err(|error| (side, error))?);
                     }
                     Ok(Progress::Authenticate(credentials)) => {
                         self.auth_requests.push(credentials);
-                        done[side] = self.ends[side].accept().map_err(|error| (side, error))?;
+                        done[side] = self.sides[side].accept().map_err(|error| (side, error))?;
                     }
                     Err(violation) => return Err((side, violation)),
                 }
@@ -143,7 +143,7 @@ fn ready_metadata_matches_the_wire_format() {
 #[test]
 fn null_handshake_succeeds_with_any_chunk_size() {
     for chunk in [1, 3, 64, 10_000] {
-        let mut pair = Pair::new(
+        let mut pair = HandshakePair::new(
             (
                 SocketType::Req,
                 Mechanism::Null {
@@ -215,7 +215,7 @@ fn rejection_sends_the_zap_status() {
 
 #[test]
 fn plain_handshake_matches_the_wire_format() {
-    let mut pair = Pair::new(
+    let mut pair = HandshakePair::new(
         (SocketType::Push, plain_client()),
         (SocketType::Pull, Mechanism::PlainServer),
     );
@@ -272,7 +272,7 @@ fn malformed_plain_hello_is_rejected() {
 
 #[test]
 fn curve_command_sizes_match_the_rfc() {
-    let mut pair = Pair::new(
+    let mut pair = HandshakePair::new(
         (SocketType::Dealer, curve_client()),
         (SocketType::Router, curve_server()),
     );
@@ -300,7 +300,7 @@ fn curve_command_sizes_match_the_rfc() {
 }
 
 fn established_curve() -> [Box<Established>; 2] {
-    Pair::new(
+    HandshakePair::new(
         (SocketType::Dealer, curve_client()),
         (SocketType::Router, curve_server()),
     )
@@ -316,25 +316,31 @@ fn curve_encrypts_messages_in_both_directions() {
     use crate::zmtp::Frames;
 
     let [client, server] = established_curve();
-    let ends = [
+    let sides = [
         (client.encryptor, server.decryptor),
         (server.encryptor, client.decryptor),
     ];
-    for (mut seal, open) in ends {
+    for (mut encryptor, decryptor) in sides {
         let mut wire = BytesMut::new();
         let message = Frames::many(vec![
             Bytes::from_static(b"topic"),
             Bytes::from_static(b"payload"),
         ]);
-        encode_message(seal.as_mut(), &message, &mut wire).unwrap();
-        encode_frame(seal.as_mut(), FrameFlags::COMMAND, b"\x04PONG", &mut wire).unwrap();
+        encode_message(encryptor.as_mut(), &message, &mut wire).unwrap();
+        encode_frame(
+            encryptor.as_mut(),
+            FrameFlags::COMMAND,
+            b"\x04PONG",
+            &mut wire,
+        )
+        .unwrap();
         assert_eq!(
             wire[..2],
             [0x00, 33 + 5],
             "a MESSAGE travels in a message frame"
         );
         assert!(!wire.windows(5).any(|window| window == b"topic"));
-        let mut decoder = TrafficDecoder::new(MessageLimits::default(), open);
+        let mut decoder = TrafficDecoder::new(MessageLimits::default(), decryptor);
         assert_eq!(
             decoder.decode(&mut wire),
             Ok(Some(Incoming::Message(message)))
@@ -349,23 +355,23 @@ fn curve_encrypts_messages_in_both_directions() {
 #[test]
 fn curve_rejects_replayed_altered_and_cleartext_messages() {
     let [client, server] = established_curve();
-    let (mut seal, mut open) = (client.encryptor.unwrap(), server.decryptor.unwrap());
+    let (mut encryptor, mut decryptor) = (client.encryptor.unwrap(), server.decryptor.unwrap());
     let mut body = BytesMut::new();
-    seal.encrypt(0, b"x", &mut body).unwrap();
+    encryptor.encrypt(0, b"x", &mut body).unwrap();
     let mut altered = body.clone();
     altered[30] ^= 1;
-    assert_eq!(open.decrypt(altered), Err(Violation::Cryptographic));
+    assert_eq!(decryptor.decrypt(altered), Err(Violation::Cryptographic));
     assert_eq!(
-        open.decrypt(body.clone()).unwrap(),
+        decryptor.decrypt(body.clone()).unwrap(),
         (0, Bytes::from_static(b"x"))
     );
-    assert_eq!(open.decrypt(body), Err(Violation::InvalidSequence));
+    assert_eq!(decryptor.decrypt(body), Err(Violation::InvalidSequence));
     assert_eq!(
-        open.decrypt(BytesMut::from(&b"clear text"[..])),
+        decryptor.decrypt(BytesMut::from(&b"clear text"[..])),
         Err(Violation::UnexpectedMessage)
     );
     assert_eq!(
-        open.decrypt(BytesMut::from(&b"\x07MESSAGE short"[..])),
+        decryptor.decrypt(BytesMut::from(&b"\x07MESSAGE short"[..])),
         Err(Violation::MalformedMessage)
     );
 }
@@ -399,7 +405,7 @@ fn wrong_server_key_fails_at_hello() {
         server: client_secret().public(),
         random: random(0x33),
     };
-    let mut pair = Pair::new(
+    let mut pair = HandshakePair::new(
         (SocketType::Dealer, wrong),
         (SocketType::Router, curve_server()),
     );
@@ -408,7 +414,7 @@ fn wrong_server_key_fails_at_hello() {
 
 #[test]
 fn replayed_initiate_fails_on_another_connection() {
-    let mut pair = Pair::new(
+    let mut pair = HandshakePair::new(
         (SocketType::Dealer, curve_client()),
         (SocketType::Router, curve_server()),
     );
@@ -469,7 +475,7 @@ fn incompatible_socket_type_gets_error_before_ready() {
         (SocketType::Push, plain_client(), Mechanism::PlainServer),
         (SocketType::Push, curve_client(), curve_server()),
     ] {
-        let mut pair = Pair::new((kind, client), (SocketType::Rep, server));
+        let mut pair = HandshakePair::new((kind, client), (SocketType::Rep, server));
         let (side, violation) = pair.run(10_000).unwrap_err();
         assert_eq!(side, 1);
         let theirs = SocketType::Push;
@@ -480,7 +486,7 @@ fn incompatible_socket_type_gets_error_before_ready() {
                 theirs
             }
         );
-        let out = pair.ends[1].take_output();
+        let out = pair.sides[1].take_output();
         assert_eq!(&out[..], b"\x04\x1f\x05ERROR\x18incompatible socket type");
     }
 }
@@ -497,7 +503,7 @@ fn advance_null_router(after_greeting: &[u8]) -> Result<Progress, Violation> {
     router.advance(&mut wire)
 }
 
-fn ready(identity: &[u8]) -> Vec<u8> {
+fn ready_with_identity(identity: &[u8]) -> Vec<u8> {
     let mut body = BytesMut::from(&b"\x05READY\x0bSocket-Type\0\0\0\x06DEALER\x08Identity"[..]);
     body.put_u32(identity.len().try_into().unwrap());
     body.put_slice(identity);
@@ -509,15 +515,18 @@ fn ready(identity: &[u8]) -> Vec<u8> {
 #[test]
 fn routing_id_length_and_first_byte_are_validated() {
     assert!(
-        matches!(advance_null_router(&ready(b"")), Ok(Progress::Done(_))),
+        matches!(
+            advance_null_router(&ready_with_identity(b"")),
+            Ok(Progress::Done(_))
+        ),
         "empty means none"
     );
     assert!(matches!(
-        advance_null_router(&ready(&[1; 255])),
+        advance_null_router(&ready_with_identity(&[1; 255])),
         Ok(Progress::Done(_))
     ));
     for bad in [vec![1; 256], vec![0, 1, 2, 3, 4]] {
-        let result = advance_null_router(&ready(&bad));
+        let result = advance_null_router(&ready_with_identity(&bad));
         assert_eq!(
             result.unwrap_err(),
             Violation::InvalidMetadata { reason: "Identity" }
@@ -611,7 +620,7 @@ fn routing_id_can_be_checked_before_ready() {
         let mut router = Handshake::new(local, mechanism);
         router.take_output();
         let mut wire = BytesMut::from(&Greeting::new(greeting, false).encode()[..]);
-        wire.put_slice(&ready(b"ann"));
+        wire.put_slice(&ready_with_identity(b"ann"));
         let mut progress = router.advance(&mut wire).unwrap();
         if let Progress::Authenticate(_) = progress {
             assert!(router.accept().unwrap().is_none());
@@ -630,11 +639,11 @@ fn routing_id_can_be_checked_before_ready() {
 fn plain_handshake_succeeds_with_identity_check() {
     let mut local = LocalPeer::new(SocketType::Router);
     local.check_identity = true;
-    let mut pair = Pair::new(
+    let mut pair = HandshakePair::new(
         (SocketType::Dealer, plain_client()),
         (SocketType::Router, Mechanism::PlainServer),
     );
-    pair.ends[1] = Handshake::new(local, Mechanism::PlainServer);
+    pair.sides[1] = Handshake::new(local, Mechanism::PlainServer);
     assert_eq!(
         pair.run(3).unwrap()[1].socket_type,
         Some(SocketType::Dealer)

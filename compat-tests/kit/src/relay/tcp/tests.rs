@@ -6,7 +6,7 @@ use crate::wait::eventually;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts an echo server and returns its address.
-async fn echo() -> (SocketAddr, JoinSet<()>) {
+async fn start_echo_server() -> (SocketAddr, JoinSet<()>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let addr = listener.local_addr().unwrap();
     let mut tasks = JoinSet::new();
@@ -23,7 +23,7 @@ async fn echo() -> (SocketAddr, JoinSet<()>) {
 }
 
 async fn relay_to_echo() -> (TcpRelay, JoinSet<()>) {
-    let (addr, tasks) = echo().await;
+    let (addr, tasks) = start_echo_server().await;
     (TcpRelay::start(addr, 1).await.unwrap(), tasks)
 }
 
@@ -69,7 +69,10 @@ async fn delay_applies_in_both_directions() {
     });
     let started = Instant::now();
     round_trip(&mut socket, b"x").await.unwrap();
-    assert!(started.elapsed() >= Duration::from_millis(120), "both ways");
+    assert!(
+        started.elapsed() >= Duration::from_millis(120),
+        "the delay must apply in both directions"
+    );
 }
 
 #[tokio::test]
@@ -180,13 +183,13 @@ async fn blackhole_discards_data_silently() {
 }
 
 #[tokio::test]
-async fn refusing_and_redirecting_new_connections() {
+async fn new_connections_can_be_refused_and_redirected() {
     let (relay, _echo) = relay_to_echo().await;
     relay.faults(|faults| faults.refusing = true);
     let mut refused = TcpStream::connect(relay.addr()).await.unwrap();
     assert!(refused.read(&mut [0]).await.is_err());
     relay.restore();
-    let (other_server, _other) = echo().await;
+    let (other_server, _other) = start_echo_server().await;
     relay.redirect(other_server);
     let mut socket = TcpStream::connect(relay.addr()).await.unwrap();
     round_trip(&mut socket, b"x").await.unwrap();

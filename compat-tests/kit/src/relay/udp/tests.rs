@@ -42,7 +42,7 @@ impl Fixture {
             self.drain(&mut received);
         }
         let all = || received_all(&self.relay, &self.server, &mut received);
-        assert!(eventually_mut(all).await);
+        assert!(eventually_with_default_timeout(all).await);
         received
     }
 
@@ -72,7 +72,7 @@ fn received_all(relay: &UdpRelay, server: &UdpSocket, received: &mut Vec<u32>) -
     received.len() as u64 == relay.counts(Direction::Up).forwarded
 }
 
-async fn eventually_mut(mut done: impl FnMut() -> bool) -> bool {
+async fn eventually_with_default_timeout(mut done: impl FnMut() -> bool) -> bool {
     eventually(&mut done, TIMEOUT).await
 }
 
@@ -163,7 +163,7 @@ async fn reordered_datagrams_are_overtaken_and_none_is_lost() {
     );
     assert!(
         received.windows(2).any(|pair| pair[0] > pair[1]),
-        "something was overtaken"
+        "no datagram was reordered"
     );
     received.sort_unstable();
     assert_eq!(received, (0..200).collect::<Vec<_>>());
@@ -171,7 +171,7 @@ async fn reordered_datagrams_are_overtaken_and_none_is_lost() {
 }
 
 #[tokio::test]
-async fn delay_and_rate_hold_datagrams() {
+async fn delay_and_rate_limit_slow_down_datagrams() {
     let fixture = new_fixture(1).await;
     fixture
         .relay

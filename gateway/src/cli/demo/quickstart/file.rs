@@ -217,7 +217,7 @@ log = {{ format = "text", level = "info" }}
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::input;
+    use crate::cli::config_input;
     use crate::config::load;
 
     fn options(ip: &str) -> Options {
@@ -242,8 +242,8 @@ mod tests {
                 ..options(ip)
             };
             write(folder.path(), &file, &options).unwrap();
-            let (config, warnings) =
-                load(&input(file)).unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
+            let (config, warnings) = load(&config_input(file))
+                .unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
             assert!(warnings.is_empty(), "{}", warnings.to_text(false));
             assert_eq!(
                 config.settings.identity.key_file,

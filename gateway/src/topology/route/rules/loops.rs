@@ -1,20 +1,23 @@
 //! Loop detection, as `docs/delivery.md` defines it.
 //!
-//! Every route adds an 8-byte mark to a message:
+//! Every route adds an 8-byte mark to a message's `via` list:
 //!
 //! ```text
 //! | route: 5 bytes of SHA-256(gateway, route name) | origin: 3 bytes of a hash of the topic |
 //! ```
 //!
-//! A message that carries the route's own mark is a loop. That alone would let a two-way bridge
-//! write each message back to its origin once, so a route also filters a message that its
-//! destination already has:
+//! A message that already carries the route's mark is a loop. That check alone would still let a
+//! two-way bridge write each message back to its origin once. So a route also filters out a message
+//! that its destination already has. There are two such cases:
 //!
-//! - An *echo* would be written to a topic that an earlier route on its path reads.
-//! - In a *mesh* of bridges, a route from the message's origin delivers it to the same destination.
+//! - *Echo*: the route would write the message to a topic that an earlier route on the message's
+//!   path reads.
+//! - *Mesh*: several brokers are bridged with each other, and another route delivers the message
+//!   directly from its origin to the same destination.
 //!
-//! The origin hash distinguishes these from a new message that only copied another's headers. If
-//! the configuration does not prove that the destination has a message, the route delivers it.
+//! The origin hash distinguishes these cases from a new message whose headers were copied from
+//! another one. If the configuration does not prove that the destination has a message, the route
+//! delivers it.
 
 use std::sync::Arc;
 
@@ -46,22 +49,26 @@ impl RouteMark {
         GatewayId((self.0 | origin).to_be_bytes())
     }
 
-    const fn is_in(self, mark: GatewayId) -> bool {
+    const fn matches_mark(self, mark: GatewayId) -> bool {
         u64::from_be_bytes(mark.0) & !ORIGIN_MASK == self.0
     }
 
     /// Returns the origin hash that this route recorded, if the message has passed it.
     fn origin(self, via: &Via) -> Option<u64> {
-        let mark = via.as_slice().iter().find(|mark| self.is_in(**mark))?;
+        let mark = via
+            .as_slice()
+            .iter()
+            .find(|mark| self.matches_mark(**mark))?;
         Some(u64::from_be_bytes(mark.0) & ORIGIN_MASK)
     }
 
     fn remove(self, via: &mut Via) {
-        via.retain(|mark| !self.is_in(mark));
+        via.retain(|mark| !self.matches_mark(mark));
     }
 }
 
-/// Hashes where a message was published. FNV-1a, because marks outlive the process.
+/// Hashes the exchange and topic to which a message was published. Uses FNV-1a because marks
+/// outlive the process, so the hash must be stable.
 fn origin_hash(exchange: &str, topic: &str) -> u64 {
     let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
     let hash = exchange.bytes().fold(0xcbf2_9ce4_8422_2325, step);
@@ -74,16 +81,17 @@ fn origin_hash(exchange: &str, topic: &str) -> u64 {
 pub(super) struct LoopGuard {
     mark: RouteMark,
     max_hops: usize,
-    /// False if no other route can use the origin hash.
+    /// Whether marks include the origin hash. False if no other route could use it.
     records_origin: bool,
     /// The header that names the exchange to which a message was published.
     exchange_header: Option<&'static str>,
     /// The exchange that this route publishes to; empty for other destinations.
     exchange: Box<str>,
-    /// The routes that may read this route's output.
+    /// The routes whose source may receive the messages that this route writes.
     readers: Vec<DownstreamRoute>,
-    /// The routes that feed this one and have a sibling with this route's destination.
-    mesh: Vec<MeshFeeder>,
+    /// The routes that deliver to this route's source while another route delivers the same
+    /// messages directly to this route's destination.
+    mesh_feeders: Vec<MeshFeeder>,
     /// The route whose dead letters this one forwards.
     dead_letters_of: Option<RouteMark>,
     stats: Arc<RouteStats>,
@@ -106,21 +114,22 @@ impl LoopGuard {
             mark: RouteMark::new(gateway_id, &config.route.id),
             max_hops: config.options.max_hops.get(),
             records_origin: all.iter().any(|other| {
-                other.sink.node.is(&config.source.node) || other.source.node.is(&config.sink.node)
+                other.sink.node.is_same_node(&config.source.node)
+                    || other.source.node.is_same_node(&config.sink.node)
             }),
             exchange_header: config.source.namespace_header,
             exchange: config.sink.namespace.clone().unwrap_or_default(),
             readers: readers
                 .filter_map(|reader| DownstreamRoute::new(reader, config, &prefix, gateway_id))
                 .collect(),
-            mesh: mesh_feeders(config, all, gateway_id),
+            mesh_feeders: mesh_feeders(config, all, gateway_id),
             dead_letters_of: dead_letters_of.map(|route| RouteMark::new(gateway_id, &route)),
             stats,
         }
     }
 
     /// Checks a message that enters `route`, and marks it.
-    pub(super) fn enter(
+    pub(super) fn check_and_mark(
         &self,
         route: &Route,
         envelope: &mut Envelope,
@@ -131,7 +140,7 @@ impl LoopGuard {
         }
         let hops = envelope.via.len();
         if hops > 0
-            && let Some(reason) = self.suppression(route, envelope)
+            && let Some(reason) = self.suppression_reason(route, envelope)
         {
             self.stats.record_loop(LoopKind::Via);
             return Err((Outcome::Filtered, reason.into()));
@@ -157,11 +166,15 @@ impl LoopGuard {
     }
 
     /// Returns the reason to suppress the message, if it is a loop or a duplicate.
-    fn suppression(&self, route: &Route, envelope: &Envelope) -> Option<&'static str> {
+    fn suppression_reason(&self, route: &Route, envelope: &Envelope) -> Option<&'static str> {
         if self.mark.origin(&envelope.via).is_some() {
             return Some("the message has already passed this route");
         }
-        if self.mesh.iter().any(|feeder| feeder.delivered(envelope)) {
+        if self
+            .mesh_feeders
+            .iter()
+            .any(|feeder| feeder.has_delivered(envelope))
+        {
             return Some("another route delivers the message from its origin");
         }
         let is_echo = self.readers.iter().any(|reader| {
@@ -173,9 +186,11 @@ impl LoopGuard {
         is_echo.then_some("the message came from this destination")
     }
 
-    /// Removes the mark of the route that failed, so that a dead letter that is moved back counts
-    /// as a new attempt. If that route reads the dead-letter destination itself, the mark is added
-    /// instead, to prevent a loop.
+    /// Updates the marks of a dead letter that this route forwards.
+    ///
+    /// Removes the mark of `failed_route`, so that a dead letter that an operator moves back counts
+    /// as a new attempt. If `failed_route` itself reads from the dead-letter destination, keeps its
+    /// mark instead, to prevent a loop.
     fn mark_dead_letter(&self, failed_route: RouteMark, route: &Route, envelope: &mut Envelope) {
         let origin = failed_route.origin(&envelope.via);
         failed_route.remove(&mut envelope.via);
@@ -191,12 +206,13 @@ impl LoopGuard {
     }
 }
 
-/// Renders a name. The sink rejects a message for which this fails.
+/// Returns the message's topic at the route's destination, or `None` if it cannot be built. The
+/// sink rejects such a message.
 fn destination_name(route: &Route, envelope: &Envelope) -> Option<String> {
     route.destination_name(envelope, &ReservedNames::NONE).ok()
 }
 
-/// Returns the leading segments that all names at the route's destination share.
+/// Returns the leading segments that all topics at the route's destination have in common.
 fn literal_prefix(route: &Route) -> String {
     if route.topic_mapping != TopicMapping::default() {
         return String::new();
@@ -206,19 +222,21 @@ fn literal_prefix(route: &Route) -> String {
     route.topic.literal_prefix(&any_message)
 }
 
-/// A route whose source is at another route's destination.
+/// A route (the reader) whose source is the broker or listener that another route (the writer)
+/// delivers to.
 #[derive(Debug)]
 struct DownstreamRoute {
     mark: RouteMark,
     route: Route,
-    /// The names that the reader is known to receive.
+    /// The filters that the reader is known to subscribe to.
     filters: Vec<String>,
-    /// The broker may have bindings or stream subjects that the configuration does not show.
-    may_read_more: bool,
+    /// Whether the reader may also receive other topics, through bindings or stream subjects at the
+    /// broker that the configuration does not show.
+    has_unknown_subscriptions: bool,
 }
 
 impl DownstreamRoute {
-    /// Returns `None` if `reader` cannot receive the messages that `writer` sends under names that
+    /// Returns `None` if `reader` cannot receive the messages that `writer` sends to topics that
     /// start with `prefix`.
     fn new(
         reader: &RouteConfig,
@@ -226,7 +244,7 @@ impl DownstreamRoute {
         prefix: &str,
         gateway_id: GatewayId,
     ) -> Option<Self> {
-        if !reader.source.node.is(&writer.sink.node) {
+        if !reader.source.node.is_same_node(&writer.sink.node) {
             return None;
         }
         let found = reader
@@ -235,15 +253,15 @@ impl DownstreamRoute {
             .subscriptions(&reader.source, &writer.to)?;
         let Subscriptions {
             filters,
-            may_read_more,
+            may_have_other_bindings: has_unknown_subscriptions,
         } = found;
         let syntax = reader.route.source_syntax;
         let overlaps = |filter: &String| may_match_prefix(syntax, filter, prefix);
-        (may_read_more || filters.iter().any(overlaps)).then(|| Self {
+        (has_unknown_subscriptions || filters.iter().any(overlaps)).then(|| Self {
             mark: RouteMark::new(gateway_id, &reader.route.id),
             route: reader.route.clone(),
             filters,
-            may_read_more,
+            has_unknown_subscriptions,
         })
     }
 
@@ -251,32 +269,38 @@ impl DownstreamRoute {
         let syntax = self.route.source_syntax;
         self.filters
             .iter()
-            .any(|filter| syntax.subscribes(filter, name))
+            .any(|filter| syntax.subscription_matches(filter, name))
     }
 
-    /// Returns whether publishing `envelope` as `name` gives this reader a message again that it
-    /// received with the hash `origin`.
+    /// Returns whether publishing `envelope` to the topic `name` would deliver it to this reader a
+    /// second time. `origin` is the hash that the reader recorded when it first received the
+    /// message.
     fn is_echo(&self, origin: u64, exchange: &str, name: &str, envelope: &Envelope) -> bool {
         if origin == origin_hash(exchange, name) {
-            return self.may_read_more || self.reads(name);
+            return self.has_unknown_subscriptions || self.reads(name);
         }
-        // If the two routes undo each other's renaming, an echo has its original name, so this is
-        // a new message with copied headers. If they do not, only a fixed prefix can show that.
-        self.reads(name) && self.may_have_written(envelope) && !self.renames_back(name, envelope)
+        // The topic differs from the one that the reader received. If the writer and the reader
+        // undo each other's topic mapping, an echo would have its original topic, so this must be a
+        // new message with copied headers. Otherwise assume an echo, unless the reader's fixed
+        // topic prefix shows that it did not write this message.
+        self.reads(name)
+            && self.may_have_written(envelope)
+            && !self.maps_back_to_topic(name, envelope)
     }
 
-    /// Returns false if this reader was the message's last route, but cannot have given it its
-    /// current topic.
+    /// Returns whether this reader may have produced the message's current topic. That is false
+    /// only if the reader was the last route to mark the message, and the topic lacks the reader's
+    /// fixed prefix.
     fn may_have_written(&self, envelope: &Envelope) -> bool {
         let (topic, last) = (&envelope.topic, envelope.via.as_slice().last());
         let separator = self.route.topic.syntax().separator();
-        !last.is_some_and(|mark| self.mark.is_in(*mark))
+        !last.is_some_and(|mark| self.mark.matches_mark(*mark))
             || topic.syntax().separator() != separator
             || format!("{}{separator}", topic.as_str()).starts_with(&literal_prefix(&self.route))
     }
 
     /// Returns whether this reader maps `name` to the current topic of `envelope`.
-    fn renames_back(&self, name: &str, envelope: &Envelope) -> bool {
+    fn maps_back_to_topic(&self, name: &str, envelope: &Envelope) -> bool {
         let mut returned = envelope.clone();
         returned.topic = Topic::new(self.route.source_syntax, name);
         destination_name(&self.route, &returned).is_some_and(|renamed| {
@@ -297,8 +321,8 @@ fn may_match_prefix(syntax: &TopicSyntax, filter: &str, prefix: &str) -> bool {
             .all(|(pattern, segment)| Some(pattern) == one || pattern == segment)
 }
 
-/// A route that delivers messages to a bridge's source, while a sibling route delivers the same
-/// messages directly to the bridge's destination.
+/// A route that delivers messages to the source of a two-way bridge, while another route delivers
+/// the same messages directly to that bridge's destination.
 #[derive(Debug)]
 struct MeshFeeder {
     mark: RouteMark,
@@ -307,8 +331,9 @@ struct MeshFeeder {
 }
 
 impl MeshFeeder {
-    /// Returns whether this route delivered the message, under the topic that it still has.
-    fn delivered(&self, envelope: &Envelope) -> bool {
+    /// Returns whether this route delivered the message, and the message's topic has not changed
+    /// since.
+    fn has_delivered(&self, envelope: &Envelope) -> bool {
         self.mark.origin(&envelope.via).is_some_and(|origin| {
             let name = envelope.topic.to_syntax(self.syntax);
             name.is_ok_and(|name| origin_hash(&self.exchange, &name) == origin)
@@ -316,7 +341,8 @@ impl MeshFeeder {
     }
 }
 
-/// Finds the feeders of `config`, if it is one direction of a two-way bridge that keeps topics.
+/// Returns the [`MeshFeeder`]s of `config`. There are none unless `config` is one direction of a
+/// two-way bridge and does not change topics.
 fn mesh_feeders(
     config: &RouteConfig,
     all: &[RouteConfig],
@@ -326,7 +352,8 @@ fn mesh_feeders(
         |route: &Route| route.topic.is_identity() && route.topic_mapping == TopicMapping::default();
     let is_reliable = |other: &RouteConfig| other.route.delivery == DeliveryClass::AtLeastOnce;
     let is_reverse = |other: &RouteConfig| {
-        other.source.node.is(&config.sink.node) && other.sink.node.is(&config.source.node)
+        other.source.node.is_same_node(&config.sink.node)
+            && other.sink.node.is_same_node(&config.source.node)
     };
     if !keeps_topics(&config.route) || !all.iter().any(is_reverse) {
         return Vec::new();
@@ -341,13 +368,13 @@ fn mesh_feeders(
     let shortcuts: Vec<&RouteConfig> = all.iter().filter(is_shortcut).collect();
     let has_shortcut = |feeder: &&RouteConfig| {
         let detour_is_reliable = is_reliable(feeder) && is_reliable(config);
-        feeder.sink.node.is(&config.source.node)
+        feeder.sink.node.is_same_node(&config.source.node)
             && shortcuts.iter().any(|shortcut| {
                 feeder
                     .from
                     .as_ref()
                     .zip(shortcut.from.as_ref())
-                    .is_some_and(|(one, other)| one.receives_same(other))
+                    .is_some_and(|(one, other)| one.receives_same_messages(other))
                     && (is_reliable(shortcut) || !detour_is_reliable)
             })
     };

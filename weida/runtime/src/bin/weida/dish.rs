@@ -1,5 +1,5 @@
-//! `weida dish`: prints the latest segments of each topic until `--count` is reached or a signal
-//! arrives.
+//! `weida dish`: prints the latest messages ("segments") of each topic from a radio, until
+//! `--count` is reached or a signal arrives.
 
 use std::time::Duration;
 

@@ -34,7 +34,7 @@ pub(crate) async fn write(
         let Some(buffer) = read_bounded(payload, max_bytes).await? else {
             return Ok(PrintOutcome::TooLong);
         };
-        // Eight bytes, big-endian, as the published `weida` command writes it.
+        // An eight-byte big-endian length, as in the released `weida` command (alpha.11).
         let len = buffer.len() as u64;
         out.write_all(&len.to_be_bytes()).await?;
         out.write_all(&buffer).await?;
@@ -56,7 +56,7 @@ pub(crate) async fn write(
 mod tests {
     use super::*;
 
-    async fn written(
+    async fn write_to_vec(
         framing: Framing,
         payload: &[u8],
         max_bytes: usize,
@@ -71,19 +71,19 @@ mod tests {
     #[tokio::test]
     async fn each_framing_writes_its_delimiter() {
         assert_eq!(
-            written(Framing::Line, b"21.5", 9).await,
+            write_to_vec(Framing::Line, b"21.5", 9).await,
             (PrintOutcome::Complete(4), b"21.5\n".to_vec())
         );
         assert_eq!(
-            written(Framing::Raw, b"21.5", 9).await,
+            write_to_vec(Framing::Raw, b"21.5", 9).await,
             (PrintOutcome::Complete(4), b"21.5".to_vec())
         );
         assert_eq!(
-            written(Framing::Nul, b"21.5", 9).await,
+            write_to_vec(Framing::Nul, b"21.5", 9).await,
             (PrintOutcome::Complete(4), b"21.5\0".to_vec())
         );
         assert_eq!(
-            written(Framing::Length, b"21.5", 9).await,
+            write_to_vec(Framing::Length, b"21.5", 9).await,
             (
                 PrintOutcome::Complete(4),
                 b"\0\0\0\0\0\0\0\x0421.5".to_vec()
@@ -94,15 +94,15 @@ mod tests {
     #[tokio::test]
     async fn only_length_framing_limits_the_size() {
         assert_eq!(
-            written(Framing::Length, b"12345", 5).await.0,
+            write_to_vec(Framing::Length, b"12345", 5).await.0,
             PrintOutcome::Complete(5)
         );
         assert_eq!(
-            written(Framing::Length, b"123456", 5).await,
+            write_to_vec(Framing::Length, b"123456", 5).await,
             (PrintOutcome::TooLong, Vec::new())
         );
         assert_eq!(
-            written(Framing::Line, b"123456", 5).await.0,
+            write_to_vec(Framing::Line, b"123456", 5).await.0,
             PrintOutcome::Complete(6)
         );
     }

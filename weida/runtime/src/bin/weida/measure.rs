@@ -133,12 +133,12 @@ pub(crate) struct ErrorCounts {
 }
 
 impl ErrorCounts {
-    pub(crate) fn failed(&mut self, url: &str, error: &Error) {
+    pub(crate) fn record_error(&mut self, url: &str, error: &Error) {
         *self.counts.entry(error_name(error)).or_default() += 1;
         self.last = Some(CliError::weida(url, error));
     }
 
-    pub(crate) fn timed_out(&mut self, url: &str, seconds: u64) {
+    pub(crate) fn record_timeout(&mut self, url: &str, seconds: u64) {
         *self.counts.entry("timed_out").or_default() += 1;
         self.last = Some(CliError::timed_out(url, seconds));
     }
@@ -230,10 +230,10 @@ mod tests {
     #[test]
     fn errors_are_counted_by_name() {
         let mut errors = ErrorCounts::default();
-        errors.failed("u", &Error::Rejected);
+        errors.record_error("u", &Error::Rejected);
         let mut more = ErrorCounts::default();
-        more.failed("u", &Error::Rejected);
-        more.failed("u", &Error::UnknownEndpoint);
+        more.record_error("u", &Error::Rejected);
+        more.record_error("u", &Error::UnknownEndpoint);
         errors.add(more);
         errors.add(ErrorCounts::default());
         assert_eq!(errors.to_string(), "2 rejected, 1 unknown_endpoint");

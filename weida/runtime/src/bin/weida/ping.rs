@@ -90,11 +90,11 @@ impl PingStats {
                 }
             }
             Ok(Err(error)) => {
-                self.errors.failed(&args.url, &error);
+                self.errors.record_error(&args.url, &error);
                 status!("{number}: {}", Escaped(&error.to_string()));
             }
             Err(_) => {
-                self.errors.timed_out(&args.url, args.timeout);
+                self.errors.record_timeout(&args.url, args.timeout);
                 status!("{number}: no response within {} s", args.timeout);
             }
         }

@@ -213,14 +213,14 @@ impl Service {
             Self::Echo(replier) => echo(replier).await,
             Self::Sink(puller) if args.discard => discard(puller).await,
             Self::Sink(puller) => sink(puller).await,
-            Self::Publish(publisher, wait) => {
-                while publisher.subscriber_count() < wait {
+            Self::Publish(publisher, min_subscribers) => {
+                while publisher.subscriber_count() < min_subscribers {
                     tokio::time::sleep(SUBSCRIBER_POLL_INTERVAL).await;
                 }
                 publish(publisher).await
             }
-            Self::Radio(radio, wait) => {
-                while radio.dish_count() < wait {
+            Self::Radio(radio, min_subscribers) => {
+                while radio.dish_count() < min_subscribers {
                     tokio::time::sleep(SUBSCRIBER_POLL_INTERVAL).await;
                 }
                 broadcast_segments(radio).await
@@ -390,13 +390,13 @@ async fn sink(puller: weida::Puller) -> Result<(), CliError> {
         let printed = copied.as_ref().ok().copied();
         check_copy(copied)?;
         end_line(&mut out).await?;
-        report(&transfer, printed).await;
+        send_report(&transfer, printed).await;
     }
 }
 
 /// Sends the report that the sender requested, if any: `Accepted` for a complete payload of
 /// `bytes`, and a cancellation for an incomplete one.
-async fn report(transfer: &weida::IncomingTransfer, bytes: Option<u64>) {
+async fn send_report(transfer: &weida::IncomingTransfer, bytes: Option<u64>) {
     let Some(mut reporter) = transfer.reporter() else {
         return;
     };
@@ -462,7 +462,7 @@ impl DiscardStats {
                 Ok(Err(_)) | Err(_) => (&self.abandoned, None),
             };
             counter.fetch_add(1, Ordering::Relaxed);
-            return report(&transfer, complete).await;
+            return send_report(&transfer, complete).await;
         }
     }
 }
@@ -472,12 +472,12 @@ struct PrintOnDrop<'a>(&'a DiscardStats);
 
 impl Drop for PrintOnDrop<'_> {
     fn drop(&mut self) {
-        let counted = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         status!(
             "{} payloads, {} bytes, {} abandoned",
-            counted(&self.0.payloads),
-            counted(&self.0.bytes),
-            counted(&self.0.abandoned)
+            load(&self.0.payloads),
+            load(&self.0.bytes),
+            load(&self.0.abandoned)
         );
     }
 }

@@ -132,7 +132,7 @@ async fn print(
         let meta = transfer.meta().clone();
         let payload = match read_bounded(&mut transfer, args.max_bytes).await {
             Ok(Some(payload)) => payload,
-            Ok(None) => return Ok(too_long(&topic, args.max_bytes)),
+            Ok(None) => return Ok(report_too_long(&topic, args.max_bytes)),
             Err(error) => return lost(error),
         };
         let mut line = serde_json::json!({
@@ -156,12 +156,13 @@ async fn print(
     status!("{}", Escaped(&topic));
     match framing::write(args.framing, &mut transfer, out, args.max_bytes).await {
         Ok(PrintOutcome::Complete(_)) => Ok(true),
-        Ok(PrintOutcome::TooLong) => Ok(too_long(&topic, args.max_bytes)),
+        Ok(PrintOutcome::TooLong) => Ok(report_too_long(&topic, args.max_bytes)),
         Err(error) => lost(error),
     }
 }
 
-fn too_long(topic: &str, max_bytes: usize) -> bool {
+/// Reports a skipped message and returns `false` ("not printed").
+fn report_too_long(topic: &str, max_bytes: usize) -> bool {
     status!(
         "skipped: a message on '{}' is longer than {max_bytes} bytes (--max-bytes)",
         Escaped(topic)

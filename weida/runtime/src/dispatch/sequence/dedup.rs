@@ -1,4 +1,5 @@
-//! Bounded deduplication of numbered messages.
+//! Bounded deduplication of messages by sequence number. Numbers are tracked per *scope*: a
+//! combination of producer, path and topic.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;

@@ -1,9 +1,13 @@
-//! Defers the first message of a scope while earlier streams have an incomplete head.
+//! Defers the first message of a scope (producer, path and topic) while the header of an earlier
+//! stream is still incomplete.
 //!
-//! If the start of a scope is unknown, the first number received defines it. Packet loss can delay
-//! one stream behind later ones, so the first message read need not be the first one sent. Deferred
-//! messages are open streams, so the stream limit bounds their number, and the header timeout
-//! bounds the wait.
+//! If the first sequence number of a scope is unknown, the first number received defines it. Packet
+//! loss can delay one stream behind later ones, so the first message read need not be the first one
+//! sent. Deferred messages are open streams, so the stream limit bounds their number, and the
+//! header timeout bounds the wait.
+//!
+//! A stream whose head (preamble and header) is incomplete gets a *position*, which records its
+//! arrival order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

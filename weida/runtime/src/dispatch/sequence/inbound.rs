@@ -1,4 +1,7 @@
-//! Deduplicates and orders numbered messages before they reach their endpoint queue.
+//! Deduplicates and orders messages by sequence number before they reach their endpoint queue.
+//!
+//! Messages are numbered per *scope*: a combination of producer, path and topic. A stream's *head*
+//! is its preamble and header. See `docs/wire-protocol.md#sequence-numbers`.
 
 use std::time::Duration;
 
@@ -18,14 +21,15 @@ use crate::transfer::{Gap, IncomingTransfer};
 /// Receive-side sequence state of one connection.
 pub(super) struct InboundSequence {
     ordering: OrderingState,
-    /// In reassemble mode: messages of new scopes that an earlier stream may still precede.
+    /// In reassemble mode: the first messages of new scopes, held back while an earlier stream's
+    /// head is incomplete.
     deferred: DeferredMessages<IncomingTransfer>,
     /// Set if bounded deduplication was negotiated.
     dedup: Option<DedupCache>,
     /// Messages that are in order but wait for queue capacity.
     pub(super) queues: ScopeQueues,
     /// Reusable buffer for the scope key.
-    name: Vec<u8>,
+    scope_key: Vec<u8>,
     start: ScopeStart,
 }
 
@@ -40,8 +44,8 @@ enum OrderingState {
 enum ScopeStart {
     /// New scopes wait for number 0.
     Zero,
-    /// A number was lost outside any known scope, and it may have been a 0. Existing scopes still
-    /// wait for theirs.
+    /// A message was lost before its scope was known, and it may have been some scope's number 0.
+    /// New scopes no longer wait for number 0; existing ones still do.
     Missed,
     /// A scope starts at the first number received.
     FirstSeen,
@@ -49,14 +53,15 @@ enum ScopeStart {
 
 impl ScopeStart {
     /// Records that a number was lost, or was counted in a topic's scope instead of its path's.
-    fn miss(&mut self) {
+    fn mark_missed(&mut self) {
         if *self == Self::Zero {
             *self = Self::Missed;
         }
     }
 
-    /// Returns `true` once, when a number was missed and no incomplete head remains that could be
-    /// the awaited 0.
+    /// Returns whether the existing scopes should stop waiting for number 0: a number was missed,
+    /// and no stream with an incomplete head remains that could carry it. Returns `true` at most
+    /// once.
     fn should_skip_zero(&mut self, deferred: &DeferredMessages<IncomingTransfer>) -> bool {
         let skip = *self == Self::Missed && !deferred.has_incomplete_before(LAST_POSITION);
         if skip {
@@ -87,7 +92,7 @@ impl InboundSequence {
             deferred: DeferredMessages::new(),
             dedup: window.map(|window| DedupCache::new(window, limits.max_dedup_entries)),
             queues: ScopeQueues::new(),
-            name: Vec::new(),
+            scope_key: Vec::new(),
             start: ScopeStart::Zero,
         }
     }
@@ -100,7 +105,7 @@ impl InboundSequence {
             OrderingState::Reassemble(buffer) => buffer.capacity(),
         };
         let dedup = self.dedup.as_ref().map_or(0, DedupCache::capacity);
-        ordering + dedup + self.queues.capacity() + self.name.capacity()
+        ordering + dedup + self.queues.capacity() + self.scope_key.capacity()
     }
 
     #[cfg(test)]
@@ -111,9 +116,9 @@ impl InboundSequence {
 
 /// The scope of a sequence number: producer, path and topic.
 ///
-/// The producer is the connection's peer unless the header names another. As in the published
-/// `weida` crate, each topic is a separate scope although a pusher numbers per path, so topics on
-/// numbered pushes appear as gaps.
+/// The producer is the connection's peer unless the header names another. As in the released
+/// `weida` crate (alpha.11), each topic is a separate scope although a pusher numbers per path, so
+/// topics on numbered pushes appear as gaps.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SequenceScope<'a> {
     pub(crate) producer: Option<&'a [u8; 32]>,
@@ -122,21 +127,22 @@ pub(crate) struct SequenceScope<'a> {
 }
 
 impl SequenceScope<'_> {
-    /// Writes the unique key of this scope to `name`. Returns whether the producer is the peer
+    /// Writes the unique key of this scope to `scope_key`. Returns whether the producer is the peer
     /// itself.
-    fn write_key(&self, peer: Option<&PeerIdentity>, name: &mut Vec<u8>) -> bool {
-        name.clear();
-        let own = peer.and_then(PeerIdentity::key);
+    fn write_key(&self, peer: Option<&PeerIdentity>, scope_key: &mut Vec<u8>) -> bool {
+        scope_key.clear();
+        let peer_key = peer.and_then(PeerIdentity::key);
         // A header that names the peer's own key is equivalent to one that names no producer.
-        let is_own = |producer: &[u8; 32]| own.is_some_and(|own| own.as_bytes() == producer);
-        let other = self.producer.filter(|producer| !is_own(producer));
-        name.push(u8::from(other.is_some()));
-        name.extend_from_slice(other.map_or(&[], |producer| &producer[..]));
-        name.extend_from_slice(&(self.path.len() as u64).to_be_bytes());
-        name.extend_from_slice(self.path.as_bytes());
+        let is_from_peer =
+            |producer: &[u8; 32]| peer_key.is_some_and(|peer_key| peer_key.as_bytes() == producer);
+        let other = self.producer.filter(|producer| !is_from_peer(producer));
+        scope_key.push(u8::from(other.is_some()));
+        scope_key.extend_from_slice(other.map_or(&[], |producer| &producer[..]));
+        scope_key.extend_from_slice(&(self.path.len() as u64).to_be_bytes());
+        scope_key.extend_from_slice(self.path.as_bytes());
         if let Some(topic) = self.topic {
-            name.push(1);
-            name.extend_from_slice(topic.as_bytes());
+            scope_key.push(1);
+            scope_key.extend_from_slice(topic.as_bytes());
         }
         other.is_none()
     }
@@ -147,7 +153,7 @@ impl Sequencer {
     /// a transfer whose queue is full waits behind the others of its scope, so that delivery does
     /// not reorder them.
     ///
-    /// `accepted` is whether an endpoint receives on its path. A transfer that will be rejected
+    /// `has_endpoint` is whether an endpoint receives on its path. A transfer that will be rejected
     /// still advances an existing scope, so that later ones do not wait for it. It never creates a
     /// scope, so unknown paths cannot fill the table. `position` is the stream's position among
     /// those with an incomplete head.
@@ -157,7 +163,7 @@ impl Sequencer {
         scope: SequenceScope<'_>,
         number: u64,
         mut transfer: IncomingTransfer,
-        accepted: bool,
+        has_endpoint: bool,
         position: u64,
     ) {
         let mut inbound = self.inbound.lock();
@@ -166,52 +172,56 @@ impl Sequencer {
             deferred,
             dedup,
             queues,
-            name,
+            scope_key,
             start,
         } = &mut *inbound;
-        let is_own = scope.write_key(connection.peer().as_ref(), name);
-        if accepted
+        let is_from_peer = scope.write_key(connection.peer().as_ref(), scope_key);
+        if has_endpoint
             && let Some(dedup) = dedup
-            && dedup.check_duplicate(name, number, connection.exec().now())
+            && dedup.check_duplicate(scope_key, number, connection.exec().now())
         {
             drop(inbound);
             return discard(connection, transfer);
         }
         let mut releaser = Releaser::new(connection, queues);
         match ordering {
-            OrderingState::Detect(scopes) if accepted => {
-                transfer.set_sequence(number, detect(scopes, name, number));
-                releaser.deliver(name, transfer);
+            OrderingState::Detect(scopes) if has_endpoint => {
+                transfer.set_sequence(number, detect_gap(scopes, scope_key, number));
+                releaser.deliver(scope_key, transfer);
             }
-            OrderingState::Reassemble(buffer) if accepted || buffer.contains_scope(name) => {
+            OrderingState::Reassemble(buffer)
+                if has_endpoint || buffer.contains_scope(scope_key) =>
+            {
                 transfer.set_sequence(number, None);
                 if scope.topic.is_some() {
                     // The sender may count this message in the scope of its path.
-                    start.miss();
+                    start.mark_missed();
                 }
                 // Streams can arrive out of order, so the first message received need not be the
                 // first one sent. A peer numbers each path from 0. For other scopes the start is
                 // unknown, and the first number received defines it.
-                let from_zero = is_own && scope.topic.is_none() && *start == ScopeStart::Zero;
+                let from_zero = is_from_peer && scope.topic.is_none() && *start == ScopeStart::Zero;
                 if from_zero {
-                    releaser.reorder(buffer, name, 0, number, transfer);
-                } else if deferred.has_incomplete_before(position) && !buffer.contains_scope(name) {
+                    releaser.reorder(buffer, scope_key, 0, number, transfer);
+                } else if deferred.has_incomplete_before(position)
+                    && !buffer.contains_scope(scope_key)
+                {
                     transfer.detach_from_packet();
                     let message = DeferredMessage {
-                        scope: name.as_slice().into(),
+                        scope: scope_key.as_slice().into(),
                         number,
                         item: transfer,
                     };
                     deferred.defer(position, message);
                 } else {
-                    releaser.reorder(buffer, name, number, number, transfer);
+                    releaser.reorder(buffer, scope_key, number, number, transfer);
                 }
                 if start.should_skip_zero(deferred) {
                     releaser.skip_zero(buffer);
                 }
             }
             OrderingState::Detect(_) | OrderingState::Reassemble(_) => {
-                start.miss();
+                start.mark_missed();
                 drop(inbound);
                 // This normally rejects the transfer, unless an endpoint was registered in the
                 // meantime.
@@ -263,11 +273,11 @@ impl Sequencer {
     ) {
         self.update(connection, |state, releaser| {
             if let OrderingState::Reassemble(buffer) = &mut state.ordering {
-                scope.write_key(connection.peer().as_ref(), &mut state.name);
-                if !buffer.contains_scope(&state.name) {
-                    state.start.miss();
+                scope.write_key(connection.peer().as_ref(), &mut state.scope_key);
+                if !buffer.contains_scope(&state.scope_key) {
+                    state.start.mark_missed();
                 }
-                buffer.skip_number(&state.name, number, |scope, released| {
+                buffer.skip_number(&state.scope_key, number, |scope, released| {
                     releaser.release(scope, released)
                 });
             }
@@ -276,7 +286,7 @@ impl Sequencer {
 
     /// Records that a stream ended before its head was complete, possibly losing a number.
     pub(crate) fn on_head_lost(&self, connection: &ServedConnection) {
-        self.inbound.lock().start.miss();
+        self.inbound.lock().start.mark_missed();
         // The stream may have had no position, but can still unblock waiting messages.
         self.on_head_resolved(connection, LAST_POSITION);
     }
@@ -321,9 +331,9 @@ impl Sequencer {
 }
 
 /// Advances the expected number of a scope and returns the gap before `number`, if any.
-fn detect(scopes: &mut ScopeTable<u64>, name: &[u8], number: u64) -> Option<Gap> {
+fn detect_gap(scopes: &mut ScopeTable<u64>, scope_key: &[u8], number: u64) -> Option<Gap> {
     // A new scope starts at the first number received.
-    let id = scopes.get_or_insert(name, || number)?;
+    let id = scopes.get_or_insert(scope_key, || number)?;
     let expected = scopes.get_mut(id);
     let gap = (number > *expected).then_some(Gap {
         expected: *expected,
@@ -337,7 +347,7 @@ fn detect(scopes: &mut ScopeTable<u64>, name: &[u8], number: u64) -> Option<Gap>
 
 /// Reads a duplicate to its end and discards it, so that its sender gets a normal receipt.
 fn discard(connection: &ServedConnection, mut duplicate: IncomingTransfer) {
-    connection.shared().count_suppressed();
+    connection.shared().count_suppressed_duplicate();
     let mut rest =
         Box::pin(async move { while let Ok(Some(_)) = duplicate.read_chunk(usize::MAX).await {} });
     if poll_once(rest.as_mut()).is_pending() {

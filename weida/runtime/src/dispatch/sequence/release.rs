@@ -1,4 +1,5 @@
-//! Delivers ordered messages to their endpoint queue, preserving the order if the queue is full.
+//! Delivers ordered messages to their endpoint queue, preserving the order within each scope
+//! (producer, path and topic) if the queue is full.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -71,16 +72,16 @@ impl<'a> Releaser<'a> {
     }
 
     /// Adds a message to the reorder buffer and delivers those that are ready. A new scope starts
-    /// at `begin`.
+    /// at `first_number`.
     pub(super) fn reorder(
         &mut self,
         buffer: &mut ReorderBuffer<IncomingTransfer>,
         scope: &[u8],
-        begin: u64,
+        first_number: u64,
         number: u64,
         transfer: IncomingTransfer,
     ) {
-        buffer.insert(scope, begin, number, transfer, |scope, released| {
+        buffer.insert(scope, first_number, number, transfer, |scope, released| {
             self.release(scope, released);
         });
         if let Some(buffered) = buffer.get_mut(scope, number) {

@@ -7,8 +7,9 @@
 //! buffer overflow     the scope with the most messages releases its lowest, with a gap
 //! ```
 //!
-//! The buffer does no I/O; the caller's callback handles each release. Buffered messages are unread
-//! streams, so their data stays under flow control.
+//! Each *scope* (producer, path and topic) has its own expected number. The buffer does no I/O; the
+//! caller's callback handles each release. Buffered messages are unread streams, so their data
+//! stays under flow control.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,19 +55,23 @@ impl<T> ReorderBuffer<T> {
     /// Adds a message and passes all messages that are ready to `release`, in order and with their
     /// scope.
     ///
-    /// A new scope starts at `begin`. If the table is full, it starts at `number` instead, because
-    /// it may have been evicted earlier.
+    /// A new scope starts at `first_number`. If the table is full, it starts at `number` instead,
+    /// because it may have been evicted earlier.
     pub(super) fn insert(
         &mut self,
         scope: &[u8],
-        begin: u64,
+        first_number: u64,
         number: u64,
         item: T,
         mut release: impl FnMut(&[u8], Released<T>),
     ) {
-        let begin = if self.scopes.is_full() { number } else { begin };
+        let first_number = if self.scopes.is_full() {
+            number
+        } else {
+            first_number
+        };
         let state = || ScopeState {
-            expected: begin,
+            expected: first_number,
             buffered: BTreeMap::new(),
         };
         let Some(id) = self.scopes.get_or_insert(scope, state) else {

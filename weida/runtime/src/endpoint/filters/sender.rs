@@ -156,17 +156,17 @@ impl SenderTask {
             return;
         }
         let subscribed = &self.subscribed;
-        let withdrawn = |(pending, _): &mut (Filter, SendHalf)| !subscribed.contains(pending);
-        let withdrawn: Vec<_> = self.unacknowledged.extract_if(.., withdrawn).collect();
-        for (_, frame) in withdrawn {
+        let unsubscribed = |(pending, _): &mut (Filter, SendHalf)| !subscribed.contains(pending);
+        let unsubscribed: Vec<_> = self.unacknowledged.extract_if(.., unsubscribed).collect();
+        for (_, frame) in unsubscribed {
             // A rejected or lost frame needs no further wait.
             let _: Result<(), _> = frame.received_by_peer().await;
         }
     }
 
-    async fn send_command(&mut self, say: FilterCommand) -> Result<()> {
+    async fn send_command(&mut self, command: FilterCommand) -> Result<()> {
         let path = Arc::clone(self.registration.path());
-        let (filter, frame) = match say {
+        let (filter, frame) = match command {
             FilterCommand::Subscribe(filter, options) => {
                 let header = options.header(&path, &filter);
                 let frame = EncodedHead::encode(FrameKind::Subscribe, &header)?;

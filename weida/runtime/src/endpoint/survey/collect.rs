@@ -23,7 +23,7 @@ pub(super) struct SurveyReplies {
 
 #[derive(Default)]
 pub(super) struct State {
-    /// Replies not yet taken by the run. Only their heads have been read.
+    /// Replies that the `SurveyRun` has not taken yet. Only their headers have been read.
     pub(super) ready: VecDeque<Result<IncomingTransfer>>,
     /// Number of respondents that may still reply.
     pub(super) waiting: usize,
@@ -63,7 +63,7 @@ impl SurveyReplies {
         state.waiting -= 1;
         match outcome {
             Some(Ok(reply)) if self.is_expired(now) => late = Some(reply),
-            Some(answer) => state.ready.push_back(answer),
+            Some(reply_result) => state.ready.push_back(reply_result),
             None => {}
         }
         let waker = state.waker.take();

@@ -18,7 +18,7 @@ struct Inner {
     side: Side,
     shared: Arc<LinkShared>,
     /// Limits the number of streams that this end has open.
-    budget: Arc<Semaphore>,
+    stream_permits: Arc<Semaphore>,
     /// Per-stream receive windows of both ends.
     window: Windows,
     outgoing: mpsc::Sender<InprocStream>,
@@ -72,7 +72,7 @@ pub(super) struct LinkClose {
 }
 
 impl LinkClose {
-    pub(super) fn seen_by(&self, side: Side) -> CloseCause {
+    pub(super) fn cause_for(&self, side: Side) -> CloseCause {
         if self.by == side {
             CloseCause::Local
         } else {
@@ -123,7 +123,7 @@ impl InprocLink {
             Self(Arc::new(Inner {
                 side,
                 shared: Arc::clone(&shared),
-                budget: Arc::new(Semaphore::new(streams.clamp(1, Semaphore::MAX_PERMITS))),
+                stream_permits: Arc::new(Semaphore::new(streams.clamp(1, Semaphore::MAX_PERMITS))),
                 window: Windows { remote, local },
                 outgoing,
                 incoming: Mutex::new(Some(incoming)),
@@ -162,14 +162,14 @@ impl InprocLink {
     }
 
     pub(crate) async fn open_uni(&self) -> Result<PipeWriter, OpenError> {
-        let permit = self.permit().await?;
+        let permit = self.acquire_stream_permit().await?;
         let (writer, recv, pipe) = pipe(self.0.side, self.0.window.remote, &permit);
         self.start(InprocStream { recv, reply: None }, &[&pipe])?;
         Ok(writer)
     }
 
     pub(crate) async fn open_bi(&self) -> Result<(PipeWriter, PipeReader), OpenError> {
-        let permit = self.permit().await?;
+        let permit = self.acquire_stream_permit().await?;
         let side = self.0.side;
         let (writer, recv, forward) = pipe(side, self.0.window.remote, &permit);
         let (reply, reader, back) = pipe(side.other(), self.0.window.local, &permit);
@@ -181,11 +181,11 @@ impl InprocLink {
         Ok((writer, reader))
     }
 
-    async fn permit(&self) -> Result<Arc<OwnedSemaphorePermit>, OpenError> {
-        let budget = Arc::clone(&self.0.budget);
+    async fn acquire_stream_permit(&self) -> Result<Arc<OwnedSemaphorePermit>, OpenError> {
+        let stream_permits = Arc::clone(&self.0.stream_permits);
         let permit = tokio::select! {
             biased;
-            permit = budget.acquire_owned() => permit.ok(),
+            permit = stream_permits.acquire_owned() => permit.ok(),
             () = self.closed() => None,
         };
         match (permit, self.close_cause()) {
@@ -212,7 +212,7 @@ impl InprocLink {
         let closed = shared.closed.borrow().clone();
         if let Some(closed) = closed {
             pipes.iter().for_each(|pipe| pipe.on_link_closed(&closed));
-            return Err(OpenError::Closed(closed.seen_by(self.0.side)));
+            return Err(OpenError::Closed(closed.cause_for(self.0.side)));
         }
         match sent {
             Ok(()) => Ok(()),
@@ -224,7 +224,7 @@ impl InprocLink {
     /// Returns the close cause from this end's point of view.
     pub(crate) fn close_cause(&self) -> Option<CloseCause> {
         let closed = self.0.shared.closed.borrow();
-        closed.as_ref().map(|closed| closed.seen_by(self.0.side))
+        closed.as_ref().map(|closed| closed.cause_for(self.0.side))
     }
 
     pub(crate) fn is_closed(&self) -> bool {

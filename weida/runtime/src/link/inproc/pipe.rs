@@ -129,7 +129,7 @@ impl PipeWriter {
                     }
                 }
             }
-            let open = state.check(self.pipe.writer);
+            let open = state.check_writable(self.pipe.writer);
             unlock_and_wake(state, |state| &mut state.reader);
             Poll::Ready(open)
         })
@@ -137,7 +137,7 @@ impl PipeWriter {
     }
 
     fn poll_capacity(&self, state: &mut State, cx: &Context<'_>) -> Poll<Result<usize, SendError>> {
-        if let Err(error) = state.check(self.pipe.writer) {
+        if let Err(error) = state.check_writable(self.pipe.writer) {
             return Poll::Ready(Err(error));
         }
         let capacity = self.pipe.window.saturating_sub(state.bytes);
@@ -196,7 +196,7 @@ impl PipeWriter {
                 (WriteState::Fin, None) => Poll::Ready(Ok(())),
                 (WriteState::Reset(_), None) => Poll::Ready(Err(SendError::Closed)),
                 (WriteState::Lost(closed), None) => {
-                    Poll::Ready(Err(SendError::Lost(closed.seen_by(pipe.writer))))
+                    Poll::Ready(Err(SendError::Lost(closed.cause_for(pipe.writer))))
                 }
             }
         })
@@ -220,7 +220,7 @@ impl PipeReader {
             unlock_and_wake(state, |state| &mut state.writer);
             return Poll::Ready(Ok(Some(chunk)));
         }
-        match state.ended(self.pipe.writer.other()) {
+        match state.end_result(self.pipe.writer.other()) {
             Some(ended) => Poll::Ready(ended.map(|()| None)),
             None => {
                 state.reader = Some(cx.waker().clone());
@@ -245,7 +245,7 @@ impl PipeReader {
             unlock_and_wake(state, |state| &mut state.writer);
             return Poll::Ready(Ok(()));
         }
-        match state.ended(self.pipe.writer.other()) {
+        match state.end_result(self.pipe.writer.other()) {
             Some(ended) => Poll::Ready(ended),
             None => {
                 state.reader = Some(cx.waker().clone());
@@ -293,23 +293,23 @@ impl State {
     }
 
     /// Returns an error if the stream is no longer writable.
-    fn check(&self, writer: Side) -> Result<(), SendError> {
+    fn check_writable(&self, writer: Side) -> Result<(), SendError> {
         match (&self.end, self.stopped) {
             (WriteState::Open, None) => Ok(()),
             (WriteState::Open | WriteState::Fin, Some(code)) => Err(SendError::Stopped(code)),
-            (WriteState::Lost(closed), _) => Err(SendError::Lost(closed.seen_by(writer))),
+            (WriteState::Lost(closed), _) => Err(SendError::Lost(closed.cause_for(writer))),
             (WriteState::Fin, None) | (WriteState::Reset(_), _) => Err(SendError::Closed),
         }
     }
 
     /// Returns the result of reading past the last chunk, or `None` if the stream is still open.
-    fn ended(&self, reader: Side) -> Option<Result<(), RecvError>> {
+    fn end_result(&self, reader: Side) -> Option<Result<(), RecvError>> {
         match &self.end {
             WriteState::Open if self.stopped.is_some() => Some(Err(RecvError::Closed)),
             WriteState::Open => None,
             WriteState::Fin => Some(Ok(())),
             WriteState::Reset(code) => Some(Err(RecvError::Reset(*code))),
-            WriteState::Lost(closed) => Some(Err(RecvError::Lost(closed.seen_by(reader)))),
+            WriteState::Lost(closed) => Some(Err(RecvError::Lost(closed.cause_for(reader)))),
         }
     }
 }

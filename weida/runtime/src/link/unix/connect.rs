@@ -1,4 +1,5 @@
-//! Connects to a Unix socket and opens the control socket of a group.
+//! Connects to a Unix socket server and opens the control socket, the first of the group of sockets
+//! that forms one connection. See `docs/wire-protocol.md#local-transports`.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,7 +23,7 @@ use crate::shared::RuntimeShared;
 /// A control socket before HELLO, with the bytes already read from it.
 pub(crate) struct ControlSocket {
     pub(crate) socket: LazyUnixSocket,
-    pub(crate) early: Bytes,
+    pub(crate) read_ahead: Bytes,
 }
 
 /// Connects the control socket and reads the group token.
@@ -45,12 +46,12 @@ pub(crate) async fn dial(shared: &Arc<RuntimeShared>, addr: &UnixAddr) -> Result
     };
     let handshake = async {
         let peer = socket.principal()?;
-        let mut opening = Vec::new();
-        ConnectionPreface::Control.encode(&mut opening);
-        write_all(&socket, &opening).await?;
-        let mut early = Vec::with_capacity(128);
-        while early.len() < TOKEN_LEN {
-            match socket.try_read(&mut early) {
+        let mut preface = Vec::new();
+        ConnectionPreface::Control.encode(&mut preface);
+        write_all(&socket, &preface).await?;
+        let mut read_ahead = Vec::with_capacity(128);
+        while read_ahead.len() < TOKEN_LEN {
+            match socket.try_read(&mut read_ahead) {
                 Ok(0) => return Err(io::ErrorKind::ConnectionReset.into()),
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -59,14 +60,15 @@ pub(crate) async fn dial(shared: &Arc<RuntimeShared>, addr: &UnixAddr) -> Result
                 Err(error) => return Err(error),
             }
         }
-        let mut early = Bytes::from(early);
-        let token = early.split_to(TOKEN_LEN);
-        Ok((socket, peer, token, early))
+        let mut read_ahead = Bytes::from(read_ahead);
+        let token = read_ahead.split_to(TOKEN_LEN);
+        Ok((socket, peer, token, read_ahead))
     };
     let handshake = shared.exec.timeout(limit, handshake).await;
-    let (socket, peer, token, early) = match handshake {
+    let (socket, peer, token, read_ahead) = match handshake {
         Some(handshake) => handshake?,
-        // The server may be temporarily out of permits or descriptors, so this error is retryable.
+        // The server may temporarily be at its connection limit or out of file descriptors, so this
+        // error is retryable.
         None => {
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
@@ -82,7 +84,7 @@ pub(crate) async fn dial(shared: &Arc<RuntimeShared>, addr: &UnixAddr) -> Result
         reaping: AtomicBool::new(false),
         parking: OnceCell::new(),
     };
-    let control = ControlSocket { socket, early };
+    let control = ControlSocket { socket, read_ahead };
     Ok(SocketGroup::new(
         shared,
         role,

@@ -7,14 +7,15 @@
 //! ```
 //!
 //! Each socket carries one stream, and the sockets of one client form a *group*, which acts as a
-//! connection. A socket joins a group by presenting the token that the server issued. Its kernel
-//! credentials must match too, so the token alone grants nothing. See
+//! connection. A socket joins a group by sending a *preface* with the token that the server issued.
+//! Its kernel credentials must match too, so the token alone grants nothing. The server cannot
+//! connect to the client, so the client keeps spare ("parked") sockets open for it. See
 //! `docs/wire-protocol.md#local-transports`.
 
 mod acceptor;
 mod connect;
 mod group;
-mod opening;
+mod preface;
 mod recv;
 mod send;
 mod socket;
@@ -24,7 +25,7 @@ mod stream_socket;
 pub(crate) use acceptor::UnixAcceptor;
 pub(crate) use connect::{ControlSocket, dial, write_all};
 pub(crate) use group::{FlushRequest, GroupEvent, GroupRole, GroupTable, SocketGroup};
-pub(crate) use opening::{FIRST_READ_BYTES, read_opening, wait_for_opening};
+pub(crate) use preface::{FIRST_READ_BYTES, try_read_preface, wait_for_preface};
 pub(crate) use recv::UnixRecv;
 pub(crate) use send::UnixSend;
 pub(crate) use socket::{LazyUnixSocket, wait_for_hangup};

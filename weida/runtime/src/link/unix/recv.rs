@@ -35,15 +35,16 @@ const MIN_READ_BYTES: usize = 4 << 10;
 const MAX_READ_BYTES: usize = 64 << 10;
 
 /// Idle timeout while draining a rejected payload.
-const DRAIN_IDLE: Duration = Duration::from_secs(30);
+const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl UnixRecv {
-    /// Wraps a stream that the peer opened, with the bytes that followed its opening.
-    pub(super) fn accepted(stream: Arc<StreamSocket>, early: Bytes) -> Self {
+    /// Wraps a stream that the peer opened, with the bytes that were read after its connection
+    /// preface.
+    pub(super) fn accepted(stream: Arc<StreamSocket>, read_ahead: Bytes) -> Self {
         Self {
             stream: Some(stream),
             decoder: ChunkDecoder::new(),
-            input: early,
+            input: read_ahead,
             ready: Bytes::new(),
             end: None,
             read_size: MIN_READ_BYTES,
@@ -101,7 +102,7 @@ impl UnixRecv {
                 Ok(Some(ChunkEvent::Reset(code))) => self.set_end(Err(RecvError::Reset(code))),
                 Ok(None) => ready!(self.poll_read(cx)),
                 // Invalid framing is a failure, not the end of the payload.
-                Err(_) => self.fail_truncated(),
+                Err(_) => self.end_with_connection_error(),
             }
         }
     }
@@ -114,7 +115,7 @@ impl UnixRecv {
         let mut buf = Vec::with_capacity(self.read_size);
         loop {
             match stream.socket.try_read(&mut buf) {
-                Ok(0) => self.fail_truncated(),
+                Ok(0) => self.end_with_connection_error(),
                 Ok(read) => {
                     if read == self.read_size {
                         self.read_size = (self.read_size * 4).min(MAX_READ_BYTES);
@@ -125,21 +126,23 @@ impl UnixRecv {
                     if ready!(stream.socket.poll_read_ready(cx)).is_ok() {
                         continue;
                     }
-                    self.fail_truncated();
+                    self.end_with_connection_error();
                 }
-                Err(_) => self.fail_truncated(),
+                Err(_) => self.end_with_connection_error(),
             }
             return Poll::Ready(());
         }
     }
 
-    fn fail_truncated(&mut self) {
+    /// Ends the stream with a connection error after invalid framing, a failed read, or EOF without
+    /// FIN.
+    fn end_with_connection_error(&mut self) {
         let cause = self.stream.as_ref().map(|stream| stream.read_close_cause());
         self.set_end(Err(cause.map_or(RecvError::Closed, RecvError::Lost)));
     }
 
-    /// Records the end of the stream. The permit is kept until this half is dropped, because it may
-    /// still buffer data.
+    /// Records the end of the stream. The socket keeps counting against the stream limit until this
+    /// half is dropped, because this half may still buffer data.
     fn set_end(&mut self, end: Result<(), RecvError>) {
         self.input = Bytes::new();
         self.end = Some(end);
@@ -176,7 +179,7 @@ impl UnixRecv {
             // Discard data until the stream ends or stays idle for too long.
             loop {
                 let ready = poll_fn(|cx| rest.poll_ready(cx));
-                match exec.timeout(DRAIN_IDLE, ready).await {
+                match exec.timeout(DRAIN_IDLE_TIMEOUT, ready).await {
                     Some(Ok(true)) => rest.ready = Bytes::new(),
                     Some(Ok(false) | Err(_)) | None => return,
                 }
@@ -186,7 +189,7 @@ impl UnixRecv {
 
     /// Discards available data. Returns `Ready` at the end of the stream.
     fn discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        for _ in 0..INLINE_DISCARDS {
+        for _ in 0..MAX_INLINE_DISCARDS {
             match ready!(self.poll_ready(cx)) {
                 Ok(true) => self.ready = Bytes::new(),
                 Ok(false) | Err(_) => return Poll::Ready(()),
@@ -197,4 +200,4 @@ impl UnixRecv {
 }
 
 /// Number of reads discarded inline before a task takes over.
-const INLINE_DISCARDS: usize = 4;
+const MAX_INLINE_DISCARDS: usize = 4;

@@ -1,4 +1,5 @@
-//! The send half of a Unix socket stream, which adds the chunk framing.
+//! The send half of a Unix socket stream, which adds the chunk framing. See
+//! `docs/wire-protocol.md#local-transports`.
 
 use std::future::{Future, poll_fn};
 use std::io::{self, IoSlice};
@@ -15,10 +16,10 @@ use crate::link::halves::SendError;
 /// so a retained receipt holds no resources.
 pub(crate) struct UnixSend {
     stream: Option<Arc<StreamSocket>>,
-    /// Bytes accepted but not yet written: an opening, a chunk head, or the rest of a chunk. At
-    /// most [`COPY_BYTES`].
+    /// Bytes accepted but not yet written: the connection preface, a chunk header, or the rest of a
+    /// chunk. At most [`COPY_BYTES`].
     pending: Vec<u8>,
-    /// Payload bytes that the current chunk head announced and that are not written yet.
+    /// Payload bytes of the current chunk that are not written yet.
     chunk_remaining: usize,
     /// Whether this is a client's one-way stream, whose socket stays open until the server closes
     /// it.
@@ -34,19 +35,19 @@ pub(crate) struct UnixSend {
 /// (`unix_stream_sendmsg`), so a partial write rarely leaves bytes in `pending`.
 const COPY_BYTES: usize = 32 << 10;
 /// Maximum payload size of one chunk.
-const CHUNK_BYTES: usize = 1 << 30;
+const MAX_CHUNK_BYTES: usize = 1 << 30;
 /// Maximum number of payload buffers per vectored write.
-const SLICES: usize = 4;
+const MAX_SLICES: usize = 4;
 
 impl UnixSend {
-    /// Creates a stream that this side opens. The opening is sent with the first write.
-    pub(super) fn opening(
+    /// Creates a stream that this side opens. The connection preface is sent with the first write.
+    pub(super) fn with_preface(
         stream: Arc<StreamSocket>,
-        opening: &ConnectionPreface,
+        preface: &ConnectionPreface,
         awaits_server_close: bool,
     ) -> Self {
         let mut pending = Vec::with_capacity(32);
-        opening.encode(&mut pending);
+        preface.encode(&mut pending);
         Self {
             pending,
             awaits_server_close,
@@ -67,7 +68,7 @@ impl UnixSend {
         }
     }
 
-    fn closed(&self) -> SendError {
+    fn closed_error(&self) -> SendError {
         match &self.outcome {
             Some(Err(error)) => error.clone(),
             Some(Ok(())) | None => SendError::Closed,
@@ -81,7 +82,7 @@ impl UnixSend {
             if self.awaits_server_close && outcome.is_ok() {
                 self.unconfirmed = Arc::downgrade(&stream);
                 let group = stream.group().clone();
-                group.hold(stream);
+                group.keep_until_server_closes(stream);
             }
         }
         self.pending = Vec::new();
@@ -102,16 +103,16 @@ impl UnixSend {
         buf: &[u8],
     ) -> Poll<Result<usize, SendError>> {
         let Some(stream) = self.stream.clone() else {
-            return Poll::Ready(Err(self.closed()));
+            return Poll::Ready(Err(self.closed_error()));
         };
         if buf.is_empty() {
             return Poll::Ready(Ok(0));
         }
-        let is_open = self.chunk_remaining > 0;
-        if !is_open && self.pending.len() > COPY_BYTES / 2 {
+        let in_chunk = self.chunk_remaining > 0;
+        if !in_chunk && self.pending.len() > COPY_BYTES / 2 {
             ready!(self.poll_flush(&stream, cx))?;
         }
-        let capacity = if is_open {
+        let capacity = if in_chunk {
             self.chunk_remaining
         } else {
             COPY_BYTES - self.pending.len() - CHUNK_HEAD_LEN
@@ -119,7 +120,7 @@ impl UnixSend {
         let len = buf.len().min(capacity);
         let buf = &buf[..len];
         let before = self.pending.len();
-        if !is_open {
+        if !in_chunk {
             self.pending.extend_from_slice(&chunk_head(len as u32));
         }
         loop {
@@ -128,8 +129,8 @@ impl UnixSend {
                 Ok(written) => {
                     let from_buf = written.saturating_sub(self.pending.len());
                     self.pending.drain(..written.min(self.pending.len()));
-                    if !is_open {
-                        // The chunk head is committed, so buffer the rest of the chunk.
+                    if !in_chunk {
+                        // The chunk header is committed, so buffer the rest of the chunk.
                         self.pending.extend_from_slice(&buf[from_buf..]);
                         return Poll::Ready(Ok(len));
                     }
@@ -145,8 +146,8 @@ impl UnixSend {
                             return Poll::Ready(Err(self.end_with_error(&stream)));
                         }
                         Poll::Pending => {
-                            if !is_open {
-                                // Undo the chunk head, because the next call may pass a different
+                            if !in_chunk {
+                                // Undo the chunk header, because the next call may pass a different
                                 // buffer.
                                 self.pending.truncate(before);
                             }
@@ -197,23 +198,23 @@ impl UnixSend {
         last: bool,
     ) -> Poll<Result<(), SendError>> {
         let Some(stream) = self.stream.clone() else {
-            return Poll::Ready(Err(self.closed()));
+            return Poll::Ready(Err(self.closed_error()));
         };
         let mut fin = &FIN[usize::from(!last)..];
         loop {
             let remaining: usize = chunks.iter().map(Bytes::len).sum();
             if self.chunk_remaining == 0 && remaining > 0 {
-                self.chunk_remaining = remaining.min(CHUNK_BYTES);
+                self.chunk_remaining = remaining.min(MAX_CHUNK_BYTES);
                 self.pending
                     .extend_from_slice(&chunk_head(self.chunk_remaining as u32));
             }
             let written = {
-                let mut slices = [IoSlice::new(&[]); SLICES + 2];
+                let mut slices = [IoSlice::new(&[]); MAX_SLICES + 2];
                 let mut used = 1;
                 slices[0] = IoSlice::new(&self.pending);
                 let mut chunk_remaining = self.chunk_remaining;
                 for chunk in chunks.iter().filter(|chunk| !chunk.is_empty()) {
-                    if chunk_remaining == 0 || used > SLICES {
+                    if chunk_remaining == 0 || used > MAX_SLICES {
                         break;
                     }
                     let part = &chunk[..chunk.len().min(chunk_remaining)];
@@ -260,7 +261,7 @@ impl UnixSend {
             return match &self.outcome {
                 // `write_last` has already written the FIN.
                 Some(Ok(())) => Ok(()),
-                _ => Err(self.closed()),
+                _ => Err(self.closed_error()),
             };
         };
         if self.chunk_remaining > 0 {
@@ -307,7 +308,7 @@ impl UnixSend {
     /// always closes the socket, which the reader also treats as a failure.
     pub(crate) fn reset(&mut self, code: u64) {
         if let Some(stream) = self.stream.clone() {
-            // Skip the RESET if not even the opening has been sent.
+            // Skip the RESET if the connection preface (first byte 2) has not been sent yet.
             let unsent = self.awaits_server_close && self.pending.first() == Some(&2);
             if self.chunk_remaining == 0 && !unsent {
                 self.pending.extend_from_slice(&reset(code));

@@ -50,7 +50,7 @@ impl LazyUnixSocket {
     /// Returns the peer's credentials at the time of connecting (`SO_PEERCRED`).
     pub(crate) fn principal(&self) -> io::Result<LocalPrincipal> {
         // The PID is 0 if the peer is in another PID namespace.
-        let cred = self.call(|fd| Ok(getsockopt(&fd, sockopt::PeerCredentials)?))?;
+        let cred = self.with_fd(|fd| Ok(getsockopt(&fd, sockopt::PeerCredentials)?))?;
         Ok(LocalPrincipal {
             uid: cred.uid(),
             gid: cred.gid(),
@@ -93,13 +93,13 @@ impl LazyUnixSocket {
 
     /// Shuts down the write direction.
     pub(crate) fn shut_down_writing(&self) -> io::Result<()> {
-        self.call(|fd| SockRef::from(&fd).shutdown(std::net::Shutdown::Write))
+        self.with_fd(|fd| SockRef::from(&fd).shutdown(std::net::Shutdown::Write))
     }
 
     /// Shuts down both directions, which wakes all readers and writers at both ends.
     pub(super) fn shut_down(&self) {
         // This fails only if the peer has already disconnected.
-        drop(self.call(|fd| SockRef::from(&fd).shutdown(std::net::Shutdown::Both)));
+        drop(self.with_fd(|fd| SockRef::from(&fd).shutdown(std::net::Shutdown::Both)));
     }
 
     /// Returns whether the peer has closed both directions.
@@ -114,7 +114,7 @@ impl LazyUnixSocket {
 
     /// Polls without waiting and returns whether any of `flags` is set.
     fn has_events(&self, flags: PollFlags) -> bool {
-        let polled_events = self.call(|fd| {
+        let polled_events = self.with_fd(|fd| {
             let mut polled = [PollFd::from_borrowed_fd(fd, flags)];
             rustix::event::poll(&mut polled, Some(&Timespec::default()))?;
             Ok(polled[0].revents())
@@ -128,7 +128,7 @@ impl LazyUnixSocket {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
-    pub(super) async fn read_closed(&self) {
+    pub(super) async fn wait_for_read_closed(&self) {
         loop {
             match self.ready(Interest::READABLE).await {
                 Ok(ready) if !ready.is_read_closed() => self.clear_readiness(Interest::READABLE),
@@ -165,12 +165,12 @@ impl LazyUnixSocket {
         self.ready(Interest::WRITABLE).await.map(drop)
     }
 
-    /// Polling version of [`Socket::readable`].
+    /// Polling version of [`LazyUnixSocket::readable`].
     pub(super) fn poll_read_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.registered()?.poll_read_ready(cx)
     }
 
-    /// Polling version of [`Socket::writable`].
+    /// Polling version of [`LazyUnixSocket::writable`].
     pub(super) fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.registered()?.poll_write_ready(cx)
     }
@@ -188,12 +188,12 @@ impl LazyUnixSocket {
     ) -> io::Result<R> {
         match self.registered.get() {
             Some(stream) => stream.try_io(interest, || call(stream.as_fd())),
-            None => self.call(call),
+            None => self.with_fd(call),
         }
     }
 
     /// Runs `call` on the descriptor without affecting readiness.
-    fn call<R>(&self, call: impl FnOnce(BorrowedFd<'_>) -> io::Result<R>) -> io::Result<R> {
+    fn with_fd<R>(&self, call: impl FnOnce(BorrowedFd<'_>) -> io::Result<R>) -> io::Result<R> {
         if let Some(stream) = self.registered.get() {
             return call(stream.as_fd());
         }

@@ -1,4 +1,5 @@
-//! The socket that carries one stream of a group.
+//! The Unix socket that carries one stream of a socket group (the sockets that form one
+//! connection).
 
 use std::io;
 use std::pin::pin;
@@ -13,7 +14,7 @@ use crate::link::CloseCause;
 use crate::link::halves::SendError;
 
 /// A socket shared by the two halves of one stream. Dropping the last half closes it and releases
-/// its permit.
+/// its share of the stream limit.
 pub(crate) struct StreamSocket {
     pub(super) socket: LazyUnixSocket,
     group: SocketGroup,
@@ -37,7 +38,7 @@ impl StreamSocket {
             changed: Notify::new(),
             _permit: permit,
         });
-        group.adopt(&stream);
+        group.register_socket(&stream);
         stream
     }
 
@@ -58,7 +59,7 @@ impl StreamSocket {
 
     /// Waits until the kernel has accepted all data of the send half, or the stream has failed.
     pub(super) async fn acknowledged(self: Arc<Self>) -> Result<(), SendError> {
-        let mut hung_up = pin!(hung_up(&self));
+        let mut hung_up = pin!(wait_until_hung_up(&self));
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
@@ -94,7 +95,7 @@ impl StreamSocket {
 /// # Cancel safety
 ///
 /// This function is cancel safe.
-async fn hung_up(stream: &StreamSocket) {
+async fn wait_until_hung_up(stream: &StreamSocket) {
     let socket = &stream.socket;
     loop {
         let Ok(()) = socket.readable().await else {

@@ -1,4 +1,5 @@
-//! Accepts Unix sockets and assigns each to its group. See
+//! Accepts Unix sockets and assigns each to its group, the set of sockets that forms one client's
+//! connection. The first bytes of a socket, its *preface*, identify the group. See
 //! `docs/wire-protocol.md#local-transports`.
 
 use std::collections::VecDeque;
@@ -20,12 +21,12 @@ use crate::exec::{TaskScope, poll_once};
 use crate::link::Link;
 use crate::link::unix::{
     BACKLOG, ControlSocket, FIRST_READ_BYTES, FlushRequest, GroupEvent, GroupRole, LazyUnixSocket,
-    SocketGroup, UnixAcceptor, read_opening, wait_for_opening,
+    SocketGroup, UnixAcceptor, try_read_preface, wait_for_preface,
 };
 use crate::listener::accept_backoff::AcceptBackoff;
 
-/// Maximum number of sockets per group that wait for its full inbox, and of additional waiting
-/// sockets across all groups. Beyond that, sockets stay in the kernel's backlog.
+/// Maximum number of sockets per group that wait because the group's inbox is full. The same number
+/// again is shared among all groups. Beyond that, sockets stay in the kernel's backlog.
 const MAX_WAITING: usize = 256;
 
 /// Maximum time to wait for file descriptors when accepting the last streams of a disconnected
@@ -88,8 +89,8 @@ pub(super) async fn accept(
 /// State of the accept loop for sockets that are not assigned to a group yet.
 struct SocketRouter {
     inner: Arc<UnixBindingInner>,
-    /// Sockets whose opening bytes have not arrived. At the limit the oldest is closed, so that
-    /// idle sockets cannot lock out other clients.
+    /// Sockets whose preface has not arrived. At the limit the oldest is closed, so that idle
+    /// sockets cannot lock out other clients.
     pending: VecDeque<PendingSocket>,
     max_pending: usize,
     /// Shared capacity for groups that exceed their own limit of waiting sockets.
@@ -98,7 +99,7 @@ struct SocketRouter {
     first_read: Vec<u8>,
 }
 
-/// A socket whose opening bytes are being read by a separate task.
+/// A socket whose preface is being read by a separate task.
 struct PendingSocket {
     /// Dropping this closes the socket.
     _keep_open: oneshot::Sender<()>,
@@ -107,7 +108,7 @@ struct PendingSocket {
 }
 
 impl SocketRouter {
-    /// Returns completion tokens for the sockets whose opening bytes are being read.
+    /// Returns completion tokens for the sockets whose preface is being read.
     fn pending_tokens(&self) -> Vec<CancellationToken> {
         let pending = self.pending.iter();
         pending.map(|socket| socket.done.clone()).collect()
@@ -148,18 +149,20 @@ impl SocketRouter {
         }
     }
 
-    /// Handles an accepted socket. Its opening bytes have usually arrived already.
+    /// Handles an accepted socket. Its preface has usually arrived already.
     fn handle_socket(&mut self, socket: LazyUnixSocket, scope: &mut TaskScope) {
         let Ok(peer) = socket.principal() else {
             return;
         };
         self.first_read.clear();
-        match read_opening(&socket, &mut self.first_read) {
-            Ok(Some((opening, early))) => return self.admit(opening, socket, early, peer, scope),
+        match try_read_preface(&socket, &mut self.first_read) {
+            Ok(Some((preface, read_ahead))) => {
+                return self.admit(preface, socket, read_ahead, peer, scope);
+            }
             Ok(None) => {}
             Err(()) => return,
         }
-        let early = self.first_read.clone();
+        let read_ahead = self.first_read.clone();
         self.pending.retain(|socket| !socket.done.is_cancelled());
         if self.pending.len() >= self.max_pending {
             tracing::debug!("handshake limit reached; closed the oldest idle local connection");
@@ -177,17 +180,19 @@ impl SocketRouter {
         scope.spawn(async move {
             let shared = Arc::clone(&inner.shared);
             let limit = shared.config.limits.hello_timeout();
-            let opened = shared.exec.timeout(limit, wait_for_opening(&socket, early));
+            let opened = shared
+                .exec
+                .timeout(limit, wait_for_preface(&socket, read_ahead));
             let opened = tokio::select! {
                 biased;
                 _ = evicted => None,
                 opened = opened => opened.flatten(),
             };
-            if let Some((opening, early)) = opened {
+            if let Some((preface, read_ahead)) = opened {
                 // A new peer belongs to no existing group, so no flush needs to wait for it.
                 let done_guard =
-                    (!matches!(opening, ConnectionPreface::Control)).then_some(done_guard);
-                route(inner, opening, socket, early, peer, &waiting).await;
+                    (!matches!(preface, ConnectionPreface::Control)).then_some(done_guard);
+                route(inner, preface, socket, read_ahead, peer, &waiting).await;
                 drop(done_guard);
             }
         });
@@ -195,16 +200,16 @@ impl SocketRouter {
 
     fn admit(
         &self,
-        opening: ConnectionPreface,
+        preface: ConnectionPreface,
         socket: LazyUnixSocket,
-        early: Bytes,
+        read_ahead: Bytes,
         peer: LocalPrincipal,
         scope: &mut TaskScope,
     ) {
         let inner = Arc::clone(&self.inner);
         let waiting = Arc::clone(&self.waiting);
         let mut routed = Box::pin(async move {
-            route(inner, opening, socket, early, peer, &waiting).await;
+            route(inner, preface, socket, read_ahead, peer, &waiting).await;
         });
         // Routing almost always completes immediately and needs no task.
         if poll_once(routed.as_mut()).is_pending() {
@@ -216,16 +221,16 @@ impl SocketRouter {
 /// Passes a socket to its group, or closes it if there is no such group.
 async fn route(
     inner: Arc<UnixBindingInner>,
-    opening: ConnectionPreface,
+    preface: ConnectionPreface,
     socket: LazyUnixSocket,
-    early: Bytes,
+    read_ahead: Bytes,
     peer: LocalPrincipal,
     waiting: &Arc<Semaphore>,
 ) {
-    match opening {
+    match preface {
         ConnectionPreface::Control => {
             if !inner.shared.is_draining() {
-                accept_peer(inner, socket, early, peer).await;
+                accept_peer(inner, socket, read_ahead, peer).await;
             }
         }
         ConnectionPreface::Reverse(token) => {
@@ -237,14 +242,17 @@ async fn route(
             let Some(group) = inner.groups.find(&token, &peer) else {
                 return;
             };
-            let full = match group.inbox().try_send(GroupEvent::Stream(socket, early)) {
-                Err(mpsc::error::TrySendError::Full(full)) => full,
+            let event = match group
+                .inbox()
+                .try_send(GroupEvent::Stream(socket, read_ahead))
+            {
+                Err(mpsc::error::TrySendError::Full(event)) => event,
                 Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => return,
             };
-            // Never close the socket because the inbox is full: its sender may already have the
-            // receipt.
-            let own = group.try_count_waiting(MAX_WAITING);
-            let _shared = match &own {
+            // Never close the socket because the inbox is full: its sender may already consider the
+            // message delivered.
+            let group_guard = group.try_count_waiting(MAX_WAITING);
+            let _shared_permit = match &group_guard {
                 Some(_) => None,
                 // The accept loop has checked the capacity. Sockets that lose the race proceed
                 // without a permit, because waiting here could queue them behind their peer's
@@ -254,7 +262,7 @@ async fn route(
             tokio::select! {
                 biased;
                 _ = group.closed() => {}
-                _ = group.inbox().send(full) => {}
+                _ = group.inbox().send(event) => {}
             }
         }
     }
@@ -281,7 +289,7 @@ async fn acquire_connection_permit(
 async fn accept_peer(
     inner: Arc<UnixBindingInner>,
     socket: LazyUnixSocket,
-    early: Bytes,
+    read_ahead: Bytes,
     peer: LocalPrincipal,
 ) {
     let shared = &inner.shared;
@@ -295,7 +303,7 @@ async fn accept_peer(
         parked: Mutex::default(),
         flush_requests: inner.flush_requests.clone(),
     };
-    let control = ControlSocket { socket, early };
+    let control = ControlSocket { socket, read_ahead };
     let group = SocketGroup::new(shared, role, token, peer, control);
     // Register the group before sending its token, so that every socket with that token finds it.
     inner.groups.insert(&group);
@@ -305,7 +313,7 @@ async fn accept_peer(
         .connections
         .start(Link::Unix(group), auth, table, None);
     shared.tasks.spawn(async move {
-        connection.fully_delivered().await;
+        connection.wait_until_delivered().await;
         drop(permit);
     });
 }

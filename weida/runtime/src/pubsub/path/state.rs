@@ -1,4 +1,5 @@
-//! The locked state of a path: subscribers, filters and sequence numbers.
+//! The mutex-protected state of a pub/sub path: subscribers ("members"), their filters, and
+//! sequence numbers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,9 +32,9 @@ pub(super) struct PathState {
     /// a callback.
     pub(super) hook_epoch: u64,
     /// Incremented per publish, to visit each member only once.
-    pub(super) round: u64,
+    pub(super) match_round: u64,
     /// The members that match the current publish. Reused to avoid allocations.
-    pub(super) hits: Vec<u32>,
+    pub(super) matched_members: Vec<u32>,
     /// Next sequence number per topic. Set only with an ordering guarantee.
     pub(super) numbers: Option<SequenceCounters>,
 }
@@ -46,7 +47,9 @@ pub(super) struct PathMember {
     pub(super) max_header_bytes: u64,
     /// The subscriber's filters.
     pub(super) filters: HashMap<Filter, Subscription>,
-    pub(super) round: u64,
+    /// The last `PathState::match_round` in which one of this member's filters matched.
+    pub(super) match_round: u64,
+    /// Whether all filters that matched in that round are declined.
     pub(super) declined: bool,
 }
 
@@ -69,8 +72,8 @@ impl PathState {
             publishers: 0,
             hook: None,
             hook_epoch: 0,
-            round: 0,
-            hits: Vec::new(),
+            match_round: 0,
+            matched_members: Vec::new(),
             numbers: uses_sequence_numbers(guarantees)
                 .then(|| SequenceCounters::new(limits.max_sequence_scopes)),
         }
@@ -91,7 +94,7 @@ impl PathState {
                 .negotiated()
                 .map_or(0, |negotiated| negotiated.send_max_header_bytes),
             filters: HashMap::new(),
-            round: 0,
+            match_round: 0,
             declined: false,
         };
         let index = match self.free.pop() {
@@ -128,7 +131,7 @@ impl PathState {
     }
 
     /// Installs `hook` and sets all filters to `declined`.
-    pub(super) fn install(&mut self, hook: Option<Arc<AdmissionHook>>, declined: bool) {
+    pub(super) fn set_hook(&mut self, hook: Option<Arc<AdmissionHook>>, declined: bool) {
         // Epochs are unique per process, because a path can be removed and created again.
         static EPOCH: AtomicU64 = AtomicU64::new(1);
         self.hook_epoch = match &hook {
@@ -144,29 +147,33 @@ impl PathState {
         }
     }
 
-    /// Fills `hits` with the members that have a matching filter, without duplicates. A member is
-    /// declined only if all its matching filters are.
+    /// Fills `matched_members` with the members that have a matching filter, without duplicates. A
+    /// member is declined only if all its matching filters are.
     pub(super) fn find_matches(&mut self, topic: &str) {
-        self.round += 1;
-        self.hits.clear();
-        let (round, hits, members) = (self.round, &mut self.hits, &mut self.members);
+        self.match_round += 1;
+        self.matched_members.clear();
+        let (match_round, matched_members, members) = (
+            self.match_round,
+            &mut self.matched_members,
+            &mut self.members,
+        );
         self.index.visit(topic, |entry| {
             let Some(member) = &mut members[entry.member as usize] else {
                 return;
             };
-            if member.round == round {
+            if member.match_round == match_round {
                 member.declined &= entry.declined;
                 return;
             }
-            member.round = round;
+            member.match_round = match_round;
             member.declined = entry.declined;
-            hits.push(entry.member);
+            matched_members.push(entry.member);
         });
     }
 
     /// Allocates the next sequence number of `topic` if the path has any subscriber, even if none
     /// matches. Numbering happens before fan-out, so a dropped copy appears as a gap.
-    pub(super) fn take_number(&mut self, topic: &str) -> Option<u64> {
+    pub(super) fn allocate_sequence_number(&mut self, topic: &str) -> Option<u64> {
         let numbers = self.numbers.as_mut()?;
         if self.by_connection.is_empty() {
             return None;
@@ -175,7 +182,7 @@ impl PathState {
     }
 
     /// Returns `number` to the counter after its message was rejected.
-    pub(super) fn return_number(&mut self, topic: &str, number: Option<u64>) {
+    pub(super) fn release_sequence_number(&mut self, topic: &str, number: Option<u64>) {
         if let (Some(numbers), Some(number)) = (&mut self.numbers, number) {
             numbers.release(topic, number);
         }

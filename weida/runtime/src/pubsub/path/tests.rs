@@ -26,11 +26,11 @@ fn path(ordering: OrderingMode, max_sequence_scopes: usize) -> Arc<PathSubscript
 fn numbers_are_tracked_only_with_an_ordering_guarantee() {
     let core = path(OrderingMode::None, 1024);
     for topic in ["a", "b", "a"] {
-        assert_eq!(core.state.lock().take_number(topic), None);
+        assert_eq!(core.state.lock().allocate_sequence_number(topic), None);
     }
     assert!(core.state.lock().numbers.is_none());
     let ordered = path(OrderingMode::PerProducerDetect, 1024);
-    let numbers = ["a", "b", "a"].map(|topic| ordered.state.lock().take_number(topic));
+    let numbers = ["a", "b", "a"].map(|topic| ordered.state.lock().allocate_sequence_number(topic));
     assert_eq!(numbers, [Some(0), Some(0), Some(1)]);
 }
 
@@ -38,10 +38,13 @@ fn numbers_are_tracked_only_with_an_ordering_guarantee() {
 fn topics_beyond_the_limit_are_not_numbered() {
     let ordered = path(OrderingMode::PerProducerDetect, 16);
     for n in 0..10_000_u32 {
-        let number = ordered.state.lock().take_number(&n.to_string());
+        let number = ordered
+            .state
+            .lock()
+            .allocate_sequence_number(&n.to_string());
         assert_eq!(number, (n < 16).then_some(0), "{n}");
     }
     let mut state = ordered.state.lock();
-    assert_eq!(state.take_number("15"), Some(1));
+    assert_eq!(state.allocate_sequence_number("15"), Some(1));
     assert_eq!(state.numbers.as_ref().map(SequenceCounters::len), Some(16));
 }

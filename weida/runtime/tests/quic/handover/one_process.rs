@@ -1,4 +1,5 @@
-//! Handover between two runtimes in one process.
+//! Tests of handing a bound UDP socket from one runtime to its successor in the same process. The
+//! successor closes the old connections with `take_over`, and clients reconnect immediately.
 
 use std::time::Duration;
 
@@ -39,14 +40,14 @@ pub(crate) async fn next_reconnect(events: &mut PeerEvents) -> (LossCause, Durat
     (cause, delay)
 }
 
-async fn connected(runtime: &Runtime, url: &str) -> (Requester, PeerEvents) {
+async fn connect_requester(runtime: &Runtime, url: &str) -> (Requester, PeerEvents) {
     let requester = runtime.requester(Trust::by_address());
     with_timeout(requester.connect(url)).await.unwrap();
     let events = requester.events();
     (requester, events)
 }
 
-async fn serve(
+async fn start_successor(
     handoff: Handoff,
     identity: &Identity,
 ) -> (Listener, weida::Binding, Vec<u8>, Runtime) {
@@ -75,8 +76,8 @@ async fn clients_reconnect_to_the_successor_immediately() {
         ..RuntimeConfig::default()
     })
     .unwrap();
-    let (one, mut one_events) = connected(&runtime, &server.url("/x")).await;
-    let (two, mut two_events) = connected(&runtime, &server.url("/y")).await;
+    let (one, mut one_events) = connect_requester(&runtime, &server.url("/x")).await;
+    let (two, mut two_events) = connect_requester(&runtime, &server.url("/y")).await;
     let (body, ()) = tokio::join!(request_once(&one), reply_once(&old, b"old"));
     assert_eq!(body, b"old");
 
@@ -84,7 +85,7 @@ async fn clients_reconnect_to_the_successor_immediately() {
     assert_eq!(handoff.held(), 2);
     // The clients have not been notified yet.
     assert_eq!((one.peer_count(), two.peer_count()), (1, 1));
-    let (listener, binding, state, _successor) = serve(handoff, &server.identity).await;
+    let (listener, binding, state, _successor) = start_successor(handoff, &server.identity).await;
     let new = listener.replier("/x").unwrap();
     let newer = listener.replier("/y").unwrap();
     assert_eq!(with_timeout(binding.take_over(&state)).await.unwrap(), 2);
@@ -114,7 +115,7 @@ async fn no_client_is_rejected_during_the_handover() {
     let _old = server.listener.replier("/x").unwrap();
     let url = server.url("/x");
     let (early, late) = (client(), client());
-    let (one, mut events) = connected(&early, &url).await;
+    let (one, mut events) = connect_requester(&early, &url).await;
     let handoff = with_timeout(server.binding.hand_over()).await;
 
     let two = late.requester(Trust::by_address());
@@ -124,7 +125,7 @@ async fn no_client_is_rejected_during_the_handover() {
         stays_pending(&mut dial).await,
         "no runtime is reading the socket"
     );
-    let (listener, binding, state, _successor) = serve(handoff, &server.identity).await;
+    let (listener, binding, state, _successor) = start_successor(handoff, &server.identity).await;
     let new = listener.replier("/x").unwrap();
     with_timeout(dial).await.unwrap();
     // The successor ignores the old connection until `take_over`.
@@ -154,11 +155,12 @@ async fn no_client_is_rejected_during_the_handover() {
 async fn lost_close_is_detected_by_stateless_reset() {
     let server = Server::start().await;
     let runtime = client();
-    let (one, mut events) = connected(&runtime, &server.url("/x")).await;
+    let (one, mut events) = connect_requester(&runtime, &server.url("/x")).await;
     let handoff = with_timeout(server.binding.hand_over()).await;
-    let (listener, binding, state, _successor) = serve(handoff, &server.identity).await;
+    let (listener, binding, state, _successor) = start_successor(handoff, &server.identity).await;
     let new = listener.replier("/x").unwrap();
-    // The header alone is a handover state without connections.
+    // The first 12 bytes are the state's header. On their own they form a valid state that lists no
+    // connections.
     let empty_state = &state[..12];
     assert_eq!(
         with_timeout(binding.take_over(empty_state)).await.unwrap(),

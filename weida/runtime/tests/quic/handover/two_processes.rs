@@ -1,4 +1,5 @@
-//! Handover between two processes, with the socket inherited as a file descriptor.
+//! Tests of handing a bound UDP socket to a successor process, which inherits it as a file
+//! descriptor.
 
 use std::io::Write as _;
 use std::net::UdpSocket;

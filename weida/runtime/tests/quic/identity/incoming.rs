@@ -8,14 +8,14 @@ use weida::{
 use crate::common::raw::RawServer;
 use crate::common::{loopback, with_timeout};
 use crate::pubsub::fixture::Fixture;
-use crate::pubsub::raw::{RawPeer, head};
+use crate::pubsub::raw::{RawPeer, frame_with_header};
 
 async fn server_with_client_auth(identity: &Identity, trust: impl Into<ClientTrust>) -> Fixture {
     let tls = ServerTls::new(identity.clone()).require_client(trust);
     Fixture::bind(Limits::default(), tls, identity.clone(), loopback()).await
 }
 
-fn key(meta: &IncomingMeta) -> Option<Fingerprint> {
+fn peer_key_of(meta: &IncomingMeta) -> Option<Fingerprint> {
     meta.peer.as_ref().and_then(PeerIdentity::key)
 }
 
@@ -33,10 +33,22 @@ async fn identity_comes_from_the_transport_not_from_headers() {
     forged.extend(victim_text.as_bytes());
     forged.extend(b"\x07\x58\x20");
     forged.extend(victim.as_bytes());
-    raw.send_frame(&[head(1, b"\xA1\x00\x62/p"), victim_text.clone().into_bytes()].concat())
-        .await;
-    raw.send_frame(&[head(1, &forged), victim_text.clone().into_bytes()].concat())
-        .await;
+    raw.send_frame(
+        &[
+            frame_with_header(1, b"\xA1\x00\x62/p"),
+            victim_text.clone().into_bytes(),
+        ]
+        .concat(),
+    )
+    .await;
+    raw.send_frame(
+        &[
+            frame_with_header(1, &forged),
+            victim_text.clone().into_bytes(),
+        ]
+        .concat(),
+    )
+    .await;
     for _ in 0..2 {
         let transfer = with_timeout(puller.recv()).await.unwrap();
         assert_eq!(transfer.meta().peer, None);
@@ -62,7 +74,10 @@ async fn identity_comes_from_the_transport_not_from_headers() {
         .with_topic(victim_text.as_str());
     with_timeout(pusher.send_with(spoofed, b"x")).await.unwrap();
     let transfer = with_timeout(puller.recv()).await.unwrap();
-    assert_eq!(key(transfer.meta()), Some(client.fingerprint().unwrap()));
+    assert_eq!(
+        peer_key_of(transfer.meta()),
+        Some(client.fingerprint().unwrap())
+    );
 }
 
 #[tokio::test]
@@ -73,7 +88,7 @@ async fn producer_id_must_be_32_bytes() {
         let mut header = b"\xA2\x00\x62/p\x07\x58".to_vec();
         header.push(u8::try_from(len).unwrap());
         header.resize(header.len() + len, 7);
-        head(1, &header)
+        frame_with_header(1, &header)
     };
     for len in [31, 33] {
         let raw = RawPeer::dial(fixture.addr()).await;
@@ -81,7 +96,10 @@ async fn producer_id_must_be_32_bytes() {
         with_timeout(puller.recv()).await.unwrap();
         raw.assert_open();
         raw.send_frame(&producer(len)).await;
-        assert_eq!(raw.closed().await.0, weida::codes::PROTOCOL_VIOLATION);
+        assert_eq!(
+            raw.wait_for_close().await.0,
+            weida::codes::PROTOCOL_VIOLATION
+        );
     }
 }
 
@@ -130,7 +148,10 @@ async fn peer_and_chain_are_set_for_authenticated_clients() {
             .unwrap();
         let serve = async {
             let request = replier.accept().await.unwrap();
-            let (peer_key, chain) = (key(request.meta()), request.meta().peer_chain.clone());
+            let (peer_key, chain) = (
+                peer_key_of(request.meta()),
+                request.meta().peer_chain.clone(),
+            );
             match &trust {
                 None => assert_eq!((peer_key, chain), (None, None)),
                 Some(_) => {
@@ -145,7 +166,7 @@ async fn peer_and_chain_are_set_for_authenticated_clients() {
             with_timeout(async { tokio::join!(requester.request(b"?"), serve) }).await;
         // The requester also gets the server's identity and chain.
         let reply = reply.unwrap();
-        assert_eq!(key(reply.meta()), Some(fixture.key));
+        assert_eq!(peer_key_of(reply.meta()), Some(fixture.key));
         assert!(reply.meta().peer_chain.is_some());
     }
 }
@@ -159,7 +180,7 @@ async fn rejected_peer_is_rejected_again_after_reconnecting() {
     let mut serving = tokio::task::JoinSet::new();
     serving.spawn(async move {
         while let Ok(request) = replier.accept().await {
-            if key(request.meta()) == Some(denied) {
+            if peer_key_of(request.meta()) == Some(denied) {
                 request.refuse(weida::ErrorCode::Rejected).await;
             } else {
                 let reply = request.reply(TransferMeta::default()).await.unwrap();

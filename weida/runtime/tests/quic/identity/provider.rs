@@ -6,7 +6,7 @@ use weida::{Runtime, RuntimeConfig, TransferMeta, Trust};
 use crate::common::{Server, with_timeout};
 
 /// Performs one request between two runtimes.
-async fn exchange() {
+async fn request_once() {
     let server = Server::start().await;
     let replier = server.listener.replier("/x").unwrap();
     let client = Runtime::new(RuntimeConfig::default()).unwrap();
@@ -30,10 +30,10 @@ async fn default_crypto_provider_is_neither_used_nor_installed() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    exchange().await;
+    request_once().await;
     assert!(
         CryptoProvider::get_default().is_none(),
-        "the library installed one"
+        "the library installed a default provider"
     );
     let unusable = CryptoProvider {
         cipher_suites: Vec::new(),
@@ -47,5 +47,5 @@ async fn default_crypto_provider_is_neither_used_nor_installed() {
         default.with_safe_default_protocol_versions().is_err(),
         "the installed default is unusable"
     );
-    exchange().await;
+    request_once().await;
 }

@@ -1,4 +1,5 @@
-//! Tests that a radio admits dishes by their authenticated key.
+//! Tests that a radio (the sender of live segments) admits dishes (its receivers) by the key they
+//! authenticated with. See `docs/wire-protocol.md#segments`.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,7 +11,7 @@ use weida::{
 use crate::common::{eventually, loopback, with_timeout};
 use crate::pubsub::fixture::Fixture;
 
-async fn dish(fixture: &Fixture, identity: &Identity) -> (Runtime, Dish) {
+async fn connect_dish(fixture: &Fixture, identity: &Identity) -> (Runtime, Dish) {
     let runtime = fixture.client();
     let tls = ClientTls::new(Trust::by_address()).with_identity(identity.clone());
     let dish = runtime.dish(tls);
@@ -26,7 +27,7 @@ async fn dish(fixture: &Fixture, identity: &Identity) -> (Runtime, Dish) {
 }
 
 /// Sends a segment on `topic` and returns the number of recipients.
-fn recipients(radio: &Radio, topic: &str) -> usize {
+fn send_segment(radio: &Radio, topic: &str) -> usize {
     let segment = radio.segment(topic, SegmentTerms::default()).unwrap();
     segment.finish()
 }
@@ -57,15 +58,15 @@ async fn radio_admits_and_evicts_by_authenticated_key() {
         log.lock().unwrap().push((peer, join.filter.to_owned()));
         admitted
     });
-    let (_a, to_alice) = dish(&fixture, &alice).await;
-    let (_b, to_bob) = dish(&fixture, &bob).await;
+    let (_a, to_alice) = connect_dish(&fixture, &alice).await;
+    let (_b, to_bob) = connect_dish(&fixture, &bob).await;
     eventually(|| joins.lock().unwrap().len() == 4).await;
     eventually(|| radio.dish_count() == 2).await;
     let peer_of = |identity: &Identity| -> PeerIdentity {
         let key = identity.fingerprint().unwrap();
         let joins = joins.lock().unwrap();
-        let mut theirs = joins.iter().filter(|(peer, _)| peer.key() == Some(key));
-        let (first, second) = (theirs.next().unwrap(), theirs.next().unwrap());
+        let mut peer_joins = joins.iter().filter(|(peer, _)| peer.key() == Some(key));
+        let (first, second) = (peer_joins.next().unwrap(), peer_joins.next().unwrap());
         let mut filters = [&*first.1, &*second.1];
         filters.sort_unstable();
         assert_eq!(filters, ["open", "secret"]);
@@ -73,20 +74,20 @@ async fn radio_admits_and_evicts_by_authenticated_key() {
     };
     let (alice, bob) = (peer_of(&alice), peer_of(&bob));
 
-    eventually(|| recipients(&radio, "secret") == 1).await;
+    eventually(|| send_segment(&radio, "secret") == 1).await;
     assert_eq!(next_topic(&to_alice).await, "secret");
     // Bob's rejected join was never recorded, so there is nothing to evict.
     assert_eq!(radio.evict(&bob, "secret"), 0);
-    assert_eq!(recipients(&radio, "open"), 2);
+    assert_eq!(send_segment(&radio, "open"), 2);
     assert_eq!(next_topic(&to_bob).await, "open");
 
     assert_eq!(radio.evict(&alice, "open"), 1);
     assert_eq!(
-        (recipients(&radio, "open"), recipients(&radio, "secret")),
+        (send_segment(&radio, "open"), send_segment(&radio, "secret")),
         (1, 1)
     );
     assert_eq!(radio.evict(&alice, "secret"), 1);
-    assert_eq!((recipients(&radio, "secret"), radio.dish_count()), (0, 1));
+    assert_eq!((send_segment(&radio, "secret"), radio.dish_count()), (0, 1));
     // Eviction does not disconnect the dishes, and a new join goes through admission again.
     assert_eq!((to_alice.peer_count(), to_bob.peer_count()), (1, 1));
     with_timeout(to_alice.leave("secret")).await.unwrap();
@@ -94,5 +95,5 @@ async fn radio_admits_and_evicts_by_authenticated_key() {
     with_timeout(to_alice.join("secret", options))
         .await
         .unwrap();
-    eventually(|| recipients(&radio, "secret") == 1).await;
+    eventually(|| send_segment(&radio, "secret") == 1).await;
 }

@@ -92,7 +92,7 @@ async fn key_rotation_affects_only_new_connections() {
 }
 
 #[tokio::test]
-async fn renewed_files_are_served_without_rebinding() {
+async fn replaced_key_files_are_served_without_rebinding() {
     let dir = tempfile::tempdir().unwrap();
     let started = std::time::SystemTime::now();
     // Set the modification time explicitly, since the file system's clock may be coarse.
@@ -129,9 +129,9 @@ async fn renewed_files_are_served_without_rebinding() {
     with_timeout(existing.connect(&url)).await.unwrap();
 
     write_both(&new, 5);
-    let renewed = fixture.client();
-    let renewed = renewed.pusher(Trust::pin(to));
-    with_timeout(renewed.connect(&url)).await.unwrap();
+    let pins_new = fixture.client();
+    let pins_new = pins_new.pusher(Trust::pin(to));
+    with_timeout(pins_new.connect(&url)).await.unwrap();
     let late = fixture.client();
     let late = late.pusher(Trust::pin(from));
     let result = with_timeout(late.connect(&url)).await;

@@ -5,7 +5,7 @@ use weida::{ClientTls, ClientTrust, ServerTls, Trust, TrustSource};
 /// For a type that implements `Into<ClientTls>`, both impls apply, so naming the constant is
 /// ambiguous and fails to compile.
 trait NotIntoClientTls<Marker> {
-    const HOLDS: bool = true;
+    const IS_UNAMBIGUOUS: bool = true;
 }
 
 struct Converts;
@@ -17,7 +17,7 @@ impl<T: Into<ClientTls>> NotIntoClientTls<Converts> for T {}
 /// `ClientTls`.
 #[test]
 fn any_key_trust_cannot_be_used_by_a_client() {
-    const { assert!(<ClientTrust as NotIntoClientTls<_>>::HOLDS) };
+    const { assert!(<ClientTrust as NotIntoClientTls<_>>::IS_UNAMBIGUOUS) };
     let identity = weida::Identity::generate().unwrap();
     let server = ServerTls::new(identity).require_client(ClientTrust::AnyKey);
     assert!(matches!(server.client_trust, Some(ClientTrust::AnyKey)));

@@ -1,4 +1,5 @@
-//! Tests of bounded deduplication.
+//! Tests of bounded deduplication: the receiver discards a message whose sequence number it has
+//! already seen within a time window. See `docs/wire-protocol.md#sequence-numbers`.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use crate::common::{eventually, stays_pending, with_timeout};
 
 const LONG_WINDOW: Duration = Duration::from_secs(600);
 
-/// The duplicate exceeds the stream window, so it gets its receipt only if it is read.
+/// The duplicate exceeds the stream window, so the sender gets a transport receipt only if the
+/// receiver reads it to the end.
 #[tokio::test]
 async fn duplicate_is_read_discarded_and_counted() {
     let config = config_with_limits(deduplicated(DETECT, LONG_WINDOW), |limits| {
@@ -19,19 +21,23 @@ async fn duplicate_is_read_discarded_and_counted() {
     });
     let fixture = PullFixture::start(config).await;
     fixture.send(None, &[0]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
     let mut duplicate = message("/in", None, 0);
     duplicate.resize(512 << 10, b'x');
     let stream = with_timeout(fixture.write(&duplicate)).await;
-    assert_eq!(stop_code(&stream).await, None, "it got its receipt");
+    assert_eq!(
+        stop_code(&stream).await,
+        None,
+        "the sender got a transport receipt"
+    );
     assert_eq!(fixture.server.runtime.suppressed_duplicates(), 1);
-    // Another scope or a new number is not a duplicate.
+    // The same number on another topic is not a duplicate, and neither is a new number.
     fixture.send(Some("t"), &[0]).await;
     fixture.send(None, &[1]).await;
-    assert_eq!(fixture.take(2).await, without_gaps([0, 1]));
+    assert_eq!(fixture.receive_numbers(2).await, without_gaps([0, 1]));
     for _ in 0..2 {
         fixture.write(&message("/in", None, None)).await;
-        assert_eq!(fixture.next().await, ("-".into(), None, None));
+        assert_eq!(fixture.receive_message().await, ("-".into(), None, None));
     }
     assert_eq!(fixture.server.runtime.suppressed_duplicates(), 1);
 }
@@ -42,7 +48,7 @@ async fn numbers_of_another_connection_are_not_duplicates() {
     let mut fixture = PullFixture::start(config(set)).await;
     for _ in 0..3 {
         fixture.send(None, &[0]).await;
-        assert_eq!(fixture.take(1).await, without_gaps([0]));
+        assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
         let addr = fixture.server.binding.local_addr();
         fixture.raw = super::fixture::raw_client(addr, set).await;
     }
@@ -54,7 +60,7 @@ async fn number_is_forgotten_after_the_window() {
     let window = Duration::from_millis(300);
     let fixture = PullFixture::start(config(deduplicated(DETECT, window))).await;
     fixture.send(None, &[0]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
     let started = tokio::time::Instant::now();
     let resending = async {
         loop {
@@ -77,13 +83,13 @@ async fn full_table_evicts_the_oldest_entry() {
     let fixture = PullFixture::start(small_table).await;
     for n in 0..100 {
         fixture.send(Some(&format!("t{n}")), &[n]).await;
-        assert_eq!(fixture.take(1).await, without_gaps([n]));
+        assert_eq!(fixture.receive_numbers(1).await, without_gaps([n]));
     }
     fixture.send(Some("t99"), &[99]).await;
     eventually(|| fixture.server.runtime.suppressed_duplicates() == 1).await;
     fixture.send(Some("t0"), &[0]).await;
     assert_eq!(
-        fixture.take(1).await,
+        fixture.receive_numbers(1).await,
         without_gaps([0]),
         "its entry was evicted"
     );
@@ -110,12 +116,12 @@ async fn rejected_message_is_not_remembered() {
     eventually(|| fixture.server.runtime.suppressed_duplicates() == 1).await;
 }
 
-/// Reassembly would deliver an old number immediately.
+/// Without deduplication first, reassembly would deliver a repeated number immediately.
 #[tokio::test]
 async fn deduplication_runs_before_reassembly() {
     let fixture = PullFixture::start(config(deduplicated(REASSEMBLE, LONG_WINDOW))).await;
     fixture.send(None, &[0, 2, 2, 0, 1, 1]).await;
-    assert_eq!(fixture.take(3).await, without_gaps([0, 1, 2]));
+    assert_eq!(fixture.receive_numbers(3).await, without_gaps([0, 1, 2]));
     eventually(|| fixture.server.runtime.suppressed_duplicates() == 3).await;
     assert!(stays_pending(fixture.puller.recv()).await);
 }

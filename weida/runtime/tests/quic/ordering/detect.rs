@@ -1,4 +1,7 @@
 //! Tests of `PerProducerDetect`: messages are delivered in arrival order, and gaps are reported.
+//!
+//! The receiver tracks sequence numbers separately for each scope, which is a path plus an optional
+//! topic. See `docs/wire-protocol.md#sequence-numbers`.
 
 use weida::{GuaranteeSet, TransferMeta};
 use weida_protocol::{DataHeader, FrameKind};
@@ -8,8 +11,8 @@ use super::fixture::{
 };
 use crate::common::{Server, stays_pending, with_timeout};
 
-/// The first number sets the position. A later number reports any gap and advances it; an earlier
-/// or repeated one does not.
+/// The first message sets the expected sequence number. A higher number is delivered with a gap
+/// report and advances the expected number; a lower or repeated one does neither.
 #[tokio::test]
 async fn gap_is_reported_on_the_next_message() {
     let fixture = PullFixture::start(config(DETECT)).await;
@@ -22,13 +25,12 @@ async fn gap_is_reported_on_the_next_message() {
         (6, None),
         (10, Some((7, 10))),
     ];
-    assert_eq!(fixture.take(6).await, expected);
+    assert_eq!(fixture.receive_numbers(6).await, expected);
     fixture.send(None, &[12]).await;
     let transfer = with_timeout(fixture.puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().gap.unwrap().missed(), 1);
 }
 
-/// A scope is a path plus an optional topic.
 #[tokio::test]
 async fn each_topic_is_tracked_separately() {
     let fixture = PullFixture::start(config(DETECT)).await;
@@ -39,7 +41,7 @@ async fn each_topic_is_tracked_separately() {
     fixture.send(Some("t"), &[8]).await;
     let mut expected = without_gaps([0, 1, 5, 6, 9, 2]);
     expected.push((8, Some((7, 8))));
-    assert_eq!(fixture.take(7).await, expected);
+    assert_eq!(fixture.receive_numbers(7).await, expected);
 }
 
 /// A documented limitation: a pusher numbers per path, but the receiver tracks each topic.
@@ -94,9 +96,9 @@ async fn unnumbered_messages_bypass_ordering() {
     fixture.send(None, &[0]).await;
     fixture.write(&message("/in", None, None)).await;
     fixture.send(None, &[1]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([0]));
-    assert_eq!(fixture.next().await, ("-".into(), None, None));
-    assert_eq!(fixture.take(1).await, without_gaps([1]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
+    assert_eq!(fixture.receive_message().await, ("-".into(), None, None));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([1]));
 }
 
 #[tokio::test]
@@ -105,16 +107,16 @@ async fn full_scope_table_evicts_the_least_recently_used() {
     let fixture = PullFixture::start(small_table).await;
     fixture.send(Some("kept"), &[0]).await;
     fixture.send(Some("lost"), &[0]).await;
-    assert_eq!(fixture.take(2).await, without_gaps([0, 0]));
+    assert_eq!(fixture.receive_numbers(2).await, without_gaps([0, 0]));
     for n in 0..200 {
         fixture.send(Some(&format!("flood.{n}")), &[7]).await;
         fixture.send(Some("kept"), &[n + 1]).await;
-        assert_eq!(fixture.take(2).await, without_gaps([7, n + 1]));
+        assert_eq!(fixture.receive_numbers(2).await, without_gaps([7, n + 1]));
     }
     fixture.send(Some("kept"), &[300]).await;
     fixture.send(Some("lost"), &[300]).await;
     let expected = [(300, Some((201, 300))), (300, None)];
-    assert_eq!(fixture.take(2).await, expected);
+    assert_eq!(fixture.receive_numbers(2).await, expected);
 }
 
 #[tokio::test]
@@ -127,7 +129,10 @@ async fn unknown_paths_create_no_scopes() {
         drop(stream);
     }
     fixture.send(None, &[2]).await;
-    assert_eq!(fixture.take(2).await, [(0, None), (2, Some((1, 2)))]);
+    assert_eq!(
+        fixture.receive_numbers(2).await,
+        [(0, None), (2, Some((1, 2)))]
+    );
 }
 
 #[tokio::test]
@@ -135,7 +140,10 @@ async fn sequence_number_is_ignored_without_ordering() {
     let fixture = PullFixture::start(config(GuaranteeSet::CORE)).await;
     for number in [0, 3, 3] {
         fixture.send(None, &[number]).await;
-        assert_eq!(fixture.next().await, (number.to_string(), None, None));
+        assert_eq!(
+            fixture.receive_message().await,
+            (number.to_string(), None, None)
+        );
     }
     assert_eq!(fixture.server.runtime.suppressed_duplicates(), 0);
     assert!(stays_pending(fixture.puller.recv()).await);

@@ -137,7 +137,7 @@ impl PullFixture {
     }
 
     /// Receives the next message.
-    pub(crate) async fn next(&self) -> ReceivedMessage {
+    pub(crate) async fn receive_message(&self) -> ReceivedMessage {
         let mut transfer = with_timeout(self.puller.recv()).await.unwrap();
         let body = with_timeout(transfer.read_capped(1 << 16)).await.unwrap();
         let meta = transfer.meta();
@@ -146,10 +146,10 @@ impl PullFixture {
     }
 
     /// Receives `count` messages and returns their sequence numbers and gaps.
-    pub(crate) async fn take(&self, count: usize) -> Vec<(u64, Option<(u64, u64)>)> {
+    pub(crate) async fn receive_numbers(&self, count: usize) -> Vec<(u64, Option<(u64, u64)>)> {
         let mut received = Vec::new();
         for _ in 0..count {
-            let (body, number, gap) = self.next().await;
+            let (body, number, gap) = self.receive_message().await;
             assert_eq!(Some(body), number.map(|number| number.to_string()));
             received.push((number.unwrap(), gap));
         }
@@ -157,7 +157,7 @@ impl PullFixture {
     }
 }
 
-/// Returns the expected result of `take` for `numbers` without gaps.
+/// Returns the expected result of `receive_numbers` for `numbers` without gaps.
 pub(crate) fn without_gaps(
     numbers: impl IntoIterator<Item = u64>,
 ) -> Vec<(u64, Option<(u64, u64)>)> {

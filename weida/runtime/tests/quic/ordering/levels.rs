@@ -1,4 +1,5 @@
-//! Tests of which guarantee sets a runtime supports and how it negotiates them.
+//! Tests of which guarantee sets a runtime supports and how it negotiates them. See
+//! `docs/wire-protocol.md#guarantee-sets`.
 
 use std::time::Duration;
 
@@ -154,7 +155,7 @@ async fn stronger_offer_keeps_the_local_guarantees() {
             assert_eq!(transfer.meta().gap.is_some(), number == 2, "detect");
         }
     }
-    for below in [
+    for weaker in [
         CORE,
         GuaranteeSet {
             ordering: OrderingMode::PerKey,
@@ -162,7 +163,7 @@ async fn stronger_offer_keeps_the_local_guarantees() {
         },
     ] {
         let client = with_timeout(RawClient::dial(addr)).await.unwrap();
-        send_uni(&client.connection, &hello(below)).await;
+        send_uni(&client.connection, &hello(weaker)).await;
         assert_eq!(
             close_code(&client.connection).await,
             codes::NEGOTIATION_FAILED

@@ -1,5 +1,8 @@
 //! Tests of `PerProducerReassemble`: out-of-order messages are buffered, up to a limit, and
 //! delivered in sequence.
+//!
+//! The receiver tracks sequence numbers separately for each scope, which is a path plus an optional
+//! topic. See `docs/wire-protocol.md#sequence-numbers`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +17,19 @@ use crate::common::{Server, eventually, stays_pending, with_timeout};
 async fn messages_are_delivered_in_sequence() {
     let fixture = PullFixture::start(config(REASSEMBLE)).await;
     fixture.send(None, &[0, 1]).await;
-    assert_eq!(fixture.take(2).await, without_gaps([0, 1]));
+    assert_eq!(fixture.receive_numbers(2).await, without_gaps([0, 1]));
     fixture.send(None, &[4, 3, 6]).await;
     assert!(stays_pending(fixture.puller.recv()).await);
     // Old, repeated and unnumbered messages are delivered immediately.
     fixture.send(None, &[0, 1]).await;
     fixture.write(&message("/in", None, None)).await;
-    assert_eq!(fixture.take(2).await, without_gaps([0, 1]));
-    assert_eq!(fixture.next().await, ("-".into(), None, None));
+    assert_eq!(fixture.receive_numbers(2).await, without_gaps([0, 1]));
+    assert_eq!(fixture.receive_message().await, ("-".into(), None, None));
     fixture.send(None, &[2, 5]).await;
-    assert_eq!(fixture.take(5).await, without_gaps([2, 3, 4, 5, 6]));
+    assert_eq!(
+        fixture.receive_numbers(5).await,
+        without_gaps([2, 3, 4, 5, 6])
+    );
 }
 
 /// Packet loss can delay the first stream of a connection while later ones arrive.
@@ -38,10 +44,11 @@ async fn delayed_first_message_is_awaited() {
         .await
         .unwrap();
     first.finish().unwrap();
-    assert_eq!(fixture.take(3).await, without_gaps([0, 1, 2]));
+    assert_eq!(fixture.receive_numbers(3).await, without_gaps([0, 1, 2]));
 }
 
-/// As above, but for a topic, whose first sequence number is unknown.
+/// The receiver also waits for a delayed first message of a topic, although a topic can start at
+/// any sequence number.
 #[tokio::test]
 async fn delayed_first_message_of_a_topic_is_awaited() {
     let fixture = PullFixture::start(config(REASSEMBLE)).await;
@@ -52,7 +59,7 @@ async fn delayed_first_message_of_a_topic_is_awaited() {
         .await
         .unwrap();
     first.finish().unwrap();
-    assert_eq!(fixture.take(3).await, without_gaps([4, 5, 6]));
+    assert_eq!(fixture.receive_numbers(3).await, without_gaps([4, 5, 6]));
 }
 
 /// A stream that is reset before its header is reported as a gap.
@@ -63,7 +70,10 @@ async fn canceled_first_message_is_not_awaited() {
     fixture.send(None, &[1, 2]).await;
     assert!(stays_pending(fixture.puller.recv()).await);
     first.reset(3_u32.into()).unwrap();
-    assert_eq!(fixture.take(2).await, [(1, Some((0, 1))), (2, None)]);
+    assert_eq!(
+        fixture.receive_numbers(2).await,
+        [(1, Some((0, 1))), (2, None)]
+    );
 }
 
 /// A pusher numbers per path, but each topic is a separate scope. If message 0 has a topic, the
@@ -73,7 +83,7 @@ async fn first_message_with_a_topic_does_not_block_others() {
     let fixture = PullFixture::start(config(REASSEMBLE)).await;
     fixture.send(Some("t"), &[0]).await;
     fixture.send(None, &[1, 2]).await;
-    assert_eq!(fixture.take(3).await, without_gaps([0, 1, 2]));
+    assert_eq!(fixture.receive_numbers(3).await, without_gaps([0, 1, 2]));
 
     let fixture = PullFixture::start(config(REASSEMBLE)).await;
     let mut first = open_uni(&fixture.raw.connection, b"").await;
@@ -83,19 +93,22 @@ async fn first_message_with_a_topic_does_not_block_others() {
         .await
         .unwrap();
     first.finish().unwrap();
-    assert_eq!(fixture.take(2).await, [(0, None), (1, Some((0, 1)))]);
+    assert_eq!(
+        fixture.receive_numbers(2).await,
+        [(0, None), (1, Some((0, 1)))]
+    );
 }
 
-/// A topic can start at any number because a publisher also counts unsubscribed messages. So can a
-/// path, if an earlier stream was reset before its header.
+/// A topic can start at any number, because a publisher also numbers the messages that this
+/// receiver has not subscribed to. So can a path, if an earlier stream was reset before its header.
 #[tokio::test]
 async fn first_message_sets_the_position_if_the_start_is_unknown() {
     let fixture = PullFixture::start(config(REASSEMBLE)).await;
     fixture.send(Some("t"), &[4, 6]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([4]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([4]));
     assert!(stays_pending(fixture.puller.recv()).await);
     fixture.send(Some("t"), &[5]).await;
-    assert_eq!(fixture.take(2).await, without_gaps([5, 6]));
+    assert_eq!(fixture.receive_numbers(2).await, without_gaps([5, 6]));
     let mut cancelled = open_uni(&fixture.raw.connection, b"W").await;
     cancelled.reset(3_u32.into()).unwrap();
     // The response to a later request shows that the server has processed the reset.
@@ -103,7 +116,7 @@ async fn first_message_sets_the_position_if_the_start_is_unknown() {
         crate::common::raw::send_bi(&fixture.raw.connection, b"\x57\x01\x06\xA1\x00\x63/in").await;
     with_timeout(reply.read_to_end(64)).await.unwrap();
     fixture.send(None, &[1, 3, 2]).await;
-    assert_eq!(fixture.take(3).await, without_gaps([1, 2, 3]));
+    assert_eq!(fixture.receive_numbers(3).await, without_gaps([1, 2, 3]));
 }
 
 #[tokio::test]
@@ -113,7 +126,7 @@ async fn gap_blocks_only_its_own_scope() {
     fixture.send(None, &[0, 2]).await;
     fixture.send(Some("t"), &[0, 1]).await;
     fixture.write(&message("/other", None, 0)).await;
-    assert_eq!(fixture.take(3).await, without_gaps([0, 0, 1]));
+    assert_eq!(fixture.receive_numbers(3).await, without_gaps([0, 0, 1]));
     let transfer = with_timeout(other.recv()).await.unwrap();
     assert_eq!(transfer.meta().sequence, Some(0));
 }
@@ -123,22 +136,22 @@ async fn full_buffer_releases_the_oldest_message_with_a_gap() {
     let limited_config = config_with_limits(REASSEMBLE, |limits| limits.max_reorder_hold = 3);
     let fixture = PullFixture::start(limited_config).await;
     fixture.send(None, &[0, 2, 4, 6]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
     assert!(stays_pending(fixture.puller.recv()).await);
     fixture.send(None, &[8]).await;
-    assert_eq!(fixture.take(1).await, [(2, Some((1, 2)))]);
+    assert_eq!(fixture.receive_numbers(1).await, [(2, Some((1, 2)))]);
     assert!(stays_pending(fixture.puller.recv()).await);
     fixture.send(None, &[3]).await;
-    assert_eq!(fixture.take(2).await, without_gaps([3, 4]));
+    assert_eq!(fixture.receive_numbers(2).await, without_gaps([3, 4]));
     fixture.send(None, &[1]).await;
     assert_eq!(
-        fixture.take(1).await,
+        fixture.receive_numbers(1).await,
         without_gaps([1]),
         "a late message is delivered without a gap"
     );
 }
 
-/// Another client is served in the meantime.
+/// One client opens a gap in each of 500 topics. A second client's message is still delivered.
 #[tokio::test]
 async fn gaps_in_many_scopes_stay_within_the_limits() {
     let limited_config = config_with_limits(REASSEMBLE, |limits| {
@@ -176,12 +189,12 @@ async fn buffered_transfer_applies_backpressure() {
         config_with_limits(REASSEMBLE, |limits| limits.stream_receive_window = 64 << 10);
     let fixture = PullFixture::start(limited_config).await;
     fixture.send(None, &[0]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
     let mut buffered = open_uni(&fixture.raw.connection, &message("/in", None, 2)).await;
     let body = vec![b'x'; 256 << 10];
     assert!(stays_pending(buffered.write_all(&body)).await);
     fixture.send(None, &[1]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([1]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([1]));
     let mut transfer = with_timeout(fixture.puller.recv()).await.unwrap();
     assert_eq!(transfer.meta().sequence, Some(2));
     let more = async {
@@ -198,14 +211,14 @@ async fn buffered_transfer_applies_backpressure() {
 /// the sender resets one of them; see `docs/limits.md`.
 #[tokio::test]
 async fn buffered_bodies_can_exhaust_the_connection_window() {
-    for (bodies, is_below) in [(3, true), (4, false)] {
+    for (bodies, fits_in_window) in [(3, true), (4, false)] {
         let limited_config = config_with_limits(REASSEMBLE, |limits| {
             limits.stream_receive_window = 64 << 10;
             limits.connection_receive_window = 256 << 10;
         });
         let fixture = PullFixture::start(limited_config).await;
         fixture.send(None, &[0]).await;
-        assert_eq!(fixture.take(1).await, without_gaps([0]));
+        assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
         let body = vec![b'x'; 256 << 10];
         let mut buffered = Vec::new();
         for number in 2..2 + bodies {
@@ -215,7 +228,7 @@ async fn buffered_bodies_can_exhaust_the_connection_window() {
             buffered.push(stream);
         }
         let mut missing = Box::pin(fixture.send(None, &[1]));
-        if !is_below {
+        if !fits_in_window {
             assert!(stays_pending(missing.as_mut()).await);
             buffered.pop().unwrap().reset(3_u32.into()).unwrap();
         }
@@ -231,11 +244,11 @@ async fn buffered_bodies_can_exhaust_the_connection_window() {
 async fn connection_close_releases_buffered_messages() {
     let fixture = PullFixture::start(config(REASSEMBLE)).await;
     fixture.send(None, &[0, 5, 2, 3]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
     assert!(stays_pending(fixture.puller.recv()).await);
     fixture.raw.connection.close(0_u32.into(), b"");
     let expected = [(2, Some((1, 2))), (3, None), (5, Some((4, 5)))];
-    assert_eq!(fixture.take(3).await, expected);
+    assert_eq!(fixture.receive_numbers(3).await, expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -247,7 +260,7 @@ async fn full_queue_preserves_the_order() {
     fixture.send(None, &(2..200).collect::<Vec<_>>()).await;
     fixture.send(None, &[1]).await;
     fixture.send(None, &(200..300).collect::<Vec<_>>()).await;
-    assert_eq!(fixture.take(300).await, without_gaps(0..300));
+    assert_eq!(fixture.receive_numbers(300).await, without_gaps(0..300));
 }
 
 /// Messages rejected while the path had no endpoint are not awaited later.
@@ -255,7 +268,7 @@ async fn full_queue_preserves_the_order() {
 async fn rejected_messages_leave_no_gap() {
     let fixture = PullFixture::start(config(REASSEMBLE)).await;
     fixture.send(None, &[0]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
     let PullFixture {
         server,
         puller,
@@ -276,7 +289,7 @@ async fn rejected_messages_leave_no_gap() {
         raw,
     };
     fixture.send(None, &[4]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([4]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([4]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -325,7 +338,7 @@ async fn concurrent_pushes_are_received_in_sequence() {
 async fn shutdown_with_buffered_messages_closes_the_connection() {
     let fixture = PullFixture::start(config(REASSEMBLE)).await;
     fixture.send(None, &[0, 2]).await;
-    assert_eq!(fixture.take(1).await, without_gaps([0]));
+    assert_eq!(fixture.receive_numbers(1).await, without_gaps([0]));
     let PullFixture {
         server,
         puller,

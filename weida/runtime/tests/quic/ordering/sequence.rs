@@ -1,4 +1,4 @@
-//! Tests of how senders assign sequence numbers.
+//! Tests of how senders assign sequence numbers. See `docs/wire-protocol.md#sequence-numbers`.
 
 use std::time::Duration;
 
@@ -94,16 +94,20 @@ async fn each_peer_has_its_own_sequence() {
     let mut producers = Vec::new();
     for authenticated in [true, true, false, false] {
         let runtime = Runtime::new(config(DETECT)).unwrap();
-        let own = authenticated.then(|| Identity::generate().unwrap());
+        let client_identity = authenticated.then(|| Identity::generate().unwrap());
         let mut tls = ClientTls::new(Trust::by_address());
-        if let Some(own) = &own {
-            tls = tls.with_identity(own.clone());
+        if let Some(client_key) = &client_identity {
+            tls = tls.with_identity(client_key.clone());
         }
-        producers.push((runtime, own.map(|own| own.fingerprint().unwrap()), tls));
+        producers.push((
+            runtime,
+            client_identity.map(|client_key| client_key.fingerprint().unwrap()),
+            tls,
+        ));
     }
     let mut pushers = Vec::new();
-    for (runtime, own, tls) in &producers {
-        let binding = if own.is_some() {
+    for (runtime, client_key, tls) in &producers {
+        let binding = if client_key.is_some() {
             &mtls_binding
         } else {
             &anonymous_binding
@@ -114,12 +118,12 @@ async fn each_peer_has_its_own_sequence() {
         pushers.push(pusher);
     }
     for number in 0..3 {
-        for (pusher, (_, own, _)) in pushers.iter().zip(&producers) {
+        for (pusher, (_, client_key, _)) in pushers.iter().zip(&producers) {
             with_timeout(pusher.send(b"x")).await.unwrap();
             let transfer = with_timeout(puller.recv()).await.unwrap();
             let meta = transfer.meta();
             assert_eq!((meta.sequence, meta.gap), (Some(number), None));
-            assert_eq!(meta.peer.as_ref().and_then(PeerIdentity::key), *own);
+            assert_eq!(meta.peer.as_ref().and_then(PeerIdentity::key), *client_key);
         }
     }
 }
@@ -201,7 +205,7 @@ async fn requests_and_replies_are_not_numbered() {
 async fn dropped_copy_appears_as_a_gap() {
     let server = Server::with_config(config(DETECT)).await;
     let publisher = server.listener.publisher("/p").unwrap();
-    let (open, narrow) = (
+    let (admitted, declined) = (
         subscriber(&server, "t").await,
         subscriber(&server, "#").await,
     );
@@ -218,15 +222,15 @@ async fn dropped_copy_appears_as_a_gap() {
     let publisher = publisher.with_admission(|_| Admission::Record);
     assert_eq!(publisher.publish("t", "3").unwrap(), 2);
     for number in 0..4 {
-        let copy = with_timeout(open.1.recv()).await.unwrap();
+        let copy = with_timeout(admitted.1.recv()).await.unwrap();
         assert_eq!(
             (copy.meta().sequence, copy.meta().gap),
             (Some(number), None)
         );
     }
-    let copy = with_timeout(narrow.1.recv()).await.unwrap();
+    let copy = with_timeout(declined.1.recv()).await.unwrap();
     assert_eq!((copy.meta().sequence, copy.meta().gap), (Some(0), None));
-    let copy = with_timeout(narrow.1.recv()).await.unwrap();
+    let copy = with_timeout(declined.1.recv()).await.unwrap();
     let gap = copy.meta().gap.unwrap();
     assert_eq!((gap.expected, gap.seen, gap.missed()), (1, 3, 2));
 }

@@ -2,13 +2,13 @@
 
 use weida::{BusDrops, BusMember, Runtime, TransferMeta, Trust};
 
-use super::{config_with_limits, data, detect_config};
+use super::{config_with_limits, data_frame, detect_config};
 use crate::common::raw::{self, RawClient, RawServer, next_frame};
 use crate::common::{Server, eventually, with_timeout};
 use crate::ordering::fixture::{DETECT, exchange_hello};
 
 /// Creates a bus member on its own runtime, with an unbound listener.
-fn member(config: weida::RuntimeConfig) -> (Runtime, BusMember) {
+fn new_member(config: weida::RuntimeConfig) -> (Runtime, BusMember) {
     let runtime = Runtime::new(config).unwrap();
     let listener = runtime.listener();
     let member = listener.bus("/self", Trust::by_address()).unwrap();
@@ -18,7 +18,7 @@ fn member(config: weida::RuntimeConfig) -> (Runtime, BusMember) {
 #[tokio::test]
 async fn each_copy_uses_the_path_of_its_recipient() {
     let (first, second) = (RawServer::start("/b"), RawServer::start("/other"));
-    let (_runtime, member) = member(weida::RuntimeConfig::default());
+    let (_runtime, member) = new_member(weida::RuntimeConfig::default());
     let mut connections = Vec::new();
     for server in [&first, &second] {
         let (joined, connection) = tokio::join!(
@@ -31,8 +31,8 @@ async fn each_copy_uses_the_path_of_its_recipient() {
     let large = vec![5; 100_000];
     for body in [&b"x"[..], b"", &large] {
         assert_eq!(with_timeout(member.send(body)).await.unwrap(), 2);
-        assert!(next_frame(&connections[0]).await == data("/b", body));
-        assert!(next_frame(&connections[1]).await == data("/other", body));
+        assert!(next_frame(&connections[0]).await == data_frame("/b", body));
+        assert!(next_frame(&connections[1]).await == data_frame("/other", body));
     }
     let meta = TransferMeta::default().with_topic("t");
     assert_eq!(with_timeout(member.send_with(meta, b"m")).await.unwrap(), 2);
@@ -48,10 +48,10 @@ async fn member_accepts_only_one_way_transfers() {
     let server = Server::start().await;
     let member = server.listener.bus("/b", Trust::by_address()).unwrap();
     let raw = RawClient::handshake(server.binding.local_addr()).await;
-    raw::send_uni(&raw.connection, &data("/b", b"in")).await;
+    raw::send_uni(&raw.connection, &data_frame("/b", b"in")).await;
     let transfer = with_timeout(member.recv()).await.unwrap();
     assert_eq!(with_timeout(transfer.collect(8)).await.unwrap(), b"in");
-    let (_send, mut recv) = raw::send_bi(&raw.connection, &data("/b", b"?")).await;
+    let (_send, mut recv) = raw::send_bi(&raw.connection, &data_frame("/b", b"?")).await;
     assert_eq!(
         with_timeout(recv.read_to_end(64)).await.unwrap(),
         b"\x57\x02\x03\xA1\x00\x03"
@@ -62,7 +62,7 @@ async fn member_accepts_only_one_way_transfers() {
 #[tokio::test]
 async fn each_connection_has_its_own_sequence() {
     let (first, second) = (RawServer::start("/b"), RawServer::start("/b"));
-    let (_runtime, member) = member(detect_config());
+    let (_runtime, member) = new_member(detect_config());
     let mut connections = Vec::new();
     for (server, expected) in [(&first, 1), (&second, 2)] {
         let accepting = async {
@@ -91,7 +91,7 @@ async fn each_connection_has_its_own_sequence() {
 }
 
 /// Starts a server whose member never reads and allows two streams.
-async fn stalled() -> (Server, BusMember) {
+async fn stalled_member() -> (Server, BusMember) {
     let server = Server::with_config(config_with_limits(|limits| {
         limits.max_concurrent_uni_streams = 2
     }))
@@ -104,11 +104,11 @@ async fn stalled() -> (Server, BusMember) {
 #[tokio::test]
 async fn slow_member_loses_only_its_own_copies() {
     let budget = 64 << 10;
-    for (size, messages, by_budget) in [(1, 1500, false), (1 << 10, 200, true)] {
-        let (slow_server, _slow) = stalled().await;
+    for (size, messages, hits_byte_budget) in [(1, 1500, false), (1 << 10, 200, true)] {
+        let (slow_server, _slow) = stalled_member().await;
         let fast_server = Server::start().await;
         let fast = fast_server.listener.bus("/b", Trust::by_address()).unwrap();
-        let (_runtime, member) = member(config_with_limits(|limits| {
+        let (_runtime, member) = new_member(config_with_limits(|limits| {
             limits.subscriber_buffer_bytes = budget
         }));
         for server in [&slow_server, &fast_server] {
@@ -117,16 +117,16 @@ async fn slow_member_loses_only_its_own_copies() {
                 .unwrap();
         }
         let body = vec![7; size];
-        let mut reached = 0;
+        let mut queued_copies = 0;
         for _ in 0..messages {
-            reached += with_timeout(member.send(&body)).await.unwrap();
+            queued_copies += with_timeout(member.send(&body)).await.unwrap();
             let copy = with_timeout(fast.recv()).await.unwrap();
             assert_eq!(with_timeout(copy.collect(size)).await.unwrap().len(), size);
         }
         let drops = member.drops();
-        assert_eq!(reached as u64 + drops.total(), 2 * messages);
+        assert_eq!(queued_copies as u64 + drops.total(), 2 * messages);
         assert_eq!(drops.total(), member.dropped());
-        let (dropped, expected) = if by_budget {
+        let (dropped, expected) = if hits_byte_budget {
             (drops.member_budget, (budget / size) as u64)
         } else {
             (drops.member_queue, 1024)
@@ -153,7 +153,7 @@ async fn header_above_a_members_limit_is_a_counted_drop() {
         narrow.listener.bus("/b", Trust::by_address()).unwrap(),
         wide.listener.bus("/b", Trust::by_address()).unwrap(),
     );
-    let (_runtime, member) = member(weida::RuntimeConfig::default());
+    let (_runtime, member) = new_member(weida::RuntimeConfig::default());
     for server in [&narrow, &wide] {
         with_timeout(member.connect(&server.url("/b")))
             .await

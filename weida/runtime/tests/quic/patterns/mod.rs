@@ -25,7 +25,7 @@ fn config_with_limits(adjust: impl FnOnce(&mut Limits)) -> RuntimeConfig {
 }
 
 /// Encodes a message or request to `path`.
-fn data(path: &str, body: &[u8]) -> Vec<u8> {
+fn data_frame(path: &str, body: &[u8]) -> Vec<u8> {
     let mut bytes = frame(FrameKind::Data, &DataHeader::addressed(path));
     bytes.extend_from_slice(body);
     bytes

@@ -2,7 +2,7 @@
 
 use weida::{Incoming, Paired, TransferMeta, Trust};
 
-use super::{data, detect_config};
+use super::{data_frame, detect_config};
 use crate::common::raw::{self, RawClient, RawServer, next_frame};
 use crate::common::{Server, client, eventually, stays_pending, with_timeout};
 use crate::ordering::fixture::{DETECT, exchange_hello};
@@ -10,13 +10,13 @@ use crate::ordering::fixture::{DETECT, exchange_hello};
 /// An ERROR frame with the code UNSUPPORTED.
 const UNSUPPORTED: &[u8] = &[0x57, 0x02, 0x03, 0xA1, 0x00, 0x03];
 
-async fn body(pair: &Paired) -> Vec<u8> {
+async fn receive_body(pair: &Paired) -> Vec<u8> {
     let transfer = with_timeout(pair.recv()).await.unwrap();
     with_timeout(transfer.collect(1 << 20)).await.unwrap()
 }
 
 async fn assert_request_rejected(connection: &quinn::Connection) {
-    let (send, mut recv) = raw::send_bi(connection, &data("/pair", b"?")).await;
+    let (send, mut recv) = raw::send_bi(connection, &data_frame("/pair", b"?")).await;
     assert_eq!(
         with_timeout(recv.read_to_end(64)).await.unwrap(),
         UNSUPPORTED
@@ -32,18 +32,18 @@ async fn pair_accepts_one_way_transfers_and_rejects_requests() {
     let bound = server.listener.pair("/pair").unwrap();
     let raw = RawClient::handshake(server.binding.local_addr()).await;
     assert_request_rejected(&raw.connection).await;
-    let stream = raw::send_uni(&raw.connection, &data("/pair", b"mine")).await;
-    assert_eq!(body(&bound).await, b"mine");
+    let stream = raw::send_uni(&raw.connection, &data_frame("/pair", b"mine")).await;
+    assert_eq!(receive_body(&bound).await, b"mine");
     assert_eq!(raw::stop_code(&stream).await, None);
     // Requests are also rejected from the pair's own peer.
     assert_request_rejected(&raw.connection).await;
     let (mut open, _reply) = with_timeout(raw.connection.open_bi()).await.unwrap();
-    with_timeout(open.write_all(&data("/pair", b"more to come")))
+    with_timeout(open.write_all(&data_frame("/pair", b"more to come")))
         .await
         .unwrap();
     assert_eq!(raw::stop_code(&open).await, Some(9));
-    raw::send_uni(&raw.connection, &data("/pair", b"again")).await;
-    assert_eq!(body(&bound).await, b"again");
+    raw::send_uni(&raw.connection, &data_frame("/pair", b"again")).await;
+    assert_eq!(receive_body(&bound).await, b"again");
 }
 
 #[tokio::test]
@@ -55,20 +55,27 @@ async fn second_peer_is_rejected_until_the_first_disconnects() {
         RawClient::handshake(addr).await,
         RawClient::handshake(addr).await,
     );
-    raw::send_uni(&first.connection, &data("/pair", b"1")).await;
-    assert_eq!(body(&bound).await, b"1");
+    raw::send_uni(&first.connection, &data_frame("/pair", b"1")).await;
+    assert_eq!(receive_body(&bound).await, b"1");
     assert_eq!(bound.peer_count(), 1);
     for _ in 0..3 {
-        let rejected = raw::open_uni(&second.connection, &data("/pair", b"2")).await;
+        let rejected = raw::open_uni(&second.connection, &data_frame("/pair", b"2")).await;
         assert_eq!(raw::stop_code(&rejected).await, Some(5));
     }
     assert_request_rejected(&second.connection).await;
-    raw::send_uni(&first.connection, &data("/pair", b"3")).await;
-    assert_eq!(body(&bound).await, b"3", "the first peer is not affected");
+    raw::send_uni(&first.connection, &data_frame("/pair", b"3")).await;
+    assert_eq!(
+        receive_body(&bound).await,
+        b"3",
+        "the first peer is not affected"
+    );
     assert!(stays_pending(bound.recv()).await);
     // The bound side sends only to its current peer.
     with_timeout(bound.send(b"4")).await.unwrap();
-    assert_eq!(next_frame(&first.connection).await, data("/pair", b"4"));
+    assert_eq!(
+        next_frame(&first.connection).await,
+        data_frame("/pair", b"4")
+    );
     assert!(stays_pending(second.connection.accept_uni()).await);
 
     first.connection.close(raw::code(0), b"done");
@@ -80,10 +87,13 @@ async fn second_peer_is_rejected_until_the_first_disconnects() {
             "blocks until the next peer sends"
         );
     }
-    raw::send_uni(&second.connection, &data("/pair", b"5")).await;
-    assert_eq!(body(&bound).await, b"5");
+    raw::send_uni(&second.connection, &data_frame("/pair", b"5")).await;
+    assert_eq!(receive_body(&bound).await, b"5");
     with_timeout(bound.send(b"6")).await.unwrap();
-    assert_eq!(next_frame(&second.connection).await, data("/pair", b"6"));
+    assert_eq!(
+        next_frame(&second.connection).await,
+        data_frame("/pair", b"6")
+    );
 }
 
 #[tokio::test]
@@ -93,9 +103,9 @@ async fn first_sender_becomes_the_peer() {
     let addr = server.binding.local_addr();
     let idle = RawClient::handshake(addr).await;
     let sender = RawClient::handshake(addr).await;
-    raw::send_uni(&sender.connection, &data("/pair", b"hi")).await;
-    assert_eq!(body(&bound).await, b"hi");
-    let late = raw::open_uni(&idle.connection, &data("/pair", b"me")).await;
+    raw::send_uni(&sender.connection, &data_frame("/pair", b"hi")).await;
+    assert_eq!(receive_body(&bound).await, b"hi");
+    let late = raw::open_uni(&idle.connection, &data_frame("/pair", b"me")).await;
     assert_eq!(raw::stop_code(&late).await, Some(5));
 }
 
@@ -107,8 +117,8 @@ async fn bound_side_numbers_its_messages() {
         .await
         .unwrap();
     exchange_hello(&raw.connection, DETECT).await;
-    raw::send_uni(&raw.connection, &data("/pair", b"hello")).await;
-    assert_eq!(body(&bound).await, b"hello");
+    raw::send_uni(&raw.connection, &data_frame("/pair", b"hello")).await;
+    assert_eq!(receive_body(&bound).await, b"hello");
     let meta = TransferMeta::default().with_topic("t");
     with_timeout(bound.send(b"back")).await.unwrap();
     assert_eq!(
@@ -178,18 +188,18 @@ async fn client_side_serves_only_its_own_path() {
     );
     connected.unwrap();
     with_timeout(pair.send(b"hello")).await.unwrap();
-    assert_eq!(next_frame(&connection).await, data("/pair", b"hello"));
-    raw::send_uni(&connection, &data("/pair", b"back")).await;
-    assert_eq!(body(&pair).await, b"back");
-    let stray = raw::open_uni(&connection, &data("/other", b"?")).await;
+    assert_eq!(next_frame(&connection).await, data_frame("/pair", b"hello"));
+    raw::send_uni(&connection, &data_frame("/pair", b"back")).await;
+    assert_eq!(receive_body(&pair).await, b"back");
+    let stray = raw::open_uni(&connection, &data_frame("/other", b"?")).await;
     assert_eq!(raw::stop_code(&stray).await, Some(8));
     assert_request_rejected(&connection).await;
     // After the pair is dropped, unread and new transfers are rejected.
-    let unread = raw::open_uni(&connection, &data("/pair", b"unread")).await;
+    let unread = raw::open_uni(&connection, &data_frame("/pair", b"unread")).await;
     assert!(stays_pending(unread.stopped()).await);
     drop(pair);
     assert_eq!(raw::stop_code(&unread).await, Some(8));
-    let late = raw::open_uni(&connection, &data("/pair", b"late")).await;
+    let late = raw::open_uni(&connection, &data_frame("/pair", b"late")).await;
     assert_eq!(raw::stop_code(&late).await, Some(8));
 }
 
@@ -209,7 +219,7 @@ async fn pair_interoperates_with_raw_streams() {
     with_timeout(peer.send(TransferMeta::default(), b"from a peer"))
         .await
         .unwrap();
-    assert_eq!(body(&bound).await, b"from a peer");
+    assert_eq!(receive_body(&bound).await, b"from a peer");
     let pair = runtime.pair(Trust::by_address());
     with_timeout(pair.connect(&server.url("/raw")))
         .await

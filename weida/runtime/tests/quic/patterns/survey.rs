@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weida::{TransferMeta, Trust};
 
-use super::{config_with_limits, data};
+use super::{config_with_limits, data_frame};
 use crate::common::raw::{self, RawClient, RawServer};
 use crate::common::{Server, client, eventually, stays_pending, with_timeout};
 
@@ -19,9 +19,9 @@ async fn respondent_rejects_one_way_transfers() {
     let server = Server::start().await;
     let respondent = server.listener.respondent("/s").unwrap();
     let raw = RawClient::handshake(server.binding.local_addr()).await;
-    let stream = raw::open_uni(&raw.connection, &data("/s", b"?")).await;
+    let stream = raw::open_uni(&raw.connection, &data_frame("/s", b"?")).await;
     assert_eq!(raw::stop_code(&stream).await, Some(9));
-    let (_send, mut recv) = raw::send_bi(&raw.connection, &data("/s", b"?")).await;
+    let (_send, mut recv) = raw::send_bi(&raw.connection, &data_frame("/s", b"?")).await;
     let request = with_timeout(respondent.accept()).await.unwrap();
     let reply = with_timeout(request.reply(TransferMeta::default()))
         .await

@@ -1,4 +1,6 @@
-//! Tests of the publisher's admission callback.
+//! Tests of the publisher's admission callback, which decides whether a subscription receives
+//! messages. A declined subscription stays registered, and its copy of each matching message is
+//! counted as dropped.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -19,7 +21,7 @@ async fn server_with_clients() -> (Fixture, Identity, Identity) {
     (fixture, alice, bob)
 }
 
-async fn subscriber(
+async fn connect_subscriber(
     fixture: &Fixture,
     identity: &Identity,
     filters: &[&str],
@@ -62,8 +64,8 @@ async fn declined_filter_affects_only_its_own_copies() {
                 Admission::Record
             }
         });
-    let (_a, alice_sub) = subscriber(&fixture, &alice, &["secret.#"]).await;
-    let (_b, bob_sub) = subscriber(&fixture, &bob, &["secret.#", "open.*", "*.both"]).await;
+    let (_a, alice_sub) = connect_subscriber(&fixture, &alice, &["secret.#"]).await;
+    let (_b, bob_sub) = connect_subscriber(&fixture, &bob, &["secret.#", "open.*", "*.both"]).await;
     eventually(|| publisher.filter_count() == 4).await;
 
     // Bob matches only through a declined filter.
@@ -212,5 +214,5 @@ async fn declined_filters_count_against_the_limit() {
     eventually(|| publisher.filter_count() == 3).await;
     raw.assert_idle().await;
     raw.subscribe("/p", "d").await;
-    assert_eq!(raw.closed().await.0, weida::codes::LIMIT_EXCEEDED);
+    assert_eq!(raw.wait_for_close().await.0, weida::codes::LIMIT_EXCEEDED);
 }

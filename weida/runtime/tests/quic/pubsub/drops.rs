@@ -1,4 +1,7 @@
 //! Tests of how messages for slow subscribers are dropped and counted.
+//!
+//! A publisher queues one copy of a message per subscriber. Each queue is limited by its length and
+//! by a byte budget (`subscriber_buffer_bytes`).
 
 use weida::{Limits, TopicDrops};
 
@@ -7,7 +10,7 @@ use super::raw::RawPeer;
 use crate::common::eventually;
 
 /// Connects a subscriber that grants no stream credit, so that its queue is never drained.
-async fn stalled(fixture: &Fixture, path: &str, filter: &str) -> RawPeer {
+async fn stalled_subscriber(fixture: &Fixture, path: &str, filter: &str) -> RawPeer {
     let mut transport = quinn::TransportConfig::default();
     // The only stream is occupied by the unread HELLO.
     transport.max_concurrent_uni_streams(1u32.into());
@@ -21,11 +24,11 @@ fn expect_drops(drops: Option<TopicDrops>) -> TopicDrops {
 }
 
 #[tokio::test]
-async fn queue_limits_small_messages_and_budget_large_ones() {
+async fn small_messages_hit_the_queue_limit_and_large_ones_the_byte_budget() {
     let fixture = Fixture::new().await;
     for (path, size, expected_queued) in [("/small", 1 << 10, 1025), ("/large", 64 << 10, 128)] {
         let publisher = fixture.listener.publisher(path).unwrap();
-        let _raw = stalled(&fixture, path, "").await;
+        let _raw = stalled_subscriber(&fixture, path, "").await;
         eventually(|| publisher.filter_count() == 1).await;
         let payload = bytes::Bytes::from(vec![7; size]);
         // The writer task takes the first copy out of the queue.
@@ -55,7 +58,7 @@ async fn drops_are_counted_per_topic_up_to_a_limit() {
     };
     let fixture = Fixture::with_limits(limits).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
-    let _raw = stalled(&fixture, "/p", "").await;
+    let _raw = stalled_subscriber(&fixture, "/p", "").await;
     eventually(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("a", "0123456789").unwrap(), 1);
     assert_eq!(publisher.dropped_on("a"), None);
@@ -84,7 +87,7 @@ async fn budget_is_shared_by_the_paths_of_a_connection() {
     let fixture = Fixture::with_limits(limits).await;
     let one = fixture.listener.publisher("/one").unwrap();
     let two = fixture.listener.publisher("/two").unwrap();
-    let raw = stalled(&fixture, "/one", "").await;
+    let raw = stalled_subscriber(&fixture, "/one", "").await;
     raw.subscribe("/two", "").await;
     eventually(|| one.filter_count() + two.filter_count() == 2).await;
     assert_eq!(one.publish("t", "123456").unwrap(), 1);
@@ -106,7 +109,7 @@ async fn resubscribing_does_not_reset_the_budget() {
     };
     let fixture = Fixture::with_limits(limits).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
-    let raw = stalled(&fixture, "/p", "").await;
+    let raw = stalled_subscriber(&fixture, "/p", "").await;
     eventually(|| publisher.filter_count() == 1).await;
     assert_eq!(publisher.publish("t", "0123456789").unwrap(), 1);
     for _ in 0..5 {
@@ -123,7 +126,7 @@ async fn resubscribing_does_not_reset_the_budget() {
 async fn stalled_subscriber_does_not_affect_others() {
     let fixture = Fixture::new().await;
     let publisher = fixture.listener.publisher("/p").unwrap();
-    let raw = stalled(&fixture, "/p", "").await;
+    let raw = stalled_subscriber(&fixture, "/p", "").await;
     let client = fixture.subscriber("/p", &[""]).await;
     eventually(|| publisher.subscriber_count() == 2).await;
     for n in 0..3000u32 {
@@ -241,7 +244,7 @@ async fn all_copies_share_one_buffer() {
     let publisher = fixture.listener.publisher("/p").unwrap();
     let mut subscribers = Vec::new();
     for _ in 0..16 {
-        subscribers.push(stalled(&fixture, "/p", "").await);
+        subscribers.push(stalled_subscriber(&fixture, "/p", "").await);
     }
     eventually(|| publisher.subscriber_count() == 16).await;
     let is_dropped = std::sync::Arc::default();

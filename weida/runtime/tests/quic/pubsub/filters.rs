@@ -3,17 +3,17 @@
 use weida::{Error, Trust};
 
 use super::fixture::Fixture;
-use super::raw::{RawPeer, frame};
+use super::raw::{RawPeer, subscription_frame};
 use crate::common::{eventually, with_timeout};
 
-/// The expected bytes were captured from the published release.
+/// The expected bytes were captured from alpha.11.
 #[tokio::test]
 async fn only_matching_messages_are_sent() {
     let fixture = Fixture::new().await;
     let publisher = fixture.listener.publisher("/md").unwrap();
     let raw = RawPeer::dial(fixture.addr()).await;
     assert_eq!(
-        frame(3, "/md", "px.*"),
+        subscription_frame(3, "/md", "px.*"),
         b"\x57\x03\x0C\xA2\x00\x63/md\x01\x64px.*"
     );
     raw.subscribe("/md", "px.*").await;

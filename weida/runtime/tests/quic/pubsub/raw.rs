@@ -1,4 +1,4 @@
-//! A raw peer that sends subscription frames.
+//! A plain quinn peer that sends subscription frames, and encoders for those frames.
 
 use std::net::SocketAddr;
 
@@ -61,11 +61,11 @@ impl RawPeer {
     }
 
     pub(crate) async fn subscribe(&self, path: &str, filter: &str) {
-        self.send_frame(&frame(3, path, filter)).await;
+        self.send_frame(&subscription_frame(3, path, filter)).await;
     }
 
     pub(crate) async fn unsubscribe(&self, path: &str, filter: &str) {
-        self.send_frame(&frame(4, path, filter)).await;
+        self.send_frame(&subscription_frame(4, path, filter)).await;
     }
 
     /// Reads the next unidirectional stream to its end.
@@ -90,7 +90,7 @@ impl RawPeer {
     }
 
     /// Waits for the peer to close, and returns the error code and reason phrase.
-    pub(crate) async fn closed(&self) -> (u64, String) {
+    pub(crate) async fn wait_for_close(&self) -> (u64, String) {
         match with_timeout(self.connection.closed()).await {
             quinn::ConnectionError::ApplicationClosed(close) => (
                 close.error_code.into_inner(),
@@ -102,16 +102,17 @@ impl RawPeer {
 }
 
 /// Encodes a SUBSCRIBE (kind 3) or UNSUBSCRIBE (kind 4) frame.
-pub(crate) fn frame(kind: u8, path: &str, filter: &str) -> Vec<u8> {
+pub(crate) fn subscription_frame(kind: u8, path: &str, filter: &str) -> Vec<u8> {
     let mut header = vec![0xA2, 0x00];
-    text(&mut header, path);
+    append_cbor_text(&mut header, path);
     header.push(0x01);
-    text(&mut header, filter);
-    head(kind, &header)
+    append_cbor_text(&mut header, filter);
+    frame_with_header(kind, &header)
 }
 
-/// Prefixes `header` with a preamble.
-pub(crate) fn head(kind: u8, header: &[u8]) -> Vec<u8> {
+/// Encodes a frame of type `kind`: the magic byte, the type, the length of `header`, and `header`
+/// itself.
+pub(crate) fn frame_with_header(kind: u8, header: &[u8]) -> Vec<u8> {
     let mut frame = vec![0x57, kind];
     match header.len() {
         short @ 0..64 => frame.push(u8::try_from(short).unwrap()),
@@ -122,7 +123,7 @@ pub(crate) fn head(kind: u8, header: &[u8]) -> Vec<u8> {
 }
 
 /// Appends a CBOR text string.
-pub(crate) fn text(out: &mut Vec<u8>, text: &str) {
+pub(crate) fn append_cbor_text(out: &mut Vec<u8>, text: &str) {
     match text.len() {
         short @ 0..24 => out.push(0x60 | u8::try_from(short).unwrap()),
         byte @ 24..256 => out.extend([0x78, u8::try_from(byte).unwrap()]),

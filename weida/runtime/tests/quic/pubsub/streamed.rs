@@ -1,4 +1,7 @@
-//! Tests of streaming publishes.
+//! Tests of publishing a message in chunks with `Publisher::open`.
+//!
+//! Each subscriber gets its own copy on its own stream. The chunks queued for a subscriber are
+//! limited by a byte budget (`subscriber_buffer_bytes`).
 
 use std::time::Duration;
 
@@ -11,7 +14,7 @@ use crate::common::{eventually, with_timeout};
 
 const LONG_TIMEOUT: Duration = Duration::from_secs(10);
 
-fn budget(bytes: usize) -> Limits {
+fn limits_with_budget(bytes: usize) -> Limits {
     Limits {
         subscriber_buffer_bytes: bytes,
         ..Limits::default()
@@ -20,7 +23,7 @@ fn budget(bytes: usize) -> Limits {
 
 #[tokio::test]
 async fn payload_larger_than_the_budget_arrives_complete() {
-    let fixture = Fixture::with_limits(budget(64 << 10)).await;
+    let fixture = Fixture::with_limits(limits_with_budget(64 << 10)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &["big"]).await;
     let other = fixture.subscriber("/p", &["small"]).await;
@@ -57,7 +60,7 @@ async fn payload_larger_than_the_budget_arrives_complete() {
 /// A copy that misses a chunk is reset with CANCELED, never truncated.
 #[tokio::test]
 async fn slow_subscriber_loses_only_the_current_message() {
-    let fixture = Fixture::with_limits(budget(1 << 20)).await;
+    let fixture = Fixture::with_limits(limits_with_budget(1 << 20)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "").await;
@@ -100,7 +103,7 @@ async fn slow_subscriber_loses_only_the_current_message() {
 
 #[tokio::test]
 async fn write_now_never_waits() {
-    let fixture = Fixture::with_limits(budget(10)).await;
+    let fixture = Fixture::with_limits(limits_with_budget(10)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let mut transport = quinn::TransportConfig::default();
     transport.max_concurrent_uni_streams(1u32.into());
@@ -118,7 +121,7 @@ async fn write_now_never_waits() {
 
 #[tokio::test]
 async fn write_timeout_is_shared_by_all_subscribers() {
-    let fixture = Fixture::with_limits(budget(10)).await;
+    let fixture = Fixture::with_limits(limits_with_budget(10)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let mut stalled = Vec::new();
     for _ in 0..5 {
@@ -141,12 +144,12 @@ async fn write_timeout_is_shared_by_all_subscribers() {
 
 #[tokio::test]
 async fn dropping_the_handle_or_a_write_resets_all_copies() {
-    let fixture = Fixture::with_limits(budget(10)).await;
+    let fixture = Fixture::with_limits(limits_with_budget(10)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = RawPeer::dial(fixture.addr()).await;
     raw.subscribe("/p", "").await;
     eventually(|| publisher.filter_count() == 1).await;
-    let reset = async || {
+    let assert_next_copy_reset = async || {
         let mut copy = with_timeout(raw.connection.accept_uni()).await.unwrap();
         let end = with_timeout(copy.read_to_end(1 << 20)).await;
         assert!(
@@ -186,13 +189,13 @@ async fn dropping_the_handle_or_a_write_resets_all_copies() {
     assert!(matches!(after, Err(Error::Canceled)), "{after:?}");
     assert!(matches!(fan_out.write_now("y"), Err(Error::Canceled)));
     assert_eq!(fan_out.finish(), 0);
-    reset().await;
+    assert_next_copy_reset().await;
     assert_eq!(publisher.dropped(), 0);
 }
 
 #[tokio::test]
 async fn oversized_chunk_or_topic_is_rejected() {
-    let fixture = Fixture::with_limits(budget(10)).await;
+    let fixture = Fixture::with_limits(limits_with_budget(10)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &[""]).await;
     eventually(|| publisher.filter_count() == 1).await;
@@ -216,7 +219,7 @@ async fn oversized_chunk_or_topic_is_rejected() {
 /// An application can keep only the latest value by combining `open` and `write_now`.
 #[tokio::test]
 async fn latest_value_reaches_a_lagging_subscriber() {
-    let fixture = Fixture::with_limits(budget(8)).await;
+    let fixture = Fixture::with_limits(limits_with_budget(8)).await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let client = fixture.subscriber("/p", &["v"]).await;
     eventually(|| publisher.filter_count() == 1).await;

@@ -4,7 +4,7 @@
 use weida::{Admission, Error, Limits};
 
 use super::fixture::Fixture;
-use super::raw::{RawPeer, frame, head, text};
+use super::raw::{RawPeer, append_cbor_text, frame_with_header, subscription_frame};
 use crate::common::raw::RawServer;
 use crate::common::{eventually, with_timeout};
 
@@ -85,7 +85,10 @@ async fn client_ignores_subscriptions() {
     assert!(raw.next_frame().await.ends_with(b"alive"));
     // A malformed filter is still a violation.
     raw.subscribe("/q", "a#").await;
-    assert_eq!(raw.closed().await.0, weida::codes::PROTOCOL_VIOLATION);
+    assert_eq!(
+        raw.wait_for_close().await.0,
+        weida::codes::PROTOCOL_VIOLATION
+    );
 }
 
 #[tokio::test]
@@ -101,7 +104,10 @@ async fn error_frame_in_response_to_subscribe_is_a_violation() {
     raw.send_frame(b"\x57\x01\x08\xA2\x00\x62/p\x05\x61a").await; // a valid copy
     with_timeout(subscriber.recv()).await.unwrap();
     raw.send_frame(b"\x57\x02\x03\xA1\x00\x02").await; // ERROR with REJECTED
-    assert_eq!(raw.closed().await.0, weida::codes::PROTOCOL_VIOLATION);
+    assert_eq!(
+        raw.wait_for_close().await.0,
+        weida::codes::PROTOCOL_VIOLATION
+    );
 }
 
 #[tokio::test]
@@ -113,12 +119,13 @@ async fn malformed_subscribe_closes_the_connection() {
         for kind in [3, 4] {
             let raw = RawPeer::dial(fixture.addr()).await;
             let before = publisher.subscriber_count();
-            raw.send_frame(&frame(3, "/p", "a.*.#")).await;
-            raw.send_frame(&frame(4, "/p", "never.#")).await;
+            raw.send_frame(&subscription_frame(3, "/p", "a.*.#")).await;
+            raw.send_frame(&subscription_frame(4, "/p", "never.#"))
+                .await;
             eventually(|| publisher.subscriber_count() == before + 1).await;
-            raw.send_frame(&frame(kind, "/p", bad)).await;
+            raw.send_frame(&subscription_frame(kind, "/p", bad)).await;
             assert_eq!(
-                raw.closed().await.0,
+                raw.wait_for_close().await.0,
                 weida::codes::PROTOCOL_VIOLATION,
                 "{bad}"
             );
@@ -126,12 +133,19 @@ async fn malformed_subscribe_closes_the_connection() {
     }
     // A missing filter, and an oversized path.
     let mut no_filter = vec![0xA1, 0x00];
-    text(&mut no_filter, "/p");
-    for bad in [head(3, &no_filter), frame(3, &"/".repeat(513), "a")] {
+    append_cbor_text(&mut no_filter, "/p");
+    for bad in [
+        frame_with_header(3, &no_filter),
+        subscription_frame(3, &"/".repeat(513), "a"),
+    ] {
         let raw = RawPeer::dial(fixture.addr()).await;
-        raw.send_frame(&frame(3, &"/".repeat(512), "a")).await;
+        raw.send_frame(&subscription_frame(3, &"/".repeat(512), "a"))
+            .await;
         raw.send_frame(&bad).await;
-        assert_eq!(raw.closed().await.0, weida::codes::PROTOCOL_VIOLATION);
+        assert_eq!(
+            raw.wait_for_close().await.0,
+            weida::codes::PROTOCOL_VIOLATION
+        );
     }
 }
 
@@ -154,7 +168,7 @@ async fn exceeding_max_subscriptions_closes_with_a_reason() {
     eventually(|| publisher.filter_count() == 128).await;
     raw.assert_idle().await;
     raw.subscribe("/p", "one more").await;
-    let (code, reason) = raw.closed().await;
+    let (code, reason) = raw.wait_for_close().await;
     assert_eq!(code, weida::codes::LIMIT_EXCEEDED);
     assert!(reason.contains("256"), "{reason}");
     eventually(|| publisher.filter_count() == 0).await;
@@ -180,7 +194,7 @@ async fn unknown_unsubscribe_frees_no_slot() {
     raw.assert_idle().await;
     assert_eq!(publisher.filter_count(), 3);
     raw.subscribe("/p", "c").await;
-    assert_eq!(raw.closed().await.0, weida::codes::LIMIT_EXCEEDED);
+    assert_eq!(raw.wait_for_close().await.0, weida::codes::LIMIT_EXCEEDED);
     eventually(|| publisher.filter_count() == 1).await;
     other.assert_open();
 }
@@ -283,20 +297,32 @@ async fn request_to_a_publisher_is_unsupported() {
     );
     raw.assert_open();
     let (mut exchange, _reply) = raw.connection.open_bi().await.unwrap();
-    exchange.write_all(&frame(3, "/p", "a")).await.unwrap();
-    assert_eq!(raw.closed().await.0, weida::codes::PROTOCOL_VIOLATION);
+    exchange
+        .write_all(&subscription_frame(3, "/p", "a"))
+        .await
+        .unwrap();
+    assert_eq!(
+        raw.wait_for_close().await.0,
+        weida::codes::PROTOCOL_VIOLATION
+    );
 }
 
-/// A publisher also ignores the radio keys 2 and 3.
+/// A publisher also ignores header keys 2 and 3, which only apply to radio subscriptions.
 #[tokio::test]
 async fn extension_keys_in_subscribe_are_skipped() {
     let fixture = Fixture::new().await;
     let publisher = fixture.listener.publisher("/p").unwrap();
     let raw = RawPeer::dial(fixture.addr()).await;
-    raw.send_frame(&head(3, b"\xA3\x00\x62/p\x01\x61a\x18\x40\x62ok"))
-        .await;
-    raw.send_frame(&head(3, b"\xA4\x00\x62/p\x01\x61b\x02\x05\x03\x00"))
-        .await;
+    raw.send_frame(&frame_with_header(
+        3,
+        b"\xA3\x00\x62/p\x01\x61a\x18\x40\x62ok",
+    ))
+    .await;
+    raw.send_frame(&frame_with_header(
+        3,
+        b"\xA4\x00\x62/p\x01\x61b\x02\x05\x03\x00",
+    ))
+    .await;
     eventually(|| publisher.filter_count() == 2).await;
     assert_eq!(publisher.publish("a", "x").unwrap(), 1);
     assert!(raw.next_frame().await.ends_with(b"x"));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weida::{Error, LossCause, PeerEvent, ReconnectPolicy, Runtime, RuntimeConfig, TransferMeta};
 
-use super::{publish_one, pusher, requester};
+use super::{connect_pusher, connect_requester, publish_one};
 use crate::common::{client, eventually, with_timeout};
 use crate::fixture::{Fixture, Transport, fast_reconnect_client, on_every_transport, trust};
 
@@ -55,7 +55,7 @@ async fn subscriber_reconnects_and_resubscribes(transport: Transport) {
 async fn drain_delivers_finished_transfers(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     for n in 0..100u8 {
         with_timeout(pusher.send(&[n])).await.unwrap();
     }
@@ -79,7 +79,7 @@ async fn request_during_a_drain_is_rejected(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let client_requester = requester(&fixture, &runtime, "/x").await;
+    let client_requester = connect_requester(&fixture, &runtime, "/x").await;
     // An unread reply keeps the drain in progress.
     let (_request, early) = with_timeout(client_requester.open(TransferMeta::default()))
         .await
@@ -121,7 +121,7 @@ async fn both_sides_report_the_cause_of_a_loss(transport: Transport) {
         ..RuntimeConfig::default()
     })
     .unwrap();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
         .await
         .unwrap();

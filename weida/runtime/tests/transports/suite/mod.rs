@@ -11,7 +11,7 @@ mod pubsub;
 mod pushes;
 mod requests;
 
-async fn requester(fixture: &Fixture, runtime: &Runtime, path: &str) -> weida::Requester {
+async fn connect_requester(fixture: &Fixture, runtime: &Runtime, path: &str) -> weida::Requester {
     let requester = runtime.requester(trust());
     with_timeout(requester.connect(&fixture.url(path)))
         .await
@@ -20,7 +20,7 @@ async fn requester(fixture: &Fixture, runtime: &Runtime, path: &str) -> weida::R
     requester
 }
 
-async fn pusher(fixture: &Fixture, runtime: &Runtime, path: &str) -> (Pusher, Puller) {
+async fn connect_pusher(fixture: &Fixture, runtime: &Runtime, path: &str) -> (Pusher, Puller) {
     let puller = fixture.listener.puller(path).unwrap();
     let pusher = runtime.pusher(trust());
     with_timeout(pusher.connect(&fixture.url(path)))
@@ -29,11 +29,12 @@ async fn pusher(fixture: &Fixture, runtime: &Runtime, path: &str) -> (Pusher, Pu
     (pusher, puller)
 }
 
-/// Publishes one message to one subscriber. On a Unix socket, retries until a connection is parked.
+/// Publishes one message to one subscriber. On a Unix socket, retries until the client has opened
+/// an idle socket on which the server can send it.
 async fn publish_one(transport: Transport, publisher: &Publisher, topic: &str, body: &[u8]) {
-    let copies = || publisher.publish(topic, body.to_vec()).unwrap();
+    let publish = || publisher.publish(topic, body.to_vec()).unwrap();
     match transport {
-        Transport::Quic | Transport::Inproc => assert_eq!(copies(), 1),
-        Transport::Unix => eventually(|| copies() == 1).await,
+        Transport::Quic | Transport::Inproc => assert_eq!(publish(), 1),
+        Transport::Unix => eventually(|| publish() == 1).await,
     }
 }

@@ -2,7 +2,7 @@
 
 use weida::{Admission, GuaranteeSet, Limits, OrderingMode, Runtime, RuntimeConfig, TransferMeta};
 
-use super::pusher;
+use super::connect_pusher;
 use crate::common::{eventually, with_timeout};
 use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
@@ -12,7 +12,8 @@ on_every_transport! {
     reassembly_never_holds_all_streams,
 }
 
-/// In both modes, numbering starts at 0 and a declined copy is a gap.
+/// In both ordering modes, numbering starts at 0. A message that the admission callback declines
+/// leaves a gap.
 async fn messages_are_numbered_in_order_and_gaps_reported(transport: Transport) {
     for ordering in [
         OrderingMode::PerProducerDetect,
@@ -27,7 +28,7 @@ async fn messages_are_numbered_in_order_and_gaps_reported(transport: Transport) 
         };
         let fixture = Fixture::with_config(transport, config.clone()).await;
         let runtime = Runtime::new(config).unwrap();
-        let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+        let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
         let send = async {
             for _ in 0..300 {
                 with_timeout(pusher.send(b"x")).await.unwrap();
@@ -83,7 +84,7 @@ async fn rejected_messages_are_not_awaited(transport: Transport) {
     };
     let fixture = Fixture::with_config(transport, config.clone()).await;
     let runtime = Runtime::new(config).unwrap();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     with_timeout(pusher.send(b"x")).await.unwrap();
     let first = with_timeout(puller.recv()).await.unwrap();
     assert_eq!(first.meta().sequence, Some(0));
@@ -130,7 +131,7 @@ async fn reassembly_never_holds_all_streams(transport: Transport) {
     assert!(few_streams.max_reorder_hold > STREAMS);
     let fixture = Fixture::with_config(transport, config(few_streams)).await;
     let runtime = Runtime::new(config(Limits::default())).unwrap();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     let send = async {
         for n in 0..SENT {
             let meta = TransferMeta::default().with_topic(["a", "b"][n % 2]);

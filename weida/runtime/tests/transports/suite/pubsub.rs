@@ -47,8 +47,12 @@ async fn messages_are_delivered_by_filter(transport: Transport) {
     assert!(with_timeout(copy.collect(1 << 20)).await.unwrap() == body);
     assert!(stays_pending(subscriber.recv()).await);
     let drops = publisher.drops();
-    let unparked: u64 = drops.iter().map(|drops| drops.no_parked_connection).sum();
-    assert_eq!(publisher.dropped(), unparked, "nothing else was dropped");
+    let dropped_without_socket: u64 = drops.iter().map(|drops| drops.no_parked_connection).sum();
+    assert_eq!(
+        publisher.dropped(),
+        dropped_without_socket,
+        "nothing else was dropped"
+    );
 }
 
 async fn streaming_publish_is_complete_or_reset(transport: Transport) {
@@ -76,8 +80,8 @@ async fn streaming_publish_is_complete_or_reset(transport: Transport) {
         async {
             for n in 0..32u8 {
                 let limit = Duration::from_secs(10);
-                let reached = fan_out.write_within(vec![n; 100_000], limit).await;
-                assert_eq!(reached.unwrap(), 1);
+                let recipients = fan_out.write_within(vec![n; 100_000], limit).await;
+                assert_eq!(recipients.unwrap(), 1);
             }
             assert_eq!(fan_out.finish(), 1);
         }

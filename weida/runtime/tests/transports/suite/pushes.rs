@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use weida::{Error, Incoming, Limits, OutgoingTransfer, Runtime, RuntimeConfig, TransferMeta};
 
-use super::{pusher, requester};
+use super::{connect_pusher, connect_requester};
 use crate::common::{client, stays_pending, with_timeout};
 use crate::fixture::{Fixture, Transport, on_every_transport, trust};
 
@@ -23,7 +23,7 @@ on_every_transport! {
 async fn pushes_arrive_once_with_their_metadata(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     let meta = TransferMeta::default()
         .with_content_type("text/plain")
         .with_topic("a.b");
@@ -60,7 +60,7 @@ async fn pushes_arrive_once_with_their_metadata(transport: Transport) {
 async fn large_push_arrives_intact(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     let body: Vec<u8> = (0..5_000_000u32).map(|n| (n % 251) as u8).collect();
     let send = async {
         let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
@@ -93,7 +93,7 @@ async fn try_write(transfer: &mut OutgoingTransfer, body: &[u8]) -> usize {
 async fn canceled_write_writes_nothing(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
         .await
         .unwrap();
@@ -134,7 +134,7 @@ async fn writing_continues_after_a_canceled_chunk(transport: Transport) {
     const CHUNK: usize = 30_000_000;
     let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
         .await
         .unwrap();
@@ -166,7 +166,7 @@ async fn writing_continues_after_a_canceled_chunk(transport: Transport) {
 async fn canceled_transfer_fails_the_reader(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     for body in [0, 1, 4096, 200_000] {
         let mut transfer = with_timeout(pusher.open(TransferMeta::default()))
             .await
@@ -194,7 +194,7 @@ async fn canceled_transfer_fails_the_reader(transport: Transport) {
 async fn rejected_transfer_does_not_affect_the_next(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let runtime = client();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     let big = vec![1; 600_000];
     let (sent, ()) = tokio::join!(with_timeout(pusher.send(&big)), async {
         let mut transfer = with_timeout(puller.recv()).await.unwrap();
@@ -224,7 +224,7 @@ async fn open_waits_at_the_stream_limit(transport: Transport) {
     };
     let fixture = Fixture::with_config(transport, config.clone()).await;
     let runtime = Runtime::new(config).unwrap();
-    let (pusher, puller) = pusher(&fixture, &runtime, "/jobs").await;
+    let (pusher, puller) = connect_pusher(&fixture, &runtime, "/jobs").await;
     for round in 0..3 {
         let mut open = Vec::new();
         for _ in 0..2 {
@@ -265,7 +265,7 @@ async fn full_queue_applies_backpressure(transport: Transport) {
     let fixture = Fixture::with_config(transport, config).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/x").await;
+    let requester = connect_requester(&fixture, &runtime, "/x").await;
     let mut requests: Vec<_> = (0..8).map(|_| Box::pin(requester.request(b"?"))).collect();
     for request in &mut requests {
         assert!(
@@ -289,12 +289,12 @@ async fn full_queue_applies_backpressure(transport: Transport) {
 
 /// The stream limit bounds the memory used by subscription churn while the acceptor is not read.
 async fn unread_subscription_events_apply_backpressure(transport: Transport) {
-    const BUDGET: usize = 4;
+    const STREAM_LIMIT: usize = 4;
     let config = RuntimeConfig {
         endpoint_queue: 1,
         limits: Limits {
-            max_local_streams: BUDGET,
-            max_concurrent_uni_streams: BUDGET as u32,
+            max_local_streams: STREAM_LIMIT,
+            max_concurrent_uni_streams: STREAM_LIMIT as u32,
             max_parked_reverse: 1,
             ..Limits::default()
         },
@@ -307,16 +307,19 @@ async fn unread_subscription_events_apply_backpressure(transport: Transport) {
     with_timeout(subscriber.connect(&fixture.url("/x")))
         .await
         .unwrap();
-    let change = async |is_subscribed: bool| match is_subscribed {
+    let toggle_subscription = async |is_subscribed: bool| match is_subscribed {
         false => subscriber.subscribe("a").await.unwrap(),
         true => subscriber.unsubscribe("a").await.unwrap(),
     };
     let mut written = 0;
-    while written < 50 && !stays_pending(change(written % 2 == 1)).await {
+    while written < 50 && !stays_pending(toggle_subscription(written % 2 == 1)).await {
         written += 1;
     }
     // One event is queued, and the others keep their streams open.
-    assert!(written <= 1 + BUDGET, "{written} were taken");
+    assert!(
+        written <= 1 + STREAM_LIMIT,
+        "{written} changes were sent without blocking"
+    );
     let mut subscribed = 0;
     for _ in 0..written {
         match with_timeout(acceptor.accept()).await.unwrap() {
@@ -330,7 +333,7 @@ async fn unread_subscription_events_apply_backpressure(transport: Transport) {
     // Reading unblocks the subscriber.
     let more = async {
         for n in written + 1..written + 21 {
-            change(n % 2 == 1).await;
+            toggle_subscription(n % 2 == 1).await;
         }
     };
     let read = async {

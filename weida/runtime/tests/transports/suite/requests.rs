@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use weida::{Error, ErrorCode, PeerIdentity, Replier, TransferMeta};
 
-use super::requester;
+use super::connect_requester;
 use crate::common::{client, stays_pending, with_timeout};
 use crate::fixture::{Fixture, Transport, on_every_transport};
 
@@ -47,7 +47,7 @@ async fn request_does_not_deadlock_with_a_streaming_reply(transport: Transport) 
         reply.finish().unwrap();
     }]);
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/echo").await;
+    let requester = connect_requester(&fixture, &runtime, "/echo").await;
     let body: Vec<u8> = (0..8 << 20).map(|index: u32| (index >> 12) as u8).collect();
     let reply = with_timeout(requester.request(&body)).await.unwrap();
     assert!(with_timeout(reply.collect(8 << 20)).await.unwrap() == body);
@@ -59,7 +59,7 @@ async fn drain_waits_for_the_rest_of_a_request(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/x").await;
+    let requester = connect_requester(&fixture, &runtime, "/x").await;
     let body = vec![5; BYTES];
     let response = async {
         let mut request = with_timeout(replier.accept()).await.unwrap();
@@ -86,7 +86,7 @@ async fn requests_are_echoed(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let _echo_task = JoinSet::from_iter([echo(fixture.listener.replier("/echo").unwrap())]);
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/echo").await;
+    let requester = connect_requester(&fixture, &runtime, "/echo").await;
     for body in [&b"hello"[..], b"", &[7; 100_000]] {
         let reply = with_timeout(requester.request(body)).await.unwrap();
         assert_eq!(reply.meta().endpoint, None);
@@ -98,7 +98,7 @@ async fn peer_identity_depends_on_the_transport(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let replier = fixture.listener.replier("/who").unwrap();
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/who").await;
+    let requester = connect_requester(&fixture, &runtime, "/who").await;
     let (reply, ()) = tokio::join!(with_timeout(requester.request(b"?")), async {
         let request = with_timeout(replier.accept()).await.unwrap();
         assert!(request.meta().peer_chain.is_none(), "no client certificate");
@@ -122,15 +122,18 @@ async fn peer_identity_depends_on_the_transport(transport: Transport) {
 fn assert_is_this_process(peer: Option<PeerIdentity>) {
     let principal = peer.and_then(|peer| peer.local()).unwrap();
     assert_eq!(principal.pid, Some(std::process::id()));
-    let own = std::fs::metadata("/proc/self").unwrap();
-    assert_eq!(principal.uid, std::os::unix::fs::MetadataExt::uid(&own));
+    let proc_metadata = std::fs::metadata("/proc/self").unwrap();
+    assert_eq!(
+        principal.uid,
+        std::os::unix::fs::MetadataExt::uid(&proc_metadata)
+    );
 }
 
 async fn concurrent_exchanges_do_not_interleave(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let _echo_task = JoinSet::from_iter([echo(fixture.listener.replier("/echo").unwrap())]);
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/echo").await;
+    let requester = connect_requester(&fixture, &runtime, "/echo").await;
     let request_one = |n: u32| {
         let requester = &requester;
         async move {
@@ -145,7 +148,7 @@ async fn refuse_sends_the_given_code(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/x").await;
+    let requester = connect_requester(&fixture, &runtime, "/x").await;
     for code in [
         ErrorCode::Rejected,
         ErrorCode::UnknownEndpoint,
@@ -179,7 +182,7 @@ async fn reply_rejects_an_unread_request_body(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/x").await;
+    let requester = connect_requester(&fixture, &runtime, "/x").await;
     let (mut request, reply) = with_timeout(requester.open(TransferMeta::default()))
         .await
         .unwrap();
@@ -212,7 +215,7 @@ async fn taken_body_is_readable_after_the_reply(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/x").await;
+    let requester = connect_requester(&fixture, &runtime, "/x").await;
     let (mut request, reply) = with_timeout(requester.open(TransferMeta::default()))
         .await
         .unwrap();
@@ -250,7 +253,7 @@ async fn unknown_and_wrong_paths_return_typed_errors(transport: Transport) {
         ("/pub", Error::Unsupported),
         ("/pull", puller_error),
     ] {
-        let requester = requester(&fixture, &runtime, path).await;
+        let requester = connect_requester(&fixture, &runtime, path).await;
         for body in [&b"small"[..], &[0; 300_000]] {
             let error = with_timeout(requester.request(body)).await.unwrap_err();
             assert_eq!(error.to_string(), expected.to_string(), "{path}");
@@ -267,7 +270,7 @@ async fn request_and_reply_stream_concurrently(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/x").await;
+    let requester = connect_requester(&fixture, &runtime, "/x").await;
     let serve = async {
         let mut incoming = with_timeout(replier.accept()).await.unwrap();
         let mut body = incoming.take_body();
@@ -303,7 +306,7 @@ async fn replier_notices_a_canceled_request(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/x").await;
+    let requester = connect_requester(&fixture, &runtime, "/x").await;
     let (mut request, reply) = with_timeout(requester.open(TransferMeta::default()))
         .await
         .unwrap();
@@ -332,7 +335,7 @@ async fn large_payloads_flow_in_both_directions(transport: Transport) {
     let fixture = Fixture::start(transport).await;
     let replier = fixture.listener.replier("/x").unwrap();
     let runtime = client();
-    let requester = requester(&fixture, &runtime, "/x").await;
+    let requester = connect_requester(&fixture, &runtime, "/x").await;
     let serve = async {
         let mut incoming = with_timeout(replier.accept()).await.unwrap();
         let mut body = incoming.take_body();

@@ -1,4 +1,8 @@
 //! Tests of the per-peer limits of a Unix socket binding.
+//!
+//! A group is the set of sockets that make up one weida connection. A parked connection is an idle
+//! socket of the group that the server can use for a stream to the client. See
+//! `docs/wire-protocol.md#local-transports`.
 
 use std::fs;
 use std::time::Duration;
@@ -14,7 +18,7 @@ use crate::raw::{RawPeer, chunk, data, frame, is_idle, open, read_remaining};
 /// Streams above the limit wait and are not lost, and other peers are still served.
 #[tokio::test]
 async fn streams_above_the_limit_wait_in_order() {
-    // Two floods in one process exceed the usual limit of 1,024 open files.
+    // This test and the next would together exceed the usual limit of 1,024 open files.
     if !weida_testkit::in_own_process() {
         return;
     }
@@ -49,11 +53,11 @@ async fn streams_above_the_limit_wait_in_order() {
     assert_eq!(received, (0..200).collect::<Vec<u8>>(), "in arrival order");
 }
 
-/// Excess streams use only part of the shared capacity. They are kept because the sender may
-/// already have its receipts.
+/// One peer's streams above its limit take up only part of the capacity that all peers share. The
+/// server keeps them, because the sender may already have its receipts.
 #[tokio::test]
 async fn stream_flood_is_kept_and_blocks_no_other_peer() {
-    // Two floods in one process exceed the usual limit of 1,024 open files.
+    // This test and the previous one would together exceed the usual limit of 1,024 open files.
     if !weida_testkit::in_own_process() {
         return;
     }

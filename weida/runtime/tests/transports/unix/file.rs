@@ -21,7 +21,7 @@ async fn socket_file_is_private_and_removed_on_shutdown() {
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
         .collect();
-    assert_eq!(names, ["s"], "the private directory is gone");
+    assert_eq!(names, ["s"], "no temporary directory is left behind");
     let Server {
         runtime,
         binding,
@@ -107,7 +107,7 @@ async fn directory_writable_by_others_is_rejected() {
 }
 
 /// Returns a path of exactly `length` bytes in `dir`.
-fn path_of(dir: &Path, length: usize) -> PathBuf {
+fn path_with_length(dir: &Path, length: usize) -> PathBuf {
     let used = dir.as_os_str().len() + 1;
     dir.join("x".repeat(length - used))
 }
@@ -118,7 +118,7 @@ async fn socket_path_limit_applies_to_bind_and_connect() {
     let runtime = client();
     let listener = runtime.listener();
     let puller = listener.puller("/x").unwrap();
-    let longest = path_of(dir.path(), 107);
+    let longest = path_with_length(dir.path(), 107);
     let binding = listener.bind_unix(&longest).unwrap();
     let pusher = runtime.pusher(trust());
     let url = unix_base(&longest) + "/x";
@@ -133,7 +133,7 @@ async fn socket_path_limit_applies_to_bind_and_connect() {
     assert_eq!(body, b"far");
     drop(binding);
 
-    let over = path_of(dir.path(), 108);
+    let over = path_with_length(dir.path(), 108);
     let error = listener.bind_unix(&over).unwrap_err();
     assert!(matches!(error, Error::InvalidAddress(_)), "{error}");
     let error = listener.bind_unix("").unwrap_err();

@@ -1,4 +1,4 @@
-//! Tests of the exact bytes on a Unix socket.
+//! Tests of the exact bytes on a Unix socket. See `docs/wire-protocol.md#local-transports`.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use weida::{Error, Limits, TransferMeta};
@@ -7,8 +7,8 @@ use super::{RESET_CANCELED, Server};
 use crate::common::{eventually, with_timeout};
 use crate::raw::{RawPeer, chunk, data, frame, hex, read_remaining};
 
-/// The bytes were captured from the published release, except for the RESET responses, which it
-/// does not send.
+/// The bytes were captured from alpha.11, except for the RESET responses, which alpha.11 does not
+/// send.
 #[tokio::test]
 async fn raw_client_is_served() {
     let server = Server::start(Limits::default());
@@ -44,7 +44,8 @@ async fn raw_client_is_served() {
     let job = with_timeout(puller.recv()).await.unwrap();
     assert_eq!(with_timeout(job.collect(8)).await.unwrap(), b"job");
 
-    // Park a reverse connection, half-close it, then subscribe to `/md`.
+    // Open a reverse socket (type 3) for the server to send on, half-close it, then subscribe to
+    // `/md`.
     let mut reverse = peer.open(3, b"").await;
     reverse.shutdown().await.unwrap();
     let subscribe = hex("00 0B000000 57 03 08 A200632F6D640160 01");
@@ -60,7 +61,7 @@ async fn raw_client_is_served() {
     );
 }
 
-/// Its subscriptions are removed.
+/// The client's subscriptions are removed, however.
 #[tokio::test]
 async fn messages_of_a_disconnected_client_are_delivered() {
     let server = Server::start(Limits::default());
@@ -135,14 +136,14 @@ async fn truncated_stream_fails_the_reader() {
     let server = Server::start(Limits::default());
     let puller = server.listener.puller("/pull").unwrap();
     let peer = RawPeer::connect(server.socket()).await;
-    let head = chunk(&frame("/pull", b"part"));
-    let mut incomplete = head.clone();
+    let first_chunk = chunk(&frame("/pull", b"part"));
+    let mut incomplete = first_chunk.clone();
     incomplete.extend_from_slice(&[0, 100, 0, 0, 0, 1, 2, 3]);
-    let mut unknown = head.clone();
+    let mut unknown = first_chunk.clone();
     unknown.push(9);
-    let mut reset = head.clone();
+    let mut reset = first_chunk.clone();
     reset.extend_from_slice(&hex("02 0700000000000000"));
-    for truncated in [head, incomplete, unknown, reset] {
+    for truncated in [first_chunk, incomplete, unknown, reset] {
         let transfer = peer.transfer(&truncated).await;
         let mut incoming = with_timeout(puller.recv()).await.unwrap();
         drop(transfer);
@@ -161,7 +162,7 @@ async fn truncated_stream_fails_the_reader() {
             "{error}"
         );
     }
-    // A declared length of 4 GiB allocates nothing and keeps the group open.
+    // A declared chunk length of 4 GiB allocates nothing and keeps the client connected.
     let mut huge = chunk(&frame("/pull", b""));
     huge.extend_from_slice(&[0, 255, 255, 255, 255, 1]);
     let _open = peer.transfer(&huge).await;

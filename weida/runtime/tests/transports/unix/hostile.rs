@@ -1,7 +1,9 @@
 //! Tests of malformed input from a Unix socket client. See `docs/wire-protocol.md#malformed-input`.
 //!
-//! A Unix socket carries no close reason. A closed group is detected by its token being rejected,
-//! and an open one by getting a response to the next request.
+//! A group is the set of sockets that make up one weida connection; they share a token
+//! (`docs/wire-protocol.md#local-transports`). A Unix socket carries no close reason. The tests
+//! therefore detect a closed group by its token being rejected, and an open one by getting a
+//! response to the next request.
 
 use tokio::io::AsyncWriteExt as _;
 use weida::{
@@ -13,8 +15,8 @@ use weida_protocol::{DataHeader, Decoded, decode_head};
 use super::{RESET_CANCELED, Server};
 use crate::common::{eventually, stays_pending, with_timeout};
 use crate::raw::{
-    DATAGRAM_HELLO, HELLO, RawPeer, chunk, credit, data, finished, frame, framed, hex,
-    read_remaining, subscription, text,
+    DATAGRAM_HELLO, HELLO, RawPeer, cbor_text, chunk, chunk_with_fin, credit, data, frame,
+    frame_with_header, hex, read_remaining, subscription,
 };
 
 /// ERROR with UNKNOWN_ENDPOINT, then FIN: the response to a request for an unknown path.
@@ -44,13 +46,13 @@ async fn assert_group_closed(server: &Server, peer: &RawPeer) {
 async fn assert_only_bad_frames_close(server: &Server, good: &[Vec<u8>], bad: &[Vec<u8>]) {
     for good in good {
         let (peer, _) = RawPeer::connect_with_hello(server.socket(), HELLO).await;
-        peer.exchange(&finished(good)).await;
+        peer.exchange(&chunk_with_fin(good)).await;
         assert_group_open(server, &peer).await;
     }
     for bad in bad {
         let (peer, _) = RawPeer::connect_with_hello(server.socket(), HELLO).await;
         assert_group_open(server, &peer).await;
-        let _open = peer.transfer(&finished(bad)).await;
+        let _open = peer.transfer(&chunk_with_fin(bad)).await;
         assert_group_closed(server, &peer).await;
     }
 }
@@ -62,7 +64,7 @@ async fn fin_inside_the_header_discards_the_stream() {
     let peer = RawPeer::connect(server.socket()).await;
     let complete = frame("/pull", b"");
     for cut in 3..complete.len() {
-        let response = peer.exchange(&finished(&complete[..cut])).await;
+        let response = peer.exchange(&chunk_with_fin(&complete[..cut])).await;
         assert_eq!(response, hex(RESET_CANCELED), "cut at {cut}");
     }
     assert_group_open(&server, &peer).await;
@@ -78,15 +80,15 @@ async fn fin_inside_the_header_discards_the_stream() {
 async fn undecodable_header_closes_the_group() {
     let server = Server::start(Limits::default());
     let endpoint = |kind: u8, fields: u8, more: &[u8]| {
-        let parts = [&[0xA0 | fields, 0x00][..], &text("/nobody"), more];
-        framed(kind, &parts.concat())
+        let parts = [&[0xA0 | fields, 0x00][..], &cbor_text("/nobody"), more];
+        frame_with_header(kind, &parts.concat())
     };
     let good = [
         endpoint(1, 2, &[0x01, 0x05]),
         endpoint(3, 2, &[0x01, 0x60]),
         endpoint(4, 2, &[0x01, 0x60]),
         endpoint(5, 3, &[0x01, 0x60, 0x02, 0x01]),
-        framed(6, &[0xA1, 0x00, 0x01]),
+        frame_with_header(6, &[0xA1, 0x00, 0x01]),
     ];
     let bad = [
         // A duplicate DATA key, filters as byte strings, and a limit as text.
@@ -95,15 +97,15 @@ async fn undecodable_header_closes_the_group() {
         endpoint(4, 2, &[0x01, 0x40]),
         endpoint(5, 3, &[0x01, 0x60, 0x02, 0x60]),
         // CURSOR without an ID, and an empty header.
-        framed(6, &[0xA0]),
-        framed(1, &[]),
+        frame_with_header(6, &[0xA0]),
+        frame_with_header(1, &[]),
     ];
     assert_only_bad_frames_close(&server, &good, &bad).await;
 }
 
 /// Asserts whether `hello` is accepted. If it is not, a message sent before it must not be
 /// delivered.
-async fn check_hello(hello: &[u8], is_accepted: bool) {
+async fn assert_hello_outcome(hello: &[u8], is_accepted: bool) {
     let server = Server::start(Limits::default());
     let puller = server.listener.puller("/pull").unwrap();
     let mut peer = RawPeer::connect_without_hello(server.socket()).await;
@@ -119,20 +121,20 @@ async fn check_hello(hello: &[u8], is_accepted: bool) {
 }
 
 /// Encodes a HELLO from its variable parts.
-fn hello(versions: &[u8], required: &[u8], more: u8, guarantees: &[u8]) -> Vec<u8> {
+fn hello(versions: &[u8], required: &[u8], extra_entries: u8, guarantees: &[u8]) -> Vec<u8> {
     let fixed = [0x01, 0x19, 0x40, 0x00, 0x02, 0x01, 0x03, 0x80, 0x04];
-    let head = [0xA5 + more, 0x00];
-    framed(
+    let map_start = [0xA5 + extra_entries, 0x00];
+    frame_with_header(
         0,
-        &[&head[..], versions, &fixed, required, guarantees].concat(),
+        &[&map_start[..], versions, &fixed, required, guarantees].concat(),
     )
 }
 
 #[tokio::test]
 async fn incompatible_hello_closes_the_group() {
     let v0 = [0x81, 0x00];
-    check_hello(&hello(&[0x82, 0x00, 0x01], &[0x80], 0, &[]), true).await;
-    check_hello(&hello(&v0, &[0x80], 1, &[0x05, 0xA1, 0x04, 0x01]), true).await;
+    assert_hello_outcome(&hello(&[0x82, 0x00, 0x01], &[0x80], 0, &[]), true).await;
+    assert_hello_outcome(&hello(&v0, &[0x80], 1, &[0x05, 0xA1, 0x04, 0x01]), true).await;
     let ordered = [0x05, 0xA1, 0x04, 0x01, 0x06, 0xA1, 0x04, 0x01];
     for bad in [
         // No common version, and an empty version list.
@@ -144,7 +146,7 @@ async fn incompatible_hello_closes_the_group() {
         // An ordering guarantee that the server does not offer.
         hello(&v0, &[0x80], 2, &ordered),
     ] {
-        check_hello(&bad, false).await;
+        assert_hello_outcome(&bad, false).await;
     }
 }
 
@@ -152,20 +154,20 @@ async fn incompatible_hello_closes_the_group() {
 async fn invalid_hello_closes_the_group() {
     let v0 = [0x81, 0x00];
     let window = [0x05, 0xA2, 0x05, 0x01, 0x06, 0x18, 0x64];
-    check_hello(&hello(&v0, &[0x80], 1, &window), true).await;
+    assert_hello_outcome(&hello(&v0, &[0x80], 1, &window), true).await;
     for bad in [
         // Requires more than it offers; an undefined level.
         hello(&v0, &[0x80], 1, &[0x06, 0xA1, 0x04, 0x01]),
         hello(&v0, &[0x80], 1, &[0x05, 0xA1, 0x04, 0x09]),
-        // A window without deduplication.
+        // A deduplication window without deduplication.
         hello(&v0, &[0x80], 1, &[0x05, 0xA1, 0x06, 0x01]),
         // A key is missing.
-        framed(
+        frame_with_header(
             0,
             &[0xA4, 0x00, 0x81, 0x00, 0x01, 0x01, 0x02, 0x01, 0x03, 0x80],
         ),
     ] {
-        check_hello(&bad, false).await;
+        assert_hello_outcome(&bad, false).await;
     }
 }
 
@@ -197,20 +199,20 @@ async fn exceeding_max_subscriptions_closes_the_group() {
     let publisher = server.listener.publisher("/md").unwrap();
     let modest = RawPeer::connect(server.socket()).await;
     modest
-        .exchange(&finished(&subscription(3, "/md", "mine")))
+        .exchange(&chunk_with_fin(&subscription(3, "/md", "mine")))
         .await;
     let greedy = RawPeer::connect(server.socket()).await;
     for filter in ["a", "b", "c", "d"] {
         // A duplicate counts once.
         for _ in 0..2 {
-            let subscribe = finished(&subscription(3, "/md", filter));
+            let subscribe = chunk_with_fin(&subscription(3, "/md", filter));
             assert_eq!(greedy.exchange(&subscribe).await, hex(RESET_CANCELED));
         }
     }
     assert_eq!(publisher.filter_count(), 5);
     assert_group_open(&server, &greedy).await;
     let _open = greedy
-        .transfer(&finished(&subscription(3, "/md", "e")))
+        .transfer(&chunk_with_fin(&subscription(3, "/md", "e")))
         .await;
     assert_group_closed(&server, &greedy).await;
     eventually(|| publisher.filter_count() == 1).await;
@@ -219,20 +221,23 @@ async fn exceeding_max_subscriptions_closes_the_group() {
 
 /// Encodes a FLOW frame for `path`.
 fn flow(path: &str, id: u8) -> Vec<u8> {
-    framed(7, &[&[0xA2, 0x00][..], &text(path), &[0x01, id]].concat())
+    frame_with_header(
+        7,
+        &[&[0xA2, 0x00][..], &cbor_text(path), &[0x01, id]].concat(),
+    )
 }
 
 #[tokio::test]
 async fn flow_or_report_without_capability_closes_the_group() {
     let server = Server::start(Limits::default());
     let _acceptor = server.listener.acceptor("/cam").unwrap();
-    let report = framed(8, &[0xA0]);
+    let report = frame_with_header(8, &[0xA0]);
     assert_only_bad_frames_close(&server, &[], &[flow("/cam", 0), report.clone()]).await;
     // Here only the server supports flows. Path reports are never available on Unix sockets.
     let fixture = FlowFixture::start().await;
     let both = [flow("/cam", 0), report.clone()];
     assert_only_bad_frames_close(&fixture.server, &[], &both).await;
-    let _open = fixture.peer.transfer(&finished(&report)).await;
+    let _open = fixture.peer.transfer(&chunk_with_fin(&report)).await;
     assert_group_closed(&fixture.server, &fixture.peer).await;
 }
 
@@ -251,9 +256,10 @@ impl FlowFixture {
             ..Limits::default()
         });
         let acceptor = server.listener.acceptor("/cam").unwrap();
-        let (peer, theirs) = RawPeer::connect_with_hello(server.socket(), DATAGRAM_HELLO).await;
+        let (peer, server_hello) =
+            RawPeer::connect_with_hello(server.socket(), DATAGRAM_HELLO).await;
         assert_eq!(
-            theirs[..theirs.len() - 1],
+            server_hello[..server_hello.len() - 1],
             hex(DATAGRAM_HELLO),
             "capability 1 only"
         );
@@ -264,7 +270,7 @@ impl FlowFixture {
         }
     }
 
-    async fn accepted(&self) -> IncomingFlow {
+    async fn accept_flow(&self) -> IncomingFlow {
         match with_timeout(self.acceptor.accept()).await.unwrap() {
             Incoming::Flow(flow) => flow,
             other => panic!("{other:?}"),
@@ -276,12 +282,12 @@ impl FlowFixture {
 async fn duplicate_flow_id_closes_the_group() {
     let fixture = FlowFixture::start().await;
     let mut first = fixture.peer.transfer(&chunk(&flow("/cam", 0))).await;
-    let incoming = fixture.accepted().await;
+    let incoming = fixture.accept_flow().await;
     // The ID can be reused after the flow has ended.
     first.write_all(&[1]).await.unwrap();
     assert_eq!(with_timeout(incoming.recv()).await, None);
     let _reused = fixture.peer.transfer(&chunk(&flow("/cam", 0))).await;
-    let _incoming = fixture.accepted().await;
+    let _incoming = fixture.accept_flow().await;
     assert_group_open(&fixture.server, &fixture.peer).await;
     let _repeated = fixture.peer.transfer(&chunk(&flow("/cam", 0))).await;
     assert_group_closed(&fixture.server, &fixture.peer).await;
@@ -289,16 +295,16 @@ async fn duplicate_flow_id_closes_the_group() {
 
 #[tokio::test]
 async fn oversized_or_truncated_record_closes_the_group() {
-    let head = flow("/cam", 0);
+    let flow_frame = flow("/cam", 0);
     let record = |length: u16| {
         let mut record = (0x4000 | length).to_be_bytes().to_vec();
         record.resize(2 + usize::from(length), 7);
         record
     };
-    let good = [&head[..], &[0x00], &record(1200), &[0x02, 1, 2]].concat();
+    let good = [&flow_frame[..], &[0x00], &record(1200), &[0x02, 1, 2]].concat();
     let fixture = FlowFixture::start().await;
-    let _stream = fixture.peer.transfer(&finished(&good)).await;
-    let incoming = fixture.accepted().await;
+    let _stream = fixture.peer.transfer(&chunk_with_fin(&good)).await;
+    let incoming = fixture.accept_flow().await;
     for length in [0, 1200, 2] {
         assert_eq!(with_timeout(incoming.recv()).await.unwrap().len(), length);
     }
@@ -315,7 +321,7 @@ async fn oversized_or_truncated_record_closes_the_group() {
         vec![0x40],
     ] {
         let fixture = FlowFixture::start().await;
-        let bytes = finished(&[&head[..], &[0x01, 9], &bad].concat());
+        let bytes = chunk_with_fin(&[&flow_frame[..], &[0x01, 9], &bad].concat());
         let _stream = fixture.peer.transfer(&bytes).await;
         assert_group_closed(&fixture.server, &fixture.peer).await;
     }
@@ -332,8 +338,11 @@ async fn cursor_for_an_unknown_id_is_ignored() {
         (0x01, &[0x06, 0x00]),
         (0x17, &[0x02]),
     ] {
-        let cursor = [&framed(6, &[0xA1, 0x00, id])[..], records].concat();
-        assert_eq!(peer.exchange(&finished(&cursor)).await, hex(RESET_CANCELED));
+        let cursor = [&frame_with_header(6, &[0xA1, 0x00, id])[..], records].concat();
+        assert_eq!(
+            peer.exchange(&chunk_with_fin(&cursor)).await,
+            hex(RESET_CANCELED)
+        );
     }
     assert_group_open(&server, &peer).await;
 }
@@ -341,7 +350,7 @@ async fn cursor_for_an_unknown_id_is_ignored() {
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 
 /// Sends `records` as the report for a reply, and asserts whether they are accepted.
-async fn check_report(records: &[u8], is_valid: bool) {
+async fn assert_report_outcome(records: &[u8], is_valid: bool) {
     let server = Server::start(Limits::default());
     let replier = server.listener.replier("/echo").unwrap();
     let peer = RawPeer::connect(server.socket()).await;
@@ -356,11 +365,11 @@ async fn check_report(records: &[u8], is_valid: bool) {
     });
     let mut cursors = cursors;
     let Ok(Decoded::Value { value: head, .. }) = decode_head(&response[5..], 1 << 14) else {
-        panic!("no head: {response:02x?}");
+        panic!("the reply is not a valid frame: {response:02x?}");
     };
     let id = DataHeader::decode(head.header).unwrap().report_id.unwrap();
-    let head = framed(6, &[0xA1, 0x00, u8::try_from(id).unwrap()]);
-    let bytes = finished(&[&head[..], records].concat());
+    let head = frame_with_header(6, &[0xA1, 0x00, u8::try_from(id).unwrap()]);
+    let bytes = chunk_with_fin(&[&head[..], records].concat());
     let _cursor = peer.transfer(&bytes).await;
     if is_valid {
         let report = with_timeout(cursors.changed()).await.unwrap();
@@ -374,9 +383,9 @@ async fn check_report(records: &[u8], is_valid: bool) {
 
 #[tokio::test]
 async fn invalid_cursor_record_closes_the_group() {
-    check_report(&[2, 4], true).await;
+    assert_report_outcome(&[2, 4], true).await;
     for bad in [&[2, 1, 6, 1][..], &[15, 1], &[2], &[2, 0x40], &[2, 1, 0x80]] {
-        check_report(bad, false).await;
+        assert_report_outcome(bad, false).await;
     }
 }
 
@@ -386,9 +395,13 @@ async fn assert_ignored(frames: &[Vec<u8>]) {
     let publisher = server.listener.publisher("/md").unwrap();
     let _puller = server.listener.puller("/jobs").unwrap();
     let peer = RawPeer::connect(server.socket()).await;
-    peer.exchange(&finished(&subscription(3, "/md", "a"))).await;
+    peer.exchange(&chunk_with_fin(&subscription(3, "/md", "a")))
+        .await;
     for frame in frames {
-        assert_eq!(peer.exchange(&finished(frame)).await, hex(RESET_CANCELED));
+        assert_eq!(
+            peer.exchange(&chunk_with_fin(frame)).await,
+            hex(RESET_CANCELED)
+        );
     }
     assert_group_open(&server, &peer).await;
     assert_eq!(publisher.filter_count(), 1, "the subscription is kept");
@@ -414,7 +427,7 @@ async fn bytes_after_a_header_only_frame_are_ignored() {
         let complete = subscription(kind, "/md", "a");
         for more in [1, 4096, 256 << 10] {
             let long = [&complete[..], &vec![0xFF; more]].concat();
-            read_remaining(&mut peer.transfer(&finished(&long)).await).await;
+            read_remaining(&mut peer.transfer(&chunk_with_fin(&long)).await).await;
         }
         assert_group_open(&server, &peer).await;
         assert_eq!(publisher.filter_count(), expected_count);
@@ -430,12 +443,12 @@ async fn wrong_content_length_and_invalid_trace_are_tolerated() {
     for field in [
         vec![0x01, 0x00],
         huge.to_vec(),
-        [vec![0x03], text("")].concat(),
-        [vec![0x03], text("zzz")].concat(),
+        [vec![0x03], cbor_text("")].concat(),
+        [vec![0x03], cbor_text("zzz")].concat(),
     ] {
-        let header = [&[0xA2, 0x00][..], &text("/pull"), &field].concat();
-        let complete = [framed(1, &header), b"four".to_vec()].concat();
-        let _open = peer.transfer(&finished(&complete)).await;
+        let header = [&[0xA2, 0x00][..], &cbor_text("/pull"), &field].concat();
+        let complete = [frame_with_header(1, &header), b"four".to_vec()].concat();
+        let _open = peer.transfer(&chunk_with_fin(&complete)).await;
         let job = with_timeout(puller.recv()).await.unwrap();
         assert_eq!(
             with_timeout(job.collect(8)).await.unwrap(),

@@ -12,7 +12,7 @@ mod client;
 mod file;
 mod framing;
 mod hostile;
-mod hostile_client;
+mod hostile_server;
 mod parked;
 mod preface;
 

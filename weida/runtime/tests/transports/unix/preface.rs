@@ -1,4 +1,7 @@
-//! Tests of connection prefaces: tokens, other processes and timeouts.
+//! Tests of the preface that starts each Unix socket: tokens, other processes and timeouts.
+//!
+//! One weida connection is a group of sockets. The preface is a type byte and, except on the
+//! control socket, the group's token. See `docs/wire-protocol.md#local-transports`.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -153,8 +156,12 @@ async fn control_connection_without_hello_is_closed() {
     // Streams that arrive before HELLO wait for it.
     let mut early = idle.transfer(&data("/nope", b"")).await;
     assert!(is_idle(&mut early).await);
-    let theirs = read_remaining(&mut idle.control).await;
-    assert_eq!(theirs.last(), Some(&1), "the server sent its HELLO and FIN");
+    let server_hello = read_remaining(&mut idle.control).await;
+    assert_eq!(
+        server_hello.last(),
+        Some(&1),
+        "the server sent its HELLO and FIN"
+    );
     assert_eq!(
         read_remaining(&mut early).await,
         b"",

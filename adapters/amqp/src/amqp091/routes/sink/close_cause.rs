@@ -7,7 +7,7 @@ use weida_bridge::{DropCause, Outcome, Refusal};
 
 use crate::amqp091::ClientError;
 
-/// The cause of a channel's end.
+/// The reason why a publishing channel closed.
 #[derive(Debug, PartialEq)]
 pub(super) enum CloseCause {
     /// The broker rejected one message, with this outcome, and discarded the later ones.

@@ -17,7 +17,7 @@ pub(super) struct Message {
 }
 
 impl ExchangePublisher {
-    /// Returns the message for `envelope`, or the outcome and the reason if it has none.
+    /// Converts `envelope` to a message. On failure, returns the delivery's outcome and the reason.
     pub(super) fn convert(
         &self,
         envelope: &Envelope,
@@ -82,7 +82,7 @@ impl Message {
             );
             return Err((Outcome::Dropped(DropCause::BadPayload), reason));
         }
-        if !channel.fits(&self.properties) {
+        if !channel.fits_in_frame(&self.properties) {
             let size = self.properties.frame_len();
             let reason = format!("the headers have {size} bytes, which exceeds frame_max");
             return Err((Outcome::Dropped(DropCause::HeadersTooLarge), reason));

@@ -14,33 +14,33 @@ use weida_bridge::Reason;
 const SERIAL_MESSAGES: usize = 256;
 /// How long a denied routing key is rejected without asking the broker again.
 const DENIAL_TTL: Duration = Duration::from_secs(1);
-/// The most denied routing keys that are remembered.
+/// The maximum number of denied routing keys to remember.
 const MAX_DENIED_KEYS: usize = 1024;
 
 /// How to send the next message.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SendMode {
     Pipelined,
-    /// After all earlier messages are confirmed.
+    /// Send the message after all earlier ones are confirmed.
     AfterConfirms,
-    /// Not at all: the broker has just denied its routing key, for this reason.
+    /// Do not send the message, because the broker recently denied its routing key for this reason.
     Denied(Reason),
 }
 
 /// The broker's recent rejections.
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
-    /// The confirms that remain until pipelining resumes.
-    serial: usize,
+    /// The number of confirms that remain until pipelining resumes.
+    serial_remaining: usize,
     denied: HashMap<String, (Instant, Reason)>,
 }
 
 impl Pacing {
     pub(super) const fn is_serial(&self) -> bool {
-        self.serial > 0
+        self.serial_remaining > 0
     }
 
-    pub(super) fn pace(&self, routing_key: &str, now: Instant) -> SendMode {
+    pub(super) fn send_mode(&self, routing_key: &str, now: Instant) -> SendMode {
         match self.denied.get(routing_key) {
             Some((denied_at, reason)) if now < *denied_at + DENIAL_TTL => {
                 SendMode::Denied(reason.clone())
@@ -51,19 +51,19 @@ impl Pacing {
         }
     }
 
-    /// Sends one message at a time, at least until `in_flight` messages are through.
+    /// Switches to sending one message at a time, at least until `in_flight` more are confirmed.
     pub(super) fn slow_down(&mut self, in_flight: usize) {
-        self.serial = self.serial.max(SERIAL_MESSAGES).max(in_flight);
+        self.serial_remaining = self.serial_remaining.max(SERIAL_MESSAGES).max(in_flight);
     }
 
     pub(super) fn on_confirmed(&mut self, routing_key: &str) {
-        self.serial = self.serial.saturating_sub(1);
+        self.serial_remaining = self.serial_remaining.saturating_sub(1);
         if !self.denied.is_empty() {
             self.denied.remove(routing_key);
         }
     }
 
-    /// Remembers a denied routing key. Returns `false` if it was known.
+    /// Remembers a denied routing key. Returns `false` if it was already remembered.
     pub(super) fn on_denied(&mut self, routing_key: &str, reason: Reason, now: Instant) -> bool {
         if self.denied.len() >= MAX_DENIED_KEYS {
             self.denied.clear();
@@ -83,20 +83,23 @@ mod tests {
         let (mut pacing, now) = (Pacing::default(), Instant::now());
         pacing.slow_down(3);
         for _ in 0..SERIAL_MESSAGES {
-            assert_eq!(pacing.pace("a", now), SendMode::AfterConfirms);
+            assert_eq!(pacing.send_mode("a", now), SendMode::AfterConfirms);
             pacing.on_confirmed("a");
         }
-        assert_eq!(pacing.pace("a", now), SendMode::Pipelined);
+        assert_eq!(pacing.send_mode("a", now), SendMode::Pipelined);
     }
 
     #[test]
     fn denied_key_is_tried_again_after_a_second() {
         let (mut pacing, now) = (Pacing::default(), Instant::now());
         assert!(pacing.on_denied("no", "why".into(), now));
-        assert_eq!(pacing.pace("no", now), SendMode::Denied("why".into()));
-        assert_eq!(pacing.pace("ok", now), SendMode::Pipelined);
-        assert_eq!(pacing.pace("no", now + DENIAL_TTL), SendMode::AfterConfirms);
+        assert_eq!(pacing.send_mode("no", now), SendMode::Denied("why".into()));
+        assert_eq!(pacing.send_mode("ok", now), SendMode::Pipelined);
+        assert_eq!(
+            pacing.send_mode("no", now + DENIAL_TTL),
+            SendMode::AfterConfirms
+        );
         pacing.on_confirmed("no");
-        assert_eq!(pacing.pace("no", now), SendMode::Pipelined);
+        assert_eq!(pacing.send_mode("no", now), SendMode::Pipelined);
     }
 }

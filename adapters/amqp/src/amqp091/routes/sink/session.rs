@@ -1,4 +1,5 @@
-//! The publishes of one channel.
+//! Publishes a sink's messages on one AMQP 0-9-1 channel, and turns publisher confirms into
+//! delivery outcomes.
 
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
@@ -36,7 +37,8 @@ const COLLECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) enum SessionEnd {
     /// The connector is shutting down, or the route has closed.
     Stopped,
-    /// The broker closed the channel over a message. The next channel can be opened at once.
+    /// The broker closed the channel because of one message. The next channel can be opened at
+    /// once.
     MessageRejected,
     Failed,
 }
@@ -54,7 +56,7 @@ struct UnconfirmedMessage {
     size: usize,
     is_persistent: bool,
     /// Whether the message may be sent again if the broker might already have it.
-    may_repeat: bool,
+    may_resend: bool,
     /// Whether an earlier attempt may have reached the broker.
     is_resent: bool,
     /// The correlation ID of a request that expects a reply.
@@ -73,7 +75,7 @@ impl Future for ConfirmFuture {
     }
 }
 
-/// One channel and the deliveries on it, which `in_flight` bounds.
+/// A publishing channel and its deliveries, whose number the sink's `in_flight` setting bounds.
 pub(super) struct PublishSession<'a> {
     sink: &'a mut ExchangePublisher,
     channel: &'a Channel,
@@ -126,7 +128,7 @@ impl<'a> PublishSession<'a> {
             .confirms
             .iter()
             .filter_map(|pending| pending.0.as_ref())
-            .inspect(|message| self.sink.has_suspect |= message.is_resent);
+            .inspect(|message| self.sink.suspects_poison_message |= message.is_resent);
         let requests = self.replies.iter_mut().flat_map(ReplyConsumer::drain);
         let unknown = in_flight.map(|message| message.id).chain(requests);
         self.completed
@@ -225,7 +227,7 @@ impl<'a> PublishSession<'a> {
                     continue;
                 }
             };
-            match self.sink.pacing.pace(&message.routing_key, now) {
+            match self.sink.pacing.send_mode(&message.routing_key, now) {
                 SendMode::Denied(reason) => {
                     let outcome = Outcome::Dropped(DropCause::NotAuthorized);
                     self.sink.handle.fail(delivery.id, outcome, reason);
@@ -245,7 +247,7 @@ impl<'a> PublishSession<'a> {
         let (config, handle) = (&self.sink.config, &self.sink.handle);
         let replies = self.replies.as_mut();
         let correlation_id =
-            replies.map(|replies| replies.expect(delivery.id, &mut message.properties, handle));
+            replies.map(|replies| replies.register(delivery.id, &mut message.properties, handle));
         let published = UnconfirmedMessage {
             id: delivery.id,
             key: delivery.key,
@@ -255,7 +257,7 @@ impl<'a> PublishSession<'a> {
             may_be_returned: false,
             size: message.payload.len(),
             is_persistent: message.properties.persistent,
-            may_repeat: config.route.delivery == DeliveryClass::AtLeastOnce
+            may_resend: config.route.delivery == DeliveryClass::AtLeastOnce
                 && !config.route.is_request
                 && !delivery.envelope.at_most_once,
             is_resent: delivery.attempt > 0,
@@ -307,7 +309,7 @@ impl<'a> PublishSession<'a> {
             }
         }
         let (outcome, reason) = match result {
-            Ok(PublishResult::Confirmed) if message.may_be_returned && message.may_repeat => {
+            Ok(PublishResult::Confirmed) if message.may_be_returned && message.may_resend => {
                 let reason = format!(
                     "exchange {exchange:?} returned one of several messages with the same \
                      message-id and routing key {key:?}; sending them one at a time"
@@ -388,7 +390,7 @@ impl<'a> PublishSession<'a> {
         match self
             .replies
             .as_mut()
-            .and_then(|replies| replies.take(reply.message, limit))
+            .and_then(|replies| replies.match_reply(reply.message, limit))
         {
             Some(result) => self.completed.push(result),
             None => {
@@ -423,14 +425,16 @@ impl<'a> PublishSession<'a> {
         let exchange = &self.sink.config.exchange;
         let reason = Reason::from(format!("cannot publish to exchange {exchange:?}: {error}"));
 
-        let is_alone = is_complete && messages.len() == 1;
-        let is_named = |message: &UnconfirmedMessage| {
+        let is_only_message = is_complete && messages.len() == 1;
+        let is_named_in_error = |message: &UnconfirmedMessage| {
             denies_key(&error, &message.routing_key) || rejects_size(&error, message.size)
         };
         let cause = match close_cause {
             CloseCause::Connection => None,
-            CloseCause::Exchange | CloseCause::Message(_) if is_alone => Some(0),
-            CloseCause::Exchange | CloseCause::Message(_) => messages.iter().position(is_named),
+            CloseCause::Exchange | CloseCause::Message(_) if is_only_message => Some(0),
+            CloseCause::Exchange | CloseCause::Message(_) => {
+                messages.iter().position(is_named_in_error)
+            }
         };
         let is_known_denial = cause
             .map(|index| &messages[index].routing_key)
@@ -463,19 +467,20 @@ impl<'a> PublishSession<'a> {
             let was_discarded = cause.is_some_and(|cause| index >= cause);
             let outcome = match &close_cause {
                 CloseCause::Message(outcome) if cause == Some(index) => outcome.clone(),
-                // `Indeterminate` would make the route suspect a message that is not at fault.
+                // `Indeterminate` would make the route treat this message as a possible poison
+                // message, although it did not cause the error.
                 CloseCause::Message(_) | CloseCause::Exchange
-                    if was_discarded || message.may_repeat =>
+                    if was_discarded || message.may_resend =>
                 {
                     Outcome::Unavailable
                 }
                 // The broker was not reading, so no message can have ended the connection.
-                CloseCause::Connection if self.is_blocked && message.may_repeat => {
+                CloseCause::Connection if self.is_blocked && message.may_resend => {
                     self.sink.handle.count_attempt(message.id);
                     Outcome::Unavailable
                 }
                 CloseCause::Message(_) | CloseCause::Exchange | CloseCause::Connection => {
-                    self.sink.has_suspect |= message.is_resent;
+                    self.sink.suspects_poison_message |= message.is_resent;
                     Outcome::Indeterminate
                 }
             };

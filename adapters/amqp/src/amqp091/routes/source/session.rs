@@ -1,4 +1,5 @@
-//! The consumer of one channel.
+//! Consumes a queue on one AMQP 0-9-1 channel, and acknowledges, rejects or requeues its
+//! deliveries.
 //!
 //! ```text
 //!        route is active           suspended, or stop           nothing in flight
@@ -7,8 +8,9 @@
 //!   '--- resumed for the grace period: cancel, requeue ---'
 //! ```
 //!
-//! A suspended source returns nothing while the destination still has one of its messages. The next
-//! consumer could overtake that message, and closing the channel would duplicate it.
+//! A suspended source requeues nothing while one of its messages is still in flight at the
+//! destination. The next consumer could overtake that message, and closing the channel would
+//! duplicate it.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -47,7 +49,8 @@ const REPLY_PROPERTIES: PropertyBuilder = PropertyBuilder {
 pub(super) enum SessionEnd {
     /// The connector is shutting down.
     Stopped,
-    /// The route is suspended, or has returned messages.
+    /// The route is suspended, or has messages to requeue. Closing the channel returns them to the
+    /// queue.
     Released,
     /// The broker cancelled the consumer, for example because the queue was deleted.
     Cancelled,
@@ -58,8 +61,8 @@ enum Phase {
     /// There is no consumer.
     Idle,
     Consuming,
-    /// Waiting for the messages that the destination already has. There is no deadline while the
-    /// route is suspended.
+    /// Waiting for the messages that are in flight at the destination. There is no deadline while
+    /// the route is suspended.
     Finishing(Option<Instant>),
 }
 
@@ -79,7 +82,7 @@ pub(super) struct ConsumeSession<'a> {
     unacked: AckBatcher,
     /// Deliveries to reject without requeueing.
     rejected: Vec<u64>,
-    /// Deliveries that the route returned.
+    /// Deliveries that the route asked to requeue.
     to_requeue: Vec<u64>,
     requesters: HashMap<u64, Requester>,
     /// Replies being published. A request is acknowledged after its reply.
@@ -168,8 +171,8 @@ impl<'a> ConsumeSession<'a> {
                 let resumed = deadline.unwrap_or(now + GRACE_PERIOD);
                 *deadline = (!self.source.should_release()).then_some(resumed);
             }
-            let is_late = deadline.is_some_and(|deadline| deadline <= now);
-            if is_stopping && (is_late || self.is_drained()) {
+            let is_past_deadline = deadline.is_some_and(|deadline| deadline <= now);
+            if is_stopping && (is_past_deadline || self.is_drained()) {
                 debug!(
                     remaining = self.source.handle.outstanding(),
                     "source stopped"
@@ -183,7 +186,7 @@ impl<'a> ConsumeSession<'a> {
                     .inc_by(self.to_requeue.len() as u64);
                 return Ok(Some(SessionEnd::Released));
             }
-            if is_late {
+            if is_past_deadline {
                 // Closing the channel would duplicate the messages that the destination still has.
                 self.cancel().await?;
                 self.phase = Phase::Idle;
@@ -313,7 +316,8 @@ impl<'a> ConsumeSession<'a> {
         }));
     }
 
-    /// Writes rejections, then acknowledgements, because one of those may cover all earlier tags.
+    /// Sends rejections before acknowledgements, because an acknowledgement with `multiple` covers
+    /// all earlier tags.
     async fn flush(&mut self) -> Result<(), ClientError> {
         for tag in self.rejected.drain(..) {
             self.channel.nack(tag, false).await?;

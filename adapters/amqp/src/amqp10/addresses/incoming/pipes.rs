@@ -34,20 +34,20 @@ pub(super) struct BodyPipes {
     open: Option<(LinkId, PipeWriter)>,
     /// The maximum message size of the streaming route.
     max_bytes: usize,
-    level: Arc<FillLevel>,
+    unread: Arc<UnreadBytes>,
 }
 
 /// The unread bytes in all pipes of a connection.
 #[derive(Default)]
-struct FillLevel {
+struct UnreadBytes {
     bytes: AtomicUsize,
-    has_dropped: AtomicBool,
-    connection: AtomicWaker,
+    was_read: AtomicBool,
+    connection_waker: AtomicWaker,
 }
 
 struct Pipe {
     state: Mutex<PipeState>,
-    level: Arc<FillLevel>,
+    unread: Arc<UnreadBytes>,
 }
 
 #[derive(Default)]
@@ -85,7 +85,7 @@ impl IncomingLinks {
         };
         self.sender.metrics.received.inc();
         let mut bytes = std::mem::take(&mut delivery.message);
-        let Ok((decoder, head)) = BodyDecoder::begin(
+        let Ok((decoder, head)) = BodyDecoder::split_leading_sections(
             &mut bytes,
             address.config.table.body == crate::amqp10::config::Body::Text,
         ) else {
@@ -102,7 +102,7 @@ impl IncomingLinks {
         delivery.message = Bytes::copy_from_slice(&head);
         let pipe = Arc::new(Pipe {
             state: Mutex::default(),
-            level: Arc::clone(&self.pipes.level),
+            unread: Arc::clone(&self.pipes.unread),
         });
         let length = Length::AtMost(address.config.route.max_message_bytes);
         let body = slot.body(length, PipeReader(Arc::clone(&pipe)));
@@ -140,7 +140,7 @@ impl IncomingLinks {
             let before = state.payload.len();
             let decoded = decoder.decode(part.bytes, &mut state.payload);
             let added = state.payload.len() - before;
-            pipe.level.bytes.fetch_add(added, SeqCst);
+            pipe.unread.bytes.fetch_add(added, SeqCst);
             if state.payload.len() >= CHUNK_BYTES {
                 let chunk = std::mem::take(&mut state.payload).freeze();
                 state.chunks.push_back(chunk);
@@ -165,7 +165,7 @@ impl IncomingLinks {
 impl BodyPipes {
     /// Returns the bytes that no route has read yet.
     pub(super) fn bytes(&self) -> usize {
-        self.level.bytes.load(SeqCst)
+        self.unread.bytes.load(SeqCst)
     }
 
     /// Returns the additional bytes that may be buffered while a body is streaming.
@@ -179,8 +179,8 @@ impl BodyPipes {
 
     /// Returns whether bytes were read since the last call, and registers for the next read.
     pub(super) fn poll_drained(&self, cx: &Context<'_>) -> bool {
-        self.level.connection.register(cx.waker());
-        self.level.has_dropped.swap(false, SeqCst)
+        self.unread.connection_waker.register(cx.waker());
+        self.unread.was_read.swap(false, SeqCst)
     }
 
     /// Ends the link's streamed body, and aborts it if it is incomplete.
@@ -196,9 +196,9 @@ impl Pipe {
             None if state.payload.is_empty() => return None,
             None => std::mem::take(&mut state.payload).freeze(),
         };
-        self.level.bytes.fetch_sub(chunk.len(), SeqCst);
-        self.level.has_dropped.store(true, SeqCst);
-        self.level.connection.wake();
+        self.unread.bytes.fetch_sub(chunk.len(), SeqCst);
+        self.unread.was_read.store(true, SeqCst);
+        self.unread.connection_waker.wake();
         Some(chunk)
     }
 

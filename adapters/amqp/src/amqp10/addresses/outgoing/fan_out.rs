@@ -19,7 +19,10 @@ impl OutgoingAddress {
             if stop.run_until_cancelled(next).await.flatten().is_none() {
                 return;
             }
-            for message in batch.drain(..).filter_map(|delivery| self.accept(delivery)) {
+            for message in batch
+                .drain(..)
+                .filter_map(|delivery| self.prepare(delivery))
+            {
                 let message = Arc::new(message);
                 let (mut copies, mut dropped) = (0, 0);
                 self.copies.lock().retain(|receiver| {

@@ -17,7 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl OutgoingAddress {
     /// Requeues orphaned messages for this address, and dead-letters rejected ones. Never returns.
-    /// If the future is dropped, its messages stay in the store.
+    /// If the future is dropped, the messages stay in the store.
     pub(crate) async fn run_stored(
         self: Arc<Self>,
         listener: Arc<str>,
@@ -69,8 +69,8 @@ impl OutgoingAddress {
             envelope: Arc::new(stored.envelope),
             subject: String::new(),
             owner: DeliveryOwner::Store(stored.row),
-            failed: stored.attempts.0,
-            returns: stored.attempts.1,
+            delivery_count: stored.attempts.0,
+            return_count: stored.attempts.1,
             declined_by: Vec::new(),
             request: None,
         };
@@ -91,7 +91,8 @@ impl OutgoingAddress {
         }
     }
 
-    /// Dead-letters stored messages that receivers have rejected. The route has released them.
+    /// Dead-letters stored messages that receivers have rejected. The route already considers them
+    /// delivered.
     async fn dead_letter(&self) {
         loop {
             let dead = self.queue.lock().dead_letters.pop_front();

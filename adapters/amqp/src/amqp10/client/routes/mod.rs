@@ -32,7 +32,7 @@ pub(crate) enum ServeEnd {
     Stopped,
     /// The route waits until an operator reconnects it.
     Halted,
-    /// The broker ended the session over one message. The route reconnects without a delay.
+    /// The broker ended the session because of one message. The route reconnects without a delay.
     Interrupted,
 }
 

@@ -66,7 +66,8 @@ pub(super) fn is_unavailable(cause: &ClientError) -> bool {
         || (matches!(cause, ClientError::Detached(_)) && cause.is(Condition::ResourceLimitExceeded))
 }
 
-/// Returns the routing key over which RabbitMQ ended the session because of a topic permission.
+/// Returns the routing key if RabbitMQ ended the session because a topic permission denied that
+/// key.
 pub(super) fn denied_topic(cause: &ClientError) -> Option<&str> {
     let error = cause.error()?;
     let description = error.description.as_deref()?;

@@ -30,11 +30,13 @@ const OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
 /// The source of one route. It outlives its connections.
 pub(crate) struct NodeReader {
     pub(super) config: NodeSource,
-    /// Carries the connection state. Each link pushes its messages to a fork of it.
+    /// The handle that reports the connection state. Each link pushes its messages to a fork of
+    /// this handle.
     pub(super) source: SourceHandle,
     pub(super) metrics: Arc<BrokerMetrics>,
     session: Arc<SessionRef>,
-    /// Includes the role, because some brokers confuse a sender and a receiver of the same name.
+    /// The link name. It includes the role, because some brokers confuse a sender and a receiver of
+    /// the same name.
     pub(super) link_name: Box<str>,
     position: StreamPosition,
 }
@@ -116,7 +118,7 @@ impl NodeReader {
         loop {
             // These events belong to the previous link.
             while connection.receive()?.is_some() {}
-            // The flag is only updated by a poll.
+            // `is_suspended` is only updated when the handle is polled.
             self.source.acks(&mut no_acks).now_or_never();
             if !self.source.is_suspended() {
                 break;

@@ -7,8 +7,9 @@
 //!       └─────── route resumed ───────┴─────────────────────────────────────┘
 //! ```
 //!
-//! Recalled messages are released together and in order, after those at the sink have finished.
-//! Another consumer can then continue without overtaking them.
+//! A recall takes back the messages that have not reached the sink. They are released together and
+//! in order, after those at the sink have finished. Another consumer can then continue without
+//! overtaking them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,7 +58,7 @@ pub(super) struct ReceivingLink<'a> {
     link: LinkId,
     position: &'a mut StreamPosition,
     /// Whether a suspended route detaches the link.
-    detaches: bool,
+    detaches_when_suspended: bool,
     state: ReceiveState,
     unsettled: BTreeMap<AckTag, UnsettledEntry>,
     unsettled_bytes: usize,
@@ -79,7 +80,7 @@ impl<'a> ReceivingLink<'a> {
             source: reader.source.fork(),
             link,
             position,
-            detaches: false,
+            detaches_when_suspended: false,
             state: ReceiveState::Consuming,
             unsettled: BTreeMap::new(),
             unsettled_bytes: 0,
@@ -103,7 +104,7 @@ impl<'a> ReceivingLink<'a> {
         let config = &self.reader.config;
         // An idle link would remain the single active consumer of a RabbitMQ queue. Any other
         // address may be a subscription that ends with its link.
-        self.detaches = connection.is_rabbitmq()
+        self.detaches_when_suspended = connection.is_rabbitmq()
             && is_rabbitmq_queue(&config.address)
             && !config.route.is_request;
         let mut drain_deadline = None;
@@ -121,7 +122,9 @@ impl<'a> ReceivingLink<'a> {
                             return Ok(Some(ServeEnd::Halted));
                         }
                     }
-                    Event::Detached(link) if link == self.link => return Err(connection.detached()),
+                    Event::Detached(link) if link == self.link => {
+                        return Err(connection.take_detach_error());
+                    }
                     event => self.replies.on_event(&event, connection),
                 }
             }
@@ -136,7 +139,7 @@ impl<'a> ReceivingLink<'a> {
                 debug!(unsettled = self.unsettled.len(), "source drained");
                 return Ok(Some(ServeEnd::Stopped));
             }
-            if is_idle && self.detaches {
+            if is_idle && self.detaches_when_suspended {
                 connection.machine().detach(self.link, None);
                 return Ok(None);
             }
@@ -164,9 +167,9 @@ impl<'a> ReceivingLink<'a> {
         // Only a new link reads the released messages of a stream again.
         let must_reattach =
             self.state != ReceiveState::Consuming && self.position.offset().is_some();
-        let consumes = !is_stopping && !self.source.is_suspended() && !must_reattach;
+        let should_consume = !is_stopping && !self.source.is_suspended() && !must_reattach;
         let next = match self.state {
-            _ if consumes => ReceiveState::Consuming,
+            _ if should_consume => ReceiveState::Consuming,
             ReceiveState::Consuming | ReceiveState::Recalling if self.source.outstanding() > 0 => {
                 ReceiveState::Recalling
             }
@@ -191,7 +194,8 @@ impl<'a> ReceivingLink<'a> {
         }
     }
 
-    /// Hands a message to the route. Returns `false` if the route has to stop at it.
+    /// Hands a message to the route. Returns `false` if the message is too large and the route has
+    /// to halt.
     fn on_delivery(
         &mut self,
         mut delivery: Delivery,
@@ -219,7 +223,10 @@ impl<'a> ReceivingLink<'a> {
                 .push(&mut self.source, tag, &delivery, now, |_| {});
             self.requests
                 .extend(pushed.reply_to.map(|reply_to| (tag, reply_to)));
-            if let Some(offset) = pushed.stream_offset.filter(|_| self.detaches) {
+            if let Some(offset) = pushed
+                .stream_offset
+                .filter(|_| self.detaches_when_suspended)
+            {
                 self.position.on_delivery(tag, offset);
             }
         }
@@ -256,7 +263,7 @@ impl<'a> ReceivingLink<'a> {
         if !self.reader.is_at_most_once() || self.state != ReceiveState::Consuming {
             return;
         }
-        // Bound the replies for requesters that do not receive them.
+        // Limit the number of pending replies, which grows if requesters do not receive them.
         let credit = self.reader.config.table.credit.get();
         while self.unsettled.len() > self.source.backlog()
             && self.requests.len() + self.replies.len() < credit + self.unsettled.len()

@@ -25,9 +25,9 @@ pub(super) struct ReplySender {
     sequence: u64,
     links: BTreeMap<LinkId, ReplyLink>,
     queued: VecDeque<QueuedReply>,
-    /// The request of each reply that is sent but not settled.
+    /// The tag of the request for each reply that is sent but not settled, by link and delivery ID.
     sent: HashMap<(LinkId, u32), u64>,
-    /// The requests whose reply is pending.
+    /// The tags of the requests whose reply is pending.
     pending: HashSet<u64>,
     /// The deadline of each reply, in arrival order.
     deadlines: VecDeque<(Instant, u64)>,
@@ -46,7 +46,7 @@ struct ReplyLink {
 
 #[derive(Debug)]
 struct QueuedReply {
-    request: u64,
+    request_tag: u64,
     address: Box<str>,
     message: Bytes,
 }
@@ -76,7 +76,7 @@ impl ReplySender {
         self.pending.insert(request);
         self.deadlines.push_back((deadline, request));
         self.queued.push_back(QueuedReply {
-            request,
+            request_tag: request,
             address,
             message,
         });
@@ -115,14 +115,14 @@ impl ReplySender {
             };
             let machine = connection.machine();
             if reply_link.attached && !machine.fits(link, reply.message.len()) {
-                self.finish(reply.request, false);
+                self.finish(reply.request_tag, false);
                 continue;
             }
             match machine.send(link, reply.message.clone(), false) {
                 Some(id) => {
                     self.sequence += 1;
                     reply_link.last_used = self.sequence;
-                    self.sent.insert((link, id), reply.request);
+                    self.sent.insert((link, id), reply.request_tag);
                 }
                 None => self.queued.push_back(reply),
             }
@@ -133,10 +133,10 @@ impl ReplySender {
     fn attach(&mut self, address: &str, connection: &mut BrokerConnection) -> bool {
         let machine = connection.machine();
         // A channel is about to become free, so do not evict another link.
-        if !machine.can_begin() && machine.has_ending_sessions() {
+        if !machine.can_begin_session() && machine.has_ending_sessions() {
             return false;
         }
-        if self.links.len() >= MAX_LINKS || !machine.can_begin() {
+        if self.links.len() >= MAX_LINKS || !machine.can_begin_session() {
             let is_idle = |link: &LinkId, reply_link: &ReplyLink| {
                 let is_queued = |reply: &QueuedReply| reply.address == reply_link.address;
                 let is_sending = self.sent.keys().any(|(id, _)| id == link);
@@ -155,7 +155,7 @@ impl ReplySender {
             };
             machine.close_session(reply_link.session);
         }
-        let Some(session) = machine.begin() else {
+        let Some(session) = machine.begin_session() else {
             return false;
         };
         self.sequence += 1;
@@ -199,7 +199,7 @@ impl ReplySender {
                 let mut failed = Vec::new();
                 self.queued.retain(|reply| {
                     let is_retained = reply.address != reply_link.address;
-                    failed.extend((!is_retained).then_some(reply.request));
+                    failed.extend((!is_retained).then_some(reply.request_tag));
                     is_retained
                 });
                 let sent = self.sent.extract_if(|(id, _), _| id == link);
@@ -228,7 +228,7 @@ impl ReplySender {
         while self.next_deadline().is_some_and(|deadline| deadline <= now)
             && let Some((_, expired)) = self.deadlines.pop_front()
         {
-            self.queued.retain(|reply| reply.request != expired);
+            self.queued.retain(|reply| reply.request_tag != expired);
             self.sent.retain(|_, request| *request != expired);
             self.finish(expired, false);
         }

@@ -25,7 +25,9 @@ use crate::amqp10::client::{BrokerConnection, ClientError, NodeSink, ReplyVia, S
 use crate::amqp10::codec::{
     Attach, DeliveryState, ExpiryPolicy, Message, Role, SenderSettleMode, Source, Target, Value,
 };
-use crate::amqp10::mapping::{allow_long_subjects, describe, encoded, from_envelope, is_sent_once};
+use crate::amqp10::mapping::{
+    allow_long_subjects, describe, encode_message, from_envelope, must_not_resend,
+};
 use crate::amqp10::state::{Event, LinkId};
 use crate::metrics::{BrokerMetrics, add, gauge_value};
 
@@ -41,8 +43,8 @@ const VOLATILE: &str = "rabbitmq:volatile-queue";
 const DENIED_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of denied subjects that are remembered.
 const MAX_DENIED: usize = 1024;
-/// How many messages are sent one at a time after a denial, which duplicates the unsettled messages
-/// before it.
+/// How many messages are sent one at a time after the broker denied a subject. A denial ends the
+/// session, which duplicates the unsettled messages that were sent before it.
 const SERIAL_MESSAGES: usize = 256;
 
 /// The sink of one route. It outlives its connections.
@@ -50,12 +52,13 @@ pub(crate) struct NodeWriter {
     config: NodeSink,
     sink: SinkHandle,
     metrics: Arc<BrokerMetrics>,
-    /// Includes the role, because some brokers confuse a sender and a receiver of the same name.
+    /// The link name. It includes the role, because some brokers confuse a sender and a receiver of
+    /// the same name.
     link_name: Box<str>,
-    /// Subjects over which the broker ended a session, with the entry's expiry and the reason.
+    /// Subjects that the broker denied by ending a session, with the entry's expiry and the reason.
     denied: HashMap<String, (Instant, String)>,
-    /// The outcomes that remain until pipelining resumes.
-    serial: usize,
+    /// The number of outcomes that remain until pipelining resumes.
+    serial_remaining: usize,
 }
 
 /// The writer's state on one connection.
@@ -98,7 +101,7 @@ impl NodeWriter {
             metrics: Arc::clone(metrics),
             link_name: format!("{container_id}.{id}.sender").into(),
             denied: HashMap::new(),
-            serial: 0,
+            serial_remaining: 0,
             config,
         })
     }
@@ -277,7 +280,7 @@ impl SendingLink<'_> {
 
     /// Returns how many messages the link and the socket can accept now.
     fn credit(&self, connection: &mut BrokerConnection) -> usize {
-        match connection.has_room() && connection.machine().has_window(self.link) {
+        match connection.has_output_capacity() && connection.machine().has_window(self.link) {
             true => connection.machine().credit(self.link) as usize,
             false => 0,
         }
@@ -285,7 +288,7 @@ impl SendingLink<'_> {
 
     /// Returns how many messages may be sent before the next outcome.
     fn window(&self) -> usize {
-        match self.writer.serial {
+        match self.writer.serial_remaining {
             0 => BATCH,
             _ => usize::from(self.in_flight.is_empty()),
         }
@@ -297,7 +300,8 @@ impl SendingLink<'_> {
             && self.replies.as_ref().is_none_or(PendingRequests::is_empty)
     }
 
-    /// Reports whether the broker accepts messages. Returns when to check again.
+    /// Reports the sink as unavailable once the broker has granted no credit for `BLOCKED_AFTER`.
+    /// Returns when to check again.
     fn check_blocked(&mut self, is_starved: bool, now: Instant) -> Option<Instant> {
         self.starved_since = is_starved.then(|| self.starved_since.unwrap_or(now));
         let blocked_at = self.starved_since.map(|since| since + BLOCKED_AFTER);
@@ -323,9 +327,9 @@ impl SendingLink<'_> {
             Event::Settled(link, id, state) if link == self.link => {
                 if let Some(sent) = self.in_flight.remove(&id) {
                     self.writer.metrics.status.in_flight().dec();
-                    self.writer.serial = self.writer.serial.saturating_sub(1);
+                    self.writer.serial_remaining = self.writer.serial_remaining.saturating_sub(1);
                     self.starved_since = None;
-                    self.settled(sent, state.as_ref());
+                    self.on_settled(sent, state.as_ref());
                 }
             }
             Event::Delivered(link, delivery) => {
@@ -338,7 +342,7 @@ impl SendingLink<'_> {
                     self.writer.metrics.reply_orphan.inc();
                 }
             }
-            Event::Detached(_) => return Err(connection.detached()),
+            Event::Detached(_) => return Err(connection.take_detach_error()),
             _ => {}
         }
         Ok(())
@@ -367,8 +371,8 @@ impl SendingLink<'_> {
             message.properties.message_id = Value::String(envelope.id.to_string().into());
         }
         let requests = self.replies.as_ref();
-        let correlation = requests.map(|requests| requests.address_request(&mut message));
-        let bytes = encoded(&message);
+        let correlation = requests.map(|requests| requests.set_reply_properties(&mut message));
+        let bytes = encode_message(&message);
         let size = bytes.len();
         let presettled = config.route.ack_on == AckOn::Sent && !config.route.is_request;
         // The link has credit, so only the size can prevent the send.
@@ -388,7 +392,7 @@ impl SendingLink<'_> {
         }
         if let Some((requests, correlation)) = requests.zip(correlation.clone()) {
             let request = (writer.sink.completer(), delivery.id);
-            requests.open(correlation, request, config.route.max_message_bytes);
+            requests.register(correlation, request, config.route.max_message_bytes);
         }
         writer.metrics.status.in_flight().inc();
         let sent = InFlight {
@@ -400,7 +404,7 @@ impl SendingLink<'_> {
         self.in_flight.insert(id, sent);
     }
 
-    fn settled(&mut self, sent: InFlight, state: Option<&DeliveryState>) {
+    fn on_settled(&mut self, sent: InFlight, state: Option<&DeliveryState>) {
         let config = &self.writer.config;
         if state == Some(&DeliveryState::Accepted) {
             // A request is completed by its reply.
@@ -410,8 +414,8 @@ impl SendingLink<'_> {
                     false => Outcome::Accepted,
                 };
                 let outcome = match config.route.is_request {
-                    // Without a reply address, the requester gets the level that its request
-                    // reached.
+                    // Without a reply address, the requester gets an empty reply with the
+                    // acknowledgement level that the request reached.
                     true => Outcome::Reply(Box::new(Reply {
                         achieved: outcome.reached(),
                         ..Reply::default()
@@ -455,7 +459,7 @@ impl SendingLink<'_> {
         if let Some((requests, correlation)) =
             self.replies.as_ref().zip(sent.correlation.as_deref())
         {
-            requests.close(correlation);
+            requests.remove(correlation);
         }
         self.writer.sink.fail(sent.delivery.id, outcome, reason);
     }
@@ -477,13 +481,14 @@ impl SendingLink<'_> {
         self.writer.sink.complete(self.completed.drain(..));
         let denied = error.and_then(denied_topic);
         let is_unavailable = denied.is_none() && error.is_some_and(is_unavailable);
-        let mut has_culprit = false;
+        let mut found_denied_message = false;
         for sent in self.in_flight.values() {
-            let is_once = is_sent_once(&self.writer.config.route, &sent.delivery.envelope);
+            let is_at_most_once =
+                must_not_resend(&self.writer.config.route, &sent.delivery.envelope);
             let outcome = if denied == Some(&sent.subject) {
-                has_culprit = true;
+                found_denied_message = true;
                 Outcome::Dropped(DropCause::NotAuthorized)
-            } else if has_culprit || (is_unavailable && !is_once) {
+            } else if found_denied_message || (is_unavailable && !is_at_most_once) {
                 // The broker processed nothing after the denied message.
                 Outcome::Unavailable
             } else {
@@ -499,11 +504,11 @@ impl SendingLink<'_> {
         if let Some(requests) = &self.replies {
             requests.abandon();
         }
-        let Some(subject) = denied.filter(|_| has_culprit) else {
+        let Some(subject) = denied.filter(|_| found_denied_message) else {
             return result;
         };
         let entry = (now + DENIED_FOR, self.writer.reason(subject, &detail));
-        self.writer.serial = SERIAL_MESSAGES;
+        self.writer.serial_remaining = SERIAL_MESSAGES;
         let denied = &mut self.writer.denied;
         denied.retain(|_, (until, _)| now < *until);
         if denied.len() < MAX_DENIED {

@@ -8,7 +8,7 @@ use weida_bridge::metrics::RefusedOp;
 use super::Driver;
 use super::unrouted::UnroutedLink;
 use crate::amqp10::codec::{Attach, Condition, ErrorBody, Role, Target, Value};
-use crate::amqp10::io::attach::{AttachRejection, LinkGrant, authorize_attach};
+use crate::amqp10::io::attach::{AttachRejection, AuthorizedLink, authorize_attach};
 use crate::amqp10::io::durable_link::RemoteUnsettled;
 use crate::amqp10::io::pending_attach::CompletedAttach;
 use crate::amqp10::state::LinkId;
@@ -23,11 +23,11 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             return;
         };
         match authorize_attach(&self.shared, identity, &attach) {
-            Err(rejection) => self.deny(link, &attach, rejection),
-            Ok(grant) => {
+            Err(rejection) => self.reject_attach(link, &attach, rejection),
+            Ok(authorized) => {
                 let container_id = self.container_id.as_deref().unwrap_or_default();
                 let completed = self.attaches.acquire(
-                    (link, attach, grant),
+                    (link, attach, authorized),
                     &self.shared,
                     (&identity.principal, container_id),
                     self.peer_addr,
@@ -44,15 +44,15 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let CompletedAttach {
             link,
             attach,
-            grant,
+            authorized,
             acquired,
         } = completed;
         let acquired = match acquired {
             Ok(acquired) => acquired,
-            Err(rejection) => return self.deny(link, &attach, rejection),
+            Err(rejection) => return self.reject_attach(link, &attach, rejection),
         };
-        match grant {
-            LinkGrant::Incoming(address, params) => {
+        match authorized {
+            AuthorizedLink::Incoming(address, params) => {
                 if let Some(incoming) = &mut self.incoming {
                     incoming.attach(link, &address);
                 }
@@ -65,19 +65,19 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                     self.connection.stream_above(link, streaming.above_bytes());
                 }
             }
-            LinkGrant::IncomingReplies(params) => {
+            AuthorizedLink::IncomingReplies(params) => {
                 self.unrouted.insert(link, UnroutedLink::Replies);
                 self.connection.accept(link, params);
             }
-            LinkGrant::Relay(params) => {
+            AuthorizedLink::Relay(params) => {
                 self.unrouted.insert(link, UnroutedLink::Relay);
                 self.connection.accept(link, params);
             }
-            LinkGrant::OutgoingReplies(address, params) => {
+            AuthorizedLink::OutgoingReplies(address, params) => {
                 self.outgoing.attach_replies(link, address);
                 self.connection.accept(link, params);
             }
-            LinkGrant::Outgoing(spec, params) => {
+            AuthorizedLink::Outgoing(spec, params) => {
                 let remote = RemoteUnsettled {
                     unsettled: attach.unsettled.as_ref(),
                     is_incomplete: attach.incomplete_unsettled,
@@ -107,7 +107,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     }
 
     /// Refuses a link, and records that in the metrics and the admin API.
-    fn deny(&mut self, link: LinkId, attach: &Attach, rejection: AttachRejection) {
+    fn reject_attach(&mut self, link: LinkId, attach: &Attach, rejection: AttachRejection) {
         debug!(condition = %rejection.error.condition, "link refused");
         let (op, address) = match attach.role {
             Role::Sender => (

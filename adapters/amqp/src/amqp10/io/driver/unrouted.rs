@@ -21,7 +21,7 @@ pub(super) enum UnroutedLink {
 }
 
 impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
-    /// Dispatches a delivery from such a link to its request or its route.
+    /// Dispatches a delivery from a reply or relay link to its request or its route.
     pub(super) fn dispatch_unrouted(
         &mut self,
         link: LinkId,

@@ -83,7 +83,7 @@ impl OutgoingLinks {
                 Err(error) => {
                     self.stored_bytes -= delivery.bytes();
                     let address = &durable.address;
-                    address.settled(delivery, &DeliveryResult::Unsent, self.client);
+                    address.on_settled(delivery, &DeliveryResult::Unsent, self.client);
                     return Some(LocalUnsettled::store_error(&error));
                 }
             }
@@ -99,7 +99,7 @@ impl OutgoingLinks {
         }
         if !is_retained {
             let address = &durable.address;
-            address.settled(delivery, &DeliveryResult::Unsent, self.client);
+            address.on_settled(delivery, &DeliveryResult::Unsent, self.client);
         }
         if durable.writing == 0 {
             let (durable, is_closed) = self.detached.swap_remove(index);

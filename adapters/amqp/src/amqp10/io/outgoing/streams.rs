@@ -87,7 +87,7 @@ impl OutgoingStreams {
     }
 
     /// Records a disposition for a message that is still being sent.
-    pub(super) fn settled(&mut self, link: LinkId, id: u32, disposition: &DeliveryResult) {
+    pub(super) fn on_settled(&mut self, link: LinkId, id: u32, disposition: &DeliveryResult) {
         if let Some(stream) = self.0.get_mut(&link).filter(|stream| stream.id == id) {
             stream.disposition = Some(disposition.clone());
         }
@@ -112,14 +112,19 @@ impl OutgoingLinks {
         connection: &mut Connection,
         shared: &ListenerShared,
     ) {
-        let head = match OutgoingAddress::encode_head(&delivery, body, Instant::now()) {
-            Ok((head, total_bytes)) if connection.fits(link, total_bytes) => head,
-            Ok((_, total_bytes)) => return address.reject_too_large(delivery, total_bytes),
-            Err((outcome, reason)) => return address.fail(delivery, outcome, reason),
-        };
-        let Some(id) = connection.start_sending_stream(link, head, address.is_presettled()) else {
-            // The client has withdrawn its credit, so another one gets the message.
-            return address.settled(delivery, &DeliveryResult::Unsent, self.client);
+        let leading_sections =
+            match OutgoingAddress::encode_stream_prefix(&delivery, body, Instant::now()) {
+                Ok((leading_sections, total_bytes)) if connection.fits(link, total_bytes) => {
+                    leading_sections
+                }
+                Ok((_, total_bytes)) => return address.reject_too_large(delivery, total_bytes),
+                Err((outcome, reason)) => return address.fail(delivery, outcome, reason),
+            };
+        let Some(id) =
+            connection.start_sending_stream(link, leading_sections, address.is_presettled())
+        else {
+            // The client has withdrawn its credit, so another client gets the message.
+            return address.on_settled(delivery, &DeliveryResult::Unsent, self.client);
         };
         let Some(chunks) = body.take() else {
             connection.send_part(link, MessagePart::empty(Continuation::Abort));

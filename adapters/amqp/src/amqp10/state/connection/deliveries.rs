@@ -278,7 +278,7 @@ impl Connection {
         let Some(Link::Sender(outgoing)) = session.links.get_mut(&link.handle) else {
             return;
         };
-        outgoing.count = outgoing.count.wrapping_add(outgoing.credit);
+        outgoing.delivery_count = outgoing.delivery_count.wrapping_add(outgoing.credit);
         outgoing.credit = 0;
         session.write_link_flow(link.handle, &mut self.out);
     }

@@ -64,7 +64,7 @@ struct RemoteSession {
     channel: Option<u16>,
     /// The local handle for each of the broker's handles.
     handles: BTreeMap<u32, u32>,
-    /// The parameters of the links whose `attach` the broker has not answered.
+    /// The parameters of the links whose `attach` the broker has not responded to.
     pending: BTreeMap<u32, LinkParams>,
 }
 
@@ -122,13 +122,13 @@ impl Connection {
     /// Returns whether another session can begin. A session that we ended counts until
     /// [`Event::SessionEnded`].
     #[must_use]
-    pub fn can_begin(&self) -> bool {
+    pub fn can_begin_session(&self) -> bool {
         self.free_channel().is_some()
     }
 
     /// Begins a session and returns its channel. Returns `None` if no channel
-    /// [is free](Self::can_begin).
-    pub fn begin(&mut self) -> Option<u16> {
+    /// [is free](Self::can_begin_session).
+    pub fn begin_session(&mut self) -> Option<u16> {
         let channel = self.free_channel()?;
         let placeholder = Begin {
             remote_channel: None,
@@ -161,7 +161,7 @@ impl Connection {
         let max = session.peer_handle_max.min(self.limits.handle_max);
         let handle = (0..=max).find(|handle| !session.links.contains_key(handle))?;
         attach.handle = handle;
-        session.receiver_first &= attach.rcv_settle_mode == ReceiverSettleMode::First;
+        session.receivers_settle_first &= attach.rcv_settle_mode == ReceiverSettleMode::First;
         // Without a `max-message-size`, only `max_partial_bytes` limits a message.
         let max = attach.max_message_size.unwrap_or(u64::MAX);
         let params = LinkParams {
@@ -176,7 +176,7 @@ impl Connection {
             name: attach.name.clone(),
             role: attach.role.opposite(),
             max_message_bytes: 0,
-            count: 0,
+            delivery_count: 0,
         };
         session.links.insert(handle, pending);
         session.write(&Performative::Attach(Box::new(attach)), &mut self.out);
@@ -341,7 +341,7 @@ impl Connection {
         let Some(remote) = client.sessions.get_mut(&channel) else {
             return Ok(());
         };
-        let mut unanswered = Vec::new();
+        let mut pending_handles = Vec::new();
         match &mut performative {
             Performative::Flow(flow) => {
                 flow.handle = flow.handle.map(|handle| remote.handle(handle));
@@ -358,14 +358,14 @@ impl Connection {
             }
             Performative::End(error) => {
                 client.last_error = error.clone();
-                unanswered.extend(std::mem::take(&mut remote.pending).into_keys());
+                pending_handles.extend(std::mem::take(&mut remote.pending).into_keys());
                 client.sessions.remove(&channel);
             }
             _ => {}
         }
         // Some brokers end the whole session to reject a link. Report these links before
         // `SessionEnded`, after which the channel may be reused.
-        for handle in unanswered {
+        for handle in pending_handles {
             let link = LinkId { channel, handle };
             self.events.push_back(Event::Detached(link));
         }

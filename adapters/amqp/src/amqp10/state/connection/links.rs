@@ -46,7 +46,7 @@ impl Connection {
             name: attach.name.clone(),
             role: attach.role,
             max_message_bytes: attach.max_message_size.unwrap_or(0),
-            count: attach.initial_delivery_count.unwrap_or(0),
+            delivery_count: attach.initial_delivery_count.unwrap_or(0),
         };
         self.closed_links.remove(&link);
         if let Some(session) = self.sessions.get_mut(&channel) {
@@ -78,7 +78,7 @@ impl Connection {
             ref name,
             role,
             max_message_bytes,
-            count,
+            delivery_count: count,
         }) = session.links.get(&link.handle)
         else {
             return;

@@ -42,14 +42,14 @@ impl Connection {
     pub fn start_sending_stream(
         &mut self,
         link: LinkId,
-        head: Bytes,
+        first_part: Bytes,
         settled: bool,
     ) -> Option<u32> {
         if self.credit(link) == 0 {
             return None;
         }
         let session = self.sessions.get_mut(&link.channel)?;
-        let id = session.send(link.handle, head, settled, None)?;
+        let id = session.send(link.handle, first_part, settled, None)?;
         self.sending(link)?.continuation = Continuation::More;
         // Encode the first frame now, because delivery IDs must appear in order.
         self.output();

@@ -25,21 +25,21 @@ const ABSENT_KEY: usize = 0;
 #[derive(Debug)]
 #[expect(dead_code, reason = "the fields are for the failure message")]
 pub(super) enum Violation {
-    /// It was acknowledged, and is not at a consumer, in the spool or dead-lettered.
+    /// The message was acknowledged, but is neither at a consumer, in the spool nor dead-lettered.
     Lost(usize),
-    /// The first arrived after the second, which has the same key.
+    /// The first message arrived after the second, which has the same key.
     OutOfOrder(usize, usize),
-    /// It arrived twice without a lost connection.
+    /// The message arrived twice without a lost connection.
     Duplicate(usize),
-    /// It was dead-lettered without a cause that the contract names.
+    /// The message was dead-lettered for a cause that `docs/delivery.md` does not allow.
     DeadLetter(usize, DropCause),
-    /// It was returned to the queue more often than there were faults.
+    /// The message was returned to the queue more often than there were faults.
     Requeued(usize),
     Stalled(String),
     Counters(String),
 }
 
-/// A bug that is planted between the state machine and the models, to test the invariants.
+/// A bug that is injected between the state machine and the models, to test the invariants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     NoSubscriberCountsAsDelivered,
@@ -78,7 +78,7 @@ enum Kind {
     Unconvertible,
     /// The destination rejects it.
     Malformed,
-    /// The destination closes the connection over it.
+    /// The destination closes the connection when it receives this message.
     Poison,
 }
 
@@ -276,13 +276,14 @@ impl World {
         (self.store_fails, self.dead_letters_full, self.is_silent) = (false, false, false);
         self.consumers = [Consumer::Present; KEYS];
         self.wake_stalled_consumer();
-        // Without a spool, a route that has been stalled for long waits for its oldest messages.
+        // Without a spool, a route that has stalled for long retries only its oldest messages.
         let can_pass = self.settings.can_spool || !self.core.is_suspended();
         if keep_one_absent && can_pass && !self.settings.fixed_destination {
             self.consumers[ABSENT_KEY] = Consumer::Absent;
         }
         if !self.settings.can_spool {
-            // The route evicts a waiting message only for one that it has been offered.
+            // The route evicts a waiting message only if another message is in the source's
+            // backlog.
             self.prefetch = usize::MAX;
         }
         self.paused = false;
@@ -491,7 +492,7 @@ impl World {
 
     fn run_source(&mut self) -> Result<(), Violation> {
         self.collect_acks()?;
-        // A source that parks is a session at an MQTT broker, which cannot stop consuming.
+        // A source with `parking` models a session at an MQTT broker, which cannot stop consuming.
         if self.core.is_suspended() && !self.options.parking && self.recalled_at.is_none() {
             self.log(format_args!("source suspends"));
             self.recalled_at = Some(self.now);
@@ -532,16 +533,17 @@ impl World {
             envelope.expires_at = message
                 .may_expire
                 .then(|| self.now + Duration::from_secs(1));
-            let mut offer = PendingMessage::new(Some(id as u64), envelope);
+            let mut pending = PendingMessage::new(Some(id as u64), envelope);
             let verdict = (Outcome::Dropped(DropCause::BadPayload), "".into());
-            offer.verdict = (message.kind == Kind::Unconvertible).then(|| Box::new(verdict));
-            batch.push_back(offer);
+            pending.verdict = (message.kind == Kind::Unconvertible).then(|| Box::new(verdict));
+            batch.push_back(pending);
         }
         if !batch.is_empty() {
-            let ids = batch.iter().map(|offer| offer.tag.unwrap());
+            let ids = batch.iter().map(|pending| pending.tag.unwrap());
             self.log(format_args!("offer {:?}", ids.collect::<Vec<_>>()));
         }
-        self.core.offer(self.source, &mut batch, self.now);
+        self.core
+            .append_to_backlog(self.source, &mut batch, self.now);
         Ok(())
     }
 
@@ -723,7 +725,7 @@ impl World {
             };
             self.was_absent[key] |= self.consumers[key] == Consumer::Absent;
             self.log(format_args!("{id} of key {key}: {outcome:?}"));
-            // The later messages of the key meet the same consumer.
+            // The later messages of the key go to the same consumer, and get the same outcome.
             let first = self.wire.pop_front().unwrap();
             let is_refused = kind == Kind::Normal && self.consumers[key] != Consumer::Present;
             let wire = std::mem::take(&mut self.wire).into_iter();

@@ -7,7 +7,7 @@ use tokio::time::{Instant, timeout_at};
 use weida_bridge::{Outcome, Reply};
 
 use crate::bridge::headers::to_reply;
-use crate::bridge::settle::service_error_outcome;
+use crate::bridge::service_error::service_error_outcome;
 use crate::client::{ClientHandle, OutgoingMessage, RequestError};
 use crate::codec::Subject;
 use crate::config::ReplyPolicy;
@@ -81,16 +81,16 @@ async fn collect_replies(
 fn cbor_array(items: &[Bytes]) -> Bytes {
     let bytes = items.iter().map(|item| item.len() + 9).sum::<usize>();
     let mut out = BytesMut::with_capacity(bytes + 9);
-    cbor_head(&mut out, 4, items.len());
+    write_cbor_header(&mut out, 4, items.len());
     for item in items {
-        cbor_head(&mut out, 2, item.len());
+        write_cbor_header(&mut out, 2, item.len());
         out.put_slice(item);
     }
     out.freeze()
 }
 
 /// Writes the major type and length of a CBOR item in the shortest form.
-fn cbor_head(out: &mut BytesMut, major_type: u8, length: usize) {
+fn write_cbor_header(out: &mut BytesMut, major_type: u8, length: usize) {
     let length = (length as u64).to_be_bytes();
     let (info, argument): (u8, &[u8]) = match &length {
         [0, 0, 0, 0, 0, 0, 0, small @ ..24] => (*small, &[]),

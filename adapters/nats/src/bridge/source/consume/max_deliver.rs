@@ -1,8 +1,9 @@
-//! Finds messages that have reached the consumer's `max_deliver`, so that they are still delivered.
+//! Recovers exhausted messages: those that have reached the consumer's `max_deliver` and that the
+//! server will not redeliver. They are fetched directly from the stream.
 //!
-//! The route never fails a message back to the consumer, so only crashes, restarts and other
-//! clients use up deliveries. The server sends one advisory for each exhausted message, which only
-//! current subscribers receive.
+//! The source does not NAK a message when delivery fails, so only crashes, restarts and other
+//! clients count toward the limit. The server sends one advisory for each exhausted message, which
+//! only current subscribers receive.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -27,13 +28,14 @@ const ADVISORIES: &str = "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.";
 #[derive(Debug, Default)]
 pub(super) struct ExhaustedMessages {
     sequences: BTreeSet<u64>,
-    /// The consumer at the start of the connection, until the stream has been scanned for messages
-    /// that were exhausted before.
-    unscanned: Option<ConsumerState>,
+    /// The consumer's state at connect time. `Some` until the stream has been scanned for messages
+    /// that were exhausted before that.
+    pending_scan: Option<ConsumerState>,
     /// Whether every unacknowledged message counts as exhausted. With a `max_deliver` of 1, servers
     /// since 2.12 do not report how many there are.
     resends_all: bool,
-    /// The last scan was inconclusive, or the last fetch failed. Cleared periodically.
+    /// Set after an inconclusive scan or a failed fetch, respectively. Both flags are cleared
+    /// periodically.
     is_scan_paused: bool,
     is_fetch_paused: bool,
 }
@@ -44,7 +46,7 @@ impl ExhaustedMessages {
     }
 
     const fn is_scan_due(&self) -> bool {
-        self.unscanned.is_some() && !self.is_scan_paused
+        self.pending_scan.is_some() && !self.is_scan_paused
     }
 
     /// Schedules a scan, because advisories are missed while there is no connection.
@@ -54,8 +56,8 @@ impl ExhaustedMessages {
         bound: &BoundConsumer,
         is_at_most_once: bool,
     ) {
-        let earlier = self.unscanned.unwrap_or(*state);
-        self.unscanned = bound.max_deliver.map(|_| ConsumerState {
+        let earlier = self.pending_scan.unwrap_or(*state);
+        self.pending_scan = bound.max_deliver.map(|_| ConsumerState {
             ack_floor: earlier.ack_floor,
             ..*state
         });
@@ -72,8 +74,8 @@ impl ExhaustedMessages {
 
     /// Prepares a scan, if one is due.
     pub(super) fn scan(&self, pending: &PendingAcks) -> Option<ExhaustedScan> {
-        let at_connect = self.unscanned.filter(|_| !self.is_scan_paused)?;
-        let redelivered = pending.held().filter(|message| message.delivered > 1);
+        let at_connect = self.pending_scan.filter(|_| !self.is_scan_paused)?;
+        let redelivered = pending.unacked().filter(|message| message.delivered > 1);
         Some(ExhaustedScan {
             at_connect,
             resends_all: self.resends_all,
@@ -84,7 +86,7 @@ impl ExhaustedMessages {
     pub(super) fn on_scan(&mut self, found: Result<Option<Vec<u64>>, ApiError>) {
         match found {
             Ok(Some(sequences)) => {
-                self.unscanned = None;
+                self.pending_scan = None;
                 self.sequences.extend(sequences);
             }
             Ok(None) | Err(_) => self.is_scan_paused = true,
@@ -127,7 +129,8 @@ impl ExhaustedMessages {
     }
 }
 
-/// Subscribes to the consumer's advisories. Of several gateways, one receives each.
+/// Subscribes to the consumer's `max_deliver` advisories. A queue group ensures that only one
+/// gateway receives each advisory.
 pub(super) async fn subscribe(
     client: &ClientHandle,
     bound: &BoundConsumer,
@@ -153,7 +156,8 @@ impl ExhaustedScan {
     /// Returns the messages that may be exhausted, or `None` if that cannot be decided yet.
     ///
     /// A work queue keeps exactly the unacknowledged messages. For other streams the server reports
-    /// only how many there are, as redelivered messages, so all above the ack floor are resent.
+    /// only how many there are, as redelivered messages, so all messages above the ack floor are
+    /// resent.
     pub(super) async fn run(
         self,
         api: &JetStreamApi,
@@ -190,8 +194,8 @@ impl ExhaustedScan {
             }
         }
         let mut lost = missed.saturating_sub(found.len() as u64);
-        // The ack floor of a consumer that starts within the stream is 0 at first. Only the newest
-        // of these messages were delivered then.
+        // A consumer that starts in the middle of the stream has an ack floor of 0 at first. The
+        // scan then also finds messages that were never delivered, so keep only the newest.
         let deliveries = usize::try_from(start.last_consumer_seq).unwrap_or(usize::MAX);
         if found.len() > deliveries && !is_work_queue {
             if found.len() == MAX_SCANNED {

@@ -46,7 +46,10 @@ impl PoisonDetector {
 
 /// Returns the unacknowledged messages that async-nats cannot parse, each with its acknowledgement
 /// subject.
-pub(super) async fn find(api: &JetStreamApi, bound: &BoundConsumer) -> Vec<IncomingMessage> {
+pub(super) async fn find_malformed(
+    api: &JetStreamApi,
+    bound: &BoundConsumer,
+) -> Vec<IncomingMessage> {
     let stream = &bound.stream;
     let Ok(state) = consumer_state(api, bound).await else {
         return Vec::new();

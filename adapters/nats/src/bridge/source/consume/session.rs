@@ -1,11 +1,11 @@
-//! Reads a consumer over one connection.
+//! Reads a JetStream pull consumer over one connection.
 //!
 //! ```text
 //! Idle ──route runs──> Pulling ──suspended or stopping──> Unsubscribing ──> Idle
 //! ```
 //!
-//! Messages are returned only in `Idle`. Earlier, the server would redeliver them to one of this
-//! client's own pull requests.
+//! Messages are returned to the server (with a NAK) only in `Idle`. In the other phases, the server
+//! would redeliver them to one of this client's own pull requests.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -28,16 +28,19 @@ use crate::state::{AckKind, ConsumerState, PullOptions, PullTracker, Recovery};
 
 /// Maximum number of messages or confirmations read in one iteration.
 const BATCH_SIZE: usize = 256;
-/// The time for messages at the sink to finish, before the others are returned without them.
+/// How long to wait for messages in flight at the sink before the other messages are returned to
+/// the server.
 const RETURN_DELAY: Duration = Duration::from_millis(500);
 /// Minimum time without pulling after messages were returned.
 const MIN_IDLE: Duration = Duration::from_secs(1);
-/// Maximum time that recalled messages at the sink keep the source from pulling again.
+/// Maximum time to wait for recalled messages that are still in flight at the sink before pulling
+/// again.
 const MAX_IDLE: Duration = Duration::from_secs(10);
-/// The time for the last acknowledgements at shutdown.
+/// How long to wait for the final acknowledgements at shutdown.
 const FINAL_ACK_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of stream sequences whose redelivery a takeover requests.
-const MAX_TAKEOVER: u64 = 16_384;
+/// Maximum number of stream sequences for which immediate redelivery is requested after a
+/// reconnect.
+const MAX_REDELIVERY_REQUESTS: u64 = 16_384;
 
 enum Phase {
     /// Not subscribed. `since` is `None` at the start of a connection.
@@ -45,7 +48,7 @@ enum Phase {
         since: Option<Instant>,
     },
     Pulling(Box<Pulling>),
-    /// Receives the messages in transit.
+    /// Unsubscribed, but still receiving the messages that were in transit.
     Unsubscribing(SubscriptionReader),
 }
 
@@ -53,7 +56,8 @@ struct Pulling {
     reader: SubscriptionReader,
     pull: PullTracker,
     recovery: Option<Recovery>,
-    /// A gap after this shows that another client reads the consumer too.
+    /// The consumer sequence of the last delivery. A gap shows that another client also reads the
+    /// consumer.
     last_consumer_seq: Option<u64>,
 }
 
@@ -80,8 +84,9 @@ pub(super) struct ConsumerSession<'a> {
     ack_inbox: String,
     confirmations: SubscriptionReader,
     advisories: SubscriptionReader,
-    /// Whether missing messages were lost by this gateway, and not taken by another client.
-    may_take_over: bool,
+    /// Whether no other client reads the consumer. If so, its unacknowledged messages were lost in
+    /// transit to this gateway, and their redelivery can be requested at once.
+    is_sole_reader: bool,
     /// Set at shutdown: the time until which the route may finish its messages.
     drain_until: Option<Instant>,
 }
@@ -101,17 +106,17 @@ impl<'a> ConsumerSession<'a> {
         let bound = context
             .drive(
                 connection,
-                bind_consumer(&api, &server_info, &consumer.origin),
+                bind_consumer(&api, &server_info, &consumer.spec),
             )
             .await??;
-        consumer.set_name(&bound.name);
+        consumer.set_id_salt(&bound.name);
         let ack_inbox = client.new_inbox();
         let confirmations = client.subscribe(&format!("{ack_inbox}.*"), None).await;
         let confirmations = confirmations.map_err(|_closed| reason::LOST)?;
         context.round_trip(connection).await?;
         if consumer.poison.is_suspected(Instant::now(), bound.ack_wait) {
             for message in context
-                .drive(connection, poison::find(&api, &bound))
+                .drive(connection, poison::find_malformed(&api, &bound))
                 .await?
             {
                 consumer.receive(message, Instant::now(), &context.metrics);
@@ -119,7 +124,8 @@ impl<'a> ConsumerSession<'a> {
             consumer.poison.reset();
         }
         let advisories = max_deliver::subscribe(&client, &bound).await;
-        // Before any acknowledgement, which can move the ack floor past exhausted messages.
+        // Read the state before sending any acknowledgement, which could move the ack floor past
+        // exhausted messages.
         let state = context
             .drive(connection, consumer_state(&api, &bound))
             .await??;
@@ -134,7 +140,7 @@ impl<'a> ConsumerSession<'a> {
         }
         consumer.source.set_state(ConnectionState::Connected);
         Ok(Self {
-            may_take_over: consumer.origin.exclusive || consumer.is_shared == Some(false),
+            is_sole_reader: consumer.spec.exclusive || consumer.is_shared == Some(false),
             fetcher: Fetcher::new(&api, &bound)?,
             advisories: advisories.map_err(|_closed| reason::LOST)?,
             consumer,
@@ -161,7 +167,7 @@ impl<'a> ConsumerSession<'a> {
             }
             let now = Instant::now();
             self.send_acks(now).await?;
-            self.follow_route(now);
+            self.recall_if_needed(now);
             phase = self.advance(phase, now).await?;
             if let Some(until) = self.drain_until {
                 let is_done =
@@ -185,7 +191,7 @@ impl<'a> ConsumerSession<'a> {
                 first = self.confirmations.next() => {
                     self.on_confirmations(first.ok_or(reason::LOST)?);
                 }
-                () = consumer.source.acks(&mut consumer.acks) => consumer.take_acks(),
+                () = consumer.source.acks(&mut consumer.acks) => consumer.apply_route_acks(),
                 message = phase.next() => self.on_message(&mut phase, message).await?,
                 Some(advisory) = self.advisories.next() => {
                     consumer.exhausted.on_advisory(&self.bound, &advisory);
@@ -198,13 +204,14 @@ impl<'a> ConsumerSession<'a> {
         }
     }
 
-    /// Recalls the route's messages when it is suspended or the drain has timed out.
-    fn follow_route(&mut self, now: Instant) {
+    /// Takes undelivered messages back from the route when it is suspended or the drain has timed
+    /// out.
+    fn recall_if_needed(&mut self, now: Instant) {
         let consumer = &mut *self.consumer;
-        consumer.park_if_nearly_exhausted(&self.bound);
+        consumer.spool_if_near_max_deliver(&self.bound);
         let is_suspended = consumer.source.is_suspended();
         // Other clients may take the messages now.
-        self.may_take_over &= !is_suspended;
+        self.is_sole_reader &= !is_suspended;
         match self.drain_until {
             Some(until) if is_suspended || until <= now => consumer.recall(),
             None if is_suspended && consumer.may_return(&self.bound) => consumer.recall(),
@@ -255,7 +262,8 @@ impl<'a> ConsumerSession<'a> {
                     Some(until) => until + RETURN_DELAY <= now,
                     None => has_waited(RETURN_DELAY),
                 };
-                // A recalled message that is still at the sink may come back, and must stay first.
+                // A recalled message that is still at the sink may yet fail. Wait for it, so that
+                // newer messages do not overtake it.
                 let may_resume = self.drain_until.is_none()
                     && !consumer.source.is_suspended()
                     && has_waited(if is_settled { MIN_IDLE } else { MAX_IDLE });
@@ -283,7 +291,7 @@ impl<'a> ConsumerSession<'a> {
                 steps = [RETURN_DELAY, MIN_IDLE, MAX_IDLE].map(|delay| Some((*since)? + delay));
             }
             Phase::Pulling(pulling) => {
-                due[1] = pulling.pull.watchdog();
+                due[1] = pulling.pull.heartbeat_deadline();
                 due[2] = pulling.recovery.as_ref().map(|recovery| recovery.check_at);
             }
             Phase::Unsubscribing(_) => {}
@@ -350,15 +358,15 @@ impl<'a> ConsumerSession<'a> {
             _ => self.bound.longest_wait,
         };
         let recovery = Recovery::start(&state, &self.consumer.pending, ack_wait, Instant::now());
-        let may_take_over = std::mem::take(&mut self.may_take_over);
-        if recovery.is_some() && may_take_over && state.waiting_pulls == 0 {
-            self.take_over(&state).await?;
+        let is_sole_reader = std::mem::take(&mut self.is_sole_reader);
+        if recovery.is_some() && is_sole_reader && state.waiting_pulls == 0 {
+            self.request_redelivery(&state).await?;
         }
         self.consumer.is_shared.get_or_insert(false);
         Ok(Box::new(Pulling {
             reader,
             pull: PullTracker::new(
-                PullOptions::new(self.consumer.origin.config.batch.as_u32()),
+                PullOptions::new(self.consumer.spec.config.batch.as_u32()),
                 Instant::now(),
             ),
             recovery,
@@ -368,9 +376,12 @@ impl<'a> ConsumerSession<'a> {
 
     /// Makes the server redeliver the missing messages now. It ignores sequences that are not
     /// pending.
-    async fn take_over(&mut self, state: &ConsumerState) -> Result<(), Disconnect> {
+    async fn request_redelivery(&mut self, state: &ConsumerState) -> Result<(), Disconnect> {
         let last = state.last_stream_seq;
-        let first = state.ack_floor.max(last.saturating_sub(MAX_TAKEOVER)) + 1;
+        let first = state
+            .ack_floor
+            .max(last.saturating_sub(MAX_REDELIVERY_REQUESTS))
+            + 1;
         let missing = (first..=last).filter(|seq| !self.consumer.pending.contains(*seq));
         let subjects = missing.map(|seq| self.bound.ack_subject(1, seq, state.last_consumer_seq));
         let mut subjects: Vec<Subject> = subjects.filter_map(|text| text.parse().ok()).collect();
@@ -396,7 +407,7 @@ impl<'a> ConsumerSession<'a> {
 
     /// Passes received messages to the route, and pulls as many as it has capacity for.
     async fn pull(&mut self, pulling: &mut Pulling) -> Result<(), Disconnect> {
-        let mut limit = self.consumer.origin.in_flight;
+        let mut limit = self.consumer.spec.in_flight;
         if self.consumer.source.is_suspended() {
             limit = 0;
         }
@@ -419,12 +430,12 @@ impl<'a> ConsumerSession<'a> {
             }
         }
         if pulling.recovery.is_none() {
-            // They go before the messages that were received during a recovery.
+            // Exhausted messages must be delivered before the messages received during recovery.
             self.fetch_exhausted(limit.saturating_mul(2)).await?;
         }
         let now = Instant::now();
         let capacity = match &mut pulling.recovery {
-            Some(recovery) if limit > 0 => recovery.pull(&self.consumer.pending, limit, now),
+            Some(recovery) if limit > 0 => recovery.pull_count(&self.consumer.pending, limit, now),
             Some(_) => 0,
             None => {
                 self.consumer.offer_received();
@@ -444,7 +455,7 @@ impl<'a> ConsumerSession<'a> {
             return Ok(());
         }
         let (api, bound) = (self.api.clone(), self.bound.clone());
-        let filters = self.consumer.origin.filters.clone();
+        let filters = self.consumer.spec.filters.clone();
         if let Some(scan) = self.consumer.exhausted.scan(&self.consumer.pending) {
             let found = self.request(scan.run(&api, &bound, &filters)).await?;
             self.consumer.exhausted.on_scan(found);
@@ -486,13 +497,15 @@ impl<'a> ConsumerSession<'a> {
                 Some(message) if message.status.is_some() => {}
                 Some(message) => {
                     // It was sent before the server saw the unsubscribe.
-                    if let Some((address, true)) = self.consumer.receive(message, now, metrics) {
+                    if let Some((ack_subject, true)) = self.consumer.receive(message, now, metrics)
+                    {
                         self.consumer.received.pop();
-                        self.consumer.pending.mark_returned(address.stream_seq);
+                        self.consumer.pending.mark_returned(ack_subject.stream_seq);
                     }
                 }
                 None => {
-                    // A 2.9 server discards the open pull requests only when asked for the state.
+                    // NATS 2.9 discards open pull requests only when it handles a consumer info
+                    // request.
                     if !matches!(timeout(FINAL_ACK_TIMEOUT, self.state()).await, Ok(Ok(_))) {
                         debug!("consumer did not respond after unsubscribing");
                     }
@@ -517,15 +530,15 @@ impl<'a> ConsumerSession<'a> {
                 continue;
             }
             pull.on_message(now);
-            let Some((address, is_new)) = self.consumer.receive(message, now, metrics) else {
+            let Some((ack_subject, is_new)) = self.consumer.receive(message, now, metrics) else {
                 continue;
             };
-            let last = last_consumer_seq.replace(address.consumer_seq);
-            if last.is_some_and(|last| address.consumer_seq > last.saturating_add(1)) {
+            let last = last_consumer_seq.replace(ack_subject.consumer_seq);
+            if last.is_some_and(|last| ack_subject.consumer_seq > last.saturating_add(1)) {
                 self.consumer.is_shared = Some(true);
             }
             if let Some(recovery) = recovery {
-                recovery.on_message(address.stream_seq, is_new);
+                recovery.on_message(ack_subject.stream_seq, is_new);
             }
         }
         Ok(())
@@ -563,10 +576,10 @@ impl<'a> ConsumerSession<'a> {
         counter.inc();
     }
 
-    /// Restarts the `ack_wait` of all held messages.
+    /// Restarts the `ack_wait` timer of all unacknowledged messages.
     async fn send_progress(&mut self) -> Result<(), Disconnect> {
         self.consumer.exhausted.resume();
-        let held = self.consumer.pending.held();
+        let held = self.consumer.pending.unacked();
         let subjects: Vec<_> = held.map(|message| message.subject.clone()).collect();
         for subject in &subjects {
             send(&self.client, subject, AckKind::Progress, None).await?;

@@ -137,15 +137,15 @@ impl Workload {
         let mut stats = WorkerStats::default();
         match &self.endpoint {
             BenchEndpoint::Request(requester) => {
-                self.requests(requester, &progress, &mut stats).await
+                self.run_requests(requester, &progress, &mut stats).await
             }
-            BenchEndpoint::Push(pusher) => self.pushes(pusher, &progress, &mut stats).await,
-            BenchEndpoint::Stream(pusher) => self.stream(pusher, &progress, &mut stats).await,
+            BenchEndpoint::Push(pusher) => self.run_pushes(pusher, &progress, &mut stats).await,
+            BenchEndpoint::Stream(pusher) => self.run_stream(pusher, &progress, &mut stats).await,
         }
         stats
     }
 
-    async fn requests(
+    async fn run_requests(
         &self,
         requester: &Requester,
         progress: &BenchProgress,
@@ -173,7 +173,7 @@ impl Workload {
     }
 
     /// Pushes as fast as flow control allows, timing a sample of the receipts.
-    async fn pushes(&self, pusher: &Pusher, progress: &BenchProgress, stats: &mut WorkerStats) {
+    async fn run_pushes(&self, pusher: &Pusher, progress: &BenchProgress, stats: &mut WorkerStats) {
         let mut receipts = JoinSet::new();
         let (mut sent, mut failures) = (0u64, 0);
         while progress.is_running() && failures < MAX_FAILURES {
@@ -224,16 +224,16 @@ impl Workload {
     }
 
     /// Writes one transfer in chunks until the deadline, then waits for its receipt.
-    async fn stream(&self, pusher: &Pusher, progress: &BenchProgress, stats: &mut WorkerStats) {
+    async fn run_stream(&self, pusher: &Pusher, progress: &BenchProgress, stats: &mut WorkerStats) {
         let Some(opened) = self
             .with_timeout(pusher.open(TransferMeta::default()))
             .await
         else {
-            return stats.errors.timed_out(&self.url, self.timeout);
+            return stats.errors.record_timeout(&self.url, self.timeout);
         };
         let mut transfer = match opened {
             Ok(transfer) => transfer,
-            Err(error) => return stats.errors.failed(&self.url, &error),
+            Err(error) => return stats.errors.record_error(&self.url, &error),
         };
         while progress.is_running() {
             let start = Instant::now();
@@ -260,7 +260,7 @@ impl Workload {
                 stats.latencies.record(latency);
                 return true;
             }
-            Some(Err(error)) => stats.errors.failed(&self.url, &error),
+            Some(Err(error)) => stats.errors.record_error(&self.url, &error),
             None => {}
         }
         false
@@ -270,8 +270,8 @@ impl Workload {
     fn record_failure<T>(&self, outcome: Option<Result<T>>, stats: &mut WorkerStats) {
         match outcome {
             Some(Ok(_)) => {}
-            Some(Err(error)) => stats.errors.failed(&self.url, &error),
-            None => stats.errors.timed_out(&self.url, self.timeout),
+            Some(Err(error)) => stats.errors.record_error(&self.url, &error),
+            None => stats.errors.record_timeout(&self.url, self.timeout),
         }
     }
 

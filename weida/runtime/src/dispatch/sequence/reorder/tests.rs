@@ -66,7 +66,7 @@ fn skipping_zero_releases_only_scopes_that_wait_for_it() {
     assert_eq!(insert(&mut buffer, "/b", 2), without_gaps(&[]));
     buffer.skip_zero(|_, released| out.push(to_tuple(&released)));
     assert_eq!(out, [(1, Some((0, 1))), (2, None)]);
-    assert_eq!(buffer.len(), 2, "4 waits for 3 now, and /b for its 1");
+    assert_eq!(buffer.len(), 2, "/a still buffers 4 and /b buffers 2");
 }
 
 #[test]
@@ -139,9 +139,9 @@ fn scopes_with_buffered_messages_are_never_evicted() {
         insert(&mut buffer, scope, 2);
     }
     for n in 0..1000 {
-        let passing = format!("/{n}");
-        assert_eq!(insert(&mut buffer, &passing, 5), without_gaps(&[5]));
-        assert_eq!(insert(&mut buffer, &passing, 3), without_gaps(&[3]));
+        let short_lived = format!("/{n}");
+        assert_eq!(insert(&mut buffer, &short_lived, 5), without_gaps(&[5]));
+        assert_eq!(insert(&mut buffer, &short_lived, 3), without_gaps(&[3]));
     }
     assert_eq!((buffer.scope_count(), buffer.len()), (2, 2));
     assert_eq!(insert(&mut buffer, "/a", 1), without_gaps(&[1, 2]));
@@ -157,13 +157,13 @@ fn skipped_number_is_not_waited_for() {
         insert(&mut buffer, "/a", number);
     }
     let mut out = Vec::new();
-    let mut pass = |scope: &[u8], number| {
+    let mut skip = |scope: &[u8], number| {
         buffer.skip_number(scope, number, |_, released| out.push(to_tuple(&released)));
     };
-    pass(b"/unknown", 0);
-    pass(b"/a", 0);
-    pass(b"/a", 4);
-    pass(b"/a", 1);
+    skip(b"/unknown", 0);
+    skip(b"/a", 0);
+    skip(b"/a", 4);
+    skip(b"/a", 1);
     assert_eq!(out, without_gaps(&[2, 3]));
     assert_eq!((buffer.len(), buffer.scope_count()), (1, 1));
 }
@@ -203,8 +203,8 @@ proptest! {
     ) {
         let mut buffer = ReorderBuffer::new(max_scopes, max_held);
         let mut out = Vec::new();
-        for (nth, (scope, number)) in messages.iter().enumerate() {
-            buffer.insert(&[*scope], *number, *number, (nth, *number), |_, released| out.push(released));
+        for (index, (scope, number)) in messages.iter().enumerate() {
+            buffer.insert(&[*scope], *number, *number, (index, *number), |_, released| out.push(released));
             prop_assert!(buffer.len() <= max_held);
             prop_assert!(buffer.scope_count() <= max_scopes);
         }
@@ -216,9 +216,9 @@ proptest! {
                 prop_assert!(gap.missed() > 0);
             }
         }
-        let mut nths: Vec<_> = out.iter().map(|released| released.item.0).collect();
-        nths.sort_unstable();
-        prop_assert_eq!(nths, (0..messages.len()).collect::<Vec<_>>());
+        let mut indices: Vec<_> = out.iter().map(|released| released.item.0).collect();
+        indices.sort_unstable();
+        prop_assert_eq!(indices, (0..messages.len()).collect::<Vec<_>>());
     }
 
     #[test]

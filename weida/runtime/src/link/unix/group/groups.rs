@@ -1,4 +1,5 @@
-//! Looks up the groups of a binding by token.
+//! Looks up the socket groups of a Unix socket binding by token. A group is the set of sockets that
+//! forms one client's connection.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,9 @@
-//! A socket group: the control socket and all stream sockets between one client and a server.
+//! A socket group: the control socket and all stream sockets between one client and a server. The
+//! group acts as one connection.
+//!
+//! Every socket starts with a *preface* that identifies its group. The server cannot connect to the
+//! client, so the client keeps spare ("parked") sockets open on which the server can start streams.
+//! See `docs/wire-protocol.md#local-transports`.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -64,9 +69,9 @@ pub(crate) enum GroupRole {
         /// Sockets of finished one-way streams that the server has not closed yet. They still count
         /// against the stream limit.
         unconfirmed: Mutex<VecDeque<Arc<StreamSocket>>>,
-        /// Whether the task that releases those sockets is running.
+        /// Whether the task that releases the `unconfirmed` sockets is running.
         reaping: AtomicBool,
-        /// Set once connections have been parked, which all endpoints then share.
+        /// Set once the spare connections have been opened. All endpoints of the group share them.
         parking: OnceCell<()>,
     },
     /// The server opens streams by using the client's parked connections.
@@ -87,8 +92,8 @@ impl Drop for WaitingGuard {
     }
 }
 
-/// A request to drain the kernel's backlog. The response has a completion token for each socket
-/// whose opening bytes are still being read.
+/// A request to accept all sockets in the kernel's listen backlog. The response has a completion
+/// token for each socket whose preface is still being read.
 pub(crate) type FlushRequest = oneshot::Sender<Vec<CancellationToken>>;
 
 /// Sockets to shut down when the group closes.
@@ -101,7 +106,7 @@ struct OpenSockets {
 
 /// An event for the group's accept loop.
 pub(crate) enum GroupEvent {
-    /// A stream from the peer, with the bytes that followed its opening.
+    /// A stream from the peer, with the bytes that were read after its preface.
     Stream(LazyUnixSocket, Bytes),
     /// The peer disconnected. All its streams precede this event.
     Disconnected,
@@ -201,7 +206,7 @@ impl SocketGroup {
     }
 
     /// Waits until no inbound stream is being served.
-    pub(crate) async fn all_served(&self) {
+    pub(crate) async fn wait_until_all_served(&self) {
         drop(
             self.0
                 .inbound_permits
@@ -214,7 +219,7 @@ impl SocketGroup {
     pub(crate) fn serve(
         &self,
         socket: LazyUnixSocket,
-        early: Bytes,
+        read_ahead: Bytes,
         permit: OwnedSemaphorePermit,
     ) -> (UnixRecv, Option<UnixSend>) {
         self.0.activity.fetch_add(1, Ordering::Relaxed);
@@ -222,7 +227,7 @@ impl SocketGroup {
         let reply = self
             .is_server()
             .then(|| UnixSend::accepted(Arc::clone(&stream)));
-        (UnixRecv::accepted(stream, early), reply)
+        (UnixRecv::accepted(stream, read_ahead), reply)
     }
 
     /// Accepts the sockets that a disconnected peer left in the kernel's backlog, then unregisters
@@ -237,12 +242,12 @@ impl SocketGroup {
             let (request, response) = oneshot::channel();
             if flush_requests.send(request).await.is_ok()
                 // The accept loop may be stopping.
-                && let Ok(opening) = response.await
+                && let Ok(pending_prefaces) = response.await
             {
-                // This peer's opening bytes have already arrived, but those of other clients may
-                // never come.
+                // This peer's prefaces have already arrived, but those of other clients may never
+                // come.
                 let all = async {
-                    for socket in opening {
+                    for socket in pending_prefaces {
                         socket.cancelled().await;
                     }
                 };
@@ -297,7 +302,7 @@ impl SocketGroup {
     }
 
     /// Registers a socket to be shut down when the group closes.
-    pub(super) fn adopt(&self, stream: &Arc<StreamSocket>) {
+    pub(super) fn register_socket(&self, stream: &Arc<StreamSocket>) {
         let mut open = self.0.open.lock();
         if open.sockets.len() >= open.sweep_at {
             open.sockets.retain(|stream| stream.strong_count() > 0);
@@ -315,7 +320,7 @@ impl SocketGroup {
     }
 }
 
-/// Maximum time to wait for the opening bytes of a disconnected peer's sockets.
+/// Maximum time to wait for the prefaces of a disconnected peer's sockets.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum number of sockets opened between sweeps.
 const SWEEP_STEP: usize = 64;

@@ -1,5 +1,7 @@
-//! Opens streams on a socket group, and keeps finished sockets open until the server has accepted
-//! them.
+//! Opens streams on a socket group (the Unix sockets that form one connection).
+//!
+//! The client keeps the socket of a finished one-way stream, called *unconfirmed*, until the server
+//! closes its end. Until then, the socket counts against the stream limit.
 
 use std::collections::VecDeque;
 use std::io;
@@ -26,7 +28,7 @@ impl SocketGroup {
         match &self.0.role {
             GroupRole::Client { .. } => {
                 let stream = self.open_socket().await?;
-                Ok(UnixSend::opening(
+                Ok(UnixSend::with_preface(
                     stream,
                     &ConnectionPreface::Transfer(self.0.token),
                     true,
@@ -48,7 +50,8 @@ impl SocketGroup {
         }
         let stream = self.open_socket().await?;
         let recv = UnixRecv::reply(Arc::clone(&stream));
-        let send = UnixSend::opening(stream, &ConnectionPreface::Transfer(self.0.token), false);
+        let send =
+            UnixSend::with_preface(stream, &ConnectionPreface::Transfer(self.0.token), false);
         Ok((send, recv))
     }
 
@@ -117,7 +120,7 @@ impl SocketGroup {
                 Some(oldest) => tokio::select! {
                     biased;
                     permit = permit => return permit.map_err(closed),
-                    () = oldest.socket.read_closed() => {}
+                    () = oldest.socket.wait_for_read_closed() => {}
                 },
             }
         }
@@ -132,7 +135,7 @@ impl SocketGroup {
 
     /// Keeps the socket of a finished one-way stream until the server closes
     /// its end.
-    pub(in crate::link::unix) fn hold(&self, stream: Arc<StreamSocket>) {
+    pub(in crate::link::unix) fn keep_until_server_closes(&self, stream: Arc<StreamSocket>) {
         let GroupRole::Client {
             unconfirmed,
             reaping,
@@ -175,7 +178,8 @@ impl SocketGroup {
             self.reap(usize::MAX);
             let unconfirmed = unconfirmed.lock();
             if unconfirmed.is_empty() {
-                // Cleared under the lock, so that the next `hold` starts a new task.
+                // Cleared under the lock, so that the next `keep_until_server_closes` starts a new
+                // task.
                 reaping.store(false, Ordering::Release);
                 return;
             }

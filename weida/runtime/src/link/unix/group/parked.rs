@@ -32,7 +32,7 @@ impl SocketGroup {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
-    pub(crate) async fn parked(&self) {
+    pub(crate) async fn wait_for_parked(&self) {
         let GroupRole::Server { parked, .. } = &self.0.role else {
             return;
         };
@@ -76,9 +76,9 @@ impl SocketGroup {
             return Err(std::io::ErrorKind::Unsupported.into());
         };
         let socket = self.connect_to_peer(path).await?;
-        let mut opening = Vec::new();
-        ConnectionPreface::Reverse(self.0.token).encode(&mut opening);
-        connect::write_all(&socket, &opening).await?;
+        let mut preface = Vec::new();
+        ConnectionPreface::Reverse(self.0.token).encode(&mut preface);
+        connect::write_all(&socket, &preface).await?;
         // The client sends nothing more on a parked connection.
         socket.shut_down_writing()?;
         Ok(socket)

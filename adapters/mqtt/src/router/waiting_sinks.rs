@@ -52,7 +52,7 @@ impl WaitingSinks {
         self.version.load(Ordering::SeqCst)
     }
 
-    /// Requests one retry from `sink` at the first change after `version`.
+    /// Registers `sink` for one retry at the first change after `version`. Does not block.
     pub(crate) fn wait(&self, version: u64, sink: &Arc<SinkWaker>) {
         if sink.waiting.load(Ordering::SeqCst) {
             return;

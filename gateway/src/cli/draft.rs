@@ -24,16 +24,16 @@ pub(super) struct ConfigDraft {
     pub(super) admin: Vec<String>,
 }
 
-/// A broker, or a listener of the gateway that is used like one.
+/// A broker, or a listener of the gateway that routes use in place of a broker.
 #[derive(Debug, Clone)]
 pub(super) struct Broker {
     pub(super) name: String,
     pub(super) url: BrokerUrl,
     pub(super) user: Option<String>,
     pub(super) password: Option<Password>,
-    /// Further lines of its table.
+    /// Additional lines of the `[[broker]]` table.
     pub(super) extra: Vec<String>,
-    /// Whether it is a listener, whose table is in [`ConfigDraft::listeners`].
+    /// Whether this is a listener. A listener's table is in [`ConfigDraft::listeners`].
     pub(super) is_listener: bool,
 }
 
@@ -55,10 +55,10 @@ pub(super) struct Route {
 /// The `from` or `to` table of a route.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RouteEndpoint {
-    /// The name of its broker or listener.
+    /// Name of the broker or listener that the table refers to.
     pub(super) broker: Option<String>,
     pub(super) selection: Selection,
-    /// Its entries, each as `key = value`.
+    /// The table's entries, each as `key = value`.
     pub(super) entries: Vec<String>,
 }
 
@@ -66,12 +66,12 @@ pub(super) struct RouteEndpoint {
 pub(super) const ALLOW_PLAINTEXT: &str = "allow_plaintext_password = true";
 
 /// Formats `key = "value"`.
-pub(super) fn entry(key: &str, value: impl fmt::Display) -> String {
+pub(super) fn toml_entry(key: &str, value: impl fmt::Display) -> String {
     format!("{key} = {}", toml_string(&value.to_string()))
 }
 
 /// Returns `base`, or the first of `base-2`, `base-3` and so on that is not taken.
-fn unique(base: &str, is_taken: impl Fn(&str) -> bool) -> String {
+fn unique_name(base: &str, is_taken: impl Fn(&str) -> bool) -> String {
     let (mut name, mut number) = (base.to_owned(), 1);
     while is_taken(&name) {
         number += 1;
@@ -81,10 +81,10 @@ fn unique(base: &str, is_taken: impl Fn(&str) -> bool) -> String {
 }
 
 impl ConfigDraft {
-    /// Creates a broker under a name that is free. The caller adds it.
+    /// Creates a broker with an unused name. The caller adds it to the draft.
     pub(super) fn new_broker(&self, url: BrokerUrl, user: Option<String>) -> Broker {
         Broker {
-            name: unique(url.setup.name, |name| self.broker(name).is_some()),
+            name: unique_name(url.setup.name, |name| self.broker(name).is_some()),
             url,
             user,
             password: None,
@@ -97,15 +97,15 @@ impl ConfigDraft {
         self.brokers.iter().find(|broker| broker.name == name)
     }
 
-    /// Adds a route that is named after the brokers at its ends.
+    /// Adds a route that is named after its source and destination brokers.
     pub(super) fn add_route(&mut self, from: RouteEndpoint, to: RouteEndpoint) {
         let [source, sink] = [&from, &to].map(|end| end.broker.as_deref().unwrap_or_default());
         let is_taken = |name: &str| self.routes.iter().any(|route| route.name == name);
-        let name = unique(&format!("{source}-to-{sink}"), is_taken);
+        let name = unique_name(&format!("{source}-to-{sink}"), is_taken);
         self.routes.push(Route { name, from, to });
     }
 
-    /// Returns the plan without the brokers that no route uses.
+    /// Returns a copy of the draft without the brokers that no route uses.
     pub(super) fn without_unused_brokers(&self) -> Self {
         let mut draft = self.clone();
         draft
@@ -116,24 +116,27 @@ impl ConfigDraft {
 
     /// Returns whether routes read from the broker, and whether they write to it.
     fn usage(&self, broker: &Broker) -> (bool, bool) {
-        let is_here = |end: &RouteEndpoint| end.broker.as_ref() == Some(&broker.name);
+        let uses_broker = |end: &RouteEndpoint| end.broker.as_ref() == Some(&broker.name);
         (
-            self.routes.iter().any(|route| is_here(&route.from)),
-            self.routes.iter().any(|route| is_here(&route.to)),
+            self.routes.iter().any(|route| uses_broker(&route.from)),
+            self.routes.iter().any(|route| uses_broker(&route.to)),
         )
     }
 
     fn broker_table(&self, broker: &Broker) -> String {
-        let mut lines = vec![entry("name", &broker.name), entry("url", &broker.url)];
-        lines.extend(broker.user.iter().map(|user| entry("username", user)));
+        let mut lines = vec![
+            toml_entry("name", &broker.name),
+            toml_entry("url", &broker.url),
+        ];
+        lines.extend(broker.user.iter().map(|user| toml_entry("username", user)));
         lines.extend(broker.password.iter().map(|password| match password {
-            Password::Variable(name) => entry("password_env", name),
-            Password::File(path) => entry("password_file", path.display()),
+            Password::Variable(name) => toml_entry("password_env", name),
+            Password::File(path) => toml_entry("password_file", path.display()),
         }));
         lines.extend_from_slice(&broker.extra);
         let (reads, writes) = self.usage(broker);
-        let own = (broker.setup().broker_keys)(reads, writes);
-        format!("[[broker]]\n{}\n{own}", lines.join("\n"))
+        let protocol_keys = (broker.setup().broker_keys)(reads, writes);
+        format!("[[broker]]\n{}\n{protocol_keys}", lines.join("\n"))
     }
 }
 
@@ -160,30 +163,32 @@ impl Broker {
         self.url.setup
     }
 
-    /// Returns the `from` table that reads `selection` here.
+    /// Returns the `from` table that reads `selection` from this broker.
     pub(super) fn source(&self, selection: Selection) -> RouteEndpoint {
-        self.end(&self.setup().source, selection)
+        self.endpoint(&self.setup().source, selection)
     }
 
-    /// Returns the `to` table that writes to `selection` here.
+    /// Returns the `to` table that writes to `selection` on this broker.
     pub(super) fn sink(&self, selection: Selection) -> RouteEndpoint {
-        self.end(&self.setup().sink, selection)
+        self.endpoint(&self.setup().sink, selection)
     }
 
-    /// Returns the entry that assigns a route end to this broker.
+    /// Returns the `broker = "NAME"` or `listener = "NAME"` entry for a route's `from` or `to`
+    /// table.
     pub(super) fn reference(&self) -> String {
         let key = if self.is_listener {
             "listener"
         } else {
             "broker"
         };
-        entry(key, &self.name)
+        toml_entry(key, &self.name)
     }
 
-    fn end(&self, setup: &EndSetup, mut selection: Selection) -> RouteEndpoint {
+    fn endpoint(&self, setup: &EndSetup, mut selection: Selection) -> RouteEndpoint {
         (setup.complete)(&mut selection);
         let entries = setup.keys.iter().filter_map(|&(field, key)| {
-            // A broker may create a transient queue for an address that is a bare name.
+            // Write a bare name as `queue`: given as `address`, the broker might create a transient
+            // queue for it.
             let is_name = selection
                 .get(field)
                 .is_some_and(|value| !value.starts_with('/'));
@@ -207,8 +212,8 @@ impl Broker {
     }
 }
 
-/// Returns whether `selection` lacks every field of which `setup` needs one.
+/// Returns whether `setup` requires one of several fields and `selection` has none of them.
 pub(super) fn is_incomplete(setup: &EndSetup, selection: &Selection) -> bool {
     let is_missing = |field: &Field| selection.get(*field).is_none();
-    !setup.needs.is_empty() && setup.needs.iter().all(is_missing)
+    !setup.required_fields.is_empty() && setup.required_fields.iter().all(is_missing)
 }

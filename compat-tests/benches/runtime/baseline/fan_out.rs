@@ -1,4 +1,4 @@
-//! Fan-out on raw QUIC: one stream per message and connection.
+//! The fan-out baseline on raw QUIC: one stream per message and connection.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,13 +42,13 @@ pub(crate) async fn fan_out(length: RunLength, body_bytes: usize, width: usize) 
     let listener = QuicListener::new(STREAMS);
     let received = Arc::new(AtomicU64::new(0));
     let mut receiving = JoinSet::new();
-    let mut dialing = Vec::new();
+    let mut client_endpoints = Vec::new();
     let mut connections = Vec::new();
     for _ in 0..width {
         // Use one socket per subscriber, as separate processes would.
         let from = endpoint(None);
-        let (client, server) = listener.dial(&from).await;
-        dialing.push(from);
+        let (client, server) = listener.connect_from(&from).await;
+        client_endpoints.push(from);
         connections.push(server);
         let counted = received.clone();
         receiving.spawn(async move {
@@ -71,7 +71,7 @@ pub(crate) async fn fan_out(length: RunLength, body_bytes: usize, width: usize) 
         connection.close(0u32.into(), b"");
     }
     listener.endpoint.wait_idle().await;
-    for endpoint in dialing {
+    for endpoint in client_endpoints {
         endpoint.wait_idle().await;
     }
     run

@@ -1,4 +1,5 @@
-//! Reads the opening: the first bytes that a client writes on each socket, which state its purpose.
+//! Reads the connection preface: the first bytes that a client writes on each Unix socket, which
+//! identify the socket's purpose and group. See `docs/wire-protocol.md#local-transports`.
 
 use std::io;
 
@@ -8,42 +9,42 @@ use weida_protocol::local::ConnectionPreface;
 
 use super::socket::LazyUnixSocket;
 
-/// Size of the first read, enough for the opening and a typical small message.
+/// Size of the first read, enough for the preface and a typical small message.
 pub(crate) const FIRST_READ_BYTES: usize = 4 << 10;
 
-/// Appends available bytes to `early`. Returns the opening and the bytes after it once it is
+/// Appends available bytes to `buffer`. Returns the preface and the bytes after it once it is
 /// complete. Fails if it is invalid or the socket closed.
-pub(crate) fn read_opening(
+pub(crate) fn try_read_preface(
     socket: &LazyUnixSocket,
-    early: &mut Vec<u8>,
+    buffer: &mut Vec<u8>,
 ) -> Result<Option<(ConnectionPreface, Bytes)>, ()> {
-    match socket.try_read(early) {
+    match socket.try_read(buffer) {
         Ok(0) => return Err(()),
         Ok(_) => {}
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
         Err(_) => return Err(()),
     }
-    match ConnectionPreface::decode(early) {
+    match ConnectionPreface::decode(buffer) {
         // Copy, so that a queued message does not keep the whole read buffer alive.
         Ok(Decoded::Value { value, consumed }) => {
-            Ok(Some((value, Bytes::copy_from_slice(&early[consumed..]))))
+            Ok(Some((value, Bytes::copy_from_slice(&buffer[consumed..]))))
         }
         Ok(Decoded::NeedMore(_)) => Ok(None),
         Err(_) => Err(()),
     }
 }
 
-/// Reads until the opening is complete. Returns `None` if it is invalid or the socket closed.
-pub(crate) async fn wait_for_opening(
+/// Reads until the preface is complete. Returns `None` if it is invalid or the socket closed.
+pub(crate) async fn wait_for_preface(
     socket: &LazyUnixSocket,
-    mut early: Vec<u8>,
+    mut buffer: Vec<u8>,
 ) -> Option<(ConnectionPreface, Bytes)> {
-    early.reserve(FIRST_READ_BYTES);
+    buffer.reserve(FIRST_READ_BYTES);
     loop {
         socket.readable().await.ok()?;
-        match read_opening(socket, &mut early) {
+        match try_read_preface(socket, &mut buffer) {
             Ok(None) => {}
-            Ok(opened) => return opened,
+            Ok(preface) => return preface,
             Err(()) => return None,
         }
     }

@@ -1,4 +1,4 @@
-//! The cases on raw Unix sockets, with one connection per message like `weida`.
+//! The baseline cases on raw Unix sockets, with one connection per message like `weida`.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -9,7 +9,7 @@ use crate::codec::HeaderList;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ServiceError {
     pub(super) code: &'static str,
-    /// The error name that all adapters use.
+    /// The protocol-independent name of the error, such as `too-large`.
     pub(super) name: &'static str,
 }
 

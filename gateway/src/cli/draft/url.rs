@@ -118,12 +118,12 @@ impl BrokerUrl {
         })
     }
 
-    /// Returns whether the host is the machine, or the container, of the client.
+    /// Returns whether the host is `localhost` or a loopback address.
     pub(in crate::cli) fn is_local(&self) -> bool {
         self.host == "localhost" || self.host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
 
-    /// Returns whether both name the same broker, as far as URLs can tell.
+    /// Returns whether both URLs refer to the same broker. Does not resolve host names.
     pub(in crate::cli) fn is_same(&self, other: &Self) -> bool {
         let is_localhost = |url: &Self| matches!(&*url.host, "localhost" | "127.0.0.1");
         (self.scheme, self.port, &self.path) == (other.scheme, other.port, &other.path)

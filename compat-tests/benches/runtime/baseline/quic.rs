@@ -1,4 +1,4 @@
-//! The cases on raw QUIC.
+//! The baseline cases on raw QUIC.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,9 +17,10 @@ use crate::plan::Transport;
 
 /// Largest UDP payload, as in `weida`.
 const MAX_DATAGRAM_BYTES: u16 = 6500;
-/// Stream credit, so that opening never waits for it.
+/// Maximum number of concurrent streams, high enough that opening a stream never waits.
 pub(super) const STREAMS: u32 = 4096;
-/// Stream credit for idle connections, because each granted stream uses memory.
+/// Maximum number of concurrent streams on idle connections. It is low because each allowed stream
+/// uses memory.
 const FEW_STREAMS: u32 = 1;
 
 /// A server endpoint and the matching client configuration.
@@ -73,7 +74,7 @@ impl QuicListener {
         }
     }
 
-    pub(super) async fn dial(
+    pub(super) async fn connect_from(
         &self,
         from: &quinn::Endpoint,
     ) -> (quinn::Connection, quinn::Connection) {
@@ -97,12 +98,12 @@ struct ConnectionPair {
 impl ConnectionPair {
     async fn new() -> Self {
         let listener = QuicListener::new(STREAMS);
-        let dialing = endpoint(None);
-        let (client, server) = listener.dial(&dialing).await;
+        let client_endpoint = endpoint(None);
+        let (client, server) = listener.connect_from(&client_endpoint).await;
         Self {
             client,
             server,
-            endpoints: [listener.endpoint, dialing],
+            endpoints: [listener.endpoint, client_endpoint],
         }
     }
 
@@ -248,11 +249,11 @@ pub(crate) async fn connect(window: Duration) -> f64 {
     let started = Instant::now();
     while started.elapsed() < window {
         let start = Instant::now();
-        let dialing = endpoint(None);
-        let (client, _server) = listener.dial(&dialing).await;
+        let client_endpoint = endpoint(None);
+        let (client, _server) = listener.connect_from(&client_endpoint).await;
         samples.push(start.elapsed());
         client.close(0u32.into(), b"");
-        dialing.wait_idle().await;
+        client_endpoint.wait_idle().await;
     }
     median_micros(samples)
 }
@@ -260,7 +261,7 @@ pub(crate) async fn connect(window: Duration) -> f64 {
 /// Both ends of a set of idle connections.
 pub(crate) struct IdleConnections {
     listener: QuicListener,
-    dialing: quinn::Endpoint,
+    client_endpoint: quinn::Endpoint,
     connections: Vec<(quinn::Connection, quinn::Connection)>,
 }
 
@@ -268,11 +269,11 @@ pub(crate) struct IdleConnections {
 pub(crate) async fn idle(existing: Option<IdleConnections>, count: usize) -> IdleConnections {
     let mut idle = existing.unwrap_or_else(|| IdleConnections {
         listener: QuicListener::new(FEW_STREAMS),
-        dialing: endpoint(None),
+        client_endpoint: endpoint(None),
         connections: Vec::new(),
     });
     for _ in 0..count {
-        let both = idle.listener.dial(&idle.dialing).await;
+        let both = idle.listener.connect_from(&idle.client_endpoint).await;
         idle.connections.push(both);
     }
     idle

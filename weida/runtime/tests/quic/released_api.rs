@@ -1,5 +1,5 @@
-//! Checks that code written for the published `weida` crate still compiles. The differences are
-//! listed in `docs/migration.md`.
+//! Checks that code written for the released `weida` crate (0.1.0-alpha.11) still compiles. The
+//! differences are listed in `docs/migration.md`.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use weida::{
     SystemResolver, TransferMeta, Trust, TrustSource,
 };
 
-/// The first example of the published documentation.
+/// The first example in the documentation of the released crate.
 async fn send_request(url: &str) -> Result<()> {
     let runtime = Runtime::new(RuntimeConfig::default())?;
     let requester = runtime.requester(Trust::by_address());

@@ -1,4 +1,5 @@
-//! The stock client commands that send a test message through a route.
+//! Builds the commands with which a protocol's standard client tools send a test message through a
+//! route.
 
 use std::path::Path;
 

@@ -1,6 +1,11 @@
-//! Tests of malformed input from a Unix socket server, on parked connections and in replies.
+//! Tests of how a Unix socket client handles malformed input from the server, on parked connections
+//! and in replies.
 //!
-//! On a violation, the client closes its control connection. A malformed reply fails only its
+//! A group is the set of sockets that make up one weida connection. A parked connection is an idle
+//! socket (type 3) that the client opens for a stream from the server. See
+//! `docs/wire-protocol.md#local-transports`.
+//!
+//! On a violation, the client closes the group's control socket. A malformed reply fails only its
 //! request.
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -15,16 +20,16 @@ use super::RESET_CANCELED;
 use crate::common::{stays_pending, with_timeout};
 use crate::fixture::{trust, unix_base};
 use crate::raw::{
-    DATAGRAM_HELLO, HELLO, chunk, credit, finished, framed, hex, is_idle, read_remaining,
-    subscription, text,
+    DATAGRAM_HELLO, HELLO, cbor_text, chunk, chunk_with_fin, credit, frame_with_header, hex,
+    is_idle, read_remaining, subscription,
 };
 
 const TOKEN: [u8; 16] = [5; 16];
 
 /// Encodes a published message for `/md`.
-fn copy(body: &[u8]) -> Vec<u8> {
-    let header = [&[0xA1, 0x00][..], &text("/md")].concat();
-    [framed(1, &header), body.to_vec()].concat()
+fn published_message(body: &[u8]) -> Vec<u8> {
+    let header = [&[0xA1, 0x00][..], &cbor_text("/md")].concat();
+    [frame_with_header(1, &header), body.to_vec()].concat()
 }
 
 /// A raw server with one connected client runtime.
@@ -76,9 +81,9 @@ impl RawServer {
             assert_eq!(preface, [1]);
             let response = [&TOKEN[..], hello].concat();
             control.write_all(&response).await.unwrap();
-            let mut theirs = vec![0; hex(expected).len()];
-            control.read_exact(&mut theirs).await.unwrap();
-            assert_eq!(theirs, hex(expected));
+            let mut client_hello = vec![0; hex(expected).len()];
+            control.read_exact(&mut client_hello).await.unwrap();
+            assert_eq!(client_hello, hex(expected));
             control
         };
         let connecting = connect(&runtime, unix_base(&socket));
@@ -93,7 +98,7 @@ impl RawServer {
         (server, endpoint, connected)
     }
 
-    /// Accepts the next connection of the group and returns it with its preface kind.
+    /// Accepts the next socket of the group and returns it with its type byte.
     async fn accept(&self) -> (u8, UnixStream) {
         with_timeout(async {
             loop {
@@ -108,8 +113,8 @@ impl RawServer {
         .await
     }
 
-    /// Accepts connections until one has the preface `kind`.
-    async fn next(&self, kind: u8) -> UnixStream {
+    /// Accepts sockets until one has the type byte `kind`.
+    async fn accept_kind(&self, kind: u8) -> UnixStream {
         loop {
             if let (found, stream) = self.accept().await
                 && found == kind
@@ -146,8 +151,11 @@ async fn connect_subscriber() -> (RawServer, Subscriber) {
 /// Asserts that further messages are delivered and that the group is open.
 async fn assert_still_delivers(server: &mut RawServer, subscriber: &Subscriber) {
     for body in [&b"one"[..], b"two", b"three"] {
-        let mut parked = server.next(3).await;
-        parked.write_all(&finished(&copy(body))).await.unwrap();
+        let mut parked = server.accept_kind(3).await;
+        parked
+            .write_all(&chunk_with_fin(&published_message(body)))
+            .await
+            .unwrap();
         let incoming = with_timeout(subscriber.recv()).await.unwrap();
         assert_eq!(with_timeout(incoming.collect(8)).await.unwrap(), body);
     }
@@ -161,11 +169,11 @@ async fn assert_still_delivers(server: &mut RawServer, subscriber: &Subscriber) 
 async fn invalid_preamble_closes_the_group() {
     for bad in [
         chunk(b"\x58\x01\x01\xA0"),
-        chunk(&framed(9, &[0xA0])),
+        chunk(&frame_with_header(9, &[0xA0])),
         chunk(&hex("57 01 C0 00 00 00 00 10 00 00")),
         vec![1],
-        finished(&[0x57]),
-        finished(&[0x57, 0x01, 0x80]),
+        chunk_with_fin(&[0x57]),
+        chunk_with_fin(&[0x57, 0x01, 0x80]),
     ] {
         assert_closes_group(&bad).await;
     }
@@ -175,7 +183,7 @@ async fn invalid_preamble_closes_the_group() {
 async fn assert_closes_group(bad: &[u8]) {
     let (mut server, subscriber) = connect_subscriber().await;
     assert_still_delivers(&mut server, &subscriber).await;
-    let mut parked = server.next(3).await;
+    let mut parked = server.accept_kind(3).await;
     parked.write_all(bad).await.unwrap();
     server.assert_closed().await;
     assert!(stays_pending(subscriber.recv()).await, "{bad:02x?}");
@@ -185,17 +193,17 @@ async fn assert_closes_group(bad: &[u8]) {
 async fn malformed_or_misplaced_frame_closes_the_group() {
     for bad in [
         // A duplicate key, a missing path and an empty header.
-        framed(
+        frame_with_header(
             1,
-            &[&[0xA2, 0x00][..], &text("/md"), &[0x00, 0x60]].concat(),
+            &[&[0xA2, 0x00][..], &cbor_text("/md"), &[0x00, 0x60]].concat(),
         ),
-        framed(1, &[0xA0]),
-        framed(1, &[]),
+        frame_with_header(1, &[0xA0]),
+        frame_with_header(1, &[]),
         // ERROR, and a second HELLO.
-        framed(2, &[0xA1, 0x00, 0x01]),
+        frame_with_header(2, &[0xA1, 0x00, 0x01]),
         hex(HELLO)[5..].to_vec(),
     ] {
-        assert_closes_group(&finished(&bad)).await;
+        assert_closes_group(&chunk_with_fin(&bad)).await;
     }
 }
 
@@ -205,17 +213,20 @@ async fn invalid_filter_flow_or_report_closes_the_group() {
         subscription(3, "/md", "a*b"),
         subscription(4, "/md", "a.#.b"),
         credit("/md", "**"),
-        framed(7, &[&[0xA2, 0x00][..], &text("/md"), &[0x01, 0]].concat()),
-        framed(8, &[0xA0]),
+        frame_with_header(
+            7,
+            &[&[0xA2, 0x00][..], &cbor_text("/md"), &[0x01, 0]].concat(),
+        ),
+        frame_with_header(8, &[0xA0]),
     ] {
-        assert_closes_group(&finished(&bad)).await;
+        assert_closes_group(&chunk_with_fin(&bad)).await;
     }
 }
 
 #[tokio::test]
 async fn ignored_frames_keep_the_group_open() {
     let (mut server, subscriber) = connect_subscriber().await;
-    let cursor = framed(6, &[0xA1, 0x00, 0x01]);
+    let cursor = frame_with_header(6, &[0xA1, 0x00, 0x01]);
     let subscribe = subscription(3, "/md", "a");
     for ignored in [
         [&cursor[..], &[6, 0]].concat(),
@@ -224,10 +235,10 @@ async fn ignored_frames_keep_the_group_open() {
         subscription(4, "/md", "a"),
         [&subscribe[..], &[0xFF; 4096]].concat(),
         subscribe,
-        framed(1, &[&[0xA1, 0x00][..], &text("/nobody")].concat()),
+        frame_with_header(1, &[&[0xA1, 0x00][..], &cbor_text("/nobody")].concat()),
     ] {
-        let mut parked = server.next(3).await;
-        parked.write_all(&finished(&ignored)).await.unwrap();
+        let mut parked = server.accept_kind(3).await;
+        parked.write_all(&chunk_with_fin(&ignored)).await.unwrap();
         assert_still_delivers(&mut server, &subscriber).await;
     }
 }
@@ -236,11 +247,11 @@ async fn ignored_frames_keep_the_group_open() {
 fn flow(id: u8) -> Vec<u8> {
     let parts = [
         &[0xA3, 0x00][..],
-        &text("/r"),
+        &cbor_text("/r"),
         &[0x01, id, 0x05],
-        &text("t"),
+        &cbor_text("t"),
     ];
-    framed(7, &parts.concat())
+    frame_with_header(7, &parts.concat())
 }
 
 /// Connects a dish with datagrams enabled to a raw server.
@@ -274,30 +285,30 @@ async fn assert_delivers(dish: &Dish, flow: &mut UnixStream, number: u8) {
 #[tokio::test]
 async fn duplicate_flow_id_or_invalid_record_closes_the_group() {
     let (mut server, dish) = connect_dish().await;
-    let mut first = server.next(3).await;
+    let mut first = server.accept_kind(3).await;
     first.write_all(&chunk(&flow(0))).await.unwrap();
     assert_delivers(&dish, &mut first, 1).await;
     // The ID can be reused after the flow has ended.
     first.write_all(&[1]).await.unwrap();
     assert_eq!(read_remaining(&mut first).await, b"");
-    let mut reused = server.next(3).await;
+    let mut reused = server.accept_kind(3).await;
     reused.write_all(&chunk(&flow(0))).await.unwrap();
     assert_delivers(&dish, &mut reused, 2).await;
     assert!(
         is_idle(&mut server.control).await,
         "the group is still open"
     );
-    let mut repeated = server.next(3).await;
+    let mut repeated = server.accept_kind(3).await;
     repeated.write_all(&chunk(&flow(0))).await.unwrap();
     server.assert_closed().await;
 
     // An oversized and a truncated record.
     for bad in [&[0x44, 0xB1][..], &[0x02, 0x03]] {
         let (server, dish) = connect_dish().await;
-        let mut broken = server.next(3).await;
+        let mut broken = server.accept_kind(3).await;
         broken.write_all(&chunk(&flow(0))).await.unwrap();
         assert_delivers(&dish, &mut broken, 1).await;
-        broken.write_all(&finished(bad)).await.unwrap();
+        broken.write_all(&chunk_with_fin(bad)).await.unwrap();
         server.assert_closed().await;
     }
 }
@@ -305,7 +316,7 @@ async fn duplicate_flow_id_or_invalid_record_closes_the_group() {
 const ACCEPTED: CursorLevel = CursorLevel::Known(Acknowledgement::Accepted);
 
 /// Sends `records` as the report for a push, and asserts whether they are accepted.
-async fn check_report(records: &[u8], is_valid: bool) {
+async fn assert_report_outcome(records: &[u8], is_valid: bool) {
     let (mut server, pusher, connected) =
         RawServer::start(&valid_hello(), async |runtime, base| {
             let pusher: Pusher = runtime.pusher(trust());
@@ -337,15 +348,15 @@ async fn check_report(records: &[u8], is_valid: bool) {
     };
     let (mut cursors, (mut pushed, mut parked)) =
         with_timeout(async { tokio::join!(pushing, accepting) }).await;
-    // The frame head follows the five-byte chunk header.
+    // The frame follows the five-byte chunk header.
     let mut bytes = [0; 64];
     let read = with_timeout(pushed.read(&mut bytes)).await.unwrap();
     let Ok(Decoded::Value { value: head, .. }) = decode_head(&bytes[5..read], 1 << 14) else {
-        panic!("no head: {bytes:02x?}");
+        panic!("the push is not a valid frame: {bytes:02x?}");
     };
     let id = DataHeader::decode(head.header).unwrap().report_id.unwrap();
-    let head = framed(6, &[0xA1, 0x00, u8::try_from(id).unwrap()]);
-    let report = finished(&[&head[..], records].concat());
+    let head = frame_with_header(6, &[0xA1, 0x00, u8::try_from(id).unwrap()]);
+    let report = chunk_with_fin(&[&head[..], records].concat());
     parked.write_all(&report).await.unwrap();
     if is_valid {
         let progress = with_timeout(cursors.changed()).await.unwrap();
@@ -362,33 +373,36 @@ async fn check_report(records: &[u8], is_valid: bool) {
 
 #[tokio::test]
 async fn invalid_cursor_record_closes_the_group() {
-    check_report(&[2, 4], true).await;
+    assert_report_outcome(&[2, 4], true).await;
     for bad in [&[2, 1, 6, 1][..], &[15, 1], &[2], &[2, 0x40], &[2, 1, 0x80]] {
-        check_report(bad, false).await;
+        assert_report_outcome(bad, false).await;
     }
 }
 
 #[tokio::test]
 async fn truncated_messages_keep_the_group_open() {
     let (mut server, subscriber) = connect_subscriber().await;
-    let complete = copy(b"");
+    let complete = published_message(b"");
     for cut in 3..complete.len() {
-        let mut parked = server.next(3).await;
-        parked.write_all(&finished(&complete[..cut])).await.unwrap();
+        let mut parked = server.accept_kind(3).await;
+        parked
+            .write_all(&chunk_with_fin(&complete[..cut]))
+            .await
+            .unwrap();
     }
     // A header that times out closes only its own stream.
-    let mut slow = server.next(3).await;
+    let mut slow = server.accept_kind(3).await;
     slow.write_all(&chunk(&complete[..4])).await.unwrap();
     assert_eq!(read_remaining(&mut slow).await, b"");
     assert_still_delivers(&mut server, &subscriber).await;
     // A reset inside the header is invisible. A reset or disconnect inside the payload fails the
     // reader.
-    let mut parked = server.next(3).await;
+    let mut parked = server.accept_kind(3).await;
     let cut = [chunk(&complete[..4]), hex(RESET_CANCELED)].concat();
     parked.write_all(&cut).await.unwrap();
     for end in [hex(RESET_CANCELED), vec![], vec![9]] {
-        let mut parked = server.next(3).await;
-        let cut = [chunk(&copy(b"half")), end].concat();
+        let mut parked = server.accept_kind(3).await;
+        let cut = [chunk(&published_message(b"half")), end].concat();
         parked.write_all(&cut).await.unwrap();
         let incoming = with_timeout(subscriber.recv()).await.unwrap();
         drop(parked);
@@ -402,11 +416,11 @@ async fn truncated_messages_keep_the_group_open() {
 #[tokio::test]
 async fn wrong_content_length_and_invalid_trace_are_tolerated() {
     let (mut server, subscriber) = connect_subscriber().await;
-    for field in [vec![0x01, 0x00], [vec![0x03], text("zzz")].concat()] {
-        let header = [&[0xA2, 0x00][..], &text("/md"), &field].concat();
-        let complete = [framed(1, &header), b"four".to_vec()].concat();
-        let mut parked = server.next(3).await;
-        parked.write_all(&finished(&complete)).await.unwrap();
+    for field in [vec![0x01, 0x00], [vec![0x03], cbor_text("zzz")].concat()] {
+        let header = [&[0xA2, 0x00][..], &cbor_text("/md"), &field].concat();
+        let complete = [frame_with_header(1, &header), b"four".to_vec()].concat();
+        let mut parked = server.accept_kind(3).await;
+        parked.write_all(&chunk_with_fin(&complete)).await.unwrap();
         let incoming = with_timeout(subscriber.recv()).await.unwrap();
         assert_eq!(with_timeout(incoming.collect(8)).await.unwrap(), b"four");
     }
@@ -417,9 +431,9 @@ async fn wrong_content_length_and_invalid_trace_are_tolerated() {
 async fn incompatible_or_invalid_hello_fails_the_connect() {
     let fixed = [0x01, 0x19, 0x40, 0x00, 0x02, 0x01, 0x03, 0x80, 0x04];
     let hello = |fields: u8, versions: &[u8], more: &[u8]| {
-        let head = [0xA0 | fields, 0x00];
-        let header = [&head[..], versions, &fixed, more].concat();
-        [chunk(&framed(0, &header)), vec![1]].concat()
+        let map_start = [0xA0 | fields, 0x00];
+        let header = [&map_start[..], versions, &fixed, more].concat();
+        [chunk(&frame_with_header(0, &header)), vec![1]].concat()
     };
     for (bad, is_violation) in [
         (hello(5, &[0x81, 0x01], &[0x80]), false),
@@ -469,7 +483,7 @@ async fn request_with_response(
 ) -> weida::Result<Vec<u8>> {
     let sending = async { requester.request(b"ping").await?.collect(64).await };
     let responding = async {
-        let mut request = server.next(2).await;
+        let mut request = server.accept_kind(2).await;
         // Read the request's frame and FIN first, as a real server does.
         let mut request_bytes = [0; 5 + 11 + 4 + 1];
         request.read_exact(&mut request_bytes).await.unwrap();
@@ -481,9 +495,9 @@ async fn request_with_response(
 }
 
 async fn assert_requests_work(server: &RawServer, requester: &Requester) {
-    let good = [framed(1, &[0xA0]), b"pong".to_vec()].concat();
+    let good = [frame_with_header(1, &[0xA0]), b"pong".to_vec()].concat();
     for _ in 0..2 {
-        let reply = request_with_response(server, requester, &finished(&good)).await;
+        let reply = request_with_response(server, requester, &chunk_with_fin(&good)).await;
         assert_eq!(reply.unwrap(), b"pong");
     }
     assert_eq!(requester.peer_count(), 1);
@@ -496,20 +510,20 @@ async fn malformed_reply_fails_only_its_request() {
     for bad in [
         subscription(3, "/echo", ""),
         hex(HELLO)[5..].to_vec(),
-        framed(6, &[0xA1, 0x00, 0x01]),
-        framed(8, &[0xA0]),
-        framed(9, &[0xA0]),
+        frame_with_header(6, &[0xA1, 0x00, 0x01]),
+        frame_with_header(8, &[0xA0]),
+        frame_with_header(9, &[0xA0]),
         vec![0x58, 0x01, 0x01, 0xA0],
-        framed(1, &[0x80]),
-        framed(1, &[]),
-        framed(2, &[0xA0]),
+        frame_with_header(1, &[0x80]),
+        frame_with_header(1, &[]),
+        frame_with_header(2, &[0xA0]),
         vec![0x57, 0x01, 0x80, 0x00, 0x40, 0x01],
         // Truncated by the FIN, in the preamble and in the header.
         vec![],
         vec![0x57, 0x01],
         vec![0x57, 0x01, 0x01],
     ] {
-        let outcome = request_with_response(&server, &requester, &finished(&bad)).await;
+        let outcome = request_with_response(&server, &requester, &chunk_with_fin(&bad)).await;
         let broken = matches!(outcome, Err(Error::Protocol(_)));
         assert!(broken, "{bad:02x?}: {outcome:?}");
         assert_requests_work(&server, &requester).await;
@@ -519,7 +533,7 @@ async fn malformed_reply_fails_only_its_request() {
 #[tokio::test]
 async fn unknown_error_code_is_a_transport_error() {
     let (server, requester) = connect_requester().await;
-    let error = |code: u8| finished(&framed(2, &[0xA1, 0x00, code]));
+    let error = |code: u8| chunk_with_fin(&frame_with_header(2, &[0xA1, 0x00, code]));
     let known = request_with_response(&server, &requester, &error(2)).await;
     assert!(matches!(known, Err(Error::Rejected)), "{known:?}");
     for code in [0, 6, 23] {
@@ -532,8 +546,12 @@ async fn unknown_error_code_is_a_transport_error() {
 #[tokio::test]
 async fn reset_reply_cancels_the_request() {
     let (server, requester) = connect_requester().await;
-    let head = framed(1, &[0xA0]);
-    for before in [vec![], chunk(&head), chunk(&[&head[..], b"half"].concat())] {
+    let reply_frame = frame_with_header(1, &[0xA0]);
+    for before in [
+        vec![],
+        chunk(&reply_frame),
+        chunk(&[&reply_frame[..], b"half"].concat()),
+    ] {
         let bytes = [before, hex(RESET_CANCELED)].concat();
         let outcome = request_with_response(&server, &requester, &bytes).await;
         assert!(matches!(outcome, Err(Error::Canceled)), "{outcome:?}");

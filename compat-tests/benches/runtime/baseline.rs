@@ -1,5 +1,5 @@
-//! The upper bound for each case: the same work on the raw transport, without weida's framing and
-//! dispatch.
+//! The baseline for each case of the runtime benchmark: the same work on the raw transport, without
+//! weida's framing and dispatch.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use weida_testkit::load::{RunLength, RunResult};
 pub(crate) use crate::harness::load;
 use crate::plan::Transport;
 
-#[path = "limit/fan_out.rs"]
+#[path = "baseline/fan_out.rs"]
 mod fan_out;
-#[path = "limit/quic.rs"]
+#[path = "baseline/quic.rs"]
 mod quic;
-#[path = "limit/unix.rs"]
+#[path = "baseline/unix.rs"]
 mod unix;
 
 pub(crate) use fan_out::fan_out;

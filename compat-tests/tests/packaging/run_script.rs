@@ -1,9 +1,9 @@
-//! `compat-tests/run` on a machine that lacks its prerequisites.
+//! Tests of the `compat-tests/run` script on a machine that lacks its prerequisites.
 
 use std::process::{Command, Stdio};
 
-/// Runs the script with an empty cache and no answer to its question. Returns its exit code,
-/// stdout and stderr.
+/// Runs the script with an empty cache and without answering its confirmation prompt. Returns its
+/// exit code, stdout and stderr.
 fn run_unattended(arguments: &[&str]) -> (Option<i32>, String, String) {
     let cache = tempfile::tempdir().unwrap();
     let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/run"))
@@ -41,7 +41,7 @@ fn nothing_is_installed_without_consent() {
 }
 
 #[test]
-fn all_makes_a_group_that_did_not_run_a_failure() {
+fn all_flag_fails_if_a_group_did_not_run() {
     assert_eq!(run_unattended(&["--all", "packaging"]).0, Some(1));
 }
 
