@@ -9,6 +9,7 @@
 //! [`Engine::prepare`], gives the new handles to the adapters, and then calls
 //! [`RouteEnds::activate`]. Messages in the route are not touched.
 
+mod ack;
 mod breaker;
 mod counters;
 mod dedup;
@@ -38,6 +39,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::error;
 
+pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
 pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
@@ -46,7 +48,7 @@ pub use self::settings::{
     RouteSettings, Unroutable,
 };
 pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};
-pub use self::source::{Ack, AckAction, AckTag, REMOVED_FILTER, SourceHandle};
+pub use self::source::{REMOVED_FILTER, SourceHandle};
 pub use self::state::Status;
 use self::state::{RouteCore, SinkState, SourceId, SourceOptions};
 pub use self::store::{

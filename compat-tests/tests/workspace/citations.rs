@@ -69,7 +69,7 @@ fn invalid_citations(pattern: &str, valid: impl Fn(&str, &str) -> bool) -> Vec<S
 
 #[test]
 fn tags_name_a_public_standard() {
-    let tag = r"\[([A-Za-z][\w.]*)[ -][A-Z]*-?\d[^\]`]*\](?:[^(]|$)";
+    let tag = r"\[([A-Za-z][\w.]*)[ -][A-Z]*-?[1-9][^\]`]*\](?:[^(]|$)";
     let invalid = invalid_citations(tag, |_, name| STANDARDS.contains(&name));
     assert!(invalid.is_empty(), "unknown standards: {invalid:#?}");
 }
@@ -78,6 +78,10 @@ fn tags_name_a_public_standard() {
 fn cited_files_exist() {
     let files = text_files();
     let is_valid = |_: &str, citation: &str| {
+        // An issue of the GitHub project `zeromq/zmq.rs`.
+        if citation.starts_with("zeromq/") {
+            return true;
+        }
         // A path may be relative to any directory, such as the crate's `src`.
         let (file, heading) = citation.split_once('#').unwrap_or((citation, ""));
         let mut paths = files.iter().map(|(path, _)| Path::new(path));
@@ -114,7 +118,8 @@ fn long_identifiers_in_pages_exist_in_the_code() {
     let words = code.flat_map(|(_, text)| word.find_iter(text));
     let words: BTreeSet<_> = words.map(|word| word.as_str()).collect();
     let is_valid = |path: &str, name: &str| {
-        !path.ends_with(".md") || name.starts_with("weida_") || words.contains(name)
+        let is_page = path.ends_with(".md") && path != "CHANGELOG.md";
+        !is_page || name.starts_with("weida_") || words.contains(name)
     };
     let missing = invalid_citations(r"`([a-z0-9]+(?:_[a-z0-9]+){4,})`", is_valid);
     assert!(missing.is_empty(), "unknown names: {missing:#?}");

@@ -29,7 +29,7 @@ const REQUEST_OVERHEAD_BYTES: usize = 256;
 #[derive(Debug)]
 pub(super) struct DiskStore<E: Engine> {
     engine: Arc<E>,
-    meter: Arc<StoreMetrics>,
+    metrics: Arc<StoreMetrics>,
     capacity: Arc<Semaphore>,
     /// `None` only during drop.
     queue: Option<Sender<Request>>,
@@ -40,10 +40,10 @@ impl<E: Engine> DiskStore<E> {
     /// Starts the writer thread.
     pub(super) fn start(engine: E, config: WriterConfig) -> Result<Self, StoreError> {
         let engine = Arc::new(engine);
-        let meter = Arc::clone(&config.meter);
+        let metrics = Arc::clone(&config.metrics);
         // Report the usage before the first write.
         if let (Ok(usage), Ok(free)) = (engine.stats(), engine.free_bytes()) {
-            config.meter.record_usage(usage, free);
+            config.metrics.record_usage(usage, free);
         }
         // The channel is unbounded, but `capacity` limits the bytes in it.
         let (queue, requests) = channel();
@@ -53,7 +53,7 @@ impl<E: Engine> DiskStore<E> {
         });
         Ok(Self {
             engine,
-            meter,
+            metrics,
             capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
             queue: Some(queue),
             writer: Some(writer.map_err(StoreError::Io)?),
@@ -112,7 +112,7 @@ impl<E: Engine> Store for DiskStore<E> {
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
-        self.meter.record_quarantined(&batch);
+        self.metrics.record_quarantined(&batch);
         Box::pin(async move {
             for write in batch.writes() {
                 let (Write::Put(key, _) | Write::Delete(key)) = write;

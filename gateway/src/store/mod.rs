@@ -23,13 +23,13 @@ use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{MemoryStore, Store, StoreError};
 
 pub use crate::config::{StoreEngine, StoreSettings as Settings, SyncMode};
-pub use meter::StoreMetrics;
+pub use metrics::StoreMetrics;
 
 mod disk;
 mod engine;
 #[cfg(any(test, feature = "store-fjall"))]
 mod fjall;
-mod meter;
+mod metrics;
 mod redb;
 #[cfg(test)]
 mod tests;
@@ -74,7 +74,7 @@ pub fn open(settings: &Settings, metrics: &MetricsScope) -> Result<Arc<dyn Store
             let media = redb::FileMedia::new(settings.path.clone());
             let engine = redb::Redb::open(media, settings.sync).map_err(to_error)?;
             if engine.is_repaired {
-                config.meter.record_damage();
+                config.metrics.record_damage();
             }
             Arc::new(disk::DiskStore::start(engine, config).map_err(to_error)?)
         }

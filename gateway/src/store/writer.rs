@@ -26,7 +26,7 @@ pub(super) struct WriterConfig {
     pub(super) group_max_delay: Duration,
     pub(super) max_bytes: u64,
     pub(super) min_free_disk: u64,
-    pub(super) meter: Arc<StoreMetrics>,
+    pub(super) metrics: Arc<StoreMetrics>,
 }
 
 impl WriterConfig {
@@ -39,7 +39,7 @@ impl WriterConfig {
             group_max_delay: settings.group_max_delay,
             max_bytes: settings.max_bytes,
             min_free_disk: settings.min_free_disk,
-            meter: StoreMetrics::new(metrics),
+            metrics: StoreMetrics::new(metrics),
         }
     }
 }
@@ -70,9 +70,9 @@ pub(super) fn run<E: Engine>(engine: &Arc<E>, config: &WriterConfig, queue: &Rec
         match &results {
             Ok(results) => {
                 let refused = results.iter().filter_map(|result| result.as_ref().err());
-                refused.for_each(|error| config.meter.record_error(error));
+                refused.for_each(|error| config.metrics.record_error(error));
             }
-            Err(error) => config.meter.record_error(error),
+            Err(error) => config.metrics.record_error(error),
         }
         match results {
             Ok(results) => {
@@ -150,9 +150,9 @@ fn commit<E: Engine>(
         Ok(changed)
     })?;
     if let Some(written) = written {
-        let meter = &config.meter;
-        meter.record_commit(written - start, written.elapsed(), group.len());
-        meter.record_usage(usage.stats, free);
+        let metrics = &config.metrics;
+        metrics.record_commit(written - start, written.elapsed(), group.len());
+        metrics.record_usage(usage.stats, free);
     }
     Ok(results)
 }

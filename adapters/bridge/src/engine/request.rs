@@ -26,7 +26,7 @@ use super::settings::{RequestSettings, RouteSettings};
 use super::state::{OutcomeClass, PendingMessage, SourceId, action, classify};
 use super::{Engine, RouteEnds};
 use crate::BoxFuture;
-use crate::engine::source::Ack;
+use crate::engine::ack::Ack;
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome};
 

@@ -9,43 +9,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use crate::body::Streaming;
+use crate::engine::ack::{Ack, AckTag};
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter};
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome, Reason};
 
-/// A number that a source chooses to identify a message until it is acknowledged.
-pub type AckTag = u64;
-
 /// The suffix of the dead-letter reason for a message that a broker had queued for a route that was
 /// since removed. Replaying such a dead letter sends it through every route whose source matches
 /// its topic.
 pub const REMOVED_FILTER: &str = "was queued for a filter that no route has any more";
-
-/// The result for one tagged message.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Ack {
-    /// The tag that the message was pushed with.
-    pub tag: AckTag,
-    /// The action that the source must take.
-    pub action: AckAction,
-    /// The outcome, for a reason code or a reply.
-    pub outcome: Outcome,
-}
-
-/// The action that a source takes for a message that its route has finished with.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AckAction {
-    /// Acknowledge the message. It was delivered, stored, dead-lettered, or removed by a configured
-    /// rule.
-    Acknowledge,
-    /// Reject the message to the sender. If the source is a queue, the broker's dead-lettering
-    /// applies.
-    Reject,
-    /// Do not acknowledge the message. The sender still owns it and should send it again.
-    Requeue,
-}
 
 /// Feeds messages into a route and receives their acknowledgements.
 ///
@@ -216,7 +190,8 @@ impl SourceHandle {
     }
 
     /// Takes back the redeliverable messages that are not in flight, and reports them as
-    /// [`AckAction::Requeue`]. Those in flight finish, but are not retried.
+    /// [`Requeue`](super::AckAction::Requeue).
+    /// Those in flight finish, but are not retried.
     pub fn recall(&mut self) {
         let Some(active) = &mut self.active else {
             return;

@@ -43,7 +43,7 @@ use super::rate::RateLimiter;
 use super::settings::{Ordering, RouteSettings};
 use super::store::{DeadLetter, SpoolContents};
 use super::{ConnectionState, Span};
-use crate::engine::source::{Ack, AckTag};
+use crate::engine::ack::{Ack, AckTag};
 use crate::envelope::Envelope;
 use crate::metrics::LatencyCounts;
 use crate::outcome::{Outcome, Reason};

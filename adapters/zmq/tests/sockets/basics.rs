@@ -82,7 +82,7 @@ async fn messages_queued_before_bind_are_delivered() {
     let context = Context::new();
     let push = PushSocket::new(&context).unwrap();
     push.connect("inproc://late").unwrap();
-    // Regression test for libzmq#859: the first message is empty.
+    // Regression test for zeromq/libzmq#859: the first message is empty.
     push.send("").await.unwrap();
     push.send("second").await.unwrap();
     let pull = PullSocket::new(&context).unwrap();
@@ -91,7 +91,7 @@ async fn messages_queued_before_bind_are_delivered() {
     assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "second");
 }
 
-/// Like libzmq#859, but binding first.
+/// Like zeromq/libzmq#859, but binding first.
 #[tokio::test]
 async fn inproc_delivers_an_empty_first_message() {
     let context = Context::new();
@@ -287,7 +287,7 @@ async fn manual_xpub_uses_the_applied_prefix() {
     assert_eq!(with_timeout(sub.recv()).await.unwrap().first(), "A1 yes");
 }
 
-/// Regression test for libzmq#1568.
+/// Regression test for zeromq/libzmq#1568.
 #[tokio::test]
 async fn manual_xpub_applies_to_the_peer_of_the_event() {
     let context = Context::new();
@@ -322,7 +322,7 @@ async fn manual_xpub_applies_to_the_peer_of_the_event() {
     }
 }
 
-/// Regression test for libzmq#4137.
+/// Regression test for zeromq/libzmq#4137.
 #[tokio::test]
 async fn manual_subscribe_for_a_disconnected_peer_fails() {
     let context = Context::new();
@@ -340,7 +340,7 @@ async fn manual_subscribe_for_a_disconnected_peer_fails() {
     assert_eq!(xpub.topics_count(), 0);
 }
 
-/// Regression test for libzmq#3510.
+/// Regression test for zeromq/libzmq#3510.
 #[tokio::test]
 async fn manual_last_value_reaches_the_new_subscriber_only() {
     let context = Context::new();
@@ -407,7 +407,7 @@ async fn pair_accepts_only_one_peer() {
     assert_eq!(pair.peers().len(), 1);
 }
 
-/// Regression test for libzmq#857, #1690 and #1695.
+/// Regression test for zeromq/libzmq#857, #1690 and #1695.
 #[tokio::test]
 async fn relaxed_req_receives_only_the_latest_reply() {
     let context = Context::new();

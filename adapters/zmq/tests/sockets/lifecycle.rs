@@ -18,7 +18,7 @@ fn fast_reconnect() -> SocketOptions {
     options
 }
 
-/// Regression test for libzmq#916 and zmq.rs#162.
+/// Regression test for zeromq/libzmq#916 and zeromq/zmq.rs#162.
 #[tokio::test]
 async fn subscriptions_survive_publisher_restarts() {
     let context = Context::new();
@@ -102,13 +102,13 @@ async fn heartbeat_timeout_reports_the_peer() {
     assert_eq!(lost.detail, "heartbeat timeout");
     assert!(
         lost.peer.is_some(),
-        "the event must name the peer (libzmq#2306)"
+        "the event must name the peer (zeromq/libzmq#2306)"
     );
     assert!(start.elapsed() >= Duration::from_secs(1));
     assert!(raw.read_to_end().await.is_empty());
 }
 
-/// Regression test for libzmq#4226, where a TTL above 65 535 ms overflowed.
+/// Regression test for zeromq/libzmq#4226, where a TTL above 65 535 ms overflowed.
 #[tokio::test]
 async fn peer_ttl_is_enforced() {
     let context = Context::new();
@@ -143,7 +143,7 @@ async fn no_ping_is_sent_to_a_zmtp_3_0_peer() {
     assert_eq!(raw.read_frame().await, (0, b"x".to_vec()));
 }
 
-/// Regression test for libzmq#4660.
+/// Regression test for zeromq/libzmq#4660.
 #[tokio::test]
 async fn linger_delivers_everything_to_a_slow_reader() {
     for transport in ["tcp://127.0.0.1:*", "ipc://*", "inproc://linger"] {
@@ -180,7 +180,7 @@ async fn close_reports_discarded_messages() {
     assert_eq!(report.discarded, 3);
 }
 
-/// Regression test for libzmq#2312 and #2586.
+/// Regression test for zeromq/libzmq#2312 and #2586.
 #[tokio::test]
 async fn shutdown_returns_by_its_deadline() {
     let context = Context::new();
@@ -256,7 +256,7 @@ async fn disconnect_flushes_and_unbind_keeps_peers() {
     .await;
 }
 
-/// Regression test for libzmq#2764 and #3204.
+/// Regression test for zeromq/libzmq#2764 and #3204.
 #[tokio::test]
 async fn ipc_bind_replaces_only_stale_socket_files() {
     let dir = tempfile::tempdir().unwrap();
@@ -305,7 +305,7 @@ fn with_routing_id(name: &'static str) -> SocketOptions {
     options
 }
 
-/// Regression test for libzmq#4503.
+/// Regression test for zeromq/libzmq#4503.
 #[tokio::test]
 async fn duplicate_routing_id_is_served_after_the_first_leaves() {
     let context = Context::new();
@@ -375,7 +375,7 @@ async fn rep_replies_by_connection_not_by_routing_id() {
     assert_eq!(victim.read_frame().await, (0, b"next".to_vec()));
 }
 
-/// Regression test for libzmq#1575.
+/// Regression test for zeromq/libzmq#1575.
 #[tokio::test]
 async fn connecting_router_uses_the_restarted_peers_id() {
     let context = Context::new();
@@ -410,7 +410,7 @@ async fn connecting_router_uses_the_restarted_peers_id() {
     assert_eq!(result, Err(Error::HostUnreachable));
 }
 
-/// Regression test for libzmq#3771.
+/// Regression test for zeromq/libzmq#3771.
 #[tokio::test]
 async fn repeated_handovers_keep_the_routing_id() {
     let mut limits = weida_zmq::ContextOptions::default();

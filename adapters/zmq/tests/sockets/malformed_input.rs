@@ -135,7 +135,7 @@ async fn invalid_handshakes_raise_a_protocol_event() {
     }
 }
 
-/// Regression test for libzmq#1272 and #4932.
+/// Regression test for zeromq/libzmq#1272 and #4932.
 #[tokio::test]
 async fn non_zmtp_3_input_is_never_delivered() {
     let context = Context::new();
@@ -402,7 +402,7 @@ async fn idle_handshakes_are_limited_per_address() {
     .await;
 }
 
-/// Regression test for libzmq#1566 and #2601.
+/// Regression test for zeromq/libzmq#1566 and #2601.
 #[tokio::test]
 async fn manual_subscriptions_end_with_their_peer() {
     let context = Context::new();

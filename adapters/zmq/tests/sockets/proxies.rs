@@ -9,7 +9,7 @@ use weida_zmq::{
 
 use crate::support::{eventually, with_timeout};
 
-/// Regression test for libzmq#3927.
+/// Regression test for zeromq/libzmq#3927.
 #[tokio::test]
 async fn late_publisher_receives_existing_subscriptions() {
     let context = Context::new();

@@ -165,7 +165,7 @@ async fn byte_limited_queue_resumes_at_half_capacity() {
     eventually(|| push.try_send("more").is_ok()).await;
 }
 
-/// Regression test for libzmq#3996: a failed send on topic A does not affect the next send on B.
+/// Regression test for zeromq/libzmq#3996: a failed send on topic A does not affect the next send on B.
 #[tokio::test]
 async fn nodrop_failure_leaves_no_stale_matches() {
     let context = Context::new();
@@ -215,7 +215,7 @@ async fn nodrop_failure_leaves_no_stale_matches() {
     assert_eq!(xpub.counters().dropped_hwm, 0);
 }
 
-/// Regression test for libzmq#3323.
+/// Regression test for zeromq/libzmq#3323.
 #[tokio::test]
 async fn conflate_serves_every_subscriber() {
     let context = Context::new();
@@ -244,7 +244,7 @@ async fn conflate_serves_every_subscriber() {
     }
 }
 
-/// Regression test for libzmq#1688 and #4399.
+/// Regression test for zeromq/libzmq#1688 and #4399.
 #[tokio::test]
 async fn conflate_keeps_whole_messages() {
     let context = Context::new();
@@ -415,7 +415,7 @@ async fn prefetched_messages_outlive_the_peer_but_not_the_context() {
     assert_eq!(pull.recv().await, Err(Error::Terminated));
 }
 
-/// Regression test for zmq.rs#188 and pyzmq#1925.
+/// Regression test for zeromq/zmq.rs#188 and zeromq/pyzmq#1925.
 #[tokio::test]
 async fn recv_is_cancel_safe() {
     let context = Context::new();
@@ -490,7 +490,7 @@ async fn send_and_recv_timeouts_return_error_again() {
     assert_eq!(dealer.recv().await, Err(Error::Again));
 }
 
-/// Regression test for zmq.rs#188.
+/// Regression test for zeromq/zmq.rs#188.
 #[tokio::test]
 async fn req_recv_is_cancel_safe() {
     let context = Context::new();

@@ -19,7 +19,7 @@ fn heartbeat_options() -> SocketOptions {
     options
 }
 
-/// libzmq#2019: a client with a routing ID freezes, and its replacement takes over after a
+/// zeromq/libzmq#2019: a client with a routing ID freezes, and its replacement takes over after a
 /// heartbeat timeout.
 #[tokio::test]
 async fn restarted_client_replaces_a_frozen_one() {
@@ -51,7 +51,7 @@ async fn restarted_client_replaces_a_frozen_one() {
     drop(frozen);
 }
 
-/// libzmq#2709: a message that takes several heartbeat timeouts to arrive does not close the
+/// zeromq/libzmq#2709: a message that takes several heartbeat timeouts to arrive does not close the
 /// connection.
 #[tokio::test]
 async fn a_slow_large_message_survives_heartbeats() {
@@ -67,7 +67,7 @@ async fn a_slow_large_message_survives_heartbeats() {
     assert_eq!(with_timeout(pull.recv()).await.unwrap().size_bytes(), 5000);
 }
 
-/// zmq.rs#151, #153: a failed peer does not cause send errors while another peer is connected.
+/// zeromq/zmq.rs#151, #153: a failed peer does not cause send errors while another peer is connected.
 #[tokio::test]
 async fn sending_continues_after_a_peer_fails() {
     let context = Context::new();
@@ -91,7 +91,7 @@ async fn sending_continues_after_a_peer_fails() {
     }
 }
 
-/// zmq.rs#201, #209: every socket type reports which peer disconnected.
+/// zeromq/zmq.rs#201, #209: every socket type reports which peer disconnected.
 #[tokio::test]
 async fn every_socket_type_reports_disconnects() {
     let context = Context::new();
@@ -120,7 +120,7 @@ async fn every_socket_type_reports_disconnects() {
     }
 }
 
-/// zmq.rs#187: `recv_timeout` applies while the only peer is down, and the socket reconnects.
+/// zeromq/zmq.rs#187: `recv_timeout` applies while the only peer is down, and the socket reconnects.
 #[tokio::test]
 async fn receiving_survives_the_loss_of_the_only_peer() {
     let context = Context::new();
@@ -165,7 +165,7 @@ async fn duplicate_routing_id_gets_error_before_ready() {
     drop(first);
 }
 
-/// libzmq#3392: a TCP reset loses one contiguous range of messages and duplicates none.
+/// zeromq/libzmq#3392: a TCP reset loses one contiguous range of messages and duplicates none.
 #[tokio::test]
 async fn connection_reset_leaves_one_gap_and_no_duplicates() {
     let context = Context::new();
@@ -218,7 +218,7 @@ async fn connection_reset_leaves_one_gap_and_no_duplicates() {
     );
 }
 
-/// libzmq#4187: peers that send garbage and disconnect at random points do not affect others. Runs
+/// zeromq/libzmq#4187: peers that send garbage and disconnect at random points do not affect others. Runs
 /// 200 rounds, or one hour with `WEIDA_LONG`.
 #[tokio::test]
 async fn random_resets_do_not_affect_other_peers() {
@@ -283,7 +283,7 @@ async fn random_resets_do_not_affect_other_peers() {
     println!("ran {rounds} rounds");
 }
 
-/// pyzmq#1085, #1203: the receiver misses no wakeup under load from four senders.
+/// zeromq/pyzmq#1085, #1203: the receiver misses no wakeup under load from four senders.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn receiver_misses_no_wakeup_under_load() {
     let per_sender = if std::env::var_os("WEIDA_LONG").is_some() {
@@ -313,7 +313,7 @@ async fn receiver_misses_no_wakeup_under_load() {
     }
 }
 
-/// zmq.rs#41, #116, #131, #293: PAIR, `inproc`, high-water marks, timeouts, linger and disconnect
+/// zeromq/zmq.rs#41, #116, #131, #293: PAIR, `inproc`, high-water marks, timeouts, linger and disconnect
 /// work together.
 #[tokio::test(start_paused = true)]
 async fn inproc_pair_honors_hwm_timeouts_and_linger() {
@@ -370,7 +370,7 @@ async fn shutdown_under_load_is_prompt() {
     }
 }
 
-/// libzmq#1045, #4526: the size limit is exact on every transport.
+/// zeromq/libzmq#1045, #4526: the size limit is exact on every transport.
 #[tokio::test]
 async fn size_limit_is_exact_on_every_transport() {
     let (server_secret, server) = curve_keypair();

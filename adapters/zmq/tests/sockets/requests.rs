@@ -296,7 +296,7 @@ async fn connect_as_assigns_the_routing_id() {
     );
 }
 
-/// Regression test for libzmq#566.
+/// Regression test for zeromq/libzmq#566.
 #[tokio::test]
 async fn routing_id_can_be_reused_sequentially() {
     let context = Context::new();

@@ -129,7 +129,7 @@ async fn curve_rejects_unlisted_keys() {
     assert!(pull.peers().is_empty());
 }
 
-/// Regression test for libzmq#2227.
+/// Regression test for zeromq/libzmq#2227.
 #[tokio::test]
 async fn wrong_server_key_is_reported_on_both_sides() {
     let context = Context::new();

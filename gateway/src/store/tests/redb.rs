@@ -139,7 +139,7 @@ async fn redb_keeps_spool_and_dead_letters_across_power_loss() {
 #[tokio::test]
 async fn store_recovers_from_a_temporarily_read_only_disk() {
     let (disk, config) = (SimulatedDisk::default(), writer_config());
-    let meter = std::sync::Arc::clone(&config.meter);
+    let metrics = std::sync::Arc::clone(&config.metrics);
     let store =
         DiskStore::start(Redb::open(disk.clone(), SyncMode::Group).unwrap(), config).unwrap();
     put(&store, "before", 8).await.unwrap();
@@ -150,7 +150,7 @@ async fn store_recovers_from_a_temporarily_read_only_disk() {
         // Wait long enough for an attempt to reopen the file.
         tokio::time::sleep(Duration::from_millis(600)).await;
     }
-    assert_eq!(meter.errors("io").unwrap().get(), 2);
+    assert_eq!(metrics.errors("io").unwrap().get(), 2);
     disk.remount(false);
     put(&store, "after", 8).await.unwrap();
     assert!(store.get("before".into()).await.unwrap().is_some());

@@ -9,8 +9,8 @@ use super::{
     DeadLetterStep, ENTRY_OVERHEAD, Entry, OutcomeClass, PendingMessage, Phase, RouteCore, Row,
     Source, SourceId, SourceOptions, State,
 };
+use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::Overflow;
-use crate::engine::source::{Ack, AckAction};
 use crate::metrics::RetryCause;
 use crate::outcome::{DropCause, Outcome, Refusal};
 

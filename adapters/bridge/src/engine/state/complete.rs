@@ -8,9 +8,9 @@ use tracing::{error, warn};
 
 use super::keys::{KeyState, Keys, Queue, RetryWait, WaitCause};
 use super::{DeadLetterStep, Entry, PendingDeadLetter, Phase, RouteCore, Row, State};
+use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::{DeadLetterTarget, Unroutable};
 use crate::engine::sink::DeliveryId;
-use crate::engine::source::{Ack, AckAction};
 use crate::engine::store::{DeadLetter, StoreUnavailable};
 use crate::metrics::RetryCause;
 use crate::outcome::{DropCause, Outcome, Reason, Refusal};

@@ -22,8 +22,8 @@ use tokio::time::Instant;
 
 use super::keys::{Queue, RetryWait, WaitCause};
 use super::{DeadLetterStep, ENTRY_OVERHEAD, Entry, PendingMessage, Phase, RouteCore, Row, State};
+use crate::engine::ack::AckAction;
 use crate::engine::settings::{DeadLetterTarget, Overflow};
-use crate::engine::source::AckAction;
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
 };

@@ -145,7 +145,9 @@ impl IncomingMessage {
             1..DETACH_BELOW => Bytes::copy_from_slice(&message.payload),
             _ => message.payload,
         };
-        let status = message.status.map(|status| status.as_u16());
+        // A message with invalid headers is a delivery, whatever its status line claims.
+        let status = message.status.filter(|_| headers.is_ok());
+        let status = status.map(|status| status.as_u16());
         Self {
             subject: message.subject,
             reply: message.reply,
