@@ -8,6 +8,8 @@
 //! stable. The stable interfaces are the command line, the configuration file, the admin API and
 //! the metrics.
 //!
+//! `docs/glossary.md` in the repository defines the project's terms.
+//!
 //! # Modules
 //!
 //! Each module uses only those above it.

@@ -9,6 +9,8 @@
 //! The gateway uses them through [`adapters`]. See `docs/protocols/amqp.md` in the repository for
 //! delivery guarantees and limitations.
 //!
+//! `docs/glossary.md` in the repository defines the project's terms.
+//!
 //! # Example
 //!
 //! Consume the queue `orders` and pass each message to a route. A delivery is acknowledged only

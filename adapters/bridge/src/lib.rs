@@ -8,6 +8,8 @@
 //!
 //! This crate contains no protocol code and opens no sockets.
 //!
+//! `docs/glossary.md` in the repository defines the project's terms.
+//!
 //! | Area | Modules |
 //! | --- | --- |
 //! | Messages | [`envelope`], [`topic`], [`headers`], [`body`], [`message_id`], [`reserved`] |

@@ -5,6 +5,8 @@
 //! with routes. [`MqttBroker`] runs a [`client::MqttClient`] for each existing broker. The README
 //! shows how to run a server without the gateway.
 //!
+//! `docs/glossary.md` in the repository defines the project's terms.
+//!
 //! | Module | Contents |
 //! | --- | --- |
 //! | [`config`] | The MQTT keys of the configuration file |

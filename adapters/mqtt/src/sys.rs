@@ -1,7 +1,8 @@
 //! Publishes a listener group's statistics below `$SYS/gateway/`.
 //!
-//! Enabled by a listener's `sys_topics` option. The values are retained, so new subscribers get
-//! them immediately. An ACL rule must name `$SYS` explicitly, because wildcards do not match it.
+//! A *listener group* is the listeners with the same `mqtt.group` and tenant. A listener's
+//! `sys_topics` option enables the statistics. The values are retained, so new subscribers get them
+//! immediately. An ACL rule must name `$SYS` explicitly, because wildcards do not match it.
 
 use std::fmt::Display;
 use std::sync::Arc;

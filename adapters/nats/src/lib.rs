@@ -8,6 +8,8 @@
 //!   that remains without the default `client` feature.
 //!
 //! See `docs/protocols/nats.md` in the repository for delivery guarantees and limitations.
+//!
+//! `docs/glossary.md` in the repository defines the project's terms.
 
 #[cfg(feature = "client")]
 mod adapter;

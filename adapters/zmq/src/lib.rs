@@ -28,6 +28,8 @@
 //! - [`proxy()`] forwards messages between two sockets.
 //! - [`zmtp`] is the wire protocol on its own, without I/O.
 //!
+//! `docs/glossary.md` in the repository defines the project's terms.
+//!
 //! # Features
 //!
 //! - `draft`: the CLIENT, SERVER, RADIO, DISH, SCATTER, GATHER, PEER and CHANNEL socket types.

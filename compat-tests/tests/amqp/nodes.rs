@@ -223,8 +223,8 @@ async fn missing_queue_fails_its_route(rabbit: &Rabbit, client: &Client) {
 async fn probe_finds_queues_by_name(rabbit: &Rabbit, client: &Client) {
     client.queue("by name").await;
     let (mut found, mut missing) = (source("in", ""), sink("out", ""));
-    found.table.queue = Some("by name".into());
-    missing.table.queue = Some("nowhere".into());
+    found.from.queue = Some("by name".into());
+    missing.to.queue = Some("nowhere".into());
     let config = ConnectorConfig {
         broker: guest_broker_config(&rabbit.url()),
         sources: vec![found],

@@ -17,7 +17,8 @@ use crate::raw::{
     DialOptions, Raw, data, data_with, eventually, loopback, socket, text, with_step_timeout,
 };
 
-/// Encodes a HELLO that offers and requires `ordering`, like test vector G5.
+/// Encodes a HELLO that offers and requires `ordering`, like test vector G5 in
+/// `weida/protocol/tests/vectors/encodings.txt`.
 fn hello(ordering: OrderingMode) -> Vec<u8> {
     let level = match ordering {
         OrderingMode::PerProducerDetect => 1,

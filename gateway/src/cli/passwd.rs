@@ -143,7 +143,8 @@ fn read_password(new: bool) -> Result<Zeroizing<String>, u8> {
         return Ok(first);
     }
     let mut line = Zeroizing::new(String::new());
-    // One byte more than allowed, so that a longer one is rejected instead of truncated.
+    // Two extra bytes for a CRLF line ending. A longer password is still over the limit when it is
+    // cut off here, so it is rejected later.
     let bound = MAX_PASSWORD_BYTES as u64 + 2;
     std::io::stdin()
         .lock()

@@ -1,7 +1,7 @@
 //! Logs drops and rejections that are too frequent to log one by one.
 //!
-//! The event loop compares their counters once a second. It logs the first increase at once, and
-//! later ones at most once a minute. The metrics have the exact numbers.
+//! The event loop (`event_loop.rs`) compares their counters once a second. It logs the first
+//! increase at once, and later ones at most once a minute. The metrics have the exact numbers.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -118,8 +118,9 @@ impl Adapter for WeidaAdapter {
                 initial_status: Some(NOT_CONNECTED),
                 ..caps
             },
-            // A pusher that does not request a delivery report gets its transport receipt before
-            // the route sees the message. It then discards the message, so a rejection loses it.
+            // A pusher that does not request a delivery report gets its transport receipt (QUIC's
+            // acknowledgement of the stream) before the route sees the message. It then discards
+            // the message, so a rejection loses it.
             SourcePattern::Pull => SourceCaps {
                 is_queue: true,
                 can_retain_undeliverable: false,

@@ -81,8 +81,9 @@ impl WeidaComponent {
         let phases = cx.shared::<DrainPhases>();
         let context = RuntimeContext {
             runtime: Runtime::new(RuntimeConfig {
-                // Send transport receipts without delay. A route's source is acknowledged only
-                // after the receipt, and on an ordered route the next message waits for it too.
+                // Send transport receipts (QUIC's acknowledgements of streams) without delay. A
+                // route's source is acknowledged only after the receipt, and on an ordered route
+                // the next message waits for it too.
                 prompt_receipts: true,
                 private_capability: Some(super::CAPABILITY),
                 ..RuntimeConfig::default()

@@ -199,7 +199,7 @@ impl FilterDemand {
                 Ok(()) => {
                     subscribed.insert(filter, None);
                 }
-                // Retried on the next connection.
+                // The filter stays missing, so the next call to `reconcile` retries it.
                 Err(error) => {
                     error!(code = "WEI004", err = %error, "failed to subscribe to weida publisher")
                 }

@@ -1,4 +1,5 @@
 //! Failures of sending to a weida peer, and their mapping to route outcomes and report codes.
+//! `docs/decisions/0046-between-gateways.md#reports` lists the codes.
 
 use weida::{Error, StopReason, TransferFailure, codes};
 use weida_bridge::{Completer, DeliveryId, DropCause, Outcome, Refusal};

@@ -52,9 +52,9 @@ pub(super) fn reserve_stream_permit(
     if bytes > max_bytes || max_prefix_bytes(transfer.meta()) > 0 {
         return None;
     }
-    // A sender that requests no delivery report discards the message as soon as it has the
-    // transport receipt. On an at-least-once route, the gateway must then keep the whole body, so
-    // that it can resend it.
+    // A sender that requests no delivery report discards the message as soon as QUIC has
+    // acknowledged the whole stream (the transport receipt of `docs/wire-protocol.md#dispatch`). On
+    // an at-least-once route, the gateway must then keep the whole body, so that it can resend it.
     if transfer.meta().report.is_empty()
         && route.config().route.delivery != DeliveryClass::AtMostOnce
     {

@@ -37,8 +37,8 @@ pub struct Limits {
     /// Maximum open Unix socket streams; each uses a file descriptor. The same limit applies to a
     /// peer's pending streams and to its spare connections. Default 255.
     pub max_local_streams: usize,
-    /// Number of spare connections that a subscriber keeps open to a Unix socket server, so that
-    /// the server can open streams to it. The server limits them with `max_local_streams`.
+    /// Number of spare ("parked") connections that a subscriber keeps open to a Unix socket server,
+    /// so that the server can open streams to it. The server limits them with `max_local_streams`.
     /// Default 8.
     pub max_parked_reverse: usize,
     /// Maximum message IDs stored for bounded deduplication. Default 4096.

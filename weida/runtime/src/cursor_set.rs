@@ -1,4 +1,4 @@
-//! The latest reported offset per level.
+//! The latest reported offset per level. See `docs/wire-protocol.md#cursors`.
 
 use std::fmt;
 

@@ -168,7 +168,7 @@ impl Connector {
         self.exchange_hello(connection, &crypto).await
     }
 
-    /// Connects to a listener on an in-process bus.
+    /// Connects to a listener at a `weida+inproc://` address.
     async fn dial_inproc(&self, addr: &InprocAddr) -> Result<ServedConnection> {
         let Some(bus) = inproc::find(&addr.bus) else {
             let message = "no listener is bound to the in-process bus";

@@ -22,6 +22,8 @@
 //! - An *exchange* is a request and its reply on one bidirectional stream.
 //! - A *flow* is a sequence of unreliable datagrams.
 //!
+//! `docs/glossary.md` in the repository defines the project's terms.
+//!
 //! # Example
 //!
 //! ```

@@ -245,7 +245,7 @@ fn server_config(
 ) -> Config {
     let ingress = spec.sources.iter().map(|end| IngressRoute {
         route: end.spec.route.clone(),
-        table: end.config.clone(),
+        from: end.config.clone(),
         default_topic: default_topic(&end.spec, &end.config.address),
         removed_headers: removed_headers(&end.spec),
     });

@@ -224,8 +224,8 @@ impl ListenerSettings {
 pub struct IngressRoute {
     /// The route.
     pub route: Route,
-    /// The `from` table.
-    pub table: SourceConfig,
+    /// The keys of the route's `from` table.
+    pub from: SourceConfig,
     /// The topic of a message without a subject.
     pub default_topic: Box<str>,
     /// The headers that the route removes, which do not count against the size limit.
@@ -238,7 +238,7 @@ impl IngressRoute {
     pub fn new(route: Route, address: &str) -> Self {
         Self {
             route,
-            table: SourceConfig {
+            from: SourceConfig {
                 address: address.to_owned(),
                 credit: credit(),
                 body: Body::default(),

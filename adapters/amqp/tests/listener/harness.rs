@@ -92,7 +92,8 @@ impl Harness {
         Self::start_on(route_table, cx, config).await
     }
 
-    /// Starts a listener in `cx`, which may be a later configuration of the route table.
+    /// Starts a listener with the given context, for example one with test logins or one from a
+    /// simulated reload.
     pub(crate) async fn start_on(
         route_table: MemoryRouteTable,
         cx: ComponentContext,

@@ -95,7 +95,7 @@ impl Harness {
         Self::start_on(route_table, context, broker, (sources, sinks), configure)
     }
 
-    /// Starts a connector in `context`, which may be a later configuration of the route table.
+    /// Starts a connector with the given context, for example one from a simulated reload.
     pub(crate) fn start_on(
         route_table: MemoryRouteTable,
         context: ComponentContext,

@@ -143,7 +143,7 @@ async fn more_requesters_than_channels_get_their_replies() {
         let _probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
         let broker = Broker::start().await;
         let mut config = source(Pattern::Request);
-        config.table.credit = Count::new(64);
+        config.from.credit = Count::new(64);
         config.route.timeout = Some(Duration::from_secs(2));
         let harness = Harness::start(route_table, &broker, vec![config], vec![]);
         let mut peer = broker.accept().await;
@@ -199,7 +199,7 @@ async fn undelivered_replies_apply_backpressure() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
     let mut config = source(Pattern::Request);
-    config.table.credit = Count::new(2);
+    config.from.credit = Count::new(2);
     config.route.delivery = DeliveryClass::AtMostOnce;
     let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     let (mut sent, mut reply_links) = (0, Vec::new());

@@ -24,7 +24,7 @@ async fn broker_outcomes_map_to_route_outcomes() {
     let probe = route_table.add_egress("out", 16);
     let broker = Broker::start().await;
     let mut config = sink(Pattern::Pull);
-    config.table.sink_durability = Some(weida_amqp::Durability::Stored);
+    config.to.sink_durability = Some(weida_amqp::Durability::Stored);
     let harness = Harness::start(route_table, &broker, vec![], vec![config]);
     let mut peer = broker.accept().await;
     let (_, attach) = peer.accept_next_link().await;

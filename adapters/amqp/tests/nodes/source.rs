@@ -156,7 +156,7 @@ async fn credit_bounds_unsettled_messages() {
     let probe = route_table.add_ingress("in", Outcome::Receipt);
     probe.hold();
     let mut config = source(Pattern::Push);
-    config.table.credit = Count::new(2);
+    config.from.credit = Count::new(2);
     let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
     let ids = [
         peer.send(link, &message("a", "1")).await,
@@ -200,7 +200,7 @@ async fn settle_mode_second_is_requested_if_configured() {
     let _probe = route_table.add_ingress("in", Outcome::Receipt);
     let broker = Broker::start().await;
     let mut config = source(Pattern::Push);
-    config.table.settle = weida_amqp::amqp10::config::SettleMode::Second;
+    config.from.settle = weida_amqp::amqp10::config::SettleMode::Second;
     let harness = Harness::start(route_table, &broker, vec![config], vec![]);
     let mut peer = broker.accept().await;
     let (link, attach) = peer.accept_next_link().await;

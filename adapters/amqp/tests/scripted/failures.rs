@@ -195,6 +195,7 @@ async fn only_retryable_failures_are_requeued() {
         peer.deliver(tag, &[]).await;
         assert_eq!(peer.next_settlement().await, expected(tag));
     }
+    // The client requeues a delivery by closing the channel, and then consumes on a new one.
     peer.deliver(3, &[]).await;
     assert_eq!(
         peer.wait_for_method(&[ACK, NACK, CHANNEL_CLOSE]).await,

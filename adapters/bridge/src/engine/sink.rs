@@ -156,10 +156,10 @@ impl Completer {
     /// source. The sink must bound their number and size.
     ///
     /// A reload, and a suspected poison message, still wait for their outcomes.
-    pub fn park(&self, ids: &[DeliveryId]) {
+    pub fn set_aside(&self, ids: &[DeliveryId]) {
         self.ends.engine().update(|shared, now| {
             for &id in ids {
-                shared.core.park(id, now);
+                shared.core.set_aside(id, now);
             }
         });
     }

@@ -211,13 +211,13 @@ impl SourceHandle {
         self.release();
     }
 
-    /// Enables or disables *parking*: the route spools this source's messages, and acknowledges
-    /// them as stored, whenever it cannot deliver them promptly.
+    /// Sets whether the route spools this source's messages, and acknowledges them as stored,
+    /// whenever it cannot deliver them promptly.
     ///
     /// Use this if a late acknowledgement would delay the acknowledgements of another route on the
     /// same connection. It has no effect without a durable store.
-    pub fn set_parking(&mut self, on: bool) {
-        if std::mem::replace(&mut self.options.parking, on) == on {
+    pub fn set_spool_when_slow(&mut self, on: bool) {
+        if std::mem::replace(&mut self.options.spool_when_slow, on) == on {
             return;
         }
         if let Some(active) = &self.active {

@@ -85,9 +85,9 @@ pub(crate) struct RouteCore {
     ready: Queue,
     keys: Keys,
     in_flight: usize,
-    /// The number and size of the messages in flight that the sink has parked.
-    parked: usize,
-    parked_bytes: usize,
+    /// The number and size of the messages in flight that the sink has set aside.
+    set_aside_count: usize,
+    set_aside_bytes: usize,
     next_serial: u64,
     /// After a reload: the number of messages still in flight at previous sinks, and how long the
     /// new sink waits for them.
@@ -153,8 +153,8 @@ impl Default for SinkState {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct SourceOptions {
-    /// See [`SourceHandle::set_parking`](crate::SourceHandle::set_parking).
-    pub(crate) parking: bool,
+    /// See [`SourceHandle::set_spool_when_slow`](crate::SourceHandle::set_spool_when_slow).
+    pub(crate) spool_when_slow: bool,
     /// The source replays messages that the route has seen before. They skip the filter, and are
     /// admitted even while the route is paused or its dead-letter store is full.
     pub(crate) replay: bool,
@@ -216,8 +216,8 @@ struct Entry {
     source: Option<(SourceId, AckTag)>,
     /// Whether the source will redeliver the message, so that it must not be retried.
     recalled: bool,
-    /// See [`Completer::park`](crate::Completer::park).
-    parked: bool,
+    /// See [`Completer::set_aside`](crate::Completer::set_aside).
+    is_set_aside: bool,
     /// Whether an earlier delivery attempt failed.
     retried: bool,
     /// Whether the last attempt had an unknown outcome.
@@ -301,8 +301,8 @@ impl RouteCore {
             ready: Queue::default(),
             keys: Keys::default(),
             in_flight: 0,
-            parked: 0,
-            parked_bytes: 0,
+            set_aside_count: 0,
+            set_aside_bytes: 0,
             next_serial: 0,
             handover: None,
             isolating: false,
@@ -535,7 +535,7 @@ impl RouteCore {
             row: Row::None,
             source,
             recalled: false,
-            parked: false,
+            is_set_aside: false,
             retried: false,
             may_have_arrived: false,
             attempts: 0,

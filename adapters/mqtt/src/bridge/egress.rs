@@ -1,17 +1,17 @@
 //! The sink of a route that delivers to the clients of a listener.
 //!
-//! A message is published to the listener group like a client's message, and each matching
-//! subscriber gets a copy in its queue. The message completes when no responsive subscriber still
-//! has to acknowledge it and its copies are in the session store. [`CopySummary::outcome`] gives
-//! the result.
+//! A message is published to the listener group (the listeners with the same `mqtt.group` and
+//! tenant) like a client's message, and each matching subscriber gets a copy in its queue. The
+//! message completes when no responsive subscriber still has to acknowledge it and its copies are
+//! in the session store. [`CopySummary::outcome`] gives the result.
 //!
 //! If a slow or stalled subscriber delays a message and there are other subscribers, the message is
 //! *overdue*: it is returned to the route as unavailable, to free its in-flight slot. That
 //! subscriber keeps its copy and gets no second one when the route retries.
 //!
-//! A message that waits for a stalled member of a shared subscription is *parked* instead: it stays
-//! in the sink, but no longer counts against the route's in-flight limit. Returning it would block
-//! its topic for the other members.
+//! A message that waits for a stalled member of a shared subscription is *set aside* instead: it
+//! stays in the sink, but no longer counts against the route's in-flight limit. Returning it would
+//! block its topic for the other members.
 
 mod copies;
 
@@ -81,7 +81,7 @@ pub(crate) struct Egress {
     awaiting_subscribers: VecDeque<PublishedMessage>,
     /// Messages that wait for a stalled member of a shared subscription. They do not count against
     /// the route's limits; the subscriber queues that hold their copies bound their number.
-    parked: Vec<PublishedMessage>,
+    set_aside: Vec<PublishedMessage>,
     /// Delivered messages that wait for the session store.
     uncommitted: VecDeque<(JournalToken, DeliveryId, Outcome)>,
     completed: Vec<(DeliveryId, Outcome)>,
@@ -165,7 +165,7 @@ impl Egress {
             shared,
             batch: Vec::new(),
             awaiting_subscribers: VecDeque::new(),
-            parked: Vec::new(),
+            set_aside: Vec::new(),
             uncommitted: VecDeque::new(),
             completed: Vec::new(),
             overdue: FxHashMap::default(),
@@ -186,7 +186,7 @@ impl Egress {
             .await;
         let drained = poll_fn(|cx| {
             self.waker.register(cx.waker());
-            self.unpark();
+            self.resolve_set_aside();
             self.poll_in_flight(cx);
             match self.in_flight() {
                 0 => Poll::Ready(()),
@@ -201,7 +201,7 @@ impl Egress {
 
     fn in_flight(&self) -> usize {
         self.awaiting_subscribers.len()
-            + self.parked.len()
+            + self.set_aside.len()
             + self.uncommitted.len()
             + self.requests.len()
     }
@@ -213,7 +213,7 @@ impl Egress {
         for round in 0.. {
             let should_retry = self.waker.take_retry();
             if should_retry {
-                self.unpark();
+                self.resolve_set_aside();
             }
             self.poll_in_flight(cx);
             self.poll_overdue(cx);
@@ -244,7 +244,7 @@ impl Egress {
         self.blocked_keys.clear();
         self.unroutable.clear();
         let version = self.shared.router.waiting_sinks().version();
-        let (mut index, mut overdue, mut parked) = (0, false, Vec::new());
+        let (mut index, mut overdue, mut set_aside_ids) = (0, false, Vec::new());
         while let Some(published) = self.awaiting_subscribers.get(index) {
             let status = published.status();
             let has_other_subscribers = || self.shared.router.len() > 1;
@@ -256,15 +256,15 @@ impl Egress {
                 index += 1;
             } else if let Some(published) = self.awaiting_subscribers.remove(index) {
                 if is_pending {
-                    parked.push(published.delivery.id);
-                    self.parked.push(published);
+                    set_aside_ids.push(published.delivery.id);
+                    self.set_aside.push(published);
                 } else {
                     self.settle(published, status);
                 }
             }
         }
-        if !parked.is_empty() {
-            self.sink.park(&parked);
+        if !set_aside_ids.is_empty() {
+            self.sink.set_aside(&set_aside_ids);
         }
         if overdue || !self.blocked_keys.is_empty() {
             self.wait_for_demand(version);
@@ -288,11 +288,12 @@ impl Egress {
         self.sink.complete(self.completed.drain(..));
     }
 
-    /// Moves the parked messages whose outcome is known to the front of `awaiting_subscribers`.
-    fn unpark(&mut self) {
+    /// Moves the messages whose outcome is known from `set_aside` to the front of
+    /// `awaiting_subscribers`.
+    fn resolve_set_aside(&mut self) {
         let is_resolved =
-            |parked: &mut PublishedMessage| !parked.is_pending(parked.status(), || true);
-        let resolved: Vec<_> = self.parked.extract_if(.., is_resolved).collect();
+            |message: &mut PublishedMessage| !message.is_pending(message.status(), || true);
+        let resolved: Vec<_> = self.set_aside.extract_if(.., is_resolved).collect();
         for published in resolved.into_iter().rev() {
             self.awaiting_subscribers.push_front(published);
         }

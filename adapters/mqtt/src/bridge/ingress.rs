@@ -123,7 +123,7 @@ struct RouteLinks {
     first_route: Option<usize>,
     /// Whether the client has sent such publishes to more than one route. MQTT acknowledgements are
     /// sent in order, so a stalled route would delay those of the others. Each route then spools
-    /// ("parks") and acknowledges the messages that it cannot deliver promptly.
+    /// and acknowledges the messages that it cannot deliver promptly.
     uses_several_routes: bool,
     /// Totals over `busy`, as of the last poll.
     backlog_bytes: usize,
@@ -303,7 +303,7 @@ impl PublishHandler for SessionIngress {
         (links.backlog_bytes, links.qos0_deadline, links.qos0_full) = (0, None, false);
         let routes = &*self.routes;
         let finished = links.busy.extract_if(.., |link| {
-            link.set_parking(links.uses_several_routes);
+            link.set_spool_when_slow(links.uses_several_routes);
             link.poll(cx, routes, now, &mut settled);
             links.backlog_bytes += link.backlog_bytes();
             links.qos0_full |= link.blocks_reading();

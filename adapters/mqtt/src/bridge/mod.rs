@@ -1,4 +1,5 @@
-//! Connects routes to the sessions of a listener group or to an external broker.
+//! Connects routes to the sessions of a listener group or to an external broker. A *listener group*
+//! is the listeners with the same `mqtt.group` and tenant.
 //!
 //! | Module | Purpose |
 //! | --- | --- |

@@ -6,7 +6,7 @@
 //! | Message | While its route is full or paused |
 //! | --- | --- |
 //! | at-least-once, one subscribing route | stays unacknowledged; the broker queues the rest |
-//! | at-least-once, several routes | is written to the route's spool ("parked") and acknowledged |
+//! | at-least-once, several routes | is written to the route's spool and acknowledged |
 //! | at-most-once | suspends reading briefly, then waits in a bounded backlog, then is dropped |
 //!
 //! An *orphan* is a message that the broker queued for a subscription that no route has any more.
@@ -397,8 +397,9 @@ impl BrokerSources {
     pub(super) fn on_connected(&mut self, session_present: bool) {
         for source in &mut self.sources {
             source.overflowed = false;
-            let parks = source.defers_acks && (self.has_several_subscribers || !source.subscribes);
-            source.handle.set_parking(parks);
+            let should_spool =
+                source.defers_acks && (self.has_several_subscribers || !source.subscribes);
+            source.handle.set_spool_when_slow(should_spool);
             source.filters.reset(match session_present {
                 true => SubscriptionStatus::Granted,
                 false => SubscriptionStatus::Pending,

@@ -63,7 +63,7 @@ pub(super) async fn upgrade(
         Err(rejection) => {
             info!(
                 status = rejection.status.as_u16(),
-                why = rejection.reason,
+                reason = rejection.reason,
                 claimed_origin = rejection
                     .origin
                     .as_deref()

@@ -1,4 +1,5 @@
-//! The retained messages of one listener group.
+//! The retained messages of one listener group. A *listener group* is the listeners with the same
+//! `mqtt.group` and tenant.
 //!
 //! Every change goes through [`RetainedMessages::replace`] under one lock, so new subscribers and
 //! the journal see the same order.

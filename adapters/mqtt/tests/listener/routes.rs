@@ -528,12 +528,12 @@ async fn routed_publish_completes_after_its_client_disconnects() {
     let mut client = server.client("c").await;
     probe.hold();
     probe.stall();
-    client.publish("x", b"parked", QoS::AtLeastOnce).await;
+    client.publish("x", b"waiting", QoS::AtLeastOnce).await;
     client.ping().await;
     drop(client);
     eventually("the session ends", || server.metrics.sessions.get() == 0).await;
     probe.resume();
-    assert_eq!(&probe.next().await.payload[..], b"parked");
+    assert_eq!(&probe.next().await.payload[..], b"waiting");
     eventually("the route has the message", || probe.held() == 1).await;
     probe.release_all();
     let report = server.stop().await;

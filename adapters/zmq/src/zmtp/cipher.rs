@@ -24,7 +24,7 @@ mod tests {
     use super::{MessageCipher, TAG_BYTES};
 
     proptest! {
-        /// Checks the implementation that the `libsodium` feature selects against
+        /// Checks whichever implementation is compiled in, pure Rust or libsodium, against
         /// `crypto_secretbox`.
         #[test]
         fn cipher_matches_crypto_secretbox(

@@ -165,7 +165,8 @@ async fn byte_limited_queue_resumes_at_half_capacity() {
     eventually(|| push.try_send("more").is_ok()).await;
 }
 
-/// Regression test for zeromq/libzmq#3996: a failed send on topic A does not affect the next send on B.
+/// Regression test for zeromq/libzmq#3996: a failed send on topic A does not affect the next send
+/// on B.
 #[tokio::test]
 async fn nodrop_failure_leaves_no_stale_matches() {
     let context = Context::new();

@@ -67,7 +67,8 @@ async fn a_slow_large_message_survives_heartbeats() {
     assert_eq!(with_timeout(pull.recv()).await.unwrap().size_bytes(), 5000);
 }
 
-/// zeromq/zmq.rs#151, #153: a failed peer does not cause send errors while another peer is connected.
+/// zeromq/zmq.rs#151, #153: a failed peer does not cause send errors while another peer is
+/// connected.
 #[tokio::test]
 async fn sending_continues_after_a_peer_fails() {
     let context = Context::new();
@@ -120,7 +121,8 @@ async fn every_socket_type_reports_disconnects() {
     }
 }
 
-/// zeromq/zmq.rs#187: `recv_timeout` applies while the only peer is down, and the socket reconnects.
+/// zeromq/zmq.rs#187: `recv_timeout` applies while the only peer is down, and the socket
+/// reconnects.
 #[tokio::test]
 async fn receiving_survives_the_loss_of_the_only_peer() {
     let context = Context::new();
@@ -218,8 +220,8 @@ async fn connection_reset_leaves_one_gap_and_no_duplicates() {
     );
 }
 
-/// zeromq/libzmq#4187: peers that send garbage and disconnect at random points do not affect others. Runs
-/// 200 rounds, or one hour with `WEIDA_LONG`.
+/// zeromq/libzmq#4187: peers that send garbage and disconnect at random points do not affect
+/// others. Runs 200 rounds, or one hour with `WEIDA_LONG`.
 #[tokio::test]
 async fn random_resets_do_not_affect_other_peers() {
     use rand::{Rng, SeedableRng};
@@ -313,8 +315,8 @@ async fn receiver_misses_no_wakeup_under_load() {
     }
 }
 
-/// zeromq/zmq.rs#41, #116, #131, #293: PAIR, `inproc`, high-water marks, timeouts, linger and disconnect
-/// work together.
+/// zeromq/zmq.rs#41, #116, #131, #293: PAIR, `inproc`, high-water marks, timeouts, linger and
+/// disconnect work together.
 #[tokio::test(start_paused = true)]
 async fn inproc_pair_honors_hwm_timeouts_and_linger() {
     use weida_zmq::PairSocket;

@@ -1,4 +1,5 @@
-//! Rate limits log lines per call site. The event loop logs a summary of the suppressed lines.
+//! Rate limits log lines per call site. `gateway/src/process/watch.rs` logs a summary of the
+//! suppressed lines.
 //!
 //! This keeps a client that is rejected a thousand times a second from filling the disk. The levels
 //! `debug` and `trace` are not limited.

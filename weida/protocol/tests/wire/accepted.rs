@@ -39,32 +39,32 @@ fn decode_hello(id: &str) -> Hello {
 }
 
 #[test]
-fn a1_eight_byte_header_length() {
+fn accepts_eight_byte_header_length() {
     assert_preamble("A1", FrameKind::Error, 5);
 }
 
 #[test]
-fn a2_two_byte_header_length() {
+fn accepts_two_byte_header_length() {
     assert_preamble("A2", FrameKind::Data, 1);
 }
 
 #[test]
-fn a3_header_length_at_the_limit() {
+fn accepts_header_length_at_the_limit() {
     assert_preamble("A3", FrameKind::Data, 16_384);
 }
 
 #[test]
-fn a4_non_minimal_key() {
+fn accepts_non_minimal_key() {
     assert_data_headers("A4", &[DataHeader::addressed("/t")]);
 }
 
 #[test]
-fn a5_non_minimal_string_length() {
+fn accepts_non_minimal_string_length() {
     assert_data_headers("A5", &[DataHeader::addressed("/t")]);
 }
 
 #[test]
-fn a6_non_minimal_integer() {
+fn accepts_non_minimal_integer() {
     assert_data_headers(
         "A6",
         &[DataHeader {
@@ -75,27 +75,27 @@ fn a6_non_minimal_integer() {
 }
 
 #[test]
-fn a7_non_minimal_map_length() {
+fn accepts_non_minimal_map_length() {
     assert_data_headers("A7", &[DataHeader::addressed("/t")]);
 }
 
 #[test]
-fn a8_unknown_keys_with_scalar_values() {
+fn accepts_unknown_keys_with_scalar_values() {
     assert_data_headers("A8", &vec![DataHeader::reply(); 6]);
 }
 
 #[test]
-fn a9_unknown_key_with_a_map_value() {
+fn accepts_unknown_key_with_a_map_value() {
     assert_data_headers("A9", &[DataHeader::reply()]);
 }
 
 #[test]
-fn a10_nesting_at_the_limit() {
+fn accepts_nesting_at_the_limit() {
     assert_data_headers("A10", &vec![DataHeader::reply(); 2]);
 }
 
 #[test]
-fn a11_explicit_default_values() {
+fn accepts_explicit_default_values() {
     let with_report = DataHeader {
         report_id: Some(0),
         report: vec![Acknowledgement::Accepted.into()],
@@ -120,22 +120,22 @@ fn a11_explicit_default_values() {
 }
 
 #[test]
-fn a12_unassigned_key_12() {
+fn accepts_unassigned_key_12() {
     assert_data_headers("A12", &[DataHeader::reply()]);
 }
 
 #[test]
-fn a13_explicit_core_guarantee() {
+fn accepts_explicit_core_guarantee() {
     assert_eq!(decode_hello("A13").offered, GuaranteeSet::CORE);
 }
 
 #[test]
-fn a14_unknown_guarantee_dimension() {
+fn accepts_unknown_guarantee_dimension() {
     assert_eq!(decode_hello("A14"), Hello::v0(16_384, 1024));
 }
 
 #[test]
-fn a15_empty_version_list() {
+fn accepts_empty_version_list() {
     let theirs = decode_hello("A15");
     assert_eq!(theirs.versions, []);
     let ours = Hello::v0(16_384, 2048);
@@ -146,7 +146,7 @@ fn a15_empty_version_list() {
 }
 
 #[test]
-fn a16_non_minimal_cursor_record() {
+fn accepts_non_minimal_cursor_record() {
     let bytes = &rows(ACCEPTED, "A16")[0].bytes[0];
     let value = CursorRecord {
         level: Acknowledgement::Accepted.into(),
@@ -159,7 +159,7 @@ fn a16_non_minimal_cursor_record() {
 }
 
 #[test]
-fn a17_unknown_key_in_path_record() {
+fn accepts_unknown_key_in_path_record() {
     let bytes = &rows(ACCEPTED, "A17")[0].bytes[0];
     let expected = Decoded::Value {
         value: PathRecord::default(),
@@ -169,7 +169,7 @@ fn a17_unknown_key_in_path_record() {
 }
 
 #[test]
-fn a18_endpoint_path_is_not_validated() {
+fn endpoint_path_is_not_validated() {
     assert_data_headers(
         "A18",
         &[DataHeader::addressed(""), DataHeader::addressed("t")],

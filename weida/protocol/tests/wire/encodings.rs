@@ -130,7 +130,7 @@ fn unsubscribe_differs_from_subscribe_only_in_kind() {
 }
 
 #[test]
-fn g37_cursor_record_with_two_byte_offset() {
+fn cursor_record_with_two_byte_offset() {
     check_cursor(
         "G37",
         CursorRecord {
@@ -141,7 +141,7 @@ fn g37_cursor_record_with_two_byte_offset() {
 }
 
 #[test]
-fn g38_cursor_record_with_four_byte_offset() {
+fn cursor_record_with_four_byte_offset() {
     check_cursor(
         "G38",
         CursorRecord {
@@ -152,17 +152,17 @@ fn g38_cursor_record_with_four_byte_offset() {
 }
 
 #[test]
-fn g41_datagram_with_one_byte_flow_id() {
+fn datagram_with_one_byte_flow_id() {
     check_datagram("G41", 7);
 }
 
 #[test]
-fn g42_datagram_with_two_byte_flow_id() {
+fn datagram_with_two_byte_flow_id() {
     check_datagram("G42", 64);
 }
 
 #[test]
-fn g44_path_record() {
+fn path_record() {
     check_record(
         "G44",
         PathRecord {
@@ -176,7 +176,7 @@ fn g44_path_record() {
 }
 
 #[test]
-fn g45_empty_path_record() {
+fn empty_path_record() {
     check_record("G45", PathRecord::default());
 }
 

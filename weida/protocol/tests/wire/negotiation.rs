@@ -37,12 +37,12 @@ fn assert_vector_fails(id: &str, error: NegotiateError) {
 }
 
 #[test]
-fn n1_no_common_version() {
+fn no_common_version() {
     assert_vector_fails("N1", NegotiateError::NoCommonVersion);
 }
 
 #[test]
-fn n2_unsupported_required_capability() {
+fn unsupported_required_capability() {
     assert_vector_fails(
         "N2",
         NegotiateError::UnsupportedRequiredCapability { capability: 7 },
@@ -50,7 +50,7 @@ fn n2_unsupported_required_capability() {
 }
 
 #[test]
-fn n3_required_guarantee_not_offered() {
+fn required_guarantee_not_offered() {
     assert_vector_fails(
         "N3",
         NegotiateError::GuaranteeNotOffered {

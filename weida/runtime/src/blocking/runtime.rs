@@ -162,7 +162,7 @@ impl Listener {
         Ok(self.binding(bound))
     }
 
-    /// Accepts connections on an in-process bus. Does not block.
+    /// Accepts connections at the in-process address `weida+inproc://BUS`. Does not block.
     ///
     /// # Errors
     ///

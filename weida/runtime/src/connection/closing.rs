@@ -50,7 +50,7 @@ impl Connection {
 
     /// Closes the connection because the peer violated the protocol.
     pub(crate) fn close_for_violation(&self, reason: &str) {
-        tracing::debug!(connection = %self.0.id, what = reason, "protocol violation");
+        tracing::debug!(connection = %self.0.id, reason, "protocol violation");
         self.close_with(
             LocalClose::Violation(reason.into()),
             codes::PROTOCOL_VIOLATION,

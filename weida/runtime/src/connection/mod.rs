@@ -10,6 +10,20 @@
 //! ```
 //!
 //! Subscriptions, sequence numbers and all other state end with the connection.
+//!
+//! The fields and submodules use these terms of the wire protocol:
+//!
+//! - A *receipt* confirms that the peer's transport has a whole stream
+//!   (`docs/wire-protocol.md#dispatch`).
+//! - A *report* tells a sender, on a CURSOR stream, how far the receiver has processed a message
+//!   (`docs/wire-protocol.md#cursors`).
+//! - A *flow* is a sequence of datagrams (`docs/wire-protocol.md#flows-and-datagrams`).
+//! - A *segment* is live data that the next segment makes obsolete
+//!   (`docs/wire-protocol.md#segments`).
+//! - A *parked connection* is a spare Unix socket on which a server can open a stream to its client
+//!   (`docs/wire-protocol.md#local-transports`).
+//! - A *path report* has statistics of the network path (`docs/wire-protocol.md#report`), which
+//!   `PathEstimate` also describes. Otherwise a *path* names an endpoint, such as `/echo`.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -98,7 +112,7 @@ struct Inner {
     shared: Arc<RuntimeShared>,
     established: Instant,
     negotiated: OnceLock<Agreed>,
-    /// Sequence numbers for outgoing messages, by path. Set if an ordering guarantee was
+    /// Sequence numbers for outgoing messages, by endpoint path. Set if an ordering guarantee was
     /// negotiated.
     counters: OnceLock<Box<Mutex<SequenceCounters>>>,
     ack_delay: AckDelayEstimator,
@@ -119,7 +133,7 @@ struct Inner {
     in_use: AtomicUsize,
     /// Requested reports whose CURSOR stream has not arrived yet.
     report_requests: ReportRequests,
-    /// The peer's path statistics. Set if path reports were negotiated.
+    /// The peer's network path statistics. Set if path reports were negotiated.
     path_reports: OnceLock<Arc<PathReports>>,
 }
 
@@ -311,7 +325,7 @@ impl Connection {
         self.0.link.activity().wrapping_sub(reports)
     }
 
-    /// Returns the peer's path statistics, if path reports were negotiated.
+    /// Returns the peer's network path statistics, if path reports were negotiated.
     pub(crate) fn remote_stats(&self) -> Option<RemoteStats> {
         self.path_reports()?.remote(self.0.shared.exec.now())
     }

@@ -1,4 +1,4 @@
-//! The sender's handle for receiving a progress report.
+//! The sender's handle for receiving a progress report. See `docs/wire-protocol.md#cursors`.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Reads the CURSOR streams that a peer sends for requested reports.
+//! Reads the CURSOR streams that a peer sends for requested reports. See
+//! `docs/wire-protocol.md#cursors`.
 
 use std::sync::Arc;
 

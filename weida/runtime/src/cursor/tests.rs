@@ -1,4 +1,4 @@
-//! Tests for cursor sets and record decoding.
+//! Tests for cursor sets and record decoding. See `docs/wire-protocol.md#cursors`.
 
 use bytes::Bytes;
 use proptest::prelude::*;

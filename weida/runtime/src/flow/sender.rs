@@ -1,4 +1,5 @@
-//! Sends the datagrams of one flow on one connection.
+//! Sends the datagrams of one flow on one connection. See
+//! `docs/wire-protocol.md#flows-and-datagrams`.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The transport underneath a connection: QUIC, Unix sockets or an in-process bus. All carry the
+//! The transport underneath a connection: QUIC, Unix sockets or in-process queues. All carry the
 //! same frames, but only QUIC uses TLS. See `docs/wire-protocol.md#local-transports`.
 //!
 //! A [`Link`] opens streams and reports when and why it closed; it does not interpret stream data.

@@ -14,7 +14,8 @@ use crate::link::Link;
 use crate::link::inproc::{self, BusListener, BusRegistration, InprocLink, LinkLimits};
 use crate::shared::{BindingControl, RuntimeShared};
 
-/// An in-process binding, identified by a bus name. It has no socket and uses no TLS.
+/// An in-process binding, identified by the `BUS` name in `weida+inproc://BUS/PATH`. It has no
+/// socket and uses no TLS.
 ///
 /// Dropping it releases the name. New connection attempts are then refused, and reconnecting peers
 /// wait until the name is bound again. Established connections stay open.
@@ -25,7 +26,7 @@ pub struct LocalBinding {
 }
 
 impl LocalBinding {
-    /// Starts serving `table` on `bus`.
+    /// Starts serving `table` under the in-process name `bus`.
     pub(super) fn serve(
         runtime: &Arc<RuntimeGuard>,
         table: &Arc<EndpointTable>,
@@ -56,7 +57,7 @@ impl LocalBinding {
         })
     }
 
-    /// Returns the bus name.
+    /// Returns the `BUS` name in this binding's address, `weida+inproc://BUS/PATH`.
     pub fn bus(&self) -> &str {
         &self.bus
     }

@@ -1,4 +1,4 @@
-//! Per-filter options that a dish sends with SUBSCRIBE.
+//! Per-filter options that a dish sends with SUBSCRIBE. See `docs/wire-protocol.md#segments`.
 
 use std::time::Duration;
 

@@ -3,6 +3,9 @@
 //! Publishing only queues a *copy* (one subscriber's instance of the message) and never waits. A
 //! task writes each copy to its own stream without waiting for receipts. There is one writer per
 //! connection and path, so a subscriber that stops reading one path does not block its other paths.
+//!
+//! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
+//! See `docs/wire-protocol.md#local-transports`.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

@@ -1,4 +1,5 @@
-//! The flow that carries a radio's datagrams for one topic to one dish.
+//! The flow that carries a radio's datagrams for one topic to one dish. See
+//! `docs/wire-protocol.md#flows-and-datagrams`.
 //!
 //! ```text
 //! Opening ──head written──▶ Live ──stopped by the dish──▶ Refused ─┐
@@ -8,6 +9,9 @@
 //!
 //! The first datagram opens the flow on the dish's connection. While the flow is opening, only the
 //! latest datagram is kept. During the backoff after a rejection, datagrams are dropped.
+//!
+//! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
+//! See `docs/wire-protocol.md#local-transports`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The receive buffers of a dish: a queue for streamed segments, and flows for datagrams.
+//! The receive buffers of a dish: a queue for streamed segments, and flows for datagrams. See
+//! `docs/wire-protocol.md#segments`.
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -113,7 +113,8 @@ async fn reconnect(
         }
         *attempt = attempt.saturating_add(1);
         tried += 1;
-        // An in-process dial waits until the bus is bound, so its first attempt needs no delay.
+        // An in-process dial waits until a listener binds its address, so its first attempt needs
+        // no delay.
         let waits_for_listener = slot.target.can_wait_for_listener() && *attempt == 1;
         let delay = if std::mem::take(&mut immediate) || waits_for_listener {
             Duration::ZERO

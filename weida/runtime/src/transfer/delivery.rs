@@ -1,4 +1,4 @@
-//! The receipt of a finished transfer.
+//! The receipt of a finished transfer. `docs/wire-protocol.md#dispatch` defines receipts.
 
 use std::fmt;
 

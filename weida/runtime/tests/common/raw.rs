@@ -15,13 +15,15 @@ use weida::Identity;
 
 use super::{loopback, with_timeout};
 
-/// The HELLO frame that alpha.11 sends (test vector G2 in `docs/wire-protocol.md`).
+/// The HELLO frame that alpha.11 sends (test vector G2 in
+/// `weida/protocol/tests/vectors/encodings.txt`).
 pub(crate) const HELLO: &[u8] = &[
     0x57, 0x00, 0x10, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
     0x80, 0x04, 0x80,
 ];
 
-/// A HELLO with the datagram capability (test vector G3).
+/// A HELLO with the datagram capability (test vector G3 in
+/// `weida/protocol/tests/vectors/encodings.txt`).
 pub(crate) const DATAGRAM_HELLO: &[u8] = &[
     0x57, 0x00, 0x11, 0xA5, 0x00, 0x81, 0x00, 0x01, 0x19, 0x40, 0x00, 0x02, 0x19, 0x08, 0x00, 0x03,
     0x81, 0x01, 0x04, 0x80,

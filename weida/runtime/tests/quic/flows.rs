@@ -1,5 +1,6 @@
 //! Tests of datagram flows against raw QUIC peers: wire format and malformed input. Behaviour on
-//! all transports is tested in `tests/transports/flows.rs`.
+//! all transports is tested in `tests/transports/flows.rs`. See
+//! `docs/wire-protocol.md#flows-and-datagrams`.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Tests of receipt latency and of backpressure from slow readers.
+//! Tests of receipt latency and of backpressure from slow readers. `docs/wire-protocol.md#dispatch`
+//! defines receipts.
 
 use std::time::Duration;
 

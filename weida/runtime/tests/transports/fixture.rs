@@ -146,7 +146,7 @@ pub(crate) fn unix_base(path: &Path) -> String {
     addr.to_string()
 }
 
-/// Returns a bus name that is unique in this process.
+/// Returns a name for a `weida+inproc://` address that is unique in this process.
 pub(crate) fn unique_bus_name() -> String {
     use std::sync::atomic::{AtomicU64, Ordering};
     static SERIAL: AtomicU64 = AtomicU64::new(0);

@@ -174,9 +174,9 @@ impl IncomingLinks {
         let (config, metrics) = (&entry.address.config, &self.sender.metrics);
         let intake = Intake {
             route: &config.route,
-            address: &config.table.address,
+            address: &config.from.address,
             default_topic: &config.default_topic,
-            text_body: config.table.body == Body::Text,
+            text_body: config.from.body == Body::Text,
             removed_headers: &config.removed_headers,
             session: &self.sender.session,
             origin: Origin::Client,

@@ -204,7 +204,7 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
         NodeSource {
             route: end.spec.source_route(),
             address: address.into(),
-            table: end.config.clone(),
+            from: end.config.clone(),
             stops_at_oversize: end.spec.dead_letter == DeadLetterTarget::Stop,
             default_topic: default_topic(&end.spec, end.config.queue.as_deref().unwrap_or(address)),
             removed_headers: removed_headers(&end.spec),
@@ -213,7 +213,7 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
     let sinks = spec.sinks.iter().map(|end| NodeSink {
         route: end.spec.sink_route(),
         address: end.config.address.as_deref().unwrap_or_default().into(),
-        table: end.config.clone(),
+        to: end.config.clone(),
     });
     let instance = spec.instance();
     ConnectorConfig {

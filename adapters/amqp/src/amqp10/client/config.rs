@@ -117,10 +117,10 @@ pub enum ReplyVia {
 pub struct NodeSource {
     /// The route.
     pub route: Route,
-    /// The address. With `table.queue`, each connection derives it from the broker's product.
+    /// The address. With `from.queue`, each connection derives it from the broker's product.
     pub address: Box<str>,
-    /// The `from` table.
-    pub table: SourceConfig,
+    /// The keys of the route's `from` table.
+    pub from: SourceConfig,
     /// Whether a message that is too large to buffer (128 MiB) stops the route and stays at the
     /// broker. Otherwise it is rejected, and its dead letter has no payload.
     pub stops_at_oversize: bool,
@@ -137,7 +137,7 @@ impl NodeSource {
         Self {
             route,
             address: address.into(),
-            table: SourceConfig::default(),
+            from: SourceConfig::default(),
             stops_at_oversize: false,
             default_topic: Box::default(),
             removed_headers: HeaderNames::default(),
@@ -151,10 +151,10 @@ impl NodeSource {
 pub struct NodeSink {
     /// The route. Its template makes the subject.
     pub route: Route,
-    /// The address. With `table.queue`, each connection derives it from the broker's product.
+    /// The address. With `to.queue`, each connection derives it from the broker's product.
     pub address: Box<str>,
-    /// The `to` table.
-    pub table: SinkConfig,
+    /// The keys of the route's `to` table.
+    pub to: SinkConfig,
 }
 
 impl NodeSink {
@@ -164,7 +164,7 @@ impl NodeSink {
         Self {
             route,
             address: address.into(),
-            table: SinkConfig::default(),
+            to: SinkConfig::default(),
         }
     }
 }

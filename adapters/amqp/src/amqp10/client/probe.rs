@@ -27,10 +27,10 @@ impl ConnectorConfig {
         }
         let mut endpoints = Vec::new();
         for end in &self.sources {
-            endpoints.push((&end.route, &end.address, &end.table.queue, Role::Receiver));
+            endpoints.push((&end.route, &end.address, &end.from.queue, Role::Receiver));
         }
         for end in &self.sinks {
-            endpoints.push((&end.route, &end.address, &end.table.queue, Role::Sender));
+            endpoints.push((&end.route, &end.address, &end.to.queue, Role::Sender));
         }
         for (route, address, queue, role) in endpoints {
             results.push(ProbeResult {

@@ -175,7 +175,7 @@ fn authorize_sender(
         (*durable, *expiry) = (1, ExpiryPolicy::Never);
     }
     let params = LinkParams {
-        credit: incoming.config.table.credit.as_u32(),
+        credit: incoming.config.from.credit.as_u32(),
         ..params(target)
     };
     Ok(AuthorizedLink::Incoming(Arc::clone(incoming), params))

@@ -49,7 +49,7 @@ impl ListenerShared {
     pub(super) fn find_incoming(&self, name: &str) -> Option<(usize, &Arc<IncomingAddress>)> {
         let mut addresses = self.incoming.iter().enumerate();
         addresses
-            .find(|(_, address)| strip_slash(&address.config.table.address) == strip_slash(name))
+            .find(|(_, address)| strip_slash(&address.config.from.address) == strip_slash(name))
     }
 
     /// Returns whether `principal` identifies a client well enough to own links across connections.

@@ -282,10 +282,10 @@ impl RouteCore {
             return Admission::Finish(Outcome::Unavailable);
         }
         let can_spill = self.spool.exists && message.envelope.body.is_none();
-        let parks = options.parking && self.settings.can_spool && can_spill;
+        let source_spools = options.spool_when_slow && self.settings.can_spool && can_spill;
         let is_held = self.paused || self.halted || self.are_dead_letters_full();
         let is_held = is_held && !options.replay;
-        if is_held && !parks {
+        if is_held && !source_spools {
             return Admission::Wait;
         }
         let size = message.size + ENTRY_OVERHEAD;
@@ -302,22 +302,23 @@ impl RouteCore {
         }
         let is_spool_drained = self.spool.cursor == self.next_seq;
         let spills = can_spill && self.settings.overflow == Overflow::Spill;
-        let is_parked = !self.keys.states.is_empty() && {
+        let key_spools = !self.keys.states.is_empty() && {
             let key = self.keys.states.get(&self.key_of(&message.envelope));
-            can_spill && key.is_some_and(|key| key.parked || !key.skipped.is_empty())
+            can_spill && key.is_some_and(|key| key.is_spooling || !key.skipped.is_empty())
         };
         let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);
-        let parks = parks && (is_held || !drops) && !self.is_expendable(&message.envelope);
-        let is_parked = is_parked && (spills || parks || self.may_look_ahead());
-        let prefers_spool = (spills || parks) && (is_held || !self.is_connected())
+        let source_spools =
+            source_spools && (is_held || !drops) && !self.is_expendable(&message.envelope);
+        let key_spools = key_spools && (spills || source_spools || self.may_look_ahead());
+        let prefers_spool = (spills || source_spools) && (is_held || !self.is_connected())
             || spills && self.settings.store_first
-            || is_parked;
+            || key_spools;
         if is_spool_drained && has_room && !prefers_spool && !is_held {
             return Admission::Queue;
         }
-        if spills || parks || is_parked {
+        if spills || source_spools || key_spools {
             let fits = self.spool.has_capacity(size, self.settings.buffer_bytes);
-            let whole_route = spills || parks;
+            let whole_route = spills || source_spools;
             return if fits {
                 Admission::Spill { whole_route }
             } else {
@@ -392,12 +393,12 @@ impl RouteCore {
             .buffer_messages
             .saturating_add(settings.max_in_flight);
         let limit = self.memory_limit.map_or(limit, |lower| lower.min(limit));
-        let used = self.entries.len() - self.spool.spilling.len() - self.parked;
+        let used = self.entries.len() - self.spool.spilling.len() - self.set_aside_count;
         limit.saturating_sub(used.max(self.open_requests))
     }
 
     pub(super) fn has_capacity(&self, size: usize) -> bool {
-        let bytes = self.bytes - self.spool.spilling_bytes - self.parked_bytes;
+        let bytes = self.bytes - self.spool.spilling_bytes - self.set_aside_bytes;
         let bytes = bytes.max(self.request_bytes);
         self.free_slots() > 0 && (bytes == 0 || bytes + size <= self.settings.buffer_bytes)
     }

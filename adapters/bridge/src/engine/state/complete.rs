@@ -119,15 +119,17 @@ impl RouteCore {
     }
 
     /// Stops counting a delivery toward the limits of the route and of its key.
-    pub(crate) fn park(&mut self, id: DeliveryId, now: Instant) {
-        if !self.is_pending(id) || self.is_one_in_flight_per_key() || self.entries[id.index].parked
+    pub(crate) fn set_aside(&mut self, id: DeliveryId, now: Instant) {
+        if !self.is_pending(id)
+            || self.is_one_in_flight_per_key()
+            || self.entries[id.index].is_set_aside
         {
             return;
         }
         let entry = &mut self.entries[id.index];
-        entry.parked = true;
-        self.parked += 1;
-        self.parked_bytes += entry.size;
+        entry.is_set_aside = true;
+        self.set_aside_count += 1;
+        self.set_aside_bytes += entry.size;
         let key = entry.key;
         if let Some(state) = self.keys.states.get_mut(&key) {
             state.in_flight = state.in_flight.saturating_sub(1);
@@ -238,9 +240,9 @@ impl RouteCore {
         };
         self.in_flight -= 1;
         self.isolating = false;
-        if std::mem::take(&mut entry.parked) {
-            self.parked -= 1;
-            self.parked_bytes -= entry.size;
+        if std::mem::take(&mut entry.is_set_aside) {
+            self.set_aside_count -= 1;
+            self.set_aside_bytes -= entry.size;
         } else if let Some(state) = self.keys.states.get_mut(&entry.key) {
             state.in_flight = state.in_flight.saturating_sub(1);
         }
@@ -259,7 +261,7 @@ impl RouteCore {
             && !state.settling
         {
             state.wait = None;
-            state.parked = false;
+            state.is_spooling = false;
         }
     }
 
@@ -616,7 +618,7 @@ impl RouteCore {
         self.ready = Queue::default();
         self.dead_letters.clear();
         (self.in_flight, self.handover) = (0, None);
-        (self.parked, self.parked_bytes) = (0, 0);
+        (self.set_aside_count, self.set_aside_bytes) = (0, 0);
         (self.isolating, self.halted) = (false, false);
         if let Some(dedup) = &mut self.dedup {
             dedup.forget_in_flight();

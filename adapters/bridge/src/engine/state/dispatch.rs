@@ -121,7 +121,7 @@ impl RouteCore {
     fn may_send(&self) -> bool {
         let breaker = self.breaker.as_ref();
         let limit = breaker.map_or(usize::MAX, CircuitBreaker::limit);
-        self.in_flight - self.parked < self.settings.max_in_flight.max(1).min(limit)
+        self.in_flight - self.set_aside_count < self.settings.max_in_flight.max(1).min(limit)
             && self.handover.is_none()
             && !self.isolating
             && !self.halted

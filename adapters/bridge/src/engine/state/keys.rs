@@ -85,7 +85,7 @@ pub(super) struct KeyState {
     /// reject one message and accept the next, which would reorder them.
     pub(super) serial_until: Option<Instant>,
     /// Whether the key's messages go to the spool so that they do not block other keys.
-    pub(super) parked: bool,
+    pub(super) is_spooling: bool,
     /// Whether all of the key's messages in memory are in the spool or being written to it.
     pub(super) has_rows: bool,
     /// This key's entries in the indexes of [`Keys`].
@@ -139,7 +139,7 @@ impl RouteCore {
             KeyState {
                 in_flight: in_flight
                     .take(total)
-                    .filter(|entry| entry.key == key && !entry.parked)
+                    .filter(|entry| entry.key == key && !entry.is_set_aside)
                     .count(),
                 ..KeyState::default()
             }

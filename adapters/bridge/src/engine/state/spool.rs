@@ -11,8 +11,8 @@
 //! behind the rows on disk.
 //!
 //! An ordering key that is in retry backoff is *waiting*. The reader skips its rows and records
-//! their numbers, so that they do not block other keys. A key that waits for long is *parked*: its
-//! messages are moved to the spool to free the buffer and the source's window.
+//! their numbers, so that they do not block other keys. If a key waits for long, its messages are
+//! moved to the spool to free the buffer and the source's window.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,9 +32,10 @@ use crate::outcome::{DropCause, Outcome};
 
 /// How long a message may be undelivered before it is written to the spool.
 const SPOOL_AFTER: Duration = Duration::from_secs(1);
-/// How long a key may wait before it is parked.
-const PARK_AFTER: Duration = Duration::from_secs(2);
-/// How long a key may wait before it is parked, if it is unknown whether other keys have consumers.
+/// How long a key may wait before its messages are moved to the spool.
+const SPOOL_KEY_AFTER: Duration = Duration::from_secs(2);
+/// How long a key may wait before its messages are moved to the spool, if it is unknown whether
+/// other keys have consumers.
 const LOOK_AHEAD_AFTER: Duration = Duration::from_secs(10);
 /// The most messages that are spooled in search of a deliverable one.
 const LOOK_AHEAD: u64 = if cfg!(test) { 50 } else { 10_000 };
@@ -323,7 +324,7 @@ impl RouteCore {
         if !is_idle || !is_wanted {
             return None;
         }
-        let used = self.bytes - spool.spilling_bytes - self.parked_bytes;
+        let used = self.bytes - spool.spilling_bytes - self.set_aside_bytes;
         let fitting = self.settings.buffer_bytes.saturating_sub(used) / self.row_bytes();
         let limit = self
             .free_slots()
@@ -554,27 +555,28 @@ impl RouteCore {
         let spills = self.settings.overflow == Overflow::Spill;
         let can_spool = self.settings.can_spool;
         let is_draining = self.phase == Phase::Draining;
-        let any_parked = can_spool && (self.park_keys(now) || self.parked > 0);
-        let any_parking = can_spool && self.sources.iter().any(|(_, s)| s.options.parking);
-        if !self.spool.exists || !(spills || any_parked || any_parking || is_draining) {
+        let any_blocking = can_spool && (self.mark_blocking_keys(now) || self.set_aside_count > 0);
+        let any_source_spools =
+            can_spool && self.sources.iter().any(|(_, s)| s.options.spool_when_slow);
+        if !self.spool.exists || !(spills || any_blocking || any_source_spools || is_draining) {
             return;
         }
         let is_down = !self.is_connected();
         let blocks = self.settings.overflow == Overflow::Block;
         let needs_row = |entry: &Entry| {
-            let parking = entry
+            let source_spools = entry
                 .source
-                .is_some_and(|(id, _)| self.sources[id].options.parking);
-            let parked = self
+                .is_some_and(|(id, _)| self.sources[id].options.spool_when_slow);
+            let key_spools = self
                 .keys
                 .states
                 .get(&entry.key)
-                .is_some_and(|key| key.parked);
+                .is_some_and(|key| key.is_spooling);
             let would_be_lost = is_draining && !entry.envelope.redeliverable;
             let is_late = is_down || entry.admitted_at + SPOOL_AFTER <= now;
             let is_wanted = spills && is_late
-                || can_spool && (parked || entry.parked)
-                || can_spool && is_late && (would_be_lost || parking && blocks);
+                || can_spool && (key_spools || entry.is_set_aside)
+                || can_spool && is_late && (would_be_lost || source_spools && blocks);
             is_wanted && self.may_get_row(entry)
         };
         for index in self.select(needs_row) {
@@ -595,7 +597,7 @@ impl RouteCore {
 
     /// Returns whether a waiting key may be blocking the messages of other keys.
     fn may_block_others(&self, wait: &RetryWait, now: Instant) -> bool {
-        wait.since + PARK_AFTER <= now
+        wait.since + SPOOL_KEY_AFTER <= now
             && self.is_connected()
             && match (wait.cause, self.sink.has_consumers) {
                 (WaitCause::ConnectionLost, _) | (WaitCause::Unavailable, None) => false,
@@ -609,16 +611,18 @@ impl RouteCore {
             }
     }
 
-    /// Parks the keys that may block others, and returns whether any key is parked.
-    fn park_keys(&mut self, now: Instant) -> bool {
-        let may_park = self.may_look_ahead();
+    /// Marks the keys that may block others, so that their messages are moved to the spool. Returns
+    /// whether any key is marked.
+    fn mark_blocking_keys(&mut self, now: Instant) -> bool {
+        let may_look_ahead = self.may_look_ahead();
         let mut states = std::mem::take(&mut self.keys.states);
         for state in states.values_mut() {
             let blocks = |wait| self.may_block_others(wait, now);
-            state.parked = may_park && (state.parked || state.wait.as_ref().is_some_and(blocks));
+            state.is_spooling =
+                may_look_ahead && (state.is_spooling || state.wait.as_ref().is_some_and(blocks));
         }
         self.keys.states = states;
-        self.keys.states.values().any(|state| state.parked)
+        self.keys.states.values().any(|state| state.is_spooling)
     }
 
     /// Drops the spooled messages of waiting keys from memory, except each key's first message,

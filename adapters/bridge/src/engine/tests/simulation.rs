@@ -6,11 +6,11 @@
 //!
 //! `WEIDA_SEED=n` replays one seed and prints its steps. `WEIDA_SEEDS=n` runs the first `n`.
 
-mod world;
+mod model;
 
 use std::time::Duration;
 
-use self::world::{Fault, Violation, World};
+use self::model::{Fault, Simulation, Violation};
 
 const DEFAULT_SEEDS: u64 = 150;
 
@@ -19,16 +19,19 @@ fn env_number(name: &str) -> Option<u64> {
 }
 
 fn simulate(seed: u64, fault: Option<Fault>) -> Result<(), Violation> {
-    let mut world = World::new(seed, fault, env_number("WEIDA_SEED").is_some());
+    let mut simulation = Simulation::new(seed, fault, env_number("WEIDA_SEED").is_some());
     for _ in 0..400 {
-        world.random_step()?;
+        simulation.random_step()?;
     }
     // One consumer stays disconnected for longer than every timer, and must not block the others.
-    world.repair(true);
-    world.run_until(Duration::from_secs(600), World::have_healthy_keys_finished)?;
-    world.repair(false);
-    world.run_until(Duration::from_secs(600), World::has_finished)?;
-    world.check_end()
+    simulation.repair(true);
+    simulation.run_until(
+        Duration::from_secs(600),
+        Simulation::have_healthy_keys_finished,
+    )?;
+    simulation.repair(false);
+    simulation.run_until(Duration::from_secs(600), Simulation::has_finished)?;
+    simulation.check_end()
 }
 
 #[test]
@@ -73,7 +76,7 @@ fn simulation_detects_injected_faults() {
         (Fault::FullQueueCountsAsRejection, |v| {
             matches!(v, Violation::DeadLetter(..))
         }),
-        (Fault::WaitingKeyIsNeverParked, |v| {
+        (Fault::WaitingKeyIsNeverSpooled, |v| {
             matches!(v, Violation::Stalled(_))
         }),
     ];

@@ -185,9 +185,9 @@ impl RouteLink {
         (envelope, result)
     }
 
-    pub(super) fn set_parking(&mut self, enabled: bool) {
+    pub(super) fn set_spool_when_slow(&mut self, enabled: bool) {
         let is_request = self.route().is_request;
-        self.handle.set_parking(enabled && !is_request);
+        self.handle.set_spool_when_slow(enabled && !is_request);
     }
 
     /// Passes the backlog to the route and reports the results that are ready.

@@ -391,7 +391,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 }
                 info!(
                     cause = rejection.cause.as_str(),
-                    why = rejection.reason,
+                    reason = rejection.reason,
                     "closing connection: MQTT 3.1.1 publish refused"
                 );
                 Err(CloseReason::silent(CloseCause::Refused))

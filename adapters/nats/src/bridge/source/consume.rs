@@ -170,7 +170,7 @@ impl StreamSource {
                 .any(|message| message.delivered > max / 2)
         };
         let should_spool = bound.max_deliver.is_some_and(is_at_risk);
-        self.source.set_parking(should_spool);
+        self.source.set_spool_when_slow(should_spool);
     }
 
     /// Asks the route to give back its undelivered messages, unless that was already requested.

@@ -1,4 +1,5 @@
-//! The process-wide registry of bus names.
+//! The process-wide registry of bus names. A *bus* here is the `NAME` of a
+//! `weida+inproc://NAME/PATH` address, and is unrelated to the BUS pattern.
 
 use std::collections::HashMap;
 use std::pin::pin;

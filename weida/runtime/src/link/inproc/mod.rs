@@ -1,6 +1,7 @@
 //! The in-process transport: named buses and streams of shared buffers.
 //!
-//! The bus name is the complete address. Peers are anonymous.
+//! A *bus* is the `NAME` of a `weida+inproc://NAME/PATH` address, and is unrelated to the BUS
+//! pattern. The name alone identifies the listener. Peers are anonymous.
 
 mod bus;
 mod link;

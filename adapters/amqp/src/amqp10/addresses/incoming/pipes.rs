@@ -87,7 +87,7 @@ impl IncomingLinks {
         let mut bytes = std::mem::take(&mut delivery.message);
         let Ok((decoder, head)) = BodyDecoder::split_leading_sections(
             &mut bytes,
-            address.config.table.body == crate::amqp10::config::Body::Text,
+            address.config.from.body == crate::amqp10::config::Body::Text,
         ) else {
             entry
                 .source

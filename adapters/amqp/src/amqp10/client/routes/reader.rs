@@ -72,7 +72,7 @@ impl NodeReader {
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<ServeEnd, ClientError> {
-        if let Some(queue) = &self.config.table.queue {
+        if let Some(queue) = &self.config.from.queue {
             self.config.address = connection.queue_address(queue);
         }
         let result = self.read(connection, stop, drain).await;
@@ -136,7 +136,7 @@ impl NodeReader {
                 true => SenderSettleMode::Mixed,
                 false => SenderSettleMode::Unsettled,
             },
-            rcv_settle_mode: match config.table.settle {
+            rcv_settle_mode: match config.from.settle {
                 SettleMode::Second => ReceiverSettleMode::Second,
                 SettleMode::First => ReceiverSettleMode::First,
             },
@@ -150,7 +150,7 @@ impl NodeReader {
             ..Attach::new(&self.link_name, 0, Role::Receiver)
         };
         let (link, _) = connection
-            .attach(attach, config.table.credit.as_u32())
+            .attach(attach, config.from.credit.as_u32())
             .await?;
         connection.raise_discard_threshold(link, config.route.max_message_bytes);
         self.metrics.set_problem(&config.route.id, None);
@@ -168,7 +168,7 @@ impl NodeReader {
             route: &self.config.route,
             address: &self.config.address,
             default_topic: &self.config.default_topic,
-            text_body: self.config.table.body == Body::Text,
+            text_body: self.config.from.body == Body::Text,
             removed_headers: &self.config.removed_headers,
             session: &self.session,
             origin: Origin::Broker { is_management },

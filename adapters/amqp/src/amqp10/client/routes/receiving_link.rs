@@ -264,7 +264,7 @@ impl<'a> ReceivingLink<'a> {
             return;
         }
         // Limit the number of pending replies, which grows if requesters do not receive them.
-        let credit = self.reader.config.table.credit.get();
+        let credit = self.reader.config.from.credit.get();
         while self.unsettled.len() > self.source.backlog()
             && self.requests.len() + self.replies.len() < credit + self.unsettled.len()
             && let Some(tag) = self.unsettled.keys().next().copied()

@@ -117,7 +117,7 @@ impl NodeWriter {
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<ServeEnd, ClientError> {
-        if let Some(queue) = &self.config.table.queue {
+        if let Some(queue) = &self.config.to.queue {
             self.config.address = connection.queue_address(queue);
         }
         let result = match stop.run_until_cancelled(self.attach(connection)).await {
@@ -137,7 +137,7 @@ impl NodeWriter {
         connection: &mut BrokerConnection,
     ) -> Result<SendingLink<'_>, ClientError> {
         let (route, address) = (&self.config.route, &*self.config.address);
-        let replies = match self.config.table.reply.unwrap_or(ReplyVia::Dynamic) {
+        let replies = match self.config.to.reply.unwrap_or(ReplyVia::Dynamic) {
             ReplyVia::Dynamic if route.is_request => Some(self.attach_replies(connection).await?),
             ReplyVia::Dynamic | ReplyVia::None => None,
         };
@@ -202,7 +202,9 @@ impl NodeWriter {
             let reason = format!("the payload has {size} bytes; max_message_bytes is {limit}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
-        // A subject is data, unless the address makes it the name of a node.
+        // A subject is normally only a message property, so no names are reserved here. If the
+        // address uses it as the name of a queue or exchange, `check_destination` rejects the
+        // reserved ones.
         let subject = route
             .destination_name(envelope, &ReservedNames::NONE)
             .map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
@@ -241,7 +243,7 @@ impl SendingLink<'_> {
                 self.on_event(event, connection)?;
             }
             let now = Instant::now();
-            while self.credit(connection).min(self.window()) > 0
+            while self.credit(connection).min(self.batch_size()) > 0
                 && let Some(delivery) = self.unsent.pop_front()
             {
                 self.send(delivery, connection, now);
@@ -256,7 +258,7 @@ impl SendingLink<'_> {
                 return Ok(ServeEnd::Stopped);
             }
             let credit = self.credit(connection);
-            let limit = credit.min(self.window());
+            let limit = credit.min(self.batch_size());
             let blocked_at = self.check_blocked(credit == 0, now);
             let deadline = blocked_at.into_iter().chain(drain_deadline).min();
             let can_take = limit > 0 && drain_deadline.is_none();
@@ -286,8 +288,9 @@ impl SendingLink<'_> {
         }
     }
 
-    /// Returns how many messages may be sent before the next outcome.
-    fn window(&self) -> usize {
+    /// Returns the most messages to take from the route at once. After a denied subject, messages
+    /// are sent one at a time, so this is 1, or 0 while a message is in flight.
+    fn batch_size(&self) -> usize {
         match self.writer.serial_remaining {
             0 => BATCH,
             _ => usize::from(self.in_flight.is_empty()),
@@ -362,7 +365,7 @@ impl SendingLink<'_> {
             Err((outcome, reason)) => return writer.sink.fail(delivery.id, outcome, reason),
         };
         let mut message = from_envelope(envelope, &subject, 0, now);
-        message.header.durable |= config.table.durable;
+        message.header.durable |= config.to.durable;
         if config.address.contains(SUBJECT) {
             message.properties.to = Some(address_of(&config.address, &subject).into());
         }
@@ -409,7 +412,7 @@ impl SendingLink<'_> {
         if state == Some(&DeliveryState::Accepted) {
             // A request is completed by its reply.
             if sent.correlation.is_none() {
-                let outcome = match config.table.is_durable() && sent.is_durable {
+                let outcome = match config.to.is_durable() && sent.is_durable {
                     true => Outcome::Stored,
                     false => Outcome::Accepted,
                 };
@@ -489,7 +492,9 @@ impl SendingLink<'_> {
                 found_denied_message = true;
                 Outcome::Dropped(DropCause::NotAuthorized)
             } else if found_denied_message || (is_unavailable && !is_at_most_once) {
-                // The broker processed nothing after the denied message.
+                // The route may resend in two cases. The broker processed nothing after a denied
+                // message. Or the address accepts no messages at all, and a duplicate is allowed in
+                // case this one did arrive.
                 Outcome::Unavailable
             } else {
                 Outcome::Indeterminate

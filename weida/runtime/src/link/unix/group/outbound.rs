@@ -2,6 +2,9 @@
 //!
 //! The client keeps the socket of a finished one-way stream, called *unconfirmed*, until the server
 //! closes its end. Until then, the socket counts against the stream limit.
+//!
+//! A *parked connection* is a spare Unix socket on which a server can open a stream to its client.
+//! See `docs/wire-protocol.md#local-transports`.
 
 use std::collections::VecDeque;
 use std::io;

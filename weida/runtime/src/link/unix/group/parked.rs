@@ -1,4 +1,5 @@
-//! Spare connections that the client parks at the server, so that the server can open streams.
+//! Spare connections that the client parks at the server, so that the server can open streams. See
+//! `docs/wire-protocol.md#local-transports`.
 
 use std::sync::atomic::Ordering;
 

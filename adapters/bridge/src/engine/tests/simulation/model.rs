@@ -47,7 +47,7 @@ pub(super) enum Fault {
     SpoolIsReadBackwards,
     SlowDeliveryIsResent,
     FullQueueCountsAsRejection,
-    WaitingKeyIsNeverParked,
+    WaitingKeyIsNeverSpooled,
 }
 
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ struct Message {
     /// Whether the route has tried to dead-letter it. If that is interrupted, it may arrive late.
     dead_letter_attempted: bool,
     /// Whether a stalled consumer has held it, so that later messages could overtake it.
-    was_parked: bool,
+    was_set_aside: bool,
     is_dead: bool,
 }
 
@@ -99,7 +99,7 @@ enum Consumer {
     Full,
 }
 
-pub(super) struct World {
+pub(super) struct Simulation {
     random: StdRng,
     fault: Option<Fault>,
     trace: bool,
@@ -125,7 +125,7 @@ pub(super) struct World {
     was_absent: [bool; KEYS],
     wire: VecDeque<Delivery>,
     /// Deliveries that a stalled consumer holds.
-    parked: Vec<Delivery>,
+    set_aside: Vec<Delivery>,
     newest_arrival: [Option<usize>; KEYS],
 
     rows: BTreeMap<u64, Arc<Envelope>>,
@@ -166,7 +166,7 @@ fn random_settings(random: &mut StdRng) -> RouteSettings {
     }
 }
 
-impl World {
+impl Simulation {
     pub(super) fn new(seed: u64, fault: Option<Fault>, trace: bool) -> Self {
         let (mut random, now) = (StdRng::seed_from_u64(seed), Instant::now());
         let mut settings = random_settings(&mut random);
@@ -174,7 +174,7 @@ impl World {
             settings.on_unroutable = Unroutable::DeadLetter;
         }
         settings.fixed_destination = random.random_bool(0.15);
-        let mut world = Self {
+        let mut simulation = Self {
             fault,
             trace,
             now,
@@ -186,7 +186,7 @@ impl World {
             messages: Vec::new(),
             prefetch: random.random_range(1..50),
             options: SourceOptions {
-                parking: random.random_bool(0.2),
+                spool_when_slow: random.random_bool(0.2),
                 replay: false,
             },
             source: 0,
@@ -196,7 +196,7 @@ impl World {
             consumers: [Consumer::Present; KEYS],
             was_absent: [false; KEYS],
             wire: VecDeque::new(),
-            parked: Vec::new(),
+            set_aside: Vec::new(),
             newest_arrival: [None; KEYS],
             rows: BTreeMap::new(),
             calls: Vec::new(),
@@ -204,8 +204,8 @@ impl World {
             dead_letters_full: false,
             random,
         };
-        world.start();
-        world
+        simulation.start();
+        simulation
     }
 
     fn log(&self, event: std::fmt::Arguments<'_>) {
@@ -219,7 +219,7 @@ impl World {
             0..24 => self.publish(),
             24..64 => self.run_source()?,
             64..111 => self.run_sink(false)?,
-            111..113 => self.park(),
+            111..113 => self.set_aside(),
             113 => self.wake_stalled_consumer(),
             114..154 => self.run_store()?,
             154..174 => {
@@ -492,8 +492,9 @@ impl World {
 
     fn run_source(&mut self) -> Result<(), Violation> {
         self.collect_acks()?;
-        // A source with `parking` models a session at an MQTT broker, which cannot stop consuming.
-        if self.core.is_suspended() && !self.options.parking && self.recalled_at.is_none() {
+        // A source with `spool_when_slow` models a session at an MQTT broker, which cannot stop
+        // consuming.
+        if self.core.is_suspended() && !self.options.spool_when_slow && self.recalled_at.is_none() {
             self.log(format_args!("source suspends"));
             self.recalled_at = Some(self.now);
             self.core
@@ -625,7 +626,7 @@ impl World {
                 true => ConnectionState::Connected,
                 false => ConnectionState::Reconnecting("down".into()),
             },
-            has_consumers: Some(any && self.fault != Some(Fault::WaitingKeyIsNeverParked)),
+            has_consumers: Some(any && self.fault != Some(Fault::WaitingKeyIsNeverSpooled)),
             preserves_order: true,
         }
     }
@@ -668,18 +669,18 @@ impl World {
         wire
     }
 
-    fn park(&mut self) {
+    fn set_aside(&mut self) {
         if let Some(delivery) = self.wire.pop_front() {
             let id = number(&delivery.envelope);
-            self.log(format_args!("park {id}"));
-            self.messages[id].was_parked = true;
-            self.core.park(delivery.id, self.now);
-            self.parked.push(delivery);
+            self.log(format_args!("set aside {id}"));
+            self.messages[id].was_set_aside = true;
+            self.core.set_aside(delivery.id, self.now);
+            self.set_aside.push(delivery);
         }
     }
 
     fn wake_stalled_consumer(&mut self) {
-        while let Some(delivery) = self.parked.pop() {
+        while let Some(delivery) = self.set_aside.pop() {
             self.wire.push_front(delivery);
         }
     }
@@ -749,7 +750,7 @@ impl World {
         let may_be_late = message.is_dead
             || message.dead_letter_attempted
             || message.may_expire
-            || message.was_parked;
+            || message.was_set_aside;
         if message.arrivals == 1 && !may_be_late {
             let newest = &mut self.newest_arrival[message.key];
             if let Some(newer) = newest.replace(id).filter(|newest| *newest > id) {
