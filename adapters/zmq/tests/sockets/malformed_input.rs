@@ -77,8 +77,8 @@ async fn invalid_handshakes_raise_a_protocol_event() {
             0x1000_0011,
         ),
         (
-            "name beyond",
-            after_greeting(b"name length exceeds the frame"),
+            "name length exceeds the frame",
+            after_greeting(b"\x04\x02\x09x"),
             0x1000_0011,
         ),
         (
@@ -178,7 +178,10 @@ async fn invalid_traffic_closes_the_connection() {
     let cases: &[(&str, &[u8])] = &[
         ("reserved flag", b"\x08\x00"),
         ("command and more", b"\x05\x05\x04PONG"),
-        ("top bit", b"size with the top bit set"),
+        (
+            "size with the top bit set",
+            b"\x02\x80\x00\x00\x00\x00\x00\x00\x00",
+        ),
         ("too large", b"\x02\x00\x00\x00\x00\x00\x10\x00\x01"),
         ("declared 2^46", b"\x02\x00\x00\x40\x00\x00\x00\x00\x00"),
         ("nameless command", b"\x04\x00"),

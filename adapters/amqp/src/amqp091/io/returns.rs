@@ -102,8 +102,8 @@ mod tests {
         );
         assert!(returns.take(1, "us.new", "b"));
         assert!(
-            !returns.take(1, "a record can be taken only once", "b"),
-            "once"
+            !returns.take(1, "us.new", "b"),
+            "a record can be taken only once"
         );
         returns.clear_channel(2);
         assert!(!returns.take(2, "us.new", "a"));
