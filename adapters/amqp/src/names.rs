@@ -30,8 +30,8 @@ pub fn reserved_routing_keys(exchange: &str) -> ReservedNames {
     }
 }
 
-/// The gateways that a message has passed, for loop detection. It is accepted from any sender,
-/// because it can only suppress a message.
+/// The loop marks of the routes that a message has passed. It is accepted from brokers, and ignored
+/// from the clients of a listener.
 pub(crate) const VIA: &str = "x-weida-via";
 /// The authenticated weida peer that sent the message.
 pub(crate) const PEER: &str = "x-weida-peer";

@@ -254,7 +254,7 @@ impl ServerTask {
         if timeout_at(deadline, finisher.tasks.wait()).await.is_err() {
             report.aborted_publishes = finisher.tasks.len();
             warn!(
-                cut = report.aborted_publishes,
+                aborted = report.aborted_publishes,
                 "drain timed out with publishes in flight"
             );
             finisher.abort.cancel();

@@ -19,7 +19,7 @@ use super::names::warn_unused;
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct GatewayTable {
-    /// The gateway's name in logs, metrics and default client IDs.
+    /// The gateway's name in logs and metrics.
     #[default("weida-gateway")]
     pub name: String,
     /// The folder for the store, the key and the admin socket. The default is `$STATE_DIRECTORY`

@@ -162,7 +162,7 @@ async fn outage_returns_messages_once_and_consuming_resumes_after_it() {
 
 /// A `basic.cancel` would let the next single active consumer overtake the unacknowledged messages.
 #[tokio::test]
-async fn shutdown_returns_messages_together_with_the_consumer() {
+async fn shutdown_requeues_by_closing_the_channel_without_cancel() {
     let (mut harness, mut sink) = Harness::with_source(|_| {}).await;
     let mut peer = harness.next_peer().await;
     deliver(&harness, &mut peer, 3).await;

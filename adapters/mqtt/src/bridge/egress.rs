@@ -195,7 +195,7 @@ impl Egress {
         });
         if timeout(drain, drained).await.is_err() {
             let (route, unacknowledged) = (&self.config.route.id, self.in_flight());
-            info!(%route, cut = unacknowledged, "drain timed out with unacknowledged deliveries");
+            info!(%route, aborted = unacknowledged, "drain timed out with unacknowledged deliveries");
         }
     }
 

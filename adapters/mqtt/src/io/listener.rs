@@ -191,7 +191,7 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
             Err(_) => {
                 warn!(
                     listener = %state.current().name,
-                    cut = connections.len(),
+                    aborted = connections.len(),
                     "drain timed out with connections still open"
                 );
                 connections.len()

@@ -42,6 +42,7 @@ const RELOAD_CHANNEL_CAPACITY: usize = 8;
 pub(super) struct ServerState {
     gateway: GatewayId,
     pub(super) sessions: Arc<SessionTable>,
+    /// Holds the publishes that still wait for their routes after their client has disconnected.
     pub(super) finisher: Arc<PublishFinisher>,
     pub(super) limiter: Arc<ConnectionLimiter>,
     pub(super) retained: Arc<RetainedQuota>,

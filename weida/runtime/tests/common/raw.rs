@@ -191,7 +191,7 @@ pub(crate) async fn stop_code(stream: &SendStream) -> Option<u64> {
         .map(quinn::VarInt::into_inner)
 }
 
-/// Returns `true` if a request to `echo_path` still succeeds.
+/// Returns `true` if a request to `echo_path` still gets a complete reply.
 pub(crate) async fn is_alive(connection: &Connection, echo_path: &str) -> bool {
     let mut request = vec![0x57, 1, 3 + echo_path.len() as u8, 0xA1, 0x00];
     request.push(0x60 | echo_path.len() as u8);

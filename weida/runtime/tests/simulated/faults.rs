@@ -99,7 +99,7 @@ async fn mtu_black_hole_is_detected() {
     for _ in 0..4 {
         transfer_once(7).await;
     }
-    assert!(mtu() > 6000, "probing found the wide path: {}", mtu());
+    assert!(mtu() > 6000, "the MTU was not raised: {}", mtu());
     fixture.net.set_link(SimLink {
         mtu: 1300,
         ..SimLink::default()
@@ -251,7 +251,7 @@ async fn pending_receipts_are_bounded_by_stream_credit() {
     with_timeout(pusher.connect(&fixture.url("/x")))
         .await
         .unwrap();
-    // By then, the credit of the HELLO stream has been returned.
+    // Send one message and wait, so that the credit of the HELLO stream is returned.
     with_timeout(pusher.send(b"first")).await.unwrap();
     drop(with_timeout(puller.recv()).await.unwrap().collect(8).await);
     tokio::time::sleep(Duration::from_secs(1)).await;

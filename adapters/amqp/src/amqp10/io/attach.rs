@@ -273,8 +273,8 @@ fn authorize_receiver(
     Ok(AuthorizedLink::Outgoing(spec, params(response)))
 }
 
-/// Returns `found` if the address exists and the client may use it. The two errors are identical
-/// unless `reveal_auth_errors` is set.
+/// Returns `found` if the address exists and the client may use it. An unknown address and a denied
+/// one give the same error, unless `reveal_auth_errors` is set.
 fn check_access<'a, T>(
     shared: &ListenerShared,
     identity: &ClientIdentity,

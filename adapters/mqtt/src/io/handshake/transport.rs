@@ -77,7 +77,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let mut slot = match &permit {
             Ok(_) => HandshakeSlot::Admitted(server.handshakes.acquire().await?),
             Err(error) => {
-                // A few rejected connections get a reason code. The rest of a flood is just closed.
+                // Without TLS, a few rejected connections get a reason code. The rest are closed.
                 let rejection_slot = Arc::clone(&server.rejection_slots).try_acquire_owned();
                 match rejection_slot {
                     Ok(_permit) if server.tls.is_none() => HandshakeSlot::Rejected { _permit },
