@@ -87,7 +87,7 @@ async fn replies_are_matched_to_their_requests(rabbit: &Rabbit, client: &Client)
     }
     // Without a queue the request fails immediately, not at its timeout.
     let start = Instant::now();
-    let request = envelope("nobody", "?");
+    let request = envelope("absent", "?");
     let outcome = requester.request(request, deadline).await;
     assert_eq!(outcome, Outcome::Dropped(DropCause::NoSubscriber));
     assert!(start.elapsed() < Duration::from_millis(long_or_short(100, 2000)));

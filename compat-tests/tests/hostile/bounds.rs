@@ -140,7 +140,7 @@ async fn send_invalid_streams(fixture: &mut Fixture, streams: usize) {
             1 => {
                 fixture
                     .raw
-                    .write_stream(&data(&format!("/nobody/{index}")))
+                    .write_stream(&data(&format!("/absent/{index}")))
                     .await
             }
             2 => {

@@ -40,7 +40,7 @@ async fn bidirectional_stream_must_start_with_data(case: Case) {
         frame(8, &[0xA0]),
     ] {
         let mut fixture = Fixture::connect(case).await;
-        let (good, _reply) = fixture.raw.open_bi(&data("/nobody")).await;
+        let (good, _reply) = fixture.raw.open_bi(&data("/absent")).await;
         assert_stopped(&good, 8).await;
         fixture.assert_alive().await;
         let (_request, _reply) = fixture.raw.open_bi(&bad).await;
@@ -185,7 +185,7 @@ async fn cursor_for_an_unknown_id_is_stopped(case: Case) {
 
 async fn credit_without_a_queue_is_ignored(case: Case) {
     let mut fixture = Fixture::connect(case).await;
-    for path in ["/md", "/jobs", "/echo", "/nobody"] {
+    for path in ["/md", "/jobs", "/echo", "/absent"] {
         let header = [&[0xA3, 0x00][..], &text(path), &[0x01, 0x60, 0x02, 0x05]].concat();
         fixture.raw.write_stream(&frame(5, &header)).await;
     }
@@ -196,7 +196,7 @@ async fn credit_without_a_queue_is_ignored(case: Case) {
 async fn unknown_unsubscribe_is_ignored(case: Case) {
     let mut fixture = Fixture::connect(case).await;
     fixture.raw.write_stream(&subscription(3, "/md", "a")).await;
-    for (path, filter) in [("/md", "b"), ("/nobody", "a"), ("/jobs", ""), ("/md", "")] {
+    for (path, filter) in [("/md", "b"), ("/absent", "a"), ("/jobs", ""), ("/md", "")] {
         fixture
             .raw
             .write_stream(&subscription(4, path, filter))
@@ -220,18 +220,18 @@ async fn misrouted_streams_are_rejected(case: Case) {
     let (one_way, exchanges): (&[_], &[_]) = match case.role {
         Role::Server => (
             &[
-                ("/nobody", 8),
+                ("/absent", 8),
                 ("", 8),
                 ("jobs", 8),
                 ("/echo", 9),
                 ("/md", 9),
             ],
-            &[("/nobody", 8, 1), ("/jobs", 9, 3), ("/md", 9, 3)],
+            &[("/absent", 8, 1), ("/jobs", 9, 3), ("/md", 9, 3)],
         ),
         // A client serves only the path that it subscribed to.
         Role::Client => (
-            &[("/nobody", 8), ("/echo", 8), ("/md/", 8)],
-            &[("/nobody", 8, 1), ("/md", 9, 3)],
+            &[("/absent", 8), ("/echo", 8), ("/md/", 8)],
+            &[("/absent", 8, 1), ("/md", 9, 3)],
         ),
     };
     for (path, code) in one_way {
@@ -387,7 +387,7 @@ async fn malformed_report_is_a_violation(case: Case) {
 
 async fn datagram_without_a_flow_is_ignored(case: Case) {
     let mut fixture = connect_with_capabilities(case).await;
-    for datagram in [&b"\x3Fnobody"[..], b"", b"\x40", b"\xC0\x00"] {
+    for datagram in [&b"\x3Fabsent"[..], b"", b"\x40", b"\xC0\x00"] {
         let sent = fixture
             .raw
             .connection

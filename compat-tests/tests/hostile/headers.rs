@@ -30,7 +30,7 @@ async fn assert_only_bad_closes(case: Case, good: &[u8], bad: &[u8]) {
 }
 
 async fn undecodable_header_is_a_violation(case: Case) {
-    let endpoint = [&[0x00][..], &text("/nobody")].concat();
+    let endpoint = [&[0x00][..], &text("/absent")].concat();
     // One case per frame kind; the test vectors cover the ways of being malformed.
     for (kind, good, bad) in [
         // DATA: a duplicate key.
@@ -51,7 +51,7 @@ async fn undecodable_header_is_a_violation(case: Case) {
     assert_only_bad_closes(case, &credit(0x01), &credit(0x60)).await;
     assert_only_bad_closes(case, &frame(6, &[0xA1, 0x00, 0x01]), &frame(6, &[0xA0])).await;
     // An empty header.
-    assert_only_bad_closes(case, &data_with("/nobody", 0, &[]), &frame(1, &[])).await;
+    assert_only_bad_closes(case, &data_with("/absent", 0, &[]), &frame(1, &[])).await;
 }
 
 async fn header_is_decoded_only_after_hello(case: Case) {
@@ -69,7 +69,7 @@ async fn header_is_decoded_only_after_hello(case: Case) {
 
 async fn data_without_endpoint_is_a_violation(case: Case) {
     for header in [&[0xA0][..], &[0xA1, 0x01, 0x05]] {
-        assert_only_bad_closes(case, &crate::raw::data("/nobody"), &frame(1, header)).await;
+        assert_only_bad_closes(case, &crate::raw::data("/absent"), &frame(1, header)).await;
     }
     let mut fixture = Fixture::connect(case).await;
     fixture.assert_alive().await;

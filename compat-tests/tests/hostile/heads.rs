@@ -193,7 +193,7 @@ async fn stalled_preamble_is_stopped_before_hello(case: Case) {
     let stream = fixture.raw.open_uni(&[0x57, 0x01]).await;
     assert_stopped(&stream, 3).await;
     // After a complete preamble, the header timeout starts only with HELLO.
-    let unknown_path = data("/nobody");
+    let unknown_path = data("/absent");
     let mut waiting = fixture.raw.open_uni(&unknown_path[..3]).await;
     let twice_the_timeout = Duration::from_millis(300);
     let early = tokio::time::timeout(twice_the_timeout, waiting.stopped()).await;

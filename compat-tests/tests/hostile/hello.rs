@@ -155,7 +155,7 @@ async fn missing_hello_times_out(case: Case) {
 
 async fn streams_before_hello_are_deferred(case: Case) {
     let mut fixture = Fixture::without_hello(case, &Tuning::default()).await;
-    let deferred = fixture.raw.open_uni(&data("/nobody")).await;
+    let deferred = fixture.raw.open_uni(&data("/absent")).await;
     if case.role == Role::Server {
         // A client registers its path only once it is connected.
         for body in [b"one", b"two"] {
@@ -197,7 +197,7 @@ async fn deferred_streams_do_not_block_hello(case: Case) {
         match index % 4 {
             0 => fixture.raw.write_stream(&subscription(3, "/md", "a")).await,
             1 => fixture.raw.write_stream(&subscription(4, "/md", "a")).await,
-            2 => deferred.push((fixture.raw.open_uni(&data("/nobody")).await, 8)),
+            2 => deferred.push((fixture.raw.open_uni(&data("/absent")).await, 8)),
             _ => deferred.push((
                 fixture.raw.open_uni(&frame(6, &[0xA1, 0x00, 0x01])).await,
                 3,

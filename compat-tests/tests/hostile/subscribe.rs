@@ -25,7 +25,7 @@ async fn subscribe_gets_no_response(case: Case) {
     let mut fixture = Fixture::connect(case).await;
     for kind in [3, 3, 4, 4] {
         for filter in ["", "a.*", "plant.#"] {
-            for path in ["/md", "/nobody", "/jobs"] {
+            for path in ["/md", "/absent", "/jobs"] {
                 let mut stream = fixture
                     .raw
                     .open_uni(&subscription(kind, path, filter))
@@ -57,7 +57,7 @@ async fn observe(server: SocketAddr, publish: impl FnOnce()) -> Vec<String> {
     stream.finish().unwrap();
     observations.push(format!("{:?}", with_step_timeout(stream.stopped()).await));
     // The response to a later request shows that the SUBSCRIBE has been processed.
-    observations.push(format!("{:02X?}", raw.request(&data("/nobody")).await));
+    observations.push(format!("{:02X?}", raw.request(&data("/absent")).await));
     publish();
     raw.assert_idle().await;
     observations.push(format!("{:?}", raw.connection.close_reason()));
@@ -101,7 +101,7 @@ async fn draining_runtime_rejects_new_streams(subject: Subject) {
     let server = subject::serve(subject, &Tuning::default()).await;
     let raw = Raw::dial(server.addr).await;
     // Before the drain, a stream is rejected only for its unknown path.
-    let (early, _reply) = raw.open_bi(&data("/nobody")).await;
+    let (early, _reply) = raw.open_bi(&data("/absent")).await;
     assert_stopped(&early, 8).await;
 
     let relay = Relay::start(server.addr).await;
@@ -117,7 +117,7 @@ async fn draining_runtime_rejects_new_streams(subject: Subject) {
     tasks.spawn(server.drain);
     // Retry until the drain has started.
     let code = loop {
-        let late = raw.open_uni(&data("/nobody")).await;
+        let late = raw.open_uni(&data("/absent")).await;
         let code = with_step_timeout(late.stopped()).await.unwrap();
         if code != Some(8_u32.into()) {
             break code;

@@ -190,7 +190,7 @@ async fn negotiation_vectors_fail_negotiation(case: Case) {
         let mut fixture = Fixture::connect(case).await;
         fixture.assert_alive().await;
         let fixture = Fixture::without_hello(case, &Tuning::default()).await;
-        fixture.raw.write_stream(&data("/nobody")).await;
+        fixture.raw.write_stream(&data("/absent")).await;
         fixture.raw.write_stream(&hex(hello)).await;
         fixture
             .raw

@@ -107,7 +107,7 @@ async fn certificate_identifies_a_client() {
         "a client without a certificate is rejected: {stderr}"
     );
     let untrusted = TestCa::new().unwrap().client("press-7").unwrap();
-    let (code, stderr) = publish("stranger", Some(&untrusted), "press-7/temp").await;
+    let (code, stderr) = publish("outsider", Some(&untrusted), "press-7/temp").await;
     assert_ne!(
         code,
         Some(0),

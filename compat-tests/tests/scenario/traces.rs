@@ -180,7 +180,7 @@ async fn a_recorded_hop_is_the_parent_of_the_next_one() {
     assert_eq!((root["parent"].as_str(), state), (Some(""), None));
     // The last spans are flushed at shutdown, on a new connection, because this collector keeps
     // none open.
-    hop.publish(&["-t", "t/nobody"]).await;
+    hop.publish(&["-t", "t/absent"]).await;
     hop.gateway.process.stop(TIMEOUT).await.unwrap();
     assert_eq!(
         last_hop(&collector, 5).await[2]["weida.outcome"],
@@ -198,7 +198,7 @@ async fn hung_collector_drops_spans_but_no_messages() {
         "endpoint = 'http://{address}'\nsample_ratio = 1.0"
     ))
     .await;
-    hop.publish(&["-t", "t/nobody", "--repeat", "2000"]).await;
+    hop.publish(&["-t", "t/absent", "--repeat", "2000"]).await;
     assert!(hop.forward(SAMPLED, "a=1").await.0.is_some());
     let spans = |result| format!("weida_gateway_spans_total{{result=\"{result}\"}}");
     assert!(hop.gateway.metric(&spans("queue_full")).await > Some(0.0));

@@ -395,7 +395,7 @@ mod tests {
         let path = folder.path().join("audit.jsonl");
         let audit = AuditLog::open(&settings(&path, 1)).unwrap();
         for number in 0..5 {
-            audit.record("test", "nobody", json!({ "number": number }));
+            audit.record("test", "absent", json!({ "number": number }));
         }
         audit.close();
         let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
@@ -447,7 +447,7 @@ mod tests {
         fs::write(&path, "{\"event\":\"sta").unwrap();
         let audit = AuditLog::open(&settings(&path, 1 << 20)).unwrap();
         for _ in 0..MAX_REJECTIONS + 40 {
-            audit.record_rejection("refused", "nobody", json!({}));
+            audit.record_rejection("refused", "absent", json!({}));
         }
         audit.record("reload", "uid 0", json!({}));
         audit.close();
@@ -463,7 +463,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("audit.jsonl");
         let audit = AuditLog::open(&settings(&path, 1 << 20)).unwrap();
-        audit.record("test", "nobody", json!({ "path": "x".repeat(100_000) }));
+        audit.record("test", "absent", json!({ "path": "x".repeat(100_000) }));
         audit.close();
         let text = fs::read_to_string(&path).unwrap();
         assert!(

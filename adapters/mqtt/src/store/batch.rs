@@ -11,7 +11,7 @@ use weida_bridge::store::{Batch, Write};
 use super::changes::{Change, Changes, OnDisk, QueuedCopy};
 use super::clock::StoreClock;
 use super::keys;
-use super::rows::{MessageRow, QueueBody, QueueRow, seal};
+use super::rows::{MessageRow, QueueBody, QueueRow, encode_row};
 use crate::codec::SubscriptionIds;
 use crate::router::{ContentLocation, Message};
 use crate::session::ContentRef;
@@ -148,7 +148,7 @@ impl RowBatch {
                 ContentLocation::Shared(body) => {
                     if deltas.after(bodies, body) == 0 {
                         let key = keys::body(body);
-                        let row = seal(&key, &message_row(message, clock));
+                        let row = encode_row(&key, &message_row(message, clock));
                         self.0.insert(key, Some(row));
                     }
                     deltas.add(body, 1);
@@ -162,7 +162,7 @@ impl RowBatch {
                 share: copy.share.map(|share| Bytes::copy_from_slice(&share.0)),
                 body,
             };
-            let value = seal(&key, &row);
+            let value = encode_row(&key, &row);
             self.0.insert(key, Some(value));
         }
     }
@@ -195,7 +195,7 @@ fn released_row(key: &[u8]) -> Bytes {
         share: None,
         body: QueueBody::Released,
     };
-    seal(key, &row)
+    encode_row(key, &row)
 }
 
 /// Converts a message to its row.

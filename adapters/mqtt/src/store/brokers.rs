@@ -15,7 +15,7 @@ use weida_bridge::store::key_hash;
 
 use super::keys::{self, QueueId, StoredKey};
 use super::load::StoredSession;
-use super::rows::{FilterRow, SessionRow, seal};
+use super::rows::{FilterRow, SessionRow, encode_row};
 use super::writer::{AwaitedBy, StoreWriter};
 use crate::codec::TopicFilter;
 use crate::session::{Journal, JournalToken, Persister};
@@ -99,14 +99,14 @@ impl BrokerRows {
             left_at: None,
             sent: None,
         };
-        let value = seal(&key, &row);
+        let value = encode_row(&key, &row);
         self.writer.put(key, Some(value), AwaitedBy::Session, false);
     }
 
     /// Writes the row of a subscription. SUBSCRIBE and UNSUBSCRIBE wait for it.
     pub(crate) fn put_filter(&self, row: &FilterRow) -> JournalToken {
         let key = keys::filter(self.key, row.filter.as_bytes());
-        let value = seal(&key, row);
+        let value = encode_row(&key, row);
         self.writer.put(key, Some(value), AwaitedBy::Session, false)
     }
 

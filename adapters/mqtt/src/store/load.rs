@@ -19,7 +19,7 @@ use super::keys::{self, QueueId, StoredKey, Table};
 use super::read_queue::{decode_message, load_message};
 use super::rows::{
     FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
-    open,
+    decode_row,
 };
 use super::writer::StoreWriter;
 use crate::codec::{PacketId, Publish, QoS, SubscriptionId};
@@ -209,7 +209,7 @@ impl StoreScanner<'_> {
         *range = range.after(last);
         let mut found = Vec::with_capacity(rows.len());
         for (key, record) in rows {
-            match open(&key, &record) {
+            match decode_row(&key, &record) {
                 Ok(row) => found.push((key, row)),
                 Err(StoreError::Corrupt { .. }) => {
                     self.quarantined += 1;
@@ -238,7 +238,7 @@ impl StoreScanner<'_> {
         let key = keys::listeners_heartbeat();
         let record = self.store.get(key.clone()).await?;
         // Without a readable heartbeat, the system clock is used.
-        Ok(record.and_then(|record| open(&key, &record).ok()))
+        Ok(record.and_then(|record| decode_row(&key, &record).ok()))
     }
 
     /// Loads the sessions without their queues, and schedules orphaned rows for deletion.

@@ -12,7 +12,7 @@ use weida_bridge::{Store, StoreError};
 
 use super::clock::StoreClock;
 use super::keys::{self, QueueId};
-use super::rows::{MessageRow, QueueBody, QueueRow, open};
+use super::rows::{MessageRow, QueueBody, QueueRow, decode_row};
 use crate::codec::{QoS, SubscriptionId};
 use crate::router::{ContentLocation, Message};
 use crate::session::MessageCopy;
@@ -63,7 +63,7 @@ async fn try_read(
         };
         range = range.after(last);
         for (key, record) in rows {
-            let row: Result<QueueRow<'_>, _> = open(&key, &record);
+            let row: Result<QueueRow<'_>, _> = decode_row(&key, &record);
             let (Ok(row), Some(seq)) = (row, keys::number_of(&key)) else {
                 continue;
             };
@@ -92,7 +92,8 @@ pub(super) async fn load_message(
         QueueBody::Shared(id) => {
             let key = keys::body(id);
             let record: Option<Bytes> = store.get(key.clone()).await?;
-            let row: Option<MessageRow<'_>> = record.and_then(|record| open(&key, &record).ok());
+            let row: Option<MessageRow<'_>> =
+                record.and_then(|record| decode_row(&key, &record).ok());
             row.and_then(|row| decode_message(row, clock, ContentLocation::Shared(id)))
         }
     })

@@ -22,7 +22,7 @@ pub const VERSION: u8 = 1;
 
 /// Encodes a value for its key.
 #[must_use]
-pub fn seal<T: Serialize>(key: &[u8], row: &T) -> Bytes {
+pub fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
     record::encode(key, VERSION, row)
 }
 
@@ -30,7 +30,7 @@ pub fn seal<T: Serialize>(key: &[u8], row: &T) -> Bytes {
 ///
 /// # Errors
 /// [`StoreError::Corrupt`] or [`StoreError::Version`].
-pub fn open<T: DeserializeOwned>(key: &[u8], record: &[u8]) -> Result<T, StoreError> {
+pub fn decode_row<T: DeserializeOwned>(key: &[u8], record: &[u8]) -> Result<T, StoreError> {
     record::decode(key, VERSION, record)
 }
 

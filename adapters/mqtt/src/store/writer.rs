@@ -28,7 +28,7 @@ use super::changes::{BatchFilter, Changes, PendingChanges, Tokens};
 use super::clock::StoreClock;
 use super::commit_tracker::PendingWakers;
 use super::keys;
-use super::rows::{HeartbeatRow, millis, seal};
+use super::rows::{HeartbeatRow, encode_row, millis};
 use crate::metrics::StoreMetrics;
 use crate::session::JournalToken;
 
@@ -284,7 +284,7 @@ impl StoreWriter {
             beat: u64::try_from(self.state.lock().heartbeat_interval.as_millis())
                 .unwrap_or(u64::MAX),
         };
-        let value = seal(&key, &heartbeat);
+        let value = encode_row(&key, &heartbeat);
         batch.put(key, value);
         let (started, rows) = (Instant::now(), batch.len());
         let written = write(&*self.store, batch.into_batch()).await;

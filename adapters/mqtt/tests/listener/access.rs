@@ -21,7 +21,7 @@ async fn wrong_credentials_are_refused() {
     let wrong = [
         ConnectOptions::v5("b").login("ann", "guess"),
         ConnectOptions::v4("b").login("ann", "guess"),
-        ConnectOptions::v5("b").login("nobody", "x"),
+        ConnectOptions::v5("b").login("absent", "x"),
         ConnectOptions::v5("b"),
     ];
     for options in wrong {

@@ -7,7 +7,7 @@ use weida_bridge::{AckOn, MemoryRouteTable, Outcome, Store};
 use weida_mqtt::codec::{Packet, PacketId, QoS, ReasonCode};
 use weida_mqtt::config::{Config, WillOnShutdown};
 use weida_mqtt::store::keys::Table;
-use weida_mqtt::store::rows::{SessionRow, open, seal};
+use weida_mqtt::store::rows::{SessionRow, decode_row, encode_row};
 
 use crate::common::client::message;
 use crate::common::{
@@ -108,13 +108,13 @@ async fn sessions_expire_while_the_gateway_is_down() {
     server.stop().await;
     // Backdate the disconnect by ten minutes.
     for (key, record) in disk.0.scan(Table::Session.all(), 9).await.unwrap() {
-        let mut row: SessionRow<'_> = open(&key, &record).unwrap();
+        let mut row: SessionRow<'_> = decode_row(&key, &record).unwrap();
         row.left_at = row.left_at.map(|at| at - 600_000);
         assert!(
             row.left_at.is_some(),
             "shutdown records the disconnect time"
         );
-        let batch = Batch::new().put(key.clone(), seal(&key, &row));
+        let batch = Batch::new().put(key.clone(), encode_row(&key, &row));
         disk.0.batch(batch).await.unwrap().await.unwrap();
     }
     let server = TestServer::with_disk(persistent_config(), &disk).await;

@@ -148,7 +148,7 @@ async fn route_gets_the_first_valid_reply_of_an_mqtt_responder() {
     config.egress = vec![egress("rpc", AckOn::Reply)];
     let server = TestServer::start(config, route_table).await;
     let mut responder = server.client("device").await;
-    let mut other = server.client("stranger").await;
+    let mut other = server.client("outsider").await;
     responder.subscribe("rpc/#", QoS::AtLeastOnce).await;
     let deadline = Instant::now() + Duration::from_secs(5);
     let pending_outcome = probe.request(envelope("rpc.7", b"state?"), deadline);

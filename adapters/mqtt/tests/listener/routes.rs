@@ -445,7 +445,7 @@ async fn qos0_publish_is_counted_under_one_result() {
     client.publish("in/x", b"taken", QoS::AtMostOnce).await;
     assert_eq!(&probe.next().await.payload[..], b"taken");
     client.publish("ask", b"12345", QoS::AtMostOnce).await;
-    client.publish("nobody", b"", QoS::AtMostOnce).await;
+    client.publish("absent", b"", QoS::AtMostOnce).await;
     client.ping().await;
     let counter = |result| server.metrics.published_in(QoS::AtMostOnce, result).get();
     let results = PublishResult::ALL

@@ -10,7 +10,7 @@ use weida_mqtt::codec::{
     TopicFilter, Unsubscribe, UserProperties,
 };
 use weida_mqtt::store::keys::{Table, listeners_heartbeat};
-use weida_mqtt::store::rows::{HeartbeatRow, SessionRow, open, seal};
+use weida_mqtt::store::rows::{HeartbeatRow, SessionRow, decode_row, encode_row};
 
 use crate::common::client::message;
 use crate::common::{
@@ -225,9 +225,9 @@ where
     T: serde::Serialize + serde::de::DeserializeOwned,
 {
     for (key, record) in disk.0.scan(range, 99).await.unwrap() {
-        let mut row: T = open(&key, &record).unwrap();
+        let mut row: T = decode_row(&key, &record).unwrap();
         change(&mut row);
-        let batch = Batch::new().put(key.clone(), seal(&key, &row));
+        let batch = Batch::new().put(key.clone(), encode_row(&key, &row));
         disk.0.batch(batch).await.unwrap().await.unwrap();
     }
 }

@@ -11,7 +11,7 @@ use weida_mqtt::codec::{
     MessageProperties, Publish, PublishProperties, QoS, TopicName, UserProperties, Utf8Bytes,
 };
 use weida_mqtt::store::keys::{self, QueueId, StoredKey, Table};
-use weida_mqtt::store::rows::{MessageRow, open, seal};
+use weida_mqtt::store::rows::{MessageRow, decode_row, encode_row};
 
 fn text() -> impl Strategy<Value = Utf8Bytes> {
     "[^\u{0}]{0,12}".prop_map(|text| Utf8Bytes::parse(&text).expect("the text contains no NUL"))
@@ -73,8 +73,8 @@ proptest! {
     #[test]
     fn message_rows_round_trip(publish in publish(), expires in prop::option::of(0u64..1 << 40)) {
         let expires_at = expires.map(|millis| UNIX_EPOCH + Duration::from_millis(millis));
-        let record = seal(b"key", &MessageRow::new(&publish, expires_at));
-        let row: MessageRow<'_> = open(b"key", &record).unwrap();
+        let record = encode_row(b"key", &MessageRow::new(&publish, expires_at));
+        let row: MessageRow<'_> = decode_row(b"key", &record).unwrap();
         prop_assert_eq!(row.into_publish(), Some((publish, expires_at)));
     }
 

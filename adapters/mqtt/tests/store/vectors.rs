@@ -11,7 +11,7 @@ use weida_mqtt::codec::{PacketId, QoS, RetainHandling, SubscribeOptions, Subscri
 use weida_mqtt::store::keys::{self, QueueId, StoredKey};
 use weida_mqtt::store::rows::{
     FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
-    open, seal,
+    decode_row, encode_row,
 };
 
 use super::session;
@@ -26,10 +26,10 @@ where
     T: Serialize + DeserializeOwned + PartialEq + Debug,
 {
     assert_eq!(hex(key), key_hex);
-    let record = seal(key, row);
+    let record = encode_row(key, row);
     assert_eq!(hex(&record), row_hex);
     assert_eq!(
-        open::<T>(key, &record).expect("the record can be decoded"),
+        decode_row::<T>(key, &record).expect("the record can be decoded"),
         *row
     );
 }

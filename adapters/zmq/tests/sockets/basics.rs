@@ -191,14 +191,14 @@ async fn unroutable_message_is_dropped_unless_router_is_mandatory() {
     let context = Context::new();
     let router = RouterSocket::new(&context).unwrap();
     router
-        .send(Message::multipart(["nobody", "x"]))
+        .send(Message::multipart(["absent", "x"]))
         .await
         .unwrap();
     assert_eq!(router.counters().dropped_unroutable, 1);
     let mut options = SocketOptions::default();
     options.router_mandatory = true;
     let strict = RouterSocket::with_options(&context, options).unwrap();
-    let result = strict.send(Message::multipart(["nobody", "x"])).await;
+    let result = strict.send(Message::multipart(["absent", "x"])).await;
     assert_eq!(result, Err(Error::HostUnreachable));
 }
 

@@ -186,7 +186,7 @@ async fn shutdown_returns_by_its_deadline() {
     let context = Context::new();
     let push = PushSocket::new(&context).unwrap();
     push.connect("tcp://127.0.0.1:1").unwrap();
-    push.connect("inproc://nobody").unwrap();
+    push.connect("inproc://absent").unwrap();
     push.send("x").await.unwrap();
     push.send("y").await.unwrap();
     let pull = PullSocket::new(&context).unwrap();

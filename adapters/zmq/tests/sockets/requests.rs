@@ -21,7 +21,7 @@ async fn req_sends_round_robin_and_drops_unsolicited_replies() {
         o.routing_id = Some("ann".into());
     });
     let mut req = ReqSocket::with_options(&context, options).unwrap();
-    assert_eq!(req.send("nobody").await, Err(Error::Again));
+    assert_eq!(req.send("absent").await, Err(Error::Again));
     let routers: Vec<_> = (0..2)
         .map(|number| {
             let router = RouterSocket::new(&context).unwrap();

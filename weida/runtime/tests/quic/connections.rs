@@ -24,7 +24,7 @@ async fn transports_do_not_fall_back() {
     assert!(matches!(error, Error::InvalidAddress(_)), "{error}");
     for url in [
         "weida+unix://%2Fnowhere%2Fw.sock/x",
-        "weida+inproc://nobody-binds-this/x",
+        "weida+inproc://unbound/x",
     ] {
         let error = with_timeout(peer.connect(url)).await.unwrap_err();
         assert!(matches!(error, Error::Io(_)), "{url}: {error}");

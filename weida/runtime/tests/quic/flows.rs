@@ -165,7 +165,7 @@ async fn datagrams_without_a_flow_are_counted_and_dropped() {
         limits.flow_early_bytes = 0;
     }))
     .await;
-    for datagram in [&b"\x3Fnobody"[..], b"", b"\x40", b"\xC0\x00"] {
+    for datagram in [&b"\x3Fabsent"[..], b"", b"\x40", b"\xC0\x00"] {
         fixture.send_datagram(datagram);
     }
     eventually(|| fixture.server.runtime.stray_datagrams() == 4).await;

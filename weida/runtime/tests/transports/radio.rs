@@ -222,7 +222,7 @@ async fn new_segment_supersedes_an_unfinished_one(transport: Transport) {
         "part"
     );
     let mut other_topic = radio.segment("w", SegmentTerms::default()).unwrap();
-    assert_eq!(other_topic.write("nobody").unwrap(), 0);
+    assert_eq!(other_topic.write("absent").unwrap(), 0);
     let mut second = radio.segment("v", SegmentTerms::default()).unwrap();
     assert_eq!(second.number(), 1);
     let error = with_timeout(superseded.read_chunk(64)).await.unwrap_err();
@@ -451,7 +451,7 @@ async fn full_dish_drops_new_segments_and_old_datagrams(transport: Transport) {
 async fn radio_datagrams_are_numbered_like_segments(transport: Transport) {
     let fixture = Fixture::with_config(transport, datagram_config(|_| {})).await;
     let radio = fixture.listener.radio("/r").unwrap();
-    assert_eq!(radio.datagram("v", "nobody").unwrap(), 0);
+    assert_eq!(radio.datagram("v", "absent").unwrap(), 0);
     let runtimes = [datagram_runtime(), datagram_runtime()];
     let dishes = [
         connect_dish(&fixture, &runtimes[0], &[("v", JoinTerms::default())]).await,

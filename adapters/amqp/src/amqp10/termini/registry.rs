@@ -158,7 +158,7 @@ impl TerminusRegistry {
                 let Some(link) = LinkKey::from_row(&key) else {
                     continue;
                 };
-                match rows::open::<TerminusRow>(&key, &value) {
+                match rows::decode_row::<TerminusRow>(&key, &value) {
                     Ok(row) => {
                         let expires_at = row.life_secs.map(|secs| {
                             // If the clock was set back, assume that no time has passed.
@@ -202,7 +202,7 @@ impl TerminusRegistry {
                     continue;
                 };
                 if !self.state.lock().ids.contains(&id) {
-                    match rows::open::<MessageRow>(&key, &value) {
+                    match rows::decode_row::<MessageRow>(&key, &value) {
                         Ok(row) => self
                             .state
                             .lock()
@@ -254,7 +254,7 @@ impl TerminusRegistry {
         let key = request.key.row();
         let written = self
             .storage
-            .write(key.clone(), rows::seal(&key, &row))
+            .write(key.clone(), rows::encode_row(&key, &row))
             .await;
         written.map_err(OpenError::Store)?;
         lease.is_closed = false;
@@ -303,7 +303,7 @@ impl TerminusRegistry {
             }
             match (
                 rows::message_number(&key),
-                rows::open::<MessageRow>(&key, &value),
+                rows::decode_row::<MessageRow>(&key, &value),
             ) {
                 (Some(number), Ok(mut message)) => {
                     let subject = message.subject.take();
@@ -621,7 +621,7 @@ impl LinkLease {
         self.next_message_number += 1;
         let key = self.id.message(number);
         let (listener, address) = &*self.location;
-        let value = rows::seal(&key, &message((&**listener, &**address)));
+        let value = rows::encode_row(&key, &message((&**listener, &**address)));
         let (storage, location) = (
             Arc::clone(&self.registry.storage),
             Arc::clone(&self.location),
@@ -650,7 +650,7 @@ impl Drop for LinkLease {
             let at = Instant::now() + Duration::from_secs(secs.into());
             terminus.expires_at = Some(at);
             terminus.row.left_at = Some(rows::now_millis());
-            let value = rows::seal(&key, &terminus.row);
+            let value = rows::encode_row(&key, &terminus.row);
             state.expiries.insert((at, self.key));
             registry.storage.enqueue(key, Some(value));
         }

@@ -117,12 +117,12 @@ fn build_key(table: u8, parts: &[&[u8]]) -> Bytes {
 }
 
 /// Serializes a row, with the format version and a checksum.
-pub(super) fn seal<T: Serialize>(key: &[u8], row: &T) -> Bytes {
+pub(super) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
     record::encode(key, VERSION, row)
 }
 
 /// Verifies and deserializes a row that [`seal`] wrote.
-pub(super) fn open<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
+pub(super) fn decode_row<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
     record::decode(key, VERSION, value)
 }
 
@@ -292,7 +292,7 @@ mod tests {
         let id = TerminusId::random();
         let key = id.message(7);
         let row = MessageRow::new(&before, "a.b", ("amqp", "/out"), (2, 3));
-        let read: MessageRow = open(&key, &seal(&key, &row)).unwrap();
+        let read: MessageRow = decode_row(&key, &encode_row(&key, &row)).unwrap();
         assert_eq!((read.failed, read.returns), (2, 3));
         let after = read.into_envelope().unwrap();
         assert_eq!(
@@ -331,8 +331,8 @@ mod tests {
             ("r", 0.into()),
         ];
         let key = TerminusId::random().message(7);
-        let value = seal(&key, &std::collections::BTreeMap::from(fields));
-        let row: MessageRow = open(&key, &value).unwrap();
+        let value = encode_row(&key, &std::collections::BTreeMap::from(fields));
+        let row: MessageRow = decode_row(&key, &value).unwrap();
         assert_eq!(row.subject, None);
         let envelope = row.into_envelope().unwrap();
         assert_eq!(envelope.topic, Topic::new(&WEIDA, "a.b"));

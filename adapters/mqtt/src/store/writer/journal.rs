@@ -22,7 +22,7 @@ use crate::store::changes::QueuedCopy;
 use crate::store::commit_tracker::PendingWakers;
 use crate::store::keys::{self, QueueId, StoredKey};
 use crate::store::read_queue::read_copies;
-use crate::store::rows::{FilterRow, MessageRow, PublisherRow, SessionRow, WillRow, seal};
+use crate::store::rows::{FilterRow, MessageRow, PublisherRow, SessionRow, WillRow, encode_row};
 
 impl Journal for StoreWriter {
     fn atomic_batch(&self) -> AtomicBatch<'_> {
@@ -42,7 +42,7 @@ impl Journal for StoreWriter {
             left_at: record.disconnected.map(|(at, _)| self.clock.millis(at)),
             sent: record.disconnected.map(|(_, sent)| sent),
         };
-        let value = seal(&key, &row);
+        let value = encode_row(&key, &row);
         if record.disconnected.is_some() {
             return self.put(key, Some(value), AwaitedBy::None, false);
         }
@@ -65,7 +65,7 @@ impl Journal for StoreWriter {
             lifetime_secs: message.properties.message.message_expiry_secs,
             message: MessageRow::new(&message, None),
         };
-        let value = seal(&key, &row);
+        let value = encode_row(&key, &row);
         self.put(key, Some(value), AwaitedBy::Session, false)
     }
 
@@ -77,7 +77,7 @@ impl Journal for StoreWriter {
     ) -> JournalToken {
         let key = keys::filter(session, filter.as_bytes());
         let row = FilterRow::new(filter.as_str(), subscription.options, subscription.id);
-        let value = seal(&key, &row);
+        let value = encode_row(&key, &row);
         self.put(key, Some(value), AwaitedBy::Session, false)
     }
 
@@ -93,7 +93,7 @@ impl Journal for StoreWriter {
         digest: Option<PayloadDigest>,
     ) -> JournalToken {
         let key = keys::received(session, packet_id);
-        let value = seal(&key, &digest);
+        let value = encode_row(&key, &digest);
         // The session tracks its stored identifiers, so this row does not exist yet.
         self.put(key, Some(value), AwaitedBy::Publisher, true)
     }
@@ -163,7 +163,7 @@ impl Journal for StoreWriter {
                     client_id: publisher.client_id.into(),
                 })
             });
-            seal(&key, &row)
+            encode_row(&key, &row)
         });
         let qos = change.message.map(|message| message.publish().qos);
         // QoS 0 is not acknowledged, so nothing waits for the write.

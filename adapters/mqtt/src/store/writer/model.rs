@@ -10,7 +10,7 @@ use crate::codec::QoS;
 use crate::router::{Message, test_message};
 use crate::session::{ContentRef, CopyKey, Journal, MessageCopy};
 use crate::store::keys::{QueueId, StoredKey, Table, number_of, queued};
-use crate::store::rows::{MessageRow, QueueBody, QueueRow, open};
+use crate::store::rows::{MessageRow, QueueBody, QueueRow, decode_row};
 
 const QUEUES: [QueueId; 3] = [
     QueueId::Session(StoredKey([1; 16])),
@@ -134,10 +134,10 @@ impl Model {
         let mut copies = BTreeMap::new();
         for (key, record) in rows {
             if Table::Body.all().contains(&key) {
-                let row: MessageRow<'_> = open(&key, &record).unwrap();
+                let row: MessageRow<'_> = decode_row(&key, &record).unwrap();
                 bodies.insert(number_of(&key).unwrap(), row.topic.into_owned());
             } else if Table::Queue.all().contains(&key) || Table::Group.all().contains(&key) {
-                let row: QueueRow<'_> = open(&key, &record).unwrap();
+                let row: QueueRow<'_> = decode_row(&key, &record).unwrap();
                 // `B` comes before `G` and `Q`.
                 let topic = match row.body {
                     QueueBody::Own(row) => Some(row.topic.into_owned()),

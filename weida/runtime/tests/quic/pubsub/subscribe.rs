@@ -42,7 +42,7 @@ async fn subscribe_gets_no_response_whatever_the_outcome() {
     let declining = fixture.listener.publisher("/declining").unwrap();
     let declining = declining.with_admission(|_| Admission::DeclineCopies);
     let _puller = fixture.listener.puller("/puller").unwrap();
-    for path in ["/recorded", "/declining", "/puller", "/nobody"] {
+    for path in ["/recorded", "/declining", "/puller", "/absent"] {
         let raw = RawPeer::dial(fixture.addr()).await;
         raw.subscribe(path, "a").await;
         raw.assert_idle().await;

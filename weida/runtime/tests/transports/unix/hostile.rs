@@ -80,7 +80,7 @@ async fn fin_inside_the_header_discards_the_stream() {
 async fn undecodable_header_closes_the_group() {
     let server = Server::start(Limits::default());
     let endpoint = |kind: u8, fields: u8, more: &[u8]| {
-        let parts = [&[0xA0 | fields, 0x00][..], &cbor_text("/nobody"), more];
+        let parts = [&[0xA0 | fields, 0x00][..], &cbor_text("/absent"), more];
         frame_with_header(kind, &parts.concat())
     };
     let good = [
@@ -409,12 +409,12 @@ async fn assert_ignored(frames: &[Vec<u8>]) {
 
 #[tokio::test]
 async fn credit_without_a_queue_is_ignored() {
-    assert_ignored(&["/md", "/jobs", "/nobody"].map(|path| credit(path, ""))).await;
+    assert_ignored(&["/md", "/jobs", "/absent"].map(|path| credit(path, ""))).await;
 }
 
 #[tokio::test]
 async fn unknown_unsubscribe_is_ignored() {
-    let unknown = [("/md", "b"), ("/nobody", "a"), ("/jobs", ""), ("/md", "")];
+    let unknown = [("/md", "b"), ("/absent", "a"), ("/jobs", ""), ("/md", "")];
     assert_ignored(&unknown.map(|(path, filter)| subscription(4, path, filter))).await;
 }
 

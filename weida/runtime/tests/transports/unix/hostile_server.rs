@@ -235,7 +235,7 @@ async fn ignored_frames_keep_the_group_open() {
         subscription(4, "/md", "a"),
         [&subscribe[..], &[0xFF; 4096]].concat(),
         subscribe,
-        frame_with_header(1, &[&[0xA1, 0x00][..], &cbor_text("/nobody")].concat()),
+        frame_with_header(1, &[&[0xA1, 0x00][..], &cbor_text("/absent")].concat()),
     ] {
         let mut parked = server.accept_kind(3).await;
         parked.write_all(&chunk_with_fin(&ignored)).await.unwrap();
