@@ -321,7 +321,7 @@ mod tests {
         for (text, expected) in [("one\n", "one"), ("two\r\n", "two"), (" three", " three")] {
             std::fs::write(&path, text).unwrap();
             set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
-            assert!(broker.password().unwrap_err().is_broken);
+            assert!(broker.password().unwrap_err().needs_operator);
             set_permissions(&path, Permissions::from_mode(0o600)).unwrap();
             assert_eq!(broker.password().unwrap().unwrap().expose(), expected);
         }

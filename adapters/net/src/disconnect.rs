@@ -86,7 +86,7 @@ pub struct Disconnect {
     /// The error text of the broker or the operating system.
     pub detail: Option<String>,
     /// Whether the error persists until an operator changes something.
-    pub is_broken: bool,
+    pub needs_operator: bool,
     /// Whether the connection transferred messages. If it also lasted a second, the next attempt
     /// starts without the backoff delay.
     pub made_progress: bool,
@@ -117,7 +117,7 @@ impl Disconnect {
             kind,
             reason,
             detail: None,
-            is_broken: false,
+            needs_operator: false,
             made_progress: false,
             is_route_only: false,
             retry: match kind {
@@ -148,10 +148,10 @@ impl Disconnect {
         self
     }
 
-    /// Sets [`is_broken`](Self::is_broken).
+    /// Sets [`needs_operator`](Self::needs_operator).
     #[must_use]
     pub const fn broken(mut self) -> Self {
-        self.is_broken = true;
+        self.needs_operator = true;
         self
     }
 
@@ -166,7 +166,7 @@ impl Disconnect {
     #[must_use]
     pub fn route_state(&self, target: impl fmt::Display) -> ConnectionState {
         let reason = Reason::from(format!("{self} ({target})"));
-        match self.is_broken {
+        match self.needs_operator {
             true => ConnectionState::Failed(reason),
             false => ConnectionState::Reconnecting(reason),
         }

@@ -185,7 +185,7 @@ fn report<C: Connector>(
     disconnect: &Disconnect,
 ) {
     if !disconnect.is_route_only {
-        let state = match disconnect.is_broken {
+        let state = match disconnect.needs_operator {
             true => BrokerState::Broken,
             false => BrokerState::Connecting,
         };

@@ -1,5 +1,5 @@
 //! Runs the fault tests on every recipe of `docs/cookbook.md` that has a route, with only its
-//! addresses and TLS changed.
+//! addresses, logins and TLS changed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,8 +14,8 @@ use weida_zmq::{Security, curve_keypair, z85};
 use crate::consumer::{Consumer, jetstream};
 use crate::deployment::Deployment;
 use crate::driver;
-use crate::flow::Flow;
 use crate::flow::Guarantee::{AtLeastOnce, AtMostOnce};
+use crate::flow::MessageSeries;
 use crate::gateway::Gateway;
 use crate::harness::{report, run_command};
 use crate::producer::{LOGIN, Producer};
@@ -92,8 +92,8 @@ impl Recipe {
                         _ => panic!("no broker for {scheme}"),
                     };
                     self.addresses.insert(name.to_owned(), address);
-                    let link = self.deployment.tcp_link(name, address).await;
-                    format!("url = '{protocol}://{link}'")
+                    let proxy = self.deployment.tcp_proxy(name, address).await;
+                    format!("url = '{protocol}://{proxy}'")
                 }
                 "principals" if value.starts_with("peer:sha256:") => {
                     format!(
@@ -115,7 +115,7 @@ impl Recipe {
     async fn remote_url(&mut self) -> String {
         if let Some(hub) = self.deployment.gateways.get(1) {
             let (key, address) = (hub.fingerprint.clone(), self.addresses["weida"]);
-            return self.deployment.weida_link("hub", &key, address).await;
+            return self.deployment.weida_proxy("hub", &key, address).await;
         }
         let (url, address, tls) = self.deployment.weida_peer("peer").await;
         self.peer = Some((address, tls));
@@ -139,7 +139,7 @@ impl Recipe {
             )
         };
         let reading = |broker: &str| Producer::Mqtt(address_of(broker), "plant/7/temp".to_owned());
-        let flow = |guarantee| Flow::new("flow", guarantee);
+        let flow = |guarantee| MessageSeries::new("flow", guarantee);
         let (flow, producer, consumer) = match number {
             1 => (
                 flow(AtMostOnce).unordered(),
@@ -220,7 +220,7 @@ impl Recipe {
             }
             14 => {
                 deployment.spawn_producer(
-                    Flow::new("script", AtMostOnce),
+                    MessageSeries::new("script", AtMostOnce),
                     Producer::Zmq(address_of("script"), "script.temp"),
                 );
                 deployment.spawn_broker_consumer(

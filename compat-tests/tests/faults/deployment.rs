@@ -16,7 +16,7 @@ use weida_testkit::{TcpRelay, UdpRelay, free_address};
 use crate::TestResult;
 use crate::broker::{Broker, Mosquitto};
 use crate::consumer::Consumer;
-use crate::flow::{Flow, Flows};
+use crate::flow::{Flows, MessageSeries};
 use crate::gateway::Gateway;
 use crate::producer::Producer;
 
@@ -99,8 +99,8 @@ impl Deployment {
         address
     }
 
-    /// Returns an address that leads to `upstream` through a new link.
-    pub(crate) async fn tcp_link(&mut self, name: &str, upstream: SocketAddr) -> SocketAddr {
+    /// Returns an address that leads to `upstream` through a new fault-injecting proxy.
+    pub(crate) async fn tcp_proxy(&mut self, name: &str, upstream: SocketAddr) -> SocketAddr {
         let relay = TcpRelay::start(upstream, 0).await.unwrap();
         relay.faults(|faults| faults.delay = LATENCY);
         let address = relay.addr();
@@ -108,8 +108,8 @@ impl Deployment {
         address
     }
 
-    /// Returns a weida URL without a path that leads to `upstream` through a new link.
-    pub(crate) async fn weida_link(
+    /// Returns a weida URL without a path that leads to `upstream` through a new fault-injecting proxy.
+    pub(crate) async fn weida_proxy(
         &mut self,
         name: &str,
         key: &str,
@@ -126,12 +126,12 @@ impl Deployment {
     pub(crate) async fn weida_peer(&mut self, name: &str) -> (String, SocketAddr, ServerTls) {
         let (identity, address) = (Identity::generate().unwrap(), free_address());
         let key = identity.fingerprint().unwrap().to_string();
-        let url = self.weida_link(name, &key, address).await;
+        let url = self.weida_proxy(name, &key, address).await;
         (url, address, ServerTls::new(identity))
     }
 
     /// Runs `producer` for `flow`, and restarts it after errors.
-    pub(crate) fn spawn_producer(&mut self, flow: Flow, producer: Producer) {
+    pub(crate) fn spawn_producer(&mut self, flow: MessageSeries, producer: Producer) {
         let (flow, flows) = (Arc::new(flow), self.flows.clone());
         flows.insert(Arc::clone(&flow));
         let mut restarts = self.restarts.subscribe();

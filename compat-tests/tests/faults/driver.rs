@@ -12,7 +12,7 @@ use weida_testkit::{Signal, eventually};
 
 use crate::TestResult;
 use crate::deployment::{Deployment, Link};
-use crate::flow::{Flow, parse, summarize};
+use crate::flow::{MessageSeries, parse, summarize};
 use crate::harness::is_long;
 use crate::pairs::EditableRoutes;
 
@@ -330,7 +330,7 @@ impl Driver {
 
     /// Waits until each flow that depends on nothing in `unavailable` has delivered a new message.
     async fn expect_progress(&self, unavailable: &[String]) -> TestResult {
-        let is_removed = |flow: &Flow| {
+        let is_removed = |flow: &MessageSeries| {
             let routes = self.routes.as_ref();
             routes.is_some_and(|routes| routes.is_removed(&flow.name))
         };

@@ -15,7 +15,7 @@ pub(crate) enum Guarantee {
 
 /// Numbered messages from one producer on one topic. A payload is `FLOW NUMBER`.
 #[derive(Debug)]
-pub(crate) struct Flow {
+pub(crate) struct MessageSeries {
     pub(crate) name: String,
     pub(crate) guarantee: Guarantee,
     pub(crate) ordered: bool,
@@ -36,7 +36,7 @@ pub(crate) struct FlowRecord {
     pub(crate) producer_error: Option<String>,
 }
 
-impl Flow {
+impl MessageSeries {
     pub(crate) fn new(name: &str, guarantee: Guarantee) -> Self {
         Self {
             name: name.to_owned(),
@@ -128,7 +128,7 @@ pub(crate) fn parse(payload: &[u8]) -> Option<(&str, u64)> {
 /// The flows of a deployment, shared with its consumers.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Flows {
-    by_name: Arc<Mutex<BTreeMap<String, Arc<Flow>>>>,
+    by_name: Arc<Mutex<BTreeMap<String, Arc<MessageSeries>>>>,
     /// The destination that this handle records arrivals for.
     destination: String,
     /// Payloads that arrived at a destination that they were not sent to.
@@ -136,7 +136,7 @@ pub(crate) struct Flows {
 }
 
 impl Flows {
-    pub(crate) fn insert(&self, flow: Arc<Flow>) {
+    pub(crate) fn insert(&self, flow: Arc<MessageSeries>) {
         self.by_name.lock().unwrap().insert(flow.name.clone(), flow);
     }
 
@@ -148,7 +148,7 @@ impl Flows {
         }
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Flow>> {
+    pub(crate) fn all(&self) -> Vec<Arc<MessageSeries>> {
         self.by_name.lock().unwrap().values().cloned().collect()
     }
 
@@ -159,7 +159,8 @@ impl Flows {
     /// Records that a consumer received `payload`. Call it before acknowledging the message.
     pub(crate) fn record_arrival(&self, payload: &[u8]) {
         let flows = self.by_name.lock().unwrap();
-        let is_expected = |flow: &Flow| flow.path.last().is_none_or(|to| *to == self.destination);
+        let is_expected =
+            |flow: &MessageSeries| flow.path.last().is_none_or(|to| *to == self.destination);
         match parse(payload).and_then(|(name, number)| Some((flows.get(name)?, number))) {
             Some((flow, number)) if is_expected(flow) => {
                 let mut record = flow.record();
@@ -176,7 +177,7 @@ impl Flows {
 
 #[test]
 fn checker_finds_losses_reordering_and_duplicates() {
-    let flow = Flow::new("flow", Guarantee::AtLeastOnce);
+    let flow = MessageSeries::new("flow", Guarantee::AtLeastOnce);
     flow.record().arrivals = vec![0, 1, 0, 4];
     assert_eq!(flow.missing(5, &[2], true), [3]);
     assert!(flow.violations(true).is_empty());

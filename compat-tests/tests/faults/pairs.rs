@@ -15,7 +15,7 @@ use crate::broker::Broker;
 use crate::consumer::{Consumer, jetstream};
 use crate::deployment::Deployment;
 use crate::driver;
-use crate::flow::{Flow, Guarantee};
+use crate::flow::{Guarantee, MessageSeries};
 use crate::gateway::Gateway;
 use crate::harness::{is_long, report};
 use crate::producer::Producer;
@@ -172,7 +172,7 @@ impl Route {
         AT_MOST_ONCE.contains(&self.source) || AT_MOST_ONCE.contains(&self.destination)
     }
 
-    fn flow(&self) -> Flow {
+    fn flow(&self) -> MessageSeries {
         let guarantee = match (self.source, self.destination) {
             _ if self.is_at_most_once() => Guarantee::AtMostOnce,
             // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
@@ -180,7 +180,7 @@ impl Route {
             ("listener" | "mosquitto", "clean") => Guarantee::WhileSubscribed,
             _ => Guarantee::AtLeastOnce,
         };
-        let mut flow = Flow::new(&self.name, guarantee);
+        let mut flow = MessageSeries::new(&self.name, guarantee);
         flow.ordered = self.destination != "peer";
         let source = match self.source {
             "mosquitto" => "mosquitto-in",
@@ -267,16 +267,16 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     let gateway = Gateway::new(deployment.dir.path(), "gateway");
     let hub = Gateway::new(deployment.dir.path(), "hub");
     let hub_url = deployment
-        .weida_link("hub", &hub.fingerprint, hub_weida)
+        .weida_proxy("hub", &hub.fingerprint, hub_weida)
         .await;
     let (peer_url, peer, peer_tls) = deployment.weida_peer("peer").await;
-    let to_mosquitto_in = deployment.tcp_link("mosquitto-in", mosquitto_in).await;
-    let to_mosquitto = deployment.tcp_link("mosquitto", mosquitto).await;
-    let to_nats = deployment.tcp_link("nats", nats).await;
-    let to_rabbit = deployment.tcp_link("rabbit", rabbit).await;
-    let to_rabbit10 = deployment.tcp_link("rabbit10", rabbit).await;
-    let to_zmq = deployment.tcp_link("zmq", zmq).await;
-    let to_subject = deployment.tcp_link("subject", nats).await;
+    let to_mosquitto_in = deployment.tcp_proxy("mosquitto-in", mosquitto_in).await;
+    let to_mosquitto = deployment.tcp_proxy("mosquitto", mosquitto).await;
+    let to_nats = deployment.tcp_proxy("nats", nats).await;
+    let to_rabbit = deployment.tcp_proxy("rabbit", rabbit).await;
+    let to_rabbit10 = deployment.tcp_proxy("rabbit10", rabbit).await;
+    let to_zmq = deployment.tcp_proxy("zmq", zmq).await;
+    let to_subject = deployment.tcp_proxy("subject", nats).await;
 
     hub.configure(&format!(
         "listener = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]

@@ -22,7 +22,7 @@ use weida::{
 };
 
 use crate::TestResult;
-use crate::flow::{Flow, Flows};
+use crate::flow::{Flows, MessageSeries};
 use crate::harness::TIMEOUT;
 
 /// Messages that a producer sends before it waits for their acknowledgements.
@@ -67,7 +67,7 @@ impl Producer {
     }
 
     /// Connects and sends until the connection fails.
-    pub(crate) async fn run(&self, flow: &Flow, flows: &Flows) -> TestResult {
+    pub(crate) async fn run(&self, flow: &MessageSeries, flows: &Flows) -> TestResult {
         match self {
             Self::Mqtt(broker, topic) => mqtt(*broker, topic, flow).await,
             Self::Stream(server, subject) => stream(*server, subject, flow).await,
@@ -125,7 +125,7 @@ impl Producer {
     }
 }
 
-async fn next_burst(flow: &Flow) -> Vec<String> {
+async fn next_burst(flow: &MessageSeries) -> Vec<String> {
     let is_lagging = {
         let record = flow.record();
         record.acknowledged > record.highest_arrival.unwrap_or(0) + MAX_LAG
@@ -143,7 +143,7 @@ pub(crate) fn mqtt_options(client_id: &str, broker: SocketAddr) -> MqttOptions {
     options
 }
 
-async fn mqtt(broker: SocketAddr, topic: &str, flow: &Flow) -> TestResult {
+async fn mqtt(broker: SocketAddr, topic: &str, flow: &MessageSeries) -> TestResult {
     let options = mqtt_options(&flow.name, broker);
     let (client, mut events) = AsyncClient::new(options, BURST as usize);
     loop {
@@ -182,7 +182,7 @@ pub(crate) async fn nats_client(
     Ok((options.connect(server.to_string()).await?, lost))
 }
 
-async fn stream(server: SocketAddr, subject: &str, flow: &Flow) -> TestResult {
+async fn stream(server: SocketAddr, subject: &str, flow: &MessageSeries) -> TestResult {
     let (client, lost) = nats_client(server).await?;
     loop {
         for payload in next_burst(flow).await {
@@ -217,7 +217,7 @@ pub(crate) async fn with_channel<F: Future<Output = TestResult>>(
     }
 }
 
-async fn queue(channel: Channel, name: &str, flow: &Flow) -> TestResult {
+async fn queue(channel: Channel, name: &str, flow: &MessageSeries) -> TestResult {
     channel
         .confirm_select(ConfirmSelectOptions::default())
         .await?;
@@ -254,7 +254,12 @@ pub(crate) async fn amqp10_connection(
     Ok(Box::pin(builder.sasl_profile(profile).open_with_stream(stream)).await?)
 }
 
-async fn link(listener: SocketAddr, address: &str, login: bool, flow: &Flow) -> TestResult {
+async fn link(
+    listener: SocketAddr,
+    address: &str,
+    login: bool,
+    flow: &MessageSeries,
+) -> TestResult {
     let mut connection = amqp10_connection(listener, login).await?;
     let mut session = Session::begin(&mut connection).await?;
     let mut sender = Box::pin(Sender::attach(&mut session, "sender", address)).await?;
@@ -288,7 +293,7 @@ pub(crate) fn weida_client() -> TestResult<(Runtime, ClientTls)> {
     Ok((Runtime::new(RuntimeConfig::default())?, tls))
 }
 
-async fn push(url: &str, flow: &Flow) -> TestResult {
+async fn push(url: &str, flow: &MessageSeries) -> TestResult {
     let (runtime, tls) = weida_client()?;
     let pusher = runtime.pusher(tls);
     pusher.connect(url).await?;
@@ -312,7 +317,7 @@ async fn push(url: &str, flow: &Flow) -> TestResult {
     }
 }
 
-async fn request(url: &str, flow: &Flow, flows: &Flows) -> TestResult {
+async fn request(url: &str, flow: &MessageSeries, flows: &Flows) -> TestResult {
     let (runtime, tls) = weida_client()?;
     let requester = runtime.requester(tls);
     requester.connect(url).await?;

@@ -1,7 +1,7 @@
 //! Tests of connection admission: ALPN, connection and handshake limits, certificate chains and
 //! session tickets.
 //!
-//! Most tests take a `Subject`, which selects the runtime under test: this workspace's or alpha.11.
+//! Most tests take an `Implementation`: the runtime of this workspace or alpha.11.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,9 +17,9 @@ use rustls_pki_types::ServerName;
 use tokio::task::JoinSet;
 use weida_core::codes;
 
+use crate::implementation::{self, Implementation, TestServer, Tuning};
 use crate::raw::{DialOptions, Key, Raw, RawServer, data, with_step_timeout};
 use crate::relay::Relay;
-use crate::subject::{self, Subject, TestServer, Tuning};
 use crate::test_both_runtimes;
 
 test_both_runtimes! {
@@ -42,8 +42,8 @@ const CONNECTION_REFUSED: u64 = 0x02;
 /// The TLS alert `no_application_protocol` as a QUIC error code.
 const NO_APPLICATION_PROTOCOL: u64 = 0x178;
 
-async fn serve(subject: Subject, tuning: &Tuning) -> TestServer {
-    subject::serve(subject, tuning).await
+async fn serve(implementation: Implementation, tuning: &Tuning) -> TestServer {
+    implementation::serve(implementation, tuning).await
 }
 
 /// Returns the transport error code with which a connection was refused.
@@ -75,8 +75,8 @@ async fn dial_until_accepted(server: SocketAddr) -> Raw {
     .await
 }
 
-async fn server_rejects_another_alpn(subject: Subject) {
-    let server = serve(subject, &Tuning::default()).await;
+async fn server_rejects_another_alpn(implementation: Implementation) {
+    let server = serve(implementation, &Tuning::default()).await;
     for alpn in [&b"weida/1"[..], b"weida-raft/0", b"h3", b"weida/00"] {
         let dial = DialOptions {
             alpn,
@@ -90,10 +90,11 @@ async fn server_rejects_another_alpn(subject: Subject) {
     assert_request_succeeds(&Raw::dial(server.addr).await).await;
 }
 
-async fn client_rejects_another_alpn(subject: Subject) {
+async fn client_rejects_another_alpn(implementation: Implementation) {
     for alpn in [&b"weida/1"[..], b"weida-raft/0"] {
         let server = RawServer::bind_with(alpn, |_| {});
-        let result = subject::subscribe(subject, &Tuning::default(), server.url("/md"));
+        let result =
+            implementation::subscribe(implementation, &Tuning::default(), server.url("/md"));
         assert!(server.accept().await.is_err());
         assert_eq!(
             with_step_timeout(result.connected).await.unwrap(),
@@ -102,12 +103,12 @@ async fn client_rejects_another_alpn(subject: Subject) {
     }
 }
 
-async fn connections_above_the_limit_are_refused(subject: Subject) {
+async fn connections_above_the_limit_are_refused(implementation: Implementation) {
     let tuning = Tuning {
         max_connections: 2,
         ..Tuning::default()
     };
-    let server = serve(subject, &tuning).await;
+    let server = serve(implementation, &tuning).await;
     let first = Raw::dial(server.addr).await;
     let second = Raw::dial(server.addr).await;
     for _ in 0..3 {
@@ -131,13 +132,13 @@ fn options_with_key(key: &Key) -> DialOptions {
     }
 }
 
-async fn connections_above_the_per_key_limit_are_closed(subject: Subject) {
+async fn connections_above_the_per_key_limit_are_closed(implementation: Implementation) {
     let tuning = Tuning {
         max_connections_per_peer: 3,
         any_key: true,
         ..Tuning::default()
     };
-    let server = serve(subject, &tuning).await;
+    let server = serve(implementation, &tuning).await;
     let (greedy, modest) = (Key::generate(), Key::generate());
     let mut connections = Vec::new();
     for _ in 0..3 {
@@ -181,7 +182,7 @@ async fn default_per_key_limit_is_64() {
         any_key: true,
         ..Tuning::default()
     };
-    let server = serve(Subject::Ours, &tuning).await;
+    let server = serve(Implementation::Ours, &tuning).await;
     let key = Key::generate();
     let from = crate::raw::socket();
     let dial = || DialOptions {
@@ -206,12 +207,12 @@ async fn default_per_key_limit_is_64() {
     assert_request_succeeds(&connections[63]).await;
 }
 
-async fn per_key_limit_does_not_apply_to_anonymous_clients(subject: Subject) {
+async fn per_key_limit_does_not_apply_to_anonymous_clients(implementation: Implementation) {
     let tuning = Tuning {
         max_connections_per_peer: 1,
         ..Tuning::default()
     };
-    let server = serve(subject, &tuning).await;
+    let server = serve(implementation, &tuning).await;
     let mut connections = Vec::new();
     for _ in 0..4 {
         connections.push(Raw::dial(server.addr).await);
@@ -221,14 +222,14 @@ async fn per_key_limit_does_not_apply_to_anonymous_clients(subject: Subject) {
     }
 }
 
-async fn handshakes_above_the_limit_are_refused(subject: Subject) {
+async fn handshakes_above_the_limit_are_refused(implementation: Implementation) {
     let tuning = Tuning {
         max_handshakes: 3,
         retry_above_handshakes: usize::MAX,
         idle_timeout: Duration::from_secs(2),
         ..Tuning::default()
     };
-    let server = serve(subject, &tuning).await;
+    let server = serve(implementation, &tuning).await;
     let relay = Relay::start(server.addr).await;
     let mut stalled = relay.stall_handshakes(2).await;
     // A completed handshake no longer counts against the limit.
@@ -245,12 +246,12 @@ async fn handshakes_above_the_limit_are_refused(subject: Subject) {
     assert_request_succeeds(&after).await;
 }
 
-async fn handshakes_above_the_threshold_get_a_retry(subject: Subject) {
+async fn handshakes_above_the_threshold_get_a_retry(implementation: Implementation) {
     let tuning = Tuning {
         retry_above_handshakes: 2,
         ..Tuning::default()
     };
-    let server = serve(subject, &tuning).await;
+    let server = serve(implementation, &tuning).await;
     let relay = Relay::start(server.addr).await;
     let _stalled = relay.stall_handshakes(2).await;
     assert_eq!(relay.retries(), 0);
@@ -262,9 +263,9 @@ async fn handshakes_above_the_threshold_get_a_retry(subject: Subject) {
 
 /// With default limits, stalled handshakes after the 64th get a stateless Retry. New and existing
 /// clients are still served.
-async fn handshake_flood_does_not_block_clients(subject: Subject) {
+async fn handshake_flood_does_not_block_clients(implementation: Implementation) {
     const FLOOD: usize = 300;
-    let server = serve(subject, &Tuning::default()).await;
+    let server = serve(implementation, &Tuning::default()).await;
     let existing = Raw::dial(server.addr).await;
     let relay = Relay::start(server.addr).await;
     let _stalled = relay.stall_handshakes(FLOOD).await;
@@ -276,12 +277,12 @@ async fn handshake_flood_does_not_block_clients(subject: Subject) {
     assert_request_succeeds(&existing).await;
 }
 
-async fn connection_flood_is_limited_to_max_connections(subject: Subject) {
+async fn connection_flood_is_limited_to_max_connections(implementation: Implementation) {
     let tuning = Tuning {
         max_connections: 8,
         ..Tuning::default()
     };
-    let server = serve(subject, &tuning).await;
+    let server = serve(implementation, &tuning).await;
     let existing = Raw::dial(server.addr).await;
     let mut dials = JoinSet::new();
     for _ in 0..48 {
@@ -299,12 +300,12 @@ async fn connection_flood_is_limited_to_max_connections(subject: Subject) {
     assert_request_succeeds(&dial_until_accepted(server.addr).await.with_hello().await).await;
 }
 
-async fn oversized_client_chain_is_rejected(subject: Subject) {
+async fn oversized_client_chain_is_rejected(implementation: Implementation) {
     let tuning = Tuning {
         any_key: true,
         ..Tuning::default()
     };
-    let server = serve(subject, &tuning).await;
+    let server = serve(implementation, &tuning).await;
     let key = Key::generate();
     let longest = key.clone().with_extra_certs(7);
     let raw = options_with_key(&longest).dial(server.addr).await.unwrap();
@@ -364,7 +365,7 @@ impl ClientSessionStore for TicketCounter {
     }
 }
 
-async fn server_issues_no_session_tickets(subject: Subject) {
+async fn server_issues_no_session_tickets(implementation: Implementation) {
     let tls_with_store = |tickets: &Arc<TicketCounter>| {
         let mut tls = DialOptions::default().tls();
         tls.resumption = Resumption::store(Arc::clone(tickets) as Arc<dyn ClientSessionStore>);
@@ -381,7 +382,7 @@ async fn server_issues_no_session_tickets(subject: Subject) {
     crate::raw::eventually(|| tickets.received.load(Ordering::Relaxed) > 0).await;
 
     let tickets = Arc::<TicketCounter>::default();
-    let server = serve(subject, &Tuning::default()).await;
+    let server = serve(implementation, &Tuning::default()).await;
     let result = DialOptions::default()
         .dial_tls(tls_with_store(&tickets), server.addr)
         .await;
@@ -421,7 +422,7 @@ impl StoresServerSessions for SessionCounter {
     }
 }
 
-async fn client_does_not_resume_sessions(subject: Subject) {
+async fn client_does_not_resume_sessions(implementation: Implementation) {
     let sessions = Arc::<SessionCounter>::default();
     let server = RawServer::bind_with(b"weida/0", |tls| {
         tls.session_storage = Arc::clone(&sessions) as Arc<dyn StoresServerSessions>;
@@ -439,7 +440,7 @@ async fn client_does_not_resume_sessions(subject: Subject) {
     assert!(sessions.lookups.swap(0, Ordering::Relaxed) > 0);
 
     // The runtime under test connects three times.
-    let mut result = subject::redial(subject, server.url("/md"));
+    let mut result = implementation::redial(implementation, server.url("/md"));
     for _ in 0..3 {
         let accepted = server.accept().await.unwrap();
         accepted.exchange_hello().await;

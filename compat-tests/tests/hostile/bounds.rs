@@ -13,12 +13,12 @@ use weida::{Identity, Runtime, RuntimeConfig};
 use weida_core::codes;
 
 use crate::fixture::{Case, Fixture};
+use crate::implementation::Tuning;
 use crate::memory::{peak_during, settled_allocations};
 use crate::raw::{
     DialOptions, HELLO, Raw, assert_stopped, data, eventually, frame, is_unstopped, loopback,
     socket, subscription,
 };
-use crate::subject::Tuning;
 use crate::test_both_runtimes_and_roles;
 
 test_both_runtimes_and_roles! {
@@ -136,7 +136,12 @@ async fn send_invalid_streams(fixture: &mut Fixture, streams: usize) {
     let complete = data(fixture.path());
     for index in 0..streams {
         match index % 5 {
-            0 => fixture.raw.write_stream(&complete[..3 + index % 5]).await,
+            0 => {
+                fixture
+                    .raw
+                    .write_stream(&complete[..3 + index / 5 % 5])
+                    .await
+            }
             1 => {
                 fixture
                     .raw
@@ -191,7 +196,11 @@ async fn random_bytes_affect_only_their_sender() {
     if !weida_testkit::in_own_process() {
         return;
     }
-    let server = crate::subject::serve(crate::subject::Subject::Ours, &Tuning::default()).await;
+    let server = crate::implementation::serve(
+        crate::implementation::Implementation::Ours,
+        &Tuning::default(),
+    )
+    .await;
     let other_peer = Raw::dial(server.addr).await;
     // Reuse one socket, so that any growth is the runtime's.
     let socket = socket();

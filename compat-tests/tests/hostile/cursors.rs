@@ -12,9 +12,9 @@ use weida_core::codes;
 use weida_protocol::{DataHeader, Decoded, decode_head};
 
 use crate::fixture::{Case, Role};
+use crate::implementation::Implementation;
 use crate::memory::{allocated, peak_during};
 use crate::raw::{Raw, RawServer, assert_stopped, data, frame, with_step_timeout};
-use crate::subject::Subject;
 use crate::{test_both_runtimes_and_roles, test_our_runtime};
 
 test_both_runtimes_and_roles! {
@@ -162,9 +162,9 @@ impl Fixture {
         let (updates_tx, updates) = mpsc::channel(4096);
         let (raw, addr, more, guard): (_, _, _, Box<dyn Any + Send>) = match case.role {
             Role::Server => {
-                let (addr, guard) = match case.subject {
-                    Subject::Ours => ours::serve(updates_tx).await,
-                    Subject::Published => published::serve(updates_tx).await,
+                let (addr, guard) = match case.implementation {
+                    Implementation::Ours => ours::serve(updates_tx).await,
+                    Implementation::Published => published::serve(updates_tx).await,
                 };
                 (Raw::dial(addr).await, Some(addr), None, guard)
             }
@@ -172,9 +172,9 @@ impl Fixture {
                 let server = RawServer::bind();
                 let url = server.url("/jobs");
                 let (more, more_rx) = mpsc::channel(1);
-                let (connected, guard): (oneshot::Receiver<()>, _) = match case.subject {
-                    Subject::Ours => ours::push(url, updates_tx, more_rx),
-                    Subject::Published => published::push(url, updates_tx, more_rx),
+                let (connected, guard): (oneshot::Receiver<()>, _) = match case.implementation {
+                    Implementation::Ours => ours::push(url, updates_tx, more_rx),
+                    Implementation::Published => published::push(url, updates_tx, more_rx),
                 };
                 let raw = server.accept().await.unwrap().with_hello().await;
                 with_step_timeout(connected).await.unwrap();

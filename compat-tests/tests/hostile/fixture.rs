@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 
 use tokio::sync::{mpsc, oneshot};
 
-use crate::raw::{DialOptions, HELLO, Raw, RawServer, data, with_step_timeout};
-use crate::subject::{
-    self, ErrorVariant, ReceiveResult, RequestCommand, Subject, TestRequester, Tuning,
+use crate::implementation::{
+    self, ErrorVariant, Implementation, ReceiveResult, RequestCommand, TestRequester, Tuning,
 };
+use crate::raw::{DialOptions, HELLO, Raw, RawServer, data, with_step_timeout};
 
 /// The role of the runtime under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub(crate) enum Role {
 /// The runtime under test and its role.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Case {
-    pub(crate) subject: Subject,
+    pub(crate) implementation: Implementation,
     pub(crate) role: Role,
 }
 
@@ -47,7 +47,7 @@ impl Fixture {
     pub(crate) async fn without_hello(case: Case, tuning: &Tuning) -> Self {
         match case.role {
             Role::Server => {
-                let server = subject::serve(case.subject, tuning).await;
+                let server = implementation::serve(case.implementation, tuning).await;
                 Self {
                     case,
                     raw: DialOptions::default().dial(server.addr).await.unwrap(),
@@ -59,7 +59,8 @@ impl Fixture {
             }
             Role::Client => {
                 let server = RawServer::bind();
-                let subscriber = subject::subscribe(case.subject, tuning, server.url("/md"));
+                let subscriber =
+                    implementation::subscribe(case.implementation, tuning, server.url("/md"));
                 Self {
                     case,
                     raw: server.accept().await.unwrap(),
@@ -134,9 +135,9 @@ impl Fixture {
     ///
     /// alpha.11 always reports `ConnectionLost`.
     pub(crate) async fn assert_connect_failed(&mut self, variant: &str) {
-        let variant = match self.case.subject {
-            Subject::Ours => variant,
-            Subject::Published => "ConnectionLost",
+        let variant = match self.case.implementation {
+            Implementation::Ours => variant,
+            Implementation::Published => "ConnectionLost",
         };
         if let Some(outcome) = self.connect_result().await {
             assert_eq!(outcome, Err(variant.into()));
@@ -202,13 +203,13 @@ pub(crate) struct ReplyFixture {
 pub(crate) type PendingReply = oneshot::Receiver<Result<Vec<u8>, ErrorVariant>>;
 
 impl ReplyFixture {
-    pub(crate) async fn new(subject: Subject) -> Self {
+    pub(crate) async fn new(implementation: Implementation) -> Self {
         let server = RawServer::bind();
         let TestRequester {
             connected,
             commands,
             guard,
-        } = subject::request(subject, &Tuning::default(), server.url("/echo"));
+        } = implementation::request(implementation, &Tuning::default(), server.url("/echo"));
         let raw = server.accept().await.unwrap();
         raw.exchange_hello().await;
         assert_eq!(with_step_timeout(connected).await.unwrap(), Ok(()));

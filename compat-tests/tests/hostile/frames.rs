@@ -4,8 +4,8 @@ use weida_core::codes;
 use weida_protocol::Hello;
 
 use crate::fixture::{Case, Fixture, Role};
+use crate::implementation::Tuning;
 use crate::raw::{assert_stopped, data, error, frame, subscription, text, with_step_timeout};
-use crate::subject::Tuning;
 use crate::{test_both_runtimes_and_roles, test_our_runtime};
 
 test_both_runtimes_and_roles! {

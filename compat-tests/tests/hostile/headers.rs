@@ -3,8 +3,8 @@
 use weida_core::codes;
 
 use crate::fixture::{Case, Fixture, Role};
+use crate::implementation::Tuning;
 use crate::raw::{data_with, error, frame, subscription, text};
-use crate::subject::Tuning;
 use crate::test_both_runtimes_and_roles;
 
 test_both_runtimes_and_roles! {

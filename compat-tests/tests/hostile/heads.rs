@@ -8,8 +8,8 @@ use std::time::Duration;
 use weida_core::codes;
 
 use crate::fixture::{Case, Fixture};
+use crate::implementation::Tuning;
 use crate::raw::{assert_reset, assert_stopped, data, frame, subscription, with_step_timeout};
-use crate::subject::Tuning;
 use crate::{test_both_runtimes_and_roles, test_our_runtime};
 
 test_both_runtimes_and_roles! {

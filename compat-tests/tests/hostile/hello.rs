@@ -5,8 +5,8 @@ use std::time::Duration;
 use weida_core::codes;
 
 use crate::fixture::{Case, Fixture, Role};
+use crate::implementation::Tuning;
 use crate::raw::{HELLO, assert_stopped, data, frame, subscription};
-use crate::subject::Tuning;
 use crate::{test_both_runtimes_and_roles, test_our_runtime};
 
 test_both_runtimes_and_roles! {

@@ -19,6 +19,7 @@ mod headers;
 mod heads;
 mod hello;
 mod identity;
+mod implementation;
 mod memory;
 mod ordering;
 mod raw;
@@ -28,7 +29,6 @@ mod relay;
 mod replies;
 mod restart;
 mod segments;
-mod subject;
 mod subscribe;
 mod vectors;
 
@@ -82,12 +82,12 @@ macro_rules! test_both_runtimes {
         mod $name {
             #[tokio::test]
             async fn ours() {
-                super::$name(crate::subject::Subject::Ours).await;
+                super::$name(crate::implementation::Implementation::Ours).await;
             }
 
             #[tokio::test]
             async fn published() {
-                super::$name(crate::subject::Subject::Published).await;
+                super::$name(crate::implementation::Implementation::Published).await;
             }
         }
     )*};
@@ -97,21 +97,21 @@ use {test_both_runtimes, test_both_runtimes_and_roles, test_our_runtime};
 
 use fixture::Case;
 use fixture::Role::{Client, Server};
-use subject::Subject::{Ours, Published};
+use implementation::Implementation::{Ours, Published};
 
 const OUR_SERVER: Case = Case {
-    subject: Ours,
+    implementation: Ours,
     role: Server,
 };
 const OUR_CLIENT: Case = Case {
-    subject: Ours,
+    implementation: Ours,
     role: Client,
 };
 const PUBLISHED_SERVER: Case = Case {
-    subject: Published,
+    implementation: Published,
     role: Server,
 };
 const PUBLISHED_CLIENT: Case = Case {
-    subject: Published,
+    implementation: Published,
     role: Client,
 };

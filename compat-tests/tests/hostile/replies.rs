@@ -1,8 +1,8 @@
 //! Tests that a malformed reply fails only its own request.
 
 use crate::fixture::{ReplyFixture, reply_frame};
+use crate::implementation::{Implementation, Tuning};
 use crate::raw::{assert_stopped, data, error, frame, subscription, with_step_timeout};
-use crate::subject::{Subject, Tuning};
 use crate::test_both_runtimes;
 
 test_both_runtimes! {
@@ -14,8 +14,8 @@ test_both_runtimes! {
     request_to_a_publisher_is_unsupported
 }
 
-async fn malformed_reply_fails_only_its_request(subject: Subject) {
-    let fixture = ReplyFixture::new(subject).await;
+async fn malformed_reply_fails_only_its_request(implementation: Implementation) {
+    let fixture = ReplyFixture::new(implementation).await;
     fixture.assert_alive().await;
     for bad in [
         // Another kind.
@@ -44,7 +44,7 @@ async fn malformed_reply_fails_only_its_request(subject: Subject) {
 /// alpha.11 stops the stream with code 0 instead, so only this workspace's runtime is tested.
 #[tokio::test]
 async fn malformed_reply_is_stopped() {
-    let fixture = ReplyFixture::new(Subject::Ours).await;
+    let fixture = ReplyFixture::new(Implementation::Ours).await;
     for bad in [
         frame(1, &[0x80]),
         frame(2, &[0xA0]),
@@ -63,8 +63,8 @@ async fn malformed_reply_is_stopped() {
     fixture.assert_alive().await;
 }
 
-async fn truncated_reply_head_fails_the_request(subject: Subject) {
-    let fixture = ReplyFixture::new(subject).await;
+async fn truncated_reply_head_fails_the_request(implementation: Implementation) {
+    let fixture = ReplyFixture::new(implementation).await;
     let complete = reply_frame();
     for cut in 0..complete.len() {
         let outcome = fixture.reply_with(&complete[..cut]).await;
@@ -74,8 +74,8 @@ async fn truncated_reply_head_fails_the_request(subject: Subject) {
     fixture.assert_alive().await;
 }
 
-async fn unknown_error_code_is_a_transport_error(subject: Subject) {
-    let fixture = ReplyFixture::new(subject).await;
+async fn unknown_error_code_is_a_transport_error(implementation: Implementation) {
+    let fixture = ReplyFixture::new(implementation).await;
     for (code, outcome) in [
         (1, "UnknownEndpoint"),
         (2, "Rejected"),
@@ -92,8 +92,8 @@ async fn unknown_error_code_is_a_transport_error(subject: Subject) {
     fixture.assert_alive().await;
 }
 
-async fn reset_reply_cancels_the_request(subject: Subject) {
-    let fixture = ReplyFixture::new(subject).await;
+async fn reset_reply_cancels_the_request(implementation: Implementation) {
+    let fixture = ReplyFixture::new(implementation).await;
     for bytes in [
         vec![],
         reply_frame(),
@@ -111,8 +111,8 @@ async fn reset_reply_cancels_the_request(subject: Subject) {
 }
 
 /// Bytes after DATA are payload, and bytes after ERROR are ignored.
-async fn reply_stream_carries_exactly_one_frame(subject: Subject) {
-    let fixture = ReplyFixture::new(subject).await;
+async fn reply_stream_carries_exactly_one_frame(implementation: Implementation) {
+    let fixture = ReplyFixture::new(implementation).await;
     let twice = [reply_frame(), error(2)].concat();
     assert_eq!(fixture.reply_with(&twice).await, Ok(error(2)));
     let after = [error(2), reply_frame(), b"late".to_vec()].concat();
@@ -122,8 +122,8 @@ async fn reply_stream_carries_exactly_one_frame(subject: Subject) {
     fixture.assert_alive().await;
 }
 
-async fn request_to_a_publisher_is_unsupported(subject: Subject) {
-    let server = crate::subject::serve(subject, &Tuning::default()).await;
+async fn request_to_a_publisher_is_unsupported(implementation: Implementation) {
+    let server = crate::implementation::serve(implementation, &Tuning::default()).await;
     let raw = crate::raw::Raw::dial(server.addr).await;
     let echo = [data("/echo"), b"ping".to_vec()].concat();
     assert!(raw.request(&echo).await.ends_with(b"ping"));

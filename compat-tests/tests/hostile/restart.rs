@@ -8,8 +8,8 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use weida_core::codes;
 
+use crate::implementation::Implementation;
 use crate::raw::{RawServer, with_step_timeout};
-use crate::subject::Subject;
 use crate::test_both_runtimes;
 
 test_both_runtimes! {
@@ -73,20 +73,20 @@ reconnecting_client!(ours, weida);
 reconnecting_client!(published, weida_published);
 
 fn dial(
-    subject: Subject,
+    implementation: Implementation,
     url: String,
     events_tx: mpsc::Sender<(String, Duration)>,
 ) -> Box<dyn Any + Send> {
-    match subject {
-        Subject::Ours => ours::dial(url, events_tx),
-        Subject::Published => published::dial(url, events_tx),
+    match implementation {
+        Implementation::Ours => ours::dial(url, events_tx),
+        Implementation::Published => published::dial(url, events_tx),
     }
 }
 
-async fn restarting_triggers_one_immediate_reconnect(subject: Subject) {
+async fn restarting_triggers_one_immediate_reconnect(implementation: Implementation) {
     let server = RawServer::bind();
     let (events_tx, mut events_rx) = mpsc::channel(8);
-    let _guard = dial(subject, server.url("/echo"), events_tx);
+    let _guard = dial(implementation, server.url("/echo"), events_tx);
     let close = |code: u64| u32::try_from(code).unwrap().into();
     // Only the first reconnect is immediate, so that a server that keeps restarting is not flooded.
     for is_immediate in [true, false] {
@@ -104,10 +104,10 @@ async fn restarting_triggers_one_immediate_reconnect(subject: Subject) {
     }
 }
 
-async fn shutdown_triggers_no_immediate_reconnect(subject: Subject) {
+async fn shutdown_triggers_no_immediate_reconnect(implementation: Implementation) {
     let server = RawServer::bind();
     let (events_tx, mut events_rx) = mpsc::channel(8);
-    let _guard = dial(subject, server.url("/echo"), events_tx);
+    let _guard = dial(implementation, server.url("/echo"), events_tx);
     let raw = server.accept().await.unwrap().with_hello().await;
     assert_eq!(
         with_step_timeout(events_rx.recv()).await.unwrap().0,

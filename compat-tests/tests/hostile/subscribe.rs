@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use weida::{Admission, Identity, Listener, Runtime, RuntimeConfig};
 
 use crate::fixture::{Case, Fixture};
+use crate::implementation::{self, Implementation, Tuning};
 use crate::raw::{
     DialOptions, HELLO, Raw, assert_reset, assert_stopped, data, eventually, loopback,
     subscription, with_step_timeout,
 };
 use crate::relay::Relay;
-use crate::subject::{self, Subject, Tuning};
 use crate::{test_both_runtimes, test_both_runtimes_and_roles};
 
 test_both_runtimes_and_roles! {
@@ -97,8 +97,8 @@ async fn subscription_outcomes_are_indistinguishable() {
 }
 
 /// An unacknowledged reply keeps the drain in progress.
-async fn draining_runtime_rejects_new_streams(subject: Subject) {
-    let server = subject::serve(subject, &Tuning::default()).await;
+async fn draining_runtime_rejects_new_streams(implementation: Implementation) {
+    let server = implementation::serve(implementation, &Tuning::default()).await;
     let raw = Raw::dial(server.addr).await;
     // Before the drain, a stream is rejected only for its unknown path.
     let (early, _reply) = raw.open_bi(&data("/absent")).await;

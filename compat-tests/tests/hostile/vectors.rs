@@ -4,8 +4,8 @@ use weida_core::codes;
 use weida_protocol::{CreditHeader, CursorHeader, DataHeader, Hello, SubscriptionHeader};
 
 use crate::fixture::{Case, Fixture, ReplyFixture};
+use crate::implementation::{Implementation, Tuning};
 use crate::raw::{Raw, assert_stopped, data, frame};
-use crate::subject::{Subject, Tuning};
 use crate::{test_both_runtimes, test_both_runtimes_and_roles};
 
 test_both_runtimes_and_roles! {
@@ -83,7 +83,7 @@ async fn assert_violation(case: Case, raw: &Raw, vector: &Vector, expected_reaso
     let (code, reason) = raw.wait_for_close().await;
     let id = vector.id;
     assert_eq!(code, codes::PROTOCOL_VIOLATION, "{id}: {reason}");
-    if let (Subject::Ours, Some(expected_reason)) = (case.subject, expected_reason) {
+    if let (Implementation::Ours, Some(expected_reason)) = (case.implementation, expected_reason) {
         assert_eq!(reason, expected_reason, "{id}");
     }
 }
@@ -164,8 +164,8 @@ async fn rejected_vectors_close_the_connection(case: Case) {
     }
 }
 
-async fn rejected_vectors_in_a_reply_fail_only_the_request(subject: Subject) {
-    let fixture = ReplyFixture::new(subject).await;
+async fn rejected_vectors_in_a_reply_fail_only_the_request(implementation: Implementation) {
+    let fixture = ReplyFixture::new(implementation).await;
     for vector in vectors() {
         let kind = match vector.decoder {
             "DATA" => 1,
@@ -233,8 +233,8 @@ async fn accepted_vectors_are_accepted(case: Case) {
     fixture.assert_alive().await;
 }
 
-async fn accepted_vectors_are_accepted_as_replies(subject: Subject) {
-    let fixture = ReplyFixture::new(subject).await;
+async fn accepted_vectors_are_accepted_as_replies(implementation: Implementation) {
+    let fixture = ReplyFixture::new(implementation).await;
     for (_, header) in accepted().filter(|(decoder, _)| *decoder == "DATA") {
         let reply = [frame(1, &header), b"odd".to_vec()].concat();
         assert_eq!(fixture.reply_with(&reply).await, Ok(b"odd".to_vec()));

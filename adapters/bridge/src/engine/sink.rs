@@ -148,7 +148,7 @@ impl Completer {
         self.ends.engine().lock().core.count_attempt(id);
     }
 
-    /// Sets aside deliveries that a stalled consumer holds, so that they do not block other
+    /// Exempts deliveries that a stalled consumer holds, so that they do not block other
     /// messages.
     ///
     /// They stay pending, but no longer count toward the route's limits, and later messages of
@@ -156,10 +156,10 @@ impl Completer {
     /// source. The sink must bound their number and size.
     ///
     /// A reload, and a suspected poison message, still wait for their outcomes.
-    pub fn set_aside(&self, ids: &[DeliveryId]) {
+    pub fn exempt_from_limits(&self, ids: &[DeliveryId]) {
         self.ends.engine().update(|shared, now| {
             for &id in ids {
-                shared.core.set_aside(id, now);
+                shared.core.exempt_from_limits(id, now);
             }
         });
     }

@@ -85,9 +85,9 @@ pub(crate) struct RouteCore {
     ready: Queue,
     keys: Keys,
     in_flight: usize,
-    /// The number and size of the messages in flight that the sink has set aside.
-    set_aside_count: usize,
-    set_aside_bytes: usize,
+    /// The number and size of the messages in flight that are exempt from the limits.
+    exempt_count: usize,
+    exempt_bytes: usize,
     next_serial: u64,
     /// After a reload: the number of messages still in flight at previous sinks, and how long the
     /// new sink waits for them.
@@ -216,8 +216,8 @@ struct Entry {
     source: Option<(SourceId, AckTag)>,
     /// Whether the source will redeliver the message, so that it must not be retried.
     recalled: bool,
-    /// See [`Completer::set_aside`](crate::Completer::set_aside).
-    is_set_aside: bool,
+    /// See [`Completer::exempt_from_limits`](crate::Completer::exempt_from_limits).
+    is_exempt_from_limits: bool,
     /// Whether an earlier delivery attempt failed.
     retried: bool,
     /// Whether the last attempt had an unknown outcome.
@@ -301,8 +301,8 @@ impl RouteCore {
             ready: Queue::default(),
             keys: Keys::default(),
             in_flight: 0,
-            set_aside_count: 0,
-            set_aside_bytes: 0,
+            exempt_count: 0,
+            exempt_bytes: 0,
             next_serial: 0,
             handover: None,
             isolating: false,
@@ -535,7 +535,7 @@ impl RouteCore {
             row: Row::None,
             source,
             recalled: false,
-            is_set_aside: false,
+            is_exempt_from_limits: false,
             retried: false,
             may_have_arrived: false,
             attempts: 0,

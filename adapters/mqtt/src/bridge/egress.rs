@@ -264,7 +264,7 @@ impl Egress {
             }
         }
         if !set_aside_ids.is_empty() {
-            self.sink.set_aside(&set_aside_ids);
+            self.sink.exempt_from_limits(&set_aside_ids);
         }
         if overdue || !self.blocked_keys.is_empty() {
             self.wait_for_demand(version);

@@ -1,9 +1,9 @@
 //! The source side of routes that start at a listener.
 //!
-//! A trie finds the routes of a topic. A connection opens a [`RouteLink`] to a route when it first
-//! publishes to it, and polls only the links that have unfinished messages.
+//! A trie finds the routes of a topic. A connection opens a [`RouteInput`] to a route when it first
+//! publishes to it, and polls only the inputs that have unfinished messages.
 
-mod link;
+mod route_input;
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout_at};
 use weida_bridge::{DropCause, Outcome, RetainPolicy, SourceHandle, Topic};
 
-use self::link::{ClientMessage, RouteLink};
+use self::route_input::{ClientMessage, RouteInput};
 use super::headers;
 use super::names::MQTT;
 use super::replies::{PendingReplies, Requester};
@@ -83,19 +83,19 @@ impl PublishHandlerFactory for IngressRoutes {
         SessionIngress {
             routes: Arc::clone(self),
             client_handle: Arc::clone(client_handle),
-            links: None,
+            inputs: None,
         }
     }
 
     fn reload(self: &Arc<Self>, handler: &mut SessionIngress) {
         handler.routes = Arc::clone(self);
-        let Some(links) = &mut handler.links else {
+        let Some(inputs) = &mut handler.inputs else {
             return;
         };
-        (links.topic, links.first_route) = (None, None);
-        links.idle = FxHashMap::default();
-        for link in &mut links.busy {
-            link.reload(&self.routes);
+        (inputs.topic, inputs.first_route) = (None, None);
+        inputs.idle = FxHashMap::default();
+        for input in &mut inputs.busy {
+            input.reload(&self.routes);
         }
     }
 }
@@ -105,18 +105,18 @@ pub(crate) struct SessionIngress {
     routes: Arc<IngressRoutes>,
     client_handle: Arc<ConnectionHandle>,
     /// `None` until the client publishes to a route.
-    links: Option<Box<RouteLinks>>,
+    inputs: Option<Box<RouteInputs>>,
 }
 
 #[derive(Default)]
-struct RouteLinks {
+struct RouteInputs {
     /// The last topic that matched a route.
     topic: Option<Topic>,
     /// The indices of the routes that `topic` matches.
     matches: Vec<usize>,
-    busy: Vec<RouteLink>,
+    busy: Vec<RouteInput>,
     /// By route index.
-    idle: FxHashMap<usize, RouteLink>,
+    idle: FxHashMap<usize, RouteInput>,
     /// Results of publishes that were decided without waiting for a route.
     ready: Vec<(u64, PublishVerdict)>,
     /// The first route to which the client sent a publish that needs an acknowledgement.
@@ -131,13 +131,16 @@ struct RouteLinks {
     qos0_full: bool,
 }
 
-impl RouteLinks {
-    /// Returns the position in `busy` of the link to a route, and opens the link if necessary.
+impl RouteInputs {
+    /// Returns the position in `busy` of the input to a route, and opens the input if necessary.
     fn activate(&mut self, routes: &IngressRoutes, index: usize) -> usize {
-        let position = self.busy.iter().position(|link| link.index == Some(index));
+        let position = self
+            .busy
+            .iter()
+            .position(|input| input.index == Some(index));
         position.unwrap_or_else(|| {
             let idle = self.idle.remove(&index);
-            let open = || RouteLink::new(&routes.routes[index], index);
+            let open = || RouteInput::new(&routes.routes[index], index);
             self.busy.push(idle.unwrap_or_else(open));
             self.busy.len() - 1
         })
@@ -152,43 +155,48 @@ impl SessionIngress {
         publish: &Publish,
         serial: Option<u64>,
         now: Instant,
-        mut visit: impl FnMut(&mut RouteLink, ClientMessage<'_>) -> Option<PublishVerdict>,
+        mut visit: impl FnMut(&mut RouteInput, ClientMessage<'_>) -> Option<PublishVerdict>,
     ) {
         if self.routes.routes.is_empty() {
             return;
         }
         let name = publish.topic.as_bytes();
-        let last = self.links.as_ref().and_then(|links| links.topic.as_ref());
+        let last = self
+            .inputs
+            .as_ref()
+            .and_then(|inputs| inputs.topic.as_ref());
         if last.is_none_or(|last| last.as_str().as_bytes() != name) {
             let mut matched = false;
             self.routes.filters.visit(name, |table| {
-                let links = self.links.get_or_insert_default();
+                let inputs = self.inputs.get_or_insert_default();
                 if !std::mem::replace(&mut matched, true) {
-                    links.topic = Some(Topic::new(&MQTT, publish.topic.as_str()));
-                    links.matches.clear();
+                    inputs.topic = Some(Topic::new(&MQTT, publish.topic.as_str()));
+                    inputs.matches.clear();
                 }
-                links.matches.extend(table.iter().map(|(_, index)| *index));
+                inputs.matches.extend(table.iter().map(|(_, index)| *index));
             });
             if !matched {
                 return;
             }
-            if let Some(links) = self
-                .links
+            if let Some(inputs) = self
+                .inputs
                 .as_mut()
                 .filter(|_| self.routes.has_multi_filter_route)
             {
-                links.matches.sort_unstable();
-                links.matches.dedup();
+                inputs.matches.sort_unstable();
+                inputs.matches.dedup();
             }
         }
-        let Some(links) = &mut self.links else { return };
-        for match_index in 0..links.matches.len() {
-            let index = links.matches[match_index];
+        let Some(inputs) = &mut self.inputs else {
+            return;
+        };
+        for match_index in 0..inputs.matches.len() {
+            let index = inputs.matches[match_index];
             if serial.is_some() {
-                links.uses_several_routes |= *links.first_route.get_or_insert(index) != index;
+                inputs.uses_several_routes |= *inputs.first_route.get_or_insert(index) != index;
             }
-            let position = links.activate(&self.routes, index);
-            let Some(topic) = links.topic.clone() else {
+            let position = inputs.activate(&self.routes, index);
+            let Some(topic) = inputs.topic.clone() else {
                 return;
             };
             let message = ClientMessage {
@@ -198,14 +206,16 @@ impl SessionIngress {
                 serial,
                 now,
             };
-            let verdict = visit(&mut links.busy[position], message);
-            links.qos0_full |= links.busy[position].blocks_reading();
-            links.ready.extend(serial.zip(verdict));
+            let verdict = visit(&mut inputs.busy[position], message);
+            inputs.qos0_full |= inputs.busy[position].blocks_reading();
+            inputs.ready.extend(serial.zip(verdict));
         }
     }
 
-    fn busy(&mut self) -> &mut [RouteLink] {
-        self.links.as_mut().map_or(&mut [], |links| &mut links.busy)
+    fn busy(&mut self) -> &mut [RouteInput] {
+        self.inputs
+            .as_mut()
+            .map_or(&mut [], |inputs| &mut inputs.busy)
     }
 }
 
@@ -246,10 +256,10 @@ impl PublishHandler for SessionIngress {
 
     fn dispatch(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> DispatchResult {
         let mut result = DispatchResult::default();
-        self.for_each_route(publish, serial, now, |link, message| {
-            let (route, bytes) = (link.route(), publish.payload.len());
+        self.for_each_route(publish, serial, now, |input, message| {
+            let (route, bytes) = (input.route(), publish.payload.len());
             if publish.retain && route.retain == RetainPolicy::NeverForward {
-                link.discard(bytes, &Outcome::Filtered);
+                input.discard(bytes, &Outcome::Filtered);
                 result.accepted += 1;
                 return Some(PublishVerdict::Accepted);
             }
@@ -257,14 +267,14 @@ impl PublishHandler for SessionIngress {
             match request.transpose() {
                 Ok(requester) => {
                     result.accepted += 1;
-                    link.push(message, requester)
+                    input.push(message, requester)
                 }
                 Err(rejection) => {
                     let cause = match rejection.cause {
                         RejectionCause::NotAuthorized => DropCause::NotAuthorized,
                         _ => DropCause::BadName,
                     };
-                    link.discard(bytes, &Outcome::Dropped(cause));
+                    input.discard(bytes, &Outcome::Dropped(cause));
                     result.rejected += 1;
                     result.rejection.get_or_insert(rejection);
                     Some(PublishVerdict::Refused(rejection))
@@ -280,8 +290,8 @@ impl PublishHandler for SessionIngress {
 
     fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32 {
         let mut routes = 0;
-        self.for_each_route(publish, serial, now, |link, message| {
-            link.reject_too_large(message);
+        self.for_each_route(publish, serial, now, |input, message| {
+            input.reject_too_large(message);
             routes += 1;
             None
         });
@@ -294,40 +304,42 @@ impl PublishHandler for SessionIngress {
         now: Instant,
         mut settled: impl FnMut(u64, PublishVerdict),
     ) {
-        let Some(links) = self.links.as_deref_mut() else {
+        let Some(inputs) = self.inputs.as_deref_mut() else {
             return;
         };
-        for (serial, verdict) in links.ready.drain(..) {
+        for (serial, verdict) in inputs.ready.drain(..) {
             settled(serial, verdict);
         }
-        (links.backlog_bytes, links.qos0_deadline, links.qos0_full) = (0, None, false);
+        (inputs.backlog_bytes, inputs.qos0_deadline, inputs.qos0_full) = (0, None, false);
         let routes = &*self.routes;
-        let finished = links.busy.extract_if(.., |link| {
-            link.set_spool_when_slow(links.uses_several_routes);
-            link.poll(cx, routes, now, &mut settled);
-            links.backlog_bytes += link.backlog_bytes();
-            links.qos0_full |= link.blocks_reading();
-            let deadlines = [links.qos0_deadline, link.qos0_deadline()];
-            links.qos0_deadline = deadlines.into_iter().flatten().min();
-            link.unfinished() == 0
+        let finished = inputs.busy.extract_if(.., |input| {
+            input.set_spool_when_slow(inputs.uses_several_routes);
+            input.poll(cx, routes, now, &mut settled);
+            inputs.backlog_bytes += input.backlog_bytes();
+            inputs.qos0_full |= input.blocks_reading();
+            let deadlines = [inputs.qos0_deadline, input.qos0_deadline()];
+            inputs.qos0_deadline = deadlines.into_iter().flatten().min();
+            input.unfinished() == 0
         });
-        for link in finished {
-            if let Some(index) = link.index {
-                links.idle.insert(index, link);
+        for input in finished {
+            if let Some(index) = input.index {
+                inputs.idle.insert(index, input);
             }
         }
     }
 
     fn drop_deadline(&self) -> Option<Instant> {
-        self.links.as_ref()?.qos0_deadline
+        self.inputs.as_ref()?.qos0_deadline
     }
 
     fn is_full(&self) -> bool {
-        self.links.as_ref().is_some_and(|links| links.qos0_full)
+        self.inputs.as_ref().is_some_and(|inputs| inputs.qos0_full)
     }
 
     fn backlog_bytes(&self) -> usize {
-        self.links.as_ref().map_or(0, |links| links.backlog_bytes)
+        self.inputs
+            .as_ref()
+            .map_or(0, |inputs| inputs.backlog_bytes)
     }
 
     fn flush(&mut self, settled: impl FnMut(u64, PublishVerdict)) {
@@ -336,12 +348,12 @@ impl PublishHandler for SessionIngress {
     }
 
     fn abandon(&mut self) {
-        self.busy().iter_mut().for_each(RouteLink::abandon);
+        self.busy().iter_mut().for_each(RouteInput::abandon);
     }
 
     fn in_flight(&self) -> u32 {
-        let links = self.links.iter().flat_map(|links| &links.busy);
-        u32::try_from(links.map(RouteLink::unfinished).sum::<usize>()).unwrap_or(u32::MAX)
+        let inputs = self.inputs.iter().flat_map(|inputs| &inputs.busy);
+        u32::try_from(inputs.map(RouteInput::unfinished).sum::<usize>()).unwrap_or(u32::MAX)
     }
 
     async fn finish(mut self, mut settled: impl FnMut(u64, PublishVerdict) + Send) {
@@ -357,7 +369,7 @@ impl PublishHandler for SessionIngress {
         };
         let deadline = Instant::now() + self.routes.qos0_block;
         if timeout_at(deadline, drain(&mut self)).await.is_err() {
-            self.busy().iter_mut().for_each(RouteLink::drop_qos0);
+            self.busy().iter_mut().for_each(RouteInput::drop_qos0);
             drain(&mut self).await;
         }
     }

@@ -85,7 +85,7 @@ impl CloseReason {
 
     /// Converts this reason for the reconnect loop, with the default delay.
     pub(super) fn disconnect(&self) -> weida_net::Disconnect {
-        let is_broken = self.is_login_rejected()
+        let needs_operator = self.is_login_rejected()
             || matches!(
                 self.kind,
                 DisconnectKind::TakenOver | DisconnectKind::Redirected
@@ -100,7 +100,7 @@ impl CloseReason {
             );
         weida_net::Disconnect {
             detail: self.detail.clone(),
-            is_broken,
+            needs_operator,
             ..weida_net::Disconnect::new(self.kind, self.description)
         }
     }

@@ -13,8 +13,8 @@ use weida_bridge::{ComponentContext, DeliveryClass, TaskScope};
 use weida_net::ServerPool;
 
 use super::config::{Broker, BrokerSink, BrokerSource, ClientConfig};
+use super::connection::{BrokerConnection, ConnectionHistory};
 use super::dial::{Dial, Tcp};
-use super::link::{BrokerLink, ConnectionHistory};
 use super::metrics::BrokerMetrics;
 use super::reload::Updates;
 use super::session::ClientSession;
@@ -41,7 +41,7 @@ pub struct MqttClient {
 
 /// Task that runs the connections of an [`MqttClient`]. Nothing connects until it runs.
 pub struct ClientTask {
-    links: Vec<BrokerLink<Tcp>>,
+    connections: Vec<BrokerConnection<Tcp>>,
     store: Option<(Arc<StoreWriter>, StoreLease)>,
     drain: Duration,
 }
@@ -58,25 +58,25 @@ impl MqttClient {
         cx: &ComponentContext,
     ) -> Result<(Self, ClientTask), ComponentError> {
         let (mut stored, lease) = lease_broker(cx, &config.broker.name).await?.unzip();
-        let (client, links) = Self::with_links(config, cx, stored.as_mut(), || Tcp)?;
+        let (client, connections) = Self::with_connections(config, cx, stored.as_mut(), || Tcp)?;
         let task = ClientTask {
-            links,
+            connections,
             store: stored.map(|stored| stored.writer).zip(lease),
             drain: config.drain_timeout,
         };
         Ok((client, task))
     }
 
-    pub(super) fn with_links<D: Dial>(
+    pub(super) fn with_connections<D: Dial>(
         config: &ClientConfig,
         cx: &ComponentContext,
         stored: Option<&mut StoredBroker>,
         dial: impl Fn() -> D,
-    ) -> Result<(Self, Vec<BrokerLink<D>>), ComponentError> {
+    ) -> Result<(Self, Vec<BrokerConnection<D>>), ComponentError> {
         let broker = &config.broker;
         let metrics = Arc::new(BrokerMetrics::new(cx, &broker.name));
         let client_ids = client_ids(broker, cx, stored.as_deref())?;
-        let mut links = Vec::new();
+        let mut connections = Vec::new();
         for (number, client_id) in client_ids.iter().enumerate() {
             let routes = assign_routes(config, &client_ids, number, stored.as_deref());
             // A session without routes of its own may still hold a backlog, for a route that was
@@ -95,13 +95,13 @@ impl MqttClient {
             broker.options.mqtt.availability.take_if(|_| number > 0);
             let (endpoints, subscriptions) =
                 BrokerEndpoints::new(cx, &broker, &metrics, number, routes)?;
-            links.push(BrokerLink {
+            connections.push(BrokerConnection {
                 dial: dial(),
                 pool: ServerPool::new(broker.urls.clone(), broker.reconnect),
                 client_id: client_id.clone(),
                 has_persistent_routes,
                 is_unused,
-                spare_rows: None,
+                reserved_rows: None,
                 max_message_bytes: config.max_message_bytes(),
                 drain: config.drain_timeout,
                 history: ConnectionHistory::default(),
@@ -115,17 +115,20 @@ impl MqttClient {
             });
         }
         if let Some(stored) = stored {
-            restore(&mut links, stored);
+            restore(&mut connections, stored);
         }
         let client = Self {
-            updates: links.iter().map(|link| Arc::clone(&link.updates)).collect(),
-            client_id: broker.options.mqtt.client_id.clone(),
-            supports_persistence: links
+            updates: connections
                 .iter()
-                .all(|link| link.has_persistent_routes || link.is_unused),
+                .map(|connection| Arc::clone(&connection.updates))
+                .collect(),
+            client_id: broker.options.mqtt.client_id.clone(),
+            supports_persistence: connections
+                .iter()
+                .all(|connection| connection.has_persistent_routes || connection.is_unused),
             metrics,
         };
-        Ok((client, links))
+        Ok((client, connections))
     }
 
     /// Returns the broker's counters.
@@ -147,7 +150,7 @@ impl ClientTask {
     /// Dropping the future closes all connections immediately.
     pub async fn run(self, shutdown: CancellationToken) -> Result<(), RunError> {
         let Self {
-            links,
+            connections,
             store,
             drain,
         } = self;
@@ -162,10 +165,10 @@ impl ClientTask {
             });
         }
         let mut scope = TaskScope::new(&shutdown, drain + CLOSE_TIMEOUT);
-        for (number, link) in links.into_iter().enumerate() {
-            let span = error_span!("broker", broker = %link.session.broker.name, link = number);
+        for (number, connection) in connections.into_iter().enumerate() {
+            let span = error_span!("broker", broker = %connection.session.broker.name, connection = number);
             let shutdown = scope.token().clone();
-            scope.spawn(link.run(shutdown).instrument(span));
+            scope.spawn(connection.run(shutdown).instrument(span));
         }
         let (mut panicked, mut store_error) = (false, None);
         while !shutdown.is_cancelled() && !panicked && scope.running() > 0 {
@@ -216,34 +219,43 @@ pub(super) fn needs_session(sources: &[BrokerSource], sinks: &[BrokerSink]) -> b
     sources.iter().any(is_reliable) || sinks.iter().any(|sink| sink.to.qos.get() > 0)
 }
 
-/// Gives each link its stored session. The first one also adopts the unsent messages of sessions
+/// Gives each connection its stored session. The first one also adopts the unsent messages of sessions
 /// whose client IDs are no longer in use.
-fn restore<D: Dial>(links: &mut [BrokerLink<D>], stored: &mut StoredBroker) {
-    for link in links
+fn restore<D: Dial>(connections: &mut [BrokerConnection<D>], stored: &mut StoredBroker) {
+    for connection in connections
         .iter_mut()
-        .filter(|link| link.has_persistent_routes || link.is_unused)
+        .filter(|connection| connection.has_persistent_routes || connection.is_unused)
     {
-        let (broker, client_id) = (&link.session.broker.name, link.client_id.as_str());
+        let (broker, client_id) = (
+            &connection.session.broker.name,
+            connection.client_id.as_str(),
+        );
         let (rows, session) = stored.session(broker, client_id);
-        if link.has_persistent_routes {
+        if connection.has_persistent_routes {
             rows.save_session(broker, client_id);
-            link.session.restore(rows, session);
+            connection.session.restore(rows, session);
         } else {
-            link.spare_rows = Some(rows);
+            connection.reserved_rows = Some(rows);
         }
     }
-    let Some(link) = links.iter_mut().find(|link| link.has_persistent_routes) else {
+    let Some(connection) = connections
+        .iter_mut()
+        .find(|connection| connection.has_persistent_routes)
+    else {
         return;
     };
     for old_session in stored.sessions.drain(..) {
         if !old_session.filters.is_empty() {
-            let (broker, client_id) = (&*link.session.broker.name, &*old_session.row.client_id);
+            let (broker, client_id) = (
+                &*connection.session.broker.name,
+                &*old_session.row.client_id,
+            );
             warn!(
                 broker,
                 client_id, "client ID changed, messages queued for the old one stay at the broker"
             );
         }
-        link.session.adopt(old_session);
+        connection.session.adopt(old_session);
     }
 }
 

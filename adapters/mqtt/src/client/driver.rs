@@ -95,7 +95,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     pub(super) fn new(
         session: &'a mut ClientSession,
         accepted: AcceptedConnection<S>,
-        link: OpenConnection<'a>,
+        open: OpenConnection<'a>,
     ) -> Self {
         let AcceptedConnection {
             stream,
@@ -125,7 +125,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         let waiter = CommitWaiter::new(session.outbox_store.persister().journal());
         let mut driver = Self {
             session,
-            status: link.status,
+            status: open.status,
             stream,
             has_buffered_input: !read.bytes.is_empty(),
             read,
@@ -135,7 +135,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             subscriber,
             deferred_acks: VecDeque::new(),
             waiter,
-            stop: Box::pin(link.shutdown.clone().cancelled_owned()),
+            stop: Box::pin(open.shutdown.clone().cancelled_owned()),
             stopping: false,
             timer: Box::pin(sleep_until(now)),
             now,

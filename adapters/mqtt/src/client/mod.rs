@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `config` | settings of a broker and its routes |
 //! | `connector` | builds and runs the connections to one broker |
-//! | `link` | reconnect loop: protocol version, redirects, backoff |
+//! | `connection` | reconnect loop: protocol version, redirects, backoff |
 //! | `dial`, `handshake` | transport, and the CONNECT/CONNACK exchange |
 //! | `driver` | event loop of one connection |
 //! | `close_reason` | reasons for which a connection ends |
@@ -19,6 +19,7 @@
 
 mod close_reason;
 mod config;
+mod connection;
 mod connector;
 mod dial;
 mod driver;
@@ -26,7 +27,6 @@ mod echo;
 mod filters;
 mod handshake;
 mod inbox;
-mod link;
 mod metrics;
 mod probe;
 mod record;

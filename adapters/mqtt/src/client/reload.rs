@@ -1,4 +1,4 @@
-//! Applies a new configuration to a running broker client. Each `BrokerLink` reconnects to apply
+//! Applies a new configuration to a running broker client. Each `BrokerConnection` reconnects to apply
 //! it, and keeps its session and unfinished exchanges.
 
 use std::collections::VecDeque;
@@ -15,7 +15,7 @@ use super::connector::{MqttClient, needs_session};
 use super::subscriptions::Subscriptions;
 use crate::bridge::{BrokerEndpoints, RouteAssignment};
 
-/// The next configuration of a link.
+/// The next configuration of a connection.
 pub(super) struct Update {
     pub(super) broker: Arc<Broker>,
     pub(super) subscriptions: Subscriptions,
@@ -25,7 +25,7 @@ pub(super) struct Update {
     pub(super) has_persistent_routes: bool,
 }
 
-/// The updates that a link has yet to apply. None may be skipped, because each one holds only the
+/// The updates that a connection has yet to apply. None may be skipped, because each one holds only the
 /// sinks that changed.
 #[derive(Default)]
 pub(super) struct Updates {

@@ -30,7 +30,7 @@ const QOS2_RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of disconnects that a message without a route may cause before it is dropped.
 const MAX_SUSPECTED_DISCONNECTS: u8 = 4;
 
-/// The session state of one broker link.
+/// The session state of one broker connection.
 pub(super) struct ClientSession {
     pub(super) broker: Arc<Broker>,
     pub(super) metrics: Arc<BrokerMetrics>,

@@ -64,7 +64,7 @@ impl Dial for MemoryDial {
     }
 }
 
-/// Test fixture: one broker link and an in-memory route table.
+/// Test fixture: one broker connection and an in-memory route table.
 struct Fixture {
     route_table: MemoryRouteTable,
     metrics: Arc<BrokerMetrics>,
@@ -161,7 +161,7 @@ fn feed(route_table: &MemoryRouteTable, route: &str, payloads: &[&str]) -> Sourc
 }
 
 impl Fixture {
-    /// Starts the link. The routes must already be in the route table.
+    /// Starts the connection. The routes must already be in the route table.
     fn start(
         broker: Broker,
         route_table: MemoryRouteTable,
@@ -171,7 +171,7 @@ impl Fixture {
         Self::start_with(broker, route_table, sources, sinks, None)
     }
 
-    /// Starts the link with one source, whose route delivers to the returned probe.
+    /// Starts the connection with one source, whose route delivers to the returned probe.
     fn with_source(broker: Broker, source: BrokerSource) -> (Self, IngressProbe) {
         let route_table = MemoryRouteTable::new();
         let probe = route_table.add_ingress(source.route.id.as_str(), Outcome::Receipt);
@@ -181,7 +181,7 @@ impl Fixture {
         )
     }
 
-    /// Starts the link with one sink, whose route is fed by the returned probe.
+    /// Starts the connection with one sink, whose route is fed by the returned probe.
     fn with_sink(broker: Broker, sink: BrokerSink) -> (Self, EgressProbe) {
         let route_table = MemoryRouteTable::new();
         let probe = route_table.add_egress(sink.route.id.as_str(), 8);
@@ -191,7 +191,7 @@ impl Fixture {
         )
     }
 
-    /// Starts the link with the sessions in `store`.
+    /// Starts the connection with the sessions in `store`.
     async fn start_with_store(
         store: &Arc<MemoryStore>,
         broker: Broker,
@@ -217,8 +217,8 @@ impl Fixture {
             dials: Arc::clone(&dials),
         };
         let (config, cx) = (config(broker, sources, sinks), context(&route_table, None));
-        let (client, mut links) =
-            MqttClient::with_links(&config, &cx, stored.as_mut(), dial).unwrap();
+        let (client, mut connections) =
+            MqttClient::with_connections(&config, &cx, stored.as_mut(), dial).unwrap();
         let stop = CancellationToken::new();
         let (mut tasks, mut writer_task) = (JoinSet::new(), JoinSet::new());
         if let Some(StoredBroker { writer, .. }) = stored {
@@ -226,8 +226,8 @@ impl Fixture {
             writer_task
                 .spawn(async move { writer.run(BodyRefCounts::default(), never).await.unwrap() });
         }
-        let link = links.remove(0);
-        tasks.spawn(link.run(stop.clone()));
+        let connection = connections.remove(0);
+        tasks.spawn(connection.run(stop.clone()));
         Self {
             route_table,
             metrics: Arc::clone(client.metrics()),

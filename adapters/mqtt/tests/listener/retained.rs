@@ -261,9 +261,9 @@ async fn a_will_is_retained() {
 async fn retain_policy_applies_to_messages_from_clients() {
     let route_table = MemoryRouteTable::new();
     let policies = [
-        ("marked", RetainPolicy::AsPublished),
+        ("as-published", RetainPolicy::AsPublished),
         ("stripped", RetainPolicy::Strip),
-        ("left-out", RetainPolicy::NeverForward),
+        ("never-forward", RetainPolicy::NeverForward),
     ];
     let probes = policies.map(|(id, _)| route_table.add_ingress(id, Outcome::Receipt));
     let mut config = config();
@@ -279,23 +279,26 @@ async fn retain_policy_applies_to_messages_from_clients() {
         ReasonCode::Success
     );
     sensor.publish_acked("x", b"2").await;
-    let [marked, stripped, left_out] = probes;
-    assert_eq!(marked.next().await.headers.get("mqtt.retain"), Some("1"));
-    assert_eq!(marked.next().await.headers.get("mqtt.retain"), None);
+    let [as_published, stripped, never_forward] = probes;
+    assert_eq!(
+        as_published.next().await.headers.get("mqtt.retain"),
+        Some("1")
+    );
+    assert_eq!(as_published.next().await.headers.get("mqtt.retain"), None);
     assert_eq!(stripped.next().await.headers.get("mqtt.retain"), None);
-    assert_eq!(left_out.next().await.payload, Bytes::from_static(b"2"));
-    assert_eq!(route_table.counters("left-out").filtered, 1);
+    assert_eq!(never_forward.next().await.payload, Bytes::from_static(b"2"));
+    assert_eq!(route_table.counters("never-forward").filtered, 1);
 }
 
-/// A message is retained if it has the `mqtt.retain` header or the route sets `retain`. The header
-/// is not forwarded as a property.
+/// A message is retained if the route sets `retain`, or its policy honours the `mqtt.retain` header.
+/// The header is not forwarded as a property.
 #[tokio::test]
 async fn retain_policy_applies_to_messages_from_routes() {
     let route_table = MemoryRouteTable::new();
     let routes = [
-        ("marked", RetainPolicy::AsPublished, false),
+        ("as-published", RetainPolicy::AsPublished, false),
         ("stripped", RetainPolicy::Strip, false),
-        ("left-out", RetainPolicy::NeverForward, false),
+        ("never-forward", RetainPolicy::NeverForward, false),
         ("all", RetainPolicy::NeverForward, true),
     ];
     let mut config = config();
@@ -320,16 +323,16 @@ async fn retain_policy_applies_to_messages_from_routes() {
         }
         let no_subscriber = Outcome::Dropped(weida_bridge::DropCause::NoSubscriber);
         let expected = match *id {
-            "marked" => [Outcome::Accepted, no_subscriber],
+            "as-published" => [Outcome::Accepted, no_subscriber],
             "stripped" => [no_subscriber.clone(), no_subscriber],
-            "left-out" => [Outcome::Filtered, no_subscriber],
+            "never-forward" => [Outcome::Filtered, no_subscriber],
             _ => [Outcome::Accepted, Outcome::Accepted],
         };
         assert_eq!(outcomes, expected, "{id}");
     }
     let mut late = server.client("late").await;
     late.subscribe("#", QoS::AtLeastOnce).await;
-    for topic in ["all/false", "all/true", "marked/true"] {
+    for topic in ["all/false", "all/true", "as_published/true"] {
         let received = late.next_message().await;
         assert_eq!(
             summary(&received),

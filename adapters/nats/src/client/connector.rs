@@ -79,22 +79,22 @@ impl<R: ConnectionHandler> Connector for HandlerConnector<R> {
         }
     }
 
-    async fn serve(&mut self, connection: R::Connection, link: OpenConnection<'_>) -> Disconnect {
+    async fn serve(&mut self, connection: R::Connection, open: OpenConnection<'_>) -> Disconnect {
         let opened = Instant::now();
-        self.route.context.is_only_server = !self.route.broker.pool.has_alternative(link.url);
+        self.route.context.is_only_server = !self.route.broker.pool.has_alternative(open.url);
         let disconnect = tokio::select! {
             biased;
-            () = link.status.reconnect_requested() => Disconnect::REQUESTED,
+            () = open.status.reconnect_requested() => Disconnect::REQUESTED,
             disconnect = self.handler.serve(connection, &self.route.context) => disconnect,
         };
         if disconnect.kind != DisconnectKind::Shutdown {
             // Report the new state before completing the messages in flight, so that the route does
             // not resend them yet.
-            self.disconnected(link.url, &disconnect);
+            self.disconnected(open.url, &disconnect);
         }
         self.handler.disconnected(&disconnect, &self.route.context);
         if disconnect.kind == DisconnectKind::LameDuck {
-            self.route.broker.pool.avoid(link.url);
+            self.route.broker.pool.avoid(open.url);
         }
         disconnect.with_progress(opened.elapsed() >= STABLE_AFTER)
     }

@@ -120,7 +120,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("token");
         let source = SecretSource::File(path.clone());
-        assert!(source.read().unwrap_err().is_broken);
+        assert!(source.read().unwrap_err().needs_operator);
         for text in ["first", "second"] {
             fs::write(&path, format!("{text}\n")).unwrap();
             fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();

@@ -22,7 +22,7 @@ use crate::dispatch::{
     EndpointHandler, EndpointReceiver, EndpointTable, PathRegistration, ServedConnection,
 };
 use crate::guard::RuntimeGuard;
-use crate::pubsub::{ByteBudget, CopyWriter, DropCause, MessageCopy, UnnumberedHead};
+use crate::pubsub::{ByteBudget, CopyWriter, DropCause, MessageCopy, UnsequencedHead};
 use crate::slot::{ConnectionHook, Dialer, InstallFuture, impl_client_methods};
 use crate::tls::ClientTls;
 use crate::transfer::{IncomingTransfer, TransferMeta};
@@ -246,7 +246,7 @@ impl Members {
                     let header_bytes = head.header_bytes();
                     let copy = if sequenced {
                         // Sequence numbers are assigned per connection.
-                        MessageCopy::numbered(UnnumberedHead::new(head, &member.path), body)
+                        MessageCopy::numbered(UnsequencedHead::new(head, &member.path), body)
                     } else {
                         MessageCopy::shared(shared_transfer(head, body), body.len())
                     };

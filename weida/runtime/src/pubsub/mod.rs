@@ -37,7 +37,7 @@ pub(crate) use budget::{BudgetGuard, ByteBudget};
 pub(crate) use drops::{DropCause, DropTable};
 pub(crate) use options::FilterOptions;
 pub(crate) use path::{PathSubscriptions, PublishMeta, SegmentRecipient, check_topic};
-pub(crate) use writer::{CopyWriter, MessageCopy, UnnumberedHead, reserve};
+pub(crate) use writer::{CopyWriter, MessageCopy, UnsequencedHead, reserve};
 
 use admission::{AdmissionDecision, AdmissionHook};
 use path::RecordResult;
@@ -49,7 +49,7 @@ pub(crate) enum SubscribeOutcome {
     New,
     /// The connection already had this filter.
     Repeated,
-    /// This side does not publish.
+    /// This side does not publish, the subscription was declined, or the connection is closed.
     Ignored,
     /// The connection exceeded its subscription limit and must be closed.
     OverLimit {

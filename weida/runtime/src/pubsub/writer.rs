@@ -37,7 +37,7 @@ pub(crate) struct MessageCopy {
     /// The amount charged to the subscriber's budget.
     payload_bytes: usize,
     /// If set, replaces the first chunk.
-    numbered: Option<Arc<UnnumberedHead>>,
+    numbered: Option<Arc<UnsequencedHead>>,
 }
 
 impl MessageCopy {
@@ -51,7 +51,7 @@ impl MessageCopy {
     }
 
     /// Creates a copy whose sequence number is assigned when it is written.
-    pub(crate) fn numbered(head: UnnumberedHead, payload: &Bytes) -> Self {
+    pub(crate) fn numbered(head: UnsequencedHead, payload: &Bytes) -> Self {
         Self {
             chunks: [Bytes::new(), payload.clone()],
             payload_bytes: payload.len(),
@@ -62,12 +62,12 @@ impl MessageCopy {
 
 /// A frame head without a sequence number, and the path from whose counter the number is taken.
 #[derive(Debug)]
-pub(crate) struct UnnumberedHead {
+pub(crate) struct UnsequencedHead {
     head: EncodedHead,
     path: Arc<str>,
 }
 
-impl UnnumberedHead {
+impl UnsequencedHead {
     pub(crate) fn new(head: EncodedHead, path: &Arc<str>) -> Self {
         let path = Arc::clone(path);
         Self { head, path }
@@ -251,7 +251,7 @@ impl CopyWriter {
 
     /// Writes one copy to a new stream. If the subscriber stops it, other copies are unaffected.
     async fn write(&self, copy: &mut MessageCopy, reserved: Option<SendHalf>) -> WriteResult {
-        if let Some(UnnumberedHead { head, path }) = copy.numbered.as_deref() {
+        if let Some(UnsequencedHead { head, path }) = copy.numbered.as_deref() {
             let head = head.clone();
             let payload = Some(&*copy.chunks[1]);
             return match start_stream(&self.connection, path, head, payload).await {

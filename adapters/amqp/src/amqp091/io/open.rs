@@ -214,13 +214,13 @@ mod tests {
     #[test]
     fn rejected_login_is_retried_slowly() {
         let broker = Broker::new("rabbit", crate::URLS.parse("amqp://localhost").unwrap());
-        for (code, is_broken) in [(403, true), (530, true), (320, false), (541, false)] {
+        for (code, needs_operator) in [(403, true), (530, true), (320, false), (541, false)] {
             let text = "why".into();
             let disconnect = handshake_failure(&broker, &ClientError::Exception { code, text });
             let is_slow = disconnect.retry == weida_net::Retry::After(Duration::from_secs(30));
             assert_eq!(
-                (disconnect.is_broken, is_slow),
-                (is_broken, is_broken),
+                (disconnect.needs_operator, is_slow),
+                (needs_operator, needs_operator),
                 "{code}"
             );
         }

@@ -196,7 +196,7 @@ impl BrokerConnection {
         credit: u32,
     ) -> Result<(LinkId, Box<Attach>), ClientError> {
         let link = self.machine.attach(self.session, attach, credit);
-        let link = link.ok_or(ClientError::Timeout)?;
+        let link = link.ok_or(ClientError::Detached(None))?;
         let attach_timeout = self.attach_timeout;
         let response = async {
             loop {
@@ -386,7 +386,7 @@ mod tests {
     fn rejected_login_is_retried_slowly() {
         let broker = Broker::new("hub", URLS.parse("amqp://localhost").unwrap());
         let closed = |condition| ClientError::Closed(Some(ErrorBody::new(condition, "why")));
-        for (error, is_broken) in [
+        for (error, needs_operator) in [
             (closed(Condition::UnauthorizedAccess), true),
             (closed(Condition::NotAllowed), true),
             (closed(Condition::ConnectionForced), false),
@@ -394,8 +394,8 @@ mod tests {
             (ClientError::Lost, false),
         ] {
             assert_eq!(
-                handshake_failure(&broker, &error).is_broken,
-                is_broken,
+                handshake_failure(&broker, &error).needs_operator,
+                needs_operator,
                 "{error}"
             );
         }

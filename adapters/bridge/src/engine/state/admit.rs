@@ -393,12 +393,12 @@ impl RouteCore {
             .buffer_messages
             .saturating_add(settings.max_in_flight);
         let limit = self.memory_limit.map_or(limit, |lower| lower.min(limit));
-        let used = self.entries.len() - self.spool.spilling.len() - self.set_aside_count;
+        let used = self.entries.len() - self.spool.spilling.len() - self.exempt_count;
         limit.saturating_sub(used.max(self.open_requests))
     }
 
     pub(super) fn has_capacity(&self, size: usize) -> bool {
-        let bytes = self.bytes - self.spool.spilling_bytes - self.set_aside_bytes;
+        let bytes = self.bytes - self.spool.spilling_bytes - self.exempt_bytes;
         let bytes = bytes.max(self.request_bytes);
         self.free_slots() > 0 && (bytes == 0 || bytes + size <= self.settings.buffer_bytes)
     }

@@ -119,17 +119,17 @@ impl RouteCore {
     }
 
     /// Stops counting a delivery toward the limits of the route and of its key.
-    pub(crate) fn set_aside(&mut self, id: DeliveryId, now: Instant) {
+    pub(crate) fn exempt_from_limits(&mut self, id: DeliveryId, now: Instant) {
         if !self.is_pending(id)
             || self.is_one_in_flight_per_key()
-            || self.entries[id.index].is_set_aside
+            || self.entries[id.index].is_exempt_from_limits
         {
             return;
         }
         let entry = &mut self.entries[id.index];
-        entry.is_set_aside = true;
-        self.set_aside_count += 1;
-        self.set_aside_bytes += entry.size;
+        entry.is_exempt_from_limits = true;
+        self.exempt_count += 1;
+        self.exempt_bytes += entry.size;
         let key = entry.key;
         if let Some(state) = self.keys.states.get_mut(&key) {
             state.in_flight = state.in_flight.saturating_sub(1);
@@ -240,9 +240,9 @@ impl RouteCore {
         };
         self.in_flight -= 1;
         self.isolating = false;
-        if std::mem::take(&mut entry.is_set_aside) {
-            self.set_aside_count -= 1;
-            self.set_aside_bytes -= entry.size;
+        if std::mem::take(&mut entry.is_exempt_from_limits) {
+            self.exempt_count -= 1;
+            self.exempt_bytes -= entry.size;
         } else if let Some(state) = self.keys.states.get_mut(&entry.key) {
             state.in_flight = state.in_flight.saturating_sub(1);
         }
@@ -258,7 +258,7 @@ impl RouteCore {
     /// Ends a key's retry backoff, unless the outcome belongs to a message sent before the failure.
     fn end_backoff(&mut self, key: u64) {
         if let Some(state) = self.keys.states.get_mut(&key)
-            && !state.settling
+            && !state.awaits_in_flight
         {
             state.wait = None;
             state.is_spooling = false;
@@ -358,7 +358,7 @@ impl RouteCore {
         let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.states.is_empty();
         let others_had_consumers = self.sink.has_consumers.unwrap_or(other_keys_delivering);
         let state = self.key_state(key);
-        let is_first_failure = !std::mem::replace(&mut state.settling, true);
+        let is_first_failure = !std::mem::replace(&mut state.awaits_in_flight, true);
         state.queue.insert(seq, index);
         let retry_cause = match &wait {
             Some((WaitCause::Unavailable | WaitCause::QueueFull | WaitCause::NoSubscriber, _)) => {
@@ -618,7 +618,7 @@ impl RouteCore {
         self.ready = Queue::default();
         self.dead_letters.clear();
         (self.in_flight, self.handover) = (0, None);
-        (self.set_aside_count, self.set_aside_bytes) = (0, 0);
+        (self.exempt_count, self.exempt_bytes) = (0, 0);
         (self.isolating, self.halted) = (false, false);
         if let Some(dedup) = &mut self.dedup {
             dedup.forget_in_flight();

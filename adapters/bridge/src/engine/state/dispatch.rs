@@ -58,7 +58,7 @@ impl RouteCore {
                 }
                 // This copy is needed only if the one in flight fails.
                 if dedup.is_in_flight(id) && self.key_state(key).in_flight > 0 {
-                    self.key_state(key).settling = true;
+                    self.key_state(key).awaits_in_flight = true;
                     self.refresh_key(key, now);
                     continue;
                 }
@@ -121,7 +121,7 @@ impl RouteCore {
     fn may_send(&self) -> bool {
         let breaker = self.breaker.as_ref();
         let limit = breaker.map_or(usize::MAX, CircuitBreaker::limit);
-        self.in_flight - self.set_aside_count < self.settings.max_in_flight.max(1).min(limit)
+        self.in_flight - self.exempt_count < self.settings.max_in_flight.max(1).min(limit)
             && self.handover.is_none()
             && !self.isolating
             && !self.halted

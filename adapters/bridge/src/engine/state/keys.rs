@@ -63,7 +63,7 @@ pub(super) struct Keys {
     /// Keys by the time at which their backoff or serial sending ends.
     pub(super) timers: BTreeSet<(Instant, u64)>,
     /// Keys that need their skipped rows read from the spool, ordered by the first such row.
-    pub(super) starved: BTreeSet<(u64, u64)>,
+    pub(super) needs_refill: BTreeSet<(u64, u64)>,
     /// The number of skipped rows of all keys.
     pub(super) skipped: usize,
     /// Whether a message of a key without a backoff has been delivered since `states` was last
@@ -79,7 +79,7 @@ pub(super) struct KeyState {
     pub(super) in_flight: usize,
     /// Whether sending is paused until the messages in flight have finished. Any of them may fail
     /// and then has to be resent first.
-    pub(super) settling: bool,
+    pub(super) awaits_in_flight: bool,
     pub(super) wait: Option<RetryWait>,
     /// The time until which only one message is in flight. A destination that was just full may
     /// reject one message and accept the next, which would reorder them.
@@ -91,7 +91,7 @@ pub(super) struct KeyState {
     /// This key's entries in the indexes of [`Keys`].
     runnable: Option<u64>,
     timer: Option<Instant>,
-    starved: Option<u64>,
+    needs_refill: Option<u64>,
 }
 
 impl KeyState {
@@ -109,7 +109,7 @@ pub(super) struct RetryWait {
     pub(super) since: Instant,
     pub(super) until: Instant,
     pub(super) failures: u32,
-    /// Whether other keys could be delivered when the last probe failed.
+    /// Whether the destination had consumers for other keys when the last probe failed.
     pub(super) others_had_consumers: bool,
 }
 
@@ -139,7 +139,7 @@ impl RouteCore {
             KeyState {
                 in_flight: in_flight
                     .take(total)
-                    .filter(|entry| entry.key == key && !entry.is_set_aside)
+                    .filter(|entry| entry.key == key && !entry.is_exempt_from_limits)
                     .count(),
                 ..KeyState::default()
             }
@@ -153,18 +153,20 @@ impl RouteCore {
             states,
             runnable,
             timers,
-            starved,
+            needs_refill,
             ..
         } = &mut self.keys;
         let Some(state) = states.get_mut(&key) else {
             return;
         };
-        state.settling &= state.in_flight > 0;
+        state.awaits_in_flight &= state.in_flight > 0;
         state.serial_until.take_if(|until| *until <= now);
         let backoff = state.wait.as_ref().map(|wait| wait.until);
         let backoff = backoff.filter(|until| *until > now);
-        let is_limited =
-            strict || state.settling || state.wait.is_some() || state.serial_until.is_some();
+        let is_limited = strict
+            || state.awaits_in_flight
+            || state.wait.is_some()
+            || state.serial_until.is_some();
         let is_blocked = is_limited && state.in_flight > 0;
 
         let first_skipped = state.skipped.first().copied();
@@ -178,7 +180,7 @@ impl RouteCore {
         let sendable = first.filter(|_| !is_blocked && backoff.is_none());
         reindex(runnable, key, &mut state.runnable, sendable);
         let needed = first_skipped.filter(|_| first.is_none() || can_refill);
-        reindex(starved, key, &mut state.starved, needed);
+        reindex(needs_refill, key, &mut state.needs_refill, needed);
         let timer = backoff.or(state.serial_until).filter(|_| !is_unused);
         reindex(timers, key, &mut state.timer, timer);
         if is_unused {

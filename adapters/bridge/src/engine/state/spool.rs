@@ -312,7 +312,7 @@ impl RouteCore {
 
     fn next_read(&self) -> Option<Rows> {
         let spool = &self.spool;
-        if spool.cursor == self.next_seq && self.keys.starved.is_empty() {
+        if spool.cursor == self.next_seq && self.keys.needs_refill.is_empty() {
             return None;
         }
         let is_idle = match spool.reading {
@@ -324,7 +324,7 @@ impl RouteCore {
         if !is_idle || !is_wanted {
             return None;
         }
-        let used = self.bytes - spool.spilling_bytes - self.set_aside_bytes;
+        let used = self.bytes - spool.spilling_bytes - self.exempt_bytes;
         let fitting = self.settings.buffer_bytes.saturating_sub(used) / self.row_bytes();
         let limit = self
             .free_slots()
@@ -332,7 +332,7 @@ impl RouteCore {
             .min(READ_ROWS)
             .max(usize::from(used == 0));
         // A key may fetch its first row into a full buffer, because nothing else can unblock it.
-        for (first, key) in &self.keys.starved {
+        for (first, key) in &self.keys.needs_refill {
             let state = self.keys.states.get(key)?;
             let is_stuck = state.queue.front().is_none_or(|(seq, _)| seq > *first);
             let limit = if state.wait.is_some() { 1 } else { limit };
@@ -555,7 +555,7 @@ impl RouteCore {
         let spills = self.settings.overflow == Overflow::Spill;
         let can_spool = self.settings.can_spool;
         let is_draining = self.phase == Phase::Draining;
-        let any_blocking = can_spool && (self.mark_blocking_keys(now) || self.set_aside_count > 0);
+        let any_blocking = can_spool && (self.mark_blocking_keys(now) || self.exempt_count > 0);
         let any_source_spools =
             can_spool && self.sources.iter().any(|(_, s)| s.options.spool_when_slow);
         if !self.spool.exists || !(spills || any_blocking || any_source_spools || is_draining) {
@@ -575,7 +575,7 @@ impl RouteCore {
             let would_be_lost = is_draining && !entry.envelope.redeliverable;
             let is_late = is_down || entry.admitted_at + SPOOL_AFTER <= now;
             let is_wanted = spills && is_late
-                || can_spool && (key_spools || entry.is_set_aside)
+                || can_spool && (key_spools || entry.is_exempt_from_limits)
                 || can_spool && is_late && (would_be_lost || source_spools && blocks);
             is_wanted && self.may_get_row(entry)
         };

@@ -77,11 +77,12 @@ async fn connections_share_the_routes_and_have_distinct_client_ids() {
     let mut broker = broker();
     broker.options.mqtt.connections = Count::new(2);
     let config = config(broker, sources, Vec::new());
-    let (_, links) = MqttClient::with_links(&config, &route_table.context(), None, || Tcp).unwrap();
+    let (_, connections) =
+        MqttClient::with_connections(&config, &route_table.context(), None, || Tcp).unwrap();
     let mut seen = Vec::new();
-    for link in links {
-        let filters = link.session.subscriptions.filters();
-        seen.push((link.client_id.as_str().to_owned(), filters.count()));
+    for connection in connections {
+        let filters = connection.session.subscriptions.filters();
+        seen.push((connection.client_id.as_str().to_owned(), filters.count()));
     }
     assert_eq!(seen, [("gw-1".to_owned(), 2), ("gw-2".to_owned(), 1)]);
 }

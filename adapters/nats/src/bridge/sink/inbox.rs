@@ -23,7 +23,7 @@ pub(super) async fn subscribe(
     connection.subscribe(&replies, None, 0);
     let subscribed = context.ping(connection, |_| {}).await;
     subscribed.map_err(|disconnect| {
-        if disconnect.is_broken {
+        if disconnect.needs_operator {
             reason::NO_INBOX
         } else {
             disconnect

@@ -70,7 +70,7 @@ impl Publisher {
         };
         if let (None, Some(prefix)) = (&stream, &self.inbox_prefix) {
             self.inbox = match inbox::subscribe(prefix, connection, context).await {
-                Err(disconnect) if disconnect.is_broken => {
+                Err(disconnect) if disconnect.needs_operator => {
                     warn!(
                         reason = disconnect.reason,
                         "cannot detect whether messages have a subscriber"

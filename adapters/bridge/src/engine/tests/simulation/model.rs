@@ -125,7 +125,7 @@ pub(super) struct Simulation {
     was_absent: [bool; KEYS],
     wire: VecDeque<Delivery>,
     /// Deliveries that a stalled consumer holds.
-    set_aside: Vec<Delivery>,
+    exempt_from_limits: Vec<Delivery>,
     newest_arrival: [Option<usize>; KEYS],
 
     rows: BTreeMap<u64, Arc<Envelope>>,
@@ -196,7 +196,7 @@ impl Simulation {
             consumers: [Consumer::Present; KEYS],
             was_absent: [false; KEYS],
             wire: VecDeque::new(),
-            set_aside: Vec::new(),
+            exempt_from_limits: Vec::new(),
             newest_arrival: [None; KEYS],
             rows: BTreeMap::new(),
             calls: Vec::new(),
@@ -219,7 +219,7 @@ impl Simulation {
             0..24 => self.publish(),
             24..64 => self.run_source()?,
             64..111 => self.run_sink(false)?,
-            111..113 => self.set_aside(),
+            111..113 => self.exempt_from_limits(),
             113 => self.wake_stalled_consumer(),
             114..154 => self.run_store()?,
             154..174 => {
@@ -669,18 +669,18 @@ impl Simulation {
         wire
     }
 
-    fn set_aside(&mut self) {
+    fn exempt_from_limits(&mut self) {
         if let Some(delivery) = self.wire.pop_front() {
             let id = number(&delivery.envelope);
-            self.log(format_args!("set aside {id}"));
+            self.log(format_args!("exempt {id}"));
             self.messages[id].was_set_aside = true;
-            self.core.set_aside(delivery.id, self.now);
-            self.set_aside.push(delivery);
+            self.core.exempt_from_limits(delivery.id, self.now);
+            self.exempt_from_limits.push(delivery);
         }
     }
 
     fn wake_stalled_consumer(&mut self) {
-        while let Some(delivery) = self.set_aside.pop() {
+        while let Some(delivery) = self.exempt_from_limits.pop() {
             self.wire.push_front(delivery);
         }
     }

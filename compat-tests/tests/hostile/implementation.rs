@@ -13,7 +13,7 @@ use crate::raw::Key;
 
 /// The implementation under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Subject {
+pub(crate) enum Implementation {
     /// This workspace's runtime.
     Ours,
     /// The released crate, 0.1.0-alpha.11.
@@ -109,7 +109,7 @@ fn variant_name(error: &impl std::fmt::Debug) -> ErrorVariant {
     text[..end.unwrap_or(text.len())].to_owned()
 }
 
-macro_rules! subject {
+macro_rules! implementation {
     ($module:ident, $weida:ident) => {
         mod $module {
             use std::sync::Arc;
@@ -323,34 +323,42 @@ macro_rules! subject {
     };
 }
 
-subject!(ours, weida);
-subject!(published, weida_published);
+implementation!(ours, weida);
+implementation!(published, weida_published);
 
-pub(crate) async fn serve(subject: Subject, tuning: &Tuning) -> TestServer {
+pub(crate) async fn serve(implementation: Implementation, tuning: &Tuning) -> TestServer {
     let key = Key::generate();
-    match subject {
-        Subject::Ours => ours::serve(tuning, &key).await,
-        Subject::Published => published::serve(tuning, &key).await,
+    match implementation {
+        Implementation::Ours => ours::serve(tuning, &key).await,
+        Implementation::Published => published::serve(tuning, &key).await,
     }
 }
 
-pub(crate) fn subscribe(subject: Subject, tuning: &Tuning, url: String) -> TestSubscriber {
-    match subject {
-        Subject::Ours => ours::subscribe(tuning, url),
-        Subject::Published => published::subscribe(tuning, url),
+pub(crate) fn subscribe(
+    implementation: Implementation,
+    tuning: &Tuning,
+    url: String,
+) -> TestSubscriber {
+    match implementation {
+        Implementation::Ours => ours::subscribe(tuning, url),
+        Implementation::Published => published::subscribe(tuning, url),
     }
 }
 
-pub(crate) fn request(subject: Subject, tuning: &Tuning, url: String) -> TestRequester {
-    match subject {
-        Subject::Ours => ours::request(tuning, url),
-        Subject::Published => published::request(tuning, url),
+pub(crate) fn request(
+    implementation: Implementation,
+    tuning: &Tuning,
+    url: String,
+) -> TestRequester {
+    match implementation {
+        Implementation::Ours => ours::request(tuning, url),
+        Implementation::Published => published::request(tuning, url),
     }
 }
 
-pub(crate) fn redial(subject: Subject, url: String) -> ReconnectingRequester {
-    match subject {
-        Subject::Ours => ours::redial(url),
-        Subject::Published => published::redial(url),
+pub(crate) fn redial(implementation: Implementation, url: String) -> ReconnectingRequester {
+    match implementation {
+        Implementation::Ours => ours::redial(url),
+        Implementation::Published => published::redial(url),
     }
 }

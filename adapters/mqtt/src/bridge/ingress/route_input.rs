@@ -1,6 +1,6 @@
-//! A `RouteLink` passes the publishes of one client connection to one route.
+//! A `RouteInput` passes the publishes of one client connection to one route.
 //!
-//! Links are independent, so a full route delays only its own messages. QoS 1 and 2 messages stay
+//! Inputs are independent, so a full route delays only its own messages. QoS 1 and 2 messages stay
 //! unacknowledged, so the client's Receive Maximum provides the backpressure. QoS 0 has no such
 //! limit: messages wait for up to `qos0_block`, and after that all but one are dropped until the
 //! route has capacity.
@@ -53,10 +53,10 @@ enum Qos0State {
 }
 
 /// A connection's handle to one route.
-pub(super) struct RouteLink {
+pub(super) struct RouteInput {
     source: Arc<RouteSource>,
     handle: SourceHandle,
-    /// The route's index in the current configuration, or `None` if new messages use another link.
+    /// The route's index in the current configuration, or `None` if new messages use another input.
     pub(super) index: Option<usize>,
     /// Whether `handle` belongs to an earlier configuration.
     outdated: bool,
@@ -71,7 +71,7 @@ pub(super) struct RouteLink {
     qos0: Qos0State,
 }
 
-impl RouteLink {
+impl RouteInput {
     pub(super) fn new(source: &Arc<RouteSource>, index: usize) -> Self {
         Self {
             source: Arc::clone(source),
@@ -91,7 +91,7 @@ impl RouteLink {
         &self.source.config.route
     }
 
-    /// Switches to a new configuration. While this link has a backlog, new messages keep using it
+    /// Switches to a new configuration. While this input has a backlog, new messages keep using it
     /// so that they stay in order.
     pub(super) fn reload(&mut self, routes: &[Arc<RouteSource>]) {
         let same = |source: &Arc<RouteSource>| source.config.route.id == self.route().id;

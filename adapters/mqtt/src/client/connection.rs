@@ -43,7 +43,7 @@ const TAKEOVER_PAUSE: Duration = Duration::from_secs(300);
 const RELOAD_REASON: &str = "the configuration has changed";
 
 /// One of a broker's connections, with its share of the routes.
-pub(super) struct BrokerLink<D> {
+pub(super) struct BrokerConnection<D> {
     pub(super) dial: D,
     pub(super) pool: ServerPool,
     pub(super) session: ClientSession,
@@ -53,7 +53,7 @@ pub(super) struct BrokerLink<D> {
     /// Whether the connection started without a route.
     pub(super) is_unused: bool,
     /// The store rows to use for the session if a reload adds a route that needs a persistent one.
-    pub(super) spare_rows: Option<BrokerRows>,
+    pub(super) reserved_rows: Option<BrokerRows>,
     /// The largest payload that a route accepts from the broker.
     pub(super) max_message_bytes: usize,
     pub(super) drain: Duration,
@@ -93,7 +93,7 @@ impl ConnectionHistory {
     }
 }
 
-impl<D: Dial> BrokerLink<D> {
+impl<D: Dial> BrokerConnection<D> {
     /// Stays connected until `shutdown`, and then waits up to `drain` for the messages in flight.
     pub(super) async fn run(mut self, shutdown: CancellationToken) {
         let (pool, status) = (self.pool.clone(), self.session.metrics.status.connection());
@@ -193,7 +193,7 @@ impl<D: Dial> BrokerLink<D> {
     }
 }
 
-impl<D: Dial> Connector for BrokerLink<D> {
+impl<D: Dial> Connector for BrokerConnection<D> {
     type Connection = AcceptedConnection<D::Stream>;
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
@@ -226,20 +226,20 @@ impl<D: Dial> Connector for BrokerLink<D> {
     async fn serve(
         &mut self,
         accepted: Self::Connection,
-        link: weida_net::OpenConnection<'_>,
+        open: weida_net::OpenConnection<'_>,
     ) -> Disconnect {
         self.connected(&accepted);
         let (updates, drain) = (Arc::clone(&self.updates), self.drain);
-        let mut driver = BrokerDriver::new(&mut self.session, accepted, link);
+        let mut driver = BrokerDriver::new(&mut self.session, accepted, open);
         let drained = async {
-            link.shutdown.cancelled().await;
+            open.shutdown.cancelled().await;
             sleep(drain).await;
         };
         let close_reason = tokio::select! {
             biased;
             close_reason = driver.serve() => close_reason,
             () = drained => CloseReason::planned(&Disconnect::SHUTDOWN),
-            () = link.status.reconnect_requested() => CloseReason::planned(&Disconnect::REQUESTED),
+            () = open.status.reconnect_requested() => CloseReason::planned(&Disconnect::REQUESTED),
             () = updates.available() => {
                 driver.close_after_acks(CloseReason::new(DisconnectKind::Requested, RELOAD_REASON));
                 driver.serve().await
@@ -249,8 +249,8 @@ impl<D: Dial> Connector for BrokerLink<D> {
         let (stream, write) = driver.into_closing_parts(&close_reason);
         let is_interrupted =
             self.session.outbox.on_wire() > 0 && close_reason.may_be_caused_by_message();
-        let disconnect = self.disconnect(&close_reason, link.url, is_interrupted);
-        let reason = format!("{disconnect} ({})", link.url).into();
+        let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
+        let reason = format!("{disconnect} ({})", open.url).into();
         self.session.disconnected(
             &close_reason,
             &reason,
@@ -282,7 +282,7 @@ impl<D: Dial> Connector for BrokerLink<D> {
         self.updates.available().await;
         while let Some(update) = self.updates.take() {
             self.has_persistent_routes |= update.has_persistent_routes;
-            if let Some(rows) = self.spare_rows.take_if(|_| self.has_persistent_routes) {
+            if let Some(rows) = self.reserved_rows.take_if(|_| self.has_persistent_routes) {
                 rows.save_session(&self.session.broker.name, self.client_id.as_str());
                 self.session.restore(rows, None);
             }
