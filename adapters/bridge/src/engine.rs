@@ -309,6 +309,12 @@ impl Engine {
         self.update(|shared, now| shared.core.resume(now));
     }
 
+    /// Records that the caller has deleted rows from the spool of a closed route. They are counted
+    /// as filtered.
+    pub fn forget_spooled(&self, messages: u64, payload_bytes: u64) {
+        self.lock().core.forget_spooled(messages, payload_bytes);
+    }
+
     /// Limits the number of messages in memory below the configured buffer, or lifts the limit.
     pub fn set_memory_limit(&self, messages: Option<usize>) {
         self.update(|shared, _| shared.core.set_memory_limit(messages));

@@ -17,10 +17,12 @@ use tokio::sync::oneshot;
 use crate::BoxFuture;
 
 mod batch;
+mod clock;
 mod memory;
 pub mod record;
 
 pub use batch::{Batch, KeyRange, Write};
+pub use clock::{ClockReading, StoreClock, Uptime};
 pub use memory::MemoryStore;
 
 /// An ordered key-value store.
@@ -52,11 +54,39 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>>;
 
+    /// Counts the entries of `range`. The default implementation reads all of them.
+    fn summarize(&self, mut range: KeyRange) -> BoxFuture<'_, Result<RangeSummary, StoreError>> {
+        Box::pin(async move {
+            let mut summary = RangeSummary::default();
+            loop {
+                let rows = self.scan(range.clone(), 32).await?;
+                let Some((last, _)) = rows.last() else {
+                    return Ok(summary);
+                };
+                range = range.after(last);
+                summary.last_key = Some(last.clone());
+                summary.entries += rows.len() as u64;
+                summary.value_bytes += rows.iter().map(|row| row.1.len() as u64).sum::<u64>();
+            }
+        })
+    }
+
     /// Writes a batch atomically and in order, so a later write to a key wins.
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>>;
 
     /// Returns the current number of entries and their size.
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>>;
+}
+
+/// The result of [`Store::summarize`].
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RangeSummary {
+    /// The number of keys.
+    pub entries: u64,
+    /// The total size of the values in bytes.
+    pub value_bytes: u64,
+    /// The highest key.
+    pub last_key: Option<Bytes>,
 }
 
 /// The size of a store's contents.

@@ -51,7 +51,7 @@ pub use self::openapi::description;
 
 use self::handlers::{
     brokers, dead_letter, events, history, listeners, peers, probes, process, routes, sessions,
-    topology,
+    spools, topology,
 };
 use self::listener::{AdminListener, AdminSocket, ClientInfo};
 use self::problem::Problem;
@@ -217,6 +217,7 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
         .route("/api/v1/routes/{name}", get(routes::get))
         .route("/api/v1/deadletters", get(dead_letter::list))
         .route("/api/v1/deadletters/{id}", get(dead_letter::get))
+        .route("/api/v1/spools", get(spools::list))
         .route("/api/v1/sessions", get(sessions::list))
         .route("/api/v1/sessions/{id}", get(sessions::get))
         .route("/api/v1/refusals", get(events::refusals))
@@ -234,6 +235,10 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
         .route(
             "/api/v1/deadletters/{id}",
             post(dead_letter::apply_action).delete(dead_letter::discard),
+        )
+        .route(
+            "/api/v1/spools/{name}",
+            get(spools::export).post(spools::apply_action),
         )
         .route("/api/v1/sessions/{id}", delete(sessions::end));
     let admin = Router::new()

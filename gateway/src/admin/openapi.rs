@@ -6,7 +6,7 @@ use utoipa::openapi::{Content, Ref, RefOr, Response};
 
 use super::handlers::{
     brokers, dead_letter, events, history, listeners, peers, probes, process, routes, sessions,
-    topology,
+    spools, topology,
 };
 use super::problem::Problem;
 
@@ -46,6 +46,10 @@ use super::problem::Problem;
         dead_letter::apply_action,
         dead_letter::replay_all,
         dead_letter::discard_all,
+        spools::list,
+        spools::export,
+        spools::move_spool,
+        spools::discard_spool,
         peers::list,
         sessions::list,
         sessions::get,

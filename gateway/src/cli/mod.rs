@@ -19,6 +19,7 @@ mod reload;
 mod routes;
 mod run;
 mod sessions;
+mod spool;
 mod status;
 mod terminal;
 mod version;
@@ -119,6 +120,8 @@ enum Command {
     Status(status::Arguments),
     /// Manage the routes and dead letters of a running gateway.
     Routes(routes::Arguments),
+    /// Export, move or discard the stored messages of renamed and removed routes.
+    Spool(spool::Arguments),
     /// List or end the client sessions of a running gateway.
     Sessions(sessions::Arguments),
     /// Reload the configuration of a running gateway.
@@ -153,6 +156,7 @@ pub fn main() -> ExitCode {
         Command::Passwd(passwd) => passwd::run(&global, &passwd),
         Command::Status(status) => status::run(&global, &status),
         Command::Routes(routes) => routes::run(&global, &routes),
+        Command::Spool(spool) => spool::run(&global, &spool),
         Command::Sessions(sessions) => sessions::run(&global, &sessions),
         Command::Reload(reload) => reload::run(&global, &reload),
         Command::Man(man) => Ok(man::run(&man)),

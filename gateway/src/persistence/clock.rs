@@ -1,59 +1,42 @@
-//! Converts between monotonic time and the Unix timestamps in stored rows.
-//!
-//! The wall clock is read once, at startup, so later adjustments do not affect stored times.
+//! Keeps a reading of the routes' clock in the store, so that the next start continues from it.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use tokio::time::Instant;
+use bytes::Bytes;
+use tokio::time::sleep;
+use weida_bridge::store::{Batch, ClockReading, StoreClock, record};
+use weida_bridge::{Store, StoreError};
 
-/// A mapping between [`Instant`]s and milliseconds since the Unix epoch.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RowClock {
-    start: Instant,
-    /// `start` in milliseconds since the Unix epoch.
-    millis: u64,
+const KEY: Bytes = Bytes::from_static(b"Mroute-clock");
+const VERSION: u8 = 1;
+
+/// How often the system clock is checked, and the smallest change that counts as a jump.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Starts the clock from the stored reading. A damaged reading is ignored.
+pub(super) async fn load(store: &dyn Store) -> Result<StoreClock, StoreError> {
+    let value = store.get(KEY).await?;
+    let last = value.and_then(|value| record::decode(&KEY, VERSION, &value).ok());
+    Ok(StoreClock::start(last))
 }
 
-impl RowClock {
-    pub(crate) fn new(now: Instant, wall: SystemTime) -> Self {
-        let since = wall.duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self {
-            start: now,
-            millis: to_millis(since),
+/// Stores a reading now, and again whenever the system clock has jumped. Never returns.
+pub(super) async fn track(store: &dyn Store, clock: StoreClock) {
+    let mut stored: Option<ClockReading> = None;
+    loop {
+        let now = clock.read();
+        let jump = stored.map(|stored| stored.offset().abs_diff(now.offset()));
+        let is_stale = jump.is_none_or(|jump| Duration::from_millis(jump) >= CHECK_INTERVAL);
+        // A failed write is repeated at the next check.
+        if is_stale && save(store, &now).await.is_ok() {
+            stored = Some(now);
         }
-    }
-
-    pub(crate) fn millis(&self, at: Instant) -> u64 {
-        match at.checked_duration_since(self.start) {
-            Some(after) => self.millis.saturating_add(to_millis(after)),
-            None => self.millis.saturating_sub(to_millis(self.start - at)),
-        }
-    }
-
-    /// Converts a stored timestamp. A time before this process started maps to its start, so a
-    /// message that expired during the downtime is expired at once.
-    pub(crate) fn instant(&self, millis: u64) -> Instant {
-        let after = Duration::from_millis(millis.saturating_sub(self.millis));
-        self.start.checked_add(after).unwrap_or(self.start)
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
-fn to_millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn converts_both_ways_and_clamps_times_before_startup() {
-        let now = Instant::now();
-        let clock = RowClock::new(now, UNIX_EPOCH + Duration::from_secs(1000));
-        let later = now + Duration::from_millis(2500);
-        assert_eq!(clock.millis(later), 1_002_500);
-        assert_eq!(clock.instant(1_002_500), later);
-        assert_eq!(clock.instant(3), now);
-        assert!(clock.instant(u64::MAX) >= now);
-    }
+async fn save(store: &dyn Store, reading: &ClockReading) -> Result<(), StoreError> {
+    let value = record::encode(&KEY, VERSION, reading);
+    let batch = Batch::new().with_reserve().put(KEY, value);
+    store.batch(batch).await?.await
 }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tracing::warn;
 use weida_bridge::engine::{DeadLetter, StoreUnavailable};
-use weida_bridge::store::Batch;
+use weida_bridge::store::{Batch, StoreClock};
 use weida_bridge::{DropCause, StoreError};
 
 use super::keys::Table;
@@ -79,7 +79,7 @@ pub struct StoredDeadLetter {
 }
 
 impl DeadLetterIndex {
-    pub(crate) fn usage(&self, row: &DeadLetterRow) -> DeadLetterUsage {
+    pub(crate) fn usage(&self, row: &DeadLetterRow<'_>) -> DeadLetterUsage {
         let (message, causes) = (&row.message, [DropCause::TooLarge, DropCause::BadPayload]);
         DeadLetterUsage {
             lacks_payload: message.payload.is_empty()
@@ -182,17 +182,51 @@ impl DeadLetterQueue {
         spool_row: Option<Bytes>,
         bounds: &DeadLetterBounds,
     ) -> Result<(), StoreUnavailable> {
-        let now = Instant::now();
         let row = DeadLetterRow {
             message: MessageRow::new(&dead_letter.envelope, &self.store),
             cause: dead_letter.cause.as_str().to_owned(),
             attempts: dead_letter.attempts,
             error: dead_letter.reason.to_string(),
-            at: self.store.clock.millis(now),
+            at: self.store.clock.millis(Instant::now()),
         };
+        self.insert(&row, spool_row, bounds).await?;
+        warn!(
+            code = "RTE006",
+            route = %self.store.route,
+            cause = %dead_letter.cause,
+            attempts = dead_letter.attempts,
+            reason = %dead_letter.reason,
+            "message dead-lettered"
+        );
+        Ok(())
+    }
+
+    /// Moves the dead letters of `other` to this queue, until it is full or the store fails.
+    pub(crate) async fn adopt(&self, other: &Self, mut bounds: DeadLetterBounds) {
+        bounds.on_full = DeadLetterOverflow::Refuse;
+        for number in other.numbers() {
+            let Ok(Some(mut row)) = other.read(number).await else {
+                continue;
+            };
+            row.message.route = self.store.route.as_str().to_owned().into();
+            let old_key = Table::DeadLetter.key(other.store.hash, number);
+            if self.insert(&row, Some(old_key), &bounds).await.is_err() {
+                return;
+            }
+            other.unindex(number);
+        }
+    }
+
+    /// Writes a row, and deletes the row that it `replaces` in the same batch.
+    async fn insert(
+        &self,
+        row: &DeadLetterRow<'_>,
+        replaces: Option<Bytes>,
+        bounds: &DeadLetterBounds,
+    ) -> Result<(), StoreUnavailable> {
         let (number, evicted) = {
             let mut index = self.index.lock();
-            let (number, usage) = (index.next_number, index.usage(&row));
+            let (number, usage) = (index.next_number, index.usage(row));
             let evicted = index.evict_for(usage.bytes, bounds);
             let evicted = evicted.ok_or(StoreUnavailable)?;
             index.insert(number, usage);
@@ -202,12 +236,12 @@ impl DeadLetterQueue {
         // Dead letters may use the reserved disk space, because the route is blocked until they are
         // written.
         let mut batch = Batch::new().with_reserve();
-        batch = batch.put(key.clone(), encode_row(&key, &row));
+        batch = batch.put(key.clone(), encode_row(&key, row));
         for (number, _) in &evicted {
             batch = batch.delete(Table::DeadLetter.key(self.store.hash, *number));
         }
-        let is_move = spool_row.is_some();
-        if let Some(key) = spool_row {
+        let is_move = replaces.is_some();
+        if let Some(key) = replaces {
             batch = batch.delete(key);
         }
         let written = self.store.write_or_move(batch, is_move).await;
@@ -221,16 +255,8 @@ impl DeadLetterQueue {
         }
         if !evicted.is_empty() {
             index.evicted += evicted.len() as u64;
-            index.last_eviction = Some(now);
+            index.last_eviction = Some(Instant::now());
         }
-        warn!(
-            code = "RTE006",
-            route = %self.store.route,
-            cause = %dead_letter.cause,
-            attempts = dead_letter.attempts,
-            reason = %dead_letter.reason,
-            "message dead-lettered"
-        );
         Ok(())
     }
 
@@ -240,7 +266,7 @@ impl DeadLetterQueue {
     /// Fails if the store cannot be read.
     pub async fn get(&self, number: u64) -> Result<Option<StoredDeadLetter>, StoreError> {
         let row = self.read(number).await?;
-        Ok(row.map(|row| StoredDeadLetter::new(number, row)))
+        Ok(row.map(|row| StoredDeadLetter::new(number, row, &self.store.clock)))
     }
 
     /// Returns the lowest dead letter number above `after`, or the lowest of all if `after` is
@@ -268,7 +294,10 @@ impl DeadLetterQueue {
             .is_some_and(|usage| !usage.lacks_payload)
     }
 
-    pub(crate) async fn read(&self, number: u64) -> Result<Option<DeadLetterRow>, StoreError> {
+    pub(crate) async fn read(
+        &self,
+        number: u64,
+    ) -> Result<Option<DeadLetterRow<'static>>, StoreError> {
         if !self.index.lock().rows.contains_key(&number) {
             return Ok(None);
         }
@@ -316,25 +345,25 @@ impl DeadLetterQueue {
 }
 
 impl StoredDeadLetter {
-    fn new(number: u64, row: DeadLetterRow) -> Self {
+    fn new(number: u64, row: DeadLetterRow<'_>, clock: &StoreClock) -> Self {
         let DeadLetterRow {
             message,
             cause,
             attempts,
             error,
-            at: dead_lettered_at,
+            at,
         } = row;
         Self {
             number,
             cause,
             attempts,
             error,
-            dead_lettered_at,
-            received_at: message.received_at,
-            topic: message.topic,
+            dead_lettered_at: clock.unix_millis(at),
+            received_at: clock.unix_millis(message.received_at),
+            topic: message.topic.into(),
             content_type: message.content_type.map(Into::into),
             headers: message
-                .meta
+                .headers
                 .into_iter()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),

@@ -149,7 +149,10 @@ impl ReplayHistory {
     }
 
     /// Reads one message, if it is still stored.
-    pub(crate) async fn read(&self, number: u64) -> Result<Option<MessageRow>, StoreError> {
+    pub(crate) async fn read(
+        &self,
+        number: u64,
+    ) -> Result<Option<MessageRow<'static>>, StoreError> {
         let key = Table::History.key(self.store.hash, number);
         let Some(value) = self.store.get(key.clone()).await? else {
             return Ok(None);

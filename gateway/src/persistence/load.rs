@@ -2,19 +2,18 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::engine::SpoolContents;
-use weida_bridge::store::{Batch, KeyRange, Write};
+use weida_bridge::store::{Batch, KeyRange, StoreClock, Write};
 use weida_bridge::{RouteId, Store, StoreError};
 
-use super::clock::RowClock;
+use super::clock;
 use super::dead_letter::{DeadLetterIndex, DeadLetterQueue};
 use super::history::ReplayHistory;
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
@@ -27,6 +26,9 @@ use super::storage::RouteStorage;
 /// Rows per scan. A row can be as large as a message.
 const PAGE_ROWS: usize = 32;
 
+/// How many bytes at the start of each spool are read at startup.
+const SAMPLE_BYTES: usize = 1 << 20;
+
 /// Maximum number of obsolete history rows deleted in one batch.
 const DELETE_BATCH_ROWS: usize = 4096;
 
@@ -34,7 +36,7 @@ const DELETE_BATCH_ROWS: usize = 4096;
 #[derive(Debug)]
 pub struct Persistence {
     store: Arc<dyn Store>,
-    clock: RowClock,
+    clock: StoreClock,
     is_durable: bool,
     store_failed: CancellationToken,
     /// Records when the store last rejected a write of any route.
@@ -65,21 +67,13 @@ struct RouteData {
 #[derive(Debug, Default)]
 struct RecoveredRoute {
     route: String,
-    spool: RecoveredSpool,
+    spool: SpoolContents,
     dead_letters: DeadLetterIndex,
 }
 
-#[derive(Debug, Default)]
-struct RecoveredSpool {
-    /// The first row number, and one past the last.
-    numbers: Option<(u64, u64)>,
-    messages: u64,
-    bytes: u64,
-}
-
 impl Persistence {
-    /// Scans the spools and dead letters in the store, which takes about a second per gigabyte.
-    /// `failed` is cancelled if the store later closes.
+    /// Reads the dead letters and the start of each spool. `failed` is cancelled if the store later
+    /// closes.
     ///
     /// # Errors
     /// Fails if the store cannot be read, or has a row with an unknown version.
@@ -87,38 +81,22 @@ impl Persistence {
         store: Arc<dyn Store>,
         failed: CancellationToken,
     ) -> Result<Self, StoreError> {
-        let start = Instant::now();
-        let mut recovered: HashMap<RouteHash, RecoveredRoute> = HashMap::new();
-        let mut damaged = 0;
         let mut scanner = TableScanner {
             store: &*store,
-            damaged: &mut damaged,
+            damaged: 0,
         };
-        scanner
-            .for_each_row(Table::Spool, |route, number, row: Option<MessageRow>| {
-                let entry = recovered.entry(route).or_default();
-                let (first, end) = entry.spool.numbers.unwrap_or((number, number));
-                entry.spool.numbers = Some((first.min(number), end.max(number + 1)));
-                entry.spool.messages += 1;
-                let Some(row) = row else { return };
-                entry.spool.bytes += row.payload.len() as u64;
-                entry.route = row.route;
-            })
-            .await?;
-        scanner
-            .for_each_row(
-                Table::DeadLetter,
-                |route, number, row: Option<DeadLetterRow>| {
-                    let entry = recovered.entry(route).or_default();
-                    entry.dead_letters.next_number = entry.dead_letters.next_number.max(number + 1);
-                    let Some(row) = row else { return };
-                    entry
-                        .dead_letters
-                        .insert(number, entry.dead_letters.usage(&row));
-                    entry.route = row.message.route;
-                },
-            )
-            .await?;
+        let mut recovered = scanner.spools().await?;
+        let visit = |route, number, row: Option<(DeadLetterRow<'_>, usize)>| {
+            let entry: &mut RecoveredRoute = recovered.entry(route).or_default();
+            let index = &mut entry.dead_letters;
+            index.next_number = index.next_number.max(number + 1);
+            let Some((row, _)) = row else { return };
+            index.insert(number, index.usage(&row));
+            entry.route = row.message.route.into();
+        };
+        let table = Table::DeadLetter;
+        scanner.visit(table, table.all(), usize::MAX, visit).await?;
+        let damaged = scanner.damaged;
         if damaged > 0 {
             warn!(
                 code = "RTE005",
@@ -127,7 +105,7 @@ impl Persistence {
             );
         }
         Ok(Self {
-            clock: RowClock::new(start, SystemTime::now()),
+            clock: clock::load(&*store).await?,
             store,
             is_durable: true,
             store_failed: failed,
@@ -139,6 +117,11 @@ impl Persistence {
                 ..RouteData::default()
             }),
         })
+    }
+
+    /// Keeps the store informed of jumps of the system clock. Never returns.
+    pub(crate) async fn track_clock(&self) {
+        clock::track(&*self.store, self.clock).await;
     }
 
     /// Sets how long delivered messages are retained. Zero disables the history.
@@ -225,7 +208,7 @@ impl Persistence {
         let key = route_hash(route.as_str());
         let mut routes = self.routes.lock();
         let spool = routes.recovered.get_mut(&key);
-        let spool = spool.map_or_else(RecoveredSpool::default, |recovered| {
+        let spool = spool.map_or_else(SpoolContents::default, |recovered| {
             std::mem::take(&mut recovered.spool)
         });
         if spool.messages > 0 {
@@ -237,13 +220,7 @@ impl Persistence {
                 "restored pending messages from the store"
             );
         }
-        let (first, end) = spool.numbers.unwrap_or_default();
-        let contents = SpoolContents {
-            range: first..end,
-            messages: spool.messages,
-            bytes: spool.bytes,
-        };
-        let spool = Spool::new(self.route_store(&mut routes, route), contents);
+        let spool = Spool::new(self.route_store(&mut routes, route), spool);
         if let Some(quota) = routes.quotas.get(&key) {
             quota.add_member(key, QuotaMember::Spool(Arc::downgrade(&spool)));
         }
@@ -377,31 +354,75 @@ impl Persistence {
 
 struct TableScanner<'a> {
     store: &'a dyn Store,
-    damaged: &'a mut u64,
+    damaged: u64,
 }
 
 impl TableScanner<'_> {
-    /// Visits every row of a table, and quarantines unreadable ones. If the store is too full for
-    /// that, they stay and are visited as `None`, so that the process can still start.
-    async fn for_each_row<T: DeserializeOwned>(
+    /// Finds the spools of all routes.
+    async fn spools(&mut self) -> Result<HashMap<RouteHash, RecoveredRoute>, StoreError> {
+        let (mut routes, mut range) = (HashMap::new(), Table::Spool.all());
+        while let Some((key, _)) = self.store.scan(range.clone(), 1).await?.pop() {
+            let Some((route, first)) = Table::Spool.parse(&key) else {
+                range = range.after(&key);
+                continue;
+            };
+            routes.insert(route, self.spool(route, first).await?);
+            range = range.after(&Table::Spool.key(route, u64::MAX));
+        }
+        Ok(routes)
+    }
+
+    /// Summarizes a spool without reading all of it. The store knows only the size of whole rows,
+    /// so the payload size of a large spool is estimated from its first rows.
+    async fn spool(&mut self, route: RouteHash, first: u64) -> Result<RecoveredRoute, StoreError> {
+        let range = Table::Spool.range(route, first, u64::MAX);
+        let mut recovered = RecoveredRoute::default();
+        let (mut sampled, mut overhead) = (0u64, 0u64);
+        let visit = |_, _, row: Option<(MessageRow<'_>, usize)>| {
+            let Some((row, size)) = row else { return };
+            sampled += 1;
+            overhead += (size - row.payload.len()) as u64;
+            recovered.route = row.route.into();
+        };
+        self.visit(Table::Spool, range.clone(), SAMPLE_BYTES, visit)
+            .await?;
+        let summary = self.store.summarize(range).await?;
+        let last = summary.last_key.and_then(|key| Table::Spool.parse(&key));
+        let overhead = overhead.saturating_mul(summary.entries) / sampled.max(1);
+        recovered.spool = SpoolContents {
+            range: first..last.map_or(first, |(_, number)| number + 1),
+            messages: summary.entries,
+            bytes: summary.value_bytes.saturating_sub(overhead),
+        };
+        Ok(recovered)
+    }
+
+    /// Visits the rows of `range` with their sizes until `max_bytes` are read, and quarantines
+    /// unreadable ones. If the store is too full for that, they stay and are visited as `None`, so
+    /// that the process can still start.
+    async fn visit<T: DeserializeOwned>(
         &mut self,
         table: Table,
-        mut visit: impl FnMut(RouteHash, u64, Option<T>),
+        mut range: KeyRange,
+        mut max_bytes: usize,
+        mut visit: impl FnMut(RouteHash, u64, Option<(T, usize)>),
     ) -> Result<(), StoreError> {
-        let mut range: KeyRange = table.all();
-        loop {
+        while max_bytes > 0 {
             let rows = self.store.scan(range.clone(), PAGE_ROWS).await?;
             let Some((last, _)) = rows.last() else {
-                return Ok(());
+                break;
             };
             range = range.after(last);
             let (mut batch, mut unreadable) = (Batch::new(), Vec::new());
             for (key, value) in rows {
+                max_bytes = max_bytes.saturating_sub(value.len());
                 match (table.parse(&key), decode_row(&key, &value)) {
-                    (Some((route, number)), Ok(row)) => visit(route, number, Some(row)),
+                    (Some((route, number)), Ok(row)) => {
+                        visit(route, number, Some((row, value.len())));
+                    }
                     (_, Err(error @ StoreError::Version { .. })) => return Err(error),
                     (row_id, Ok(_) | Err(_)) => {
-                        *self.damaged += 1;
+                        self.damaged += 1;
                         unreadable.extend(row_id);
                         quarantine(&mut batch, key, value);
                     }
@@ -423,6 +444,7 @@ impl TableScanner<'_> {
                 }
             }
         }
+        Ok(())
     }
 }
 

@@ -15,7 +15,8 @@ pub use self::dead_letter::{DeadLetterQueue, StoredDeadLetter};
 pub use self::load::Persistence;
 
 pub(crate) use self::dead_letter::DeadLetterUsage;
-pub(crate) use self::row::VERSION as ROW_VERSION;
+pub(crate) use self::row::{MessageRow, VERSION as ROW_VERSION};
+pub(crate) use self::spool::SpoolPage;
 pub(crate) use self::storage::{RouteStorage, StorageSettings};
 
 #[cfg(test)]

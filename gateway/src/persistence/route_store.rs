@@ -9,10 +9,9 @@ use bytes::Bytes;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
-use weida_bridge::store::{Batch, KeyRange, Write};
+use weida_bridge::store::{Batch, KeyRange, StoreClock, Write};
 use weida_bridge::{RouteId, Store, StoreError};
 
-use super::clock::RowClock;
 use super::keys::{RouteHash, quarantine_key, route_hash};
 use super::quota::{SpaceShortage, TenantQuota};
 
@@ -23,7 +22,7 @@ const RETRY_DELAY: (Duration, Duration) = (Duration::from_millis(20), Duration::
 #[derive(Debug)]
 pub(crate) struct ScopedStore {
     store: Arc<dyn Store>,
-    pub(crate) clock: RowClock,
+    pub(crate) clock: StoreClock,
     pub(crate) route: RouteId,
     pub(crate) hash: RouteHash,
     /// Whether the last write was rejected.
@@ -54,7 +53,7 @@ impl Backoff {
 impl ScopedStore {
     pub(crate) fn new(
         store: Arc<dyn Store>,
-        clock: RowClock,
+        clock: StoreClock,
         route: RouteId,
         failed: CancellationToken,
         shortage: Arc<SpaceShortage>,
@@ -200,6 +199,18 @@ impl ScopedStore {
             }
             backoff.wait().await;
         }
+    }
+
+    /// Scans a range once.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub(crate) async fn scan(
+        &self,
+        range: KeyRange,
+        limit: usize,
+    ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
+        self.store.scan(range, limit).await
     }
 
     /// Reads one row.

@@ -1,7 +1,8 @@
 //! The encoding of stored messages and dead letters.
 //!
-//! Rows are CBOR maps with short keys, so a later release can add fields. An incompatible change
-//! needs a new [`VERSION`].
+//! A row is a [`record`] whose value is in the postcard format, which has no field names. Any
+//! change of the fields therefore needs a new [`VERSION`]. Rows of version 1 are CBOR maps with the
+//! one-letter keys below.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,87 +12,103 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weida_bridge::envelope::{SessionRef, Trace};
 use weida_bridge::names::syntax::{STORED, STORED_ADAPTERS};
-use weida_bridge::store::record;
+use weida_bridge::store::{StoreClock, record};
 use weida_bridge::{
     Envelope, GatewayId, HeaderType, Headers, MessageId, Principal, StoreError, Topic, Via, WEIDA,
 };
 
-use super::clock::RowClock;
 use super::route_store::ScopedStore;
 
-/// The format version of all rows.
-pub(crate) const VERSION: u8 = 1;
+/// The format version of new rows.
+pub(crate) const VERSION: u8 = 2;
+const CBOR_VERSION: u8 = 1;
 
 pub(crate) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
-    record::encode(key, VERSION, row)
+    const INFALLIBLE: &str = "a derived value is written into memory";
+    let size = postcard::serialize_with_flavor(row, postcard::ser_flavors::Size::default());
+    let size: usize = size.expect(INFALLIBLE);
+    // One more byte for the version, and four for the checksum.
+    let mut value = Vec::with_capacity(size + 5);
+    value.resize(size + 1, VERSION);
+    postcard::to_slice(row, &mut value[1..]).expect(INFALLIBLE);
+    record::seal(key, value)
 }
 
 pub(crate) fn decode_row<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
-    record::decode(key, VERSION, value)
+    let owned_key = || Bytes::copy_from_slice(key);
+    match record::check(key, value)? {
+        (VERSION, row) => {
+            postcard::from_bytes(row).map_err(|_| StoreError::Corrupt { key: owned_key() })
+        }
+        (CBOR_VERSION, _) => record::decode(key, CBOR_VERSION, value),
+        (got, _) => Err(StoreError::Version {
+            key: owned_key(),
+            got,
+            supported: VERSION,
+        }),
+    }
 }
 
 /// A stored message. The peer's identity is stored as plain text, and is not trusted when read
 /// back.
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub(crate) struct MessageRow {
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub(crate) struct MessageRow<'a> {
     /// The route's name, so that the store can be read without the configuration.
     #[serde(rename = "r")]
-    pub(crate) route: String,
+    pub(crate) route: Cow<'a, str>,
     #[serde(rename = "t")]
-    pub(crate) topic: String,
+    pub(crate) topic: Cow<'a, str>,
     /// The syntax of `topic`. Absent in rows from earlier versions: those topics are in weida
     /// syntax, and have already been mapped to the destination topic if the route's destination is
     /// weida.
-    #[serde(rename = "y", default, skip_serializing_if = "Option::is_none")]
-    syntax: Option<Cow<'static, str>>,
+    #[serde(rename = "y")]
+    syntax: Option<Cow<'a, str>>,
     #[serde(rename = "p")]
     pub(crate) payload: Bytes,
     #[serde(rename = "a")]
     pub(crate) received_at: u64,
-    #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
-    pub(crate) content_type: Option<Box<str>>,
-    #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "c")]
+    pub(crate) content_type: Option<Cow<'a, str>>,
+    #[serde(rename = "w")]
     trace: Option<(String, Option<String>)>,
-    #[serde(rename = "x", default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "x")]
     pub(crate) expires_at: Option<u64>,
-    #[serde(rename = "k", default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "k")]
     ordering_key: Option<Bytes>,
-    #[serde(rename = "m", default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) meta: Vec<(Box<str>, Box<str>)>,
+    #[serde(rename = "m")]
+    pub(crate) headers: Vec<(Cow<'a, str>, Cow<'a, str>)>,
     /// The type code of each header. Empty if all are text.
-    #[serde(rename = "h", default, skip_serializing_if = "Bytes::is_empty")]
+    #[serde(rename = "h")]
     header_types: Bytes,
-    #[serde(rename = "v", default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(rename = "v")]
     via: Vec<[u8; 8]>,
-    #[serde(rename = "s", default, skip_serializing_if = "Option::is_none")]
-    session: Option<SessionRow>,
-    #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
-    peer: Option<Box<str>>,
-    #[serde(rename = "o", default, skip_serializing_if = "is_false")]
+    #[serde(rename = "s")]
+    session: Option<SessionRow<'a>>,
+    #[serde(rename = "i")]
+    peer: Option<Cow<'a, str>>,
+    #[serde(rename = "o")]
     pub(crate) at_most_once: bool,
-    #[serde(rename = "n", default, skip_serializing_if = "Option::is_none")]
+    #[serde(rename = "n")]
     id: Option<(u64, u64)>,
 }
 
+/// The parts of a [`SessionRef`] that destinations use.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-struct SessionRow {
+struct SessionRow<'a> {
     #[serde(rename = "a")]
-    adapter: String,
+    adapter: Cow<'a, str>,
     #[serde(rename = "l")]
-    listener: String,
-    #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
-    principal: Option<String>,
-    #[serde(rename = "f")]
-    foreign: String,
-    #[serde(rename = "d", default, skip_serializing_if = "Option::is_none")]
-    address: Option<String>,
+    listener: Cow<'a, str>,
+    #[serde(rename = "p", default)]
+    principal: Option<Cow<'a, str>>,
 }
 
 /// A stored dead letter.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-pub(crate) struct DeadLetterRow {
+pub(crate) struct DeadLetterRow<'a> {
     #[serde(rename = "m")]
-    pub(crate) message: MessageRow,
+    pub(crate) message: MessageRow<'a>,
     /// The name of the `DropCause`.
     #[serde(rename = "c")]
     pub(crate) cause: String,
@@ -99,21 +116,13 @@ pub(crate) struct DeadLetterRow {
     pub(crate) attempts: u32,
     #[serde(rename = "e")]
     pub(crate) error: String,
-    /// When it was dead-lettered, in milliseconds since the Unix epoch.
+    /// When it was dead-lettered, as a [`StoreClock`] timestamp.
     #[serde(rename = "d")]
     pub(crate) at: u64,
 }
 
-#[expect(
-    clippy::trivially_copy_pass_by_ref,
-    reason = "serde calls it with a reference"
-)]
-const fn is_false(value: &bool) -> bool {
-    !*value
-}
-
-impl MessageRow {
-    pub(crate) fn new(envelope: &Envelope, store: &ScopedStore) -> Self {
+impl<'a> MessageRow<'a> {
+    pub(crate) fn new(envelope: &'a Envelope, store: &'a ScopedStore) -> Self {
         let clock = &store.clock;
         let (syntax, topic) = stored_topic(&envelope.topic);
         let types = || {
@@ -123,7 +132,7 @@ impl MessageRow {
                 .map(|(_, _, kind)| kind.code())
         };
         Self {
-            route: store.route.as_str().to_owned(),
+            route: store.route.as_str().into(),
             syntax: syntax.map(Into::into),
             header_types: match types().any(|code| code != 0) {
                 true => types().collect(),
@@ -132,57 +141,65 @@ impl MessageRow {
             topic,
             payload: envelope.payload.clone(),
             received_at: clock.millis(envelope.received_at),
-            content_type: envelope.content_type.clone(),
+            content_type: envelope.content_type.as_deref().map(Into::into),
             trace: envelope
                 .trace
                 .as_ref()
                 .map(|trace| (trace.parent.clone(), trace.state.clone())),
             expires_at: envelope.expires_at.map(|at| clock.millis(at)),
             ordering_key: envelope.ordering_key.clone(),
-            meta: envelope
+            headers: envelope
                 .headers
                 .iter()
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
             session: envelope.session.as_deref().map(SessionRow::new),
-            peer: envelope.peer_text().map(|text| text.as_ref().into()),
+            peer: envelope.peer_text(),
             at_most_once: envelope.at_most_once,
             id: Some(envelope.id.into_parts()),
         }
     }
 
+    /// Returns the size of the payload, topic and headers in bytes.
+    pub(crate) fn size(&self) -> usize {
+        let headers = self.headers.iter();
+        let headers: usize = headers.map(|(name, value)| name.len() + value.len()).sum();
+        self.payload.len() + self.topic.len() + headers
+    }
+
     /// Rebuilds the message. Returns `None` if a field has a value that this release does not
     /// write.
-    pub(crate) fn envelope(self, clock: &RowClock, to_weida: bool) -> Option<Envelope> {
+    pub(crate) fn envelope(self, clock: &StoreClock, to_weida: bool) -> Option<Envelope> {
         let topic = match self.syntax {
             Some(syntax) => {
                 let (_, syntax) = STORED.iter().find(|(name, _)| *name == syntax)?;
-                Topic::new(syntax, self.topic)
+                Topic::new(syntax, self.topic.into_owned())
             }
-            None if to_weida => Topic::mapped(self.topic),
-            None => Topic::new(&WEIDA, self.topic),
+            None if to_weida => Topic::mapped(self.topic.into_owned()),
+            None => Topic::new(&WEIDA, self.topic.into_owned()),
         };
-        let mut meta = Headers::new();
+        let mut headers = Headers::new();
         let types = self
             .header_types
             .iter()
             .copied()
             .chain(std::iter::repeat(0));
-        for ((name, value), code) in self.meta.into_iter().zip(types) {
-            meta.push_typed(name, value, HeaderType::from_code(code))
+        for ((name, value), code) in self.headers.iter().zip(types) {
+            headers
+                .push_typed(&**name, &**value, HeaderType::from_code(code))
                 .ok()?;
         }
         Some(Envelope {
-            content_type: self.content_type,
+            content_type: self.content_type.map(Into::into),
             trace: self
                 .trace
                 .map(|(parent, state)| Box::new(Trace { parent, state })),
             expires_at: self.expires_at.map(|at| clock.instant(at)),
             ordering_key: self.ordering_key,
-            headers: meta,
+            headers,
             session: self.session.map(|session| Arc::new(session.into_session())),
-            stored_peer_id: self.peer,
+            stored_peer_id: self.peer.map(Into::into),
             id: match self.id {
                 Some((process, number)) => MessageId::from_parts(process, number),
                 None => MessageId::next(),
@@ -197,26 +214,28 @@ impl MessageRow {
 }
 
 /// Returns the name of a topic's syntax in the store, and the topic in that syntax.
-fn stored_topic(topic: &Topic) -> (Option<&'static str>, String) {
-    let text = || topic.as_str().to_owned();
+fn stored_topic(topic: &Topic) -> (Option<&'static str>, Cow<'_, str>) {
+    let text = || Cow::Borrowed(topic.as_str());
     match STORED.iter().find(|(_, syntax)| *syntax == topic.syntax()) {
         _ if topic.is_mapped() => (None, text()),
         Some((name, _)) => (Some(name), text()),
         None => {
             let translated = topic.to_syntax(&WEIDA.unbounded());
-            (Some("weida"), translated.unwrap_or_else(|_| text()))
+            (
+                Some("weida"),
+                translated.map_or_else(|_| text(), Cow::Owned),
+            )
         }
     }
 }
 
-impl SessionRow {
-    fn new(session: &SessionRef) -> Self {
+impl<'a> SessionRow<'a> {
+    fn new(session: &'a SessionRef) -> Self {
+        let principal = session.principal.as_ref();
         Self {
-            adapter: session.adapter.to_owned(),
-            listener: session.listener.to_string(),
-            principal: session.principal.as_ref().map(ToString::to_string),
-            foreign: session.client_id.to_string(),
-            address: session.address.clone(),
+            adapter: session.adapter.into(),
+            listener: Cow::Borrowed(&session.listener),
+            principal: principal.map(|principal| principal.as_str().into()),
         }
     }
 
@@ -229,8 +248,8 @@ impl SessionRow {
             adapter: adapter.unwrap_or("store"),
             listener: self.listener.into(),
             principal: self.principal.as_deref().and_then(principal),
-            client_id: self.foreign.into(),
-            address: self.address,
+            client_id: Arc::default(),
+            address: None,
         }
     }
 }
@@ -246,7 +265,7 @@ fn principal(text: &str) -> Option<Principal> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, SystemTime};
+    use std::time::Duration;
 
     use tokio::time::Instant;
 
@@ -255,15 +274,16 @@ mod tests {
     #[test]
     fn a_topic_of_another_syntax_is_stored_as_a_weida_topic() {
         const PIPES: weida_bridge::TopicSyntax = weida_bridge::TopicSyntax::new('|');
-        let stored = stored_topic(&Topic::new(&PIPES, "a|b.c"));
-        assert_eq!(stored, (Some("weida"), "a.b%2Ec".to_owned()));
+        let topic = Topic::new(&PIPES, "a|b.c");
+        let stored = stored_topic(&topic);
+        assert_eq!(stored, (Some("weida"), "a.b%2Ec".into()));
     }
 
     /// All fields survive, and the verified peer identity is restored as text only.
     #[tokio::test(start_paused = true)]
     async fn message_round_trips_through_its_row() {
         let now = Instant::now();
-        let clock = RowClock::new(now, SystemTime::now());
+        let clock = StoreClock::start(None);
         let mut before = Envelope::new(
             Topic::new(STORED[1].1, "a/b"),
             Bytes::from_static(b"\x00payload"),
@@ -285,14 +305,14 @@ mod tests {
             adapter: STORED_ADAPTERS[0],
             listener: "edge".into(),
             principal: Some(Principal::user("ann")),
-            client_id: "id".into(),
+            client_id: "".into(),
             address: None,
         }));
         let store = crate::persistence::tests::FaultyStore::new().store();
         let store = ScopedStore::new(store, clock, "r".into(), Default::default(), Arc::default());
         let row = MessageRow::new(&before, &store);
         let value = encode_row(b"key", &row);
-        let read: MessageRow = decode_row(b"key", &value).unwrap();
+        let read: MessageRow<'_> = decode_row(b"key", &value).unwrap();
         let after = read.envelope(&clock, true).unwrap();
         assert_eq!(
             (&after.payload, &after.topic, &after.content_type),

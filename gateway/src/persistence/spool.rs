@@ -4,13 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use bytes::Bytes;
-use weida_bridge::Envelope;
 use weida_bridge::engine::{Rows, SpoolContents, StoreUnavailable};
 use weida_bridge::store::Batch;
+use weida_bridge::{Envelope, StoreError};
 
 use super::keys::Table;
 use super::route_store::ScopedStore;
 use super::row::{MessageRow, decode_row, encode_row};
+
+/// Rows per scan. A row can be as large as a message.
+const SCAN_ROWS: usize = 32;
+
+/// Consecutive rows of a spool, with their numbers.
+pub(crate) type SpoolPage = Vec<(u64, MessageRow<'static>)>;
 
 #[derive(Debug)]
 pub(crate) struct Spool {
@@ -55,7 +61,7 @@ impl Spool {
     pub(super) async fn read(
         &self,
         rows: Rows,
-    ) -> Result<Vec<(u64, Option<MessageRow>)>, StoreUnavailable> {
+    ) -> Result<Vec<(u64, Option<MessageRow<'static>>)>, StoreUnavailable> {
         let ranges = match rows {
             Rows::Range(range, limit) => vec![(range, limit)],
             Rows::List(seqs) => (seqs.chunk_by(|a, b| a + 1 == *b))
@@ -82,6 +88,36 @@ impl Spool {
             }
         }
         Ok(decoded)
+    }
+
+    /// Reads up to `max_rows` rows that start at `from`, and stops after `max_bytes`.
+    pub(super) async fn read_page(
+        &self,
+        from: u64,
+        max_rows: usize,
+        max_bytes: usize,
+    ) -> Result<SpoolPage, StoreError> {
+        let mut range = Table::Spool.range(self.store.hash, from, u64::MAX);
+        let (mut page, mut bytes) = (SpoolPage::new(), 0);
+        loop {
+            let rows = self.store.scan(range.clone(), SCAN_ROWS).await?;
+            let Some((last, _)) = rows.last() else {
+                return Ok(page);
+            };
+            range = range.after(last);
+            for (key, value) in rows {
+                match (Table::Spool.parse(&key), decode_row(&key, &value)) {
+                    (Some((_, seq)), Ok(row)) => {
+                        bytes += value.len();
+                        page.push((seq, row));
+                    }
+                    _ => self.store.quarantine(key, value).await,
+                }
+                if page.len() >= max_rows || bytes >= max_bytes {
+                    return Ok(page);
+                }
+            }
+        }
     }
 
     pub(super) async fn remove(&self, seqs: Vec<u64>) {

@@ -9,13 +9,14 @@ use tokio::time::Instant;
 use weida_bridge::engine::{
     DeadLetter, RouteEnds, RouteStore, Rows, SpoolContents, SpoolRow, StoreFuture, StoreUnavailable,
 };
-use weida_bridge::{BoxFuture, DeadLetterInfo, Envelope, Outcome};
+use weida_bridge::store::StoreClock;
+use weida_bridge::{BoxFuture, DeadLetterInfo, Envelope, Outcome, StoreError};
 
 use super::dead_letter::DeadLetterQueue;
 use super::history::ReplayHistory;
 use super::route_store::ScopedStore;
 use super::row::MessageRow;
-use super::spool::Spool;
+use super::spool::{Spool, SpoolPage};
 use crate::config::DeadLetterBounds;
 
 /// The spool, dead letters and history of one route.
@@ -91,7 +92,31 @@ impl RouteStorage {
         }
     }
 
-    fn envelope(&self, row: MessageRow) -> Option<Envelope> {
+    /// Reads spooled messages that start at the number `from`, up to `max_rows` and about
+    /// `max_bytes`. An empty page is the end of the spool.
+    pub(crate) async fn read_spool_page(
+        &self,
+        from: u64,
+        max_rows: usize,
+        max_bytes: usize,
+    ) -> Result<SpoolPage, StoreError> {
+        match &self.spool {
+            Some(spool) => spool.read_page(from, max_rows, max_bytes).await,
+            None => Ok(Vec::new()),
+        }
+    }
+
+    /// Moves the dead letters of another route to this one, until its queue is full.
+    pub(crate) async fn adopt_dead_letters(&self, other: &Self) {
+        let bounds = self.settings.load().bounds;
+        self.dead_letters.adopt(&other.dead_letters, bounds).await;
+    }
+
+    pub(crate) fn clock(&self) -> &StoreClock {
+        &self.store.clock
+    }
+
+    pub(crate) fn envelope(&self, row: MessageRow<'_>) -> Option<Envelope> {
         row.envelope(&self.store.clock, self.settings.load().to_weida)
     }
 

@@ -260,6 +260,10 @@ async fn run(
         failed: failed.clone(),
     };
     let mut topology = start_topology(&config, cx, &storage.routes).await?;
+    let persistence = Arc::clone(&storage.routes);
+    topology.spawn_until_drain(|stop| async move {
+        let _: Option<()> = stop.run_until_cancelled(persistence.track_clock()).await;
+    });
     let memory = config
         .memory
         .map(|limits| Arc::new(ArcSwap::from_pointee(limits)));

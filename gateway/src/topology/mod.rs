@@ -114,11 +114,7 @@ impl Topology {
         state.set_pressure(cx.process.pressure.clone());
         state.set_peers(cx.process.shared());
         let routes = RouteRegistry::new(config, cx.process, &state, cx.persistence, cx.tracer);
-        let registry = Arc::downgrade(&routes);
-        state.set_orphans(move || {
-            let routes = registry.upgrade();
-            routes.map_or_else(Vec::new, |routes| routes.orphaned_spools())
-        });
+        state.set_registry(&routes);
         let scope = || {
             TaskScope::new(
                 &CancellationToken::new(),

@@ -25,7 +25,7 @@ use weida_bridge::{
 };
 use weida_core::Filter;
 
-use super::route::{RouteHandle, RouteShared};
+use super::route::{Orphan, OrphanError, RouteHandle, RouteShared};
 use super::state::GatewayState;
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
 use crate::persistence::Persistence;
@@ -144,6 +144,7 @@ impl RouteRegistry {
                 spools.extend((messages > 0).then(|| (id.to_string(), messages)));
             }
         }
+        spools.sort_unstable();
         spools
     }
 
@@ -166,18 +167,32 @@ impl RouteRegistry {
         Arc::new(table)
     }
 
-    fn new_handle(&self, config: &RouteConfig) -> Arc<RouteHandle> {
-        let key = (config.route.id.clone(), config.route.is_request);
+    /// Returns exclusive access to one of the [`orphaned_spools`](Self::orphaned_spools).
+    pub(super) fn orphan(&self, name: &str) -> Result<Orphan, OrphanError> {
+        let spools = self.orphaned_spools();
+        match spools.iter().any(|(route, _)| route == name) {
+            true => self.shared(&RouteId::new(name), false).orphan(),
+            false => Err(OrphanError::NotFound),
+        }
+    }
+
+    fn shared(&self, id: &RouteId, is_request: bool) -> Arc<RouteShared> {
         let mut known = self.known.lock();
-        let known = known.entry(key).or_insert_with(|| KnownRoute {
-            route: RouteShared::new(config, self.persistence.as_deref()),
+        let known = known.entry((id.clone(), is_request));
+        let known = known.or_insert_with(|| KnownRoute {
+            route: RouteShared::new(id, is_request, self.persistence.as_deref()),
             is_started: false,
         });
+        Arc::clone(&known.route)
+    }
+
+    fn new_handle(&self, config: &RouteConfig) -> Arc<RouteHandle> {
+        let shared = self.shared(&config.route.id, config.route.is_request);
         let tenant = config.route.tenant.as_ref();
         let rate = tenant
             .and_then(|tenant| self.tenant_rate_limiters.get(tenant))
             .cloned();
-        RouteHandle::new(config.clone(), Arc::clone(&known.route), rate)
+        RouteHandle::new(config.clone(), shared, rate)
     }
 
     /// Wraps `table` in the interface through which components access routes.
@@ -204,6 +219,7 @@ impl RouteRegistry {
         let is_removed = |old: &&Arc<RouteHandle>| table.get(old.id()).is_none();
         for route in table.all() {
             self.update_dependent_state(route, config, &table);
+            route.shared().set_stopped(false);
             let old = before.get(route.id());
             let mut removed = before.all().iter().filter(is_removed);
             if old.is_none() && removed.any(|old| route.replaces(old)) {
@@ -291,6 +307,7 @@ async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration, is_di
     let messages = engine.counters().spooled;
     let dead_letters = route.dead_letters().map_or(0, |queue| queue.size().0);
     if ends.is_active() {
+        route.shared().set_stopped(true);
         Persistence::warn_orphans(route.id().as_str(), is_disabled, messages, dead_letters);
     }
 }

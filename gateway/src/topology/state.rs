@@ -16,7 +16,7 @@ mod sessions;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, LazyLock, OnceLock};
+use std::sync::{Arc, LazyLock, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
@@ -28,10 +28,11 @@ use weida_bridge::pressure::PressureLevel;
 use weida_bridge::{Pressure, Rejection};
 use weida_core::Fingerprint;
 
+use super::route::{Orphan, OrphanError, RouteHandle};
+use super::routes::RouteRegistry;
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Tracer;
 use crate::topology::Peers;
-use crate::topology::route::RouteHandle;
 
 pub use self::alarms::{Alarm, RaisedAlarm};
 pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, ReloadResult};
@@ -69,7 +70,7 @@ pub struct GatewayState {
     /// The client registry, and the offset that is added to its client numbers to form session
     /// numbers.
     client_registry: OnceLock<(ClientRegistry, u64)>,
-    orphans: OnceLock<Query<Vec<(String, u64)>>>,
+    registry: OnceLock<Weak<RouteRegistry>>,
     next_key: OnceLock<Query<Option<(Fingerprint, SystemTime)>>>,
     requests: RequestMetrics,
     reloads: ReloadStatus,
@@ -101,7 +102,7 @@ impl GatewayState {
             pressure: OnceLock::new(),
             audit: OnceLock::new(),
             client_registry: OnceLock::new(),
-            orphans: OnceLock::new(),
+            registry: OnceLock::new(),
             next_key: OnceLock::new(),
             requests: RequestMetrics::new(&metrics),
             reloads: ReloadStatus::new(&metrics),
@@ -243,12 +244,21 @@ impl GatewayState {
             .map_or(PressureLevel::None, Pressure::level)
     }
 
-    /// Sets the function that returns the name and message count of each spool without a route.
-    pub(crate) fn set_orphans(
-        &self,
-        list: impl Fn() -> Vec<(String, u64)> + Send + Sync + 'static,
-    ) {
-        self.orphans.get_or_init(|| Box::new(list));
+    pub(super) fn set_registry(&self, registry: &Arc<RouteRegistry>) {
+        self.registry.get_or_init(|| Arc::downgrade(registry));
+    }
+
+    /// Returns the name and message count of each route that is not running but has stored
+    /// messages.
+    pub(crate) fn orphaned_spools(&self) -> Vec<(String, u64)> {
+        let registry = self.registry.get().and_then(Weak::upgrade);
+        registry.map_or_else(Vec::new, |registry| registry.orphaned_spools())
+    }
+
+    /// Returns exclusive access to one of the [`orphaned_spools`](Self::orphaned_spools).
+    pub(crate) fn orphan(&self, name: &str) -> Result<Orphan, OrphanError> {
+        let registry = self.registry.get().and_then(Weak::upgrade);
+        registry.ok_or(OrphanError::NotFound)?.orphan(name)
     }
 
     /// Returns the name of each route that is not running but has stored messages, with a
@@ -264,13 +274,12 @@ impl GatewayState {
                 ),
                 false => format!(
                     "the store holds {messages} spooled messages or dead letters of a route that \
-                     is not configured; add a route with this name to send or discard them"
+                     is not configured; export, move or discard them with `weida-gateway spool`"
                 ),
             };
             (name, text)
         };
-        let spools = self.orphans.get().into_iter().flat_map(|list| list());
-        spools.map(describe).collect()
+        self.orphaned_spools().into_iter().map(describe).collect()
     }
 
     /// Sets the function that [`next_key`](Self::next_key) calls. Later calls have no effect.

@@ -25,6 +25,12 @@ const CRC_BYTES: usize = 4;
 pub fn encode<T: Serialize + ?Sized>(key: &[u8], version: u8, value: &T) -> Bytes {
     let mut record = vec![version];
     ciborium::into_writer(value, &mut record).expect("a derived value is written into memory");
+    seal(key, record)
+}
+
+/// Appends the checksum to a version byte and a value in any encoding.
+#[must_use]
+pub fn seal(key: &[u8], mut record: Vec<u8>) -> Bytes {
     let sum = checksum(key, &record);
     record.extend_from_slice(&sum.to_be_bytes());
     record.into()

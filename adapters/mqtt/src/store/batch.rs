@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
+use weida_bridge::store::StoreClock;
 use weida_bridge::store::{Batch, Write};
 
 use super::changes::{Change, Changes, OnDisk, QueuedCopy};
-use super::clock::StoreClock;
 use super::keys;
 use super::rows::{MessageRow, QueueBody, QueueRow, encode_row};
 use crate::codec::SubscriptionIds;

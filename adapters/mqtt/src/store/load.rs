@@ -3,18 +3,17 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 use tracing::{info, warn};
+use weida_bridge::store::StoreClock;
 use weida_bridge::store::{Batch, KeyRange, Write, key_hash};
 use weida_bridge::{Store, StoreError};
 
 use super::batch::BodyRefCounts;
 use super::brokers::broker_of;
-use super::clock::StoreClock;
 use super::keys::{self, QueueId, StoredKey, Table};
 use super::read_queue::{decode_message, load_message};
 use super::rows::{
@@ -125,7 +124,7 @@ impl LoadedStore {
             orphaned_ids: HashMap::new(),
         };
         let heartbeat = scanner.heartbeat().await?;
-        let clock = StoreClock::new(Instant::now(), SystemTime::now(), heartbeat.as_ref());
+        let clock = StoreClock::start(heartbeat.map(HeartbeatRow::reading));
         // Clients that were connected during a crash have no disconnect time. Use the time at which
         // the next heartbeat was due.
         let now = clock.millis(Instant::now());

@@ -15,7 +15,6 @@
 mod batch;
 mod brokers;
 mod changes;
-mod clock;
 mod commit_tracker;
 pub mod keys;
 mod lease;

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 use weida_bridge::store::KeyRange;
+use weida_bridge::store::StoreClock;
 use weida_bridge::{Store, StoreError};
 
-use super::clock::StoreClock;
 use super::keys::{self, QueueId};
 use super::rows::{MessageRow, QueueBody, QueueRow, decode_row};
 use crate::codec::{QoS, SubscriptionId};

@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use weida_bridge::StoreError;
 use weida_bridge::store::record;
+use weida_bridge::store::{ClockReading, Uptime};
 
 use crate::codec::{
     MessageProperties, Publish, PublishProperties, QoS, SubscribeOptions, SubscriptionId,
@@ -301,6 +302,19 @@ pub struct HeartbeatRow {
     /// Heartbeat interval in milliseconds. The process stopped within this time.
     #[serde(rename = "b")]
     pub beat: u64,
+    /// The machine's uptime at that time.
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    pub uptime: Option<Uptime>,
+}
+
+impl HeartbeatRow {
+    pub(super) fn reading(self) -> ClockReading {
+        ClockReading {
+            at: self.at,
+            wall: self.wall.unwrap_or(self.at),
+            uptime: self.uptime,
+        }
+    }
 }
 
 #[expect(

@@ -11,7 +11,7 @@ mod journal;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -21,14 +21,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::store::Batch;
+use weida_bridge::store::StoreClock;
 use weida_bridge::{Store, StoreError};
 
 use super::batch::{BodyRefCounts, RowBatch};
 use super::changes::{BatchFilter, Changes, PendingChanges, Tokens};
-use super::clock::StoreClock;
 use super::commit_tracker::PendingWakers;
 use super::keys;
-use super::rows::{HeartbeatRow, encode_row, millis};
+use super::rows::{HeartbeatRow, encode_row};
 use crate::metrics::StoreMetrics;
 use crate::session::JournalToken;
 
@@ -278,9 +278,11 @@ impl StoreWriter {
         }
         let (mut batch, deltas) = RowBatch::new(&changes, bodies, &self.clock);
         let key = self.heartbeat_key.clone();
+        let now = self.clock.read();
         let heartbeat = HeartbeatRow {
-            at: self.clock.millis(Instant::now()),
-            wall: Some(millis(SystemTime::now())),
+            at: now.at,
+            wall: Some(now.wall),
+            uptime: now.uptime,
             beat: u64::try_from(self.state.lock().heartbeat_interval.as_millis())
                 .unwrap_or(u64::MAX),
         };

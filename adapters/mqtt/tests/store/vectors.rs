@@ -72,6 +72,7 @@ fn session_row_encoding_is_stable() {
         at: 1_767_225_600_000,
         wall: None,
         beat: 60_000,
+        uptime: None,
     };
     assert_encoding(
         &keys::listeners_heartbeat(),

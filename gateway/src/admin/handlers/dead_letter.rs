@@ -56,7 +56,7 @@ pub(crate) struct DeadLetterView {
 
 /// Size limit of one page of results, in bytes. The dead letter that reaches the limit is still
 /// included.
-const PAGE_BYTES: usize = 4 << 20;
+pub(super) const PAGE_BYTES: usize = 4 << 20;
 
 impl DeadLetterView {
     /// Returns the approximate size in bytes.
@@ -163,7 +163,7 @@ pub(in crate::admin) async fn replay_route(
     Ok(Json(Done { messages }))
 }
 
-fn store_error(error: &StoreError) -> Problem {
+pub(super) fn store_error(error: &StoreError) -> Problem {
     let (status, code) = (StatusCode::SERVICE_UNAVAILABLE, "store");
     Problem::new(status, code, "store unavailable").with_detail(error.to_string())
 }

@@ -11,4 +11,5 @@ pub(super) mod probes;
 pub(super) mod process;
 pub(super) mod routes;
 pub(super) mod sessions;
+pub(super) mod spools;
 pub(super) mod topology;

@@ -4,6 +4,7 @@
 //! creates a new [`RouteHandle`] for the same `RouteShared`, so the route keeps its messages and
 //! counters.
 
+mod orphan;
 mod peer;
 mod replay;
 pub mod rules;
@@ -12,6 +13,7 @@ pub mod stats;
 mod tests;
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -28,6 +30,7 @@ use weida_bridge::{
     ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, RouteId,
 };
 
+pub(crate) use self::orphan::{Orphan, OrphanError};
 pub use self::peer::{DeliveryReports, FanOut, TopicDrops, Upstream};
 use self::replay::Replay;
 use self::rules::RouteRules;
@@ -48,21 +51,30 @@ pub struct RouteShared {
     reports: DeliveryReports,
     ends: ArcSwapOption<RouteEnds>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
+    /// Whether the route has not started yet, or was removed and has drained.
+    is_stopped: AtomicBool,
+    /// Held by the route's [`Orphan`].
+    orphan_lock: Arc<Mutex<()>>,
 }
 
 impl RouteShared {
-    pub(crate) fn new(config: &RouteConfig, persistence: Option<&Persistence>) -> Arc<Self> {
-        let storage = persistence
-            .map(|persistence| persistence.route(&config.route.id, !config.route.is_request));
+    pub(crate) fn new(
+        id: &RouteId,
+        is_request: bool,
+        persistence: Option<&Persistence>,
+    ) -> Arc<Self> {
+        let storage = persistence.map(|persistence| persistence.route(id, !is_request));
         let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
         let (replays, replay_rx) = mpsc::channel(MAX_REPLAYS);
         Arc::new(Self {
-            engine: Engine::new(config.route.id.clone(), store),
+            engine: Engine::new(id.clone(), store),
             storage,
             stats: Arc::default(),
             reports: DeliveryReports::default(),
             ends: ArcSwapOption::empty(),
             replays: (replays, Mutex::new(replay_rx)),
+            is_stopped: AtomicBool::new(true),
+            orphan_lock: Arc::default(),
         })
     }
 
@@ -169,7 +181,7 @@ impl RouteHandle {
         gateway_id: GatewayId,
         persistence: Option<&Persistence>,
     ) -> Arc<Self> {
-        let shared = RouteShared::new(&config, persistence);
+        let shared = RouteShared::new(&config.route.id, config.route.is_request, persistence);
         let route = Self::new(config, shared, None);
         route.update_dependent_state(&[], gateway_id, &Arc::default(), None);
         route.ends.activate();

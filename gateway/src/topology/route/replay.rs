@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use weida_bridge::engine::RouteEnds;
 use weida_bridge::{Envelope, MessageId, Outcome, SourceHandle};
 
+use super::Orphan;
 use crate::persistence::{DeadLetterQueue, DeadLetterUsage, RouteStorage};
 
 /// Maximum number of replayed messages in the route at once.
@@ -20,6 +21,8 @@ pub(super) enum Replay {
     /// those routes instead of their own.
     DeadLetters(Vec<u64>, Vec<RouteEnds>),
     History(Vec<u64>),
+    /// The messages of another route, which is not running.
+    Orphan(Orphan),
 }
 
 impl Replay {
@@ -28,6 +31,10 @@ impl Replay {
     /// A dead letter is removed once every route that does not filter it out has delivered it or
     /// dead-lettered it again.
     pub(super) async fn run(self, storage: &RouteStorage, ends: &RouteEnds) {
+        let numbers = match self {
+            Self::DeadLetters(ref numbers, _) | Self::History(ref numbers) => numbers,
+            Self::Orphan(orphan) => return orphan.move_to(storage, ends).await,
+        };
         let sources = match &self {
             Self::DeadLetters(_, routes) if !routes.is_empty() => {
                 let source = |route: &RouteEnds| match route.engine().id() == ends.engine().id() {
@@ -36,26 +43,29 @@ impl Replay {
                 };
                 routes.iter().map(source).collect()
             }
-            Self::DeadLetters(..) | Self::History(_) => vec![ends.replay_source()],
+            Self::DeadLetters(..) | Self::History(_) | Self::Orphan(_) => {
+                vec![ends.replay_source()]
+            }
         };
         let mut window = ReplayWindow {
             dead_letters: storage.dead_letters(),
             sources,
             in_flight: HashMap::new(),
         };
-        let (Self::DeadLetters(numbers, _) | Self::History(numbers)) = &self;
         for &number in numbers {
             let envelope = match &self {
                 Self::DeadLetters(..) => window.take_dead_letter(storage, number).await,
                 // Assign a new ID, because a destination that deduplicates by ID would drop the
                 // message otherwise.
-                Self::History(_) => storage
-                    .read_delivered(number)
-                    .await
-                    .map(|envelope| Envelope {
-                        id: MessageId::next_replay(),
-                        ..envelope
-                    }),
+                Self::History(_) | Self::Orphan(_) => {
+                    storage
+                        .read_delivered(number)
+                        .await
+                        .map(|envelope| Envelope {
+                            id: MessageId::next_replay(),
+                            ..envelope
+                        })
+                }
             };
             let Some(mut envelope) = envelope else {
                 continue;

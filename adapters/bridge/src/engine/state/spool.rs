@@ -206,6 +206,16 @@ impl RouteCore {
         self.spool.bytes
     }
 
+    pub(crate) fn forget_spooled(&mut self, messages: u64, payload_bytes: u64) {
+        let messages = messages.min(self.spool.messages);
+        self.spool.messages -= messages;
+        self.counters.filtered += messages;
+        self.spool.bytes = match self.spool.messages {
+            0 => 0,
+            _ => self.spool.bytes.saturating_sub(payload_bytes),
+        };
+    }
+
     /// Returns whether no store calls are running or outstanding.
     pub(crate) fn is_store_idle(&self) -> bool {
         let spool = &self.spool;

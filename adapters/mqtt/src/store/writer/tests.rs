@@ -16,7 +16,7 @@ const SESSION_B: QueueId = QueueId::Session(StoredKey([2; 16]));
 const SHARED: QueueId = QueueId::Shared(StoredKey([3; 16]));
 
 pub(super) fn writer_on(store: Arc<dyn Store>) -> Arc<StoreWriter> {
-    let clock = StoreClock::new(Instant::now(), SystemTime::now(), None);
+    let clock = StoreClock::start(None);
     Arc::new(StoreWriter::new(store, clock))
 }
 

@@ -1,0 +1,218 @@
+//! Lists, exports, moves and discards the stored messages of routes that are not running.
+
+use std::sync::Arc;
+
+use axum::extract::{Path, State};
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tracing::info;
+use utoipa::ToSchema;
+
+use super::dead_letter::{Done, PAGE_BYTES, store_error};
+use super::routes::find;
+use crate::admin::access::Caller;
+use crate::admin::paging::{ApiQuery, Page, Paging};
+use crate::admin::problem::Problem;
+use crate::persistence::{MessageRow, RouteStorage};
+use crate::topology::route::{Orphan, OrphanError};
+use crate::topology::state::GatewayState;
+
+/// The stored messages of a route that is disabled or not configured.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct OrphanedSpool {
+    /// Route name.
+    route: String,
+    /// Number of spooled messages and dead letters.
+    messages: u64,
+}
+
+/// A spooled message or a dead letter.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ExportedMessage {
+    /// `spool.NUMBER` or `dead.NUMBER`.
+    id: String,
+    /// Topic at the source.
+    topic: String,
+    /// When the gateway received the message, in milliseconds since the Unix epoch.
+    received_at_ms: u64,
+    /// When the message expires, in milliseconds since the Unix epoch.
+    expires_at_ms: Option<u64>,
+    /// Content type.
+    content_type: Option<String>,
+    /// Headers, in their original order.
+    headers: Vec<[String; 2]>,
+    /// The payload, if it is valid UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload: Option<String>,
+    /// The payload in Base64, if it is not valid UTF-8.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    payload_base64: Option<String>,
+    /// For a dead letter, the error of the last delivery attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+}
+
+impl ExportedMessage {
+    fn new(id: String, row: &MessageRow<'_>, storage: &RouteStorage) -> Self {
+        let (text, clock) = (str::from_utf8(&row.payload).ok(), storage.clock());
+        let headers = row.headers.iter();
+        Self {
+            id,
+            topic: row.topic.to_string(),
+            received_at_ms: clock.unix_millis(row.received_at),
+            expires_at_ms: row.expires_at.map(|at| clock.unix_millis(at)),
+            content_type: row.content_type.as_deref().map(Into::into),
+            headers: headers
+                .map(|(name, value)| [name.to_string(), value.to_string()])
+                .collect(),
+            payload: text.map(Into::into),
+            payload_base64: text.is_none().then(|| BASE64.encode(&row.payload)),
+            error: None,
+        }
+    }
+}
+
+/// The destination of a move.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct MoveQuery {
+    /// Name of a running route.
+    to: Option<String>,
+}
+
+fn problem(name: &str, error: &OrphanError) -> Problem {
+    let detail = format!("spool {name:?}: {error}");
+    match error {
+        OrphanError::NotFound => {
+            Problem::new(StatusCode::NOT_FOUND, "not_found", "not found").with_detail(detail)
+        }
+        OrphanError::Busy => Problem::busy(detail),
+        OrphanError::RequestRoute => Problem::malformed(detail),
+    }
+}
+
+fn open(state: &GatewayState, name: &str) -> Result<Orphan, Problem> {
+    state.orphan(name).map_err(|error| problem(name, &error))
+}
+
+/// Lists the routes that are disabled or not configured but have stored messages.
+#[utoipa::path(get, path = "/api/v1/spools", tag = "spools", operation_id = "list_spools",
+    params(Paging), responses((status = 200, body = Page<OrphanedSpool>)))]
+pub(in crate::admin) async fn list(
+    State(state): State<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
+) -> Json<Page<OrphanedSpool>> {
+    let spools = state.orphaned_spools().into_iter();
+    let spools = spools.map(|(route, messages)| OrphanedSpool { route, messages });
+    Json(paging.page(spools.collect(), |spool| spool.route.clone()))
+}
+
+/// Returns the spooled messages of such a route, oldest first, and then its dead letters. Requires
+/// the role `operate`.
+#[utoipa::path(get, path = "/api/v1/spools/{name}", tag = "spools", operation_id = "export_spool",
+    params(("name" = String, Path, description = "route name"), Paging),
+    responses((status = 200, body = Page<ExportedMessage>), (status = 404), (status = 503)))]
+pub(in crate::admin) async fn export(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    Path(name): Path<String>,
+    ApiQuery(paging): ApiQuery<Paging>,
+) -> Result<Json<Page<ExportedMessage>>, Problem> {
+    let orphan = open(&state, &name)?;
+    let storage = orphan.storage();
+    let invalid = || Problem::malformed("invalid `cursor`: use the one from the previous page");
+    let parse = |number: &str| number.parse::<u64>().map_err(|_| invalid());
+    let (spool_from, mut dead_after) = match paging.cursor().map(|id| id.split_once('.')) {
+        None => {
+            caller.audit(&state, "spool-export", json!({ "route": name }));
+            (Some(0), None)
+        }
+        Some(Some(("spool", number))) => (parse(number)?.checked_add(1), None),
+        Some(Some(("dead", number))) => (None, Some(parse(number)?)),
+        Some(_) => return Err(invalid()),
+    };
+    let mut items = Vec::new();
+    if let Some(from) = spool_from {
+        let page = storage.read_spool_page(from, paging.limit(), PAGE_BYTES);
+        for (number, row) in page.await.map_err(|error| store_error(&error))? {
+            items.push(ExportedMessage::new(
+                format!("spool.{number}"),
+                &row,
+                storage,
+            ));
+        }
+    }
+    // Dead letters start on a page of their own.
+    let limit = if items.is_empty() { paging.limit() } else { 0 };
+    let (queue, mut bytes) = (storage.dead_letters(), 0);
+    while items.len() < limit
+        && bytes < PAGE_BYTES
+        && let Some(number) = queue.number_after(dead_after)
+    {
+        dead_after = Some(number);
+        let row = queue.read(number).await;
+        if let Some(row) = row.map_err(|error| store_error(&error))? {
+            bytes += row.message.size();
+            items.push(ExportedMessage {
+                error: Some(row.error),
+                ..ExportedMessage::new(format!("dead.{number}"), &row.message, storage)
+            });
+        }
+    }
+    let cursor = items.last().map(|message| message.id.clone());
+    Ok(Json(Page { items, cursor }))
+}
+
+pub(in crate::admin) async fn apply_action(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    Path(segment): Path<String>,
+    ApiQuery(query): ApiQuery<MoveQuery>,
+) -> Result<Json<Done>, Problem> {
+    let (name, action) = segment.rsplit_once(':').unwrap_or_default();
+    let messages = match action {
+        "move" => move_spool(&state, name, &query)?,
+        "discard" => discard_spool(&state, name).await?,
+        _ => return Err(Problem::malformed("append `:move` or `:discard`")),
+    };
+    info!(
+        code = "ADM005", route = name, action, messages, by = %caller,
+        "operator moved or discarded stored messages"
+    );
+    let details = json!({ "route": name, "to": query.to, "messages": messages });
+    caller.audit(&state, &format!("spool-{action}"), details);
+    Ok(Json(Done { messages }))
+}
+
+/// Starts moving the messages to a running route. Spooled messages are sent to its destination, and
+/// dead letters join its dead letters.
+#[utoipa::path(post, path = "/api/v1/spools/{name}:move", tag = "spools",
+    params(("name" = String, Path, description = "route name"), MoveQuery),
+    responses((status = 200, body = Done), (status = 404), (status = 503)))]
+pub(in crate::admin) fn move_spool(
+    state: &GatewayState,
+    name: &str,
+    query: &MoveQuery,
+) -> Result<usize, Problem> {
+    let Some(to) = &query.to else {
+        return Err(Problem::malformed("missing route: add `?to=NAME`"));
+    };
+    let target = find(state, to)?;
+    let started = open(state, name)?.start_move(&target);
+    let messages = started.map_err(|error| problem(name, &error))?;
+    Ok(usize::try_from(messages).unwrap_or(usize::MAX))
+}
+
+/// Permanently deletes the messages.
+#[utoipa::path(post, path = "/api/v1/spools/{name}:discard", tag = "spools",
+    params(("name" = String, Path, description = "route name")),
+    responses((status = 200, body = Done), (status = 404), (status = 503)))]
+pub(in crate::admin) async fn discard_spool(
+    state: &GatewayState,
+    name: &str,
+) -> Result<usize, Problem> {
+    Ok(open(state, name)?.discard().await)
+}

@@ -1,0 +1,98 @@
+//! `spool`: manages the stored messages of routes that were renamed, removed or disabled.
+
+use std::io::{self, Write as _};
+
+use clap::{Args, Subcommand};
+
+use super::admin_client::{AdminArgs, AdminClient, as_array, percent_encode, sanitize};
+use super::http::Method;
+use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, terminal};
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    admin: AdminArgs,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List the routes that are not running but have stored messages.
+    List,
+    /// Print the spooled messages and dead letters of such a route as JSON lines.
+    Export {
+        /// Route name, as printed by `list`.
+        name: String,
+    },
+    /// Move the messages to a running route. The gateway continues in the background.
+    Move {
+        /// Route name, as printed by `list`.
+        name: String,
+        /// The route that takes the messages.
+        #[arg(long, value_name = "ROUTE")]
+        to: String,
+    },
+    /// Permanently delete the messages.
+    Discard {
+        /// Route name, as printed by `list`.
+        name: String,
+    },
+}
+
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let client = AdminClient::new(global, &arguments.admin)
+        .map_err(|code| if code == INVALID { FAILED } else { code })?;
+    match &arguments.command {
+        Command::List => list(&client),
+        Command::Export { name } => export(&client, name),
+        Command::Move { name, to } => {
+            let path = format!("{}:move?to={}", spool_path(name), percent_encode(to));
+            let messages = &client.json(Method::Post(""), &path)?["messages"];
+            Ok(terminal::out(format!(
+                "moving {messages} messages to {to}; `weida-gateway spool list` shows what is left"
+            )))
+        }
+        Command::Discard { name } => {
+            let result = client.json(Method::Post(""), &format!("{}:discard", spool_path(name)))?;
+            Ok(terminal::out(dead_letter::summary(&result, "discard")))
+        }
+    }
+}
+
+fn spool_path(name: &str) -> String {
+    format!("/api/v1/spools/{}", percent_encode(name))
+}
+
+fn list(client: &AdminClient) -> Result<u8, u8> {
+    let spools = client.all_pages("/api/v1/spools", "")?;
+    if spools.is_empty() {
+        terminal::note("all stored messages belong to running routes");
+    }
+    let lines = spools.iter().map(|spool| {
+        let (route, messages) = (sanitize(&spool["route"]), &spool["messages"]);
+        terminal::out(format!("{route}: {messages} messages"))
+    });
+    Ok(lines.max().unwrap_or(OK))
+}
+
+/// Prints one page at a time, because a spool can be larger than memory.
+fn export(client: &AdminClient, name: &str) -> Result<u8, u8> {
+    let (path, mut cursor) = (spool_path(name), String::new());
+    let mut stdout = io::BufWriter::new(io::stdout().lock());
+    loop {
+        let page = client.json(Method::Get, &format!("{path}?limit=1000{cursor}"))?;
+        let mut messages = as_array(&page["items"]).iter();
+        let written = messages.try_for_each(|message| writeln!(stdout, "{message}"));
+        match (
+            written.and_then(|()| stdout.flush()),
+            page["cursor"].as_str(),
+        ) {
+            (Ok(()), Some(next)) => cursor = format!("&cursor={}", percent_encode(next)),
+            (Err(error), _) if error.kind() != io::ErrorKind::BrokenPipe => {
+                return Err(terminal::fail(&error));
+            }
+            _ => return Ok(OK),
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! Exports, moves and discards the stored messages of a route that is not running.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use tokio::sync::OwnedMutexGuard;
+use tracing::{info, warn};
+use weida_bridge::engine::{RouteEnds, RouteStore as _};
+use weida_bridge::{AckAction, Outcome, SourceHandle};
+
+use super::replay::Replay;
+use super::{RouteHandle, RouteShared};
+use crate::persistence::{RouteStorage, SpoolPage};
+
+/// The most rows and bytes that are moved or discarded at once.
+const PAGE_ROWS: usize = 4096;
+const PAGE_BYTES: usize = 8 << 20;
+
+/// Exclusive access to the spool and dead letters of a route that is not running.
+#[derive(Debug)]
+pub(crate) struct Orphan {
+    route: Arc<RouteShared>,
+    storage: Arc<RouteStorage>,
+    _exclusive: OwnedMutexGuard<()>,
+}
+
+/// The reason why an orphan's messages cannot be accessed or moved.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum OrphanError {
+    #[error("the route is running, or has no stored messages")]
+    NotFound,
+    #[error("the route is still draining, or its messages are being moved; try again later")]
+    Busy,
+    #[error("the destination route carries requests, so it cannot take stored messages")]
+    RequestRoute,
+}
+
+impl RouteShared {
+    /// Sets whether the route has stopped reading its spool.
+    pub(crate) fn set_stopped(&self, is_stopped: bool) {
+        self.is_stopped.store(is_stopped, Relaxed);
+    }
+
+    pub(crate) fn orphan(self: &Arc<Self>) -> Result<Orphan, OrphanError> {
+        let storage = self.storage.clone().ok_or(OrphanError::NotFound)?;
+        let exclusive = Arc::clone(&self.orphan_lock).try_lock_owned().ok();
+        let exclusive = exclusive.filter(|_| self.is_stopped.load(Relaxed));
+        Ok(Orphan {
+            route: Arc::clone(self),
+            storage,
+            _exclusive: exclusive.ok_or(OrphanError::Busy)?,
+        })
+    }
+}
+
+impl Orphan {
+    pub(crate) fn storage(&self) -> &RouteStorage {
+        &self.storage
+    }
+
+    /// Deletes all messages, and returns how many there were.
+    pub(crate) async fn discard(self) -> usize {
+        let (mut from, mut discarded) = (0, 0);
+        while let Some(page) = self.next_page(&mut from).await {
+            discarded += page.len();
+            self.remove(&page).await;
+        }
+        let dead_letters = self.storage.dead_letters();
+        discarded + dead_letters.discard_all(dead_letters.numbers()).await
+    }
+
+    /// Starts moving all messages to `target` in the background, and returns how many there are.
+    pub(crate) fn start_move(self, target: &RouteHandle) -> Result<u64, OrphanError> {
+        if target.config.route.is_request {
+            return Err(OrphanError::RequestRoute);
+        }
+        let messages = self.route.stored_messages();
+        let started = target.shared.replays.0.try_send(Replay::Orphan(self));
+        started.map(|()| messages).map_err(|_| OrphanError::Busy)
+    }
+
+    /// Sends the spooled messages through `ends`, and adds the dead letters to those of `target`. A
+    /// message is deleted only when the route has acknowledged it.
+    pub(super) async fn move_to(self, target: &RouteStorage, ends: &RouteEnds) {
+        target.adopt_dead_letters(&self.storage).await;
+        let (mut source, mut from) = (ends.replay_source(), 0);
+        while let Some(mut page) = self.next_page(&mut from).await {
+            let is_complete = send(&mut page, target, &mut source).await;
+            self.remove(&page).await;
+            if !is_complete {
+                break;
+            }
+        }
+        let (route, to) = (self.route.engine.id(), ends.engine().id());
+        match self.route.stored_messages() {
+            0 => info!(code = "RTE016", %route, %to, "moved all stored messages"),
+            left => warn!(
+                code = "RTE017", %route, %to, left,
+                "failed to move all stored messages; run `weida-gateway spool move` again"
+            ),
+        }
+    }
+
+    /// Reads the rows that start at `from`, unless a reload has started the route again.
+    async fn next_page(&self, from: &mut u64) -> Option<SpoolPage> {
+        let page = self.storage.read_spool_page(*from, PAGE_ROWS, PAGE_BYTES);
+        let page = page.await.ok()?;
+        *from = page.last()?.0 + 1;
+        self.route.is_stopped.load(Relaxed).then_some(page)
+    }
+
+    async fn remove(&self, page: &SpoolPage) {
+        let bytes = page.iter().map(|(_, row)| row.payload.len() as u64).sum();
+        let numbers = page.iter().map(|(number, _)| *number).collect();
+        // This fails only for a route without a spool, which has no rows.
+        let _: Result<(), _> = self.storage.remove(numbers).await;
+        self.route.engine.forget_spooled(page.len() as u64, bytes);
+    }
+}
+
+/// Sends a page, and keeps in it only the rows that the route has finished with. Returns whether
+/// that is all of them.
+async fn send(page: &mut SpoolPage, target: &RouteStorage, source: &mut SourceHandle) -> bool {
+    for (number, row) in &*page {
+        if let Some(envelope) = target.envelope(row.clone()) {
+            source.push(Some(*number), envelope);
+        }
+    }
+    let mut acks = Vec::new();
+    while source.outstanding() > 0 {
+        source.acks(&mut acks).await;
+    }
+    acks.retain(|ack| ack.action == AckAction::Acknowledge || ack.outcome == Outcome::Expired);
+    acks.sort_unstable_by_key(|ack| ack.tag);
+    let sent = page.len();
+    page.retain(|(number, _)| acks.binary_search_by_key(number, |ack| ack.tag).is_ok());
+    page.len() == sent
+}
