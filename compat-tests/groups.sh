@@ -10,12 +10,12 @@ declare -A group_summary group_needs
 group() { groups+=("$1"); group_summary[$1]="$2"; group_needs[$1]="python $3"; }
 
 # Every group needs `python`: that environment also holds the test runner, cargo-nextest.
-group mqtt "Mosquitto, Paho, aiomqtt and MQTT.js" "mosquitto node"
+group mqtt "Mosquitto, Paho, aiomqtt, MQTT.js and nginx" "mosquitto nginx node"
 group nats "four versions of nats-server" "nats nats-versions"
 group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node openssl"
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
 group zmq "libzmq, through C and pyzmq; CURVE with libsodium" "libzmq make"
-group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq"
+group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq openssl"
 group faults "seeded faults over every protocol pair and recipe" "mosquitto rabbitmq rabbitmq4"
 group dashboard "the dashboard in Chromium" "mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
@@ -29,6 +29,8 @@ declare -A source_of size_of packages_of provides
 prerequisite() { source_of[$1]="$2"; size_of[$1]="$3"; packages_of[$1]="$4"; provides[$1]="${5:-}"; }
 
 prerequisite mosquitto apt 5 "mosquitto mosquitto-clients" "/usr/sbin/mosquitto mosquitto_pub"
+prerequisite nginx apt 3 "nginx libnginx-mod-stream" \
+    "/usr/sbin/nginx /usr/lib/nginx/modules/ngx_stream_module.so"
 prerequisite nats apt 15 "nats-server" "/usr/sbin/nats-server"
 prerequisite rabbitmq apt 90 "rabbitmq-server" "/usr/lib/rabbitmq/bin/rabbitmq-server"
 prerequisite proton apt 5 "python3-qpid-proton libqpid-proton11-dev" \

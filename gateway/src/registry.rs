@@ -1,6 +1,15 @@
 //! The protocols that this build contains. A new adapter needs one entry here and a Cargo feature.
 
 use weida_bridge::adapter::AnyAdapter;
+use weida_bridge::adapter::import::Importer;
+
+/// The formats of `weida-gateway import`.
+pub(crate) const IMPORTERS: &[Importer] = &[
+    #[cfg(feature = "mqtt")]
+    weida_mqtt::IMPORTER,
+    #[cfg(feature = "amqp")]
+    weida_amqp::IMPORTER,
+];
 
 /// Returns all adapters. If several accept a URL scheme, the first one is selected.
 #[must_use]

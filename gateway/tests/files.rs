@@ -236,19 +236,24 @@ fn one_malformed_line_invalidates_a_password_file() {
     );
     assert!(PasswordFile::parse(b"").unwrap().names().next().is_none());
 
+    // Comments are not users, and survive an edit.
+    let commented = format!("# old\nbob:{hash}\r\n\n#eve:{hash}\n{good}");
+    let mut users = PasswordFile::parse(commented.as_bytes()).unwrap();
+    assert_eq!(users.names().collect::<Vec<_>>(), ["bob", "alice"]);
+    assert!(users.delete("bob"));
+    users.save(&file).unwrap();
+    let saved = std::fs::read_to_string(&file).unwrap();
+    assert_eq!(saved, format!("# old\n\n#eve:{hash}\n{good}"));
+
     let other = |from: &str, to: &str| format!("alice:{}\n", hash.replace(from, to));
     for (bad, line) in [
-        (format!("{good}\n"), 2),
-        (format!("\n{good}"), 1),
-        (format!("# comment\n{good}"), 1),
+        ("\n# comment\nbob\n".to_owned(), 3),
         (format!("{good}{good}"), 2),
         (format!("{good}bob:plain\n"), 2),
         (format!("{good}bob:\n"), 2),
         (format!("{good}bob\n"), 2),
         (format!(":{hash}\n"), 1),
         (format!(" alice:{hash}\n"), 1),
-        (format!("alice:{hash} \n"), 1),
-        (format!("alice:{hash}\r\n"), 1),
         (other("argon2id", "argon2i"), 1),
         (other("argon2id", "argon2d"), 1),
         (other("argon2id", "scrypt"), 1),

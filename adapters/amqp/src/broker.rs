@@ -26,6 +26,7 @@ pub const URLS: UrlSyntax = UrlSyntax {
     tls_scheme: "amqps",
     tls_port: 5671,
     has_path: true,
+    websocket: None,
 };
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -222,7 +223,6 @@ pub(crate) fn check(
     out: &mut Diagnostics,
 ) {
     let urls = weida_net::check::broker(&URLS, common, sasl == Mechanism::Plain, section, out);
-    section.reject(&["tls.alpn"], "an AMQP broker", out);
     let has_certificate = common.tls.iter().any(|tls| tls.cert_file.is_some());
     if sasl == Mechanism::External && (!has_certificate || urls.iter().any(|url| !url.tls)) {
         report!(out, error "E028" at section.value("amqp.mechanism"),

@@ -39,6 +39,8 @@ pub mod amqp10;
 mod broker;
 mod check;
 mod error;
+mod headers;
+mod import;
 pub mod metrics;
 mod names;
 mod setup;
@@ -49,6 +51,7 @@ use weida_bridge::adapter::AnyAdapter;
 
 pub use broker::{Broker, BrokerHandle, Durability, URLS};
 pub use error::RunError;
+pub use import::IMPORTER;
 pub use names::{AMQP, reserved_routing_keys};
 
 /// Returns the adapters of this crate. The first one serves `amqp://` and `amqps://` URLs unless a

@@ -35,8 +35,12 @@ pub fn reserved_routing_keys(exchange: &str) -> ReservedNames {
 pub(crate) const VIA: &str = "x-weida-via";
 /// The authenticated weida peer that sent the message.
 pub(crate) const PEER: &str = "x-weida-peer";
-/// The topic of a message whose routing key is the name of a queue.
+/// The topic of a dead letter, or of a message whose routing key is the name of a queue.
 pub(crate) const TOPIC: &str = "x-weida-topic";
+/// The gateway's ID for a message whose AMQP sender set no `message-id`.
+pub(crate) const ID: &str = "x-weida-id";
+/// The exchange and routing key with which a gateway published a message that has `x-death`.
+pub(crate) const SENT_TO: &str = "x-weida-sent-to";
 /// The reason why a request failed.
 pub(crate) const ERROR: &str = "x-weida-error";
 

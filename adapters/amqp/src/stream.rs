@@ -1,46 +1,326 @@
 //! The position of a source in a RabbitMQ stream.
 //!
-//! A stream cannot requeue a message, and by default a new consumer starts at the end of the
-//! stream. The source therefore requests the offset of the first message that it has not finished.
-//! It recognizes a stream by the offsets of its messages.
+//! A stream cannot requeue a message and does not remember its consumers, so each new consumer
+//! names the offset at which it starts. An offset alone is not enough: a stream that was created
+//! again counts from 0, and the broker treats an offset beyond the end as the end. The consumer
+//! therefore starts at a message that the source has seen, and checks that it is the same one.
+//!
+//! ```text
+//!             the message, or a later one if it was removed
+//!  Resuming ------------------------------------------------> Reading
+//!   |    ^                                                       ^
+//!   |    | a later offset                            the message |
+//!   |    |                                                       |
+//!   |    '----------------------- ReadingTail -------------------'
+//!   '--------- timeout --------->      |
+//!                                      | timeout after an earlier offset
+//!                                      v
+//!                            start at the first message
+//! ```
+//!
+//! Another message at the same offset, or an earlier offset while `Resuming`, also starts at the
+//! first message. The source recognizes a stream by the offsets of its messages.
+
+mod store;
 
 use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use weida_bridge::AckTag;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tracing::warn;
+use weida_bridge::store::key_hash;
+use weida_bridge::{AckTag, RouteId};
+
+pub(crate) use self::store::PositionStore;
+use crate::amqp091::StreamOffset;
 
 /// The name of the header with a message's offset, and of the consumer argument that selects the
 /// first offset.
 pub(crate) const STREAM_OFFSET: &str = "x-stream-offset";
 
+/// How long a consumer waits for a message that the stream should have.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a published message may take to reach a waiting consumer.
+const DELIVERY_MARGIN: Duration = Duration::from_millis(200);
+/// The number of leading payload bytes in a fingerprint.
+const FINGERPRINT_BYTES: usize = 256;
+
+/// A message in a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StreamMessage {
+    offset: i64,
+    fingerprint: [u8; 16],
+}
+
+impl StreamMessage {
+    pub(crate) fn new(offset: i64, message_id: &[u8], payload: &[u8]) -> Self {
+        let head = payload.get(..FINGERPRINT_BYTES).unwrap_or(payload);
+        let size = (payload.len() as u64).to_be_bytes();
+        Self {
+            offset,
+            fingerprint: key_hash(&[message_id, &size, head]),
+        }
+    }
+}
+
+/// The place at which a source continues.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Position {
+    First,
+    /// No message has arrived since this Unix time, in seconds.
+    Since(u64),
+    /// The oldest unfinished message.
+    At(StreamMessage),
+    /// The newest message. It is finished, as are all earlier ones.
+    After(StreamMessage),
+}
+
+/// The start that a consumer requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Start {
+    /// `first`, `last` or `next`.
+    Named(&'static str),
+    Offset(i64),
+    /// Seconds since the Unix epoch.
+    Time(u64),
+}
+
+/// What a source does with a delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Verdict {
+    /// Hand the message to the route.
+    Forward,
+    /// Settle the message without forwarding it.
+    Skip,
+    /// Replace the consumer.
+    Restart,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Reading,
+    /// Waiting for the first message ever. The start time was rounded down to a whole second, and
+    /// is rounded up if no message arrives within `rest`.
+    Starting {
+        rest: Duration,
+    },
+    /// Waiting for the message at the position.
+    Resuming {
+        has_timeout: bool,
+    },
+    /// Reading the last chunk, to see whether the stream ends before the position.
+    ReadingTail {
+        highest: i64,
+    },
+}
+
 /// Tracks where the next consumer has to start.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct StreamPosition {
-    /// The offsets of unfinished messages. Tags increase with offsets.
-    unfinished: BTreeMap<AckTag, i64>,
-    /// The offset after that of the last message.
-    next: Option<i64>,
+    route: RouteId,
+    configured: Option<StreamOffset>,
+    /// The unfinished messages. Tags increase with offsets.
+    unfinished: BTreeMap<AckTag, StreamMessage>,
+    /// The position once all messages are finished.
+    latest: Option<Position>,
+    phase: Phase,
+    /// The phase of the next consumer, if the current one is being replaced.
+    next_phase: Option<Phase>,
+    deadline: Option<Instant>,
+    changes: watch::Sender<Option<Position>>,
 }
 
 impl StreamPosition {
-    pub(crate) fn on_delivery(&mut self, tag: AckTag, offset: i64) {
-        self.unfinished.insert(tag, offset);
-        self.next = Some(offset.saturating_add(1));
+    pub(crate) fn new(route: RouteId, configured: Option<StreamOffset>) -> Self {
+        Self {
+            route,
+            configured,
+            unfinished: BTreeMap::new(),
+            latest: None,
+            phase: Phase::Reading,
+            next_phase: None,
+            deadline: None,
+            changes: watch::Sender::new(None),
+        }
+    }
+
+    /// Returns whether the source has a position, which only a stream gives it.
+    pub(crate) const fn is_known(&self) -> bool {
+        self.latest.is_some()
+    }
+
+    /// Forgets the tags of the previous consumer, and returns where the next one starts.
+    pub(crate) fn rewind(&mut self, now: SystemTime) -> Option<Start> {
+        self.latest = self.position();
+        self.unfinished.clear();
+        (self.phase, self.deadline) = (Phase::Reading, None);
+        let next_phase = self.next_phase.take();
+        Some(match self.latest {
+            Some(Position::First) => Start::Named("first"),
+            Some(Position::Since(seconds)) => Start::Time(seconds),
+            Some(Position::At(message) | Position::After(message)) => {
+                self.phase = next_phase.unwrap_or(Phase::Resuming { has_timeout: true });
+                match self.phase {
+                    Phase::ReadingTail { .. } => Start::Named("last"),
+                    Phase::Reading | Phase::Starting { .. } | Phase::Resuming { .. } => {
+                        Start::Offset(message.offset)
+                    }
+                }
+            }
+            None => match self.configured? {
+                StreamOffset::First => Start::Named("first"),
+                StreamOffset::At(offset) => Start::Offset(offset.try_into().unwrap_or(i64::MAX)),
+                StreamOffset::Last => self.start_at_end("last", now),
+                StreamOffset::Next => self.start_at_end("next", now),
+            },
+        })
+    }
+
+    /// Records the time, so that a later consumer reads what was published in between.
+    fn start_at_end(&mut self, name: &'static str, now: SystemTime) -> Start {
+        let elapsed = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let rest = Duration::from_secs(elapsed.as_secs() + 1).saturating_sub(elapsed);
+        self.phase = Phase::Starting { rest };
+        self.set(Some(Position::Since(elapsed.as_secs())));
+        Start::Named(name)
+    }
+
+    /// Records that the broker has accepted the consumer.
+    pub(crate) fn on_subscribed(&mut self, now: Instant) {
+        self.deadline = match self.phase {
+            Phase::Starting { rest } => Some(now + rest + DELIVERY_MARGIN),
+            Phase::Resuming { has_timeout } => has_timeout.then(|| now + CHECK_TIMEOUT),
+            Phase::Reading | Phase::ReadingTail { .. } => None,
+        };
+    }
+
+    /// Records a delivery. `message` is `None` if it has no offset.
+    pub(crate) fn on_delivery(
+        &mut self,
+        tag: AckTag,
+        message: Option<StreamMessage>,
+        now: Instant,
+    ) -> Verdict {
+        let deadline = self.deadline.take();
+        let Some(message) = message else {
+            return Verdict::Forward;
+        };
+        if self.phase != Phase::Reading
+            && let Some(Position::At(known) | Position::After(known)) = self.latest
+        {
+            let is_later = message.offset > known.offset;
+            match self.phase {
+                Phase::ReadingTail { highest } if message.offset < known.offset => {
+                    let is_progress = message.offset > highest;
+                    let deadline = deadline.filter(|_| !is_progress);
+                    self.deadline = deadline.or_else(|| Some(now + CHECK_TIMEOUT));
+                    let highest = highest.max(message.offset);
+                    self.phase = Phase::ReadingTail { highest };
+                    return Verdict::Skip;
+                }
+                Phase::ReadingTail { .. } if is_later => {
+                    self.next_phase = Some(Phase::Resuming { has_timeout: false });
+                    return Verdict::Restart;
+                }
+                Phase::Reading
+                | Phase::Starting { .. }
+                | Phase::Resuming { .. }
+                | Phase::ReadingTail { .. } => {}
+            }
+            let is_finished = self.latest == Some(Position::After(known));
+            if is_later {
+                self.report_gap(
+                    known.offset.saturating_add(is_finished.into()),
+                    message.offset,
+                );
+            } else if message != known {
+                self.start_over();
+                return Verdict::Restart;
+            } else if is_finished {
+                self.phase = Phase::Reading;
+                return Verdict::Skip;
+            }
+        }
+        self.phase = Phase::Reading;
+        self.unfinished.insert(tag, message);
+        self.set(Some(Position::After(message)));
+        Verdict::Forward
     }
 
     /// Records that a message must not be read again.
     pub(crate) fn on_finished(&mut self, tag: AckTag) {
-        self.unfinished.remove(&tag);
+        if self.unfinished.remove(&tag).is_some() {
+            self.set(self.latest);
+        }
     }
 
-    /// Returns the offset for a new consumer, or `None` if no message has had one.
-    pub(crate) fn offset(&self) -> Option<i64> {
-        self.unfinished.values().next().copied().or(self.next)
+    /// Returns when to call [`check_time`](Self::check_time) next.
+    pub(crate) const fn deadline(&self) -> Option<Instant> {
+        self.deadline
     }
 
-    /// Forgets the tags of the previous consumer, and returns the [`offset`](Self::offset).
-    pub(crate) fn rewind(&mut self) -> Option<i64> {
-        self.next = self.offset();
+    /// Returns whether the consumer has to be replaced, because an expected message did not arrive.
+    pub(crate) fn check_time(&mut self, now: Instant) -> bool {
+        if self.deadline.take_if(|deadline| *deadline <= now).is_none() {
+            return false;
+        }
+        match self.phase {
+            Phase::Reading | Phase::Starting { .. } => {
+                if let Some(Position::Since(seconds)) = self.latest {
+                    self.set(Some(Position::Since(seconds + 1)));
+                }
+                return false;
+            }
+            // The network may only be slow, and starting over would duplicate the whole stream.
+            Phase::Resuming { .. } => self.next_phase = Some(Phase::ReadingTail { highest: -1 }),
+            Phase::ReadingTail { .. } => self.start_over(),
+        }
+        true
+    }
+
+    /// Records that the queue does not exist. All messages of a stream that appears later are new.
+    pub(crate) fn on_missing(&mut self) {
+        let starts_at_end = matches!(
+            self.configured,
+            Some(StreamOffset::Last | StreamOffset::Next)
+        );
+        if starts_at_end && self.latest.is_none() {
+            self.set(Some(Position::First));
+        }
+    }
+
+    /// Forgets the position, because the queue is not a stream.
+    pub(crate) fn forget(&mut self) {
         self.unfinished.clear();
-        self.next
+        self.set(None);
+    }
+
+    fn start_over(&mut self) {
+        warn!(route = %self.route, "stream was created again; reading it from its first message");
+        self.set(Some(Position::First));
+    }
+
+    fn report_gap(&self, expected: i64, offset: i64) {
+        if offset > expected {
+            let route = &self.route;
+            warn!(%route, expected, offset, "stream no longer has messages that were not read");
+        }
+    }
+
+    fn position(&self) -> Option<Position> {
+        let oldest = self.unfinished.values().next();
+        oldest.map(|message| Position::At(*message)).or(self.latest)
+    }
+
+    fn set(&mut self, latest: Option<Position>) {
+        self.latest = latest;
+        let position = self.position();
+        self.changes
+            .send_if_modified(|saved| std::mem::replace(saved, position) != position);
     }
 }
+
+#[cfg(test)]
+mod tests;

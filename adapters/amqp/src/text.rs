@@ -2,9 +2,6 @@
 
 use data_encoding::BASE64URL_NOPAD;
 
-/// The name prefix of the separate header in which earlier versions stored a header's type letter.
-pub(crate) const LEGACY_TYPE_PREFIX: &str = "amqp.t.";
-
 /// Returns a random 128-bit ID in hexadecimal.
 pub(crate) fn random_id() -> Box<str> {
     format!("{:032x}", rand::random::<u128>()).into()

@@ -19,6 +19,7 @@ mod caps;
 mod component;
 mod context;
 mod erased;
+pub mod import;
 pub mod setup;
 mod spec;
 

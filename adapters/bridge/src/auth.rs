@@ -1,6 +1,7 @@
 //! Principals, ACL rules and password files, shared by all listeners.
 
 pub mod scram;
+pub mod sha512;
 
 use std::fmt;
 use std::future::ready;
@@ -224,7 +225,7 @@ impl fmt::Display for PrincipalPattern {
 /// `[[credential]]`: a password file.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct CredentialFile {
-    /// The file that `weida-gateway passwd` edits.
+    /// The file that `weida-gateway passwd` edits, or a password file of Mosquitto.
     pub file: FilePath,
     /// The tenant whose listeners use the file. Without it, the listeners without a tenant do.
     pub tenant: Option<String>,

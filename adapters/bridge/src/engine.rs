@@ -58,6 +58,7 @@ use crate::body::{StreamedBytes, Streaming};
 use crate::envelope::Envelope;
 use crate::metrics::{BreakerState, LatencyCounts};
 use crate::outcome::{Outcome, Reason};
+use crate::resync::Resync;
 use crate::route_id::RouteId;
 
 /// How often [`Engine::finished`] checks the route.
@@ -102,6 +103,7 @@ struct Inner {
     shared: Mutex<Shared>,
     store: Option<Arc<dyn RouteStore>>,
     streamed: Arc<StreamedBytes>,
+    resync: Resync,
     epochs: AtomicU64,
     /// Changes with `Shared::filter`, so that sources can cache the filter.
     filter_version: AtomicU64,
@@ -196,6 +198,7 @@ impl Engine {
             id,
             store,
             streamed: Arc::default(),
+            resync: Resync::default(),
             epochs: AtomicU64::new(0),
             filter_version: AtomicU64::new(0),
         }))

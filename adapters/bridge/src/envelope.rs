@@ -53,6 +53,8 @@ pub struct Envelope {
     pub at_most_once: bool,
     /// Whether the source redelivers the message until it is acknowledged.
     pub redeliverable: bool,
+    /// Whether this is a request whose source forwards [`Reply::more`](crate::Reply::more).
+    pub accepts_several_replies: bool,
     /// An ID that stays the same across retries, so that a destination can detect duplicates.
     pub id: MessageId,
     /// When the gateway received the message.
@@ -79,6 +81,7 @@ impl Envelope {
             dead_letter: None,
             at_most_once: false,
             redeliverable: false,
+            accepts_several_replies: false,
             id: MessageId::next(),
             received_at,
         }

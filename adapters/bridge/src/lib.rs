@@ -13,7 +13,7 @@
 //! | Area | Modules |
 //! | --- | --- |
 //! | Messages | [`envelope`], [`topic`], [`headers`], [`body`], [`message_id`], [`reserved`] |
-//! | Routes | [`route`], [`engine`], [`route_table`] |
+//! | Routes | [`route`], [`engine`], [`route_table`], [`resync`] |
 //! | Topic mapping and templates | [`names`] |
 //! | Delivery results | [`outcome`], [`request_failure`] |
 //! | Writing an adapter | [`adapter`], [`config`], [`auth`], [`status`]; `memory` for tests |
@@ -67,8 +67,10 @@ pub mod names;
 pub mod outcome;
 pub mod pressure;
 pub mod rejection;
+pub mod replies;
 pub mod request_failure;
 pub mod reserved;
+pub mod resync;
 pub mod route;
 mod route_id;
 pub mod route_table;
@@ -100,7 +102,9 @@ pub use names::{
 pub use outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
 pub use pressure::Pressure;
 pub use rejection::Rejection;
+pub use replies::{MoreReplies, ReplyQueues, ReplySender, ReplyStream};
 pub use request_failure::RequestFailure;
+pub use resync::{Resent, ResyncRequests};
 pub use route::{
     AckOn, DeliveryClass, HeaderNames, LossDescription, NameRejected, Pattern, RetainPolicy, Route,
     TopicMapping,

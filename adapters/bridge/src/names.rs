@@ -364,6 +364,16 @@ impl TopicSyntax {
         name.split(char::from(self.separator))
     }
 
+    /// Returns whether `filter` may match a name that starts with the whole segments of `prefix`.
+    #[must_use]
+    pub fn may_match_prefix(&self, filter: &str, prefix: &str) -> bool {
+        let segments = prefix.split_terminator(self.separator());
+        filter.is_empty()
+            || (self.split(filter).zip(segments))
+                .take_while(|(pattern, _)| Some(*pattern) != self.multi_level)
+                .all(|(pattern, segment)| Some(pattern) == self.single_level || pattern == segment)
+    }
+
     /// Returns the single-level and the multi-level wildcard, if the syntax has them.
     #[must_use]
     pub const fn wildcards(&self) -> [Option<&'static str>; 2] {

@@ -6,6 +6,8 @@ use bytes::Bytes;
 use weida_core::PeerIdentity;
 
 use crate::headers::Headers;
+use crate::replies::MoreReplies;
+use crate::request_failure::RequestFailure;
 
 /// The result of delivering one message.
 #[derive(Debug, Clone, PartialEq)]
@@ -97,8 +99,14 @@ pub struct Reply {
     pub payload: Bytes,
     /// The media type that the responder set.
     pub content_type: Option<Box<str>>,
-    /// The headers.
+    /// The headers, and the properties that only one protocol has.
     pub headers: Headers,
+    /// Set if the responder reports an error, which its headers and payload describe. A requester
+    /// that cannot receive them gets only this code.
+    pub failure: Option<RequestFailure>,
+    /// The replies that follow this one. See
+    /// [`Envelope::accepts_several_replies`](crate::Envelope::accepts_several_replies).
+    pub more: MoreReplies,
     /// The level that the responder reported for the request.
     pub achieved: Option<Level>,
     /// The authenticated weida peer that replied. `None` for other protocols.

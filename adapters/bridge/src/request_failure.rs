@@ -18,7 +18,17 @@ pub enum RequestFailure {
 }
 
 impl RequestFailure {
-    /// Returns the failure for a request that ended with `outcome` and without a reply.
+    /// All failures.
+    pub const ALL: [Self; 5] = [
+        Self::UnknownEndpoint,
+        Self::Rejected,
+        Self::TooLarge,
+        Self::NoReply,
+        Self::Indeterminate,
+    ];
+
+    /// Returns the failure for a request that ended with `outcome` and without a successful
+    /// reply.
     #[must_use]
     pub fn of(outcome: &Outcome) -> Self {
         if outcome.had_no_subscribers() {
@@ -41,12 +51,12 @@ impl RequestFailure {
             | Outcome::Filtered
             | Outcome::Published { copies: 0, .. } => Self::Rejected,
             Outcome::Indeterminate => Self::Indeterminate,
+            Outcome::Reply(reply) => reply.failure.unwrap_or(Self::NoReply),
             // The request was delivered, but no reply arrived.
             Outcome::Receipt
             | Outcome::Accepted
             | Outcome::Stored
             | Outcome::Processed
-            | Outcome::Reply(_)
             | Outcome::Published { .. } => Self::NoReply,
         }
     }

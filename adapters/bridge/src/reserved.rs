@@ -7,6 +7,7 @@
 //! | `weida-`, `x-weida-` | peer identity, loop marker, errors | removed | removed |
 //! | `gateway.` | client details for weida peers | removed | removed |
 //! | `mqtt.`, `amqp.`, `nats.`, `zmq.` | protocol-specific fields | removed | kept |
+//! | `weida.resent` (whole name) | the mark of a resent value | removed | kept |
 //!
 //! The loop marker (the list of gateways that a message has passed) is accepted from every source,
 //! because forging it can only suppress a message. Adapters extract it before they call
@@ -46,7 +47,7 @@ pub fn is_reserved(name: &str, direction: HeaderDirection) -> bool {
 /// restores.
 #[must_use]
 pub fn is_protocol_field(name: &str) -> bool {
-    starts_with_one_of(name, &PROTOCOL_PREFIXES)
+    starts_with_one_of(name, &PROTOCOL_PREFIXES) || name == crate::resync::HEADER
 }
 
 fn starts_with_one_of(name: &str, prefixes: &[&str]) -> bool {

@@ -1,7 +1,7 @@
 //! Authorization of one authenticated client.
 //!
 //! The default is to deny. Only the first ACL rule whose `principals` and `listener` match applies;
-//! later rules add nothing.
+//! later rules add nothing. Wildcards do not match a leading `$`, so a rule must name such topics.
 
 mod response_topics;
 
@@ -12,6 +12,10 @@ use weida_bridge::auth::PublishRate;
 use crate::auth::ClientIdentity;
 use crate::codec::{TopicFilter, TopicName};
 use crate::config::{AclFilter, ParsedAclRule, PatternVariables};
+
+/// Topics to which no client may publish: the gateway's statistics, and names that cannot be
+/// subscribed to.
+const SERVER_PREFIXES: [&[u8]; 2] = [b"$SYS/gateway/", b"$share/"];
 
 /// The permissions of one connection, with the ACL rule's placeholders expanded.
 #[derive(Debug, Default)]
@@ -42,7 +46,7 @@ pub(crate) enum AccessDenied {
 pub(crate) enum SubscribeAccess {
     /// All matching topics are allowed.
     Granted,
-    /// Allowed, but messages that match a deny filter are withheld.
+    /// Some matching topics are allowed. Messages on the others are withheld.
     Filtered,
     /// Not authorized (0x87).
     Denied,
@@ -83,11 +87,22 @@ impl Permissions {
             expanded.extend(filters.iter().filter_map(|filter| filter.expand(&values)));
             expanded
         };
+        let expand_denied = |filters: &[AclFilter]| -> Vec<TopicFilter> {
+            let expanded = filters
+                .iter()
+                .map(|filter| filter.expand_literally(&values));
+            expanded.flatten().collect()
+        };
+        let mut publish = expand_all(&rule.publish);
+        if publish.iter().any(|filter| filter.as_bytes() == b"#") {
+            publish.reserve_exact(1);
+            publish.extend(bridge_state_topic(client_id));
+        }
         Ok(Self {
-            publish: expand_all(&rule.publish),
-            deny_publish: expand_all(&rule.deny_publish),
+            publish,
+            deny_publish: expand_denied(&rule.deny_publish),
             subscribe: expand_all(&rule.subscribe),
-            deny_subscribe: expand_all(&rule.deny_subscribe),
+            deny_subscribe: expand_denied(&rule.deny_subscribe),
             retain: rule.retain.as_deref().map(expand_all),
             will: rule.will.as_deref().map(expand_all),
             rate: rule.rate,
@@ -109,10 +124,12 @@ impl Permissions {
         self.response_topics.as_ref()
     }
 
-    /// Returns whether publishing to `topic` is forbidden regardless of the ACL. This applies to
-    /// all `$` topics except response topics.
-    pub(crate) fn is_reserved(&self, topic: &TopicName) -> bool {
-        topic.is_reserved()
+    /// Returns whether a message on `topic` can only be the reply to a routed request. Such a
+    /// message needs no ACL rule and reaches no subscriber.
+    pub(crate) fn is_route_reply(&self, topic: &TopicName) -> bool {
+        topic
+            .as_bytes()
+            .starts_with(response_topics::ROOT.as_bytes())
             && !(self.response_topics.is_some() && ResponseTopics::is_response_topic(topic))
     }
 
@@ -123,16 +140,23 @@ impl Permissions {
             .response_topics
             .as_ref()
             .is_some_and(|topics| topics.contains(topic));
-        is_own_response_topic || (!self.is_reserved(topic) && self.may_publish(topic))
+        is_own_response_topic || self.may_publish(topic)
     }
 
     pub(crate) fn may_publish(&self, topic: &TopicName) -> bool {
-        matches_any(&self.publish, topic) && !matches_any(&self.deny_publish, topic)
+        self.may_write(&self.publish, topic)
     }
 
-    pub(crate) fn may_set_will(&self, topic: &TopicName) -> bool {
-        let allow = self.will.as_ref().unwrap_or(&self.publish);
-        matches_any(allow, topic) && !matches_any(&self.deny_publish, topic)
+    pub(crate) fn may_set_will(&self, topic: &TopicName, retain: bool) -> bool {
+        self.may_write(self.will.as_ref().unwrap_or(&self.publish), topic)
+            && (!retain || self.may_retain(topic))
+    }
+
+    fn may_write(&self, allow: &[TopicFilter], topic: &TopicName) -> bool {
+        let is_below = |prefix: &&[u8]| topic.as_bytes().starts_with(prefix);
+        let is_server_topic = topic.is_reserved()
+            && (SERVER_PREFIXES.iter().any(is_below) || self.is_route_reply(topic));
+        !is_server_topic && matches_any(allow, topic) && !matches_any(&self.deny_publish, topic)
     }
 
     /// Returns whether an otherwise allowed message or will may be retained.
@@ -142,37 +166,41 @@ impl Permissions {
             .is_none_or(|allow| matches_any(allow, topic))
     }
 
-    /// Authorizes a filter, which must be contained in an allowed one. `$share/g/f` is treated as
-    /// `f`.
+    /// Authorizes a filter. `$share/g/f` is treated as `f`, and must be contained in an allowed
+    /// filter, because its queue would otherwise hold messages that no member may receive.
     pub(crate) fn authorize_subscribe(&self, filter: &TopicFilter) -> SubscribeAccess {
-        let allowed = self.subscribe.iter().any(|allow| allow.contains(filter));
+        let contains = |other: &TopicFilter| other.contains(filter);
+        let overlaps = |other: &TopicFilter| intersects(other.pattern(), filter.pattern());
         let response_topics = self.response_topics.as_ref();
-        let allowed = allowed || response_topics.is_some_and(|topics| topics.contains_all(filter));
-        let denied = self.deny_subscribe.iter().any(|deny| deny.contains(filter));
-        if !allowed || denied {
-            return SubscribeAccess::Denied;
-        }
-        let overlaps = |deny: &TopicFilter| intersects(deny.pattern(), filter.pattern());
-        if self.deny_subscribe.iter().any(overlaps) {
-            SubscribeAccess::Filtered
-        } else {
+        let is_contained = self.subscribe.iter().any(contains)
+            || response_topics.is_some_and(|topics| topics.contains_all(filter));
+        let is_allowed =
+            is_contained || (!filter.is_shared() && self.subscribe.iter().any(overlaps));
+        if !is_allowed || self.deny_subscribe.iter().any(contains) {
+            SubscribeAccess::Denied
+        } else if is_contained && !self.deny_subscribe.iter().any(overlaps) {
             SubscribeAccess::Granted
+        } else {
+            SubscribeAccess::Filtered
         }
     }
 
-    /// Returns whether a message may be delivered on a [`SubscribeAccess::Filtered`] subscription.
-    pub(crate) fn may_receive(&self, topic: &TopicName) -> bool {
-        !matches_any(&self.deny_subscribe, topic)
-    }
-
-    /// Returns whether any allowed subscription could match `topic`. Used for subscriptions made
-    /// under earlier rules.
+    /// Returns whether the client may receive a message on `topic`. Used for
+    /// [`SubscribeAccess::Filtered`] subscriptions, and those made under earlier rules.
     pub(crate) fn may_deliver(&self, topic: &TopicName) -> bool {
         let is_own_response_topic = self
             .response_topics
             .as_ref()
             .is_some_and(|topics| topics.contains(topic));
-        (is_own_response_topic || matches_any(&self.subscribe, topic)) && self.may_receive(topic)
+        (is_own_response_topic || matches_any(&self.subscribe, topic))
+            && !matches_any(&self.deny_subscribe, topic)
+    }
+
+    /// Returns whether a subscription that `earlier` granted may match a topic that is now denied.
+    pub(crate) fn restricts(&self, earlier: &Self) -> bool {
+        !earlier.subscribe.is_empty()
+            && (self.subscribe != earlier.subscribe
+                || self.deny_subscribe != earlier.deny_subscribe)
     }
 
     /// Returns whether the client receives one message at a time.
@@ -183,6 +211,13 @@ impl Permissions {
     pub(crate) fn rate(&self) -> Option<PublishRate> {
         self.rate
     }
+}
+
+/// Returns the topic on which a Mosquitto bridge with this client ID reports whether it is
+/// connected. A client that may publish to `#` may also use it.
+fn bridge_state_topic(client_id: &str) -> Option<TopicFilter> {
+    let topic = TopicFilter::parse(&format!("$SYS/broker/connection/{client_id}/state"));
+    topic.ok().filter(|topic| !topic.has_wildcard())
 }
 
 fn find_rule<'a>(
@@ -319,16 +354,30 @@ mod tests {
             access.authorize_subscribe(&filter("s/#")),
             SubscribeAccess::Filtered
         );
-        assert_eq!(
-            access.authorize_subscribe(&filter("#")),
-            SubscribeAccess::Denied
-        );
+        for (wider, expected) in [
+            ("#", SubscribeAccess::Filtered),
+            ("$share/g/#", SubscribeAccess::Denied),
+            ("t/#", SubscribeAccess::Denied),
+        ] {
+            assert_eq!(access.authorize_subscribe(&filter(wider)), expected);
+        }
         assert_eq!(
             access.authorize_subscribe(&filter("$share/g/s/1")),
             SubscribeAccess::Granted
         );
-        assert!(!access.may_receive(&topic("s/secret/x")));
-        assert!(access.may_receive(&topic("s/1/x")));
+        assert!(!access.may_deliver(&topic("s/secret/x")));
+        assert!(access.may_deliver(&topic("s/1/x")));
+    }
+
+    #[test]
+    fn client_id_with_a_slash_does_not_escape_a_deny_filter() {
+        let rules = [ParsedAclRule {
+            publish: filters(&["#"]),
+            deny_publish: filters(&["cmd/{client_id}"]),
+            ..rule("user:ann")
+        }];
+        let access = Permissions::resolve(&rules, "mqtt", None, &ann(), "a/b").unwrap();
+        assert!(!access.may_publish(&topic("cmd/a/b")));
     }
 
     #[test]

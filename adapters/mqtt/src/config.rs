@@ -34,6 +34,8 @@ pub use crate::codec::TopicFilter;
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 255 << 20;
 /// The default of a listener's `max_sessions`.
 pub(crate) const DEFAULT_MAX_SESSIONS: usize = 10_000;
+/// The default of a listener's `max_message_bytes`. Device lists and camera images exceed 1 MiB.
+pub(crate) const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 << 20;
 
 /// The settings of an [`MqttServer`](crate::MqttServer): all MQTT listeners and their routes.
 #[derive(Debug, Clone, SmartDefault)]
@@ -117,7 +119,9 @@ impl Listener {
 
     pub(crate) fn max_message_bytes(&self) -> usize {
         let configured = self.common.max_message_bytes;
-        configured.map_or(1 << 20, |size| size.get().min(MAX_PAYLOAD_BYTES))
+        configured.map_or(DEFAULT_MAX_MESSAGE_BYTES, |size| {
+            size.get().min(MAX_PAYLOAD_BYTES)
+        })
     }
 
     pub(crate) fn max_sessions(&self) -> usize {
@@ -127,7 +131,8 @@ impl Listener {
 
     pub(crate) fn handshake_timeout(&self) -> Duration {
         let configured = self.common.handshake_timeout;
-        configured.map_or(Duration::from_secs(5), |time| time.get())
+        // A microcontroller or a cellular modem can need many seconds for TLS.
+        configured.map_or(Duration::from_secs(15), |time| time.get())
     }
 
     pub(crate) fn tenant(&self) -> Option<&str> {
@@ -157,6 +162,12 @@ impl QueueLimits {
             cache: fixed.queue_cache,
             write_buffer_bytes: mqtt.write_buffer.get(),
         }
+    }
+
+    /// Returns the maximum number of queued QoS 0 messages. A tiny message uses more memory than
+    /// its size suggests.
+    pub(crate) fn qos0_messages(&self) -> usize {
+        (self.write_buffer_bytes / 256).max(4096)
     }
 }
 

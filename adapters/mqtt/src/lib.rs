@@ -24,6 +24,7 @@ pub mod client;
 pub mod codec;
 pub mod config;
 mod error;
+mod import;
 mod io;
 pub mod metrics;
 mod router;
@@ -38,6 +39,7 @@ pub use adapter::{MqttBroker, MqttListener, adapters};
 pub use bridge::{MQTT, RESERVED_TOPICS};
 pub use config::Config;
 pub use error::RunError;
+pub use import::IMPORTER;
 pub use server::{DrainReport, MqttServer, PreparedConfig, ServerTask};
 
 /// Runs the README examples as doctests.

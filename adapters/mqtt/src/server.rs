@@ -16,7 +16,7 @@ use weida_bridge::adapter::ComponentError;
 
 pub use self::reload::PreparedConfig;
 use self::state::{ListenerHandle, ReloadTasks, ServerState};
-use crate::bridge::{Egress, IngressRoutes};
+use crate::bridge::{Egress, IngressRoutes, RetainedResenders};
 use crate::config::{Bind, Config};
 use crate::error::RunError;
 use crate::io::{AcceptLoop, BoundSocket, ListenerState, restore};
@@ -186,6 +186,13 @@ impl ServerTask {
         for route in egress {
             route_tasks.spawn(route.run(stop.clone(), drain));
         }
+        let mut resenders = RetainedResenders::default();
+        let mut update_resenders = |tasks: &mut JoinSet<()>| {
+            let contexts = server.current_contexts();
+            let listeners = contexts.iter().map(|context| &*context.handlers);
+            resenders.update(listeners, tasks, &stop);
+        };
+        update_resenders(&mut route_tasks);
         let sys_server = Arc::clone(&server);
         route_tasks.spawn(sys::run(move || sys_server.sys_topics(), stop.clone()));
         let mut report = DrainReport::default();
@@ -210,6 +217,7 @@ impl ServerTask {
                     for route in change.egress {
                         route_tasks.spawn(route.run(stop.clone(), drain));
                     }
+                    update_resenders(&mut route_tasks);
                 }
                 Some(ended) = listener_tasks.join_next(), if !listener_tasks.is_empty() => {
                     if matches!(ended, Ok((true, Ok(_)))) {

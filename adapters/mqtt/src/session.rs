@@ -30,7 +30,9 @@ use tokio::time::Instant;
 use weida_bridge::SessionKey;
 
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
-pub(crate) use budget::{MemoryBudget, PayloadCharge, QueueReservation, Reservation};
+pub(crate) use budget::{
+    MemoryBudget, PayloadCharge, PayloadReservation, QueueReservation, Reservation,
+};
 pub(crate) use connection_handle::{ConnectionHandle, ConnectionInfo, DisconnectRequest};
 pub(crate) use copy::{InFlightCopy, MessageCopy};
 pub(crate) use inbound_qos2::{InboundQos2, PayloadDigest, Qos2State, payload_digest};
@@ -178,10 +180,8 @@ impl Session {
     /// Returns whether the ACL allows delivering `topic`. `filtered` means that the subscription
     /// matches more topics than the ACL allows.
     pub(crate) fn may_deliver(&self, filtered: bool, topic: &TopicName) -> bool {
-        if self.acl_changed.load(Ordering::Relaxed) {
-            return self.access().may_deliver(topic);
-        }
-        !filtered || self.access().may_receive(topic)
+        let needs_check = filtered || self.acl_changed.load(Ordering::Relaxed);
+        !needs_check || self.access().may_deliver(topic)
     }
 
     /// Locks the outbound queue. Never hold the guard across an await.
@@ -346,9 +346,14 @@ impl Session {
     }
 
     fn attach(&self, connection: &Arc<ConnectionHandle>) {
-        *self.last_connection() = LastConnection {
+        let (access, mut last) = (connection.access_owned(), self.last_connection());
+        // The client may resume the session at another listener, where another rule applies.
+        if access.restricts(&last.access) {
+            self.mark_acl_changed();
+        }
+        *last = LastConnection {
             connection: Arc::downgrade(connection),
-            access: connection.access_owned(),
+            access,
         };
     }
 

@@ -131,8 +131,8 @@ fn default_session_expiry_follows_the_store() {
         Diagnostics::default(),
     );
     let synced = instance::<MqttListener>(&table, &settings(), &mut diagnostics).options;
-    let hour = SessionExpiry::After(Duration::from_secs(3600));
-    assert_eq!(synced.session_expiry_max, Some(hour));
+    let week = SessionExpiry::After(Duration::from_secs(7 * 86_400));
+    assert_eq!(synced.session_expiry_max, Some(week));
     let in_memory =
         instance::<MqttListener>(&table, &GatewaySettings::default(), &mut diagnostics).options;
     assert_eq!(in_memory.session_expiry_max, Some(SessionExpiry::ZERO));

@@ -43,7 +43,7 @@ pub struct NatsAdapter;
 impl Adapter for NatsAdapter {
     const PROTOCOL: &'static str = "nats";
     const TITLE: &'static str = "NATS";
-    const SCHEMES: &'static [&'static str] = &["nats", "tls"];
+    const SCHEMES: &'static [&'static str] = &["nats", "tls", "ws", "wss"];
     const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
     const QUIET_CRATES: &'static [&'static str] = &["async_nats"];
 
@@ -201,7 +201,7 @@ impl Adapter for NatsAdapter {
         spec: &ComponentSpec<Self>,
         cx: ComponentContext,
     ) -> Result<((), Task), ComponentError> {
-        let broker = Arc::new(Broker::new(spec.instance())?);
+        let broker = Arc::new(Broker::new(spec)?);
         let mut connections = Vec::new();
         for endpoint in &spec.sources {
             let (route, target) = (

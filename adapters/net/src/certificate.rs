@@ -1,7 +1,6 @@
-//! Extracts the public key hash and the subject names from a client certificate.
+//! Extracts the public key and the subject names from a certificate, without validating it.
 //!
-//! The TLS handshake has already verified the certificate. All parsing is bounds-checked, so an
-//! unusual encoding yields no subject instead of a panic.
+//! All parsing is bounds-checked, so an unusual encoding yields `None` instead of a panic.
 
 use sha2::{Digest, Sha256};
 
@@ -17,10 +16,7 @@ impl ClientCertificate {
     /// Parses a DER certificate. Returns `None` if its structure is not recognized.
     #[must_use]
     pub fn parse(der: &[u8]) -> Option<Self> {
-        let (_validity, rest) = validity(der)?;
-        let (subject, rest) = element(rest, SEQUENCE)?;
-        let (_, after_spki) = element(rest, SEQUENCE)?;
-        let spki = rest.get(..rest.len() - after_spki.len())?;
+        let (subject, spki, after_spki) = subject_and_key(der)?;
         Some(Self {
             spki_sha256: Sha256::digest(spki).into(),
             common_name: common_name(subject),
@@ -81,6 +77,34 @@ pub(crate) fn validity(der: &[u8]) -> Option<(&[u8], &[u8])> {
     element(rest, SEQUENCE)
 }
 
+/// Returns the subject, the whole `SubjectPublicKeyInfo`, and the fields after it.
+fn subject_and_key(der: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
+    let (_validity, rest) = validity(der)?;
+    let (subject, rest) = element(rest, SEQUENCE)?;
+    let (_, after_spki) = element(rest, SEQUENCE)?;
+    Some((
+        subject,
+        rest.get(..rest.len() - after_spki.len())?,
+        after_spki,
+    ))
+}
+
+/// Returns the `SubjectPublicKeyInfo` of a DER certificate of any version.
+pub(crate) fn public_key(der: &[u8]) -> Option<&[u8]> {
+    subject_and_key(der).map(|(_, spki, _)| spki)
+}
+
+/// Returns whether a certificate lacks the `version` field, whose default is version 1.
+pub(crate) fn is_version_1(der: &[u8]) -> bool {
+    let fields = element(der, SEQUENCE).and_then(|(content, _)| element(content, SEQUENCE));
+    fields.is_some_and(|(fields, _)| fields.first() == Some(&INTEGER))
+}
+
+/// Returns whether a certificate has the `subjectAltName` extension.
+pub(crate) fn has_alternative_name(der: &[u8]) -> bool {
+    subject_and_key(der).is_some_and(|(_, _, rest)| alternative_names(rest).is_some())
+}
+
 /// Returns the content of the first element, which must have `tag`, and the remaining bytes.
 pub(crate) fn element(bytes: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     let (found, content, rest) = any_element(bytes)?;
@@ -130,20 +154,25 @@ fn common_name(mut subject: &[u8]) -> Option<Box<str>> {
     found
 }
 
-fn alternative_name(mut after_spki: &[u8]) -> Option<Box<str>> {
+fn alternative_name(after_spki: &[u8]) -> Option<Box<str>> {
+    let mut names = alternative_names(after_spki)?;
+    while let Some((tag, name, others)) = any_element(names) {
+        if matches!(tag, DNS_NAME | URI) {
+            return text(name);
+        }
+        names = others;
+    }
+    None
+}
+
+fn alternative_names(mut after_spki: &[u8]) -> Option<&[u8]> {
     while let Some((tag, content, rest)) = any_element(after_spki) {
         if tag == CONTEXT_3 {
             let (mut extensions, _) = element(content, SEQUENCE)?;
             while let Some((extension, more)) = element(extensions, SEQUENCE) {
                 if let Some((SUBJECT_ALT_NAME, value)) = element(extension, OBJECT_IDENTIFIER) {
                     let (octets, _) = element(skip_if(value, BOOLEAN), OCTET_STRING)?;
-                    let (mut names, _) = element(octets, SEQUENCE)?;
-                    while let Some((tag, name, others)) = any_element(names) {
-                        if matches!(tag, DNS_NAME | URI) {
-                            return text(name);
-                        }
-                        names = others;
-                    }
+                    return element(octets, SEQUENCE).map(|(names, _)| names);
                 }
                 extensions = more;
             }

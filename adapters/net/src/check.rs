@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName};
 use weida_bridge::config::{
@@ -13,7 +12,8 @@ use weida_bridge::config::{
 use weida_bridge::report;
 
 use crate::expiry::not_after;
-use crate::tls::{parse_pem, provider};
+use crate::pin::Pin;
+use crate::tls::{certified_key, parse_pem};
 use crate::{BrokerUrl, UrlError, UrlSyntax};
 
 const DAY_SECONDS: u64 = 86_400;
@@ -31,7 +31,10 @@ pub fn broker(
     out: &mut Diagnostics,
 ) -> Vec<BrokerUrl> {
     let urls = urls(syntax, &config.url, section, out);
-    let (plain, secure) = (syntax.plain_scheme, syntax.tls_scheme);
+    let (plain, secure) = match urls.first().is_some_and(|url| url.websocket.is_some()) {
+        true => ("ws", "wss"),
+        false => (syntax.plain_scheme, syntax.tls_scheme),
+    };
     if let Some(tls) = &config.tls {
         if urls.first().is_some_and(|url| !url.tls) {
             report!(out, error "E044" at section.key("tls"),
@@ -63,6 +66,9 @@ fn urls(
     }
     let mut urls: Vec<BrokerUrl> = Vec::new();
     let path = if syntax.has_path { "/VHOST" } else { "" };
+    let websocket = syntax
+        .websocket
+        .map_or("", |_| ", or use ws:// or wss:// for WebSocket");
     // A URL may contain a password, so the diagnostic must not quote the line.
     let key = section.key("url").without_excerpt();
     for text in texts {
@@ -73,7 +79,7 @@ fn urls(
                 help: "remove the login from the URL, and set `username` and `password_env` or \
                        `password_file`"),
             Err(error) => report!(out, error "E044" at &key, "invalid `url`: {error}";
-                help: "write {plain}://HOST:PORT{path} or {secure}://HOST:PORT{path}"),
+                help: "write {plain}://HOST:PORT{path} or {secure}://HOST:PORT{path}{websocket}"),
         }
     }
     if urls.iter().any(|url| url.tls != urls[0].tls) {
@@ -86,8 +92,22 @@ fn urls(
 
 /// Checks the files of a client. `section` is the `tls` table.
 fn client_tls(config: &ClientTlsConfig, section: &Section, out: &mut Diagnostics) {
-    if let Some(path) = &config.ca_file {
-        certificates(path, section.value("ca_file"), out);
+    match &config.ca_file {
+        Some(path) if config.pin.is_empty() => {
+            drop(certificates(path, section.value("ca_file"), out))
+        }
+        Some(_) => report!(out, warning "W015" at section.key("ca_file"),
+            "`ca_file` has no effect, because `pin` alone decides which broker is trusted";
+            help: "remove `ca_file`"),
+        None => {}
+    }
+    if section.has("pin") && config.pin.is_empty() {
+        report!(out, error "E044" at section.value("pin"), "`pin` is empty";
+            help: "add a pin, or remove `pin` to trust the CAs");
+    }
+    for error in config.pin.iter().filter_map(|pin| pin.parse::<Pin>().err()) {
+        report!(out, error "E044" at section.value("pin"), "invalid `pin`: {error}";
+            help: "write \"sha256:HEX\" or \"sha256//BASE64\", and several pins as a list");
     }
     let mut missing = |present: &str, absent: &str, content: &str| {
         report!(out, error "E009" at section.key(present), "`{present}` is set without `{absent}`";
@@ -186,7 +206,7 @@ pub fn key_pair(
         return;
     };
     let (chain, key) = (chain.display(), key.display());
-    match CertifiedKey::from_der(certificates, keys.swap_remove(0), &provider()) {
+    match certified_key(certificates, keys.swap_remove(0)) {
         Ok(_) => {}
         Err(rustls::Error::InconsistentKeys(_)) => report!(out, error "E026" at key_location,
             "{key} is not the private key of the certificate in {chain}";

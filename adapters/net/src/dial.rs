@@ -1,4 +1,4 @@
-//! Opens TCP and TLS streams.
+//! Opens TCP, TLS and WebSocket streams.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use rustls::{AlertDescription, CertificateError};
+use rustls::{AlertDescription, CertificateError, OtherError};
 use rustls_pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -14,35 +14,41 @@ use tokio::net::{TcpStream, lookup_host};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use tokio_util::either::Either;
 use tracing::debug;
 use weida_bridge::config::ClientTlsConfig;
 
-use crate::{BrokerUrl, Disconnect, DisconnectKind, tls};
+use crate::verifier::CertificateRefusal;
+use crate::{BrokerUrl, Disconnect, DisconnectKind, Stream, tls, websocket};
 
 /// The delay before the next IP address of a host is tried as well (RFC 8305 §5).
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// A TCP stream, with or without TLS.
-pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
-
-/// Connects to `url` and, if its scheme requires it, performs the TLS handshake.
+/// Connects to `url`, and performs the TLS and WebSocket handshakes that its scheme requires.
 ///
-/// `alpn` lists the protocols to offer and may be empty. Use [`with_timeout`] to bound the call.
+/// `alpn` has the protocol's ALPN name, which is offered if `tls.alpn` is `true`. Use
+/// [`with_timeout`] to bound the call.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`connect_tcp`] and [`start_tls`].
+/// Returns the errors of [`connect_tcp`] and [`start_tls`], and [`DisconnectKind::Handshake`] if
+/// the server refuses the WebSocket upgrade.
 pub async fn dial(
     url: &BrokerUrl,
     config: Option<&ClientTlsConfig>,
     alpn: &[&[u8]],
 ) -> Result<Stream, Disconnect> {
+    const HTTP: &[&[u8]] = &[b"http/1.1"];
+    let alpn = if url.websocket.is_some() { HTTP } else { alpn };
     let socket = connect_tcp(&url.host, url.port).await?;
-    Ok(match url.tls {
-        true => Either::Right(start_tls(socket, &url.host, config, alpn).await?),
-        false => Either::Left(socket),
-    })
+    let stream = match url.tls {
+        true => Stream::Tls(start_tls(socket, &url.host, config, alpn).await?),
+        false => Stream::Tcp(socket),
+    };
+    let Some(target) = &url.websocket else {
+        return Ok(stream);
+    };
+    let socket = Box::pin(websocket::upgrade(stream, url, target)).await?;
+    Ok(Stream::WebSocket(Box::new(socket)))
 }
 
 /// Runs a connection attempt for at most `limit`.
@@ -105,6 +111,7 @@ pub fn configure_socket(socket: impl AsFd) {
 /// Performs a client's TLS handshake on an open stream.
 ///
 /// The files of `config` are read on every call, so a reconnect picks up renewed certificates.
+/// `alpn` is offered if `tls.alpn` is `true`.
 ///
 /// # Errors
 ///
@@ -118,7 +125,7 @@ pub async fn start_tls<S: AsyncRead + AsyncWrite + Unpin>(
     let name = config.and_then(|config| config.server_name.as_deref());
     let name = ServerName::try_from(name.unwrap_or(host).to_owned())
         .map_err(|error| Disconnect::from_tls_error(&io::Error::other(error)))?;
-    let connector = tls::client_config(config, alpn).map(Arc::new);
+    let connector = tls::broker_config(config, alpn).map(Arc::new);
     let connector = connector.map(TlsConnector::from).map_err(|error| {
         Disconnect::new(
             DisconnectKind::Tls,
@@ -157,14 +164,18 @@ impl Disconnect {
     /// handshake. Pass that error here too.
     #[must_use]
     pub fn from_tls_error(error: &io::Error) -> Self {
-        use rustls::Error::{AlertReceived, InvalidCertificate, PeerIncompatible};
-        let reason = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-            Some(InvalidCertificate(
-                CertificateError::Expired | CertificateError::ExpiredContext { .. },
-            )) => "the broker's certificate has expired",
-            Some(InvalidCertificate(
-                CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. },
-            )) => "the broker's certificate does not match the host name",
+        use rustls::Error::{AlertReceived, InvalidCertificate, Other, PeerIncompatible};
+        let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
+        if let Some(Other(OtherError(other))) = cause
+            && let Some(CertificateRefusal { reason, detail }) = other.downcast_ref()
+        {
+            return Self::new(DisconnectKind::Tls, reason).with_detail(detail);
+        }
+        let reason = match cause {
+            Some(InvalidCertificate(CertificateError::BadSignature)) => {
+                "the broker does not have its certificate's key, or the key is RSA with fewer than \
+                 2048 bits"
+            }
             Some(InvalidCertificate(_)) => "the broker's certificate is not trusted",
             Some(PeerIncompatible(_) | AlertReceived(AlertDescription::ProtocolVersion)) => {
                 "the broker offers no compatible TLS 1.2 or 1.3 configuration"

@@ -3,9 +3,10 @@
 //! | Task | Start with |
 //! | --- | --- |
 //! | Parse a broker URL | [`UrlSyntax`] |
-//! | Open a TCP or TLS stream | [`dial`], [`connect_tcp`], [`start_tls`] |
+//! | Open a TCP, TLS or WebSocket stream | [`dial`], [`connect_tcp`], [`start_tls`] |
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
 //! | Accept TLS connections | [`ServerTls`] |
+//! | Read and write WebSocket frames as a byte stream | [`WebSocket`] |
 //! | Identify a TLS client | [`ClientCertificate`] |
 //! | Validate URLs and PEM files | [`check`] |
 
@@ -14,18 +15,24 @@ pub mod check;
 mod dial;
 mod disconnect;
 mod expiry;
+mod pin;
 mod pool;
 mod reconnect;
 mod retry_delay;
+mod stream;
 pub mod tls;
 mod url;
 mod verifier;
+mod websocket;
 
 pub use certificate::ClientCertificate;
-pub use dial::{Stream, configure_socket, connect_tcp, dial, start_tls, with_timeout};
+pub use dial::{configure_socket, connect_tcp, dial, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
 pub use expiry::certificate_expiry;
+pub use pin::InvalidPin;
 pub use pool::ServerPool;
 pub use reconnect::{Connector, OpenConnection, keep_connected};
+pub use stream::Stream;
 pub use tls::{PreparedTls, ServerTls, TlsError};
-pub use url::{BrokerUrl, UrlError, UrlSyntax};
+pub use url::{BrokerUrl, UrlError, UrlSyntax, WebSocketSyntax, WebSocketTarget};
+pub use websocket::WebSocket;

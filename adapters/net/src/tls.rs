@@ -8,15 +8,19 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 use arc_swap::ArcSwap;
+use rustls::client::WantsClientCert;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, ConfigBuilder, InconsistentKeys, RootCertStore, ServerConfig};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
-use weida_bridge::config::{ClientAuth, ClientTlsConfig, MIB, ServerTlsConfig, files};
+use weida_bridge::config::{Alpn, ClientAuth, ClientTlsConfig, MIB, ServerTlsConfig, files};
 
-use crate::verifier::FixedNameVerifier;
+use crate::InvalidPin;
+use crate::certificate::public_key;
+use crate::verifier::BrokerVerifier;
 
 /// The reason why TLS could not be set up.
 #[derive(Debug, thiserror::Error)]
@@ -43,9 +47,13 @@ pub enum TlsError {
     /// The client CAs or revocation lists are unusable.
     #[error("invalid client CA or revocation list: {0}")]
     Verifier(#[from] VerifierBuilderError),
+    /// An entry of `tls.pin` is invalid.
+    #[error("invalid pin: {0}")]
+    Pin(#[from] InvalidPin),
 }
 
-/// Builds a client configuration. Without a `ca_file`, it trusts the system's root certificates.
+/// Builds the configuration of an HTTPS client. Without a `ca_file`, it trusts the system's root
+/// certificates.
 ///
 /// # Errors
 ///
@@ -54,46 +62,81 @@ pub fn client_config(
     config: Option<&ClientTlsConfig>,
     alpn: &[&[u8]],
 ) -> Result<ClientConfig, TlsError> {
-    let roots = client_roots(config)?;
+    let roots = match config.and_then(|config| config.ca_file.as_deref()) {
+        Some(path) => read_roots(path)?,
+        None => system_roots(),
+    };
     let builder = ClientConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots);
+    finish_client(builder, config, alpn)
+}
+
+/// Builds the configuration of a broker connection, which also applies `pin`, `server_name` and
+/// `alpn`. `protocol_alpn` is offered if `alpn` is `true`.
+///
+/// Pass a failed handshake to [`Disconnect::from_tls_error`](crate::Disconnect::from_tls_error).
+///
+/// # Errors
+///
+/// Fails if a file is unreadable or invalid, or if a pin or `server_name` is invalid.
+pub fn broker_config(
+    config: Option<&ClientTlsConfig>,
+    protocol_alpn: &[&[u8]],
+) -> Result<ClientConfig, TlsError> {
+    let default = ClientTlsConfig::default();
+    let config = config.unwrap_or(&default);
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(BrokerVerifier::new(config)?));
+    match &config.alpn {
+        Alpn::Off => finish_client(builder, Some(config), &[]),
+        Alpn::Protocol => finish_client(builder, Some(config), protocol_alpn),
+        Alpn::Name(name) => finish_client(builder, Some(config), &[name.as_bytes()]),
+    }
+}
+
+fn finish_client(
+    builder: ConfigBuilder<ClientConfig, WantsClientCert>,
+    config: Option<&ClientTlsConfig>,
+    alpn: &[&[u8]],
+) -> Result<ClientConfig, TlsError> {
     let identity = config.and_then(|tls| tls.cert_file.as_deref().zip(tls.key_file.as_deref()));
     let mut client = match identity {
-        Some((chain, key)) => {
-            builder.with_client_auth_cert(read_certificates(chain)?, read_private_key(key)?)?
-        }
+        Some((chain, key)) => builder.with_client_cert_resolver(read_identity(chain, key)?),
         None => builder.with_no_client_auth(),
     };
     client.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
     Ok(client)
 }
 
-/// Builds a client configuration that verifies `server_name` instead of the dialed host, for a
-/// library that performs the handshake itself.
-///
-/// # Errors
-///
-/// Fails if a file is unreadable or invalid, or if `server_name` is not a host name.
-pub fn client_config_with_server_name(
-    config: Option<&ClientTlsConfig>,
-) -> Result<ClientConfig, TlsError> {
-    let mut client = client_config(config, &[])?;
-    if let Some(name) = config.and_then(|config| config.server_name.as_deref()) {
-        let verifier = Arc::new(FixedNameVerifier::new(name, client_roots(config)?)?);
-        client.dangerous().set_certificate_verifier(verifier);
-    }
-    Ok(client)
-}
-
-fn client_roots(config: Option<&ClientTlsConfig>) -> Result<RootCertStore, TlsError> {
-    if let Some(path) = config.and_then(|config| config.ca_file.as_deref()) {
-        return read_roots(path);
-    }
+pub(crate) fn system_roots() -> RootCertStore {
     // A system store often has a few certificates that rustls cannot parse.
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    Ok(roots)
+    roots
+}
+
+fn read_identity(chain: &Path, key: &Path) -> Result<Arc<SingleCertAndKey>, TlsError> {
+    let identity = certified_key(read_certificates(chain)?, read_private_key(key)?)?;
+    Ok(Arc::new(identity.into()))
+}
+
+/// Pairs a chain with its key. Unlike rustls's own constructor, this accepts X.509 version 1: it
+/// is the peer that decides whether to trust the certificate.
+pub(crate) fn certified_key(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<CertifiedKey, rustls::Error> {
+    let key = provider().key_provider.load_private_key(key)?;
+    let certified = chain
+        .first()
+        .and_then(|certificate| public_key(certificate));
+    match key.public_key().as_deref() == certified {
+        true => Ok(CertifiedKey::new(chain, key)),
+        false => Err(InconsistentKeys::KeyMismatch.into()),
+    }
 }
 
 /// Builds a server configuration with session tickets. A client that offers no ALPN is accepted.
@@ -118,8 +161,8 @@ pub fn server_config(config: &ServerTlsConfig, alpn: &[&[u8]]) -> Result<ServerC
             builder.with_client_cert_verifier(verifier.build()?)
         }
     };
-    let chain = read_certificates(&config.cert_file)?;
-    let mut server = builder.with_single_cert(chain, read_private_key(&config.key_file)?)?;
+    let mut server =
+        builder.with_cert_resolver(read_identity(&config.cert_file, &config.key_file)?);
     server.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
     server.ticketer = ring::Ticketer::new()?;
     Ok(server)

@@ -14,6 +14,7 @@ use std::net::IpAddr;
 ///     tls_scheme: "https",
 ///     tls_port: 443,
 ///     has_path: true,
+///     websocket: None,
 /// };
 /// let url = HTTP.parse("https://example.org/a%2Fb")?;
 /// assert_eq!((&*url.host, url.port, url.tls, &*url.path), ("example.org", 443, true, "a/b"));
@@ -31,6 +32,47 @@ pub struct UrlSyntax {
     pub tls_port: u16,
     /// Whether a URL may have one path segment, such as a virtual host.
     pub has_path: bool,
+    /// How the protocol runs over `ws://` and `wss://`, if it does.
+    pub websocket: Option<WebSocketSyntax>,
+}
+
+/// The conventions of a protocol that runs over WebSocket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WebSocketSyntax {
+    /// The value of `Sec-WebSocket-Protocol`.
+    pub subprotocol: Option<&'static str>,
+    /// The path for a URL without one, with its leading slash.
+    pub default_path: &'static str,
+}
+
+/// The upgrade request for a `ws://` or `wss://` URL.
+#[derive(Clone, PartialEq, Eq)]
+pub struct WebSocketTarget {
+    /// The path and the query, as written. The query may contain a token, so it is never displayed.
+    pub(crate) resource: Box<str>,
+    pub(crate) subprotocol: Option<&'static str>,
+}
+
+impl WebSocketTarget {
+    /// Returns the path, with its leading slash and without the query.
+    #[must_use]
+    pub fn path(&self) -> &str {
+        self.resource.split('?').next().unwrap_or_default()
+    }
+
+    /// Returns the query with its `?`, or an empty string. It may contain a secret.
+    #[must_use]
+    pub fn query(&self) -> &str {
+        &self.resource[self.path().len()..]
+    }
+}
+
+impl fmt::Debug for WebSocketTarget {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("WebSocketTarget")
+            .field(&self.path())
+            .finish()
+    }
 }
 
 /// The address of a broker. It never contains a login, so it is safe to log.
@@ -44,8 +86,11 @@ pub struct BrokerUrl {
     pub port: u16,
     /// Whether the scheme requires TLS.
     pub tls: bool,
-    /// The percent-decoded path without its leading slash. Empty if the URL has none.
+    /// The percent-decoded path without its leading slash. Empty if the URL has none, or
+    /// if it is a WebSocket URL.
     pub path: Box<str>,
+    /// The upgrade request, if the scheme is `ws` or `wss`.
+    pub websocket: Option<WebSocketTarget>,
 }
 
 /// The reason why a URL is invalid. It does not repeat the URL, which may contain a password.
@@ -78,9 +123,11 @@ impl UrlSyntax {
     ///
     /// Returns the first problem with `text`.
     pub fn parse(&self, text: &str) -> Result<BrokerUrl, UrlError> {
-        let (tls, rest) = match text.split_once("://") {
-            Some((scheme, rest)) if scheme == self.plain_scheme => (false, rest),
-            Some((scheme, rest)) if scheme == self.tls_scheme => (true, rest),
+        let (tls, rest) = match (text.split_once("://"), self.websocket) {
+            (Some((scheme, rest)), _) if scheme == self.plain_scheme => (false, rest),
+            (Some((scheme, rest)), _) if scheme == self.tls_scheme => (true, rest),
+            (Some(("ws", rest)), Some(syntax)) => return syntax.parse(rest, false),
+            (Some(("wss", rest)), Some(syntax)) => return syntax.parse(rest, true),
             _ => return Err(UrlError::Scheme(self.plain_scheme, self.tls_scheme)),
         };
         // A password may contain a slash, so this comes before the path is split off.
@@ -127,11 +174,52 @@ impl UrlSyntax {
             port: port.ok().filter(|port| *port > 0).ok_or(UrlError::Port)?,
             tls,
             path: Box::default(),
+            websocket: None,
+        })
+    }
+}
+
+impl WebSocketSyntax {
+    /// Parses the text after `://`.
+    fn parse(self, text: &str, tls: bool) -> Result<BrokerUrl, UrlError> {
+        const HOSTS: UrlSyntax = UrlSyntax {
+            plain_scheme: "ws",
+            plain_port: 80,
+            tls_scheme: "wss",
+            tls_port: 443,
+            has_path: false,
+            websocket: None,
+        };
+        if text.contains('@') {
+            return Err(UrlError::Login);
+        }
+        let (authority, resource) = text.split_at(text.find(['/', '?']).unwrap_or(text.len()));
+        if !resource.bytes().all(|b| b.is_ascii_graphic() && b != b'#') {
+            return Err(UrlError::Trailing);
+        }
+        let target = WebSocketTarget {
+            resource: match resource.starts_with('/') {
+                true => resource.into(),
+                false => format!("{}{resource}", self.default_path).into(),
+            },
+            subprotocol: self.subprotocol,
+        };
+        Ok(BrokerUrl {
+            websocket: Some(target),
+            ..HOSTS.parse_authority(authority, tls)?
         })
     }
 }
 
 impl BrokerUrl {
+    /// Returns `host:port`, with brackets around an IPv6 address.
+    pub(crate) fn authority(&self) -> String {
+        match self.host.contains(':') {
+            true => format!("[{}]:{}", self.host, self.port),
+            false => format!("{}:{}", self.host, self.port),
+        }
+    }
+
     /// Returns whether the host is `localhost` or a loopback address.
     #[must_use]
     pub fn is_loopback(&self) -> bool {
@@ -141,10 +229,9 @@ impl BrokerUrl {
 
 impl fmt::Display for BrokerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (scheme, host, port) = (self.scheme, &self.host, self.port);
-        match host.contains(':') {
-            true => write!(f, "{scheme}://[{host}]:{port}")?,
-            false => write!(f, "{scheme}://{host}:{port}")?,
+        write!(f, "{}://{}", self.scheme, self.authority())?;
+        if let Some(target) = &self.websocket {
+            return f.write_str(target.path());
         }
         if !self.path.is_empty() {
             f.write_str("/")?;

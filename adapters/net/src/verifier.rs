@@ -1,64 +1,209 @@
-//! Verifies a server's certificate against a configured name.
+//! Decides whether a broker's certificate is trusted, and explains a refusal.
+//!
+//! With `tls.pin`, the pins alone decide. Otherwise a certificate is trusted if it is itself in
+//! `ca_file`, or if webpki validates its chain and name. In every case, the handshake's signature
+//! proves that the broker has the private key.
 
 use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::{DigitallySignedStruct, RootCertStore, SignatureScheme};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
+use rustls_pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use weida_bridge::config::ClientTlsConfig;
 
-use crate::tls::{TlsError, provider};
+use crate::certificate::{has_alternative_name, is_version_1, public_key};
+use crate::expiry::not_after;
+use crate::pin::Pin;
+use crate::tls::{TlsError, provider, read_certificates, system_roots};
 
-/// The standard verifier, with `name` in place of the name that the connection was made to.
-#[derive(Debug)]
-pub(crate) struct FixedNameVerifier {
-    name: ServerName<'static>,
-    verifier: Arc<WebPkiServerVerifier>,
+const EXPIRED: &str = "the broker's certificate has expired";
+
+/// A refused certificate: the cause, and the pin that would accept it.
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}: {detail}")]
+pub(crate) struct CertificateRefusal {
+    pub(crate) reason: &'static str,
+    pub(crate) detail: String,
 }
 
-impl FixedNameVerifier {
-    pub(crate) fn new(name: &str, roots: RootCertStore) -> Result<Self, TlsError> {
-        let name = ServerName::try_from(name.to_owned());
-        let name = name.map_err(|error| rustls::Error::General(error.to_string()))?;
-        let builder = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider());
-        let verifier = builder.build()?;
-        Ok(Self { name, verifier })
+#[derive(Debug)]
+pub(crate) struct BrokerVerifier {
+    pins: Vec<Pin>,
+    /// The certificates of `ca_file`.
+    listed: Vec<CertificateDer<'static>>,
+    roots: RootCertStore,
+    /// The name to verify in place of the dialed host.
+    name: Option<ServerName<'static>>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl BrokerVerifier {
+    pub(crate) fn new(config: &ClientTlsConfig) -> Result<Self, TlsError> {
+        let pins = config.pin.iter().map(|text| text.parse());
+        let name = config.server_name.clone().map(ServerName::try_from);
+        let name = name.transpose();
+        let mut verifier = Self {
+            pins: pins.collect::<Result<_, _>>()?,
+            listed: Vec::new(),
+            roots: RootCertStore::empty(),
+            name: name.map_err(|error| rustls::Error::General(error.to_string()))?,
+            algorithms: provider().signature_verification_algorithms,
+        };
+        match &config.ca_file {
+            _ if !verifier.pins.is_empty() => {}
+            Some(path) => verifier.listed = read_certificates(path)?,
+            None => verifier.roots = system_roots(),
+        }
+        for certificate in &verifier.listed {
+            verifier.roots.add(certificate.clone())?;
+        }
+        Ok(verifier)
+    }
+
+    /// Returns the key of a certificate that is trusted without a chain.
+    fn directly_trusted_key<'a>(
+        &self,
+        certificate: &'a CertificateDer<'_>,
+    ) -> Option<SubjectPublicKeyInfoDer<'a>> {
+        let key = public_key(certificate)?;
+        let is_pinned = |der: &[u8]| self.pins.contains(&Pin::of(der));
+        let is_listed = self
+            .listed
+            .iter()
+            .any(|listed| listed[..] == certificate[..]);
+        (is_listed || is_pinned(key) || is_pinned(certificate)).then(|| key.into())
+    }
+
+    fn verify_chain(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let (parsed, all) = (
+            ParsedCertificate::try_from(certificate)?,
+            self.algorithms.all,
+        );
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, all)?;
+        verify_server_name(&parsed, self.name.as_ref().unwrap_or(name))
     }
 }
 
-impl ServerCertVerifier for FixedNameVerifier {
+impl ServerCertVerifier for BrokerVerifier {
     fn verify_server_cert(
         &self,
-        end_entity: &CertificateDer<'_>,
+        certificate: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        ocsp_response: &[u8],
+        name: &ServerName<'_>,
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let name = &self.name;
-        self.verifier
-            .verify_server_cert(end_entity, intermediates, name, ocsp_response, now)
+        let time = UNIX_EPOCH + Duration::from_secs(now.as_secs());
+        let is_trusted = self.directly_trusted_key(certificate).is_some();
+        let (reason, cause) = match (is_trusted, self.pins.is_empty()) {
+            (true, true) if not_after(certificate).is_none_or(|end| end < time) => (EXPIRED, None),
+            (true, _) => return Ok(ServerCertVerified::assertion()),
+            (false, false) => ("the broker's certificate does not match `tls.pin`", None),
+            (false, true) => match self.verify_chain(certificate, intermediates, name, now) {
+                Ok(()) => return Ok(ServerCertVerified::assertion()),
+                Err(error) => explain(certificate, &error),
+            },
+        };
+        let Some(key) = public_key(certificate) else {
+            return Err(CertificateError::BadEncoding.into());
+        };
+        let cause = cause.map(|cause| format!("; {cause}")).unwrap_or_default();
+        let pin = Pin::of(key);
+        // The log shortens a long detail and escapes double quotes.
+        let detail = format!("if this is your broker's key, set tls.pin = '{pin}'{cause}");
+        let refusal = CertificateRefusal { reason, detail };
+        Err(rustls::Error::Other(OtherError(Arc::new(refusal))))
     }
 
     fn verify_tls12_signature(
         &self,
         message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verifier.verify_tls12_signature(message, cert, dss)
+        let Some(key) = self.directly_trusted_key(certificate) else {
+            return crypto::verify_tls12_signature(message, certificate, signed, &self.algorithms);
+        };
+        // rustls would parse the certificate, which fails for version 1. In TLS 1.2, one scheme
+        // stands for several algorithms, of which the key's type selects one.
+        let key =
+            webpki::RawPublicKeyEntity::try_from(&key).or(Err(CertificateError::BadEncoding))?;
+        let schemes = self.algorithms.mapping.iter();
+        let schemes = schemes.filter(|(scheme, _)| *scheme == signed.scheme);
+        let mut algorithms = schemes.flat_map(|(_, algorithms)| algorithms.iter().copied());
+        let signature = signed.signature();
+        match algorithms.any(|one| key.verify_signature(one, message, signature).is_ok()) {
+            true => Ok(HandshakeSignatureValid::assertion()),
+            false => Err(CertificateError::BadSignature.into()),
+        }
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.verifier.verify_tls13_signature(message, cert, dss)
+        let all = &self.algorithms;
+        match self.directly_trusted_key(certificate) {
+            Some(key) => crypto::verify_tls13_signature_with_raw_key(message, &key, signed, all),
+            None => crypto::verify_tls13_signature(message, certificate, signed, all),
+        }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.verifier.supported_verify_schemes()
+        self.algorithms.supported_schemes()
     }
+}
+
+/// Returns why webpki refused a certificate, and its own words where they add names or dates.
+fn explain(certificate: &[u8], error: &rustls::Error) -> (&'static str, Option<String>) {
+    use CertificateError as Cause;
+    const UNTRUSTED: &str = "the broker's certificate is not trusted";
+    if is_version_1(certificate) {
+        let reason = "the broker's certificate is X.509 version 1, which names no host and cannot \
+                      be verified with a CA";
+        return (reason, None);
+    }
+    let rustls::Error::InvalidCertificate(cause) = error else {
+        return (UNTRUSTED, Some(error.to_string()));
+    };
+    let reason = match cause {
+        Cause::Expired | Cause::ExpiredContext { .. } => return (EXPIRED, None),
+        Cause::NotValidYet | Cause::NotValidYetContext { .. } => {
+            return ("the broker's certificate is not valid yet", None);
+        }
+        Cause::NotValidForName | Cause::NotValidForNameContext { .. } => {
+            if !has_alternative_name(certificate) {
+                let reason = "the broker's certificate has no subjectAltName, so it does not \
+                              match the host name";
+                return (reason, None);
+            }
+            "the broker's certificate does not match the host name"
+        }
+        Cause::UnknownIssuer => {
+            let reason = "the broker's certificate is not trusted, because its issuer is not among \
+                          the CAs (`tls.ca_file`)";
+            return (reason, None);
+        }
+        Cause::Other(OtherError(other))
+            if matches!(other.downcast_ref(), Some(webpki::Error::CaUsedAsEndEntity)) =>
+        {
+            let reason = "the broker's certificate is not trusted, because it is self-signed or a \
+                          CA's, and is not in `tls.ca_file`";
+            return (reason, None);
+        }
+        _ => UNTRUSTED,
+    };
+    (reason, Some(cause.to_string()))
 }

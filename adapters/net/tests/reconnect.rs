@@ -18,6 +18,7 @@ const URLS: UrlSyntax = UrlSyntax {
     tls_scheme: "tests",
     tls_port: 2,
     has_path: false,
+    websocket: None,
 };
 
 /// A connector whose behaviour depends on the host name.

@@ -64,22 +64,15 @@ impl Server {
                     let [key, value] = change.frames() else { continue };
                     self.sequence += 1;
                     self.table.insert(text(key), text(value));
-                    let numbered = [
-                        [TOPIC.as_bytes(), &key[..]].concat(),
-                        self.sequence.to_be_bytes().to_vec(),
-                        value.to_vec(),
-                    ];
-                    self.updates.send(Message::multipart(numbered)).await?;
+                    let topic = [TOPIC.as_bytes(), key].concat();
+                    self.updates.send((topic, self.sequence.to_be_bytes(), value)).await?;
                 }
                 request = self.snapshots.recv() => {
                     let request = request?;
                     // The snapshot is a single message, so it arrives whole or not at all.
-                    let sequence = self.sequence.to_be_bytes().to_vec();
-                    let mut frames = vec![request.first().to_vec(), sequence];
-                    for (key, value) in &self.table {
-                        frames.extend([key.clone().into_bytes(), value.clone().into_bytes()]);
-                    }
-                    self.snapshots.send(Message::multipart(frames)).await?;
+                    let mut snapshot = Message::from((&request[0], self.sequence.to_be_bytes()));
+                    snapshot.extend(self.table.iter().flat_map(|(key, value)| [key, value]));
+                    self.snapshots.send(snapshot).await?;
                 }
             }
         }
@@ -98,17 +91,18 @@ async fn replicate(context: Context) -> Result<(Table, u64), ZmqError> {
     snapshots.connect(SNAPSHOTS)?;
     snapshots.send("snapshot").await?;
     let snapshot = snapshots.recv().await?;
-    let (sequence_frame, pairs) = snapshot.frames().split_at(1);
-    let snapshot_sequence = number(&sequence_frame[0]);
+    let snapshot_sequence = number(&snapshot[0]);
     let mut last = snapshot_sequence;
-    let mut table: Table = pairs
+    let mut table: Table = snapshot[1..]
         .chunks_exact(2)
         .map(|pair| (text(&pair[0]), text(&pair[1])))
         .collect();
     let mut change = first;
     loop {
         let [topic, count, value] = change.frames() else {
-            return Err(ZmqError::State);
+            return Err(ZmqError::MissingFrame {
+                index: change.len(),
+            });
         };
         let count = number(count);
         if count > last {
@@ -136,7 +130,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
                 tasks.spawn(replicate(context.clone()));
             }
             let pair = [format!("key {}", count % 97), format!("value {count}")];
-            change.send(Message::multipart(pair)).await?;
+            change.send(pair).await?;
             tokio::task::yield_now().await;
         }
         let mut replicas = Vec::new();

@@ -25,16 +25,15 @@ async fn receive(context: &Context) -> Result<Vec<String>, ZmqError> {
     sub.connect("inproc://back")?;
     let mut received = Vec::new();
     while received.len() < 5 {
-        received.push(String::from_utf8_lossy(sub.recv().await?.first()).into_owned());
+        received.push(sub.recv().await?.text(0)?.to_owned());
     }
-    sub.close(Some(Duration::from_secs(1))).await;
     Ok(received)
 }
 
 /// Publishes on every topic until no subscriber is left. Returns the number of rounds.
 async fn publish(publisher: &PubSocket) -> Result<usize, ZmqError> {
-    publisher.wait_for_subscribers(b"A", 1).await?;
-    publisher.wait_for_subscribers(b"B", 1).await?;
+    publisher.wait_for_subscribers("A", 1).await?;
+    publisher.wait_for_subscribers("B", 1).await?;
     let mut rounds = 0;
     while publisher.topics_count() > 0 {
         for topic in TOPICS {
@@ -83,7 +82,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
             Some((&subscribed @ (0 | 1), topic)) => {
                 subscriptions.push((subscribed == 1, String::from_utf8_lossy(topic).into_owned()));
             }
-            _ => forwarded.push(String::from_utf8_lossy(message.first()).into_owned()),
+            _ => forwarded.push(message.text(0)?.to_owned()),
         }
     }
     subscriptions.sort_unstable();

@@ -11,7 +11,7 @@ use std::io::Write;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use weida_zmq::{Context, DealerSocket, Error as ZmqError, Message, RepSocket, SocketOptions};
+use weida_zmq::{Context, DealerSocket, Error as ZmqError, RepSocket, SocketOptions};
 
 const SERVERS: usize = 3;
 const REQUESTS: u32 = 60;
@@ -24,10 +24,10 @@ struct Client {
 
 impl Client {
     fn new(context: &Context, endpoints: &[String]) -> Result<Self, ZmqError> {
-        let mut options = SocketOptions::default();
         // When a stopped server's queue is full, its copies go to the other servers.
-        options.send_hwm = 100;
-        options.recv_timeout = Some(Duration::from_secs(5));
+        let options = SocketOptions::new()
+            .send_hwm(100)
+            .recv_timeout(Duration::from_secs(5));
         let dealer = DealerSocket::with_options(context, options)?;
         for endpoint in endpoints {
             dealer.connect(endpoint)?;
@@ -42,15 +42,14 @@ impl Client {
     async fn request(&mut self, request: &str) -> Result<String, ZmqError> {
         self.number += 1;
         let number = self.number.to_be_bytes();
-        let frames = [&b""[..], &number[..], request.as_bytes()].map(<[u8]>::to_vec);
         for _ in 0..SERVERS {
-            self.dealer.send(Message::multipart(frames.clone())).await?;
+            self.dealer.send(("", number, request)).await?;
         }
         loop {
             let reply = self.dealer.recv().await?;
             match reply.frames() {
-                [_, reply_number, body] if reply_number[..] == number => {
-                    return Ok(String::from_utf8_lossy(body).into_owned());
+                [_, reply_number, _] if reply_number[..] == number => {
+                    return Ok(reply.text(2)?.to_owned());
                 }
                 _ => self.late_replies += 1,
             }
@@ -66,7 +65,7 @@ async fn serve(context: Context, endpoint: String, max_requests: usize) -> Resul
         let request = rep.recv().await?;
         rep.send(request).await?;
     }
-    rep.close(Some(Duration::from_secs(1))).await;
+    rep.close().await;
     Ok(())
 }
 

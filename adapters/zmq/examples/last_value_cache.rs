@@ -11,10 +11,10 @@ use std::error::Error;
 use std::io::Write;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::timeout;
 use weida_zmq::{
-    Context, Error as ZmqError, Message, PubSocket, SocketOptions, SubSocket, XPubEvent, XPubSocket,
+    Bytes, Context, Error as ZmqError, Message, PubSocket, SocketOptions, SubSocket, XPubEvent,
+    XPubSocket,
 };
 
 const FRONT: &str = "inproc://prices";
@@ -26,7 +26,7 @@ async fn cache(front: SubSocket, mut back: XPubSocket) -> Result<(), ZmqError> {
         tokio::select! {
             message = front.recv() => {
                 let message = message?;
-                last.insert(message.first().clone(), message.clone());
+                last.insert(message[0].clone(), message.clone());
                 back.send(message).await?;
             }
             event = back.recv() => {
@@ -53,8 +53,7 @@ fn subscribe(context: &Context, topic: &str) -> Result<SubSocket, ZmqError> {
 /// Returns the value of the next message, or the topic if no value was cached.
 async fn recv_value(sub: &SubSocket) -> Result<String, Box<dyn Error>> {
     let message = timeout(Duration::from_secs(5), sub.recv()).await??;
-    let value = message.frames().last().ok_or("no frame")?;
-    Ok(String::from_utf8_lossy(value).into_owned())
+    Ok(message.text(message.len() - 1)?.to_owned())
 }
 
 #[tokio::main(flavor = "current_thread")]
@@ -65,17 +64,14 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
     let front = SubSocket::new(&context)?;
     front.subscribe("")?;
     front.connect(FRONT)?;
-    publisher.wait_for_subscribers(b"", 1).await?;
-    let mut options = SocketOptions::default();
-    options.xpub_manual_last_value = true;
+    publisher.wait_for_subscribers("", 1).await?;
+    let options = SocketOptions::new().xpub_manual_last_value(true);
     let back = XPubSocket::with_admission(&context, options)?;
     back.bind(BACK)?;
 
     let scenario = async {
         for price in 1..=10 {
-            publisher
-                .send(Message::multipart(["EUR".to_owned(), price.to_string()]))
-                .await?;
+            publisher.send(("EUR", price.to_string())).await?;
         }
         // Nothing is published while the subscribers join.
         let mut subs = vec![subscribe(&context, "EUR")?];
@@ -86,7 +82,7 @@ pub(crate) async fn main() -> Result<(), Box<dyn Error>> {
             assert_eq!(recv_value(&sub).await?, "10", "expected the cached value");
             subs.push(sub);
         }
-        publisher.send(Message::multipart(["EUR", "11"])).await?;
+        publisher.send(["EUR", "11"]).await?;
         for sub in &subs {
             assert_eq!(
                 recv_value(sub).await?,

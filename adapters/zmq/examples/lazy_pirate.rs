@@ -11,7 +11,7 @@ use std::error::Error;
 use std::io::Write;
 use std::time::Duration;
 
-use weida_zmq::{Context, Error as ZmqError, Message, ReqSocket, RouterSocket, SocketOptions};
+use weida_zmq::{Context, Error as ZmqError, ReqSocket, RouterSocket, SocketOptions};
 
 const ENDPOINT: &str = "inproc://pirate";
 const TRIES: usize = 10;
@@ -22,10 +22,10 @@ struct Client(ReqSocket);
 
 impl Client {
     fn new(context: &Context) -> Result<Self, ZmqError> {
-        let mut options = SocketOptions::default();
-        options.req_relaxed = true;
-        options.req_correlate = true;
-        options.recv_timeout = Some(TIMEOUT);
+        let options = SocketOptions::new()
+            .req_relaxed(true)
+            .req_correlate(true)
+            .recv_timeout(TIMEOUT);
         let req = ReqSocket::with_options(context, options)?;
         req.connect(ENDPOINT)?;
         Ok(Self(req))
@@ -34,12 +34,9 @@ impl Client {
     /// Returns the reply and the number of attempts, or `None` if every attempt timed out.
     async fn request(&mut self, request: &str) -> Result<Option<(String, usize)>, ZmqError> {
         for tries in 1..=TRIES {
-            self.0.send(request.to_owned()).await?;
+            self.0.send(request).await?;
             match self.0.recv().await {
-                Ok(reply) => {
-                    let text = String::from_utf8_lossy(reply.first()).into_owned();
-                    return Ok(Some((text, tries)));
-                }
+                Ok(reply) => return Ok(Some((reply.text(0)?.to_owned(), tries))),
                 Err(ZmqError::Again) => {}
                 Err(error) => return Err(error),
             }
@@ -53,17 +50,17 @@ async fn serve(context: &Context) -> Result<(), ZmqError> {
     let mut router = RouterSocket::new(context)?;
     router.bind(ENDPOINT)?;
     for count in 1.. {
-        let mut frames = router.recv().await?.into_frames();
+        let mut message = router.recv().await?;
         if count == 5 {
-            router.close(Some(Duration::ZERO)).await;
+            router.close_within(Duration::ZERO).await;
             tokio::time::sleep(TIMEOUT * 2).await;
             router = RouterSocket::new(context)?;
             router.bind(ENDPOINT)?;
         } else if count % 3 != 0 {
-            if let Some(request) = frames.last_mut() {
+            if let Some(request) = message.back_mut() {
                 *request = request.to_ascii_uppercase().into();
             }
-            router.send(Message::multipart(frames)).await?;
+            router.send(message).await?;
         }
     }
     Ok(())

@@ -11,9 +11,8 @@ use std::error::Error;
 use std::io::Write;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::task::JoinSet;
-use weida_zmq::{Context, Error as ZmqError, Message, ReqSocket, RouterSocket};
+use weida_zmq::{Bytes, Context, Error as ZmqError, ReqSocket, RouterSocket};
 
 const CLIENTS: usize = 5;
 const REQUESTS: usize = 8;
@@ -29,16 +28,17 @@ async fn broker(front: RouterSocket, back: RouterSocket) -> Result<(), ZmqError>
             // Requests stay queued until a worker is idle.
             request = front.recv(), if !idle.is_empty() => {
                 let Some(worker) = idle.pop_front() else { continue };
-                let mut frames = vec![worker, Bytes::new()];
-                frames.extend(request?.into_frames());
-                back.send(Message::multipart(frames)).await?;
+                let mut request = request?;
+                request.push_front("");
+                request.push_front(worker);
+                back.send(request).await?;
             }
-            reply = back.recv() => {
-                let mut frames = reply?.into_frames();
-                let reply = frames.split_off(2);
-                idle.extend(frames.into_iter().next());
-                if reply[0] != READY {
-                    front.send(Message::multipart(reply)).await?;
+            envelope = back.recv() => {
+                let mut envelope = envelope?;
+                let reply = envelope.split_off(2);
+                idle.extend(envelope.pop_front());
+                if reply.frames() != [READY] {
+                    front.send(reply).await?;
                 }
             }
         }
@@ -51,14 +51,13 @@ async fn run_worker(context: Context, job_time: Duration) -> Result<usize, ZmqEr
     worker.send(READY).await?;
     let mut done = 0;
     // A REQ socket cannot receive a second job before it has replied to the first.
-    while let Ok(work_item) = worker.recv().await {
+    while let Ok(mut job) = worker.recv().await {
         tokio::time::sleep(job_time).await; // simulates the work
-        let mut reply = work_item.into_frames();
-        if let Some(request) = reply.last_mut() {
+        if let Some(request) = job.back_mut() {
             *request = request.to_ascii_uppercase().into();
         }
         done += 1;
-        worker.send(Message::multipart(reply)).await?;
+        worker.send(job).await?;
     }
     Ok(done)
 }
@@ -68,8 +67,8 @@ async fn run_client(context: Context, client: usize) -> Result<(), ZmqError> {
     req.connect(FRONT)?;
     for number in 0..REQUESTS {
         let request = format!("client {client} request {number}");
-        req.send(request.clone()).await?;
-        assert_eq!(req.recv().await?.first(), request.to_uppercase().as_bytes());
+        req.send(&request).await?;
+        assert_eq!(req.recv().await?.text(0)?, request.to_uppercase());
     }
     Ok(())
 }

@@ -10,9 +10,8 @@
 use std::io::Write;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::time::Instant;
-use weida_zmq::{Context, PullSocket, PushSocket, RepSocket, ReqSocket};
+use weida_zmq::{Bytes, Context, PullSocket, PushSocket, RepSocket, ReqSocket};
 
 #[tokio::main]
 pub(crate) async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -52,9 +51,9 @@ pub(crate) async fn run(arguments: &[String]) -> Result<(), Box<dyn std::error::
             let push = PushSocket::new(&context)?;
             push.connect(endpoint)?;
             for _ in 0..count {
-                push.send(body.clone()).await?;
+                push.send(&body).await?;
             }
-            push.close(Some(Duration::from_secs(60))).await;
+            push.close_within(Duration::from_secs(60)).await;
         }
         "rep" => {
             let mut rep = RepSocket::new(&context)?;
@@ -63,7 +62,7 @@ pub(crate) async fn run(arguments: &[String]) -> Result<(), Box<dyn std::error::
                 let request = rep.recv().await?;
                 rep.send(request).await?;
             }
-            rep.close(Some(Duration::from_secs(5))).await;
+            rep.close_within(Duration::from_secs(5)).await;
         }
         "req" => {
             let mut req = ReqSocket::new(&context)?;
@@ -71,7 +70,7 @@ pub(crate) async fn run(arguments: &[String]) -> Result<(), Box<dyn std::error::
             let mut times = Vec::new();
             for _ in 0..count {
                 let start = Instant::now();
-                req.send(body.clone()).await?;
+                req.send(&body).await?;
                 req.recv().await?;
                 times.push(start.elapsed());
             }

@@ -7,7 +7,7 @@ use weida_zmq::{Context, SocketOptions, SubSocket, XPubEvent, XPubSocket};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let context = Context::new();
-    let mut publisher = XPubSocket::with_admission(&context, SocketOptions::default())?;
+    let mut publisher = XPubSocket::with_admission(&context, SocketOptions::new())?;
     let endpoint = publisher.bind("tcp://127.0.0.1:*")?;
 
     let subscriber = SubSocket::new(&context)?;

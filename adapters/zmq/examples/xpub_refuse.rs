@@ -11,12 +11,11 @@
 //! line for each admitted or refused subscription, and publishes a counter on every allowed prefix
 //! once a second.
 
-use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use weida_zmq::{Context, PeerInfo, PlainAuth, Security, SocketOptions, XPubEvent, XPubSocket};
+use weida_zmq::{Context, PeerInfo, Security, SocketOptions, XPubEvent, XPubSocket};
 
 #[tokio::main(flavor = "current_thread")]
 pub(crate) async fn main() -> ExitCode {
@@ -33,7 +32,7 @@ pub(crate) async fn main() -> ExitCode {
 pub(crate) async fn run(
     mut arguments: impl Iterator<Item = String>,
 ) -> Result<(), Box<dyn std::error::Error>> {
-    let (mut endpoint, mut allowed, mut users) = (None, Vec::new(), BTreeMap::new());
+    let (mut endpoint, mut allowed, mut users) = (None, Vec::new(), Vec::new());
     while let Some(name) = arguments.next() {
         let value = arguments.next().ok_or("the last option needs a value")?;
         match name.as_str() {
@@ -43,17 +42,14 @@ pub(crate) async fn run(
                 let (user, password) = value
                     .split_once('=')
                     .ok_or("--user expects NAME=PASSWORD")?;
-                users.insert(
-                    user.as_bytes().to_vec(),
-                    password.as_bytes().to_vec().into(),
-                );
+                users.push((user.to_owned(), password.to_owned()));
             }
             _ => return Err(format!("unknown argument {name}").into()),
         }
     }
-    let mut options = SocketOptions::default();
+    let mut options = SocketOptions::new();
     if !users.is_empty() {
-        options.security = Security::PlainServer(PlainAuth::Users(users));
+        options = options.security(Security::plain_server(users));
     }
     let context = Context::new();
     let mut publisher = XPubSocket::with_admission(&context, options)?;

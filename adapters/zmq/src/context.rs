@@ -12,10 +12,9 @@ use parking_lot::Mutex;
 use smart_default::SmartDefault;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
 
-use crate::engine::SharedSocket;
 use crate::engine::inproc::Binding;
+use crate::engine::{SharedSocket, deadline_after};
 use crate::error::Error;
 use crate::zap::ZapHandler;
 
@@ -26,6 +25,32 @@ pub struct ContextOptions {
     /// Maximum number of open sockets (`ZMQ_MAX_SOCKETS`). Default 1023.
     #[default(1023)]
     pub max_sockets: usize,
+    /// Whether the shutdown of a tokio runtime waits while its sockets send their queued messages,
+    /// for at most their `linger` (`ZMQ_BLOCKY`). Default true.
+    #[default(true)]
+    pub linger_on_exit: bool,
+}
+
+impl ContextOptions {
+    /// Returns the default options.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Sets [`max_sockets`](#structfield.max_sockets).
+    #[must_use]
+    pub const fn max_sockets(mut self, value: usize) -> Self {
+        self.max_sockets = value;
+        self
+    }
+
+    /// Sets [`linger_on_exit`](#structfield.linger_on_exit).
+    #[must_use]
+    pub const fn linger_on_exit(mut self, value: bool) -> Self {
+        self.linger_on_exit = value;
+        self
+    }
 }
 
 /// A group of sockets that share an `inproc` namespace.
@@ -71,16 +96,16 @@ impl Context {
     ///
     /// Returns the number of connection tasks that had to be aborted.
     pub async fn shutdown(&self, timeout: Duration) -> usize {
-        let deadline = Instant::now() + timeout;
+        let deadline = deadline_after(timeout);
         self.inner.closed.store(true, Ordering::Relaxed);
         let sockets: Vec<_> = self.inner.sockets.lock().drain(..).collect();
         for socket in sockets.iter().filter_map(Weak::upgrade) {
-            socket.begin_close(Some(deadline));
+            socket.begin_close(deadline);
         }
         // Take the set, so that the lock is not held while waiting. No new tasks are spawned.
         let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
         let drained = async { while tasks.join_next().await.is_some() {} };
-        let in_time = timeout_at(deadline, drained).await.is_ok();
+        let in_time = tokio::time::timeout(timeout, drained).await.is_ok();
         let aborted = if in_time { 0 } else { tasks.len() };
         tasks.abort_all();
         // Wait for the aborted tasks. Otherwise an old listener could delete the socket file of the
@@ -119,6 +144,12 @@ impl fmt::Debug for ContextInner {
 impl ContextInner {
     pub(crate) fn zap_handler(&self) -> Option<Arc<dyn ZapHandler>> {
         self.zap.lock().clone()
+    }
+
+    /// Returns whether a task that is dropped before it has finished should continue. This is false
+    /// for the tasks that `Context::shutdown` aborts.
+    pub(crate) fn lingers_on_exit(&self) -> bool {
+        self.options.linger_on_exit && !self.closed.load(Ordering::Relaxed)
     }
 
     /// Spawns a socket's task. The task must exit when its socket closes.

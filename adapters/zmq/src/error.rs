@@ -1,9 +1,15 @@
 //! The errors returned by sockets and contexts.
 
+use std::io::{self, ErrorKind};
+
 use crate::message::Message;
+use crate::z85::Z85Error;
 
 /// Error returned by socket and context methods. The equivalent libzmq error code is given in
 /// parentheses.
+///
+/// The `?` operator converts it to [`io::Error`] or `Box<dyn std::error::Error + Send + Sync>`, and
+/// converts [`TrySendError`] and [`Z85Error`] to it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -33,6 +39,25 @@ pub enum Error {
         /// The reason that the peer sent, or the cause of the handshake failure.
         reason: String,
     },
+    /// The subscriber that an XPUB method refers to has disconnected, or no subscription has been
+    /// received yet. No other peer is affected.
+    #[error("the subscriber is not connected")]
+    NoSubscriber,
+    /// The message lacks a frame, or a message without any frames was sent.
+    #[error("the message has no frame at index {index}")]
+    MissingFrame {
+        /// The zero-based index of the frame.
+        index: usize,
+    },
+    /// A frame was read as text, but is not valid UTF-8.
+    #[error("the frame at index {index} is not valid UTF-8")]
+    NotUtf8 {
+        /// The zero-based index of the frame.
+        index: usize,
+    },
+    /// A key or other value is not valid Z85.
+    #[error(transparent)]
+    Z85(#[from] Z85Error),
     /// The context was shut down or the socket closed (`ETERM`).
     #[error("context terminated")]
     Terminated,
@@ -109,7 +134,7 @@ pub enum Error {
         /// The requested endpoint.
         endpoint: String,
         /// The kind of error.
-        kind: std::io::ErrorKind,
+        kind: ErrorKind,
     },
     /// A RADIO or DISH group name is longer than 255 bytes or contains a NUL byte (`EINVAL`).
     #[error("invalid group name: must be at most 255 bytes and contain no NUL byte")]
@@ -136,14 +161,49 @@ impl Error {
         }
     }
 
-    pub(crate) fn io(endpoint: &str, error: &std::io::Error) -> Self {
+    pub(crate) fn io(endpoint: &str, error: &io::Error) -> Self {
         let endpoint = endpoint.to_owned();
         match error.kind() {
-            std::io::ErrorKind::AddrInUse => Self::AddrInUse { endpoint },
-            std::io::ErrorKind::AddrNotAvailable => Self::AddrNotAvailable { endpoint },
-            std::io::ErrorKind::PermissionDenied => Self::AccessDenied { endpoint },
+            ErrorKind::AddrInUse => Self::AddrInUse { endpoint },
+            ErrorKind::AddrNotAvailable => Self::AddrNotAvailable { endpoint },
+            ErrorKind::PermissionDenied => Self::AccessDenied { endpoint },
             kind => Self::Io { endpoint, kind },
         }
+    }
+}
+
+impl From<Error> for io::Error {
+    /// Wraps the error. [`io::Error::downcast`] returns it.
+    fn from(error: Error) -> Self {
+        let kind = match &error {
+            Error::Again => ErrorKind::WouldBlock,
+            Error::HostUnreachable => ErrorKind::HostUnreachable,
+            Error::PeerLost => ErrorKind::ConnectionReset,
+            Error::Refused { .. } => ErrorKind::ConnectionRefused,
+            Error::Terminated | Error::NoSubscriber => ErrorKind::NotConnected,
+            Error::AddrInUse { .. } => ErrorKind::AddrInUse,
+            Error::AddrNotAvailable { .. } => ErrorKind::AddrNotAvailable,
+            Error::ProtocolNotSupported { .. } => ErrorKind::Unsupported,
+            Error::NoSuchEndpoint { .. } => ErrorKind::NotFound,
+            Error::AccessDenied { .. } => ErrorKind::PermissionDenied,
+            Error::Io { kind, .. } => *kind,
+            Error::InvalidEndpoint { .. }
+            | Error::InvalidOption { .. }
+            | Error::UnknownOption { .. }
+            | Error::MessageTooLarge { .. }
+            | Error::InvalidGroup => ErrorKind::InvalidInput,
+            Error::MissingFrame { .. } | Error::NotUtf8 { .. } | Error::Z85(_) => {
+                ErrorKind::InvalidData
+            }
+            Error::State | Error::TooManySockets { .. } | Error::NoRuntime => ErrorKind::Other,
+        };
+        Self::new(kind, error)
+    }
+}
+
+impl From<Z85Error> for io::Error {
+    fn from(error: Z85Error) -> Self {
+        Error::from(error).into()
     }
 }
 
@@ -152,18 +212,19 @@ impl Error {
 #[error("{reason}")]
 pub struct TrySendError {
     /// The cause of the failure.
-    #[source]
     pub reason: Error,
     /// The unsent message.
     pub message: Message,
 }
 
-/// Error returned by [`crate::XPubSocket::refuse`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum RefuseError {
-    /// No subscription has been received yet, or its sender has disconnected. No other peer is
-    /// affected.
-    #[error("the subscriber is not connected")]
-    NoPeer,
+impl From<TrySendError> for Error {
+    fn from(error: TrySendError) -> Self {
+        error.reason
+    }
+}
+
+impl From<TrySendError> for io::Error {
+    fn from(error: TrySendError) -> Self {
+        error.reason.into()
+    }
 }

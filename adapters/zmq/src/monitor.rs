@@ -1,12 +1,14 @@
 //! Socket monitoring: connection events as a bounded stream, like `zmq_socket_monitor`.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::{Arc, Weak};
-
+use std::task::{self, Poll, Waker};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
+use futures_core::Stream;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::context::Context;
 use crate::error::Error;
@@ -18,48 +20,71 @@ use crate::socket::handle::SocketHandle;
 /// Maximum number of events queued per monitor. The oldest event is dropped first.
 pub const MONITOR_QUEUE_CAPACITY: usize = 1024;
 
-/// The kind of a monitor event, with libzmq's `ZMQ_EVENT_*` values. The last three are extensions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-#[repr(u32)]
-pub enum EventKind {
-    /// A connection was established.
-    Connected = 0x0001,
-    /// A connection attempt has started.
-    ConnectDelayed = 0x0002,
-    /// The next connection attempt starts in `value` milliseconds.
-    ConnectRetried = 0x0004,
-    /// A listener is bound.
-    Listening = 0x0008,
-    /// A listener could not be bound.
-    BindFailed = 0x0010,
-    /// A connection was accepted.
-    Accepted = 0x0020,
-    /// Accepting a connection failed, or a limit was reached.
-    AcceptFailed = 0x0040,
-    /// A listener was closed, or a connection attempt failed.
-    Closed = 0x0080,
-    /// Closing a descriptor failed. This implementation never emits this event.
-    CloseFailed = 0x0100,
-    /// A connection has ended, whatever the cause.
-    Disconnected = 0x0200,
-    /// The last event of every monitor.
-    MonitorStopped = 0x0400,
-    /// The handshake failed because of an I/O error or a timeout, described in `detail`.
-    HandshakeFailedNoDetail = 0x0800,
-    /// The handshake succeeded and the peer is attached to the socket.
-    HandshakeSucceeded = 0x1000,
-    /// The peer violated the protocol during the handshake. `value` is a
-    /// [`crate::zmtp::ProtocolCode`].
-    HandshakeFailedProtocol = 0x2000,
-    /// Authentication failed. `value` is the ZAP status 300, 400 or 500.
-    HandshakeFailedAuth = 0x4000,
-    /// The peer sent ERROR. `detail` is its reason.
-    PeerError = 0x1_0000,
-    /// This socket refused the peer. `detail` is the reason.
-    PeerRefused = 0x2_0000,
-    /// The peer violated the protocol after the handshake.
-    PeerViolation = 0x4_0000,
+bitflags::bitflags! {
+    /// Kinds of monitor events, with libzmq's `ZMQ_EVENT_*` values. The last three are extensions.
+    ///
+    /// Combine kinds with `|` to select them, or use `EventKind::all()`. An event has exactly one
+    /// kind, so you can `match` on it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), weida_zmq::Error> {
+    /// use weida_zmq::{Context, EventKind, PullSocket};
+    ///
+    /// let pull = PullSocket::new(&Context::new())?;
+    /// let mut events = pull.monitor(EventKind::LISTENING | EventKind::DISCONNECTED);
+    /// pull.bind("tcp://127.0.0.1:*")?;
+    /// drop(pull);
+    /// while let Some(event) = events.next().await {
+    ///     match event.kind {
+    ///         EventKind::LISTENING => println!("listening on {}", event.endpoint),
+    ///         EventKind::DISCONNECTED => println!("peer lost: {}", event.detail),
+    ///         _ => {}
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+    pub struct EventKind: u32 {
+        /// A connection was established.
+        const CONNECTED = 0x0001;
+        /// A connection attempt has started.
+        const CONNECT_DELAYED = 0x0002;
+        /// The next connection attempt starts in `value` milliseconds.
+        const CONNECT_RETRIED = 0x0004;
+        /// A listener is bound.
+        const LISTENING = 0x0008;
+        /// A listener could not be bound.
+        const BIND_FAILED = 0x0010;
+        /// A connection was accepted.
+        const ACCEPTED = 0x0020;
+        /// Accepting a connection failed, or a limit was reached.
+        const ACCEPT_FAILED = 0x0040;
+        /// A listener was closed, or a connection attempt failed.
+        const CLOSED = 0x0080;
+        /// Closing a descriptor failed. This implementation never emits this event.
+        const CLOSE_FAILED = 0x0100;
+        /// A connection has ended, whatever the cause.
+        const DISCONNECTED = 0x0200;
+        /// The last event of every monitor.
+        const MONITOR_STOPPED = 0x0400;
+        /// The handshake failed because of an I/O error or a timeout, described in `detail`.
+        const HANDSHAKE_FAILED_NO_DETAIL = 0x0800;
+        /// The handshake succeeded and the peer is attached to the socket.
+        const HANDSHAKE_SUCCEEDED = 0x1000;
+        /// The peer violated the protocol during the handshake. `value` is a
+        /// [`crate::zmtp::ProtocolCode`].
+        const HANDSHAKE_FAILED_PROTOCOL = 0x2000;
+        /// Authentication failed. `value` is the ZAP status 300, 400 or 500.
+        const HANDSHAKE_FAILED_AUTH = 0x4000;
+        /// The peer sent ERROR. `detail` is its reason.
+        const PEER_ERROR = 0x1_0000;
+        /// This socket refused the peer. `detail` is the reason.
+        const PEER_REFUSED = 0x2_0000;
+        /// The peer violated the protocol after the handshake.
+        const PEER_VIOLATION = 0x4_0000;
+    }
 }
 
 /// A connection event of a socket.
@@ -83,39 +108,49 @@ struct EventQueue {
     events: VecDeque<MonitorEvent>,
     dropped: u64,
     stopped: bool,
+    receiver: Option<Waker>,
 }
 
-#[derive(Debug, Default)]
+/// Unlocks the queue and wakes its receiver.
+fn wake_receiver(mut queue: MutexGuard<'_, EventQueue>) {
+    let receiver = queue.receiver.take();
+    drop(queue);
+    if let Some(receiver) = receiver {
+        receiver.wake();
+    }
+}
+
+#[derive(Debug)]
 struct MonitorChannel {
-    mask: u32,
+    kinds: EventKind,
     queue: Mutex<EventQueue>,
-    changed: Notify,
 }
 
-/// Receives the events of one socket.
+/// A [`Stream`] of the events of one socket.
 #[derive(Debug)]
 pub struct MonitorStream(Arc<MonitorChannel>);
 
+impl Stream for MonitorStream {
+    type Item = MonitorEvent;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<MonitorEvent>> {
+        let mut queue = self.0.queue.lock();
+        if queue.events.is_empty() && !queue.stopped {
+            queue.receiver = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(queue.events.pop_front())
+    }
+}
+
 impl MonitorStream {
-    /// Returns the next event, or `None` after [`EventKind::MonitorStopped`].
+    /// Returns the next event, or `None` after [`EventKind::MONITOR_STOPPED`].
     ///
     /// # Cancel safety
     ///
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<MonitorEvent> {
-        loop {
-            let changed = self.0.changed.notified();
-            {
-                let mut queue = self.0.queue.lock();
-                if let Some(event) = queue.events.pop_front() {
-                    return Some(event);
-                }
-                if queue.stopped {
-                    return None;
-                }
-            }
-            changed.await;
-        }
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
     fn is_stopped(&self) -> bool {
@@ -136,10 +171,10 @@ pub(crate) struct MonitorHub {
 }
 
 impl MonitorHub {
-    pub(crate) fn subscribe(&self, mask: u32) -> MonitorStream {
+    pub(crate) fn subscribe(&self, kinds: EventKind) -> MonitorStream {
         let channel = Arc::new(MonitorChannel {
-            mask,
-            ..MonitorChannel::default()
+            kinds,
+            queue: Mutex::default(),
         });
         let mut channels = self.channels.lock();
         channels.retain(|weak| weak.strong_count() > 0);
@@ -149,7 +184,7 @@ impl MonitorHub {
 
     pub(crate) fn emit(&self, event: &MonitorEvent) {
         for channel in self.channels.lock().iter().filter_map(Weak::upgrade) {
-            if channel.mask & event.kind as u32 == 0 {
+            if !channel.kinds.contains(event.kind) {
                 continue;
             }
             let mut queue = channel.queue.lock();
@@ -161,12 +196,11 @@ impl MonitorHub {
                 queue.dropped += 1;
             }
             queue.events.push_back(event.clone());
-            drop(queue);
-            channel.changed.notify_one();
+            wake_receiver(queue);
         }
     }
 
-    /// Sends `MonitorStopped` to all monitors, regardless of their masks.
+    /// Sends `MONITOR_STOPPED` to all monitors, whichever kinds they selected.
     pub(crate) fn stop(&self) {
         for channel in std::mem::take(&mut *self.channels.lock())
             .iter()
@@ -174,21 +208,20 @@ impl MonitorHub {
         {
             let mut queue = channel.queue.lock();
             queue.events.push_back(MonitorEvent {
-                kind: EventKind::MonitorStopped,
+                kind: EventKind::MONITOR_STOPPED,
                 endpoint: String::new(),
                 peer: None,
                 value: 0,
                 detail: String::new(),
             });
             queue.stopped = true;
-            drop(queue);
-            channel.changed.notify_one();
+            wake_receiver(queue);
         }
     }
 }
 
 /// Binds a PAIR socket to an `inproc` endpoint and sends events on it in libzmq's encoding.
-pub(crate) fn serve(handle: &SocketHandle, endpoint: &str, mask: u16) -> Result<(), Error> {
+pub(crate) fn serve(handle: &SocketHandle, endpoint: &str, kinds: EventKind) -> Result<(), Error> {
     if !endpoint.starts_with("inproc://") {
         return Err(Error::InvalidEndpoint {
             endpoint: endpoint.to_owned(),
@@ -204,7 +237,8 @@ pub(crate) fn serve(handle: &SocketHandle, endpoint: &str, mask: u16) -> Result<
     };
     let pair = PairSocket::with_options(&context, options)?;
     pair.bind(endpoint)?;
-    let mut events = handle.monitor(u32::from(mask));
+    // libzmq's encoding has 16 bits, which excludes the extensions.
+    let mut events = handle.monitor(kinds & EventKind::from_bits_truncate(u16::MAX.into()));
     handle.shared.context.spawn(async move {
         while let Some(event) = events.next().await {
             let message = encode(&event);
@@ -223,7 +257,7 @@ pub(crate) fn serve(handle: &SocketHandle, endpoint: &str, mask: u16) -> Result<
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn encode(event: &MonitorEvent) -> Message {
-    let kind = u16::try_from(event.kind as u32).unwrap_or(0);
+    let kind = u16::try_from(event.kind.bits()).unwrap_or(0);
     let mut head = Vec::with_capacity(6);
     head.extend(kind.to_ne_bytes());
     head.extend(event.value.to_ne_bytes());

@@ -337,7 +337,7 @@ async fn send_pending(to: &SocketHandle, message: Option<&Message>) -> Result<us
         return Ok(0);
     };
     let bytes = message.size_bytes();
-    crate::socket::pubsub::forward(to, message.clone()).await?;
+    to.send(message.clone()).await?;
     Ok(bytes)
 }
 

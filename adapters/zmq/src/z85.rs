@@ -1,5 +1,12 @@
 //! The Z85 encoding, which represents 4 bytes as 5 printable characters (32/Z85).
 
+use std::fmt;
+use std::str::FromStr;
+
+use zeroize::Zeroizing;
+
+use crate::zmtp::curve::{CurveKey, CurveSecret};
+
 const ALPHABET: &[u8; 85] =
     b"0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#";
 
@@ -26,6 +33,12 @@ pub enum Z85Error {
     Overflow {
         /// The position of the group's first character.
         position: usize,
+    },
+    /// The text is valid Z85, but not a key.
+    #[error("a CURVE key has 40 characters, not {length}")]
+    KeyLength {
+        /// The number of characters.
+        length: usize,
     },
 }
 
@@ -84,6 +97,39 @@ pub fn decode(text: &str) -> Result<Vec<u8>, Z85Error> {
         bytes.extend(value.to_be_bytes());
     }
     Ok(bytes)
+}
+
+fn decode_key(text: &str) -> Result<[u8; 32], Z85Error> {
+    let length = text.len();
+    let bytes = Zeroizing::new(decode(text)?);
+    bytes[..]
+        .try_into()
+        .map_err(|_| Z85Error::KeyLength { length })
+}
+
+impl FromStr for CurveKey {
+    type Err = Z85Error;
+
+    /// Parses the 40 characters of Z85 that `zmq_curve_keypair` returns.
+    fn from_str(text: &str) -> Result<Self, Z85Error> {
+        decode_key(text).map(Self)
+    }
+}
+
+impl FromStr for CurveSecret {
+    type Err = Z85Error;
+
+    /// Parses the 40 characters of Z85 that `zmq_curve_keypair` returns.
+    fn from_str(text: &str) -> Result<Self, Z85Error> {
+        decode_key(text).map(Self::from_bytes)
+    }
+}
+
+impl fmt::Display for CurveKey {
+    /// Writes the key in Z85.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&encode(&self.0).map_err(|_| fmt::Error)?)
+    }
 }
 
 #[cfg(test)]

@@ -87,7 +87,7 @@ async fn xpub_refuse_example_admits_and_refuses() {
             SubSocket::new(&context).unwrap(),
             SubSocket::new(&context).unwrap(),
         );
-        let mut errors = eve.monitor(EventKind::PeerError as u32);
+        let mut errors = eve.monitor(EventKind::PEER_ERROR);
         ann.subscribe("ticks.").unwrap();
         ann.connect(&endpoint).unwrap();
         eve.subscribe("secrets.").unwrap();

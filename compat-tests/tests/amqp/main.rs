@@ -6,12 +6,18 @@
 mod clients;
 mod declaring;
 mod exchanges;
+mod fidelity;
+#[expect(dead_code, reason = "shared with the other test tier")]
+#[path = "../shared/harness.rs"]
+mod gateway;
 mod harness;
 mod nodes;
 mod outages;
 mod queues;
 mod rabbit;
+mod recovery;
 mod regressions;
 mod relay;
 mod requests;
+mod shovels;
 mod tls;

@@ -201,6 +201,9 @@ async fn rabbitmq_4() {
     paused_single_active_consumer_hands_over_in_order(&rabbit, &client).await;
     denied_routing_keys_do_not_block_other_messages(&rabbit, &client).await;
     stream_continues_where_it_was_paused(&rabbit, &client).await;
+    Box::pin(crate::fidelity::run(&rabbit, &client)).await;
+    Box::pin(crate::shovels::run(&rabbit, &client)).await;
+    Box::pin(crate::recovery::run(&rabbit)).await;
     client.close().await;
     // The restart doubles the duration of the test.
     if std::env::var_os("WEIDA_LONG").is_some() {

@@ -48,13 +48,13 @@ impl Rabbit {
         Self::start_with(port, "amqp1_0.default_user = guest").await
     }
 
-    /// Starts RabbitMQ 4, as installed by `compat-tests/install`.
+    /// Starts RabbitMQ 4, as installed by `compat-tests/install`, with the shovel plugin.
     pub(crate) async fn start_version_4() -> Self {
         let port = free_port();
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
         let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
         let programs = cache.or(home).unwrap().join("weida/rabbitmq-4/bin");
-        Self::start_from(programs, port, "").await
+        Self::start_from(programs, port, "# shovel").await
     }
 
     /// Starts the system's broker, with `extra_config` appended to its configuration.
@@ -177,6 +177,7 @@ async fn boot(
         ("auth_mechanisms", "rabbitmq_auth_mechanism_ssl"),
         ("amqp1_0", "rabbitmq_amqp1_0"),
         ("mqtt.", "rabbitmq_mqtt"),
+        ("shovel", "rabbitmq_shovel"),
     ]
     .into_iter()
     .filter_map(|(keyword, plugin)| extra_config.contains(keyword).then_some(plugin))
@@ -343,6 +344,17 @@ impl Client {
         tokio::time::timeout(TIMEOUT, received.collect())
             .await
             .unwrap()
+    }
+
+    /// Returns whether a queue exists. This uses a separate channel, because an error closes it.
+    pub(crate) async fn has_queue(&self, queue: &str) -> bool {
+        let passive = QueueDeclareOptions {
+            passive: true,
+            ..QueueDeclareOptions::default()
+        };
+        let channel = self.connection.create_channel().await.unwrap();
+        let declared = channel.queue_declare(queue.into(), passive, FieldTable::default());
+        declared.await.is_ok()
     }
 
     /// Returns the number of ready messages in a queue.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use tokio::time::timeout;
-use weida_bridge::config::ClientTlsConfig;
+use weida_bridge::config::{Alpn, ClientTlsConfig};
 use weida_bridge::status::BrokerState;
 use weida_bridge::{MemoryRouteTable, Outcome};
 use weida_mqtt::config::VersionChoice;
@@ -36,7 +36,7 @@ async fn mutual_tls_verifies_the_brokers_name_and_ca() {
         ca_file: Some(ca_file.into()),
         cert_file: Some(our_cert.into()),
         key_file: Some(our_key.into()),
-        alpn: true,
+        alpn: Alpn::Protocol,
         ..ClientTlsConfig::default()
     };
 

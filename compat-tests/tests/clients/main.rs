@@ -9,11 +9,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
+mod bridges;
 #[path = "../shared/clients/harness.rs"]
 mod harness;
 mod mosquitto;
 #[path = "../shared/clients/peer.rs"]
 mod peer;
+mod proxy;
 #[path = "../shared/clients/scenarios.rs"]
 mod scenarios;
 mod scram;

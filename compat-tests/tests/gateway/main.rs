@@ -19,6 +19,9 @@ mod floods;
 #[path = "../shared/harness.rs"]
 mod harness;
 mod many_clients;
+mod mqtt5_client;
+mod mqtt_fidelity;
+mod mqtt_mirrors;
 mod outages;
 mod pairs;
 mod peer_loss;
@@ -27,3 +30,6 @@ mod raw_mqtt;
 mod reloads;
 mod signals;
 mod status;
+#[path = "../shared/zmq_config.rs"]
+mod zmq_config;
+mod zmq_fidelity;

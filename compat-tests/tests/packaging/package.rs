@@ -117,14 +117,7 @@ fn sbom_lists_the_runtime_dependencies() {
     for included in ["weida", "weida-mqtt", "quinn", "rustls", "ring"] {
         assert!(find(included).is_some(), "{included}");
     }
-    for excluded in [
-        "weida-testkit",
-        "fjall",
-        "rumqttd",
-        "proptest",
-        "serde_derive",
-        "cc",
-    ] {
+    for excluded in ["weida-testkit", "rumqttd", "proptest", "serde_derive", "cc"] {
         assert!(find(excluded).is_none(), "{excluded}");
     }
     let quinn = find("quinn").unwrap();

@@ -9,8 +9,7 @@ use crate::harness::{Gateway, TIMEOUT, python, script};
 
 /// The number of messages to publish.
 pub(crate) const MESSAGES: usize = 10_000;
-/// The maximum number of unacknowledged messages. It must be below the gateway's Receive Maximum,
-/// because Paho ignores that limit and would be disconnected with 0x93.
+/// The maximum number of unacknowledged messages.
 const WINDOW: usize = 50;
 
 /// The number of times that the peer's connection is cut during the test.

@@ -115,6 +115,62 @@ to = {{ listener = "mqtt" }}
     gateway.assert_counters_balance().await;
 }
 
+/// A Mosquitto without persistence is the mirror of another one, which is read as a bridge.
+#[tokio::test(flavor = "multi_thread")]
+async fn mirror_of_an_old_broker_follows_changes_and_is_restored_after_a_restart() {
+    for version in ["3.1.1", "3.1"] {
+        let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let (source, mirror) = (free_port(), free_port());
+        let _source = mosquitto(folders[0].path(), source).await;
+        let mut restarting = mosquitto(folders[1].path(), mirror).await;
+        retain(source, "r/door", "old").await;
+        retain(source, "r/gone", "old").await;
+        let text = base_config(&format!(
+            r##"
+[[broker]]
+name = "source"
+url = "mqtt://127.0.0.1:{source}"
+mqtt = {{ version = "{version}", client_id = "site" }}
+[[broker]]
+name = "mirror"
+url = "mqtt://127.0.0.1:{mirror}"
+[[route]]
+name = "values"
+from = {{ broker = "source", topic = "r/#" }}
+to = {{ broker = "mirror" }}
+"##
+        ));
+        let mut gateway = Gateway::run(&text).await;
+        let delivered = r#"weida_gateway_route_delivered_total{route="values"}"#;
+        gateway.wait_for_metric(delivered, 2.0).await;
+        retain(source, "r/door", "new").await;
+        retain(source, "r/gone", "").await;
+        assert_retained(source, mirror, &["r/door=new"]).await;
+        restarting.kill().unwrap();
+        let _restarted = mosquitto(folders[1].path(), mirror).await;
+        assert_retained(source, mirror, &["r/door=new"]).await;
+
+        let port = source.to_string();
+        let state = [
+            "-p",
+            &port,
+            "-t",
+            "$SYS/broker/connection/site/state",
+            "-C",
+            "1",
+        ];
+        let state = async || run_command("mosquitto_sub", &state, b"").await.1;
+        assert_eq!(state().await.trim(), "1");
+        gateway.process.kill().unwrap();
+        let is_down = || async { (state().await.trim() == "0").then_some(()) };
+        assert!(
+            weida_testkit::eventually_some(is_down, TIMEOUT)
+                .await
+                .is_some()
+        );
+    }
+}
+
 /// The names include characters that other protocols must escape, and a long name.
 #[tokio::test(flavor = "multi_thread")]
 async fn topic_names_are_preserved() {

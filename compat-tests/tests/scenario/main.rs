@@ -29,6 +29,7 @@ mod logging;
 mod loops;
 mod losses;
 mod memory_pressure;
+mod migration;
 mod mosquitto;
 mod nats;
 mod outages;
@@ -49,3 +50,5 @@ mod spool;
 mod streaming;
 mod traces;
 mod upgrade;
+#[path = "../shared/zmq_config.rs"]
+mod zmq_config;

@@ -3,14 +3,17 @@
 mod bridges;
 mod chain;
 mod defaults;
+mod fidelity;
 mod kills;
 mod loops;
+mod mirrors;
 mod operations;
 mod permissions;
 mod poison;
 mod python;
 mod reloads;
 mod reserved;
+mod sites;
 
 use std::time::Duration;
 

@@ -2,6 +2,7 @@
 
 mod flows;
 mod identity;
+mod proxy;
 mod rejections;
 mod restarts;
 

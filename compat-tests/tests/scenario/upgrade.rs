@@ -76,7 +76,7 @@ async fn write_fixture(release: &Path) {
     let mut gateway = gateway;
     gateway.process.stop(TIMEOUT).await.unwrap();
     let (data, archive) = (folder.path().to_str().unwrap(), release.join("data.tar.gz"));
-    let files = ["data/identity.key", "data/store.redb"];
+    let files = ["data/identity.key", "data/store"];
     tar(&[
         &[
             "-C",

@@ -170,7 +170,7 @@ async fn zeromq_crate_publishes_to_us() {
         }
     });
     both_ways!(XSubSocket, PubSocket, |us, them| {
-        us.subscribe("topic").await.unwrap();
+        us.subscribe("topic").unwrap();
         // PUB does not report subscriptions, so send until a message arrives.
         loop {
             them.send("topic 1".into()).await.unwrap();

@@ -77,7 +77,7 @@ async fn authentication_failure_is_reported_in_both_directions() {
             o.zap_domain = "closed".to_owned();
         });
         let pull = PullSocket::with_options(&context, server).unwrap();
-        let mut monitor = pull.monitor(EventKind::HandshakeFailedAuth as u32);
+        let mut monitor = pull.monitor(EventKind::HANDSHAKE_FAILED_AUTH);
         let endpoint = pull.bind(ANY_PORT).unwrap();
         let watch = json!({
             "type": "PUSH", "do": "watch", "mechanism": mechanism, "keys": keys.to_json(),

@@ -74,7 +74,7 @@ async fn assert_subscriptions_survive_restarts(library: Library) {
         for number in 0..10 {
             publisher.send(numbered(round * 10 + number)).await.unwrap();
         }
-        publisher.close(Some(TIMEOUT)).await;
+        publisher.close_within(TIMEOUT).await;
     }
     assert_eq!(peer.finish_job().await, json!(30));
 

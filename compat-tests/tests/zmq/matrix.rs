@@ -122,7 +122,7 @@ impl Any {
         match self {
             Self::Pub(socket) => socket.wait_for_subscribers(b"topic", 1).await.unwrap(),
             Self::XPub(socket) => socket.wait_for_subscribers(b"topic", 1).await.unwrap(),
-            Self::XSub(socket) => socket.subscribe("topic").await.unwrap(),
+            Self::XSub(socket) => socket.subscribe("topic").unwrap(),
             Self::Router(_) if action == "ask" => self.connected().await,
             _ => {}
         }
@@ -307,7 +307,7 @@ async fn heartbeats_keep_an_idle_req_connected() {
     options.heartbeat_ttl = std::time::Duration::from_secs(1);
     let context = Context::new();
     let mut req = ReqSocket::with_options(&context, options).unwrap();
-    let mut monitor = req.monitor(weida_zmq::EventKind::Disconnected as u32);
+    let mut monitor = req.monitor(weida_zmq::EventKind::DISCONNECTED);
     let endpoint = peer
         .start_job(&json!({
             "type": "REP", "do": "echo", "bind": "tcp://127.0.0.1:*", "count": 10,

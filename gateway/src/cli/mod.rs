@@ -11,6 +11,7 @@ mod demo;
 mod draft;
 mod http;
 mod identity;
+mod import;
 mod init;
 mod man;
 mod passwd;
@@ -21,6 +22,7 @@ mod run;
 mod sessions;
 mod spool;
 mod status;
+mod store;
 mod terminal;
 mod version;
 
@@ -110,6 +112,8 @@ enum Command {
     Quickstart(demo::quickstart::Arguments),
     /// Find your brokers, ask what should go where, and write a configuration.
     Init(init::Arguments),
+    /// Convert another program's configuration, print it, and list what was not converted.
+    Import(import::Arguments),
     /// Validate the configuration and report all errors and warnings.
     Check(check::Arguments),
     /// Manage the key that identifies this gateway to weida peers.
@@ -122,6 +126,8 @@ enum Command {
     Routes(routes::Arguments),
     /// Export, move or discard the stored messages of renamed and removed routes.
     Spool(spool::Arguments),
+    /// Inspect, verify, repair, back up or restore the store.
+    Store(store::Arguments),
     /// List or end the client sessions of a running gateway.
     Sessions(sessions::Arguments),
     /// Reload the configuration of a running gateway.
@@ -151,11 +157,13 @@ pub fn main() -> ExitCode {
         #[cfg(feature = "demo")]
         Command::Quickstart(quickstart) => demo::quickstart::run(&global, &quickstart),
         Command::Init(init) => init::run(&global, &init),
+        Command::Import(import) => import::run(&import),
         Command::Check(check) => Ok(check::run(&global, &check)),
         Command::Identity(identity) => identity::run(&global, &identity),
         Command::Passwd(passwd) => passwd::run(&global, &passwd),
         Command::Status(status) => status::run(&global, &status),
         Command::Routes(routes) => routes::run(&global, &routes),
+        Command::Store(store) => store::run(&global, &store),
         Command::Spool(spool) => spool::run(&global, &spool),
         Command::Sessions(sessions) => sessions::run(&global, &sessions),
         Command::Reload(reload) => reload::run(&global, &reload),

@@ -211,9 +211,15 @@ pub(super) fn apply_message_size_limits(
     instances: &mut [AnyInstance],
     ends: &[RouteEnd<'_>],
     limits: &Limits,
+    root: &Section,
     out: &mut Diagnostics,
 ) {
+    let has_general_limit = root.section("limits").has("max_message_bytes");
     for instance in instances {
+        let general = match instance.caps.default_max_message_bytes {
+            Some(bytes) if !has_general_limit => bytes as u64,
+            _ => limits.max_message_bytes.as_u64(),
+        };
         let listener_ends = ends.iter().filter(|RouteEnd { end, spec, .. }| {
             spec.sets_max_message_bytes
                 && end.adapter == instance.adapter
@@ -226,7 +232,7 @@ pub(super) fn apply_message_size_limits(
         let Some(listener) = instance.listener_mut() else {
             continue;
         };
-        let default = Size::new(needed.max(limits.max_message_bytes.as_u64()));
+        let default = Size::new(needed.max(general));
         let limit = listener.max_message_bytes.get_or_insert(default).as_u64();
         if let Some(route) = largest.filter(|_| limit < needed) {
             let (limit, needed) = (format_size(limit), format_size(needed));

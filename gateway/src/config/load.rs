@@ -163,7 +163,7 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     };
     let (routes, disabled_routes) = route::load(scope, out);
     let mut ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();
-    limits::apply_message_size_limits(&mut instances, &ends, &settings.limits, out);
+    limits::apply_message_size_limits(&mut instances, &ends, &settings.limits, &root, out);
     ends.extend(disabled_routes.iter().flat_map(RouteConfig::ends));
 
     // A table with an error would only cause follow-up errors from here on.

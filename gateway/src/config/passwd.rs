@@ -9,6 +9,7 @@ use argon2::password_hash::rand_core::OsRng;
 use argon2::password_hash::{PasswordHash, PasswordHasher as _, PasswordVerifier as _, SaltString};
 use argon2::{Algorithm, Argon2, Params, Version};
 use weida_bridge::auth::scram;
+use weida_bridge::auth::sha512::Sha512Hash;
 
 /// Maximum length of a user name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
@@ -19,6 +20,8 @@ pub const MAX_PASSWORD_BYTES: usize = 512;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PasswordFile {
     users: Vec<(String, String)>,
+    /// The comments and empty lines, each with the number of users before it.
+    comments: Vec<(usize, String)>,
 }
 
 /// The way a password is hashed.
@@ -66,7 +69,7 @@ pub enum PasswdError {
 }
 
 impl PasswordFile {
-    /// Parses a password file, which has no empty lines or comments.
+    /// Parses a password file. Empty lines and lines that start with `#` are comments.
     ///
     /// # Errors
     ///
@@ -76,7 +79,12 @@ impl PasswordFile {
         for (text, line) in bytes.split_inclusive(|byte| *byte == b'\n').zip(1..) {
             let invalid = |reason| PasswdError::Line { line, reason };
             let text = str::from_utf8(text).map_err(|_| invalid("invalid UTF-8"))?;
-            let user = text.trim_end_matches('\n').split_once(':');
+            let text = text.trim_end();
+            if text.is_empty() || text.starts_with('#') {
+                file.comments.push((file.users.len(), text.to_owned()));
+                continue;
+            }
+            let user = text.split_once(':');
             let (name, hash) = user.ok_or_else(|| invalid("expected `NAME:HASH`"))?;
             check_name(name).map_err(|_| invalid("invalid user name"))?;
             check_hash(hash).map_err(invalid)?;
@@ -121,9 +129,14 @@ impl PasswordFile {
 
     /// Removes a user. Returns whether the user existed.
     pub fn delete(&mut self, name: &str) -> bool {
-        let existed = self.contains(name);
-        self.users.retain(|(known, _)| known != name);
-        existed
+        let Some(index) = self.names().position(|known| known == name) else {
+            return false;
+        };
+        self.users.remove(index);
+        for (position, _) in &mut self.comments {
+            *position -= usize::from(*position > index);
+        }
+        true
     }
 
     /// Checks a user's password. This takes tens of milliseconds.
@@ -132,6 +145,9 @@ impl PasswordFile {
         let Some((_, hash)) = self.users.iter().find(|(known, _)| known == name) else {
             return false;
         };
+        if let Some(hash) = Sha512Hash::parse(hash) {
+            return hash.matches(password.as_bytes());
+        }
         match scram::Verifier::parse(hash) {
             Some(verifier) => verifier.matches(password.as_bytes()),
             None => PasswordHash::new(hash)
@@ -162,8 +178,14 @@ impl PasswordFile {
     pub fn save(&self, path: &Path) -> Result<(), PasswdError> {
         let folder = folder_of(path);
         let mut file = tempfile::NamedTempFile::new_in(folder)?;
-        for (name, hash) in &self.users {
-            writeln!(file, "{name}:{hash}")?;
+        let mut comments = self.comments.iter().peekable();
+        for index in 0..=self.users.len() {
+            while let Some((_, comment)) = comments.next_if(|(position, _)| *position == index) {
+                writeln!(file, "{comment}")?;
+            }
+            if let Some((name, hash)) = self.users.get(index) {
+                writeln!(file, "{name}:{hash}")?;
+            }
         }
         if let Ok(metadata) = std::fs::metadata(path) {
             file.as_file().set_permissions(metadata.permissions())?;
@@ -192,6 +214,8 @@ fn check_name(name: &str) -> Result<(), PasswdError> {
         "it must have 1 to 128 bytes"
     } else if name.contains(':') {
         "it contains `:`"
+    } else if name.starts_with('#') {
+        "it starts with `#`"
     } else if name.contains(char::is_control) {
         "it contains a control character"
     } else if name.trim() != name {
@@ -206,7 +230,7 @@ fn check_name(name: &str) -> Result<(), PasswdError> {
 }
 
 fn check_hash(hash: &str) -> Result<(), &'static str> {
-    if scram::Verifier::parse(hash).is_some() {
+    if scram::Verifier::parse(hash).is_some() || Sha512Hash::parse(hash).is_some() {
         return Ok(());
     }
     let hash = PasswordHash::new(hash).map_err(|_| "expected a hash after `:`")?;

@@ -162,26 +162,17 @@ pub(super) struct StoreTable {
     /// How long routes keep delivered messages for `routes replay`. Fan-out routes keep none.
     #[default(Time::new(0))]
     replay_window: Time<0, YEAR>,
-    /// `redb` is one file. `memory` is lost when the process exits. `fjall` is a folder for high
-    /// write rates, and needs a build with the feature `store-fjall`.
-    engine: EngineName,
-    /// The file or folder, relative to `data_dir`. The default is `store.redb` or `store.fjall`.
+    /// `log` is a folder of checksummed files. `memory` is lost when the process exits.
+    engine: StoreEngine,
+    /// The folder, relative to `data_dir`. The default is `store`. An ending `.redb`, from earlier
+    /// versions, is ignored.
     path: Option<String>,
     /// `group` syncs concurrent writes to disk together, and `each` one by one. With `off`, a power
-    /// failure can destroy the store.
+    /// failure loses acknowledged messages.
     sync: SyncMode,
     /// How long a write may be delayed so that it can be synced together with other writes.
     #[default(Time::new(4))]
     group_max_delay: Time<0, SECOND>,
-}
-
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-enum EngineName {
-    #[default]
-    Redb,
-    Memory,
-    Fjall,
 }
 
 /// The settings of `[store]`.
@@ -189,7 +180,7 @@ enum EngineName {
 pub struct StoreSettings {
     /// The storage engine.
     pub engine: StoreEngine,
-    /// The engine's file or folder.
+    /// The store's folder.
     pub path: PathBuf,
     /// When writes are synced to disk.
     pub sync: SyncMode,
@@ -204,15 +195,14 @@ pub struct StoreSettings {
 }
 
 /// A storage engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum StoreEngine {
+    /// A segmented log on disk.
+    #[default]
+    Log,
     /// Memory, which is lost when the process exits.
     Memory,
-    /// A redb file.
-    Redb,
-    /// A fjall folder.
-    #[cfg(any(test, feature = "store-fjall"))]
-    Fjall,
 }
 
 /// When the store syncs writes to disk.
@@ -229,27 +219,21 @@ pub enum SyncMode {
 }
 
 pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> StoreSettings {
-    let section = root.section("store");
+    let mut section = root.section("store");
+    if section.text("engine") == Some("fjall") {
+        report!(out, error "E004" at section.value("engine"),
+            "the engine fjall was removed, and its folder cannot be converted";
+            help: "let the previous version deliver its stored messages, then remove `engine` and `path`");
+        section = section.without(&["engine"]);
+    }
     let table: StoreTable = section.parse(out).unwrap_or_default();
-    let (engine, default_path) = match table.engine {
-        EngineName::Redb => (StoreEngine::Redb, "store.redb"),
-        EngineName::Memory => {
-            warn_unused(&section, &["path"], "with `engine = \"memory\"`", out);
-            (StoreEngine::Memory, "store.redb")
-        }
-        #[cfg(feature = "store-fjall")]
-        EngineName::Fjall => (StoreEngine::Fjall, "store.fjall"),
-        #[cfg(not(feature = "store-fjall"))]
-        EngineName::Fjall => {
-            report!(out, error "E004" at section.value("engine"),
-                "this build does not include fjall";
-                help: "use `engine = \"redb\"`, or build with `--features store-fjall`");
-            (StoreEngine::Redb, "store.redb")
-        }
-    };
+    if table.engine == StoreEngine::Memory {
+        warn_unused(&section, &["path"], "with `engine = \"memory\"`", out);
+    }
+    let path = table.path.as_deref().unwrap_or("store");
     StoreSettings {
-        engine,
-        path: data_dir.join(table.path.as_deref().unwrap_or(default_path)),
+        engine: table.engine,
+        path: data_dir.join(path.strip_suffix(".redb").unwrap_or(path)),
         sync: table.sync,
         group_max_delay: table.group_max_delay.get(),
         max_bytes: table.max_bytes.as_u64(),

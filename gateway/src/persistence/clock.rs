@@ -13,6 +13,10 @@ const VERSION: u8 = 1;
 /// How often the system clock is checked, and the smallest change that counts as a jump.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The maximum age of the stored reading. If the system clock is wrong after a reboot, the clock
+/// continues from that reading, so messages expire late by its age.
+const REFRESH_MILLIS: u64 = 600_000;
+
 /// Starts the clock from the stored reading. A damaged reading is ignored.
 pub(super) async fn load(store: &dyn Store) -> Result<StoreClock, StoreError> {
     let value = store.get(KEY).await?;
@@ -20,23 +24,58 @@ pub(super) async fn load(store: &dyn Store) -> Result<StoreClock, StoreError> {
     Ok(StoreClock::start(last))
 }
 
-/// Stores a reading now, and again whenever the system clock has jumped. Never returns.
+/// Stores a reading now, and again whenever it [`is_stale`]. Never returns.
 pub(super) async fn track(store: &dyn Store, clock: StoreClock) {
     let mut stored: Option<ClockReading> = None;
     loop {
         let now = clock.read();
-        let jump = stored.map(|stored| stored.offset().abs_diff(now.offset()));
-        let is_stale = jump.is_none_or(|jump| Duration::from_millis(jump) >= CHECK_INTERVAL);
         // A failed write is repeated at the next check.
-        if is_stale && save(store, &now).await.is_ok() {
+        if stored.is_none_or(|stored| is_stale(&stored, &now)) && save(store, &now).await.is_ok() {
             stored = Some(now);
         }
         sleep(CHECK_INTERVAL).await;
     }
 }
 
+/// Returns whether a reading is old, or the system clock has jumped since.
+fn is_stale(stored: &ClockReading, now: &ClockReading) -> bool {
+    let jump = Duration::from_millis(stored.offset().abs_diff(now.offset()));
+    jump >= CHECK_INTERVAL || now.at.saturating_sub(stored.at) >= REFRESH_MILLIS
+}
+
 async fn save(store: &dyn Store, reading: &ClockReading) -> Result<(), StoreError> {
     let value = record::encode(&KEY, VERSION, reading);
     let batch = Batch::new().with_reserve().put(KEY, value);
     store.batch(batch).await?.await
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, timeout};
+    use weida_bridge::MemoryStore;
+
+    use super::*;
+
+    #[test]
+    fn reading_is_refreshed_without_a_jump() {
+        let reading = |at| ClockReading {
+            at,
+            wall: at,
+            uptime: None,
+        };
+        assert!(!is_stale(&reading(0), &reading(60_000)));
+        assert!(is_stale(&reading(0), &reading(3_600_000)));
+    }
+
+    /// Paused time runs ahead of the system clock, which looks like a jump back.
+    #[tokio::test(start_paused = true)]
+    async fn restart_continues_from_the_reading_after_a_jump() {
+        let store = MemoryStore::new(u64::MAX, u64::MAX);
+        let clock = load(&store).await.unwrap();
+        let tracking = timeout(Duration::from_secs(3600), track(&store, clock));
+        tracking.await.unwrap_err();
+
+        let (restarted, now) = (load(&store).await.unwrap(), Instant::now());
+        assert!(restarted.millis(now).abs_diff(clock.millis(now)) < 60_000);
+    }
 }

@@ -173,9 +173,10 @@ impl ScopedStore {
         }
     }
 
-    /// Deletes rows, retrying until that succeeds or the store closes.
+    /// Deletes rows, retrying until that succeeds or the store closes. This does not wait for a
+    /// sync, so a power failure may bring the rows back.
     pub(crate) async fn remove(&self, keys: impl IntoIterator<Item = Bytes>) {
-        let mut batch = Batch::new();
+        let mut batch = Batch::new().with_deferred_sync();
         for key in keys {
             batch = batch.delete(key);
         }
@@ -222,7 +223,8 @@ impl ScopedStore {
     }
 
     /// Moves an unreadable row to the quarantine table for later inspection. If the write fails,
-    /// the row stays until the next start.
+    /// the row stays until the next start. This does not wait for a sync, because one damaged file
+    /// can hold thousands of rows.
     pub(crate) async fn quarantine(&self, key: Bytes, value: Bytes) {
         warn!(
             code = "RTE005",
@@ -230,7 +232,8 @@ impl ScopedStore {
             bytes = value.len(),
             "quarantined unreadable route record"
         );
-        let batch = Batch::new().put(quarantine_key(&key), value).delete(key);
+        let batch = Batch::new().with_deferred_sync();
+        let batch = batch.put(quarantine_key(&key), value).delete(key);
         let _: Result<(), StoreError> = self.write(batch).await;
     }
 }

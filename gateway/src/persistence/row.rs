@@ -59,9 +59,9 @@ pub(crate) struct MessageRow<'a> {
     pub(crate) route: Cow<'a, str>,
     #[serde(rename = "t")]
     pub(crate) topic: Cow<'a, str>,
-    /// The syntax of `topic`. Absent in rows from earlier versions: those topics are in weida
-    /// syntax, and have already been mapped to the destination topic if the route's destination is
-    /// weida.
+    /// The name of the syntax of `topic`, or its first letter. Absent in rows from earlier
+    /// versions: those topics are in weida syntax, and have already been mapped to the destination
+    /// topic if the route's destination is weida.
     #[serde(rename = "y")]
     syntax: Option<Cow<'a, str>>,
     #[serde(rename = "p")]
@@ -100,6 +100,7 @@ struct SessionRow<'a> {
     adapter: Cow<'a, str>,
     #[serde(rename = "l")]
     listener: Cow<'a, str>,
+    /// Empty for an anonymous client.
     #[serde(rename = "p", default)]
     principal: Option<Cow<'a, str>>,
 }
@@ -133,7 +134,7 @@ impl<'a> MessageRow<'a> {
         };
         Self {
             route: store.route.as_str().into(),
-            syntax: syntax.map(Into::into),
+            syntax: syntax.map(|name| name[..1].into()),
             header_types: match types().any(|code| code != 0) {
                 true => types().collect(),
                 false => Bytes::new(),
@@ -173,7 +174,7 @@ impl<'a> MessageRow<'a> {
     pub(crate) fn envelope(self, clock: &StoreClock, to_weida: bool) -> Option<Envelope> {
         let topic = match self.syntax {
             Some(syntax) => {
-                let (_, syntax) = STORED.iter().find(|(name, _)| *name == syntax)?;
+                let (_, syntax) = STORED.iter().find(|(name, _)| name.starts_with(&*syntax))?;
                 Topic::new(syntax, self.topic.into_owned())
             }
             None if to_weida => Topic::mapped(self.topic.into_owned()),
@@ -235,7 +236,10 @@ impl<'a> SessionRow<'a> {
         Self {
             adapter: session.adapter.into(),
             listener: Cow::Borrowed(&session.listener),
-            principal: principal.map(|principal| principal.as_str().into()),
+            principal: principal.map(|principal| match principal.is_anonymous() {
+                true => "".into(),
+                false => principal.as_str().into(),
+            }),
         }
     }
 
@@ -256,7 +260,7 @@ impl<'a> SessionRow<'a> {
 
 fn principal(text: &str) -> Option<Principal> {
     let Some((class, name)) = text.split_once(':') else {
-        return (text == "anonymous").then(Principal::anonymous);
+        return matches!(text, "" | "anonymous").then(Principal::anonymous);
     };
     let known = ["user", "cert", "cert-subject", "uid", "curve-key", "nkey"];
     let class = known.into_iter().find(|known| *known == class)?;
@@ -277,6 +281,27 @@ mod tests {
         let topic = Topic::new(&PIPES, "a|b.c");
         let stored = stored_topic(&topic);
         assert_eq!(stored, (Some("weida"), "a.b%2Ec".into()));
+    }
+
+    #[test]
+    fn first_letters_identify_the_syntaxes() {
+        let letters = STORED.map(|(name, _)| name.as_bytes()[0]);
+        assert_eq!(&letters, b"wmnaz");
+    }
+
+    /// Pins the format, which has no field names.
+    #[test]
+    fn row_encoding_is_stable() {
+        let row = MessageRow {
+            route: "r".into(),
+            topic: "t".into(),
+            payload: Bytes::from_static(b"p"),
+            received_at: 7,
+            ..MessageRow::default()
+        };
+        let value = encode_row(b"key", &row);
+        let expected = b"\x02\x01r\x01t\0\x01p\x07\0\0\0\0\0\0\0\0\0\0\0";
+        assert_eq!(&value[..value.len() - 4], expected);
     }
 
     /// All fields survive, and the verified peer identity is restored as text only.

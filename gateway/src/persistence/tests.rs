@@ -1,13 +1,18 @@
-//! A test store that can simulate a full disk.
+//! A test store that can simulate a full disk, and tests of recovery at startup.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, MemoryStore, StoreStats, Write};
-use weida_bridge::{BoxFuture, Store, StoreError};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+use weida_bridge::engine::{RouteStore as _, SpoolContents};
+use weida_bridge::store::{
+    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreStats, Write,
+};
+use weida_bridge::{BoxFuture, Envelope, Store, StoreError, Topic, WEIDA};
 
-use super::{DeadLetterQueue, StoredDeadLetter};
+use super::{DeadLetterQueue, Persistence, StoredDeadLetter};
 
 /// A shared store whose disk can be made full.
 #[derive(Debug)]
@@ -75,6 +80,10 @@ impl<S: Store + ?Sized> Store for FaultyStore<S> {
         self.inner.scan(range, limit)
     }
 
+    fn summarize(&self, range: KeyRange) -> BoxFuture<'_, Result<RangeSummary, StoreError>> {
+        self.inner.summarize(range)
+    }
+
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
         let puts = batch
             .writes()
@@ -106,4 +115,26 @@ pub(crate) async fn list(queue: &DeadLetterQueue) -> Vec<StoredDeadLetter> {
         all.extend(queue.get(number).await.unwrap());
     }
     all
+}
+
+#[tokio::test]
+async fn large_spool_is_summarized_from_a_sample() {
+    const ROWS: u64 = 3000;
+    let disk = FaultyStore::new();
+    let open = async || {
+        let persistence = Persistence::load(disk.store(), CancellationToken::new()).await;
+        persistence.unwrap().route(&"r".into(), true)
+    };
+    let payload = Bytes::from(vec![0; 1000]);
+    let message = Envelope::new(Topic::new(&WEIDA, "t"), payload, Instant::now());
+    let message = Arc::new(message);
+    let rows = (5..5 + ROWS).map(|seq| (seq, Arc::clone(&message)));
+    open().await.append(rows.collect()).await.unwrap();
+
+    let expected = SpoolContents {
+        range: 5..5 + ROWS,
+        messages: ROWS,
+        bytes: ROWS * 1000,
+    };
+    assert_eq!(open().await.recovered(), expected);
 }

@@ -37,13 +37,13 @@ pub(super) fn raise_open_files(config: &Config) {
 
 /// The exclusive lock on the data folder. Dropping it releases the lock.
 #[derive(Debug)]
-pub(super) struct DataDir {
+pub(crate) struct DataDir {
     _lock: File,
 }
 
 /// The data folder cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum DataDirError {
+pub(crate) enum DataDirError {
     /// Another process holds the lock.
     #[error(
         "{} is locked by another process: another weida-gateway is using this `gateway.data_dir`",
@@ -69,7 +69,7 @@ pub(super) enum DataDirError {
 
 impl DataDir {
     /// Creates the folder if necessary, and locks it.
-    pub(super) fn lock(folder: &Path) -> Result<Self, DataDirError> {
+    pub(crate) fn lock(folder: &Path) -> Result<Self, DataDirError> {
         let unusable = |source| DataDirError::Unusable {
             path: folder.to_owned(),
             uid: rustix::process::getuid().as_raw(),

@@ -35,7 +35,8 @@ use weida_core::Fingerprint;
 
 use self::event_loop::ShutdownRequest;
 use self::files::FileDigests;
-use self::host::{DataDir, SignalAction, Signals};
+pub(crate) use self::host::DataDir;
+use self::host::{SignalAction, Signals};
 use self::reload::Gateway;
 use self::sockets::Sockets;
 pub use self::systemd::ServiceManager;

@@ -1,20 +1,24 @@
-//! A [`Store`] on an embedded engine. Writes go to the writer thread, and reads run on blocking
-//! threads.
+//! A [`Store`] on the log. Writes go to the writer thread, and reads run on blocking threads.
 
+use std::io;
+use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::mpsc::{Sender, channel};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::thread::{Builder, JoinHandle};
 
 use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
-use weida_bridge::store::{Batch, CommitToken, KeyRange, MemoryStore, StoreStats, Write};
+use tracing::{error, info, warn};
+use weida_bridge::store::{
+    Batch, CommitToken, KeyRange, MemoryStore, RangeSummary, StoreStats, Write,
+};
 use weida_bridge::{BoxFuture, Store, StoreError};
+use weida_store::{Damage, FileSystem, Options, Reader, Writer};
 
-use super::StoreMetrics;
-use super::engine::Engine;
-use super::writer::{self, Request, WriterConfig};
+use super::writer::{Request, WriterConfig, WriterThread};
+use super::{FolderError, StoreMetrics};
 
 /// Maximum bytes queued for the writer thread. Further writers wait.
 const MAX_QUEUED_BYTES: usize = 64 << 20;
@@ -22,41 +26,54 @@ const MAX_QUEUED_BYTES: usize = 64 << 20;
 /// Bytes charged per request in addition to its keys and values.
 const REQUEST_OVERHEAD_BYTES: usize = 256;
 
-/// A store backed by an [`Engine`]. A write becomes visible and durable at the same time, so its
-/// commit token is already resolved.
+/// A store on disk. A write resolves after its sync, so its commit token is already resolved.
+///
+/// A row whose record turns out to be damaged is read with an empty value. Its owner then fails to
+/// decode it, and accounts for it like for any unreadable row.
 ///
 /// Dropping the store blocks until the queued writes have finished.
 #[derive(Debug)]
-pub(super) struct DiskStore<E: Engine> {
-    engine: Arc<E>,
+pub(super) struct DiskStore {
+    reader: Reader,
     metrics: Arc<StoreMetrics>,
     capacity: Arc<Semaphore>,
-    /// `None` only during drop.
-    queue: Option<Sender<Request>>,
-    writer: Option<JoinHandle<()>>,
+    /// The writer's queue, and a channel whose end stops the check. `None` only during drop.
+    channels: Option<(Sender<Request>, Sender<()>)>,
+    threads: Vec<JoinHandle<()>>,
 }
 
-impl<E: Engine> DiskStore<E> {
-    /// Starts the writer thread.
-    pub(super) fn start(engine: E, config: WriterConfig) -> Result<Self, StoreError> {
-        let engine = Arc::new(engine);
+impl DiskStore {
+    /// Recovers the store and starts its threads.
+    pub(super) fn open(fs: Arc<dyn FileSystem>, config: WriterConfig) -> Result<Self, FolderError> {
         let metrics = Arc::clone(&config.metrics);
-        // Report the usage before the first write.
-        if let (Ok(usage), Ok(free)) = (engine.stats(), engine.free_bytes()) {
-            config.metrics.record_usage(usage, free);
-        }
+        let options = Options {
+            on_damage: Arc::new({
+                let metrics = Arc::clone(&metrics);
+                move |damage| report_damage(&metrics, damage)
+            }),
+            ..Options::default()
+        };
+        let writer = Writer::open(fs, options)?;
+        let reader = writer.reader().clone();
         // The channel is unbounded, but `capacity` limits the bytes in it.
         let (queue, requests) = channel();
-        let writer = std::thread::Builder::new().name("store".into()).spawn({
-            let engine = Arc::clone(&engine);
-            move || writer::run(&engine, &config, &requests)
-        });
+        let (stop, stopped) = channel();
+        let writer = WriterThread::new(writer, config);
+        let writer = (Builder::new().name("store".into())).spawn(move || writer.run(&requests))?;
+        let checker = Builder::new().name("store-check".into()).spawn({
+            let (reader, metrics) = (reader.clone(), Arc::clone(&metrics));
+            move || {
+                check(&reader, &metrics, |pause| {
+                    stopped.recv_timeout(pause) == Err(RecvTimeoutError::Timeout)
+                });
+            }
+        })?;
         Ok(Self {
-            engine,
+            reader,
             metrics,
             capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
-            queue: Some(queue),
-            writer: Some(writer.map_err(StoreError::Io)?),
+            channels: Some((queue, stop)),
+            threads: vec![checker, writer],
         })
     }
 
@@ -72,29 +89,62 @@ impl<E: Engine> DiskStore<E> {
             arrived: Instant::now(),
             permit,
         };
-        let queue = self.queue.as_ref().ok_or(StoreError::Closed)?;
+        let (queue, _) = self.channels.as_ref().ok_or(StoreError::Closed)?;
         queue.send(request).map_err(|_| StoreError::Closed)?;
         result.await.map_err(|_| StoreError::Closed)?
     }
 
     async fn read<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&E) -> Result<T, StoreError> + Send + 'static,
+        read: impl FnOnce(&Reader) -> Result<T, weida_store::Error> + Send + 'static,
     ) -> Result<T, StoreError> {
-        let engine = Arc::clone(&self.engine);
-        let joined = spawn_blocking(move || read(&engine)).await;
-        joined.unwrap_or_else(|error| {
-            if error.is_panic() {
-                self.engine.invalidate();
-            }
-            Err(StoreError::Io(std::io::Error::other(error)))
-        })
+        let reader = self.reader.clone();
+        let joined = spawn_blocking(move || read(&reader).map_err(io::Error::other)).await;
+        let result = joined.unwrap_or_else(|panic| Err(panic.into()));
+        (result.map_err(StoreError::Io)).inspect_err(|error| self.metrics.record_error(error))
     }
 }
 
-impl<E: Engine> Store for DiskStore<E> {
+/// Checks the records that startup did not read, so that damage is reported before the rows are
+/// needed. It uses at most half of the disk's time. `sleep` returns whether to continue.
+fn check(reader: &Reader, metrics: &StoreMetrics, sleep: impl Fn(std::time::Duration) -> bool) {
+    let mut started = Instant::now();
+    let checked = reader.verify(|_, _| {
+        let continues = sleep(started.elapsed());
+        started = Instant::now();
+        match continues {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(()),
+        }
+    });
+    if let Err(error) = checked {
+        error!(code = "STO008", err = %error, "failed to read the store while checking it");
+        metrics.record_error(&StoreError::Io(io::Error::other(error)));
+    }
+}
+
+fn report_damage(metrics: &StoreMetrics, damage: &Damage) {
+    let Damage {
+        kind,
+        file,
+        records,
+    } = damage;
+    if kind.is_loss() {
+        warn!(code = "STO004", damage = %kind, file, records, "store is damaged");
+        metrics.record_damage((*records).max(1));
+    } else {
+        info!(
+            code = "STO007",
+            file, records, "discarded an interrupted write"
+        );
+    }
+}
+
+impl Store for DiskStore {
     fn get(&self, key: Bytes) -> BoxFuture<'_, Result<Option<Bytes>, StoreError>> {
-        Box::pin(self.read(move |engine| engine.get(&key)))
+        Box::pin(
+            self.read(move |reader| Ok(reader.get(&key)?.map(|row| row.value.unwrap_or_default()))),
+        )
     }
 
     fn scan(
@@ -102,13 +152,26 @@ impl<E: Engine> Store for DiskStore<E> {
         range: KeyRange,
         limit: usize,
     ) -> BoxFuture<'_, Result<Vec<(Bytes, Bytes)>, StoreError>> {
-        let empty = range.end.as_ref().is_some_and(|end| *end <= range.start);
-        Box::pin(async move {
-            if empty || limit == 0 {
-                return Ok(Vec::new());
-            }
-            self.read(move |engine| engine.scan(&range, limit)).await
-        })
+        Box::pin(self.read(move |reader| {
+            let rows = reader.scan(&range.start, range.end.as_deref(), limit)?;
+            let rows = rows.into_iter();
+            Ok(rows
+                .map(|row| (row.key, row.value.unwrap_or_default()))
+                .collect())
+        }))
+    }
+
+    fn summarize(&self, range: KeyRange) -> BoxFuture<'_, Result<RangeSummary, StoreError>> {
+        Box::pin(self.read(move |reader| {
+            let summary = reader.summarize(&range.start, range.end.as_deref());
+            Ok(
+                summary.map_or_else(RangeSummary::default, |summary| RangeSummary {
+                    entries: summary.rows,
+                    value_bytes: summary.value_bytes,
+                    last_key: Some(summary.last),
+                }),
+            )
+        }))
     }
 
     fn batch(&self, batch: Batch) -> BoxFuture<'_, Result<CommitToken, StoreError>> {
@@ -124,15 +187,21 @@ impl<E: Engine> Store for DiskStore<E> {
     }
 
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
-        Box::pin(self.read(Engine::stats))
+        Box::pin(self.read(|reader| {
+            let usage = reader.usage();
+            Ok(StoreStats {
+                entries: usage.rows,
+                bytes: usage.bytes,
+            })
+        }))
     }
 }
 
-impl<E: Engine> Drop for DiskStore<E> {
+impl Drop for DiskStore {
     fn drop(&mut self) {
-        self.queue = None;
-        if let Some(writer) = self.writer.take() {
-            let _: Result<(), _> = writer.join(); // The writer catches engine panics itself.
+        self.channels = None;
+        for thread in self.threads.drain(..) {
+            let _: Result<(), _> = thread.join(); // A panic has already been logged.
         }
     }
 }

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use weida_bridge::StoreError;
 use weida_bridge::metrics::{self, Counter, Gauge, Histogram, MetricsScope};
-use weida_bridge::store::{Batch, StoreStats, Write};
+use weida_bridge::store::{Batch, Write};
+use weida_store::Usage;
 
 /// The values of the label `kind`.
 const ERROR_KINDS: [&str; 3] = ["full", "io", "corrupt"];
@@ -52,9 +53,9 @@ impl StoreMetrics {
         self.batch_size.observe(requests as f64);
     }
 
-    pub(super) fn record_usage(&self, usage: StoreStats, free_bytes: u64) {
+    pub(super) fn record_usage(&self, usage: Usage, free_bytes: u64) {
         let signed = |value| i64::try_from(value).unwrap_or(i64::MAX);
-        self.rows.set(signed(usage.entries));
+        self.rows.set(signed(usage.rows));
         self.bytes.set(signed(usage.bytes));
         self.free_bytes.set(signed(free_bytes));
     }
@@ -63,17 +64,20 @@ impl StoreMetrics {
         self.errors(error.kind()).map(Counter::inc);
     }
 
-    /// Records that the file, or one of its rows, could not be read.
-    pub(super) fn record_damage(&self) {
-        self.errors("corrupt").map(Counter::inc);
+    /// Records that records could not be read.
+    pub(super) fn record_damage(&self, records: u64) {
+        self.errors("corrupt").map(|errors| errors.inc_by(records));
     }
 
-    /// Counts the rows that `batch` quarantines. Only the code that decodes a row can detect that
-    /// it is damaged.
+    /// Counts the rows that `batch` quarantines because they cannot be decoded. A row without a
+    /// value has already been counted as damaged.
     pub(super) fn record_quarantined(&self, batch: &Batch) {
         for write in batch.writes() {
-            if matches!(write, Write::Put(key, _) if key.starts_with(QUARANTINE)) {
-                self.record_damage();
+            if let Write::Put(key, value) = write
+                && key.starts_with(QUARANTINE)
+                && !value.is_empty()
+            {
+                self.record_damage(1);
             }
         }
     }

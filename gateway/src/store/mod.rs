@@ -1,51 +1,72 @@
-//! The persistent storage engines behind [`weida_bridge::Store`].
+//! The persistent implementation of [`weida_bridge::Store`], on the log of `weida-store`.
 //!
 //! ```text
-//! callers ──batch──> queue (bounded) ──group──> writer thread ──one commit, one sync──> engine
+//! callers ──batch──> queue (bounded) ──group──> writer thread ──one write, one sync──> log
 //!         <──results, after the sync────────────┘
-//!         ──get, scan──> the engine's last commit, on a blocking thread
+//!         ──get, scan──> the log's index and segments, on a blocking thread
 //! ```
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `writer` | Group commit and size limits |
-//! | `engine` | The interface that an engine implements |
-//! | `redb` | The default engine: one file with checksummed pages. `redb/salvage` recovers a damaged file |
-//! | `fjall` | An LSM tree for high write rates, behind the feature `store-fjall` |
+//! | `disk` | The [`Store`], and the check of all records after the start |
+//! | `writer` | Group commit, size limits and the schedule of maintenance |
+//! | `migrate` | Converts the file of earlier versions |
+//! | `tools` | The operations of the `store` command |
 //!
 //! The engine `memory` is [`weida_bridge::MemoryStore`].
 
+use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{MemoryStore, Store, StoreError};
+use weida_store::Directory;
 
 pub use crate::config::{StoreEngine, StoreSettings as Settings, SyncMode};
 pub use metrics::StoreMetrics;
 
 mod disk;
-mod engine;
-#[cfg(any(test, feature = "store-fjall"))]
-mod fjall;
 mod metrics;
-mod redb;
+mod migrate;
 #[cfg(test)]
 mod tests;
+pub(crate) mod tools;
 mod writer;
 
 /// Creates a folder and its parents, accessible only to the owner.
-pub(crate) fn create_private_dir(folder: &Path) -> std::io::Result<()> {
+pub(crate) fn create_private_dir(folder: &Path) -> io::Result<()> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o700).create(folder)
 }
 
+/// Creates the folder of a store so that it survives a power loss.
+fn create_store_dir(folder: &Path) -> io::Result<()> {
+    if !folder.is_dir() {
+        create_private_dir(folder)?;
+        sync_parent(folder)?;
+    }
+    Ok(())
+}
+
+/// Makes the creation, renaming or removal of `path` durable.
+fn sync_parent(path: &Path) -> io::Result<()> {
+    let parent = path.parent().filter(|parent| *parent != Path::new(""));
+    std::fs::File::open(parent.unwrap_or_else(|| Path::new(".")))?.sync_all()
+}
+
+/// Returns the free space on the disk that contains `path`, in bytes.
+fn free_bytes(path: &Path) -> io::Result<u64> {
+    let disk = rustix::fs::statvfs(path)?;
+    Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+}
+
 /// Wraps an error with the path of the store.
-pub(crate) fn open_error(settings: &Settings, source: StoreError) -> OpenError {
+pub(crate) fn open_error(settings: &Settings, source: impl Into<FolderError>) -> OpenError {
     OpenError {
         path: settings.path.clone(),
-        source,
+        source: source.into(),
     }
 }
 
@@ -55,33 +76,66 @@ pub(crate) fn open_error(settings: &Settings, source: StoreError) -> OpenError {
 pub struct OpenError {
     path: PathBuf,
     #[source]
-    source: StoreError,
+    source: FolderError,
 }
 
-/// Opens the configured store. A damaged redb file is moved aside, and its readable rows are copied
-/// to a new one.
-///
-/// This verifies the whole file, which takes about a second per gigabyte.
+/// An error of an operation on a whole store.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FolderError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Log(weida_store::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(
+        "{0}; nothing was changed. Restore a backup with `weida-gateway store restore`, or give up \
+         the data with `weida-gateway store repair --start-empty`"
+    )]
+    Unreadable(Box<dyn std::error::Error + Send + Sync>),
+    #[error(
+        "{} is the store of an earlier version. Start the gateway, or run `weida-gateway store \
+         repair`, to convert it",
+        .0.display()
+    )]
+    NotMigrated(PathBuf),
+    #[error(
+        "{} is the store of an earlier version, but a store in the current format is in use too. \
+         Move the one that you do not need away",
+        .0.display()
+    )]
+    TwoStores(PathBuf),
+    #[error("{} is not empty; choose a new folder", .0.display())]
+    NotEmpty(PathBuf),
+    #[error("{} is the store itself, not a backup", .0.display())]
+    NotABackup(PathBuf),
+}
+
+impl From<weida_store::Error> for FolderError {
+    fn from(error: weida_store::Error) -> Self {
+        use weida_store::Error::{Incomplete, Unreadable};
+        match error {
+            Unreadable | Incomplete => Self::Unreadable(error.into()),
+            error => Self::Log(error),
+        }
+    }
+}
+
+/// Opens the configured store, after converting the file of an earlier version. Damage is logged
+/// and counted, and costs only the damaged records.
 ///
 /// # Errors
-/// Fails if the path cannot be used or the store has an incompatible format.
+/// Fails if the path cannot be used, or if the store is unreadable or from a later release.
 pub fn open(settings: &Settings, metrics: &MetricsScope) -> Result<Arc<dyn Store>, OpenError> {
-    let to_error = |source| open_error(settings, source);
     let config = writer::WriterConfig::new(settings, metrics);
+    let open_log = || -> Result<_, FolderError> {
+        migrate::migrate(&settings.path)?;
+        create_store_dir(&settings.path)?;
+        let folder = Directory::new(&settings.path).with_syncs(settings.sync != SyncMode::Off);
+        disk::DiskStore::open(Arc::new(folder.exclusive()?), config)
+    };
     Ok(match settings.engine {
         StoreEngine::Memory => Arc::new(MemoryStore::new(u64::MAX, settings.max_bytes)),
-        StoreEngine::Redb => {
-            let media = redb::FileMedia::new(settings.path.clone());
-            let engine = redb::Redb::open(media, settings.sync).map_err(to_error)?;
-            if engine.is_repaired {
-                config.metrics.record_damage();
-            }
-            Arc::new(disk::DiskStore::start(engine, config).map_err(to_error)?)
-        }
-        #[cfg(any(test, feature = "store-fjall"))]
-        StoreEngine::Fjall => {
-            let engine = fjall::Fjall::open(&settings.path, settings.sync).map_err(to_error)?;
-            Arc::new(disk::DiskStore::start(engine, config).map_err(to_error)?)
-        }
+        StoreEngine::Log => Arc::new(open_log().map_err(|error| open_error(settings, error))?),
     })
 }

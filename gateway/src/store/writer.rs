@@ -1,7 +1,9 @@
-//! The writer thread, which groups queued requests and commits each group with one sync.
+//! The writer thread. It commits each group of queued requests with one sync, and maintains the log
+//! between commits.
 
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
@@ -10,18 +12,29 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::Instant;
 use tracing::{error, info, warn};
 use weida_bridge::StoreError;
-use weida_bridge::store::{Batch, StoreStats, Write};
-
-use super::engine::{Engine, Transaction};
-use super::{Settings, StoreMetrics, SyncMode};
 use weida_bridge::metrics::MetricsScope;
+use weida_bridge::store::{Batch, Write};
+use weida_store::Writer;
+
+use super::{Settings, StoreMetrics, SyncMode, free_bytes};
 
 /// Maximum number of operations in one commit.
 const GROUP_OPERATIONS: usize = 1024;
+/// Maximum time for which a batch with a deferred sync stays unsynced.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between two searches for space that can be returned.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(100);
+/// How long the disk counts as short of space after it has rejected a write.
+const SHORTAGE_DURATION: Duration = Duration::from_secs(10);
+/// Minimum time between two "store is full" warnings. A full store alternates between accepting and
+/// rejecting writes.
+const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The limits and metrics of the writer thread.
 #[derive(Debug, Clone)]
 pub(super) struct WriterConfig {
+    /// A path on the store's disk.
+    pub(super) path: PathBuf,
     pub(super) group_operations: usize,
     pub(super) group_max_delay: Duration,
     pub(super) max_bytes: u64,
@@ -32,6 +45,7 @@ pub(super) struct WriterConfig {
 impl WriterConfig {
     pub(super) fn new(settings: &Settings, metrics: &MetricsScope) -> Self {
         Self {
+            path: settings.path.clone(),
             group_operations: match settings.sync {
                 SyncMode::Each => 1,
                 SyncMode::Group | SyncMode::Off => GROUP_OPERATIONS,
@@ -54,41 +68,6 @@ pub(super) struct Request {
     pub(super) permit: OwnedSemaphorePermit,
 }
 
-/// Processes requests until all senders are dropped.
-pub(super) fn run<E: Engine>(engine: &Arc<E>, config: &WriterConfig, queue: &Receiver<Request>) {
-    let mut health = HealthLog::default();
-    while let Ok(first) = queue.recv() {
-        let group = collect_group(first, config, queue);
-        let outcome = catch_unwind(AssertUnwindSafe(|| commit(&**engine, config, &group)));
-        let results = outcome.unwrap_or_else(|_| {
-            engine.invalidate();
-            Err(StoreError::Io(std::io::Error::other(
-                "the storage engine panicked",
-            )))
-        });
-        health.record(&results);
-        match &results {
-            Ok(results) => {
-                let refused = results.iter().filter_map(|result| result.as_ref().err());
-                refused.for_each(|error| config.metrics.record_error(error));
-            }
-            Err(error) => config.metrics.record_error(error),
-        }
-        match results {
-            Ok(results) => {
-                for (request, result) in group.into_iter().zip(results) {
-                    request.complete(result);
-                }
-            }
-            Err(error) => {
-                for request in group {
-                    request.complete(Err(error.duplicate()));
-                }
-            }
-        }
-    }
-}
-
 impl Request {
     fn complete(self, result: Result<(), StoreError>) {
         drop(self.permit);
@@ -96,188 +75,252 @@ impl Request {
     }
 }
 
-/// Collects the requests for one commit, up to the group limits. A single request is not delayed.
-fn collect_group(first: Request, config: &WriterConfig, queue: &Receiver<Request>) -> Vec<Request> {
-    let mut operations = first.batch.len().max(1);
-    // The delay is measured from the request's arrival, so a request that already waited behind a
-    // slow commit is not delayed further.
-    let close_at = first.arrived + config.group_max_delay;
-    let mut group = vec![first];
-    while operations < config.group_operations {
-        let next = match queue.try_recv() {
-            Ok(next) => Ok(next),
-            Err(_) if group.len() == 1 => break,
-            Err(_) => queue.recv_timeout(close_at.saturating_duration_since(Instant::now())),
+#[derive(Debug)]
+pub(super) struct WriterThread {
+    log: Writer,
+    config: WriterConfig,
+    free_bytes: u64,
+    /// When the disk last had no space for a write. A quota does not show in `free_bytes`.
+    disk_full_at: Option<Instant>,
+    full_logged_at: Option<Instant>,
+    is_failing: bool,
+    is_stopped: bool,
+}
+
+impl WriterThread {
+    pub(super) fn new(log: Writer, config: WriterConfig) -> Self {
+        let mut this = Self {
+            log,
+            config,
+            free_bytes: u64::MAX,
+            disk_full_at: None,
+            full_logged_at: None,
+            is_failing: false,
+            is_stopped: false,
         };
-        match next {
-            Ok(next) => {
-                operations += next.batch.len().max(1);
-                group.push(next);
-            }
-            Err(RecvTimeoutError::Timeout | RecvTimeoutError::Disconnected) => break,
-        }
-    }
-    group
-}
-
-/// Commits a group. Returns one result per request, or one error for all of them.
-fn commit<E: Engine>(
-    engine: &E,
-    config: &WriterConfig,
-    group: &[Request],
-) -> Result<Vec<Result<(), StoreError>>, StoreError> {
-    let free = engine.free_bytes().map_err(StoreError::Io)?;
-    let mut usage = SpaceTracker {
-        config,
-        free,
-        stats: engine.stats()?,
-    };
-    let mut results = Vec::with_capacity(group.len());
-    let start = Instant::now();
-    let mut written = None;
-    engine.write(&mut |rows| {
-        results.clear();
-        let mut changed = false;
-        for request in group {
-            let result = usage.write(rows, &request.batch)?;
-            changed |= result.is_ok() && !request.batch.is_empty();
-            results.push(result);
-        }
-        if changed {
-            rows.set_stats(usage.stats)?;
-            written = Some(Instant::now());
-        }
-        Ok(changed)
-    })?;
-    if let Some(written) = written {
-        let metrics = &config.metrics;
-        metrics.record_commit(written - start, written.elapsed(), group.len());
-        metrics.record_usage(usage.stats, free);
-    }
-    Ok(results)
-}
-
-/// Tracks the store's size during a commit, and enforces its limits.
-struct SpaceTracker<'a> {
-    config: &'a WriterConfig,
-    free: u64,
-    stats: StoreStats,
-}
-
-impl SpaceTracker<'_> {
-    /// Applies or rejects a whole batch. The outer error is an engine failure.
-    fn write(
-        &mut self,
-        rows: &mut dyn Transaction,
-        batch: &Batch,
-    ) -> Result<Result<(), StoreError>, StoreError> {
-        if let Err(error) = self.admit(rows, batch)? {
-            return Ok(Err(error));
-        }
-        for write in batch.writes() {
-            let (key, before, after) = match write {
-                Write::Put(key, value) => (key, rows.put(key, value)?, Some(value.len() as u64)),
-                Write::Delete(key) => (key, rows.delete(key)?, None),
-            };
-            let key = key.len() as u64;
-            if let Some(before) = before {
-                self.stats.entries -= 1;
-                self.stats.bytes -= key + before;
-            }
-            if let Some(after) = after {
-                self.stats.entries += 1;
-                self.stats.bytes += key + after;
-            }
-        }
-        Ok(Ok(()))
+        this.measure();
+        this
     }
 
-    /// Checks the size limits. Near a limit, computes the batch's net change in size, because a
-    /// full store still accepts batches that do not grow it.
-    fn admit(
-        &self,
-        rows: &dyn Transaction,
-        batch: &Batch,
-    ) -> Result<Result<(), StoreError>, StoreError> {
-        let upper_bound = self.stats.bytes.saturating_add(batch.bytes() as u64);
-        let min_free = match batch.may_use_reserve() {
+    /// Processes requests until all senders are dropped.
+    pub(super) fn run(mut self, queue: &Receiver<Request>) {
+        let mut tick_at = Instant::now() + TICK_INTERVAL;
+        let mut maintain_at = tick_at;
+        loop {
+            let wake_at = tick_at.min(maintain_at);
+            match queue.recv_timeout(wake_at.saturating_duration_since(Instant::now())) {
+                Ok(first) => {
+                    let group = collect_group(first, &self.config, queue);
+                    self.commit(group);
+                    maintain_at = maintain_at.min(Instant::now() + MAINTENANCE_INTERVAL);
+                }
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+            let now = Instant::now();
+            if now >= tick_at {
+                tick_at = now + TICK_INTERVAL;
+                let ticked = self.log.tick();
+                drop(self.observe(ticked));
+            }
+            if now >= maintain_at {
+                maintain_at = if self.maintain() { now } else { tick_at };
+            }
+        }
+        if let Err(error) = self.log.close()
+            && !self.is_stopped
+        {
+            error!(code = "STO001", err = %error, "failed to write to the store");
+        }
+    }
+
+    /// Does one step of maintenance, and returns whether there is more to do.
+    fn maintain(&mut self) -> bool {
+        let is_short_of_space = self.free_bytes < self.config.min_free_disk
+            || (self.disk_full_at).is_some_and(|at| at.elapsed() < SHORTAGE_DURATION);
+        let maintained = self.log.maintain(is_short_of_space);
+        self.measure();
+        self.observe(maintained).unwrap_or(false)
+    }
+
+    fn measure(&mut self) {
+        self.free_bytes = free_bytes(&self.config.path).unwrap_or(self.free_bytes);
+        let usage = self.log.reader().usage();
+        self.config.metrics.record_usage(usage, self.free_bytes);
+    }
+
+    fn commit(&mut self, group: Vec<Request>) {
+        let started = Instant::now();
+        let mut results = Vec::with_capacity(group.len());
+        while results.len() < group.len() {
+            self.append(&group[results.len()..], &mut results);
+        }
+        let outcomes = || group.iter().zip(&results);
+        let appended = || outcomes().filter(|(_, result)| result.is_ok());
+        let mut synced = Ok(());
+        if appended().any(|(request, _)| !request.batch.defers_sync()) {
+            let written = Instant::now();
+            let result = self.log.sync();
+            synced = self.observe(result);
+            let metrics = &self.config.metrics;
+            metrics.record_commit(written - started, written.elapsed(), group.len());
+            if synced.is_ok() && std::mem::take(&mut self.is_failing) {
+                info!(code = "STO002", "store writes recovered");
+            }
+        }
+        self.measure();
+        for (request, result) in group.into_iter().zip(results) {
+            let synced = synced.as_ref().copied().map_err(StoreError::duplicate);
+            request.complete(result.and(synced));
+        }
+    }
+
+    /// Appends the first requests with one write, and adds their results.
+    fn append(&mut self, requests: &[Request], results: &mut Vec<Result<(), StoreError>>) {
+        let stored = self.log.reader().usage().bytes;
+        let mut upper_bound = stored;
+        let fitting = requests.iter().take_while(|Request { batch, .. }| {
+            upper_bound = upper_bound.saturating_add(batch.bytes() as u64);
+            upper_bound <= batch.size_limit(self.config.max_bytes)
+                && self.free_bytes >= self.min_free_bytes(batch)
+        });
+        let fitting = &requests[..fitting.count()];
+        // After a failure, each batch is tried alone, because removals succeed on a full disk.
+        if fitting.len() > 1 && self.write(fitting).is_ok() {
+            return results.extend(fitting.iter().map(|_| Ok(())));
+        }
+        for request in fitting.chunks(1) {
+            results.push(self.write(request));
+        }
+        if fitting.is_empty() {
+            let admitted = self.admit(stored, &requests[0].batch);
+            let admitted = admitted.inspect_err(|error| self.report(error));
+            results.push(admitted.and_then(|()| self.write(&requests[..1])));
+        }
+    }
+
+    fn write(&mut self, requests: &[Request]) -> Result<(), StoreError> {
+        let appended = self.log.append(requests.iter().map(|request| {
+            request.batch.writes().iter().map(|write| match write {
+                Write::Put(key, value) => weida_store::Write::Put(key, value),
+                Write::Delete(key) => weida_store::Write::Delete(key),
+            })
+        }));
+        self.observe(appended)
+    }
+
+    const fn min_free_bytes(&self, batch: &Batch) -> u64 {
+        match batch.may_use_reserve() {
             true => self.config.min_free_disk / 2,
             false => self.config.min_free_disk,
-        };
-        let disk_is_low = self.free < min_free;
-        let max_bytes = batch.size_limit(self.config.max_bytes);
-        if upper_bound <= max_bytes && !disk_is_low {
-            return Ok(Ok(()));
+        }
+    }
+
+    /// Checks a batch near a limit by its net change in size, because a full store still accepts
+    /// batches that do not grow it.
+    fn admit(&self, stored: u64, batch: &Batch) -> Result<(), StoreError> {
+        let mut writes = batch.writes().iter();
+        if writes.all(|write| matches!(write, Write::Delete(_))) {
+            return Ok(());
         }
         let mut last = BTreeMap::new();
         for write in batch.writes() {
             match write {
-                Write::Put(key, value) => last.insert(key, Some(value.len())),
-                Write::Delete(key) => last.insert(key, None),
+                Write::Put(key, value) => last.insert(key, key.len() + value.len()),
+                Write::Delete(key) => last.insert(key, 0),
             };
         }
-        let mut bytes = self.stats.bytes;
-        for (key, after) in last {
-            let size = |value: usize| (key.len() + value) as u64;
-            bytes += after.map_or(0, size);
-            bytes -= rows.get(key)?.map_or(0, |before| size(before.len()));
+        let (mut added, mut removed) = (0, 0);
+        for (key, size) in last {
+            let row = self.log.reader().get(key);
+            let row = row.map_err(|error| StoreError::Io(io::Error::other(error)))?;
+            added += size as u64;
+            removed += row.map_or(0, |row| key.len() + row.value.map_or(0, |v| v.len())) as u64;
         }
-        Ok(
-            if bytes <= self.stats.bytes.saturating_add(batch.allowed_growth()) {
-                Ok(())
-            } else if bytes > max_bytes {
-                Err(StoreError::Full {
-                    needed: bytes,
-                    bound: max_bytes,
-                    unit: "bytes",
-                })
-            } else if disk_is_low {
-                Err(StoreError::DiskFull {
-                    free_bytes: self.free,
-                    min_free_bytes: min_free,
-                })
-            } else {
-                Ok(())
-            },
-        )
+        let needed = (stored + added).saturating_sub(removed);
+        let (bound, min_free_bytes) = (
+            batch.size_limit(self.config.max_bytes),
+            self.min_free_bytes(batch),
+        );
+        if added <= removed + batch.allowed_growth() {
+            Ok(())
+        } else if needed > bound {
+            Err(StoreError::Full {
+                needed,
+                bound,
+                unit: "bytes",
+            })
+        } else if self.free_bytes < min_free_bytes {
+            Err(StoreError::DiskFull {
+                free_bytes: self.free_bytes,
+                min_free_bytes,
+            })
+        } else {
+            Ok(())
+        }
     }
-}
 
-/// Logs changes of the store's health, instead of every failed write.
-#[derive(Debug, Default)]
-struct HealthLog {
-    failing: bool,
-    full_logged_at: Option<Instant>,
-}
-
-/// Minimum time between two "store is full" warnings. A full store alternates between accepting and
-/// rejecting writes.
-const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
-
-impl HealthLog {
-    fn record(&mut self, results: &Result<Vec<Result<(), StoreError>>, StoreError>) {
-        let results = match results {
-            Ok(results) => results,
-            Err(failure) => {
-                if !self.failing {
-                    let source = std::error::Error::source(failure).map(ToString::to_string);
-                    error!(code = "STO001", err = %failure, source, "failed to write to the store");
+    /// Converts and reports an error of the log.
+    fn observe<T>(&mut self, result: Result<T, weida_store::Error>) -> Result<T, StoreError> {
+        let result = result.map_err(|error| match error {
+            error if error.is_disk_full() => {
+                self.disk_full_at = Some(Instant::now());
+                StoreError::DiskFull {
+                    free_bytes: 0,
+                    min_free_bytes: self.config.min_free_disk,
                 }
-                self.failing = true;
-                return;
             }
-        };
-        if self.failing {
-            self.failing = false;
-            info!(code = "STO002", "store writes recovered");
-        }
-        let now = Instant::now();
-        let is_recent = |logged_at: Instant| now.duration_since(logged_at) < FULL_WARNING_INTERVAL;
-        if let Some(error) = results.iter().find_map(|result| result.as_ref().err())
-            && !self.full_logged_at.is_some_and(is_recent)
+            weida_store::Error::SyncFailed(error) => {
+                if !std::mem::replace(&mut self.is_stopped, true) {
+                    error!(
+                        code = "STO006",
+                        err = %error,
+                        "disk sync failed, store stopped; check the disk before restarting the gateway"
+                    );
+                }
+                StoreError::Closed
+            }
+            error => StoreError::Io(io::Error::other(error)),
+        });
+        result.inspect_err(|error| self.report(error))
+    }
+
+    /// Counts an error, and logs it if it changes the store's health.
+    fn report(&mut self, error: &StoreError) {
+        self.config.metrics.record_error(error);
+        if let StoreError::Io(error) = error
+            && !std::mem::replace(&mut self.is_failing, true)
         {
-            self.full_logged_at = Some(now);
+            error!(code = "STO001", err = %error, "failed to write to the store");
+        }
+        if error.kind() == "full"
+            && (self.full_logged_at).is_none_or(|at| at.elapsed() >= FULL_WARNING_INTERVAL)
+        {
+            self.full_logged_at = Some(Instant::now());
             warn!(code = "STO003", reason = %error, "store is full, rejecting new data");
         }
     }
+}
+
+/// Collects the requests for one commit, up to the group limits. It waits for more only if several
+/// need a sync.
+fn collect_group(first: Request, config: &WriterConfig, queue: &Receiver<Request>) -> Vec<Request> {
+    // The delay is measured from the request's arrival, so a request that already waited behind a
+    // slow commit is not delayed further.
+    let close_at = first.arrived + config.group_max_delay;
+    let (mut group, mut operations, mut syncing) = (Vec::new(), 0, 0);
+    let mut next = Some(first);
+    while let Some(request) = next.take() {
+        operations += request.batch.len().max(1);
+        syncing += usize::from(!request.batch.defers_sync());
+        group.push(request);
+        if operations < config.group_operations {
+            let wait = close_at.saturating_duration_since(Instant::now());
+            next = match syncing {
+                0 | 1 => queue.try_recv().ok(),
+                _ => queue.recv_timeout(wait).ok(),
+            };
+        }
+    }
+    group
 }

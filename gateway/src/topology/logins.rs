@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -16,14 +17,12 @@ use weida_bridge::config::files::read_small;
 use zeroize::Zeroizing;
 
 use crate::config::Config;
-use crate::config::passwd::{HashScheme, PasswordFile};
+use crate::config::passwd::PasswordFile;
 
 /// Maximum number of concurrent password checks. Each takes tens of milliseconds and 19 MiB.
 const MAX_CHECKS: usize = 2;
 /// Maximum size of a password file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
-/// The only user of [`Users::dummy`].
-const DUMMY_USER: &str = "nobody";
 
 /// A tenant, or `None` for the listeners without one.
 type Tenant = Option<Arc<str>>;
@@ -32,9 +31,8 @@ type Tenant = Option<Arc<str>>;
 #[derive(Default)]
 struct Users {
     files: Vec<PasswordFile>,
-    /// A password hash that is verified for unknown users, so that rejecting them takes as long as
-    /// rejecting known ones.
-    dummy: PasswordFile,
+    /// Selects the decoy of an unknown user.
+    hasher: RandomState,
 }
 
 impl Users {
@@ -50,11 +48,31 @@ impl Users {
         let tenant_credentials =
             credentials.filter(|credential| credential.tenant.as_deref() == tenant);
         let files = tenant_credentials.map(|credential| read(&credential.file));
-        let files = files.collect::<Result<_, _>>()?;
-        let mut dummy = PasswordFile::default();
-        let password = format!("{:032x}", rand::random::<u128>());
-        dummy.set(DUMMY_USER, &password, HashScheme::default())?;
-        Ok(Self { files, dummy })
+        Ok(Self {
+            files: files.collect::<Result<_, _>>()?,
+            hasher: RandomState::new(),
+        })
+    }
+
+    fn verify(&self, user: &str, password: &str) -> bool {
+        if let Some(file) = self.files.iter().find(|file| file.contains(user)) {
+            return file.verify(user, password);
+        }
+        if let Some((file, decoy)) = self.decoy(user) {
+            std::hint::black_box(file.verify(decoy, password));
+        }
+        false
+    }
+
+    /// Returns the user whose hash is checked in place of an unknown user's.
+    ///
+    /// An Argon2 hash takes hundreds of times as long as one of Mosquitto's. With a fixed hash, the
+    /// time of a rejection would therefore show which users exist.
+    fn decoy(&self, user: &str) -> Option<(&PasswordFile, &str)> {
+        let files = self.files.iter();
+        let mut users = files.flat_map(|file| file.names().map(move |name| (file, name)));
+        let count = self.files.iter().flat_map(PasswordFile::names).count();
+        users.nth((self.hasher.hash_one(user) as usize).checked_rem(count)?)
     }
 }
 
@@ -134,13 +152,7 @@ impl Logins for PasswordFiles {
             let check = spawn_blocking(move || {
                 // The thread holds the permit, because it keeps running if the client disconnects.
                 let _permit = permit;
-                match users.files.iter().find(|file| file.contains(&user)) {
-                    Some(file) => file.verify(&user, &password),
-                    None => {
-                        let _: bool = users.dummy.verify(DUMMY_USER, &password);
-                        false
-                    }
-                }
+                users.verify(&user, &password)
             });
             check.await.unwrap_or(false)
         })
@@ -163,21 +175,37 @@ impl fmt::Debug for PasswordFiles {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::passwd::HashScheme;
+
+    fn users(names: &[&str]) -> Users {
+        let file = |name: &&str| {
+            let mut file = PasswordFile::default();
+            file.set(name, "secret", HashScheme::Scram).unwrap();
+            file
+        };
+        Users {
+            files: names.iter().map(file).collect(),
+            ..Users::default()
+        }
+    }
+
+    #[test]
+    fn unknown_users_are_checked_against_the_hashes_of_all_known_users() {
+        assert!(!users(&[]).verify("ann", "secret"));
+        let users = users(&["ann", "bob"]);
+        let decoys = || (0..100).map(|number| users.decoy(&number.to_string()).unwrap().1);
+        assert!(decoys().eq(decoys()), "a name keeps its decoy");
+        assert!(decoys().any(|name| name == "ann") && decoys().any(|name| name == "bob"));
+    }
 
     #[tokio::test]
     async fn only_a_known_user_with_the_right_password_logs_in() {
-        let (mut file, mut dummy) = (PasswordFile::default(), PasswordFile::default());
-        file.set("ann", "secret", HashScheme::default()).unwrap();
-        dummy
-            .set(DUMMY_USER, "random", HashScheme::default())
-            .unwrap();
-        let (logins, files) = (PasswordFiles::default(), vec![file]);
-        logins.users.store(Arc::new(Users { files, dummy }));
+        let logins = PasswordFiles::default();
+        logins.users.store(Arc::new(users(&["ann"])));
         assert!(logins.verify("ann", b"secret").await);
         for (user, password) in [
             ("ann", &b"Secret"[..]),
             ("bob", b"secret"),
-            (DUMMY_USER, b"random"),
             ("ann", b"\xff"),
             ("", b""),
         ] {

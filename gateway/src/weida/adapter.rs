@@ -19,6 +19,7 @@ use super::config::{
 };
 use super::demand::MAX_FILTERS;
 use super::dial::NOT_CONNECTED;
+use crate::config::RETURN_SUFFIX;
 
 /// The adapter for the gateway's weida listeners, sources and sinks.
 #[derive(Debug)]
@@ -183,6 +184,7 @@ impl Adapter for WeidaAdapter {
             check_shared_paths(spec, out);
             check_filter_count(spec, out);
             check_acl(spec, out);
+            check_return_acl(spec, out);
         }
     }
 
@@ -265,6 +267,24 @@ fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
                 "the routes from `{url}` have more than {MAX_FILTERS} different filters, so the \
                  publisher would close their connection";
                 help: "combine filters with wildcards, or publish some topics at a second path");
+        }
+    }
+}
+
+/// Warns about the path of a derived opposite direction that no ACL rule allows. The file does not
+/// name that path, so it is easy to miss.
+fn check_return_acl(spec: &Spec, out: &mut Diagnostics) {
+    for end in bound_ends(spec) {
+        let path = end.path;
+        let key = end.pattern.map_or("subscribe", |_| "publish");
+        let mut allowed = spec.acl.iter().flat_map(|rule| match end.pattern {
+            Some(_) => &rule.publish,
+            None => &rule.subscribe,
+        });
+        if path.ends_with(RETURN_SUFFIX) && !allowed.any(|entry| entry == "*" || entry == path) {
+            report!(out, warning "W012" at end.section.value("weida"),
+                "no ACL rule allows {path}, which carries the opposite direction of this route";
+                help: "add {path:?} to `{key}` in the `[[acl]]` rule for the other gateway");
         }
     }
 }

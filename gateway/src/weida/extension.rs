@@ -40,6 +40,9 @@ const HEADER_TYPES: u64 = 69;
 const ORDERING_KEY: u64 = 70;
 const SEQUENCE: u64 = 71;
 const WRAPPED: u64 = 72;
+pub(super) const ACCEPTED_REPLIES: u64 = 80;
+pub(super) const REPLY_LIST: u64 = 81;
+const RESYNC_QUERY: u64 = 73;
 
 const WRAPPED_VERSION: u64 = 1;
 const MAX_LABEL_BYTES: usize = 128;
@@ -50,7 +53,7 @@ const MAX_FRAME_HEADERS: usize = 32;
 const MAX_FRAME_HEADER_BYTES: usize = 13 << 10;
 /// MQTT's longest topic, with every byte escaped.
 const MAX_WRAPPED_TOPIC_BYTES: usize = 3 << 16;
-const MAX_PREFIX_BYTES: usize = MAX_WRAPPED_TOPIC_BYTES + MAX_HEADERS_BYTES + (64 << 10);
+pub(super) const MAX_PREFIX_BYTES: usize = MAX_WRAPPED_TOPIC_BYTES + MAX_HEADERS_BYTES + (64 << 10);
 
 /// The position of a transfer among those of one push sink and ordering key.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -243,7 +246,11 @@ fn insert_headers(extensions: &mut ExtensionsBuf, headers: &Headers) {
     }
 }
 
-fn insert<'a>(extensions: &mut ExtensionsBuf, key: u64, value: impl Into<ExtensionValue<'a>>) {
+pub(super) fn insert<'a>(
+    extensions: &mut ExtensionsBuf,
+    key: u64,
+    value: impl Into<ExtensionValue<'a>>,
+) {
     let inserted = extensions.insert(key, &value.into());
     inserted.expect("each key is set once, and lists are within their limit");
 }
@@ -269,7 +276,7 @@ fn shorten(topic: &str) -> String {
     short
 }
 
-fn wrap(topic: &str, content_type: Option<&str>, headers: &Headers) -> Bytes {
+pub(super) fn wrap(topic: &str, content_type: Option<&str>, headers: &Headers) -> Bytes {
     fn put_text(out: &mut Vec<u8>, text: &str) {
         out.put_u32(text.len() as u32);
         out.put_slice(text.as_bytes());
@@ -299,6 +306,23 @@ pub(super) fn sequence(meta: &IncomingMeta) -> Option<Sequence> {
         [ExtensionItem::Uint(id), ExtensionItem::Uint(number)] => Some(Sequence { id, number }),
         _ => None,
     }
+}
+
+/// Encodes a query for resynchronization requests beyond the `known` ones.
+pub(super) fn encode_resync_query(known: u64) -> TransferMeta {
+    let mut meta = TransferMeta {
+        needs_capability: true,
+        ..TransferMeta::default()
+    };
+    insert(&mut meta.extensions, RESYNC_QUERY, known);
+    // A gateway that does not know queries refuses this version, instead of routing a message.
+    insert(&mut meta.extensions, WRAPPED, 0_u64);
+    meta
+}
+
+/// Returns the number of requests that the sender knows of, if the transfer is a query.
+pub(super) fn resync_query(meta: &IncomingMeta) -> Option<u64> {
+    meta.extension(RESYNC_QUERY)?.as_uint()
 }
 
 /// Returns how many bytes of wrapped metadata may precede the payload.
@@ -365,6 +389,13 @@ pub(super) fn set_payload(
         return Some(());
     };
     version.as_uint().filter(|v| *v == WRAPPED_VERSION)?;
+    unwrap_payload(envelope)
+}
+
+/// Moves the wrapped metadata from the front of the payload into `envelope`. Returns `None` if it
+/// is malformed.
+#[must_use]
+pub(super) fn unwrap_payload(envelope: &mut Envelope) -> Option<()> {
     let bytes = envelope.payload.clone();
     let mut input = PrefixReader(&bytes);
     let topic = input

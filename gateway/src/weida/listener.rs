@@ -26,6 +26,7 @@ use super::adapter::{BoundEnd, WeidaAdapter};
 use super::component::RuntimeContext;
 use super::config::SourcePattern;
 use super::metrics::BindingMetrics;
+use super::resync::PublishingSinks;
 use super::source::PullEndpoint;
 use crate::topology::ComponentRoutes;
 use crate::topology::route::stats::RouteStats;
@@ -52,6 +53,7 @@ struct Namespace {
     endpoints: Mutex<HashMap<String, Endpoint>>,
     /// The paths at which routes publish.
     publish_paths: Arc<ArcSwap<Vec<String>>>,
+    publishing_sinks: Arc<PublishingSinks>,
     /// The `acl_query_path`. It is taken when its server starts.
     query_path: Mutex<Option<String>>,
     metrics: MetricsScope,
@@ -169,6 +171,7 @@ impl Listener {
                 acl: ListenerAcl::new(name, &metrics, Arc::clone(&cx.routes)),
                 endpoints: Mutex::default(),
                 publish_paths: Arc::default(),
+                publishing_sinks: Arc::default(),
                 query_path: Mutex::new(instance.options.acl_query_path.clone()),
                 metrics,
                 removed: context.stop_sources.child_token(),
@@ -255,11 +258,17 @@ impl Listener {
         }
     }
 
+    pub(super) fn publishing_sinks(&self) -> &PublishingSinks {
+        &self.namespace.publishing_sinks
+    }
+
     /// Applies the ACL to a publisher's current and future subscriptions.
     fn enforce_acl(&self, publisher: &Publisher, stats: &Arc<RouteStats>) {
         let (acl, stats) = (self.acl().clone(), Arc::clone(stats));
+        let sinks = Arc::clone(&self.namespace.publishing_sinks);
         publisher.set_admission(move |request| {
             if acl.may_subscribe(request) {
+                sinks.on_subscription(request);
                 return Admission::Record;
             }
             stats.record_rejection(RefusedCause::NotAuthorized);

@@ -4,8 +4,10 @@ mod push;
 mod request;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida::{OutgoingTransfer, Publisher};
 use weida_bridge::engine::Unroutable;
@@ -19,10 +21,35 @@ use crate::topology::route::{FanOut, RouteHandle, TopicDrops};
 
 /// Maximum number of deliveries that a sink takes from its route at once.
 const BATCH: usize = 64;
+/// Subscribers whose queues stay full for this long count as stalled, and miss messages.
+const STALL_TIME: Duration = Duration::from_secs(1);
+/// Interval at which a sink checks whether a full subscriber has room again.
+const ROOM_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The publishers of one path, one for each weida listener.
 #[derive(Debug)]
 pub(super) struct Publishers(pub(super) Vec<Arc<Publisher>>);
+
+impl Publishers {
+    /// Returns whether there are subscribers, and none has room for a payload of this size.
+    fn is_full(&self, bytes: usize) -> bool {
+        let publishers = self.0.iter();
+        publishers.clone().any(|publisher| publisher.is_full(bytes))
+            && publishers
+                .clone()
+                .all(|publisher| publisher.subscriber_count() == 0 || publisher.is_full(bytes))
+    }
+
+    /// Waits until a subscriber has room. Returns `false` if they are all stalled.
+    async fn wait_for_room(&self, bytes: usize) -> bool {
+        let has_room = async {
+            while self.is_full(bytes) {
+                sleep(ROOM_CHECK_INTERVAL).await;
+            }
+        };
+        timeout(STALL_TIME, has_room).await.is_ok()
+    }
+}
 
 impl FanOut for Publishers {
     fn has_subscribers(&self) -> bool {
@@ -57,6 +84,10 @@ impl PublishSink {
         let path = self.publishers.0.first().map_or("", |first| first.path());
         let retries_unroutable = self.route.config().on_unroutable == Unroutable::Retry;
         let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
+        // The route's buffer absorbs a burst. That delays nobody if the source never waits, and if
+        // no subscriber could take a message anyway.
+        let absorbs_bursts = !self.route.config().source.backpressure;
+        let mut is_stalled = false;
         let publish_all = async {
             while let Some(taken) = self.sink.recv_many(&mut batch, BATCH).await {
                 // Keys with an undelivered message, which later messages must not overtake.
@@ -68,6 +99,10 @@ impl PublishSink {
                         outcomes.push((delivery.id, outcome.clone()));
                         continue;
                     }
+                    let bytes = delivery.envelope.payload.len();
+                    is_stalled = absorbs_bursts
+                        && self.publishers.is_full(bytes)
+                        && (is_stalled || !self.publishers.wait_for_room(bytes).await);
                     match publish(&self.publishers.0, &mut encoder, &delivery) {
                         Ok(Outcome::Published { copies: 0, dropped }) if retries_unroutable => {
                             let outcome = match dropped {

@@ -17,6 +17,7 @@ use super::demand::FilterDemand;
 use super::dial::{ClientEndpoint, LinkState, keep_connected};
 use super::listener::Listener;
 use super::outbound::{PublishSink, Publishers, PushSink, RequestSink};
+use super::resync::receive_requests;
 use super::source::{PullSource, ReplySource, SubscribeSource, SubscribedRoute};
 use crate::topology::ComponentRoutes;
 use crate::topology::route::stats::RouteStats;
@@ -193,14 +194,19 @@ impl ActiveRoutes {
                     publishers.filter_map(|listener| listener.publisher(path, route.stats()));
                 let publishers = Arc::new(Publishers(publishers.collect()));
                 route.set_fan_out(Arc::<Publishers>::downgrade(&publishers));
-                tasks.push(Box::pin(
-                    PublishSink {
-                        route,
-                        publishers,
-                        sink,
-                    }
-                    .run(stop),
-                ));
+                let completer = Arc::new(sink.completer());
+                for listener in listeners {
+                    listener.publishing_sinks().add(path, &completer);
+                }
+                let publish = PublishSink {
+                    route,
+                    publishers,
+                    sink,
+                };
+                tasks.push(Box::pin(async move {
+                    publish.run(stop).await;
+                    drop(completer);
+                }));
                 continue;
             }
             let destination = old
@@ -294,16 +300,18 @@ impl Destination {
         let (url, link) = (Arc::clone(&self.url), self.link.clone());
         match &self.endpoint {
             ClientSocket::Pusher(pusher) => {
-                let pusher = Arc::clone(pusher);
-                PushSink {
+                let requests = receive_requests(pusher, &self.link, sink.completer());
+                let push = PushSink {
                     route,
-                    pusher,
+                    pusher: Arc::clone(pusher),
                     url,
                     link,
                     sink,
+                };
+                tokio::select! {
+                    () = push.run(stop) => {}
+                    () = requests => {}
                 }
-                .run(stop)
-                .await;
             }
             ClientSocket::Requester(requester) => {
                 let requester = Arc::clone(requester);

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod bridge;
+mod import;
 mod init;
 
 use std::io::Write as _;
@@ -197,7 +198,7 @@ fn passwd_rejects_invalid_names_and_passwords() {
 fn passwd_does_not_modify_a_malformed_file() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("passwd");
-    for bad in ["alice:plain\n", "\n", "# users\n", "alice\n"] {
+    for bad in ["alice:plain\n", ":\n", "alice\n"] {
         std::fs::write(&file, bad).unwrap();
         let output = run_gateway(
             folder.path(),

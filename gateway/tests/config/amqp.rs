@@ -287,7 +287,7 @@ fn queue_is_acknowledged_on_arrival_only_if_the_route_accepts_loss() {
         (
             "broker = 'rabbit', queue = 'q', stream_offset = 'first'",
             "",
-            at_most_once,
+            at_least_once,
         ),
     ] {
         let ends = format!("from = {{ {from} }}\nto = {{ broker = 'nats', subject = 'a' }}");

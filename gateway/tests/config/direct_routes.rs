@@ -66,10 +66,10 @@ fn every_source_and_destination_pair_is_a_route_or_an_error() {
                 end_table(to, false)
             ));
             let is_mqtt = |name| matches!(name, "clients" | "mosquitto");
+            let is_duplex = |name| matches!(name, "router" | "dealer");
             let can_be_source = is_mqtt(from) || matches!(from, "sub" | "pull" | "router");
             let can_be_sink = is_mqtt(to) || !matches!(to, "sub" | "pull" | "router");
             let is_compatible = match (from, to) {
-                ("router", "dealer") => true,
                 ("router", to) => is_mqtt(to),
                 (from, "dealer") => is_mqtt(from),
                 _ => true,
@@ -77,7 +77,7 @@ fn every_source_and_destination_pair_is_a_route_or_an_error() {
             let loaded = load_with(&text, &[]);
             assert_eq!(
                 loaded.is_ok(),
-                can_be_source && can_be_sink && is_compatible,
+                is_duplex(from) && is_duplex(to) || can_be_source && can_be_sink && is_compatible,
                 "{from} to {to}: {:?}",
                 loaded.map(drop).map_err(|report| report.to_text(false))
             );
@@ -88,7 +88,63 @@ fn every_source_and_destination_pair_is_a_route_or_an_error() {
             }
         }
     }
-    assert_eq!((valid_routes, request_routes), (25, 5));
+    assert_eq!((valid_routes, request_routes), (28, 4));
+}
+
+#[test]
+fn route_between_duplex_sockets_gets_its_opposite_direction() {
+    let routes = |more: &str| {
+        let forward = "from = { socket = 'router' }\nto = { socket = 'dealer' }";
+        let text = config_with_route(&format!("{forward}\n{more}"));
+        let (config, _) = load_with(&text, &[]).unwrap();
+        let describe = |route: &weida_bridge::Route| (route.id.to_string(), route.is_request);
+        Vec::from_iter(config.routes.iter().map(|route| describe(&route.route)))
+    };
+    let other = |from: &str, to: &str| {
+        let [from, to] = [end_table(from, true), end_table(to, false)];
+        routes(&format!(
+            "[[route]]\nname = 'other'\nfrom = {from}\nto = {to}"
+        ))
+    };
+    let expected = |second: &str, is_request| {
+        [
+            ("r".to_owned(), is_request),
+            (second.to_owned(), is_request),
+        ]
+    };
+    assert_eq!(routes(""), expected("r.return", false));
+    assert_eq!(other("dealer", "router"), expected("other", false));
+    assert_eq!(other("clients", "dealer"), expected("other", true));
+}
+
+#[test]
+fn duplex_socket_and_weida_end_without_pattern_get_their_opposite_direction() {
+    let load = |route: &str, subscribe: &str| {
+        let weida = format!(
+            "[[listener]]\nname = 'weida'\nprotocol = 'weida'\nbind = '127.0.0.1:7443'\n\
+             [[acl]]\nprincipals = ['peer:*']\nlistener = 'weida'\nsubscribe = [{subscribe}]"
+        );
+        let (config, warnings) =
+            load_with(&config_with_route(&format!("{route}\n{weida}")), &[]).unwrap();
+        let added = config.routes.get(1).map(|route| {
+            let address = route.source.address.as_ref();
+            address.or(route.sink.address.as_ref()).unwrap().clone()
+        });
+        (
+            added,
+            warnings.to_text(false).contains("no ACL rule allows"),
+        )
+    };
+    let serve = "from = { weida = '/p' }\nto = { socket = 'dealer' }";
+    let path = Some("/p.return".to_owned());
+    assert_eq!(load(serve, "'/p.return'"), (path.clone(), false));
+    assert_eq!(load(serve, "'/p'"), (path, true));
+    let reply = serve.replace("'/p'", "'/p', pattern = 'reply'");
+    assert_eq!(load(&reply, ""), (None, false));
+
+    let url = format!("weida://sha256:{}@hub:7443/p", "ab".repeat(32));
+    let dial = format!("from = {{ socket = 'router' }}\nto = {{ weida = '{url}' }}");
+    assert_eq!(load(&dial, ""), (Some(format!("{url}.return")), false));
 }
 
 #[test]

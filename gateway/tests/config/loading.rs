@@ -341,12 +341,19 @@ fn worst_case_memory_is_checked_against_the_machine() {
 #[test]
 fn listener_admits_the_largest_message_of_its_routes() {
     let text = BASE.replace("name = \"in\"", "name = \"in\"\nmax_message_bytes = '8MiB'");
-    for table in assert_valid(load_with(&text, &[])).listeners() {
-        assert_eq!(
-            table.listener().unwrap().max_message_bytes.unwrap().get(),
-            8 << 20
-        );
-    }
+    let mebibytes = |text: &str| -> Vec<usize> {
+        let config = assert_valid(load_with(text, &[]));
+        let sizes = config
+            .listeners()
+            .map(|table| table.listener().unwrap().max_message_bytes);
+        sizes.map(|size| size.unwrap().get() >> 20).collect()
+    };
+    // MQTT has a higher default, unless `[limits]` sets one.
+    assert_eq!(mebibytes(&text), [8, 16]);
+    assert_eq!(
+        mebibytes(&format!("{text}[limits]\nmax_message_bytes = '1MiB'")),
+        [8, 8]
+    );
     let lower = text.replace("auth =", "max_message_bytes = '1MiB'\nauth =");
     assert_eq!(codes(load_with(&lower, &[])), ["W015"]);
 }

@@ -30,6 +30,7 @@ const URLS: UrlSyntax = UrlSyntax {
     tls_scheme: "liness",
     tls_port: 7001,
     has_path: false,
+    websocket: None,
 };
 
 /// The longest line that is read from the server, in bytes.

@@ -49,7 +49,8 @@ fn client_id_takeover_is_denied_and_flapping_raises_an_alarm() {
         .replace("auth = [", "auth = ['password', ")
         .replace("principals = [", "principals = ['user:*', ");
     let mut gateway = Gateway::new(&format!(
-        "{listener}{TRUSTED_PROXY}\n[[credential]]\nfile = 'users'"
+        "{listener}{TRUSTED_PROXY}\n[[credential]]\nfile = 'users'\n\
+         [limits]\ntakeovers_per_minute = 5"
     ));
     gateway.write("word", "sesame sesame");
     let password = std::fs::File::open(gateway.path("word")).unwrap();

@@ -8,3 +8,4 @@ mod logs;
 mod operators;
 mod reserved;
 mod storage;
+mod store_commands;

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use serde_json::json;
 
 use crate::harness::{BINARY, Gateway, MQTT, wait_until};
+use crate::store_commands::flip_bit;
 
 const BROKER: &str = "[[broker]]\nname = 'b'\nprotocol = 'mqtt'\nurl = 'mqtts://127.0.0.1:1'\n";
 
@@ -60,20 +61,9 @@ fn damaged_store_is_counted_and_raises_an_alarm() {
     drop(client);
     assert_eq!(gateway.metric(corrupt), 0.0);
     gateway.stop();
-    let file = gateway.path("data/store.redb");
-    let mut bytes = std::fs::read(&file).unwrap();
-    for offset in 0..bytes.len() {
-        if bytes[offset..].starts_with(b"retained for long") {
-            bytes[offset] ^= 1;
-        }
-    }
-    std::fs::write(file, bytes).unwrap();
+    flip_bit(&gateway, b"retained for long");
     gateway.start();
-    assert_eq!(
-        gateway.metric(corrupt),
-        2.0,
-        "counts the file and the row in it"
-    );
+    wait_until(|| gateway.metric(corrupt) == 1.0);
     wait_until(|| gateway.has_alarm("store_repaired", "store"));
 }
 

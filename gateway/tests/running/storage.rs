@@ -34,6 +34,74 @@ fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
     assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
 }
 
+/// Leaves a dead letter and three spooled messages in the route `out`, and renames it to `new`.
+fn with_orphaned_spool() -> (Gateway, TcpListener) {
+    let (gateway, socket) = with_route_keys("overflow = 'spill'", "");
+    let (mut broker, mut client) = (accept_mqtt(&socket), gateway.client("a"));
+    client.publish();
+    ack_publish(&mut broker, "t", NOT_AUTHORIZED);
+    client.receive(0x40);
+    drop(broker);
+    for _ in 0..3 {
+        client.publish();
+        client.receive(0x40);
+    }
+    gateway.reload_with("name = 'out'", "name = 'new'");
+    wait_until(|| {
+        gateway
+            .command("spool export out")
+            .output()
+            .unwrap()
+            .status
+            .success()
+    });
+    assert_eq!(gateway.stdout_of("spool list"), "out: 4 messages\n");
+    (gateway, socket)
+}
+
+#[test]
+fn orphaned_spool_is_exported_and_moved_after_a_restart() {
+    let (mut gateway, socket) = with_orphaned_spool();
+    gateway.stop();
+    discard_backlog(&socket);
+    gateway.start();
+
+    let export = gateway.stdout_of("spool export out");
+    let parse = |line| serde_json::from_str::<serde_json::Value>(line).unwrap();
+    let messages: Vec<_> = export.lines().map(parse).collect();
+    let is_dead_letter = messages.iter().map(|message| message["error"].is_string());
+    assert!(is_dead_letter.eq([false, false, false, true]), "{export}");
+    assert!(messages.iter().all(|message| message["payload"] == "x"));
+
+    let mut broker = accept_mqtt(&socket);
+    gateway.stdout_of("spool move out --to new");
+    for _ in 0..3 {
+        assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
+    }
+    wait_until(|| gateway.stdout_of("spool list").is_empty());
+    assert_eq!(gateway.get("routes/new")["dead_letters"], 1);
+
+    drop((broker, socket));
+    gateway.stop();
+    gateway.start();
+    assert_eq!(gateway.stdout_of("spool list"), "");
+    assert_eq!(gateway.get("routes/new")["dead_letters"], 1);
+}
+
+#[test]
+fn discarded_spool_stays_empty_when_its_route_returns() {
+    let (gateway, _socket) = with_orphaned_spool();
+    let running = gateway.command("spool discard new").output().unwrap();
+    assert!(!running.status.success());
+    let output = gateway.stdout_of("spool discard out");
+    assert_eq!(output, "4 messages discarded\n");
+
+    gateway.reload_with("name = 'new'", "name = 'out'");
+    let route = gateway.get("routes/out");
+    let counts = ["queued", "dead_letters", "spooled_bytes"].map(|key| &route[key]);
+    assert_eq!(counts, [0, 0, 0]);
+}
+
 #[test]
 fn evicting_a_dead_letter_is_an_alarm() {
     let keys = "dead_letter = { max_messages = 2, on_full = 'drop-oldest' }";

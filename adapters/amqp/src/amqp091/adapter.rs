@@ -7,7 +7,7 @@ use tracing::error;
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Task,
 };
 use weida_bridge::config::{BrokerConfig, Count, Diagnostics, MIB, format_size};
 use weida_bridge::engine::Unroutable;
@@ -81,7 +81,7 @@ impl Adapter for Amqp091Broker {
         source.check(cx.section, out);
         let mut caps = broker::source_caps(&cx.instance().name);
         caps.namespace = Some(source.exchange.as_deref().unwrap_or_default().into());
-        caps.namespace_header = Some("amqp.exchange");
+        caps.namespace_header = Some(crate::headers::EXCHANGE);
         caps.filters = binding_keys(source.bindings());
         // Templates cannot capture from a key with `#` in the middle.
         let has_inner_wildcard = |key: &String| key.trim_end_matches('#').contains('#');
@@ -101,8 +101,6 @@ impl Adapter for Amqp091Broker {
             }
         }
         if source.stream_offset.is_some() {
-            caps.acks = Support::No("a stream queue cannot requeue a message");
-            caps.redelivers = caps.acks;
             caps.native_dead_letters = NativeDeadLetters::No;
         }
         caps
@@ -147,7 +145,11 @@ impl Adapter for Amqp091Broker {
     ) -> Option<Subscriptions> {
         let (exchange, queue) = (sink.exchange_name(), source.queue_name());
         let mut bindings = [source.bindings(), sink.bindings()].concat();
-        bindings.retain(|binding| *binding.exchange == *exchange && *binding.queue == *queue);
+        bindings.retain(|binding| {
+            *binding.exchange == *exchange
+                && *binding.queue == *queue
+                && binding.arguments.is_empty()
+        });
         Some(Subscriptions {
             filters: match exchange.is_empty() {
                 true => vec![queue.to_owned()],
@@ -161,6 +163,7 @@ impl Adapter for Amqp091Broker {
         one.exchange.is_some()
             && one.exchange == other.exchange
             && one.queue != other.queue
+            && one.bind_arguments == other.bind_arguments
             && binding_keys(one.bindings()) == binding_keys(other.bindings())
     }
 
@@ -237,7 +240,10 @@ fn connector_config(
         if !end.section.has("queue") {
             config.queue = Some(default_queue_name(&gateway_id, end.spec.route.id.as_str()));
         }
-        QueueSource::from_config(end.spec.source_route(), &config)
+        QueueSource {
+            destination: end.spec.destination.clone(),
+            ..QueueSource::from_config(end.spec.source_route(), &config)
+        }
     });
     let sinks = sinks.map(|end| {
         ExchangeSink::from_config(end.spec.sink_route(), &end.config, end.spec.max_in_flight)

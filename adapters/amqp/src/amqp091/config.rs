@@ -11,6 +11,9 @@ use weida_bridge::config::{Count, HOUR, KIB, MIB, OneOrMany, SECOND, Size, Time,
 
 use crate::Durability;
 
+/// The value of [`SinkConfig::exchange`] that selects each message's original exchange.
+pub(super) const ORIGINAL_EXCHANGE: &str = "{exchange}";
+
 /// An AMQP 0-9-1 broker.
 pub type Broker = crate::Broker<AmqpOptions>;
 
@@ -37,6 +40,9 @@ pub struct AmqpOptions {
     pub set_user_id: bool,
     /// Forwards `CC` and `BCC` headers, which let a sender add routing keys.
     pub allow_cc: bool,
+    /// Forwards the `user-id` of messages that a route with `add_client_headers` has read. RabbitMQ
+    /// accepts another user's name only from a login with the tag `impersonator`.
+    pub allow_user_id: bool,
     /// The largest frame. The headers of a message must fit into one.
     #[default(Size::new(128 * KIB))]
     pub frame_max: Size<{ 4 * KIB }, { 16 * MIB }>,
@@ -70,6 +76,11 @@ pub struct SourceConfig {
     /// The binding keys for `exchange`: `*` matches one word and `#` any number. The default is
     /// `"#"`.
     pub topic: OneOrMany<String>,
+    /// The arguments of the bindings, such as `{ x-match = "all", region = "eu" }` for a headers
+    /// exchange.
+    pub bind_arguments: BTreeMap<String, Argument>,
+    /// The arguments of the consumer, such as `x-priority` or `x-stream-filter`.
+    pub arguments: BTreeMap<String, Argument>,
     /// The maximum number of unacknowledged deliveries.
     #[default(Count::new(128))]
     pub prefetch: Count<1, 65_535>,
@@ -78,7 +89,8 @@ pub struct SourceConfig {
     /// How the gateway prepares the queue when it connects. The default is `declare` with a
     /// `declare` table, `passive` with only `stream_offset`, and otherwise `if-missing`.
     pub topology: Option<TopologyMode>,
-    /// Where to start in a stream queue: `"first"`, `"last"`, `"next"`, or an offset.
+    /// Where to start in a stream queue: `"first"`, `"last"`, `"next"`, or an offset. The route
+    /// then continues at its stored position, until this key changes to `"first"` or an offset.
     pub stream_offset: Option<StreamOffset>,
 }
 
@@ -90,6 +102,7 @@ pub struct SinkConfig {
     /// exist. The header `x-weida-topic` carries each message's topic.
     pub queue: Option<String>,
     /// The exchange to publish to. `""` is the default exchange, whose routing keys name queues.
+    /// `"{exchange}"` is the exchange to which each message was originally published.
     pub exchange: Option<String>,
     /// The template for the routing key. The default is `"{topic}"`.
     pub topic: Option<String>,
@@ -100,7 +113,8 @@ pub struct SinkConfig {
     /// How the gateway prepares the destination when it connects. The default is `declare` with a
     /// `declare` or `bind` table, `if-missing` with `queue`, and otherwise `passive`.
     pub topology: Option<TopologyMode>,
-    /// Whether the broker writes messages to disk.
+    /// Whether the broker writes messages to disk. A message that a 0-9-1 publisher did not make
+    /// persistent stays transient.
     #[default(true)]
     pub persistent: bool,
     /// Whether a message that reaches no queue is a failure. Otherwise the broker discards it.
@@ -213,9 +227,13 @@ pub struct QueueBinding {
     /// The binding keys. The default is `"#"`.
     #[serde(default)]
     pub key: OneOrMany<String>,
+    /// The arguments of the bindings, such as `{ x-match = "all", region = "eu" }` for a headers
+    /// exchange.
+    #[serde(default)]
+    pub arguments: BTreeMap<String, Argument>,
 }
 
-/// A string, an integer or a boolean.
+/// A string, an integer, a boolean or a list of strings.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
 #[schemars(untagged)]
 pub enum Argument {
@@ -225,17 +243,19 @@ pub enum Argument {
     Integer(i64),
     /// A boolean.
     Bool(bool),
+    /// A list of strings.
+    List(Vec<String>),
 }
 
 impl<'de> Deserialize<'de> for Argument {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Scalar;
+        struct ArgumentVisitor;
 
-        impl Visitor<'_> for Scalar {
+        impl<'de> Visitor<'de> for ArgumentVisitor {
             type Value = Argument;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a string, an integer or a boolean")
+                f.write_str("a string, an integer, a boolean or a list of strings")
             }
 
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Argument, E> {
@@ -249,9 +269,13 @@ impl<'de> Deserialize<'de> for Argument {
             fn visit_bool<E: de::Error>(self, flag: bool) -> Result<Argument, E> {
                 Ok(Argument::Bool(flag))
             }
+
+            fn visit_seq<A: de::SeqAccess<'de>>(self, items: A) -> Result<Argument, A::Error> {
+                Vec::deserialize(de::value::SeqAccessDeserializer::new(items)).map(Argument::List)
+            }
         }
 
-        deserializer.deserialize_any(Scalar)
+        deserializer.deserialize_any(ArgumentVisitor)
     }
 }
 

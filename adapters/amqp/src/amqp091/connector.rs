@@ -14,6 +14,7 @@ use super::managed_connection::{ConnectionSnapshot, ManagedConnection};
 use super::routes::{ExchangePublisher, QueueConsumer, ReplyPublisher};
 use crate::error::{RunError, task_panicked};
 use crate::metrics::BrokerMetrics;
+use crate::stream::PositionStore;
 
 /// How long closing the connections may take.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,7 +53,7 @@ impl ConnectorConfig {
 /// stops reading from a connection that publishes, which would also hold up acknowledgements.
 pub struct Connector {
     connections: Vec<ManagedConnection>,
-    sources: Vec<QueueConsumer>,
+    sources: Vec<(QueueConsumer, PositionStore)>,
     sinks: Vec<ExchangePublisher>,
     metrics: Arc<BrokerMetrics>,
     drain: Duration,
@@ -90,9 +91,10 @@ impl Connector {
         for source in config.sources {
             let replies = Arc::new(ReplyPublisher::new(publishing.subscribe()));
             let (state, origin) = (consuming.subscribe(), Arc::clone(&origin));
-            sources.push(QueueConsumer::new(
-                source, cx, &metrics, state, replies, origin,
-            )?);
+            let ends = (&source.route.id, &*source.destination);
+            let positions = PositionStore::new(cx, &broker, ends, &source.queue);
+            let source = QueueConsumer::new(source, cx, &metrics, state, replies, origin)?;
+            sources.push((source, positions));
         }
         for sink in config.sinks {
             let dedicated_connection =
@@ -153,8 +155,8 @@ impl Connector {
             connection_tasks.spawn(async move { connection.run(status, &stop).await });
         }
         let mut routes = TaskScope::new(&stop, drain + CLOSE_TIMEOUT);
-        for source in sources {
-            routes.spawn(source.run(routes.token().clone(), drain));
+        for (source, positions) in sources {
+            routes.spawn(source.run(positions, routes.token().clone(), drain));
         }
         for sink in sinks {
             routes.spawn(sink.run(routes.token().clone(), drain));

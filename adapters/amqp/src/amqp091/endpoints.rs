@@ -1,12 +1,16 @@
 //! Validates the `from` and `to` tables, and converts them into source and sink settings.
 
+use std::collections::BTreeMap;
+
 use weida_bridge::config::{Diagnostics, Section, list_help};
 use weida_bridge::{Route, report};
 
 use super::config::{
-    Exchange, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig, StreamOffset, TopologyMode,
+    Argument, Exchange, ORIGINAL_EXCHANGE, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig,
+    StreamOffset, TopologyMode,
 };
 use super::topology::{Binding, Declarations, Topology};
+use crate::stream::STREAM_OFFSET;
 use crate::{Durability, check};
 
 /// The maximum length of a short string, which limits every name.
@@ -26,6 +30,10 @@ pub struct QueueSource {
     pub prefetch: u16,
     /// See [`SourceConfig::stream_offset`].
     pub stream_offset: Option<StreamOffset>,
+    /// See [`SourceConfig::arguments`].
+    pub arguments: BTreeMap<String, Argument>,
+    /// Identifies the route's destination, so that a renamed route finds its position in a stream.
+    pub destination: String,
 }
 
 impl QueueSource {
@@ -43,12 +51,21 @@ impl QueueSource {
     /// Creates the source for a `from` table.
     #[must_use]
     pub fn from_config(route: Route, config: &SourceConfig) -> Self {
+        let is_stream = config
+            .declare
+            .iter()
+            .any(|queue| queue.kind == QueueKind::Stream)
+            && !config.arguments.contains_key(STREAM_OFFSET);
         Self {
+            destination: route.id.to_string(),
             route,
             queue: config.queue_name().into(),
             topology: config.topology(),
             prefetch: config.prefetch.as_u16(),
-            stream_offset: config.stream_offset,
+            stream_offset: config
+                .stream_offset
+                .or_else(|| is_stream.then_some(StreamOffset::Next)),
+            arguments: config.arguments.clone(),
         }
     }
 }
@@ -58,7 +75,7 @@ impl QueueSource {
 pub struct ExchangeSink {
     /// The route. Its template makes the routing key, unless `queue` is set.
     pub route: Route,
-    /// The exchange. It is empty for the default exchange.
+    /// See [`SinkConfig::exchange`]. It is empty for the default exchange.
     pub exchange: Box<str>,
     /// The queue that receives all messages.
     pub queue: Option<String>,
@@ -113,7 +130,14 @@ impl SourceConfig {
     }
 
     pub(super) fn bindings(&self) -> Vec<Binding> {
-        let bind = |exchange| bindings(exchange, self.queue_name(), &self.topic);
+        let bind = |exchange| {
+            bindings(
+                exchange,
+                self.queue_name(),
+                &self.topic,
+                &self.bind_arguments,
+            )
+        };
         self.exchange.as_deref().map(bind).unwrap_or_default()
     }
 
@@ -157,6 +181,10 @@ impl SourceConfig {
             report!(out, error "E009" at section.key("topic"),
                 "`topic` holds binding keys, but there is no `exchange` to bind to";
                 help: "add `exchange = \"amq.topic\"` or the name of another exchange to `from`");
+        } else if self.exchange.is_none() && section.has("bind_arguments") {
+            report!(out, error "E009" at section.key("bind_arguments"),
+                "`bind_arguments` belongs to a binding, but there is no `exchange` to bind to";
+                help: "add `exchange = \"amq.headers\"` or the name of another exchange to `from`");
         } else if self.queue_name().is_empty() && !is_server_named {
             report!(out, error "E009" at section.key("queue"), "the source names no queue";
                 help: "set `queue = \"NAME\"` in `from`, or subscribe to an exchange with \
@@ -178,11 +206,21 @@ impl SinkConfig {
 
     pub(super) fn bindings(&self) -> Vec<Binding> {
         let bound = self.bind.iter();
-        let bound = bound.flat_map(|bind| bindings(self.exchange_name(), &bind.queue, &bind.key));
+        let bound = bound.flat_map(|bind| {
+            bindings(
+                self.exchange_name(),
+                &bind.queue,
+                &bind.key,
+                &bind.arguments,
+            )
+        });
         bound.collect()
     }
 
     pub(super) fn topology(&self) -> Topology {
+        if self.exchange_name() == ORIGINAL_EXCHANGE {
+            return Topology::Off;
+        }
         let mode = self.topology.unwrap_or_else(|| match &self.queue {
             _ if self.declare.is_some() || self.bind.is_some() => TopologyMode::Declare,
             Some(_) => TopologyMode::IfMissing,
@@ -259,6 +297,9 @@ impl SinkConfig {
             };
             report!(out, error "E009" at section.key("exchange"),
                 "the destination names no queue and no exchange"; help: "add {missing} to `to`");
+        } else if self.exchange_name() == ORIGINAL_EXCHANGE {
+            let keys = ["queue", "declare", "bind", "topology"];
+            section.reject(&keys, "an exchange that depends on the message", out);
         } else if has_exchange {
             if let Some(queue) = queue {
                 report!(out, error "E031" at section.key("queue"),
@@ -308,10 +349,19 @@ fn queue_kind(properties: &Exchange) -> Option<QueueKind> {
     }
 }
 
-fn bindings(exchange: &str, queue: &str, keys: &[String]) -> Vec<Binding> {
+fn bindings(
+    exchange: &str,
+    queue: &str,
+    keys: &[String],
+    arguments: &BTreeMap<String, Argument>,
+) -> Vec<Binding> {
     let match_all = keys.is_empty().then_some("#");
     let keys = keys.iter().map(String::as_str).chain(match_all);
-    keys.map(|key| Binding::new(exchange, queue, key)).collect()
+    let binding = |key| Binding {
+        arguments: arguments.clone(),
+        ..Binding::new(exchange, queue, key)
+    };
+    keys.map(binding).collect()
 }
 
 /// Reports the `keys` that need a declaration if `mode` declares nothing.

@@ -41,4 +41,4 @@ pub(crate) use io::{
     PublisherConfirm,
 };
 pub(crate) use managed_connection::{ConnectionSnapshot, ManagedConnection};
-pub(crate) use value::{INVALID_UTF8_MARKER, Properties, ReceivedMessage};
+pub(crate) use value::{DeliveryMode, INVALID_UTF8_MARKER, Properties, ReceivedMessage};

@@ -2,7 +2,7 @@
 
 use weida_bridge::adapter::{ComponentError, ProbeResult};
 
-use super::config::ReplyMode;
+use super::config::{ORIGINAL_EXCHANGE, ReplyMode};
 use super::connector::ConnectorConfig;
 use super::endpoints::QueueSource;
 use super::io::{ClientError, Connection, open};
@@ -43,7 +43,12 @@ impl ConnectorConfig {
                 objects.push((id, topology, BrokerObject::Queue(name)));
             }
         }
-        objects.retain(|(.., object)| *object != BrokerObject::Queue(""));
+        objects.retain(|(.., object)| {
+            !matches!(
+                object,
+                BrokerObject::Queue("") | BrokerObject::Exchange(ORIGINAL_EXCHANGE)
+            )
+        });
         for (id, topology, object) in objects {
             let is_unbound =
                 matches!(topology, Topology::IfMissing(declared) if declared.bindings.is_empty());

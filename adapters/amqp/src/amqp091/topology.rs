@@ -1,5 +1,7 @@
 //! Checks and declares queues, exchanges and bindings. Nothing is ever changed or deleted.
 
+mod watch;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
@@ -44,6 +46,8 @@ pub struct Binding {
     pub queue: Box<str>,
     /// The binding key.
     pub routing_key: Box<str>,
+    /// The arguments.
+    pub arguments: BTreeMap<String, Argument>,
 }
 
 impl Binding {
@@ -54,6 +58,7 @@ impl Binding {
             exchange: exchange.into(),
             queue: queue.into(),
             routing_key: routing_key.into(),
+            arguments: BTreeMap::new(),
         }
     }
 }
@@ -121,12 +126,18 @@ impl Queue {
     }
 }
 
-fn argument_table(arguments: &BTreeMap<String, Argument>, named: &[(&str, Option<&str>)]) -> Table {
+pub(super) fn argument_table(
+    arguments: &BTreeMap<String, Argument>,
+    named: &[(&str, Option<&str>)],
+) -> Table {
     let arguments = arguments.iter().map(|(name, argument)| {
         let value = match argument {
             Argument::Text(text) => text.as_str().into(),
             Argument::Integer(number) => Value::I64(*number),
             Argument::Bool(flag) => Value::Bool(*flag),
+            Argument::List(texts) => {
+                Value::Array(texts.iter().map(|text| text.as_str().into()).collect())
+            }
         };
         (name.as_str().into(), value)
     });
@@ -144,22 +155,24 @@ pub(super) enum BrokerObject<'a> {
 }
 
 impl BrokerObject<'_> {
-    /// Declares the object passively. This uses a separate channel, because an error closes it.
+    /// Checks that the object exists.
     pub(super) async fn check(self, connection: &Connection) -> Result<(), ClientError> {
-        with_response_timeout(async {
-            let channel = connection.channel().await?;
-            let checked = match self {
-                Self::Queue(name) => channel.check_queue(name).await,
-                Self::Exchange(name) => channel.check_exchange(name).await,
-            };
-            channel.close().await;
-            checked
-        })
-        .await
+        with_response_timeout(self.declare_passively(connection)).await
+    }
+
+    /// Uses a separate channel, because an error closes it.
+    async fn declare_passively(self, connection: &Connection) -> Result<(), ClientError> {
+        let channel = connection.channel().await?;
+        let checked = match self {
+            Self::Queue(name) => channel.check_queue(name).await,
+            Self::Exchange(name) => channel.check_exchange(name).await,
+        };
+        channel.close().await;
+        checked
     }
 
     async fn is_missing(self, connection: &Connection) -> Result<bool, ClientError> {
-        match self.check(connection).await {
+        match self.declare_passively(connection).await {
             Err(ClientError::Exception { code: 404, .. }) => Ok(true),
             // A user may publish to a queue that it cannot inspect, or that is exclusive.
             Ok(())
@@ -215,64 +228,55 @@ impl Topology {
         }
     }
 
-    /// Returns whether the declarations guarantee that `exchange` routes `routing_key` to a queue.
-    pub(crate) fn binds(&self, exchange: &str, routing_key: &str) -> bool {
+    /// Returns whether the declarations make `exchange` route `routing_key` to a queue, or `None`
+    /// if only the broker can tell.
+    pub(crate) fn binds(&self, exchange: &str, routing_key: &str) -> Option<bool> {
         if exchange.is_empty() {
-            return !routing_key.is_empty() && self.queue(routing_key).is_some();
+            return Some(!routing_key.is_empty() && self.queue(routing_key).is_some());
         }
         let kind = match self {
-            // An existing exchange may have another type. Only an equal key matches for every type.
-            Self::IfMissing(_) => Some("direct"),
+            // An existing exchange may have another type.
+            Self::IfMissing(_) => None,
             Self::Off | Self::Passive | Self::Declare(_) => {
                 self.exchange(exchange).map(Exchange::kind)
             }
         };
-        let selects = |pattern: &str| match kind {
-            Some("fanout") => true,
-            Some("direct") => pattern == routing_key,
-            Some("topic") => matches_topic(pattern, routing_key),
-            Some(_) | None => false,
+        let selects = |binding: &Binding| {
+            let key = &*binding.routing_key;
+            let has_inner_wildcard = key.trim_end_matches('#').contains('#');
+            match kind {
+                Some("fanout") => Some(true),
+                Some("direct") => Some(key == routing_key),
+                Some("topic") if !has_inner_wildcard => Some(matches_topic(key, routing_key)),
+                None if key == routing_key && binding.arguments.is_empty() => Some(true),
+                Some(_) | None => None,
+            }
         };
-        let mut bindings = self.declared().into_iter().flat_map(|all| &all.bindings);
-        bindings.any(|binding| *binding.exchange == *exchange && selects(&binding.routing_key))
+        let bindings = self.declared().into_iter().flat_map(|all| &all.bindings);
+        let results = bindings
+            .filter(|binding| *binding.exchange == *exchange)
+            .map(selects);
+        let mut any = Some(false);
+        for result in results {
+            match result {
+                Some(true) => return result,
+                Some(false) => {}
+                None => any = None,
+            }
+        }
+        any
     }
 
     /// Declares the missing objects in [`IfMissing`](Self::IfMissing) mode, on short-lived
-    /// channels. Does nothing in the other modes.
-    pub(crate) async fn declare_missing(&self, connection: &Connection) -> Result<(), ClientError> {
+    /// channels. Does nothing in the other modes. Returns whether it created a queue.
+    pub(crate) async fn declare_missing(
+        &self,
+        connection: &Connection,
+    ) -> Result<bool, ClientError> {
         let Self::IfMissing(declared) = self else {
-            return Ok(());
+            return Ok(false);
         };
-        let mut missing = Declarations {
-            bindings: declared.bindings.clone(),
-            ..Declarations::default()
-        };
-        for exchange in &declared.exchanges {
-            if BrokerObject::Exchange(&exchange.name)
-                .is_missing(connection)
-                .await?
-            {
-                missing.exchanges.push(exchange.clone());
-            }
-        }
-        for queue in &declared.queues {
-            if BrokerObject::Queue(&queue.name)
-                .is_missing(connection)
-                .await?
-            {
-                missing.queues.push(queue.clone());
-            }
-        }
-        if missing == Declarations::default() {
-            return Ok(());
-        }
-        with_response_timeout(async {
-            let channel = connection.channel().await?;
-            let result = missing.declare(&channel).await;
-            channel.close().await;
-            result.map(drop)
-        })
-        .await
+        with_response_timeout(declared.declare_missing(connection)).await
     }
 
     /// Prepares `channel` to consume a queue. Returns its name, which the broker may have chosen.
@@ -341,6 +345,41 @@ async fn with_response_timeout<T>(
 }
 
 impl Declarations {
+    /// Declares the bindings and the objects that do not exist. Returns whether it created a queue.
+    async fn declare_missing(&self, connection: &Connection) -> Result<bool, ClientError> {
+        let mut missing = Self {
+            bindings: self.bindings.clone(),
+            ..Self::default()
+        };
+        for exchange in &self.exchanges {
+            if BrokerObject::Exchange(&exchange.name)
+                .is_missing(connection)
+                .await?
+            {
+                missing.exchanges.push(exchange.clone());
+            }
+        }
+        for queue in &self.queues {
+            if BrokerObject::Queue(&queue.name)
+                .is_missing(connection)
+                .await?
+            {
+                missing.queues.push(queue.clone());
+            }
+        }
+        if missing != Self::default() {
+            missing.declare_on_new_channel(connection).await?;
+        }
+        Ok(!missing.queues.is_empty())
+    }
+
+    async fn declare_on_new_channel(&self, connection: &Connection) -> Result<(), ClientError> {
+        let channel = connection.channel().await?;
+        let result = self.declare(&channel).await;
+        channel.close().await;
+        result.map(drop)
+    }
+
     /// Declares everything, and returns the name of the first queue.
     async fn declare(&self, channel: &Channel) -> Result<Option<Box<str>>, ClientError> {
         for exchange in &self.exchanges {
@@ -353,59 +392,13 @@ impl Declarations {
             first.get_or_insert(channel.declare_queue(queue, queue.arguments()).await?);
         }
         for binding in &self.bindings {
-            channel.bind(binding).await?;
+            channel
+                .bind(binding, argument_table(&binding.arguments, &[]))
+                .await?;
         }
         Ok(first)
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn queue_type_and_dead_letter_exchange_become_arguments() {
-        let queue = Queue {
-            kind: QueueKind::Quorum,
-            dead_letter_exchange: Some("dlx".into()),
-            ..Queue::new("orders")
-        };
-        let expected: Table = vec![
-            ("x-queue-type".into(), "quorum".into()),
-            ("x-dead-letter-exchange".into(), "dlx".into()),
-        ];
-        assert_eq!(queue.arguments(), expected);
-        assert_eq!(Queue::new("orders").arguments(), Table::new());
-    }
-
-    #[test]
-    fn topic_binding_matches_by_words() {
-        for (pattern, key, expected) in [
-            ("#", "", true),
-            ("a.#", "a", true),
-            ("a.*.#", "a.b.c.d", true),
-            ("a.*", "a", false),
-            ("a.*", "a.b.c", false),
-            ("a.b", "a.c", false),
-            ("#.b", "a.c", false),
-        ] {
-            assert_eq!(matches_topic(pattern, key), expected, "{pattern} {key}");
-        }
-    }
-
-    #[test]
-    fn streams_and_temporary_queues_are_not_durable() {
-        let stream = Queue {
-            kind: QueueKind::Stream,
-            ..Queue::new("log")
-        };
-        let transient = Queue {
-            durable: false,
-            ..Queue::new("fast")
-        };
-        assert!(Queue::new("orders").is_durable());
-        assert!(
-            !stream.is_durable() && !transient.is_durable() && !Queue::temporary().is_durable()
-        );
-    }
-}
+mod tests;

@@ -3,6 +3,8 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::names::ID;
+
 /// A value of a field table.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Value {
@@ -58,13 +60,23 @@ impl From<&str> for Value {
     }
 }
 
+/// The `delivery-mode` property.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) enum DeliveryMode {
+    /// The property is absent, and the message is transient.
+    #[default]
+    Unset,
+    Transient,
+    Persistent,
+}
+
 /// The properties of a message (class `basic`).
 #[derive(Debug, Clone, PartialEq, Default)]
 pub(crate) struct Properties {
     pub(crate) content_type: Option<Box<str>>,
     pub(crate) content_encoding: Option<Box<str>>,
     pub(crate) headers: Table,
-    pub(crate) persistent: bool,
+    pub(crate) delivery_mode: DeliveryMode,
     pub(crate) priority: Option<u8>,
     pub(crate) correlation_id: Option<Box<str>>,
     pub(crate) reply_to: Option<Box<str>>,
@@ -83,6 +95,19 @@ impl Properties {
         headers
             .find(|(key, _)| **key == *name)
             .map(|(_, value)| value)
+    }
+
+    pub(crate) fn text_header(&self, name: &str) -> Option<&str> {
+        match self.header(name)? {
+            Value::Text(text) => Some(text),
+            _ => None,
+        }
+    }
+
+    /// Returns the ID by which a `basic.return` is matched to this message.
+    pub(crate) fn id(&self) -> &str {
+        let id = self.message_id.as_deref().or_else(|| self.text_header(ID));
+        id.unwrap_or_default()
     }
 
     /// Returns the size of the content header frame that carries these properties.

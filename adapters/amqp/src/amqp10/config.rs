@@ -123,11 +123,12 @@ const fn stream_above() -> Size<{ 512 * KIB }, GIB> {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum Body {
-    /// A data body becomes its bytes. Any other body keeps its AMQP encoding.
+    /// A data body, or one string or binary value, becomes its bytes. Any other body keeps its AMQP
+    /// encoding.
     #[default]
-    Message,
-    /// A body that is one string or binary value also becomes its bytes.
     Text,
+    /// A string or binary value also keeps its AMQP encoding.
+    Message,
 }
 
 /// When a receiver settles a delivery.

@@ -15,6 +15,7 @@ use crate::amqp10::codec::{Message, Value};
 use crate::amqp10::state::Delivery;
 use crate::metrics::add;
 use crate::names::AMQP;
+use crate::stream::{STREAM_OFFSET, StreamMessage};
 
 /// The kind of peer that sends the messages.
 #[derive(Clone, Copy)]
@@ -41,30 +42,26 @@ pub(super) struct Intake<'a> {
     pub(super) headers_dropped: &'a Counter,
 }
 
-/// The data that a source must retain for a message that it has pushed.
-pub(super) struct PushedMessage {
-    /// The reply address, if the message is a request.
-    pub(super) reply_to: Option<ReplyTo>,
-    /// The message's offset, if it is from a RabbitMQ stream.
-    pub(super) stream_offset: Option<i64>,
-}
+/// A decoded delivery, or the cause and a description of the failure.
+pub(super) type DecodedMessage = Result<Message, (DropCause, String)>;
 
 impl Intake<'_> {
-    /// Pushes a delivery to the route, after `finish` has changed its envelope.
+    /// Pushes a delivery to the route, after `finish` has changed its envelope. Returns the reply
+    /// address if it is a request.
     pub(super) fn push(
         &self,
         source: &mut SourceHandle,
         tag: AckTag,
-        delivery: &Delivery,
+        (delivery, message): (&Delivery, DecodedMessage),
         now: Instant,
         finish: impl FnOnce(&mut Envelope),
-    ) -> PushedMessage {
+    ) -> Option<ReplyTo> {
         let mut envelope = Envelope::new(Topic::new(&AMQP, self.default_topic), Bytes::new(), now);
         envelope.at_most_once = delivery.settled;
         envelope.redeliverable =
             self.route.delivery == DeliveryClass::AtLeastOnce && !delivery.settled;
         envelope.session = Some(Arc::clone(self.session));
-        let message = decode(delivery);
+
         let converted = match &message {
             Ok(message) => self.convert(message, &mut envelope),
             Err(error) => {
@@ -72,7 +69,7 @@ impl Intake<'_> {
                 Err(error.clone())
             }
         };
-        let reply_to = match converted {
+        match converted {
             Ok(reply_to) => {
                 finish(&mut envelope);
                 source.push(Some(tag), envelope);
@@ -84,10 +81,6 @@ impl Intake<'_> {
                 source.reject(Some(tag), envelope, cause, reason);
                 None
             }
-        };
-        PushedMessage {
-            reply_to,
-            stream_offset: message.as_ref().ok().and_then(stream_offset),
         }
     }
 
@@ -115,14 +108,15 @@ impl Intake<'_> {
             (true, false) => {
                 let user = message.properties.user_id.as_deref();
                 let user = user.and_then(|user| std::str::from_utf8(user).ok());
-                Vec::from_iter(user.map(|user| ("amqp.user-id", user)))
+                Vec::from_iter(user.map(|user| (crate::headers::USER_ID, user)))
             }
         };
         let mapper = PropertyMapper {
             text_body: self.text_body,
             client_headers: &client_headers,
             removed_headers: self.removed_headers,
-            trusts_via: !is_client,
+            is_from_broker: !is_client,
+            is_request: self.route.is_request,
         };
         let dropped = mapper
             .fill(message, envelope)
@@ -152,7 +146,7 @@ impl Intake<'_> {
     }
 }
 
-fn decode(delivery: &Delivery) -> Result<Message, (DropCause, String)> {
+pub(super) fn decode(delivery: &Delivery) -> DecodedMessage {
     if let Some(bytes) = delivery.discarded_bytes {
         let detail = format!("the message has {bytes} bytes, and its payload was not kept");
         return Err((DropCause::TooLarge, detail));
@@ -167,15 +161,19 @@ fn decode(delivery: &Delivery) -> Result<Message, (DropCause, String)> {
     })
 }
 
-fn stream_offset(message: &Message) -> Option<i64> {
-    match message
-        .message_annotations
-        .get(crate::stream::STREAM_OFFSET)?
-    {
-        Value::Long(offset) => Some(*offset),
-        Value::Ulong(offset) => i64::try_from(*offset).ok(),
-        _ => None,
-    }
+/// Returns the offset and the fingerprint of a message from a RabbitMQ stream.
+pub(super) fn stream_message(message: &Message) -> Option<StreamMessage> {
+    let offset = match message.message_annotations.get(STREAM_OFFSET)? {
+        Value::Long(offset) => *offset,
+        Value::Ulong(offset) => i64::try_from(*offset).ok()?,
+        _ => return None,
+    };
+    let id = message.properties.message_id.to_bytes();
+    let payload = message
+        .body
+        .first()
+        .map_or(&[][..], |section| section.bytes());
+    Some(StreamMessage::new(offset, &id, payload))
 }
 
 /// Returns the routing key of a message that RabbitMQ received from a 0-9-1 publisher.

@@ -133,12 +133,12 @@ fn section_has_at_most_256_entries() {
 }
 
 #[test]
-fn section_is_limited_to_64_kib() {
+fn section_is_limited_to_256_kib() {
     let decode = |bytes: u32| {
         let binary = [&[0xb0][..], &bytes.to_be_bytes(), &vec![0; bytes as usize]];
         Message::decode(&message_with_properties(&binary.concat()))
     };
-    assert!(decode(63 << 10).is_ok() && decode(64 << 10).is_err());
+    assert!(decode(255 << 10).is_ok() && decode(256 << 10).is_err());
 }
 
 /// A map key without a value, invalid text, and unknown types.

@@ -16,7 +16,7 @@ fn decode(body: &[u8], text_body: bool) -> Option<(Vec<u8>, bool)> {
     }
     decoder
         .is_complete()
-        .then(|| (payload.to_vec(), decoder.is_encoded()))
+        .then(|| (payload.to_vec(), decoder.kind().is_encoded()))
 }
 
 #[test]

@@ -94,6 +94,11 @@ fn values_interoperate() {
         Value::Symbol("amqp:accepted:list".into()),
         Value::Map(vec![(Value::Symbol("k".into()), Value::Ubyte(1))]),
         Value::List(vec![Value::String("a".into()), Value::Null]),
+        Value::Array(vec![Value::Uint(0), Value::Uint(300)]),
+        Value::Array(vec![
+            Value::String("a".into()),
+            Value::String("b".repeat(300).into()),
+        ]),
     ] {
         let theirs: serde_amqp::Value = serde_amqp::from_slice(&value.to_bytes()).unwrap();
         let written = serde_amqp::to_vec(&theirs).unwrap();

@@ -274,6 +274,7 @@ pub(crate) fn any_message() -> impl Strategy<Value = Message> {
             content_encoding,
             absolute_expiry_time: numbers.0,
             creation_time: numbers.1,
+            reply_to_group_id: group_id.clone(),
             group_id,
             group_sequence: numbers.2,
         }

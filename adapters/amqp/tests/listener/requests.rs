@@ -96,7 +96,10 @@ async fn client_replies_to_a_request_from_a_route() {
         let Outcome::Reply(reply) = timeout(TIMEOUT, pending).await.unwrap() else {
             panic!("expected a reply");
         };
-        assert_eq!((&*reply.payload, reply.headers.len()), (&b"4.2"[..], 0));
+        assert_eq!(
+            (&*reply.payload, reply.headers.get("amqp.to")),
+            (&b"4.2"[..], None)
+        );
     }
     assert_eq!(
         harness.metrics.reply_orphan.get(),

@@ -90,7 +90,7 @@ async fn via_header_of_a_client_is_removed() {
     sent.application_properties = Value::Map(vec![(text("x-weida-via"), text("0123456789abcdef"))]);
     client.send(0, &sent).await;
     let arrived = timeout(TIMEOUT, probe.next()).await.unwrap();
-    assert!(arrived.via.is_empty() && arrived.headers.is_empty());
+    assert!(arrived.via.is_empty() && arrived.headers.get("x-weida-via").is_none());
     harness.stop().await;
 }
 

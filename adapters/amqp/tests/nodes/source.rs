@@ -145,7 +145,11 @@ async fn long_subject_many_headers_and_via_are_forwarded() {
     peer.send(link, &sent).await;
     let arrived = timeout(TIMEOUT, probe.next()).await.unwrap();
     assert_eq!(arrived.topic.as_str(), subject);
-    assert_eq!((arrived.headers.len(), arrived.via.len()), (300, 1));
+    let headers = arrived
+        .headers
+        .iter()
+        .filter(|(name, _)| *name != "amqp.durable");
+    assert_eq!((headers.count(), arrived.via.len()), (300, 1));
     drop(peer);
     harness.stop().await;
 }

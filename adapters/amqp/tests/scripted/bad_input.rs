@@ -46,9 +46,9 @@ async fn unusual_header_tables_are_forwarded() {
 async fn deeply_nested_tables_are_forwarded_as_bytes() {
     let (mut harness, probe) = Harness::consuming(|_| {}).await;
     let mut peer = harness.next_peer().await;
-    for (tag, (depth, is_bytes)) in (1..).zip([(8, false), (9, true), (300, true)]) {
+    for (tag, (depth, is_bytes)) in (1..).zip([(32, false), (33, true), (300, true)]) {
         let mut as_bytes = nested(depth);
-        as_bytes[(depth - 1).min(8) * 7 + 2] = b'x';
+        as_bytes[(depth - 1).min(32) * 7 + 2] = b'x';
         for (tag, headers) in [(2 * tag - 1, nested(depth)), (2 * tag, as_bytes)] {
             peer.deliver(tag, &headers).await;
             assert_eq!(

@@ -50,6 +50,12 @@ pub enum Exchange {
     Request,
     /// Either pattern. The other end of the route decides.
     Either,
+    /// One-way messages over a socket that both sends and receives. A route between two such ends
+    /// gets a second route for the opposite direction.
+    Duplex {
+        /// Whether the end uses requests instead, if the other end supports them.
+        requests: bool,
+    },
 }
 
 /// A broker or endpoint in the graph that loop detection builds from all routes.
@@ -385,4 +391,6 @@ pub struct InstanceCaps {
     pub principals: Vec<PrincipalKind>,
     /// The default of `max_sessions`. `None` if the listener has no such limit.
     pub default_max_sessions: Option<usize>,
+    /// The default of a listener's `max_message_bytes` unless the file sets one in `[limits]`.
+    pub default_max_message_bytes: Option<usize>,
 }

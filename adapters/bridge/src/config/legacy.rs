@@ -28,6 +28,7 @@ const ROWS: &[Row] = &[
     // Top-level tables
     row("", "listen", Renamed("listener")),
     row("", "grant", Renamed("acl")),
+    row("", "store.engine", Change::Value("redb", "log")),
     row("acl", "who", Renamed("principals")),
     row("acl", "listen", Renamed("listener")),
     row("acl", "rate.hard", Renamed("rate.on_exceed")),

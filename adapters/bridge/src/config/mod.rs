@@ -63,7 +63,9 @@ pub use tables::*;
 pub use units::{
     DAY, GIB, HOUR, KIB, MIB, MINUTE, SECOND, UnitError, YEAR, format_size, parse_size,
 };
-pub use values::{Count, Empty, FilePath, OneOrMany, Parsed, Ratio, Secret, Size, Time, list_help};
+pub use values::{
+    Alpn, Count, Empty, FilePath, OneOrMany, Parsed, Ratio, Secret, Size, Time, list_help,
+};
 
 /// A configuration table. A reload compares the old and the new value to find what changed.
 pub trait Config:

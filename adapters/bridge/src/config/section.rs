@@ -221,6 +221,18 @@ impl Section {
         section
     }
 
+    /// Returns a copy in which `suffix` is appended to the text at `path`, if there is one.
+    #[must_use]
+    pub fn with_suffix(&self, path: &str, suffix: &str) -> Self {
+        let mut section = self.clone();
+        if let Some(entry) = Arc::make_mut(&mut section.table).find_mut(path)
+            && let Value::Text(text) = &mut entry.node.value
+        {
+            text.push_str(suffix);
+        }
+        section
+    }
+
     /// Reports error E045 for each of these keys that is set, because it has no effect on
     /// `subject`, such as "a source without acknowledgements".
     pub fn reject(&self, paths: &[&str], subject: &str, out: &mut Diagnostics) {

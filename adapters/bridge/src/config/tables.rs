@@ -11,7 +11,8 @@ use smart_default::SmartDefault;
 use weida_core::Fingerprint;
 
 use super::{
-    Count, DAY, Diagnostics, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, Secret, Section, Size, Time,
+    Alpn, Count, DAY, Diagnostics, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, Secret, Section, Size,
+    Time,
 };
 use crate::{Reconnect, report};
 
@@ -40,16 +41,22 @@ pub struct BrokerConfig {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ClientTlsConfig {
-    /// A PEM file with the authorities to trust. The default is the system's.
+    /// A PEM file with the authorities to trust, or with the broker's own self-signed certificate.
+    /// The default is the system's authorities.
     pub ca_file: Option<FilePath>,
+    /// The SHA-256 of the broker's public key or certificate, as `"sha256//BASE64"` or in
+    /// hexadecimal, or a list of them. Only a broker that matches is trusted, whatever the issuer,
+    /// names and dates of its certificate.
+    pub pin: OneOrMany<String>,
     /// A PEM file with the client certificate and its chain.
     pub cert_file: Option<FilePath>,
     /// A PEM file with the key of the client certificate.
     pub key_file: Option<FilePath>,
     /// The name that the broker's certificate must have. The default is the host of `url`.
     pub server_name: Option<String>,
-    /// Offers the protocol's ALPN name, which some cloud brokers require on port 443. MQTT only.
-    pub alpn: bool,
+    /// The ALPN name to offer, such as `"x-amzn-mqtt-ca"`, or `true` for the protocol's own name.
+    /// Some cloud brokers require one on port 443.
+    pub alpn: Alpn,
 }
 
 /// The delays between attempts to connect. They double, with random jitter.
@@ -90,7 +97,7 @@ pub struct ListenerConfig {
     /// The most sessions. The default depends on the protocol, the memory and the open-file limit.
     pub max_sessions: Option<Count<1, 1_000_000>>,
     /// The largest payload. The default is the largest of `limits.max_message_bytes` and the limits
-    /// of the listener's routes.
+    /// of the listener's routes. For MQTT it is at least 16 MiB unless `[limits]` sets the key.
     pub max_message_bytes: Option<Size<KIB, GIB>>,
     /// How long a client may take to log in, including TLS. The default depends on the protocol.
     pub handshake_timeout: Option<Time<100, HOUR>>,
@@ -171,13 +178,13 @@ pub struct Limits {
     #[default(Count::new(1000))]
     pub new_connections_per_second: Count<1, 1_000_000>,
     /// The most subscriptions of one session.
-    #[default(Count::new(128))]
+    #[default(Count::new(10_000))]
     pub max_filters_per_session: Count<1, 100_000>,
     /// The most subscriptions of all sessions.
     #[default(Count::new(100_000))]
     pub max_filters_total: Count<1, 10_000_000>,
     /// MQTT: the most topics with a retained message.
-    #[default(Count::new(10_000))]
+    #[default(Count::new(100_000))]
     pub max_retained: Count<0, 100_000_000>,
     /// MQTT: the total size of retained messages.
     #[default(Size::new(64 * MIB))]
@@ -192,7 +199,7 @@ pub struct Limits {
     #[default(Count::new(256))]
     pub max_topic_bytes: Count<1, 256>,
     /// MQTT: the most connections accepted per second from one address, except loopback.
-    #[default(Count::new(20))]
+    #[default(Count::new(200))]
     pub new_connections_per_second_per_ip: Count<1, 1_000_000>,
     /// MQTT: the most connections of one listener that have not logged in yet.
     #[default(Count::new(1024))]
@@ -201,7 +208,7 @@ pub struct Limits {
     #[default(Count::new(1000))]
     pub max_sessions_per_principal: Count<1, 1_000_000>,
     /// MQTT: the most filters in one SUBSCRIBE.
-    #[default(Count::new(64))]
+    #[default(Count::new(10_000))]
     pub max_filters_per_packet: Count<1, 100_000>,
     /// MQTT: failed logins per minute after which an address is banned.
     #[default(Count::new(10))]
@@ -214,7 +221,7 @@ pub struct Limits {
     pub login_ban: Time<1000, DAY>,
     /// MQTT: takeovers of one client ID per minute after which the newest address is banned from
     /// it.
-    #[default(Count::new(5))]
+    #[default(Count::new(60))]
     pub takeovers_per_minute: Count<1, 1_000_000>,
     /// MQTT: how long that ban lasts.
     #[default(Time::new(30_000))]

@@ -421,6 +421,61 @@ impl<T: fmt::Display> Serialize for Parsed<T> {
 
 schema!([T] Parsed<T>, |_| { "type": "string" });
 
+/// The ALPN name that a TLS client offers (RFC 7301).
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Alpn {
+    /// No name, written `false`.
+    #[default]
+    Off,
+    /// The protocol's own name, written `true`.
+    Protocol,
+    /// This name, of 1 to 255 bytes.
+    Name(String),
+}
+
+impl<'de> Deserialize<'de> for Alpn {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct FlagOrName;
+
+        impl Visitor<'_> for FlagOrName {
+            type Value = Alpn;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a name, `true` or `false`")
+            }
+
+            fn visit_bool<E: de::Error>(self, flag: bool) -> Result<Alpn, E> {
+                Ok(if flag { Alpn::Protocol } else { Alpn::Off })
+            }
+
+            fn visit_str<E: de::Error>(self, name: &str) -> Result<Alpn, E> {
+                match name.len() {
+                    1..=255 => Ok(Alpn::Name(name.to_owned())),
+                    _ => Err(invalid(
+                        "E007",
+                        "`$KEY` must have 1 to 255 bytes",
+                        "write the name that the broker expects, or remove `$KEY`",
+                    )),
+                }
+            }
+        }
+
+        deserializer.deserialize_any(FlagOrName)
+    }
+}
+
+impl Serialize for Alpn {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Off => serializer.serialize_bool(false),
+            Self::Protocol => serializer.serialize_bool(true),
+            Self::Name(name) => serializer.serialize_str(name),
+        }
+    }
+}
+
+schema!([] Alpn, |_| { "type": ["string", "boolean"] });
+
 /// A table without keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Empty {}

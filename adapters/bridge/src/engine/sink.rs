@@ -169,6 +169,20 @@ impl Completer {
         self.ends.set_state(End::Sink, state);
     }
 
+    /// Asks the source to send its state again, because the destination may have lost it. See
+    /// [`resync`](crate::resync).
+    pub fn request_resync(&self) {
+        self.ends.engine().0.resync.request();
+    }
+
+    /// Waits until the route has a source that holds state.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn stateful_source(&self) {
+        self.ends.engine().0.resync.stateful_source().await;
+    }
+
     /// Ends the backoff of all waiting messages, because a subscriber has appeared or capacity is
     /// free.
     pub fn retry_now(&self) {

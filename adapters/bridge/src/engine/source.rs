@@ -15,6 +15,7 @@ use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
 use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter};
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome, Reason};
+use crate::resync::ResyncRequests;
 
 /// The suffix of the dead-letter reason for a message that a broker had queued for a route that was
 /// since removed. Replaying such a dead letter sends it through every route whose source matches
@@ -225,6 +226,13 @@ impl SourceHandle {
                 shared.core.set_source_options(active.id, self.options, now);
             });
         }
+    }
+
+    /// Declares that the source holds state, and returns the requests to send it again. See
+    /// [`resync`](crate::resync).
+    #[must_use]
+    pub fn resync_requests(&self) -> ResyncRequests {
+        self.ends.engine().0.resync.subscribe()
     }
 
     /// Reports the state of the connection to the source.

@@ -11,6 +11,7 @@ pub struct Batch {
     writes: Vec<Write>,
     bytes: usize,
     may_use_reserve: bool,
+    defers_sync: bool,
 }
 
 /// One write of a batch.
@@ -30,6 +31,7 @@ impl Batch {
             writes: Vec::new(),
             bytes: 0,
             may_use_reserve: false,
+            defers_sync: false,
         }
     }
 
@@ -45,6 +47,20 @@ impl Batch {
     #[must_use]
     pub const fn may_use_reserve(&self) -> bool {
         self.may_use_reserve
+    }
+
+    /// Lets the batch's commit token resolve before the batch is synced. A power failure within a
+    /// second may then undo it. This is for removals whose loss only causes a duplicate.
+    #[must_use]
+    pub const fn with_deferred_sync(mut self) -> Self {
+        self.defers_sync = true;
+        self
+    }
+
+    /// Returns whether the batch's commit token may resolve before the batch is synced.
+    #[must_use]
+    pub const fn defers_sync(&self) -> bool {
+        self.defers_sync
     }
 
     /// Returns the size limit that applies to this batch in a store of `max_bytes`.

@@ -24,8 +24,7 @@ pub struct StoreClock {
     start: Instant,
     /// The timestamp of `start`.
     millis: u64,
-    /// The uptime at `start`.
-    uptime: Option<Uptime>,
+    boot_id: Option<u32>,
 }
 
 /// The values of all clocks at one moment.
@@ -49,13 +48,18 @@ pub struct Uptime {
 }
 
 impl Uptime {
-    /// Reads the uptime on Linux. Returns `None` elsewhere.
-    fn read() -> Option<Self> {
-        let boot_id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
+    /// Returns a hash of the current boot's ID on Linux, and `None` elsewhere.
+    fn boot_id() -> Option<u32> {
+        let id = std::fs::read("/proc/sys/kernel/random/boot_id").ok()?;
+        Some(crc32c::crc32c(&id))
+    }
+
+    /// Reads the uptime. Unlike the monotonic clock, it includes the time spent in suspend.
+    fn read(boot_id: u32) -> Option<Self> {
         let uptime = std::fs::read_to_string("/proc/uptime").ok()?;
         let seconds = uptime.split(' ').next()?.parse().ok()?;
         Some(Self {
-            boot_id: crc32c::crc32c(&boot_id),
+            boot_id,
             millis: to_millis(Duration::try_from_secs_f64(seconds).ok()?),
         })
     }
@@ -90,7 +94,11 @@ impl StoreClock {
     /// at the system time.
     #[must_use]
     pub fn start(last: Option<ClockReading>) -> Self {
-        Self::new(wall_millis(), Uptime::read(), last)
+        Self::new(
+            wall_millis(),
+            Uptime::boot_id().and_then(Uptime::read),
+            last,
+        )
     }
 
     fn new(wall: u64, uptime: Option<Uptime>, last: Option<ClockReading>) -> Self {
@@ -98,21 +106,17 @@ impl StoreClock {
         Self {
             start: Instant::now(),
             millis: last.map_or(wall, resume),
-            uptime,
+            boot_id: uptime.map(|uptime| uptime.boot_id),
         }
     }
 
     /// Reads all clocks.
     #[must_use]
     pub fn read(&self) -> ClockReading {
-        let elapsed = to_millis(self.start.elapsed());
         ClockReading {
-            at: self.millis.saturating_add(elapsed),
+            at: self.millis(Instant::now()),
             wall: wall_millis(),
-            uptime: self.uptime.map(|uptime| Uptime {
-                millis: uptime.millis.saturating_add(elapsed),
-                ..uptime
-            }),
+            uptime: self.boot_id.and_then(Uptime::read),
         }
     }
 

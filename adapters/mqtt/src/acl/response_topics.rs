@@ -6,7 +6,7 @@ use weida_bridge::SessionKey;
 
 use crate::codec::{TopicFilter, TopicName};
 
-const ROOT: &str = "$reply/";
+pub(super) const ROOT: &str = "$reply/";
 /// Length of the base32 hash in a prefix: 130 bits at five bits per character.
 const HASH_CHARS: usize = 26;
 const ALPHABET: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";

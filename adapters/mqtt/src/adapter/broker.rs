@@ -6,11 +6,11 @@ use tracing::error;
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
-    GraphNode, Instance, InstanceCaps, PreparedReload, ProbeResult, Reload, ReloadPlan, SinkCaps,
-    SourceCaps, Support, Task,
+    GraphNode, Instance, InstanceCaps, PreparedReload, ProbeResult, Reload, ReloadPlan, RouteSpec,
+    SinkCaps, SourceCaps, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
-use weida_bridge::{Adapter, Component, ComponentContext, report};
+use weida_bridge::{Adapter, Captures, Component, ComponentContext, Route, TopicMapping, report};
 use weida_net::{BrokerUrl, check};
 
 use crate::acl::intersects;
@@ -27,7 +27,7 @@ pub struct MqttBroker;
 impl Adapter for MqttBroker {
     const PROTOCOL: &'static str = "mqtt";
     const TITLE: &'static str = "MQTT";
-    const SCHEMES: &'static [&'static str] = &[URLS.plain_scheme, URLS.tls_scheme];
+    const SCHEMES: &'static [&'static str] = &[URLS.plain_scheme, URLS.tls_scheme, "ws", "wss"];
     const SETUP: Option<&'static BrokerSetup> = Some(&crate::setup::SETUP);
 
     type Role = BrokerConfig;
@@ -56,14 +56,27 @@ impl Adapter for MqttBroker {
         {
             reject("mqtt.client_id", "use 1 to 65530 bytes, without NUL");
         }
-        if let Some(Err(_)) = mqtt.availability.as_deref().map(TopicName::parse) {
-            let help = "use a topic without `+` and `#`, such as \"gateway/status\"";
-            reject("mqtt.availability", help);
+        for (key, topic) in [
+            ("mqtt.availability", &mqtt.availability),
+            ("mqtt.notification_topic", &mqtt.notification_topic),
+        ] {
+            if let Some(Err(_)) = topic.as_deref().map(TopicName::parse) {
+                reject(
+                    key,
+                    "use a topic without `+` and `#`, such as \"gateway/status\"",
+                );
+            }
         }
-        let is_v311 = mqtt.version == VersionChoice::V311;
-        let cause = match is_v311 {
-            true => "version = \"3.1.1\"",
-            false => "clean_start = true",
+        let notifies = (mqtt.notifications).unwrap_or_else(|| mqtt.notification_topic.is_some());
+        if notifies && mqtt.availability.is_some() {
+            report!(out, error "E035" at section.key("mqtt.availability"),
+                "`mqtt.availability` and notifications both need the connection's only will";
+                help: "remove `mqtt.availability`, or set `mqtt.notifications = false`");
+        }
+        let is_v311 = mqtt.version.name_before_5().is_some();
+        let cause = match mqtt.version.name_before_5() {
+            Some(version) => format!("version = \"{version}\""),
+            None => "clean_start = true".to_owned(),
         };
         for (key, is_unused) in [
             ("mqtt.session_expiry", is_v311 || mqtt.clean_start),
@@ -210,9 +223,11 @@ impl Component<MqttBroker> for MqttClient {
 /// Rejects a request route at an MQTT 3.1.1 broker, which has no Response Topic.
 fn check_requests(cx: &EndContext<'_, MqttBroker>, out: &mut Diagnostics) {
     let broker = cx.instance();
-    if cx.scope.is_request && broker.options.mqtt.version == VersionChoice::V311 {
+    if cx.scope.is_request
+        && let Some(version) = broker.options.mqtt.version.name_before_5()
+    {
         report!(out, error "E031" at cx.section.key("broker"),
-            "requests need MQTT 5, but broker `{}` uses 3.1.1", broker.name;
+            "requests need MQTT 5, but broker `{}` uses {version}", broker.name;
             help: "set `mqtt.version = \"5\"` for that broker, or use a one-way route");
     }
 }
@@ -265,10 +280,41 @@ fn config(spec: &ComponentSpec<MqttBroker>) -> ClientConfig {
         // default its PUBACK is a delivery.
         needs_subscriber: sink.spec.sets_on_unroutable && !sink.spec.carries_dead_letters,
     });
+    let mut broker = broker(spec.instance());
+    // The bridge bit affects only subscriptions, and withholds the messages of a pipeline.
+    let has_pipeline = spec.sources.iter().any(|reader| {
+        let mut writers = spec.sinks.iter();
+        writers.any(|writer| is_pipeline(&writer.spec, &reader.spec))
+    });
+    let bridge = &mut broker.options.mqtt.bridge;
+    bridge.get_or_insert(!spec.sources.is_empty() && !has_pipeline);
     ClientConfig {
-        broker: broker(spec.instance()),
+        broker,
         sources: sources.collect(),
         sinks: sinks.collect(),
         drain_timeout: spec.settings.drain_timeout,
     }
+}
+
+/// Returns whether `reader` may have to forward what `writer` publishes to the same broker. It does
+/// not if it would only return the messages to where they came from.
+fn is_pipeline(writer: &RouteSpec, reader: &RouteSpec) -> bool {
+    let is_reverse = reader.sink.node.is_same_node(&writer.source.node)
+        && reader.sink.node != reader.source.node
+        && may_read(&writer.route, &reader.route);
+    !is_reverse && may_read(&reader.route, &writer.route)
+}
+
+/// Returns whether the filters of `reader` may match a topic that `writer` publishes to.
+fn may_read(reader: &Route, writer: &Route) -> bool {
+    if writer.filters.is_empty() || writer.topic_mapping != TopicMapping::default() {
+        return true;
+    }
+    writer.filters.iter().any(|filter| {
+        let any_message = Captures::new(writer.source_syntax, filter, filter);
+        let prefix = writer.topic.literal_prefix(&any_message);
+        let mut filters = reader.filters.iter();
+        reader.filters.is_empty()
+            || filters.any(|filter| reader.source_syntax.may_match_prefix(filter, &prefix))
+    })
 }

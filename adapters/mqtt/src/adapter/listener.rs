@@ -14,9 +14,9 @@ use weida_bridge::{Adapter, BoxFuture, Component, ComponentContext, Level};
 
 use super::validate;
 use crate::config::{
-    AclFilter, AuthMethod, Bind, Config, DEFAULT_MAX_SESSIONS, EgressRoute, FixedLimits,
-    IngressRoute, Listener, ListenerOptions, ListenerSourceConfig, ParsedAclRule, SinkConfig,
-    filter,
+    AclFilter, AuthMethod, Bind, Config, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_MAX_SESSIONS,
+    EgressRoute, FixedLimits, IngressRoute, Listener, ListenerOptions, ListenerSourceConfig,
+    ParsedAclRule, SinkConfig, filter,
 };
 use crate::{MqttServer, PreparedConfig, metrics};
 
@@ -83,6 +83,7 @@ impl Adapter for MqttListener {
             addresses: bind.into_iter().collect(),
             principals: kinds.copied().collect(),
             default_max_sessions: Some(DEFAULT_MAX_SESSIONS),
+            default_max_message_bytes: Some(DEFAULT_MAX_MESSAGE_BYTES),
             ..InstanceCaps::default()
         }
     }

@@ -13,7 +13,7 @@ use crate::config::{
     SessionExpiry, SessionRetention, SinkConfig, TopicFilter, TransientDedup, WebSocket, filter,
 };
 
-const DEFAULT_SESSION_EXPIRY: SessionExpiry = SessionExpiry::After(Duration::from_secs(3600));
+const DEFAULT_SESSION_EXPIRY: SessionExpiry = SessionExpiry::After(Duration::from_secs(7 * 86_400));
 
 /// Checks one listener, and derives its session settings.
 pub(super) fn listener(
@@ -85,7 +85,7 @@ fn sessions(
     if options.mqtt.qos2_transient_dedup == TransientDedup::Durable && !settings.store_is_durable {
         report!(out, error "E055" at section.value("mqtt.qos2_transient_dedup"),
             "`qos2_transient_dedup = \"durable\"` needs a store on disk";
-            help: "set `engine = \"redb\"` in `[store]`");
+            help: "set `engine = \"log\"` in `[store]`");
     }
     // Each problem is a reason why sessions cannot outlast their connections, and its help.
     let durability = options.mqtt.durable_sessions;
@@ -93,7 +93,7 @@ fn sessions(
         Some(("`mqtt.sessions` is \"never\"", "remove one of the two keys"))
     } else if durability != DurableSessions::Process && !settings.store_is_durable {
         let help = "add `mqtt.durable_sessions = \"process\"` to this listener, or set \
-                    `engine = \"redb\"` in `[store]`";
+                    `engine = \"log\"` in `[store]`";
         Some(("the store is in memory", help))
     } else if durability == DurableSessions::Store && !settings.store_syncs {
         Some((

@@ -1,4 +1,4 @@
-//! Password files with argon2id hashes, and bounded concurrent verification against them.
+//! Password files, and bounded concurrent verification against them.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 use weida_bridge::auth::scram::sign;
+use weida_bridge::auth::sha512::Sha512Hash;
 use zeroize::Zeroizing;
 
 use super::AuthError;
@@ -32,7 +33,7 @@ pub(crate) enum PasswordFileError {
         /// Permission bits found.
         mode: u32,
     },
-    /// A line that is empty or lacks a user name or hash.
+    /// A line that lacks a user name or hash.
     #[error("line {line} is not in the form NAME:HASH")]
     Malformed {
         /// Line number, starting at 1.
@@ -95,7 +96,10 @@ impl PasswordFile {
     fn parse(text: &str) -> Result<Self, PasswordFileError> {
         let mut users = HashMap::new();
         for (index, content) in text.lines().enumerate() {
-            let line = index + 1;
+            let (line, content) = (index + 1, content.trim_end());
+            if content.is_empty() || content.starts_with('#') {
+                continue;
+            }
             let (name, hash) = content
                 .split_once(':')
                 .ok_or(PasswordFileError::Malformed { line })?;
@@ -126,6 +130,9 @@ impl PasswordFile {
 }
 
 fn check_hash(hash: &str, line: usize) -> Result<(), PasswordFileError> {
+    if Sha512Hash::parse(hash).is_some() {
+        return Ok(());
+    }
     #[cfg(feature = "scram")]
     if Verifier::parse(hash).is_some() {
         return Ok(());
@@ -283,7 +290,10 @@ impl PasswordVerifier {
             if let Some(verifier) = Verifier::parse(&hash) {
                 return verifier.matches(&password);
             }
-            memory_pool.matches(&hash, &password)
+            match Sha512Hash::parse(&hash) {
+                Some(hash) => hash.matches(&password),
+                None => memory_pool.matches(&hash, &password),
+            }
         });
         check.await.map_err(|_| AuthError::Busy)
     }
@@ -449,10 +459,11 @@ mod tests {
     #[test]
     fn invalid_line_rejects_the_whole_file() {
         let good = hash("x");
-        assert!(PasswordFile::parse(&format!("ann:{good}\nbob:{good}\n")).is_ok());
+        let file = PasswordFile::parse(&format!("ann:{good}\n\n#eve:{good}\nbob:{good}\n"));
+        assert_eq!(file.unwrap().users.len(), 2);
         type ErrorCheck = fn(&PasswordFileError) -> bool;
         let bad: [(String, ErrorCheck); 9] = [
-            (format!("ann:{good}\n\n"), |e| {
+            (format!("ann:{good}\nbob\n"), |e| {
                 matches!(e, PasswordFileError::Malformed { line: 2 })
             }),
             ("ann\n".into(), |e| {

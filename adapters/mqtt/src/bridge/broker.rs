@@ -9,7 +9,7 @@ use weida_bridge::{
     AckTag, ComponentContext, ConnectionState, Outcome, Reason, RouteId, RouteTableError,
 };
 
-use super::headers::remove_reserved;
+use super::headers::{is_routed, remove_reserved};
 use super::requests::BrokerRequests;
 use super::route_error;
 use super::sink::{BrokerRouteSink, BrokerSinks, PendingDelivery};
@@ -152,6 +152,10 @@ impl BrokerEndpoints {
     /// Passes a message to its routes, or to the request that it replies to.
     pub(crate) fn dispatch(&mut self, incoming: &IncomingPublish<'_>) -> RoutingResult {
         let publish = incoming.publish;
+        if publish.retain && !self.sinks.is_empty() && self.sources.is_mirrored(&publish.topic) {
+            let is_foreign = incoming.via.is_none() && !is_routed(&publish.properties.message);
+            self.sinks.held.record(publish, is_foreign);
+        }
         if !self.requests.is_reply(&publish.topic) {
             return self
                 .sources

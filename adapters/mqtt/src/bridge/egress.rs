@@ -29,10 +29,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::{
     AckOn, BoxFuture, ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Envelope,
-    Level, MessageId, Outcome, Reason, Reply, SinkHandle, Untrusted,
+    Level, MessageId, Outcome, Reason, Reply, Resent, SinkHandle, Untrusted,
 };
 
 use self::copies::CopySummary;
+use super::headers::is_routed;
 use super::outgoing::{PublishConverter, ReceiverLimits};
 use super::replies::PendingReplies;
 use crate::codec::{MessageProperties, Publish, QoS, TopicName};
@@ -182,6 +183,9 @@ impl Egress {
     /// `drain` for those in flight.
     pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
         self.sink.set_state(ConnectionState::Connected);
+        if self.limits.retain_available && self.outgoing.keeps_retain() {
+            self.sink.request_resync();
+        }
         stop.run_until_cancelled(poll_fn(|cx| self.poll_deliver(cx)))
             .await;
         let drained = poll_fn(|cx| {
@@ -410,11 +414,26 @@ impl Egress {
                 {
                     self.request(&delivery, publish, now);
                 }
+                Ok(publish) if publish.retain && self.is_redundant(&delivery, &publish, now) => {
+                    self.sink.complete([(delivery.id, Outcome::Filtered)]);
+                }
                 Ok(publish) => should_yield |= self.publish(delivery, publish, now, &mut wakes),
             }
         }
         self.batch = batch;
         should_yield
+    }
+
+    /// Returns whether this is a resent value that the listener has, or that would replace what a
+    /// client has published since.
+    fn is_redundant(&self, delivery: &Delivery, publish: &Publish, now: Instant) -> bool {
+        let is_current = |message: &Message| {
+            let held = message.publish();
+            held.payload == publish.payload || !is_routed(&held.properties.message)
+        };
+        let retained = self.shared.router.retained();
+        Resent::of(&delivery.envelope).is_some()
+            && retained.is_up_to_date(&publish.topic, now, is_current)
     }
 
     /// Publishes one message to its subscribers. Returns whether one's queue is filling up.

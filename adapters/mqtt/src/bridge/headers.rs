@@ -7,7 +7,7 @@ use data_encoding::BASE64URL_NOPAD;
 use tokio::time::Instant;
 use tracing::debug;
 use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
-use weida_bridge::{Envelope, Headers, HeadersError, Reply, Trace, Via};
+use weida_bridge::{Envelope, Headers, HeadersError, Reply, RequestFailure, Trace, Via};
 use weida_core::TraceContext;
 use weida_core::trace::fit_tracestate;
 
@@ -18,9 +18,16 @@ use crate::router::seconds_left;
 const PAYLOAD_FORMAT: &str = "mqtt.pfi";
 const CORRELATION: &str = "mqtt.correlation";
 const RESPONSE_TOPIC: &str = "mqtt.response-topic";
+const AMQP_CORRELATION_ID: &str = "amqp.correlation-id";
+const AMQP_REPLY_TO: &str = "amqp.reply-to";
 const CONTENT_TYPE: &str = "mqtt.content-type";
+/// The Message Expiry Interval of a reply, in seconds.
+const REPLY_EXPIRY: &str = "mqtt.reply-expiry";
 const QOS: &str = "mqtt.qos";
 const RETAIN: &str = "mqtt.retain";
+const KV_OPERATION: &str = "nats.kv-op";
+/// Stands for `traceparent` or `tracestate` among the headers, unless they are the last properties.
+const TRACE_POSITION: &str = "mqtt.trace";
 const MAX_CONTENT_TYPE: usize = 256;
 
 /// Removes the properties that only a gateway may set, except `weida-via`, which a configured
@@ -124,15 +131,13 @@ impl MappedProperties<'_> {
         if let Some(topic) = message.response_topic.as_ref().filter(|_| !self.is_request) {
             push(RESPONSE_TOPIC, topic.as_str())?;
         }
-        let mut parent = None;
-        let mut state = None;
-        for (name, value) in message.user_properties.iter() {
+        let trace = TraceProperties::find(&message.user_properties);
+        for (index, (name, value)) in message.user_properties.iter().enumerate() {
             match name {
-                "traceparent" if parent.is_none() && is_traceparent(value) => {
-                    parent = Some(value.to_owned());
-                }
-                "tracestate" if state.is_none() => {
-                    state = fit_tracestate(value).map(str::to_owned);
+                _ if trace.as_ref().is_some_and(|trace| trace.contains(index)) => {
+                    if trace.as_ref().is_some_and(|trace| !trace.is_last) {
+                        headers.push(TRACE_POSITION, name)?;
+                    }
                 }
                 // A malformed value is ignored. The route decides whether the markers indicate a
                 // loop.
@@ -140,7 +145,7 @@ impl MappedProperties<'_> {
                 _ => headers.push(name, value)?,
             }
         }
-        envelope.trace = parent.map(|parent| Box::new(Trace { parent, state }));
+        envelope.trace = trace.map(|trace| Box::new(trace.trace));
         // QoS 0 has no header, so that the fast path allocates none. The header is informational,
         // and is omitted if the publisher's own headers fill the limit.
         let qos = match self.qos {
@@ -153,9 +158,51 @@ impl MappedProperties<'_> {
     }
 }
 
-/// Returns whether the envelope has the `mqtt.retain` header.
+/// Returns whether the envelope is a retained message, or a change to a key-value bucket. A deleted
+/// key has an empty payload, and so deletes the retained message.
 pub(super) fn is_retained(envelope: &Envelope) -> bool {
-    envelope.headers.get(RETAIN) == Some("1")
+    let mut headers = envelope.headers.iter();
+    headers.any(|header| matches!(header, (RETAIN, "1") | (KV_OPERATION, _)))
+}
+
+/// The trace context among the User Properties of a message.
+struct TraceProperties {
+    trace: Trace,
+    parent_index: usize,
+    state_index: Option<usize>,
+    /// Whether they are where [`from_envelope`] puts them by default.
+    is_last: bool,
+}
+
+impl TraceProperties {
+    fn find(properties: &UserProperties) -> Option<Self> {
+        let entries = || properties.iter().enumerate();
+        let (parent_index, (_, parent)) =
+            entries().find(|(_, (name, value))| *name == "traceparent" && is_traceparent(value))?;
+        let states = entries().filter(|(_, (name, _))| *name == "tracestate");
+        let mut states = states.filter_map(|(at, (_, value))| Some((at, fit_tracestate(value)?)));
+        let (state_index, state) = states.next().unzip();
+        let last = state_index.unwrap_or(parent_index);
+        Some(Self {
+            trace: Trace {
+                parent: parent.to_owned(),
+                state: state.map(str::to_owned),
+            },
+            parent_index,
+            state_index,
+            is_last: state_index.is_none_or(|index| index == parent_index + 1)
+                && entries().skip(last + 1).all(|(_, (name, _))| name == VIA),
+        })
+    }
+
+    fn contains(&self, index: usize) -> bool {
+        index == self.parent_index || Some(index) == self.state_index
+    }
+}
+
+/// Returns whether a route published the message, and not a client.
+pub(super) fn is_routed(message: &MessageProperties) -> bool {
+    message.user_properties.iter().any(|(name, _)| name == VIA)
 }
 
 /// MQTT properties converted from an envelope or a reply.
@@ -174,15 +221,14 @@ pub(super) fn from_envelope(envelope: &Envelope, now: Instant) -> ConvertedPrope
     let mut builder = PropertiesBuilder::default();
     builder.properties.message_expiry_secs = envelope
         .expires_at
-        .map(|expires_at| seconds_left(expires_at, now));
+        .map(|expires_at| seconds_left(expires_at, now.max(envelope.received_at)));
     builder.content_type(envelope.content_type.as_deref());
-    builder.restore(&envelope.headers, &envelope.payload);
     if let Some(trace) = &envelope.trace {
-        builder.push("traceparent", &trace.parent);
-        if let Some(state) = &trace.state {
-            builder.push("tracestate", state);
-        }
+        builder.trace = [Some(&trace.parent), trace.state.as_ref()];
     }
+    builder.restore(&envelope.headers, &envelope.payload);
+    builder.push_trace("traceparent");
+    builder.push_trace("tracestate");
     if let Some(peer) = envelope.peer_text() {
         builder.push(PEER, peer);
     }
@@ -202,6 +248,11 @@ pub(super) fn from_reply(reply: &Reply) -> MessageProperties {
     let mut builder = PropertiesBuilder::default();
     builder.content_type(reply.content_type.as_deref());
     builder.restore(&reply.headers, &reply.payload);
+    let expiry = reply.headers.get(REPLY_EXPIRY);
+    builder.properties.message_expiry_secs = expiry.and_then(|seconds| seconds.parse().ok());
+    if let Some(failure) = reply.failure {
+        builder.push(ERROR, failure.as_str());
+    }
     if let Some(peer) = &reply.peer {
         builder.push(PEER, peer.to_string());
     }
@@ -221,20 +272,36 @@ pub(super) fn error(code: &str) -> MessageProperties {
     builder.build().properties
 }
 
-/// Converts the reply of an MQTT responder. Headers beyond the size limit are omitted.
+/// Converts the reply of an MQTT responder. If its headers exceed the size limit, the requester
+/// gets an error instead.
 pub(super) fn to_reply(message: &MessageProperties, payload: Bytes) -> Reply {
     let mut reply = Reply {
         payload,
         ..Reply::default()
     };
-    if let Some(text) = &message.content_type
-        && text.len() <= MAX_CONTENT_TYPE
-    {
-        reply.content_type = Some(text.as_str().into());
-    }
-    for (name, value) in message.user_properties.iter() {
-        if name != VIA && !is_gateway_only(name) && reply.headers.push(name, value).is_err() {
-            break;
+    let mut content_type = message.content_type.as_ref().map(Utf8Bytes::as_str);
+    let short_type = content_type.take_if(|text| text.len() <= MAX_CONTENT_TYPE);
+    reply.content_type = short_type.map(Box::from);
+    // The Response Topic and Correlation Data belong to the hop that the reply arrived on.
+    let properties = [
+        content_type.map(|text| (CONTENT_TYPE, text)),
+        (message.payload_is_utf8 == Some(true)).then_some((PAYLOAD_FORMAT, "1")),
+    ];
+    let expiry = message
+        .message_expiry_secs
+        .map(|seconds| seconds.to_string());
+    let expiry = expiry.as_deref().map(|seconds| (REPLY_EXPIRY, seconds));
+    let user_properties = message.user_properties.iter();
+    let user_properties =
+        user_properties.filter(|(name, _)| *name != VIA && !is_gateway_only(name));
+    let properties = properties.into_iter().flatten().chain(expiry);
+    for (name, value) in properties.chain(user_properties) {
+        if reply.headers.push(name, value).is_err() {
+            let failure = Some(RequestFailure::TooLarge);
+            return Reply {
+                failure,
+                ..Reply::default()
+            };
         }
     }
     reply
@@ -244,6 +311,8 @@ pub(super) fn to_reply(message: &MessageProperties, payload: Bytes) -> Reply {
 struct PropertiesBuilder<'a> {
     properties: MessageProperties,
     user_properties: Vec<(Cow<'a, str>, Cow<'a, str>)>,
+    /// `traceparent` and `tracestate`, until they have been added.
+    trace: [Option<&'a String>; 2],
     omitted: u32,
 }
 
@@ -261,7 +330,7 @@ impl<'a> PropertiesBuilder<'a> {
     /// Maps `mqtt.*` headers back to their properties and plain headers to User Properties.
     /// Reserved headers and those of other protocols are omitted.
     fn restore(&mut self, headers: &'a Headers, payload: &[u8]) {
-        for (name, value) in headers.iter() {
+        for (name, value, value_type) in headers.iter_typed() {
             match name {
                 // A receiver may validate the payload and close the connection if it is not UTF-8.
                 // [MQTT5 3.3.2.3.2]
@@ -269,15 +338,25 @@ impl<'a> PropertiesBuilder<'a> {
                     self.omitted += 1
                 }
                 PAYLOAD_FORMAT => self.properties.payload_is_utf8 = (value == "1").then_some(true),
-                CORRELATION => {
+                // `x` is the type of a binary AMQP value, which is in base64url too.
+                AMQP_CORRELATION_ID if value_type.code() != b'x' => {
+                    let is_short = value.len() <= usize::from(u16::MAX);
+                    let data = is_short.then(|| Bytes::copy_from_slice(value.as_bytes()));
+                    self.properties.correlation_data = data;
+                    self.omitted += u32::from(!is_short);
+                }
+                CORRELATION | AMQP_CORRELATION_ID => {
                     let data = BASE64URL_NOPAD.decode(value.as_bytes()).ok();
+                    let data = data.filter(|data| data.len() <= usize::from(u16::MAX));
+                    self.omitted += u32::from(data.is_none());
                     self.properties.correlation_data = data.map(Bytes::from);
                 }
-                RESPONSE_TOPIC => {
+                RESPONSE_TOPIC | AMQP_REPLY_TO => {
                     self.properties.response_topic = TopicName::parse_strict(value).ok();
                     self.omitted += u32::from(self.properties.response_topic.is_none());
                 }
                 CONTENT_TYPE => self.content_type(Some(value)),
+                TRACE_POSITION => self.push_trace(value),
                 _ if is_reserved(name, HeaderDirection::External) || is_protocol_field(name) => {}
                 _ => self.push(name, value),
             }
@@ -290,6 +369,17 @@ impl<'a> PropertiesBuilder<'a> {
             self.user_properties.push((name, value));
         } else {
             self.omitted += 1;
+        }
+    }
+
+    fn push_trace(&mut self, name: &'a str) {
+        let value = match name {
+            "traceparent" => self.trace[0].take(),
+            "tracestate" => self.trace[1].take(),
+            _ => None,
+        };
+        if let Some(value) = value {
+            self.push(name, value.as_str());
         }
     }
 
@@ -321,6 +411,22 @@ mod tests {
             retained: false,
             client_headers: &[],
         }
+    }
+
+    #[test]
+    fn reply_keeps_its_properties() {
+        let message = MessageProperties {
+            payload_is_utf8: Some(true),
+            message_expiry_secs: Some(30),
+            content_type: Utf8Bytes::parse(&"t".repeat(300)).ok(),
+            user_properties: UserProperties::from_valid([("a", "1"), ("a", "2")]),
+            ..MessageProperties::default()
+        };
+        let mut reply = to_reply(&message, "text".into());
+        assert_eq!(from_reply(&reply), message);
+        reply.failure = Some(RequestFailure::Rejected);
+        let properties = from_reply(&reply).user_properties;
+        assert_eq!(properties.iter().last(), Some((ERROR, "rejected")));
     }
 
     fn map_into(
@@ -462,6 +568,19 @@ mod tests {
         let properties = from_envelope(&mapped, mapped.received_at).properties;
         let remaining: Vec<_> = properties.user_properties.iter().collect();
         assert_eq!(remaining, [("site", "1")]);
+    }
+
+    #[test]
+    fn amqp_correlation_id_and_reply_address_are_mapped() {
+        for (text, code) in [("abc", 0), ("YWJj", b'x')] {
+            let (mut mapped, kind) = (envelope(), weida_bridge::HeaderType::from_code(code));
+            let headers = &mut mapped.headers;
+            headers.push_typed(AMQP_CORRELATION_ID, text, kind).unwrap();
+            headers.push(AMQP_REPLY_TO, "answers").unwrap();
+            let properties = from_envelope(&mapped, mapped.received_at).properties;
+            assert_eq!(properties.correlation_data.unwrap(), "abc");
+            assert_eq!(properties.response_topic.unwrap().as_str(), "answers");
+        }
     }
 
     #[test]

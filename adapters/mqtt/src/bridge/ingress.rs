@@ -74,6 +74,11 @@ impl IngressRoutes {
             qos0_block,
         }
     }
+
+    /// Returns each route, with the router of the listener's group.
+    pub(super) fn sources(&self) -> impl Iterator<Item = (&Arc<RouteSource>, &Arc<Router>)> {
+        self.routes.iter().map(|source| (source, &self.router))
+    }
 }
 
 impl PublishHandlerFactory for IngressRoutes {
@@ -281,6 +286,10 @@ impl PublishHandler for SessionIngress {
                 }
             }
         });
+        if publish.retain && publish.payload.is_empty() && result.accepted > 0 {
+            let retained = self.routes.router.retained();
+            retained.record_forwarded_deletion(&publish.topic);
+        }
         if let (Some(rejection), None) = (result.rejection, serial) {
             let metrics = &self.routes.metrics;
             metrics.refused(Operation::Publish, rejection.cause).add(1);

@@ -8,6 +8,9 @@
 //! | `outgoing` | conversion of routed messages to PUBLISH packets |
 //! | `ingress` | route source for the publishes of a session |
 //! | `egress` | route sink that delivers to sessions |
+//! | `resend` | sends a listener's retained messages through a route again |
+//! | `resync_backoff` | when a broker connection asks for retained messages again |
+//! | `held` | the retained values that a broker is known to have |
 //! | `broker` | the sources and sinks of one broker connection |
 //! | `source`, `sink` | route source and sink at a broker |
 //! | `requests` | request/reply over a broker, in both directions |
@@ -17,20 +20,25 @@
 mod broker;
 mod egress;
 mod headers;
+mod held;
 mod ingress;
 mod names;
 mod outgoing;
 mod replies;
 mod requests;
+mod resend;
+mod resync_backoff;
 mod settle;
 mod sink;
 mod source;
 
 pub(crate) use broker::{BrokerEndpoints, RouteAssignment};
 pub(crate) use egress::{Egress, EgressShared};
+pub(crate) use held::HeldValuesRow;
 pub(crate) use ingress::{IngressRoutes, RouteSource};
 pub use names::{MQTT, RESERVED_TOPICS};
 pub(crate) use replies::PendingReplies;
+pub(crate) use resend::RetainedResenders;
 pub(crate) use sink::{PendingDelivery, outcome_of};
 pub(crate) use source::{IncomingPublish, RoutingResult};
 

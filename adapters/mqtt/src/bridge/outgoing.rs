@@ -49,6 +49,11 @@ impl PublishConverter {
         }
     }
 
+    /// Returns whether the route publishes retained messages as such.
+    pub(super) fn keeps_retain(&self) -> bool {
+        !self.route.is_request && self.route.retain == RetainPolicy::AsPublished
+    }
+
     /// Converts a message, or returns the outcome and reason to fail its delivery with.
     pub(super) fn publish(
         &mut self,

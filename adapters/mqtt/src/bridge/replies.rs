@@ -11,9 +11,8 @@ use tokio::sync::oneshot;
 use weida_bridge::{GatewayId, Outcome, Reply, RequestFailure};
 
 use super::headers::{error, from_reply, to_reply};
-use super::settle::rejected_verdict;
 use crate::codec::{Publish, QoS, ReasonCode, TopicName};
-use crate::io::PublishVerdict;
+use crate::io::{PublishRejection, PublishVerdict};
 use crate::metrics::{Counter, RejectionCause};
 
 /// The pending requests of one listener group. Each route limits the number of its own requests.
@@ -134,7 +133,10 @@ impl PendingReplies {
         number: u64,
         late: &Counter,
     ) -> PublishVerdict {
-        let denied = rejected_verdict(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized);
+        let denied = PublishVerdict::Refused(PublishRejection {
+            keeps_connection: true,
+            ..PublishRejection::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
+        });
         let topic = publish.topic.as_str();
         let Some(token) = topic.strip_prefix(&*self.prefix) else {
             return denied;

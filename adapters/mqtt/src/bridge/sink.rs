@@ -9,11 +9,13 @@ use futures_util::task::AtomicWaker;
 use tokio::time::Instant;
 use weida_bridge::{
     ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Level, MessageId, Outcome,
-    Reason, Refusal, Reply, RouteId, SinkHandle, Via,
+    Reason, Refusal, Reply, Resent, RouteId, SinkHandle, Via,
 };
 
+use super::held::HeldValues;
 use super::outgoing::{PublishConverter, ReceiverLimits};
 use super::requests::{BrokerRequests, NEEDS_MQTT_5, RequestToken};
+use super::resync_backoff::ResyncBackoff;
 use crate::client::BrokerSink;
 use crate::codec::{Publish, QoS, ReasonCode};
 use crate::router::seconds_left;
@@ -28,9 +30,22 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Remembers that a route woke the connection's task, so that idle routes are not polled.
 #[derive(Default)]
-struct RouteWaker {
+pub(super) struct RouteWaker {
     is_idle: AtomicBool,
     task: AtomicWaker,
+}
+
+impl RouteWaker {
+    /// Returns whether to poll, because this is the first call or there was a wakeup since the last
+    /// one. If so, the next wakeup is passed on to `cx`.
+    pub(super) fn take_wakeup(&self, cx: &Context<'_>) -> bool {
+        if self.is_idle.load(Ordering::SeqCst) {
+            return false;
+        }
+        self.task.register(cx.waker());
+        self.is_idle.store(true, Ordering::SeqCst);
+        true
+    }
 }
 
 impl Wake for RouteWaker {
@@ -104,11 +119,9 @@ impl BrokerRouteSink {
     }
 
     fn receive(&mut self, cx: &Context<'_>, batch: &mut Vec<Delivery>, max: usize) {
-        if self.is_closed || self.wakeup.is_idle.load(Ordering::SeqCst) {
+        if self.is_closed || !self.wakeup.take_wakeup(cx) {
             return;
         }
-        self.wakeup.task.register(cx.waker());
-        self.wakeup.is_idle.store(true, Ordering::SeqCst);
         let mut cx = Context::from_waker(&self.waker);
         if let Poll::Ready(count) = self.handle.poll_recv_many(&mut cx, batch, max) {
             self.is_closed = count.is_none();
@@ -126,6 +139,8 @@ pub(crate) struct PendingDelivery {
     request: Option<RequestToken>,
     /// Whether PUBACK with reason 0x10 means that the message was not delivered.
     needs_subscriber: bool,
+    /// The topic's key in [`HeldValues`], if the message is retained.
+    held_key: Option<u64>,
     /// Whether the route is at-least-once.
     pub(crate) is_reliable: bool,
 }
@@ -193,10 +208,14 @@ pub(crate) struct BrokerSinks {
     /// Whether the delivery that was taken last is a suspected poison message.
     is_suspect_pending: bool,
     retain_available: bool,
+    pub(crate) held: HeldValues,
+    pub(crate) resync: ResyncBackoff,
+    /// Whether resent values wait, because the broker is still sending the values that it has.
+    pub(crate) delays_resent: bool,
 }
 
 impl BrokerSinks {
-    pub(super) const fn new(sinks: Vec<BrokerRouteSink>) -> Self {
+    pub(super) fn new(sinks: Vec<BrokerRouteSink>) -> Self {
         Self {
             sinks,
             current: 0,
@@ -205,6 +224,9 @@ impl BrokerSinks {
             pending: 0,
             is_suspect_pending: false,
             retain_available: false,
+            held: HeldValues::default(),
+            resync: ResyncBackoff::default(),
+            delays_resent: false,
         }
     }
 
@@ -224,9 +246,24 @@ impl BrokerSinks {
         self.sinks
             .retain(|sink| !sink.is_closed || (has_requests && sink.config.awaits_replies()));
         self.retain_available = granted.retain;
+        if !granted.session_present {
+            // A broker that has lost the session may have lost its retained messages too.
+            self.held = HeldValues::default();
+        }
         self.pending = 0;
         for sink in &mut self.sinks {
             sink.set_qos(sink.negotiate(granted, may_lower_qos));
+        }
+    }
+
+    /// Asks the routes for their retained messages if that is due on this connection.
+    pub(crate) fn request_resync(&mut self, now: Instant) {
+        if self.resync.take_due(now) && self.retain_available {
+            let mirrors = self
+                .sinks
+                .iter()
+                .filter(|sink| sink.converter.keeps_retain());
+            mirrors.for_each(|sink| sink.handle.request_resync());
         }
     }
 
@@ -285,6 +322,9 @@ impl BrokerSinks {
             if self.pending > 0 && (is_suspect || self.is_suspect_pending) {
                 return None;
             }
+            if self.delays_resent && Resent::of(&self.batch.last()?.envelope).is_some() {
+                return None;
+            }
             let delivery = self.batch.pop()?;
             let Some(qos) = sink.qos else {
                 sink.handle.complete([(delivery.id, Outcome::Unavailable)]);
@@ -303,6 +343,13 @@ impl BrokerSinks {
                     continue;
                 }
             };
+            if publish.retain && Resent::of(&delivery.envelope).is_some() {
+                if self.held.is_up_to_date(&publish) {
+                    sink.handle.complete([(delivery.id, Outcome::Filtered)]);
+                    continue;
+                }
+                self.resync.resent(now);
+            }
             let request = sink.config.awaits_replies().then(|| {
                 let deadline = delivery.deadline.unwrap_or(now + REPLY_TIMEOUT);
                 // A later subscriber could not reply in time.
@@ -312,6 +359,7 @@ impl BrokerSinks {
             });
             let pending = PendingDelivery {
                 sink: self.current,
+                held_key: publish.retain.then(|| self.held.record(&publish, false)),
                 needs_subscriber: request.is_some()
                     || (sink.config.needs_subscriber && !publish.retain),
                 is_reliable: route.delivery == DeliveryClass::AtLeastOnce && !route.is_request,
@@ -355,6 +403,9 @@ impl BrokerSinks {
         requests: &mut BrokerRequests,
     ) {
         self.pending = self.pending.saturating_sub(1);
+        if let Some(key) = pending.held_key.filter(|_| outcome.reached().is_none()) {
+            self.held.forget(key);
+        }
         let sink = &mut self.sinks[pending.sink];
         if sink.config.route.is_request {
             match (outcome.reached(), pending.request) {

@@ -12,6 +12,7 @@
 //! An *orphan* is a message that the broker queued for a subscription that no route has any more.
 
 mod filters;
+mod resync;
 
 use std::sync::Arc;
 use std::task::Context;
@@ -21,15 +22,20 @@ use rustc_hash::FxHashMap;
 use tokio::time::Instant;
 use weida_bridge::{
     Ack, AckAction, AckTag, ConnectionState, DeliveryClass, DropCause, Envelope, Outcome,
-    REMOVED_FILTER, Reason, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted, Via,
+    REMOVED_FILTER, Reason, Resent, RetainPolicy, RouteId, SessionRef, SourceHandle, Untrusted,
+    Via,
 };
 
 use self::filters::SourceFilters;
+use self::resync::{Forwarding, SourceResync};
 use super::headers::{HeaderCache, MappedProperties};
 use super::names::{TopicCache, VIA};
 use super::replies::Requester;
 use super::requests::{BrokerRequests, NEEDS_MQTT_5};
-use crate::client::{Broker, BrokerSource, Disposition, SubscriptionStatus, subscription_id};
+use super::sink::RouteWaker;
+use crate::client::{
+    Broker, BrokerSource, Disposition, Novelty, SubscriptionStatus, subscription_id,
+};
 use crate::codec::{Publish, QoS, SubscriptionId, TopicFilter, TopicName};
 
 /// Maximum size of a route's backlog, in bytes. Further messages are left unacknowledged, so that
@@ -54,8 +60,9 @@ pub(crate) struct IncomingPublish<'a> {
     /// The loop markers to restore, if this is the gateway's own message coming back from an MQTT
     /// 3.1.1 broker, which cannot carry them.
     pub(crate) via: Option<Via>,
-    /// Whether an MQTT 3.1.1 broker sent this retained message only because we subscribed again.
-    pub(crate) is_resent_retained: bool,
+    pub(crate) novelty: Novelty,
+    /// Whether the RETAIN flag proves that the message is not live.
+    pub(crate) is_stored: bool,
     pub(crate) now: Instant,
 }
 
@@ -103,6 +110,7 @@ pub(super) struct BrokerRouteSource {
     /// Whether a message is acknowledged to the broker only after the route has finished with it.
     defers_acks: bool,
     filters: SourceFilters,
+    resync: SourceResync,
     topics: TopicCache,
     headers: HeaderCache,
     flow: Qos0Flow,
@@ -119,6 +127,7 @@ impl BrokerRouteSource {
     pub(super) fn new(config: BrokerSource, handle: SourceHandle, subscribes: bool) -> Self {
         Self {
             filters: SourceFilters::new(&config.filters),
+            resync: SourceResync::new(&config, &handle),
             config,
             handle,
             subscribes,
@@ -158,10 +167,14 @@ impl BrokerRouteSource {
     ) {
         let (publish, route) = (incoming.publish, &self.config.route);
         routed.disposition = routed.disposition.max(Disposition::Accepted);
+        if self.resync.forwarding(incoming) == Forwarding::Skip {
+            return;
+        }
         // In a two-way bridge, the retained message may be a stale copy from the opposite
-        // direction.
+        // direction. Only a destination that stores it can check that.
+        let may_be_stale = incoming.is_stored && incoming.novelty == Novelty::Uncertain;
         if (publish.retain && route.retain == RetainPolicy::NeverForward)
-            || (incoming.is_resent_retained && self.config.is_two_way)
+            || (may_be_stale && self.config.is_two_way && !self.resync.is_mirror())
         {
             return self.discard(publish, &Outcome::Filtered);
         }
@@ -240,6 +253,9 @@ impl BrokerRouteSource {
         envelope.at_most_once = publish.qos == QoS::AtMostOnce || self.config.qos == 0;
         envelope.redeliverable = tag.is_some() && !route.is_request;
         envelope.session = Some(Arc::clone(&shared.session));
+        if self.resync.forwarding(incoming) == Forwarding::Resent {
+            Resent::Value.mark(&mut envelope);
+        }
         if let Some(via) = &incoming.via {
             envelope.via = via.clone();
         }
@@ -316,6 +332,8 @@ pub(crate) struct BrokerSources {
     has_several_subscribers: bool,
     blocked_until: Option<Instant>,
     is_full: bool,
+    resync_wakeup: Arc<RouteWaker>,
+    is_resync_requested: bool,
     acks: Vec<Ack>,
     matches: Vec<usize>,
 }
@@ -369,6 +387,8 @@ impl BrokerSources {
             has_several_subscribers,
             blocked_until: None,
             is_full: false,
+            resync_wakeup: Arc::default(),
+            is_resync_requested: false,
             acks: Vec::new(),
             matches: Vec::new(),
         }
@@ -535,6 +555,9 @@ impl BrokerSources {
         }
         self.shared.unsent_replies = unsent_replies;
         let mut routed = RoutingResult::from(Disposition::Unmatched);
+        if self.matches.is_empty() && incoming.novelty == Novelty::Unchanged {
+            return Disposition::Accepted.into();
+        }
         let is_orphan = self.matches.is_empty() && incoming.tag.is_some();
         if is_orphan && self.is_unused() {
             // No route reads this connection, so unacknowledged messages block nothing. Leave them

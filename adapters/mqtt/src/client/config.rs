@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use weida_bridge::config::BrokerConfig;
 use weida_bridge::{Reconnect, Route};
-use weida_net::{BrokerUrl, UrlSyntax};
+use weida_net::{BrokerUrl, UrlSyntax, WebSocketSyntax};
 
-use crate::codec::{TopicFilter, TopicName};
+use crate::codec::TopicFilter;
 use crate::config::{BrokerMqtt, BrokerOptions, ReplyMode, SinkConfig};
 
 /// The schemes and default ports of MQTT URLs.
@@ -17,6 +17,10 @@ pub const URLS: UrlSyntax = UrlSyntax {
     tls_scheme: "mqtts",
     tls_port: 8883,
     has_path: false,
+    websocket: Some(WebSocketSyntax {
+        subprotocol: Some("mqtt"),
+        default_path: "/mqtt",
+    }),
 };
 
 /// One broker and its routes.
@@ -76,10 +80,6 @@ impl Broker {
     /// Returns the broker's `mqtt` table.
     pub(crate) const fn mqtt(&self) -> &BrokerMqtt {
         &self.options.mqtt
-    }
-
-    pub(super) fn availability(&self) -> Option<TopicName> {
-        TopicName::parse(self.options.mqtt.availability.as_deref()?).ok()
     }
 }
 

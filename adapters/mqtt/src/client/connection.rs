@@ -19,17 +19,15 @@ use weida_net::{
 use super::close_reason::CloseReason;
 use super::config::URLS;
 use super::dial::Dial;
+use super::dialect::{Dialect, Negotiation};
 use super::driver::{AcceptedConnection, BrokerDriver};
-use super::handshake::{connect_packet, handshake, version_name};
+use super::handshake::{connect_packet, handshake};
 use super::reload::Updates;
 use super::session::ClientSession;
-use crate::codec::{ClientId, ReasonCode, Utf8Bytes, Version};
-use crate::config::VersionChoice;
+use crate::codec::{ClientId, ReasonCode, Utf8Bytes};
 use crate::io::close;
 use crate::store::BrokerRows;
 
-/// How long MQTT 3.1.1 is tried first at a broker that does not support MQTT 5.
-const V311_FALLBACK_TTL: Duration = Duration::from_secs(600);
 /// Maximum reconnect delay after a disconnect that a message may have caused. The route needs
 /// several connections to identify a poison message, and its other messages wait meanwhile.
 const MAX_DELAY_AFTER_INTERRUPT: Duration = Duration::from_secs(2);
@@ -66,14 +64,7 @@ pub(super) struct BrokerConnection<D> {
 pub(super) struct ConnectionHistory {
     /// A redirect that the pool has yet to follow, and whether it is permanent.
     redirect: Option<(BrokerUrl, bool)>,
-    /// Whether the next attempt uses MQTT 3.1.1, because MQTT 5 was not understood.
-    try_v311: bool,
-    /// Whether the last connection used MQTT 5.
-    used_v5: bool,
-    /// MQTT 5 attempts that were closed without a CONNACK since the last connection.
-    closes_before_connack: u32,
-    /// Until when MQTT 3.1.1 is tried first.
-    v311_until: Option<Instant>,
+    negotiation: Negotiation,
     /// Whether the broker had our session at the last disconnect.
     has_session: bool,
     takeovers: VecDeque<Instant>,
@@ -100,38 +91,15 @@ impl<D: Dial> BrokerConnection<D> {
         keep_connected(&mut self, &pool, status, &shutdown).await;
         let state = ConnectionState::Reconnecting(Disconnect::SHUTDOWN.reason.into());
         self.session.endpoints.on_disconnected(&state);
+        if let Some(row) = self.session.held_row.take() {
+            let held = std::mem::take(&mut self.session.endpoints.sinks.held);
+            row.save(held).await;
+        }
     }
 
     /// Returns whether the broker should keep the session between connections.
     fn is_persistent(&self) -> bool {
         self.has_persistent_routes && !self.session.broker.mqtt().clean_start
-    }
-
-    fn next_version(&self) -> Version {
-        let is_v311_broker = self
-            .history
-            .v311_until
-            .is_some_and(|until| Instant::now() < until);
-        match self.session.broker.mqtt().version {
-            VersionChoice::V311 => Version::V311,
-            VersionChoice::Auto if self.history.try_v311 || is_v311_broker => Version::V311,
-            VersionChoice::V5 | VersionChoice::Auto => Version::V5,
-        }
-    }
-
-    /// Returns whether a failed handshake suggests that the broker only supports MQTT 3.1.1.
-    fn should_fall_back(&mut self, close_reason: &CloseReason, version: Version) -> bool {
-        let history = &mut self.history;
-        // Some 3.1.1 brokers just close the connection, but so does a proxy during an outage.
-        let is_closed = close_reason.kind == DisconnectKind::Handshake && version == Version::V5;
-        history.closes_before_connack = history
-            .closes_before_connack
-            .saturating_add(is_closed.into());
-        let closes_needed = if history.used_v5 { 16 } else { 2 };
-        let is_unsupported = close_reason.code == Some(ReasonCode::UnsupportedProtocolVersion)
-            || (is_closed && history.closes_before_connack >= closes_needed);
-        let is_auto = self.session.broker.mqtt().version == VersionChoice::Auto;
-        is_unsupported && is_auto && version == Version::V5
     }
 
     /// Describes the end of a connection or handshake, and chooses the delay after it.
@@ -171,15 +139,14 @@ impl<D: Dial> BrokerConnection<D> {
     fn connected(&mut self, accepted: &AcceptedConnection<D::Stream>) {
         let (granted, is_persistent) = (&accepted.granted, self.is_persistent());
         let history = &mut self.history;
-        (history.used_v5, history.closes_before_connack) = (granted.version == Version::V5, 0);
-        if granted.version == Version::V311 {
-            history.v311_until = Some(Instant::now() + V311_FALLBACK_TTL);
-        }
+        history
+            .negotiation
+            .connected(accepted.dialect, Instant::now());
         debug!(
             session_present = granted.session_present,
             "broker accepted the connection"
         );
-        if history.has_session && !granted.session_present {
+        if history.has_session && !granted.session_present && !accepted.dialect.is_legacy() {
             self.session.metrics.session_lost.add(1);
             warn!("broker lost the session, messages may be missing");
         }
@@ -197,14 +164,14 @@ impl<D: Dial> Connector for BrokerConnection<D> {
     type Connection = AcceptedConnection<D::Stream>;
 
     async fn connect(&mut self, url: &BrokerUrl) -> Result<Self::Connection, Disconnect> {
-        let version = self.next_version();
-        self.history.try_v311 = false;
+        let candidates = Dialect::candidates(&self.session.broker);
+        let dialect = self.history.negotiation.next(&candidates, Instant::now());
         let (broker, dial) = (&*self.session.broker, &self.dial);
-        let request = connect_packet(broker, &self.client_id, version, self.is_persistent());
+        let request = connect_packet(broker, &self.client_id, dialect, self.is_persistent());
         let max_message_bytes = self.max_message_bytes;
         let attempt = async move {
             let stream = dial.dial(broker, url).await?;
-            Ok(handshake(stream, broker, request, max_message_bytes).await)
+            Ok(handshake(stream, broker, (request, dialect), max_message_bytes).await)
         };
         let result: Result<_, Disconnect> = tokio::select! {
             biased;
@@ -214,8 +181,8 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             result = attempt => result,
         };
         result?.map_err(|close_reason| {
-            self.history.try_v311 = self.should_fall_back(&close_reason, version);
-            match self.history.try_v311 {
+            let negotiation = &mut self.history.negotiation;
+            match negotiation.failed(&candidates, dialect, &close_reason) {
                 true => Disconnect::new(close_reason.kind, close_reason.description)
                     .with_retry(Retry::Now),
                 false => self.disconnect(&close_reason, url, false),
@@ -230,7 +197,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
     ) -> Disconnect {
         self.connected(&accepted);
         let (updates, drain) = (Arc::clone(&self.updates), self.drain);
-        let mut driver = BrokerDriver::new(&mut self.session, accepted, open);
+        let (dialect, connected_at) = (accepted.dialect, Instant::now());
+        let state = dialect.state_message(self.session.broker.mqtt(), &self.client_id);
+        let mut driver = BrokerDriver::new(&mut self.session, accepted, state, open);
         let drained = async {
             open.shutdown.cancelled().await;
             sleep(drain).await;
@@ -247,6 +216,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
         };
         let made_progress = driver.made_progress();
         let (stream, write) = driver.into_closing_parts(&close_reason);
+        let unproductive_for = (!made_progress).then(|| connected_at.elapsed());
+        let negotiation = &mut self.history.negotiation;
+        negotiation.disconnected(dialect, &close_reason, unproductive_for);
         let is_interrupted =
             self.session.outbox.on_wire() > 0 && close_reason.may_be_caused_by_message();
         let disconnect = self.disconnect(&close_reason, open.url, is_interrupted);
@@ -275,7 +247,7 @@ impl<D: Dial> Connector for BrokerConnection<D> {
     }
 
     fn version(&self, accepted: &Self::Connection) -> Option<String> {
-        Some(version_name(accepted.granted.version).to_owned())
+        Some(accepted.dialect.name().to_owned())
     }
 
     async fn idle(&mut self) {
@@ -288,6 +260,9 @@ impl<D: Dial> Connector for BrokerConnection<D> {
             }
             let (broker, previous) = (update.broker, &self.session.broker);
             self.pool.clear_redirect();
+            if Dialect::candidates(&broker) != Dialect::candidates(previous) {
+                self.history.negotiation.restart();
+            }
             // With the same addresses, the pool stays with the server that works.
             if broker.urls != previous.urls || broker.reconnect != previous.reconnect {
                 self.pool.reconfigure(broker.urls.clone(), broker.reconnect);

@@ -18,7 +18,7 @@ use super::dial::{Dial, Tcp};
 use super::metrics::BrokerMetrics;
 use super::reload::Updates;
 use super::session::ClientSession;
-use crate::bridge::{BrokerEndpoints, RouteAssignment};
+use crate::bridge::{BrokerEndpoints, HeldValuesRow, RouteAssignment};
 use crate::codec::ClientId;
 use crate::error::RunError;
 use crate::store::{BodyRefCounts, StoreLease, StoreWriter, StoredBroker, lease_broker};
@@ -58,7 +58,16 @@ impl MqttClient {
         cx: &ComponentContext,
     ) -> Result<(Self, ClientTask), ComponentError> {
         let (mut stored, lease) = lease_broker(cx, &config.broker.name).await?.unzip();
-        let (client, connections) = Self::with_connections(config, cx, stored.as_mut(), || Tcp)?;
+        let (client, mut connections) =
+            Self::with_connections(config, cx, stored.as_mut(), || Tcp)?;
+        if let Some(store) = &cx.process.store {
+            for connection in &mut connections {
+                let (broker, id) = (&config.broker.name, connection.client_id.as_str());
+                let (row, held) = HeldValuesRow::load(Arc::clone(store), broker, id).await;
+                let session = &mut connection.session;
+                (session.held_row, session.endpoints.sinks.held) = (Some(row), held);
+            }
+        }
         let task = ClientTask {
             connections,
             store: stored.map(|stored| stored.writer).zip(lease),
@@ -92,7 +101,11 @@ impl MqttClient {
             let mut broker = broker.clone();
             // Only the first connection publishes availability, so that the connections do not
             // overwrite each other's value.
-            broker.options.mqtt.availability.take_if(|_| number > 0);
+            let mqtt = &mut broker.options.mqtt;
+            mqtt.availability.take_if(|_| number > 0);
+            if number > 0 && mqtt.notification_topic.is_some() {
+                mqtt.notifications = Some(false);
+            }
             let (endpoints, subscriptions) =
                 BrokerEndpoints::new(cx, &broker, &metrics, number, routes)?;
             connections.push(BrokerConnection {
@@ -219,8 +232,8 @@ pub(super) fn needs_session(sources: &[BrokerSource], sinks: &[BrokerSink]) -> b
     sources.iter().any(is_reliable) || sinks.iter().any(|sink| sink.to.qos.get() > 0)
 }
 
-/// Gives each connection its stored session. The first one also adopts the unsent messages of sessions
-/// whose client IDs are no longer in use.
+/// Gives each connection its stored session. The first one also adopts the unsent messages of
+/// sessions whose client IDs are no longer in use.
 fn restore<D: Dial>(connections: &mut [BrokerConnection<D>], stored: &mut StoredBroker) {
     for connection in connections
         .iter_mut()

@@ -20,7 +20,7 @@ pub(super) trait Dial: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Self::Stream, Disconnect>> + Send;
 }
 
-/// TCP transport, with TLS for `mqtts` URLs.
+/// TCP transport, with the TLS and WebSocket that the URL requires.
 #[derive(Debug)]
 pub(super) struct Tcp;
 
@@ -29,13 +29,7 @@ impl Dial for Tcp {
 
     async fn dial(&self, broker: &Broker, url: &BrokerUrl) -> Result<Self::Stream, Disconnect> {
         let (tls, timeout) = (broker.common.tls.as_ref(), broker.common.connect_timeout);
-        // ALPN is opt-in, because brokers that expect another protocol name would reject `mqtt`.
-        let alpn: &[&[u8]] = if tls.is_some_and(|tls| tls.alpn) {
-            &[b"mqtt"]
-        } else {
-            &[]
-        };
         let timeout = timeout.map_or(CONNECT_TIMEOUT, |time| time.get());
-        weida_net::with_timeout(timeout, weida_net::dial(url, tls, alpn)).await
+        weida_net::with_timeout(timeout, weida_net::dial(url, tls, &[b"mqtt"])).await
     }
 }

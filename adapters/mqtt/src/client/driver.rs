@@ -4,6 +4,7 @@
 
 mod inbound;
 mod outbound;
+mod retained_set;
 mod timers;
 
 use std::collections::VecDeque;
@@ -18,6 +19,7 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 use tracing::{info, warn};
 
 use super::close_reason::CloseReason;
+use super::dialect::{Dialect, StateMessage};
 use super::session::ClientSession;
 use super::subscriptions::{BrokerSubscriber, SubscriberOptions, SubscriptionStatus};
 use crate::codec::{Packet, PacketType, ReasonCode, Suback};
@@ -42,6 +44,7 @@ pub(super) struct AcceptedConnection<S> {
     pub(super) read: ReadBuffer,
     pub(super) connection: ClientConnection,
     pub(super) granted: NegotiatedParams,
+    pub(super) dialect: Dialect,
 }
 
 /// Driver of an established broker connection.
@@ -53,7 +56,11 @@ pub(super) struct BrokerDriver<'a, S> {
     write: WriteBuffer,
     connection: ClientConnection,
     granted: NegotiatedParams,
+    dialect: Dialect,
+    state_message: Option<StateMessage>,
     subscriber: BrokerSubscriber,
+    /// The latest time until which resent values wait for the broker's retained set.
+    delay_limit: Option<Instant>,
     /// Acknowledgements in sending order. The first one is waiting for a store commit.
     deferred_acks: VecDeque<(Packet, JournalToken)>,
     /// Wakes the task when a store commit completes.
@@ -95,6 +102,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     pub(super) fn new(
         session: &'a mut ClientSession,
         accepted: AcceptedConnection<S>,
+        state_message: Option<StateMessage>,
         open: OpenConnection<'a>,
     ) -> Self {
         let AcceptedConnection {
@@ -102,6 +110,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             read,
             connection,
             granted,
+            dialect,
         } = accepted;
         let now = Instant::now();
         let broker = Arc::clone(&session.broker);
@@ -113,15 +122,21 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         };
         let mut subscriber =
             BrokerSubscriber::new(Arc::clone(&session.subscriptions), options, granted);
-        session.connect(&granted, now);
+        session.connect(&granted, dialect, now);
+        session.endpoints.on_connected(&granted);
+        session.endpoints.sinks.resync.connected(now);
+        session.endpoints.sinks.request_resync(now);
+        let sources = &mut session.endpoints.sources;
+        sources.poll_resync(&Context::from_waker(Waker::noop()));
+        subscriber.want_retained(&sources.start_resync(true));
         subscriber.subscribe_all(&session.filters.removed());
         // No Local matters only to a connection that also publishes.
-        let can_replace = granted.shared && granted.subscription_ids;
-        if can_replace && !broker.mqtt().no_local && !session.endpoints.sinks.is_empty() {
-            subscriber.replace(session.filters.replace_no_local());
+        let can_replace = (granted.shared && granted.subscription_ids) || !granted.version.is_v5();
+        let has_no_local = dialect.has_no_local(broker.mqtt());
+        if can_replace && !has_no_local && !session.endpoints.sinks.is_empty() {
+            subscriber.replace(session.filters.replace_no_local(granted.version.is_v5()));
         }
         session.retry_rejected();
-        session.endpoints.on_connected(&granted);
         let waiter = CommitWaiter::new(session.outbox_store.persister().journal());
         let mut driver = Self {
             session,
@@ -132,7 +147,10 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             write: WriteBuffer::default(),
             connection,
             granted,
+            dialect,
+            state_message,
             subscriber,
+            delay_limit: None,
             deferred_acks: VecDeque::new(),
             waiter,
             stop: Box::pin(open.shutdown.clone().cancelled_owned()),
@@ -155,7 +173,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         // Process the messages that were withdrawn from removed routes before the broker redelivers
         // them.
         driver.poll_routes(&mut Context::from_waker(Waker::noop()));
-        driver.publish_availability(true);
+        driver.start_retained_set();
+        driver.publish_state(true);
         driver
     }
 
@@ -183,7 +202,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
         // The last batch that was read may not have reached its routes.
         self.poll_routes(&mut Context::from_waker(Waker::noop()));
         if close_reason.kind == DisconnectKind::Shutdown {
-            self.publish_availability(false);
+            self.publish_state(false);
         }
         let in_flight = self.session.outbox.on_wire().try_into().unwrap_or(i64::MAX);
         self.session.metrics.status.in_flight().dec_by(in_flight);
@@ -212,6 +231,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             // Check timers before writing, because nothing else may wake the task to send their
             // packets.
             self.check_timers()?;
+            self.poll_resync(cx);
             self.subscribe(cx)?;
             self.encode_outgoing(cx)?;
             let written = self.poll_output(cx)?;
@@ -329,7 +349,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
             ServerEvent::Suback(suback) => self.on_suback(&suback),
             ServerEvent::Unsuback(unsuback) => {
                 for filter in self.subscriber.on_unsuback(unsuback.packet_id) {
-                    let no_local = self.session.broker.mqtt().no_local;
+                    let no_local = self.dialect.has_no_local(self.session.broker.mqtt());
                     self.session.filters.unsubscribed(&filter, no_local);
                 }
                 self.requested_at = self.subscriber.is_waiting().then_some(self.now);
@@ -340,11 +360,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
                 if let Some(rtt) = rtt {
                     self.session.metrics.status.set_rtt(rtt);
                 }
-                let subscriber = &self.subscriber;
-                let retained = &mut self.session.retained;
-                let removed_topics =
-                    retained.on_pingresp(|id, topic| subscriber.is_subscribed(id, topic));
-                self.clear_retained(removed_topics);
+                self.on_pingresp();
                 Ok(())
             }
             ServerEvent::Disconnect(disconnect) => Err(CloseReason::from_disconnect(disconnect)),
@@ -355,6 +371,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'a, S> {
     fn on_suback(&mut self, suback: &Suback) -> Result<(), CloseReason> {
         for code in &suback.codes {
             self.session.metrics.suback(*code);
+        }
+        if self.session.retained.is_receiving_set() {
+            self.session.retained.restart_quiet_period(self.now);
         }
         let result = self.subscriber.on_suback(suback, self.now);
         self.requested_at = self.subscriber.is_waiting().then_some(self.now);

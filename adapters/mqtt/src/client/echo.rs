@@ -4,6 +4,9 @@
 //! MQTT 3.1.1 has no properties to carry the markers, so a message is recognized by its topic and
 //! payload. The route that reads it then decides, as with MQTT 5, whether it is an echo or the next
 //! stage of a pipeline.
+//!
+//! A broker that accepts the bridge bit should send nothing back, and an identical message is then
+//! another client's. Some accept the bit and still do, which shows after a few messages.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
@@ -18,6 +21,10 @@ use crate::codec::Publish;
 const MAX_SENT: usize = 65_536;
 /// How long a publish is tracked.
 const WINDOW: Duration = Duration::from_secs(60);
+/// This many publishes must come back within [`PROMPT`] to prove that a broker echoes despite the
+/// bridge bit. They are forwarded, because a duplicate is preferred to a loss.
+const ECHOES_TO_PROVE: u8 = 3;
+const PROMPT: Duration = Duration::from_secs(1);
 
 /// Recent publishes on topics that this connection subscribes to.
 #[derive(Debug, Default)]
@@ -27,12 +34,16 @@ pub(super) struct EchoWindow {
     sent: VecDeque<(u64, u64, Instant)>,
     next_seq: u64,
     keep_until: Option<Instant>,
+    is_bridge: bool,
+    /// Publishes that came back promptly, since the last one that did not come back at all.
+    prompt_echoes: u8,
 }
 
 #[derive(Debug)]
 struct ExpectedEcho {
     copies: usize,
     last_seq: u64,
+    last_sent_at: Instant,
     via: Via,
 }
 
@@ -47,6 +58,7 @@ impl EchoWindow {
         let expected = ExpectedEcho {
             copies,
             last_seq,
+            last_sent_at: now,
             via: via.clone(),
         };
         self.expected.insert(digest, expected);
@@ -61,10 +73,21 @@ impl EchoWindow {
         let digest = self.digest(publish);
         let expected = self.expected.get_mut(&digest)?;
         expected.copies -= 1;
-        match expected.copies {
+        let is_echo = !self.is_bridge || self.prompt_echoes >= ECHOES_TO_PROVE;
+        if !is_echo && now <= expected.last_sent_at + PROMPT {
+            self.prompt_echoes += 1;
+        }
+        let via = match expected.copies {
             0 => self.expected.remove(&digest).map(|expected| expected.via),
             _ => Some(expected.via.clone()),
-        }
+        };
+        via.filter(|_| is_echo)
+    }
+
+    /// Starts a new connection, with or without the bridge bit.
+    pub(super) fn connect(&mut self, is_bridge: bool, now: Instant) {
+        self.is_bridge = is_bridge;
+        self.extend(now);
     }
 
     /// Restarts the window, because echoes may have been waiting at the broker.
@@ -81,6 +104,7 @@ impl EchoWindow {
             let expected = self.expected.get(&digest);
             if expected.is_some_and(|expected| expected.last_seq == seq) {
                 self.expected.remove(&digest);
+                self.prompt_echoes = 0;
             }
         }
     }
@@ -118,6 +142,19 @@ mod tests {
         window.extend(now + WINDOW);
         assert!(window.received(&ours, now + 2 * WINDOW).is_some());
         assert!(window.received(&ours, now + 3 * WINDOW).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bridge_expects_no_echo_until_the_broker_proves_otherwise() {
+        let (mut window, now) = (EchoWindow::default(), Instant::now());
+        window.connect(true, now);
+        let mut comes_back = |delay| {
+            window.sent(&publish("a", "on"), &Via::new(), now);
+            window.received(&publish("a", "on"), now + delay).is_some()
+        };
+        assert_eq!([2 * PROMPT; 5].map(&mut comes_back), [false; 5]);
+        let prompt = [Duration::ZERO; 4].map(&mut comes_back);
+        assert_eq!(prompt, [false, false, false, true]);
     }
 
     #[tokio::test(start_paused = true)]

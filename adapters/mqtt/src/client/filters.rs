@@ -189,8 +189,9 @@ impl SessionFilters {
     }
 
     /// Returns the subscriptions to create again because they may have No Local. Mosquitto 2.0
-    /// keeps that option when a filter is subscribed a second time.
-    pub(super) fn replace_no_local(&mut self) -> Vec<Replacement> {
+    /// keeps that option when a filter is subscribed a second time. `uses_temporary` means that
+    /// the temporary subscriptions will be created.
+    pub(super) fn replace_no_local(&mut self, uses_temporary: bool) -> Vec<Replacement> {
         if std::mem::replace(&mut self.has_replaced_no_local, true) {
             return Vec::new();
         }
@@ -207,7 +208,7 @@ impl SessionFilters {
                 })
             })
             .collect();
-        for replacement in &replacements {
+        for replacement in replacements.iter().filter(|_| uses_temporary) {
             let entry = SessionFilter {
                 removed: true,
                 ..SessionFilter::new(replacement.temporary.clone(), false)

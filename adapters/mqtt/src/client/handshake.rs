@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::close_reason::{CloseReason, describe};
 use super::config::Broker;
+use super::dialect::Dialect;
 use super::driver::AcceptedConnection;
 use crate::codec::{
     ClientId, Connack, Connect, ConnectProperties, Packet, Password, QoS, ReasonCode, UserName,
@@ -37,18 +38,17 @@ fn max_packet(max_message_bytes: usize) -> NonZeroU32 {
     bytes.unwrap_or(NonZeroU32::MAX)
 }
 
-/// Returns the version as the status shows it.
-pub(super) const fn version_name(version: Version) -> &'static str {
-    if version.is_v5() { "5" } else { "3.1.1" }
-}
-
 /// Builds the CONNECT packet.
 pub(super) fn connect_packet(
     broker: &Broker,
     client_id: &ClientId,
-    version: Version,
+    dialect: Dialect,
     persistent: bool,
 ) -> Connect {
+    let (version, state) = (
+        dialect.version(),
+        dialect.state_message(broker.mqtt(), client_id),
+    );
     let secs = |time: Duration| u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
     let (user_name, password) = (
         broker.common.username.as_deref(),
@@ -60,9 +60,11 @@ pub(super) fn connect_packet(
             .unwrap_or(u16::MAX),
         user_name: user_name.and_then(|name| UserName::parse(name).ok()),
         password: password.map(|secret| Password::new(secret.expose().to_owned().into())),
-        will: broker.availability().map(|topic| Will {
-            topic,
-            payload: bytes::Bytes::from_static(b"offline"),
+        bridge: dialect.is_bridge,
+        legacy: dialect.is_legacy(),
+        will: state.map(|state| Will {
+            topic: state.topic,
+            payload: bytes::Bytes::from_static(state.disconnected),
             qos: QoS::AtMostOnce,
             retain: true,
             properties: WillProperties::default(),
@@ -84,7 +86,7 @@ pub(super) fn connect_packet(
 pub(super) async fn handshake<S>(
     mut stream: S,
     broker: &Broker,
-    connect: Connect,
+    (connect, dialect): (Connect, Dialect),
     max_message_bytes: usize,
 ) -> Result<AcceptedConnection<S>, CloseReason>
 where
@@ -130,12 +132,18 @@ where
             DisconnectKind::Handshake,
             "the broker closed the connection before sending CONNACK",
         )),
-        Ok(Some(Ok(ServerEvent::Accepted(granted)))) => Ok(AcceptedConnection {
-            stream,
-            read,
-            connection,
-            granted,
-        }),
+        Ok(Some(Ok(ServerEvent::Accepted(granted)))) => {
+            if let Some(limit) = broker.mqtt().max_packet_bytes {
+                connection.limit_packet_size(u32::try_from(limit.get()).unwrap_or(u32::MAX));
+            }
+            Ok(AcceptedConnection {
+                stream,
+                read,
+                connection,
+                granted,
+                dialect,
+            })
+        }
         Ok(Some(Ok(ServerEvent::Refused(connack)))) => Err(connack_error(*connack)),
         // A 3.1.1 broker rejects a 5.0 client with a 3.1.1 CONNACK, which is malformed in MQTT 5.
         Ok(Some(Err(Violation::AckCode { .. } | Violation::Truncated { .. }))) => {

@@ -6,6 +6,7 @@
 //! | `connector` | builds and runs the connections to one broker |
 //! | `connection` | reconnect loop: protocol version, redirects, backoff |
 //! | `dial`, `handshake` | transport, and the CONNECT/CONNACK exchange |
+//! | `dialect` | choice of the protocol version and of Mosquitto's bridge extensions |
 //! | `driver` | event loop of one connection |
 //! | `close_reason` | reasons for which a connection ends |
 //! | `session`, `record`, `filters` | session state that survives reconnects and restarts |
@@ -22,6 +23,7 @@ mod config;
 mod connection;
 mod connector;
 mod dial;
+mod dialect;
 mod driver;
 mod echo;
 mod filters;
@@ -41,6 +43,7 @@ pub use metrics::BrokerMetrics;
 
 pub(crate) use inbox::Disposition;
 pub(crate) use probe::probe;
+pub(crate) use retained::Novelty;
 pub(crate) use subscriptions::{
     SubscriptionSpec, SubscriptionStatus, Subscriptions, subscription_id,
 };

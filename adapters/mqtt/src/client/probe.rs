@@ -6,9 +6,9 @@ use weida_net::{BrokerUrl, DisconnectKind};
 use super::close_reason::CloseReason;
 use super::config::Broker;
 use super::dial::{Dial, Tcp};
-use super::handshake::{connect_packet, handshake, version_name};
-use crate::codec::{ClientId, Connect, ReasonCode, Version};
-use crate::config::VersionChoice;
+use super::dialect::Dialect;
+use super::handshake::{connect_packet, handshake};
+use crate::codec::{ClientId, Connect, ReasonCode};
 use crate::io::{WriteBuffer, close};
 
 /// Logs in at the first address that accepts, and returns the protocol version.
@@ -16,21 +16,18 @@ use crate::io::{WriteBuffer, close};
 /// The connection has a random client ID, no session and no will, so it cannot disturb a gateway
 /// that is running.
 pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentError> {
-    let versions: &[Version] = match broker.mqtt().version {
-        VersionChoice::Auto => &[Version::V5, Version::V311],
-        VersionChoice::V5 => &[Version::V5],
-        VersionChoice::V311 => &[Version::V311],
-    };
+    let mut dialects = Dialect::candidates(broker);
+    dialects.retain(|dialect| dialect.is_plain());
     let client_id = ClientId::parse(&format!("weida-check-{:08x}", rand::random::<u32>()))?;
     let mut failure = ComponentError::new("the broker has no address");
     for url in &broker.urls {
-        for &version in versions {
+        for &dialect in &dialects {
             let request = Connect {
                 will: None,
-                ..connect_packet(broker, &client_id, version, false)
+                ..connect_packet(broker, &client_id, dialect, false)
             };
-            let Err(close_reason) = Box::pin(log_in(broker, url, request)).await else {
-                return Ok(version_name(version));
+            let Err(close_reason) = Box::pin(log_in(broker, url, (request, dialect))).await else {
+                return Ok(dialect.name());
             };
             failure = ComponentError::new(format!("{} ({url})", close_reason.disconnect()));
             if close_reason.is_login_rejected() {
@@ -47,7 +44,11 @@ pub(crate) async fn probe(broker: &Broker) -> Result<&'static str, ComponentErro
     Err(failure)
 }
 
-async fn log_in(broker: &Broker, url: &BrokerUrl, request: Connect) -> Result<(), CloseReason> {
+async fn log_in(
+    broker: &Broker,
+    url: &BrokerUrl,
+    request: (Connect, Dialect),
+) -> Result<(), CloseReason> {
     let stream = Tcp.dial(broker, url).await.map_err(|error| CloseReason {
         detail: error.detail,
         ..CloseReason::new(error.kind, error.reason)

@@ -6,11 +6,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_bridge::{MessageId, Outcome, Reason, RouteId};
+use weida_bridge::{MessageId, Outcome, Reason, RouteId, Via};
 use weida_net::DisconnectKind;
 
 use super::close_reason::CloseReason;
 use super::config::Broker;
+use super::dialect::Dialect;
 use super::echo::EchoWindow;
 use super::filters::SessionFilters;
 use super::inbox::Inbox;
@@ -18,8 +19,8 @@ use super::metrics::BrokerMetrics;
 use super::record::{OutboxItem, OutboxStore, StoredOutgoing};
 use super::retained::RetainedTracker;
 use super::subscriptions::Subscriptions;
-use crate::bridge::{BrokerEndpoints, PendingDelivery};
-use crate::codec::{Publish, QoS, TopicFilter, TopicName};
+use crate::bridge::{BrokerEndpoints, HeldValuesRow, PendingDelivery};
+use crate::codec::{Publish, QoS, TopicFilter};
 use crate::router::Message;
 use crate::session::BacklogEntry;
 use crate::state::{NegotiatedParams, Outbox, Resend};
@@ -55,8 +56,10 @@ pub(super) struct ClientSession {
     pub(super) release_interrupted_at: Option<Instant>,
     /// Whether the broker has ever left a message unacknowledged while acknowledging a later one.
     pub(super) skips_publishes: bool,
-    /// On MQTT 3.1.1, the filters that the resumed session already had.
-    resubscribed: Vec<TopicFilter>,
+    /// The filters whose retained sets `retained` cannot compare with what the routes have
+    /// forwarded: an earlier process subscribed to them, or our last messages may have been lost.
+    pub(super) uncertain: Vec<TopicFilter>,
+    pub(super) held_row: Option<HeldValuesRow>,
 }
 
 impl ClientSession {
@@ -82,7 +85,8 @@ impl ClientSession {
             interrupted_qos2: HashMap::new(),
             release_interrupted_at: None,
             skips_publishes: false,
-            resubscribed: Vec::new(),
+            uncertain: Vec::new(),
+            held_row: None,
         }
     }
 
@@ -235,12 +239,25 @@ impl ClientSession {
         made_progress: bool,
         is_removed: bool,
     ) {
+        if self.outbox.on_wire() > 0 {
+            self.uncertain = self.filters.current().cloned().collect();
+        }
+        if !matches!(
+            close_reason.kind,
+            DisconnectKind::Shutdown | DisconnectKind::Requested
+        ) {
+            self.endpoints.sinks.held.connection_lost();
+        }
         let mut is_suspect = close_reason.may_be_caused_by_message();
         // A broker that stays overloaded must not make its oldest messages look like poison.
         let counts_as_attempt =
             is_suspect || made_progress || close_reason.kind == DisconnectKind::Shutdown;
         let (endpoints, interrupted_qos2) = (&mut self.endpoints, &mut self.interrupted_qos2);
         endpoints.sinks.flush();
+        endpoints
+            .sinks
+            .resync
+            .disconnected(is_suspect, Instant::now());
         let mut poison = None;
         let removed = self.outbox.interrupt(|message| {
             let is_oldest_suspect = message.is_on_wire && std::mem::take(&mut is_suspect);
@@ -274,23 +291,26 @@ impl ClientSession {
         }
     }
 
-    /// Returns whether a retained message on `topic` is part of the set that an MQTT 3.1.1 broker
-    /// sends again for a subscription that the session already had.
-    pub(super) fn is_resubscription(&self, topic: &TopicName) -> bool {
-        let mut filters = self.resubscribed.iter();
-        self.retained.is_receiving_set() && filters.any(|filter| filter.matches(topic))
+    /// Records a message that is published with MQTT 3.1.1, which cannot carry its loop markers.
+    pub(super) fn record_sent(&mut self, publish: &Publish, via: &Via, now: Instant) {
+        self.echo.sent(publish, via, now);
+        if publish.retain {
+            self.retained.sent(publish, via);
+        }
     }
 
     /// Resumes the unfinished exchanges on a new connection.
-    pub(super) fn connect(&mut self, granted: &NegotiatedParams, now: Instant) {
+    pub(super) fn connect(&mut self, granted: &NegotiatedParams, dialect: Dialect, now: Instant) {
         let session_present = granted.session_present;
         self.inbox.connect(session_present);
-        self.echo.extend(now);
-        self.resubscribed =
-            match session_present && !granted.version.is_v5() && !self.broker.mqtt().retain_sync {
-                true => self.filters.current().cloned().collect(),
-                false => Vec::new(),
-            };
+        self.echo.connect(dialect.is_bridge, now);
+        // The CONNACK of MQTT 3.1 does not tell whether the session was resumed.
+        let may_have_session = session_present || dialect.is_legacy();
+        if !may_have_session {
+            self.uncertain.clear();
+        } else if self.is_inherited.is_none() {
+            self.uncertain = self.filters.current().cloned().collect();
+        }
         if !session_present {
             self.interrupted_qos2.clear();
             // The broker has lost these exchanges, and only their packet identifiers were stored,
@@ -312,15 +332,12 @@ impl ClientSession {
         if !session_present {
             self.is_inherited = Some(false);
         }
-        if !session_present || self.broker.mqtt().retain_sync || !granted.version.is_v5() {
-            self.retained.start_set(now);
-        }
         self.metrics
             .status
             .set_send_window(granted.send_window.into());
         let configured: Vec<_> = self.subscriptions.filters().collect();
-        self.filters
-            .update(&configured, self.broker.mqtt().no_local, session_present);
+        let no_local = dialect.has_no_local(self.broker.mqtt());
+        self.filters.update(&configured, no_local, may_have_session);
         self.update_filter_history();
     }
 

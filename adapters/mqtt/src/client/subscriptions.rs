@@ -20,8 +20,8 @@ use crate::codec::{
 };
 use crate::state::{NegotiatedParams, request_id};
 
-/// Maximum number of filters in one packet.
-const MAX_FILTERS_PER_PACKET: usize = 32;
+/// Maximum number of filters in one packet. AWS IoT Core closes the connection over more.
+const MAX_FILTERS_PER_PACKET: usize = 8;
 /// Maximum number of unacknowledged requests.
 const MAX_PENDING_REQUESTS: usize = 64;
 /// Delay before retrying a filter that the broker rejected.
@@ -120,6 +120,8 @@ pub(super) struct BrokerSubscriber {
     /// unless a wider filter contains it.
     covered_by: Vec<usize>,
     statuses: Vec<SubscriptionStatus>,
+    /// For each entry, whether the broker is asked for its retained set.
+    wants_retained: Vec<bool>,
     backlog: VecDeque<Request>,
     requests: Vec<(PacketId, Request)>,
     request_count: u32,
@@ -167,7 +169,10 @@ impl BrokerSubscriber {
                 false => widest_cover(&subscriptions.entries, index, |_| true),
             })
             .collect();
+        // MQTT 3.1.1 cannot subscribe without getting the retained set.
+        let wants_all = !granted.session_present || options.retain_sync || !granted.version.is_v5();
         Self {
+            wants_retained: vec![wants_all; count],
             subscriptions,
             options,
             granted,
@@ -195,9 +200,55 @@ impl BrokerSubscriber {
         }
         self.queue_subscribe(&to_subscribe);
         // Unsubscribing last leaves no gap for the topics that an edited filter still matches.
-        let stale = stale.chunks(MAX_FILTERS_PER_PACKET);
-        self.backlog
-            .extend(stale.map(|filters| Request::Unsubscribe(filters.to_vec())));
+        self.queue_unsubscribe(stale);
+    }
+
+    /// Makes the next SUBSCRIBE of each of these filters ask for its retained set.
+    pub(super) fn want_retained(&mut self, filters: &[TopicFilter]) {
+        for (entry, cover) in self.subscriptions.entries.iter().zip(&self.covered_by) {
+            self.wants_retained[*cover] |= filters.contains(&entry.spec.filter);
+        }
+    }
+
+    /// Subscribes to these filters again, which makes the broker send their retained sets without
+    /// interrupting their messages. [MQTT-3.8.4-4]
+    pub(super) fn fetch_retained(&mut self, filters: &[TopicFilter]) {
+        self.wants_retained.fill(false);
+        self.want_retained(filters);
+        let entries: Vec<_> = (0..self.statuses.len())
+            .filter(|index| self.wants_retained[*index])
+            .filter(|index| self.statuses[*index] == SubscriptionStatus::Granted)
+            .collect();
+        self.queue_subscribe(&entries);
+    }
+
+    /// Returns whether the broker is asked for any retained set.
+    pub(super) fn wants_any_retained(&self) -> bool {
+        self.wants_retained.contains(&true)
+    }
+
+    /// Returns whether the broker was asked for the retained set of `filter`.
+    pub(super) fn has_fetched(&self, filter: &TopicFilter) -> bool {
+        let mut entries = self.subscriptions.filters().zip(&self.covered_by);
+        entries.any(|(candidate, cover)| candidate == filter && self.wants_retained[*cover])
+    }
+
+    /// Returns the status of a subscription whose retained set may contain `topic`, and which has
+    /// the identifier `id`, if that is given.
+    pub(super) fn status_of_set(
+        &self,
+        id: Option<SubscriptionId>,
+        topic: &TopicName,
+    ) -> Option<SubscriptionStatus> {
+        let mut entries = self.subscriptions.entries.iter().zip(&self.covered_by);
+        let (_, cover) = entries.find(|(entry, cover)| {
+            let filter = &entry.spec.filter;
+            self.wants_retained[**cover]
+                && id.is_none_or(|id| id == entry.id)
+                && !filter.is_shared()
+                && filter.matches(topic)
+        })?;
+        Some(self.statuses[*cover])
     }
 
     /// Replaces subscriptions, after the requests of [`subscribe_all`](Self::subscribe_all).
@@ -205,9 +256,18 @@ impl BrokerSubscriber {
         for Replacement { filter, temporary } in replacements {
             let mut filters = self.subscriptions.filters();
             let index = filters.position(|candidate| *candidate == filter);
-            if let Some(index) = index.filter(|index| self.unsupported_reason(*index).is_none()) {
-                self.backlog
-                    .push_back(Request::SubscribeTemporary(index, temporary));
+            let is_subscribed = |index: &usize| {
+                self.covered_by[*index] == *index && self.unsupported_reason(*index).is_none()
+            };
+            let Some(index) = index.filter(is_subscribed) else {
+                continue;
+            };
+            if self.granted.version.is_v5() {
+                let request = Request::SubscribeTemporary(index, temporary);
+                self.backlog.push_back(request);
+            } else {
+                // MQTT 3.1.1 has no shared subscriptions. The two packets are sent together.
+                self.backlog.push_front(Request::Unsubscribe(vec![filter]));
             }
         }
     }
@@ -245,6 +305,12 @@ impl BrokerSubscriber {
         });
         self.backlog
             .extend(packets.map(|entries| Request::Subscribe(entries.to_vec())));
+    }
+
+    fn queue_unsubscribe(&mut self, filters: &[TopicFilter]) {
+        let packets = filters.chunks(MAX_FILTERS_PER_PACKET);
+        self.backlog
+            .extend(packets.map(|filters| Request::Unsubscribe(filters.to_vec())));
     }
 
     /// Returns the next packet to send, unless too many requests are unacknowledged.
@@ -304,15 +370,14 @@ impl BrokerSubscriber {
 
     fn subscribe_options(&self, index: usize) -> SubscribeOptions {
         let shared = self.subscriptions.entries[index].spec.filter.is_shared();
-        let already_has_retained = self.granted.session_present && !self.options.retain_sync;
         SubscribeOptions {
             max_qos: self.qos(index).min(self.granted.max_qos),
             // No Local on a shared subscription is a protocol error. [MQTT-3.8.3-4]
             no_local: self.options.no_local && !shared,
             retain_as_published: self.options.retain_as_published,
-            retain_handling: match already_has_retained {
-                true => RetainHandling::SendIfNew,
-                false => RetainHandling::Send,
+            retain_handling: match self.wants_retained[index] {
+                true => RetainHandling::Send,
+                false => RetainHandling::SendIfNew,
             },
         }
     }
@@ -356,9 +421,7 @@ impl BrokerSubscriber {
                 self.retry_at.get_or_insert(now + RETRY_DELAY);
             }
         }
-        if !too_low.is_empty() {
-            self.backlog.push_back(Request::Unsubscribe(too_low));
-        }
+        self.queue_unsubscribe(&too_low);
         if !self.granted.subscription_ids {
             self.update_coverage();
         }
@@ -411,9 +474,7 @@ impl BrokerSubscriber {
         }
         to_subscribe.retain(|index| self.unsupported_reason(*index).is_none());
         self.queue_subscribe(&to_subscribe);
-        if !to_unsubscribe.is_empty() {
-            self.backlog.push_back(Request::Unsubscribe(to_unsubscribe));
-        }
+        self.queue_unsubscribe(&to_unsubscribe);
     }
 
     /// Handles an UNSUBACK and returns its filters, regardless of the reason codes.
@@ -448,17 +509,6 @@ impl BrokerSubscriber {
     /// Returns whether a request is unacknowledged.
     pub(super) fn is_waiting(&self) -> bool {
         !self.requests.is_empty()
-    }
-
-    /// Returns whether a granted subscription matches `topic` and, if given, has the identifier
-    /// `id`.
-    pub(super) fn is_subscribed(&self, id: Option<SubscriptionId>, topic: &TopicName) -> bool {
-        let entries = self.subscriptions.entries.iter().zip(&self.covered_by);
-        entries
-            .filter(|(_, cover)| self.statuses[**cover] == SubscriptionStatus::Granted)
-            .any(|(entry, _)| {
-                id.is_none_or(|id| id == entry.id) && entry.spec.filter.matches(topic)
-            })
     }
 
     /// Returns whether all requests have been sent and acknowledged.

@@ -1,6 +1,7 @@
 //! Tests of the client against a scripted broker, with in-memory streams and paused time.
 
 mod delivery;
+mod dialects;
 mod filter_lists;
 mod limits;
 mod loops;
@@ -8,6 +9,7 @@ mod outages;
 mod peer;
 mod reload;
 mod requests;
+mod resync;
 mod routes;
 mod session;
 mod store;

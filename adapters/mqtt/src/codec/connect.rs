@@ -5,6 +5,9 @@
 //! | client id | will properties (5.0)? | will topic? | will payload? | user name? | password? |
 //! flags: user name | password | will retain | will QoS (2) | will | clean start | reserved 0
 //! ```
+//!
+//! MQTT 3.1 has the protocol name "MQIsdp" and level 3. A Mosquitto bridge sets the highest bit of
+//! the level.
 
 use std::num::{NonZeroU16, NonZeroU32};
 
@@ -23,6 +26,11 @@ use super::{
 pub struct Connect {
     /// Version of this and every later packet.
     pub version: Version,
+    /// Whether the client uses MQTT 3.1, whose packets have the format of [`Version::V311`].
+    pub legacy: bool,
+    /// Whether the client is a bridge from another broker. A server that supports this extension
+    /// treats its subscriptions as if they had No Local and Retain As Published.
+    pub bridge: bool,
     /// Clean Start (5.0), Clean Session (3.1.1).
     pub clean_start: bool,
     /// Keep Alive in seconds, 0 for none. [MQTT5 3.1.2.10]
@@ -45,6 +53,8 @@ impl Connect {
     pub fn new(version: Version, client_id: ClientId) -> Self {
         Self {
             version,
+            legacy: false,
+            bridge: false,
             clean_start: true,
             keep_alive_secs: 0,
             client_id,
@@ -55,32 +65,46 @@ impl Connect {
         }
     }
 
-    /// Reads the protocol name and level, which determine how the rest is decoded.
-    pub(super) fn decode_version(reader: &mut Reader) -> Result<Version, Violation> {
+    /// Reads the protocol name and level, which determine how the rest is decoded. Returns a
+    /// minimal CONNECT for [`decode_rest`](Self::decode_rest).
+    pub(super) fn decode_version(reader: &mut Reader) -> Result<Self, Violation> {
         let start = reader.skip_text().map_err(|violation| match violation {
             Violation::Text(_) => Violation::UnknownProtocol,
             other => other,
         })?;
         let name = reader.slice(start, reader.position());
         let level = reader.u8()?;
-        match (&name[..], level) {
-            (b"MQTT", 4) => Ok(Version::V311),
-            (b"MQTT", 5) => Ok(Version::V5),
-            (b"MQTT", level) | (b"MQIsdp", level @ 3) => {
-                Err(Violation::UnsupportedVersion { level })
-            }
-            _ => Err(Violation::UnknownProtocol),
-        }
+        let (version, legacy) = match (&name[..], level & !BRIDGE) {
+            (b"MQIsdp", LEGACY_LEVEL) => (Version::V311, true),
+            (b"MQTT", 4) => (Version::V311, false),
+            (b"MQTT", 5) => (Version::V5, false),
+            (b"MQTT", level) => return Err(Violation::UnsupportedVersion { level }),
+            _ => return Err(Violation::UnknownProtocol),
+        };
+        Ok(Self {
+            legacy,
+            bridge: level & BRIDGE != 0,
+            ..Self::new(version, ClientId::default())
+        })
     }
 
     /// Reads the fields after the protocol level.
-    pub(super) fn decode_rest(mut reader: Reader, version: Version) -> Result<Self, Violation> {
+    pub(super) fn decode_rest(self, mut reader: Reader) -> Result<Self, Violation> {
+        let Self {
+            version,
+            legacy,
+            bridge,
+            ..
+        } = self;
         let context = DecodeContext {
             role: Role::Server,
             version,
         };
         let flags = reader.u8()?;
-        check_flags(flags, version)?;
+        if !legacy {
+            // MQTT 3.1 ignores the flags that do not apply.
+            check_flags(flags, version)?;
+        }
         let keep_alive_secs = reader.u16()?;
         let properties = ConnectProperties::decode(&mut reader, &context)?;
         let client_id = ClientId::from_wire(reader.text()?);
@@ -88,17 +112,22 @@ impl Connect {
             0 => None,
             _ => Some(Will::decode(flags, &mut reader, &context)?),
         };
+        // An MQTT 3.1 packet may end before credentials that its flags announce.
         let user_name = match flags & USER_NAME {
             0 => None,
+            _ if legacy && reader.is_empty() => None,
             _ => Some(UserName::from_wire(reader.text()?)),
         };
         let password = match flags & PASSWORD {
             0 => None,
+            _ if legacy && reader.is_empty() => None,
             _ => Some(Password::new(reader.binary()?)),
         };
         reader.finish()?;
         Ok(Self {
             version,
+            legacy,
+            bridge,
             clean_start: flags & CLEAN_START != 0,
             keep_alive_secs,
             client_id,
@@ -110,6 +139,11 @@ impl Connect {
     }
 
     pub(super) fn check(&self) -> Result<(), EncodeError> {
+        if self.legacy && self.version.is_v5() {
+            return Err(EncodeError::NotInVersion {
+                packet: PacketType::Connect,
+            });
+        }
         if let Some(will) = &self.will {
             check_field("will payload", &will.payload)?;
             if let Some(data) = &will.properties.message.correlation_data {
@@ -118,7 +152,7 @@ impl Connect {
         }
         if let Some(password) = &self.password {
             check_field("password", password.expose())?;
-            if self.version == Version::V311 && self.user_name.is_none() {
+            if self.version == Version::V311 && !self.legacy && self.user_name.is_none() {
                 return Err(EncodeError::NotInVersion {
                     packet: PacketType::Connect,
                 });
@@ -131,8 +165,12 @@ impl Connect {
     }
 
     pub(super) fn write(&self, sink: &mut dyn ByteSink) {
-        sink.text(b"MQTT");
-        sink.u8(self.version.level());
+        let (name, level) = match self.legacy {
+            true => ("MQIsdp", LEGACY_LEVEL),
+            false => ("MQTT", self.version.level()),
+        };
+        sink.text(name.as_bytes());
+        sink.u8(if self.bridge { level | BRIDGE } else { level });
         sink.u8(self.flags());
         sink.u16(self.keep_alive_secs);
         if self.version.is_v5() {
@@ -351,6 +389,11 @@ fn check_flags(flags: u8, version: Version) -> Result<(), Violation> {
     }
     Ok(())
 }
+
+/// The protocol level of MQTT 3.1.
+const LEGACY_LEVEL: u8 = 3;
+/// The bit of the protocol level that marks a bridge.
+const BRIDGE: u8 = 0x80;
 
 const USER_NAME: u8 = 0x80;
 const PASSWORD: u8 = 0x40;

@@ -2,12 +2,16 @@
 
 use bytes::{Buf, BytesMut};
 
-use super::fixed_header::parse_first_byte;
+use super::fixed_header::{legacy_flags, parse_first_byte};
 use super::reader::{DecodeContext, Reader};
 use super::{
     Ack, Auth, Connack, Connect, Disconnect, Limits, Packet, PacketId, PacketType, Publish,
     ReasonCode, Role, Suback, Subscribe, Unsuback, Unsubscribe, Version, Violation, ping, varint,
 };
+
+/// The largest packet other than PUBLISH that a server accepts, whatever its limit for messages.
+/// This bounds the work for one SUBSCRIBE or UNSUBSCRIBE.
+const MAX_CONTROL_PACKET_BYTES: u32 = 1_114_112;
 
 /// The result of [`Decoder::decode`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +55,8 @@ pub struct Decoder {
     phase: Phase,
     /// Version for replies. Set from CONNECT, even if that is rejected.
     reply_version: Option<Version>,
+    /// Whether the client uses MQTT 3.1.
+    legacy: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +76,7 @@ impl Decoder {
             limits,
             phase: Phase::Handshake,
             reply_version: None,
+            legacy: false,
         }
     }
 
@@ -81,6 +88,7 @@ impl Decoder {
             limits,
             phase: Phase::Open(version),
             reply_version: Some(version),
+            legacy: false,
         }
     }
 
@@ -122,7 +130,7 @@ impl Decoder {
     }
 
     /// Returns the version in which to refuse a CONNECT, or `None` to close without a CONNACK.
-    /// Protocol level 3 gets the 3.1.1 format and levels above 5 get the 5.0 format.
+    /// Unknown protocol levels get the 3.1.1 format below 4 and the 5.0 format above 5.
     #[must_use]
     pub const fn reply_version(&self) -> Option<Version> {
         self.reply_version
@@ -139,7 +147,10 @@ impl Decoder {
         };
         let header_bytes = length_bytes.saturating_add(1);
         let max_bytes = match self.phase {
-            Phase::Open(_) => self.limits.max_packet_bytes,
+            Phase::Open(_) if packet == PacketType::Publish || self.role == Role::Client => {
+                self.limits.max_packet_bytes
+            }
+            Phase::Open(_) => self.limits.max_packet_bytes.min(MAX_CONTROL_PACKET_BYTES),
             _ => self
                 .limits
                 .max_connect_bytes
@@ -191,6 +202,9 @@ impl Decoder {
             }
             _ => {}
         }
+        if self.legacy {
+            return Ok((packet, legacy_flags(packet, first)));
+        }
         parse_first_byte(first)
     }
 
@@ -233,7 +247,7 @@ impl Decoder {
     }
 
     fn decode_connect(&mut self, mut reader: Reader) -> Result<Packet, Violation> {
-        let version = Connect::decode_version(&mut reader).inspect_err(|violation| {
+        let connect = Connect::decode_version(&mut reader).inspect_err(|violation| {
             if let Violation::UnsupportedVersion { level } = violation {
                 self.reply_version = Some(if *level <= 4 {
                     Version::V311
@@ -242,9 +256,9 @@ impl Decoder {
                 });
             }
         })?;
-        self.reply_version = Some(version);
-        let connect = Connect::decode_rest(reader, version)?;
-        self.phase = Phase::Open(version);
+        self.reply_version = Some(connect.version);
+        let connect = connect.decode_rest(reader)?;
+        (self.phase, self.legacy) = (Phase::Open(connect.version), connect.legacy);
         Ok(Packet::Connect(Box::new(connect)))
     }
 }

@@ -91,11 +91,18 @@ impl Encoder {
         let property_bytes = publish.property_bytes(self.version);
         let body_bytes = publish.body_bytes_with(self.version, property_bytes);
         let total = self.check_size(body_bytes)?;
-        dst.reserve(total);
+        let omitted = if publish.header_only {
+            publish.payload.len()
+        } else {
+            0
+        };
+        dst.reserve(total.saturating_sub(omitted));
         dst.put_u8(PacketType::Publish.first_byte(publish.flags()));
         ByteSink::varint(dst, body_bytes);
         publish.write_variable_header(self.version, property_bytes, dst);
-        dst.put_slice(publish.payload);
+        if !publish.header_only {
+            dst.put_slice(publish.payload);
+        }
         Ok(total)
     }
 

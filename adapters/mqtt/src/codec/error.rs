@@ -252,12 +252,6 @@ pub enum Violation {
         /// The identifier.
         packet_id: PacketId,
     },
-    /// More unacknowledged QoS 1 and 2 messages than the Receive Maximum.
-    #[error("receive maximum {max} exceeded")]
-    ReceiveMaximumExceeded {
-        /// The advertised Receive Maximum.
-        max: u16,
-    },
     /// Nothing arrived for one and a half times the Keep Alive.
     #[error("keep alive expired")]
     KeepAliveTimeout,
@@ -323,7 +317,6 @@ impl Violation {
             Self::Filter(_) => ReasonCode::TopicFilterInvalid,
             Self::UserPropertyQuota { .. } => ReasonCode::QuotaExceeded,
             Self::PacketIdInUse { .. } => ReasonCode::PacketIdentifierInUse,
-            Self::ReceiveMaximumExceeded { .. } => ReasonCode::ReceiveMaximumExceeded,
             Self::KeepAliveTimeout | Self::ConnectTimeout => ReasonCode::KeepAliveTimeout,
             Self::AuthMethodUnsupported => ReasonCode::BadAuthenticationMethod,
             Self::EmptyClientId => ReasonCode::ClientIdentifierNotValid,
@@ -393,7 +386,6 @@ impl Violation {
             Self::UnexpectedAuth => "unexpected_auth",
             Self::UserPropertyQuota { .. } => "user_property_quota",
             Self::PacketIdInUse { .. } => "packet_id_in_use",
-            Self::ReceiveMaximumExceeded { .. } => "receive_maximum",
             Self::KeepAliveTimeout => "keep_alive",
             Self::ConnectTimeout => "connect_timeout",
             Self::AuthMethodUnsupported => "auth_method",

@@ -143,3 +143,14 @@ pub(super) fn parse_first_byte(byte: u8) -> Result<(PacketType, u8), Violation> 
         Some(_) | None => Ok((packet, flags)),
     }
 }
+
+/// Returns the flags of an MQTT 3.1 packet as 3.1.1 requires them. In 3.1, any packet that is sent
+/// again has the DUP flag, and unused flags are ignored.
+pub(super) const fn legacy_flags(packet: PacketType, byte: u8) -> u8 {
+    match packet.fixed_flags() {
+        Some(fixed) => fixed,
+        // QoS 0, where only RETAIN has a meaning.
+        None if byte & 0b0110 == 0 => byte & 0b0001,
+        None => byte & 0x0f,
+    }
+}

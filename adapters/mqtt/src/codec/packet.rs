@@ -70,7 +70,7 @@ impl Packet {
 /// Protocol version of one connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Version {
-    /// MQTT 3.1.1, protocol level 4.
+    /// MQTT 3.1.1, protocol level 4, and MQTT 3.1 (see [`Connect::legacy`]).
     V311,
     /// MQTT 5.0, protocol level 5.
     V5,

@@ -33,6 +33,8 @@ pub struct PublishRef<'a> {
     pub message: &'a BoxedProperties,
     /// Payload.
     pub payload: &'a Bytes,
+    /// Whether the encoder leaves out the payload, which the caller then sends after the header.
+    pub header_only: bool,
 }
 
 impl<'a> From<&'a Publish> for PublishRef<'a> {
@@ -49,6 +51,7 @@ impl<'a> From<&'a Publish> for PublishRef<'a> {
             message_expiry_secs: properties.message.message_expiry_secs,
             message: &properties.message,
             payload: &publish.payload,
+            header_only: false,
         }
     }
 }

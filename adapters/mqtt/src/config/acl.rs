@@ -86,13 +86,21 @@ impl AclFilter {
     }
 
     /// Returns the filter for one connection, or `None` if a required value is absent or contains
-    /// `/`, `+`, `#` or NUL.
+    /// `/`, `+`, `#` or NUL, or if it would make the filter start with `$`.
     pub(crate) fn expand(&self, values: &PatternVariables<'_>) -> Option<TopicFilter> {
         if self.fixed.is_some() {
             return self.fixed.clone();
         }
         let text = expand(&self.pattern, values, &['/', '+', '#', '\0'])?;
-        TopicFilter::parse(&text).ok()
+        let adds_dollar = text.starts_with('$') && !self.pattern.starts_with('$');
+        TopicFilter::parse(&text).ok().filter(|_| !adds_dollar)
+    }
+
+    /// Like [`expand`](Self::expand), but accepts every value that can be part of a topic, so that
+    /// a client cannot escape a deny filter by its choice of name.
+    pub(crate) fn expand_literally(&self, values: &PatternVariables<'_>) -> Option<TopicFilter> {
+        let expanded = || TopicFilter::parse(&expand(&self.pattern, values, &['+', '#'])?).ok();
+        self.fixed.clone().or_else(expanded)
     }
 }
 
@@ -175,6 +183,13 @@ mod tests {
             assert!(filter.expand(&user(hostile)).is_none(), "{hostile:?}");
         }
         assert!(filter.expand(&PatternVariables::default()).is_none());
+    }
+
+    #[test]
+    fn expansion_cannot_reach_dollar_topics() {
+        let expand = |pattern| AclFilter::parse(pattern).unwrap().expand(&user("$SYS"));
+        assert_eq!(expand("{user}/#"), None);
+        assert_eq!(expand("$aws/{user}").unwrap().as_str(), "$aws/$SYS");
     }
 
     #[test]

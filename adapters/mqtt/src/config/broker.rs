@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, HOUR, SECOND, Time, YEAR};
+use weida_bridge::config::{Count, HOUR, KIB, MIB, SECOND, Size, Time, YEAR};
 
 use super::listener::choice;
 
@@ -43,6 +43,20 @@ pub struct BrokerMqtt {
     pub keep_alive: Time<0, { 65_535 * SECOND }>,
     /// A topic for a retained `online` or `offline` message.
     pub availability: Option<String>,
+    /// Connects as a Mosquitto bridge does with MQTT 3.1.1 and 3.1, so that the broker keeps the
+    /// RETAIN flag of live messages and does not send the gateway's own messages back. A broker
+    /// that rejects this gets an ordinary connection. By default it is on, unless a route may have
+    /// to read what another route publishes at this broker.
+    pub bridge: Option<bool>,
+    /// Publishes a retained `1` on connecting, and leaves `0` as the will, as a Mosquitto bridge
+    /// does. A broker that rejects this gets a connection without it. By default it is on while
+    /// `bridge` is in effect, or if `notification_topic` is set.
+    pub notifications: Option<bool>,
+    /// The topic of `notifications`. The default is `$SYS/broker/connection/CLIENT_ID/state`.
+    pub notification_topic: Option<String>,
+    /// The largest packet that the broker accepts, if it does not announce that itself. A message
+    /// that does not fit is dead-lettered without being sent.
+    pub max_packet_bytes: Option<Size<KIB, { 256 * MIB }>>,
     /// Maximum number of unacknowledged messages from the broker. MQTT 5 only.
     #[default(Count::new(256))]
     pub receive_maximum: Count<1, 65_535>,
@@ -51,7 +65,8 @@ pub struct BrokerMqtt {
     pub connections: Count<1, 64>,
     /// The action for a route whose QoS the broker does not support.
     pub qos_cap: QosCap,
-    /// After an outage, forwards the deletion of retained messages that have disappeared.
+    /// After an outage, forwards the deletion of retained messages that the broker no longer sends.
+    /// Set it only if the broker sends all retained messages of a subscription.
     pub retain_sync: bool,
     /// Asks the broker to keep the RETAIN flag of live messages. MQTT 5 only.
     #[default(true)]
@@ -64,10 +79,21 @@ pub struct BrokerMqtt {
     pub follow_redirect: bool,
 }
 
+impl VersionChoice {
+    /// Returns the version's name if it is older than MQTT 5.
+    pub(crate) const fn name_before_5(self) -> Option<&'static str> {
+        match self {
+            Self::Auto | Self::V5 => None,
+            Self::V311 => Some("3.1.1"),
+            Self::V31 => Some("3.1"),
+        }
+    }
+}
+
 choice! {
     /// The MQTT version of a broker connection.
     VersionChoice {
-        /// MQTT 5, or MQTT 3.1.1 if the broker does not support it.
+        /// The newest version that the broker supports.
         Auto,
         /// MQTT 5 only.
         #[serde(rename = "5")]
@@ -75,6 +101,9 @@ choice! {
         /// MQTT 3.1.1 only.
         #[serde(rename = "3.1.1")]
         V311,
+        /// MQTT 3.1 only.
+        #[serde(rename = "3.1")]
+        V31,
     }
 
     /// The action for a route whose QoS is above the broker's maximum.

@@ -12,8 +12,9 @@ use super::{ProxyProtocol, SessionExpiry};
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
 #[serde(default)]
 pub struct ListenerOptions {
-    /// The longest time that a session lasts without its client, or `"never"`. The default is 1 h,
-    /// or 0 s if the store does not sync or `auth` has `anonymous` without `anonymous_sessions`.
+    /// The longest time that a session lasts without its client, or `"never"`. The default is 7
+    /// days, or 0 s if the store does not sync or `auth` has `anonymous` without
+    /// `anonymous_sessions`.
     pub session_expiry_max: Option<SessionExpiry>,
     /// Lets the sessions of anonymous clients outlast their connections. Any client that uses the
     /// same client ID then gets the session's messages.
@@ -21,11 +22,12 @@ pub struct ListenerOptions {
     /// The maximum keep-alive interval of a client.
     #[default(Time::new(1200 * SECOND))]
     pub keep_alive_max: Time<SECOND, { 65_535 * SECOND }>,
-    /// The IP addresses of load balancers that send a PROXY v2 header.
+    /// The IP addresses of load balancers that send a PROXY header of version 1 or 2.
     pub proxy_protocol: ProxyProtocol,
     /// Whether different principals can use the same client ID.
     pub client_id_scope: ClientIdScope,
     /// The action for a rejected PUBLISH of an MQTT 3.1.1 client, which has no error codes.
+    /// Bridges, and clients that publish to a denied `$` topic, stay connected.
     pub v3_deny_action: V3DenyAction,
     /// Further MQTT settings.
     pub mqtt: ListenerMqtt,
@@ -106,7 +108,7 @@ pub struct ListenerMqtt {
     #[default(Time::new(30 * SECOND))]
     pub write_stall: Time<100, HOUR>,
     /// The total size of the QoS 0 messages that wait for one client. The oldest are dropped first.
-    #[default(Size::new(256 * KIB))]
+    #[default(Size::new(16 * MIB))]
     pub write_buffer: Size<{ 4 * KIB }, GIB>,
     /// How long a QoS 0 message waits for a full route before it is dropped.
     #[default(Time::new(SECOND))]
@@ -130,7 +132,7 @@ pub struct ListenerMqtt {
 #[serde(default)]
 pub struct WebSocket {
     /// The URL paths to serve.
-    #[default(vec!["/mqtt".into()])]
+    #[default(vec!["/mqtt".into(), "/".into()])]
     pub paths: Vec<Box<str>>,
     /// The origins that browsers may connect from, such as `https://ui.example`, or `*` for all.
     /// The listener's own origin needs no entry if it uses HTTPS, an IP address or `localhost`.

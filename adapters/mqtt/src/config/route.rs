@@ -63,7 +63,7 @@ choice! {
 }
 
 /// A route that starts at a listener.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IngressRoute {
     /// The route.
     pub route: Route,

@@ -66,7 +66,7 @@ impl JsonSchema for SessionExpiry {
     }
 }
 
-/// The load balancers whose PROXY v2 header is trusted: a list of IP addresses, or `false`.
+/// The load balancers whose PROXY header is trusted: a list of IP addresses, or `false`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ProxyProtocol(pub Vec<IpAddr>);
 

@@ -25,6 +25,9 @@ pub(crate) struct PublishRejection {
     pub(crate) cause: crate::metrics::RejectionCause,
     /// Reason String for the client. It is a constant and never contains client input.
     pub(crate) reason: Option<&'static str>,
+    /// Whether an MQTT 3.1.1 client stays connected and is acknowledged, whatever `v3_deny_action`
+    /// says.
+    pub(crate) keeps_connection: bool,
 }
 
 impl PublishRejection {
@@ -33,6 +36,7 @@ impl PublishRejection {
             code,
             cause,
             reason: None,
+            keeps_connection: false,
         }
     }
 

@@ -9,7 +9,9 @@
 mod backpressure;
 mod close_reason;
 mod counters;
+mod final_input;
 mod outgoing;
+mod pacing;
 mod paging;
 mod publish;
 mod qos2;
@@ -30,6 +32,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::{debug, info};
 
@@ -43,13 +46,16 @@ use super::write::WriteBuffer;
 use crate::codec::{Packet, PacketId, PacketType, Publish, ReasonCode};
 use crate::metrics::CloseCause;
 use crate::session::{
-    CommitWaiter, ConnectionHandle, JournalToken, ReceiverLimits, Reservation, Session, WakeList,
+    CommitWaiter, ConnectionHandle, DisconnectRequest, JournalToken, ReceiverLimits, Reservation,
+    Session, WakeList,
 };
 use crate::state::{Connection, Event};
 use backpressure::BlockedAck;
 pub(crate) use close_reason::CloseReason;
 use counters::LocalCounters;
+use final_input::FinalInput;
 use outgoing::OutgoingMessages;
+use pacing::Pacing;
 use stall::SubscriberProgress;
 pub(crate) use unacked::UnackedPublishes;
 
@@ -102,6 +108,7 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     /// Wakes the task when a store commit completes.
     waiter: CommitWaiter,
     rate_limiter: RateLimiter,
+    pacing: Pacing,
     counters: LocalCounters,
     /// Subscribers to wake after this pass.
     wakes: WakeList,
@@ -113,6 +120,8 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     has_buffered_input: bool,
     /// Whether a write has failed.
     write_failed: bool,
+    /// Set once the connection only processes what the client has already sent.
+    final_input: Option<Box<FinalInput>>,
     /// Whether the last read found the socket empty, so that no packet from the client is unread.
     is_input_drained: bool,
     /// When an acknowledgement was first withheld on this connection.
@@ -191,6 +200,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             now,
             has_buffered_input,
             write_failed: false,
+            final_input: None,
+            pacing: Pacing::default(),
             is_input_drained: false,
             withheld_since: None,
             stalled_since: None,
@@ -258,7 +269,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             .in_flight
             .store(in_flight, Ordering::Relaxed);
         match polled {
-            Err(close_reason) => Poll::Ready(close_reason),
+            Err(close_reason) => {
+                let ended_itself = close_reason.cause != CloseCause::TakenOver;
+                self.client_handle
+                    .ended_itself
+                    .store(ended_itself, Ordering::Relaxed);
+                Poll::Ready(close_reason)
+            }
             Ok(()) => Poll::Pending,
         }
     }
@@ -268,8 +285,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let journal = Arc::clone(self.session.persister().journal());
         for _ in 0..PASSES_PER_POLL {
             self.now = Instant::now();
-            if let Some(request) = self.client_handle.close_reason() {
-                return Err(request.into());
+            match self.client_handle.close_reason() {
+                None => {}
+                Some(DisconnectRequest::TakenOver) => self.start_final_input(),
+                Some(request) => return Err(request.into()),
             }
             self.apply_reload()?;
             let paused = self.is_paused();
@@ -279,20 +298,21 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             let settle = |serial, verdict| acks.settle(serial, verdict);
             self.handler.poll_settled(cx, self.now, settle);
             self.poll_blocked_acks(cx);
+            self.pacing.poll(cx, self.now);
             if !self.outgoing.finished.is_empty() {
                 self.progress.unacknowledged_since = None;
             }
             self.outgoing.settle();
             self.acknowledge()?;
             self.send_deferred_acks(cx)?;
-            if !self.write_failed {
+            if self.final_input.is_none() {
                 self.encode_outgoing(cx)?;
             }
             drop(transaction);
             self.wakes.wake();
             self.counters.flush(&self.server.metrics);
             self.acks.report();
-            let written = self.poll_output(cx)?;
+            let written = self.poll_output(cx);
             self.charge_budget()?;
             self.check_timers()?;
             if self.should_yield {
@@ -467,6 +487,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             || self.acks.queue.len() >= self.max_unacknowledged()
             || self.deferred_acks.len() >= MAX_DEFERRED_ACKS
             || self.rate_limiter.paused_until().is_some()
+            || self.pacing.is_paused()
     }
 
     /// Charges this connection's buffers to the shared memory budget. Connections with small
@@ -475,8 +496,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// A client in the middle of a large packet cannot free memory by waiting, so it is
     /// disconnected if the budget is exceeded. Memory pressure on the process only pauses it.
     fn charge_budget(&mut self) -> Result<(), CloseReason> {
+        self.read.shrink();
         let buffered = self.read.bytes.len()
-            + self.write.pending_bytes()
+            + self.write.copied_bytes()
             + self.handler.backlog_bytes()
             + self.connection.unacknowledged() * EXCHANGE_BYTES;
         // Rounded, so that the shared counter does not change with every packet.
@@ -497,8 +519,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         Ok(())
     }
 
-    /// Returns the number of unacknowledged publishes at which reading pauses. This bounds MQTT
-    /// 3.1.1 clients, which have no Receive Maximum.
+    /// Returns the number of unacknowledged publishes at which reading pauses. This bounds clients
+    /// that have no Receive Maximum or ignore it.
     fn max_unacknowledged(&self) -> usize {
         self.server
             .mqtt()
@@ -508,53 +530,37 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             .max(1024)
     }
 
-    fn poll_output(&mut self, cx: &mut Context<'_>) -> Result<bool, CloseReason> {
+    /// Writes once. Returns whether it made progress.
+    fn poll_output(&mut self, cx: &mut Context<'_>) -> bool {
         if self.write_failed {
-            // Keep reading what the client has already sent, because a DISCONNECT in it discards
-            // the will.
             self.write = WriteBuffer::default();
-            let is_drained = self.is_input_drained || self.is_paused();
-            return if is_drained {
-                Err(CloseReason::LOST)
-            } else {
-                Ok(true)
-            };
+            return false;
         }
-        match self.write.poll_write(&mut self.stream, cx) {
-            Poll::Ready(Ok(0)) => self.poll_flush(cx).map(|()| false),
-            Poll::Ready(Ok(_)) => {
+        let written = match self.write.poll_write(&mut self.stream, cx) {
+            // Flush the bytes that TLS or WebSocket have buffered.
+            Poll::Ready(Ok(0)) => Pin::new(&mut self.stream).poll_flush(cx).map_ok(|()| 0),
+            written => written,
+        };
+        match written {
+            Poll::Ready(Ok(bytes)) => {
                 self.stalled_since = None;
-                Ok(true)
+                bytes > 0
             }
             Poll::Ready(Err(_)) => {
                 self.write_failed = true;
-                Ok(true)
+                self.start_final_input();
+                true
             }
             Poll::Pending => {
                 self.stalled_since.get_or_insert(self.now);
-                Ok(false)
-            }
-        }
-    }
-
-    /// Flushes the bytes that TLS or WebSocket have buffered.
-    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
-        use tokio::io::AsyncWrite;
-        match Pin::new(&mut self.stream).poll_flush(cx) {
-            Poll::Ready(Err(_)) => Err(CloseReason::LOST),
-            Poll::Ready(Ok(())) => {
-                self.stalled_since = None;
-                Ok(())
-            }
-            Poll::Pending => {
-                self.stalled_since.get_or_insert(self.now);
-                Ok(())
+                false
             }
         }
     }
 
     fn check_timers(&mut self) -> Result<(), CloseReason> {
         let now = self.now;
+        self.check_final_input()?;
         self.check_progress()?;
         self.rate_limiter.tick(now);
         if self
@@ -605,6 +611,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             .map(|since| since + self.server.mqtt().write_stall.get());
         let deadlines = [
             stall,
+            self.final_input.as_deref().map(FinalInput::deadline),
             self.progress_deadline(),
             self.withheld_since
                 .map(|since| since + WITHHELD_ACK_TIMEOUT),

@@ -59,7 +59,7 @@ pub(crate) trait PublishHandler: Send + 'static {
     /// Removes the user properties that a client may not set.
     fn sanitize(&mut self, publish: &mut Publish);
 
-    /// Handles a publish on a `$` topic, which can only be the reply to a pending request.
+    /// Handles a publish below `$reply/`, which can only be the reply to a pending request.
     fn handle_reply(&mut self, publish: &Publish) -> PublishVerdict;
 
     /// Passes a publish to the matching routes. Each of them later reports one result for `serial`.

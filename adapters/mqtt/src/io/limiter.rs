@@ -366,7 +366,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn one_address_cannot_exhaust_the_global_rate() {
-        let limiter = limiter(|limits| limits.new_connections_per_second = Count::new(100));
+        let limiter = limiter(|limits| {
+            limits.new_connections_per_second = Count::new(100);
+            limits.new_connections_per_second_per_ip = Count::new(20);
+        });
         let now = Instant::now();
         for _ in 0..10_000 {
             assert_eq!(limiter.accept_delay(now), None);

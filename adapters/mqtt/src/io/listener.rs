@@ -147,7 +147,9 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
                     server.metrics.accepted.add(1);
                     let connection =
                         serve_connection(Arc::clone(&server), stream, remote, stop.clone());
-                    let span = info_span!("connection", listener = %server.name, addr = %remote);
+                    // Behind a load balancer, the handshake records the client's address.
+                    let addr = (!server.is_proxy(remote)).then(|| tracing::field::display(remote));
+                    let span = info_span!("connection", listener = %server.name, addr);
                     connections.spawn(connection.instrument(span));
                 }
                 Some(Err(source)) => {

@@ -6,7 +6,6 @@ mod acks;
 mod close;
 mod context;
 mod driver;
-mod frames;
 mod handler;
 mod handshake;
 mod limiter;
@@ -20,7 +19,6 @@ mod restore;
 mod stream;
 mod token_bucket;
 mod upgrade;
-mod websocket;
 mod will;
 mod write;
 

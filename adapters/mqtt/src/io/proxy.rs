@@ -1,5 +1,5 @@
-//! Parser for the PROXY protocol version 2 header, in which a trusted load balancer passes on the
-//! client's address.
+//! Parser for the PROXY protocol header, in which a trusted load balancer passes on the client's
+//! address. Version 1 is a line of text and version 2 is binary.
 //!
 //! The header is only expected from the configured addresses.
 
@@ -10,6 +10,9 @@ use bytes::{Buf, BytesMut};
 const SIGNATURE: [u8; 12] = *b"\r\n\r\n\0\r\nQUIT\n";
 /// Maximum size of the addresses and extensions.
 const MAX_BODY_BYTES: usize = 536;
+const V1_SIGNATURE: &[u8] = b"PROXY ";
+/// Maximum size of a version 1 header, including its CRLF.
+const MAX_LINE_BYTES: usize = 107;
 
 /// The result of parsing a header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,14 +21,47 @@ pub(crate) enum ProxyHeader {
     NeedMore(usize),
     /// The header was consumed and names this client.
     Client(SocketAddr),
-    /// The header was consumed and has the LOCAL command, as for a health check.
+    /// The header was consumed and names no client, as for a health check.
     Local,
-    /// Not a PROXY v2 header.
+    /// Not a PROXY header.
     Malformed,
 }
 
 /// Parses a header at the front of `bytes`, and removes it if it is complete.
 pub(crate) fn parse(bytes: &mut BytesMut) -> ProxyHeader {
+    match bytes.first() {
+        Some(b'P') => parse_v1(bytes),
+        _ => parse_v2(bytes),
+    }
+}
+
+fn parse_v1(bytes: &mut BytesMut) -> ProxyHeader {
+    let start = &bytes[..bytes.len().min(MAX_LINE_BYTES)];
+    let Some(end) = start.iter().position(|byte| *byte == b'\n') else {
+        let has_signature = start.iter().zip(V1_SIGNATURE).all(|(a, b)| a == b);
+        return match has_signature && start.len() < MAX_LINE_BYTES {
+            true => ProxyHeader::NeedMore(1),
+            false => ProxyHeader::Malformed,
+        };
+    };
+    parse_line(&bytes.split_to(end + 1)).unwrap_or(ProxyHeader::Malformed)
+}
+
+/// Parses `PROXY FAMILY SOURCE DESTINATION SOURCE_PORT DESTINATION_PORT`.
+fn parse_line(line: &[u8]) -> Option<ProxyHeader> {
+    let line = line.strip_prefix(V1_SIGNATURE)?.strip_suffix(b"\r\n")?;
+    let fields: Vec<&str> = std::str::from_utf8(line).ok()?.split(' ').collect();
+    match fields[..] {
+        ["UNKNOWN", ..] => Some(ProxyHeader::Local),
+        ["TCP4" | "TCP6", source, _, port, _] => {
+            let client = SocketAddr::new(source.parse().ok()?, port.parse().ok()?);
+            Some(ProxyHeader::Client(client))
+        }
+        _ => None,
+    }
+}
+
+fn parse_v2(bytes: &mut BytesMut) -> ProxyHeader {
     let len = bytes.len().min(SIGNATURE.len());
     if bytes[..len] != SIGNATURE[..len] {
         return ProxyHeader::Malformed;
@@ -44,7 +80,7 @@ pub(crate) fn parse(bytes: &mut BytesMut) -> ProxyHeader {
     let header = bytes.split_to(16 + length);
     let mut body = &header[16..];
     match (version_command & 0x0f, family) {
-        (0, _) => ProxyHeader::Local,
+        (0, _) | (1, 0x00) => ProxyHeader::Local,
         (1, 0x11) if body.len() >= 12 => {
             let source = Ipv4Addr::from(body.get_u32());
             body.advance(4);
@@ -80,6 +116,44 @@ mod tests {
             ProxyHeader::Client("192.0.2.7:50000".parse().unwrap())
         );
         assert_eq!(&bytes[..], b"\x10");
+    }
+
+    #[test]
+    fn version_1_line_is_parsed() {
+        let client = |text: &str| ProxyHeader::Client(text.parse().unwrap());
+        for (line, expected) in [
+            (
+                "PROXY TCP4 192.0.2.7 10.0.0.1 50000 1883\r\n",
+                client("192.0.2.7:50000"),
+            ),
+            (
+                "PROXY TCP6 2001:db8::7 ::1 50000 1883\r\n",
+                client("[2001:db8::7]:50000"),
+            ),
+            ("PROXY UNKNOWN\r\n", ProxyHeader::Local),
+            ("PROXY UNKNOWN ::1 ::1 1 2\r\n", ProxyHeader::Local),
+        ] {
+            for end in 0..line.len() {
+                let parsed = parse(&mut BytesMut::from(&line[..end]));
+                assert!(matches!(parsed, ProxyHeader::NeedMore(_)), "{end}");
+            }
+            let mut bytes = BytesMut::from(format!("{line}\x10\n").as_str());
+            assert_eq!((parse(&mut bytes), &bytes[..]), (expected, &b"\x10\n"[..]));
+        }
+        for line in [
+            "PROXY TCP4 192.0.2.7 10.0.0.1 50000 1883\n",
+            "PROXY TCP4 192.0.2.7 10.0.0.1 70000 1883\r\n",
+            "PROXY TCP4 example.org 10.0.0.1 50000 1883\r\n",
+            "PROXY TCP4 192.0.2.7\r\n",
+            "POST /",
+            &format!("PROXY UNKNOWN {}\r\n", "x".repeat(MAX_LINE_BYTES)),
+        ] {
+            assert_eq!(
+                parse(&mut BytesMut::from(line)),
+                ProxyHeader::Malformed,
+                "{line}"
+            );
+        }
     }
 
     #[test]

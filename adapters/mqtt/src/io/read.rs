@@ -11,6 +11,8 @@ use tokio_util::io::poll_read_buf;
 
 const MIN_READ_BYTES: usize = 2 << 10;
 const MAX_READ_BYTES: usize = 64 << 10;
+/// An allocation that has held more than this is freed once its packets are decoded.
+const MAX_KEPT_BYTES: usize = 256 << 10;
 
 /// Bytes that have been read but not decoded.
 #[derive(Debug)]
@@ -18,6 +20,8 @@ pub(crate) struct ReadBuffer {
     pub(crate) bytes: BytesMut,
     /// Size of the next read: grows when a read fills it, shrinks when reads are small.
     next_bytes: usize,
+    /// The most bytes that were buffered at once since the last [`shrink`](Self::shrink).
+    peak_bytes: usize,
 }
 
 impl ReadBuffer {
@@ -25,6 +29,16 @@ impl ReadBuffer {
         Self {
             bytes: BytesMut::new(),
             next_bytes: MIN_READ_BYTES,
+            peak_bytes: 0,
+        }
+    }
+
+    /// Frees the allocation of a large packet that has been decoded. Otherwise a single byte of the
+    /// next packet would keep all of it alive.
+    pub(crate) fn shrink(&mut self) {
+        if self.peak_bytes > MAX_KEPT_BYTES && self.bytes.len() <= self.peak_bytes / 2 {
+            self.bytes = BytesMut::from(&self.bytes[..]);
+            self.peak_bytes = self.bytes.len();
         }
     }
 
@@ -47,6 +61,7 @@ impl ReadBuffer {
         let read = std::task::ready!(poll_read_buf(Pin::new(stream), cx, &mut self.bytes));
         if let Ok(count) = read {
             self.adjust_size(count, capacity);
+            self.peak_bytes = self.peak_bytes.max(self.bytes.len());
         }
         Poll::Ready(read)
     }
@@ -86,6 +101,21 @@ impl ReadBuffer {
 mod tests {
     use super::*;
     use std::future::poll_fn;
+
+    #[tokio::test]
+    async fn start_of_the_next_packet_does_not_keep_a_large_one_alive() {
+        let input = vec![7u8; (1 << 20) + 1];
+        let (mut stream, mut buffer) = (&input[..], ReadBuffer::new());
+        while buffer.bytes.len() < input.len() {
+            let read = poll_fn(|cx| buffer.poll_fill(&mut stream, cx)).await;
+            read.unwrap();
+        }
+        let packet = buffer.bytes.split_to(1 << 20).freeze();
+        assert!(!packet.is_unique());
+        buffer.shrink();
+        assert!(packet.is_unique());
+        assert_eq!(buffer.bytes[..], [7]);
+    }
 
     #[tokio::test]
     async fn the_buffer_grows_with_the_stream_and_shrinks_again() {

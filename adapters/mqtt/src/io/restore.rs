@@ -242,7 +242,8 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         let tenant = self.config.tenant();
         let (listener, client_id) = (&*publisher.listener, &*publisher.client_id);
         Permissions::resolve(&self.acl, listener, tenant, &login, client_id).is_ok_and(|access| {
-            (access.may_publish(topic) || access.may_set_will(topic)) && access.may_retain(topic)
+            (access.may_publish(topic) && access.may_retain(topic))
+                || access.may_set_will(topic, true)
         })
     }
 

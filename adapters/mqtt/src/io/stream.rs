@@ -9,8 +9,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Chain, Join, ReadBuf};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
+use weida_net::WebSocket;
 
-use super::websocket::WebSocket;
 use crate::auth::ClientCertificate;
 
 /// A byte stream to a client.
@@ -20,7 +20,7 @@ pub(crate) enum Stream {
     Unix(UnixStream),
     Tls(Box<TlsStream<PrefixedStream>>),
     /// WebSocket over one of the other transports.
-    WebSocket(Box<WebSocket>),
+    WebSocket(Box<WebSocket<Self>>),
 }
 
 impl Stream {

@@ -11,11 +11,11 @@ use tungstenite::handshake::server::{Request, create_response, write_response};
 use tungstenite::http::header::{HOST, ORIGIN, SEC_WEBSOCKET_PROTOCOL};
 use tungstenite::http::{HeaderValue, StatusCode};
 use weida_bridge::Untrusted;
+use weida_net::WebSocket;
 
 use super::close::close;
 use super::read::ReadBuffer;
 use super::stream::Stream;
-use super::websocket::WebSocket;
 use super::write::WriteBuffer;
 use crate::config;
 use crate::metrics::RejectionCause;
@@ -56,7 +56,7 @@ pub(super) async fn upgrade(
             }
             .await;
             sent.map_err(|_| RejectionCause::Malformed)?;
-            let mut socket = WebSocket::new(stream, max_frame_bytes);
+            let mut socket = WebSocket::server(stream, max_frame_bytes);
             socket.strip(&mut read.bytes);
             Ok(Stream::WebSocket(Box::new(socket)))
         }

@@ -50,11 +50,7 @@ pub(super) fn publish<I: PublishHandlerFactory>(
 ) {
     let qos = will.qos;
     let count_result = |result| server.metrics.published_in(qos, result).add(1);
-    let access = owner.access();
-    let allowed = access.may_set_will(&will.topic)
-        && !will.topic.is_reserved()
-        && (!will.retain || access.may_retain(&will.topic));
-    if !allowed {
+    if !owner.access().may_set_will(&will.topic, will.retain) {
         server
             .metrics
             .refused(Operation::Publish, RejectionCause::NotAuthorized)

@@ -4,9 +4,11 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use tokio::io::AsyncWrite;
 use tokio_util::io::poll_write_buf;
+
+use crate::session::PayloadReservation;
 
 /// An empty buffer with more capacity than this is freed.
 const MAX_IDLE_CAPACITY: usize = 2 << 10;
@@ -21,6 +23,8 @@ const MAX_COALESCE_BYTES: usize = 64 << 10;
 pub(crate) struct WriteBuffer {
     control: BytesMut,
     batch: BytesMut,
+    /// The rest of a large payload whose header ends the batch, and its memory reservation.
+    payload: Option<Box<(Bytes, PayloadReservation)>>,
 }
 
 impl WriteBuffer {
@@ -31,12 +35,26 @@ impl WriteBuffer {
 
     /// Returns the buffer to append a publish to, after the pending control packets.
     pub(crate) fn publishes(&mut self) -> &mut BytesMut {
+        if let Some(payload) = self.payload.take() {
+            self.batch.extend_from_slice(&payload.0);
+        }
         self.merge_control();
         &mut self.batch
     }
 
+    /// Appends the payload of the last publish without copying it, so that all its subscribers
+    /// share one buffer.
+    pub(crate) fn share_payload(&mut self, payload: Bytes, reservation: PayloadReservation) {
+        self.payload = Some(Box::new((payload, reservation)));
+    }
+
     /// Returns the total number of unwritten bytes.
     pub(crate) fn pending_bytes(&self) -> usize {
+        self.copied_bytes() + self.payload.as_ref().map_or(0, |payload| payload.0.len())
+    }
+
+    /// Returns the number of unwritten bytes without a shared payload.
+    pub(crate) fn copied_bytes(&self) -> usize {
         self.control.len() + self.batch.len()
     }
 
@@ -52,13 +70,16 @@ impl WriteBuffer {
         stream: &mut W,
         cx: &mut Context<'_>,
     ) -> Poll<io::Result<usize>> {
-        if self.batch.len() < MAX_COALESCE_BYTES {
+        if self.payload.is_none() && self.batch.len() < MAX_COALESCE_BYTES {
             self.merge_control();
         }
-        if self.batch.is_empty() {
-            return Poll::Ready(Ok(0));
-        }
-        let written = std::task::ready!(poll_write_buf(Pin::new(stream), cx, &mut self.batch));
+        let stream = Pin::new(stream);
+        let written = std::task::ready!(match &mut self.payload {
+            _ if !self.batch.is_empty() => poll_write_buf(stream, cx, &mut self.batch),
+            Some(payload) => poll_write_buf(stream, cx, &mut payload.0),
+            None => return Poll::Ready(Ok(0)),
+        });
+        self.payload.take_if(|payload| payload.0.is_empty());
         if self.batch.is_empty() && self.batch.capacity() > MAX_IDLE_CAPACITY {
             self.batch = BytesMut::new();
         }
@@ -85,6 +106,33 @@ impl WriteBuffer {
 mod tests {
     use super::*;
     use std::future::poll_fn;
+    use tokio::io::AsyncReadExt;
+
+    #[tokio::test]
+    async fn nothing_is_written_inside_a_shared_payload() {
+        let mut buffer = WriteBuffer::default();
+        buffer.publishes().extend_from_slice(b"header");
+        buffer.share_payload(
+            Bytes::from_static(b"payload"),
+            PayloadReservation::default(),
+        );
+        buffer.control().extend_from_slice(b"c1");
+        assert_eq!((buffer.pending_bytes(), buffer.copied_bytes()), (15, 8));
+        let (mut socket, mut peer) = tokio::io::duplex(9);
+        let mut received = [0; 9];
+        for expected in [6, 3] {
+            let written = poll_fn(|cx| buffer.poll_write(&mut socket, cx)).await;
+            assert_eq!(written.unwrap(), expected);
+        }
+        peer.read_exact(&mut received).await.unwrap();
+        assert_eq!(&received, b"headerpay");
+        buffer.publishes().extend_from_slice(b"p2");
+        let written = poll_fn(|cx| buffer.poll_write(&mut socket, cx)).await;
+        peer.read_exact(&mut received[..written.unwrap()])
+            .await
+            .unwrap();
+        assert_eq!(&received[..8], b"loadc1p2");
+    }
 
     #[tokio::test]
     async fn packets_keep_their_order_over_short_writes() {

@@ -19,11 +19,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
 
 use cow_map::CowMap;
 pub(crate) use message::{ContentLocation, Message, seconds_left};
 pub(crate) use replay::RetainedReplays;
-pub(crate) use retained::{RetainedMessages, RetainedQuota, RetainedQuotaExceeded};
+pub(crate) use retained::{
+    Cursor as RetainedCursor, RetainedMessages, RetainedQuota, RetainedQuotaExceeded, WalkStatus,
+};
 pub(crate) use settlement::{
     DeliveryTicket, FanOutTracker, QueueOutcome, QueueOutcomes, Recipient, Settlement,
     SettlementStatus,
@@ -33,7 +36,9 @@ pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, return_to_groups
 pub(crate) use trie::Trie;
 pub(crate) use waiting_sinks::{SinkWaker, WaitingSinks};
 
-use crate::codec::{QoS, SubscribeOptions, SubscriptionId, SubscriptionIds, TopicFilter};
+use crate::codec::{
+    QoS, SubscribeOptions, SubscriptionId, SubscriptionIds, TopicFilter, TopicName,
+};
 use crate::session::{
     BlockedPublishSlot, EnqueueResult, JournalToken, MessageCopy, Session, WakeList,
 };
@@ -41,6 +46,9 @@ use crate::store::keys::StoredKey;
 
 /// Prefix of a shared subscription's filter.
 const SHARE_PREFIX: &[u8] = b"$share/";
+/// Maximum number of subscription identifiers in one copy. They are not charged to the memory
+/// budget, and a client can make thousands of its filters match one topic.
+const MAX_SUBSCRIPTION_IDS: usize = 128;
 
 /// One session's subscription to one filter.
 #[derive(Debug, Clone)]
@@ -48,7 +56,7 @@ pub(crate) struct Subscription {
     pub(crate) session: Arc<Session>,
     pub(crate) options: SubscribeOptions,
     pub(crate) id: Option<SubscriptionId>,
-    /// Copies must be checked against the session's deny filters.
+    /// Copies must be checked against the session's ACL rule.
     pub(crate) filtered: bool,
 }
 
@@ -77,6 +85,16 @@ pub(crate) struct PublishContext<'a> {
     pub(crate) blocked_slot: Option<&'a BlockedPublishSlot>,
     /// Set to defer wake-ups until the end of a batch.
     pub(crate) wakes: Option<&'a mut WakeList>,
+    /// Set if the publisher can pause. Collects the subscribers that need time to catch up.
+    pub(crate) behind: Option<&'a mut Vec<BehindSubscriber>>,
+}
+
+/// A subscriber whose queue is more than half full, although it has kept up so far.
+#[derive(Debug)]
+pub(crate) struct BehindSubscriber {
+    pub(crate) session: Arc<Session>,
+    /// Cancelled when publishers may continue.
+    pub(crate) caught_up: CancellationToken,
 }
 
 /// The listener group has reached its subscription limit.
@@ -91,7 +109,7 @@ pub(crate) struct FanOutResult {
     pub(crate) matched: usize,
     /// Copies that a full queue dropped.
     pub(crate) dropped: usize,
-    /// Some queue is more than half full.
+    /// Some queue is filling up.
     pub(crate) congested: bool,
     /// Number of copies that are being persisted.
     pub(crate) durable: usize,
@@ -193,12 +211,13 @@ impl Router {
     }
 
     /// Returns whether a message on this topic would be persisted for any subscriber.
-    pub(crate) fn would_persist(&self, topic: &[u8]) -> bool {
-        let mut would_persist = false;
+    pub(crate) fn would_persist(&self, name: &TopicName) -> bool {
+        let (topic, mut would_persist) = (name.as_bytes(), false);
         let mut check = |subscription: &Subscription| {
-            let qos = subscription.options.max_qos;
-            would_persist |=
-                qos != QoS::AtMostOnce && subscription.session.persister().is_durable();
+            let session = &subscription.session;
+            would_persist |= subscription.options.max_qos != QoS::AtMostOnce
+                && session.persister().is_durable()
+                && session.may_deliver(subscription.filtered, name);
         };
         let trie = self.trie.load();
         trie.visit(topic, |table| {
@@ -355,7 +374,9 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
             granted = granted.max(other.options.max_qos);
             as_published |= other.options.retain_as_published;
             filtered |= other.filtered;
-            if let Some(id) = other.id {
+            if let Some(id) = other.id
+                && subscription_ids.as_slice().len() < MAX_SUBSCRIPTION_IDS
+            {
                 subscription_ids.push(id);
             }
         }
@@ -385,7 +406,17 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         }
         let durable = qos != QoS::AtMostOnce && session.persister().is_durable();
         self.result.durable += usize::from(durable);
-        self.result.congested |= enqueued == EnqueueResult::Congested;
+        if enqueued == EnqueueResult::Congested {
+            self.result.congested = true;
+            // A paused client could not acknowledge its own copies.
+            if let Some(behind) = &mut self.context.behind
+                && origin != Some(session.number())
+                && let Some(caught_up) = session.outbound().behind()
+            {
+                let session = Arc::clone(session);
+                behind.push(BehindSubscriber { session, caught_up });
+            }
+        }
         self.record_receiver(session.number());
     }
 }

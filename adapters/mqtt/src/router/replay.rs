@@ -3,7 +3,7 @@
 //! They use the session's queue, but only while it is less than half full. A wide subscription
 //! therefore displaces no live messages and uses little memory.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -15,7 +15,11 @@ use crate::session::{MessageCopy, Session};
 
 /// The unfinished retained-message replays of a session, at most one per filter.
 #[derive(Debug, Default)]
-pub(crate) struct RetainedReplays(VecDeque<Replay>);
+pub(crate) struct RetainedReplays {
+    /// By position, in the order in which they were started.
+    queue: BTreeMap<u64, Replay>,
+    positions: BTreeMap<TopicFilter, u64>,
+}
 
 #[derive(Debug)]
 struct Replay {
@@ -28,43 +32,49 @@ impl RetainedReplays {
     /// Starts a replay for `filter`, restarting any existing one.
     pub(crate) fn start(&mut self, filter: &TopicFilter, subscription: Subscription) {
         self.cancel(filter);
-        self.0.push_back(Replay {
-            filter: filter.detached(),
+        let position = self.queue.last_key_value().map_or(0, |(last, _)| last + 1);
+        let filter = filter.detached();
+        self.positions.insert(filter.clone(), position);
+        let replay = Replay {
+            cursor: Cursor::new(&filter),
+            filter,
             subscription,
-            cursor: Cursor::new(filter),
-        });
+        };
+        self.queue.insert(position, replay);
     }
 
     /// Cancels the replay for `filter`.
     pub(crate) fn cancel(&mut self, filter: &TopicFilter) {
-        self.0.retain(|replay| replay.filter != *filter);
+        if let Some(position) = self.positions.remove(filter) {
+            self.queue.remove(&position);
+        }
     }
 
     /// Returns whether no replay is pending.
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.queue.is_empty()
     }
 
     /// Queues up to one batch of retained messages. Returns whether it should be called again
     /// immediately.
     pub(crate) fn advance(&mut self, retained: &RetainedMessages, now: Instant) -> bool {
-        let Some(replay) = self.0.front_mut() else {
+        let Some(mut first) = self.queue.first_entry() else {
             return false;
         };
         let Replay {
             filter,
             subscription,
             cursor,
-        } = replay;
+        } = first.get_mut();
         let status = retained.walk(filter, cursor, now, |message| subscription.send(message));
         if status == WalkStatus::End {
-            self.0.pop_front();
-            if self.0.is_empty() {
-                // Free the buffer, because most sessions subscribe only once.
-                self.0 = VecDeque::new();
+            self.positions.remove(&first.remove().filter);
+            if self.is_empty() {
+                // Free the memory, because most sessions subscribe only once.
+                *self = Self::default();
             }
         }
-        status != WalkStatus::Full && !self.0.is_empty()
+        status != WalkStatus::Full && !self.is_empty()
     }
 }
 

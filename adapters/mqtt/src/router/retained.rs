@@ -4,7 +4,8 @@
 //! Every change goes through [`RetainedMessages::replace`] under one lock, so new subscribers and
 //! the journal see the same order.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,6 +22,8 @@ use crate::session::{Journal, JournalToken, PublisherIdentity, RetainedChange};
 const MAX_BATCH: usize = 100;
 /// Maximum number of topics that one walk examines, which bounds the time under the lock.
 const MAX_SCANNED: usize = 2000;
+/// Number of forwarded deletions that are remembered.
+const MAX_DELETIONS: usize = 4096;
 
 /// Retained messages of one listener group, by topic.
 #[derive(Debug)]
@@ -40,6 +43,9 @@ struct Index {
     has_unloaded: bool,
     /// Messages with an expiry, earliest first.
     expiries: BTreeSet<(Instant, TopicName)>,
+    /// Hashes of the topics whose deletion a route has forwarded, oldest first.
+    deletions: VecDeque<u64>,
+    hasher: RandomState,
 }
 
 /// The retained message quota is exceeded (0x97).
@@ -130,8 +136,35 @@ impl RetainedMessages {
         ))
     }
 
-    /// Writes a change to the journal. `$SYS` topics are skipped, because they are regenerated at
-    /// startup.
+    /// Records that a client deleted a message, and that a route forwards the deletion.
+    pub(crate) fn record_forwarded_deletion(&self, topic: &TopicName) {
+        let mut index = self.index.lock();
+        if index.deletions.len() == MAX_DELETIONS {
+            index.deletions.pop_front();
+        }
+        let hash = index.hasher.hash_one(topic.as_bytes());
+        index.deletions.push_back(hash);
+    }
+
+    /// Returns whether `topic` must not get a resent value: it has a message for which `is_current`
+    /// is true, or its deletion may still be on the way to the sender.
+    pub(crate) fn is_up_to_date(
+        &self,
+        topic: &TopicName,
+        now: Instant,
+        is_current: impl FnOnce(&Message) -> bool,
+    ) -> bool {
+        let mut index = self.index.lock();
+        self.expire(&mut index, now);
+        let hash = index.hasher.hash_one(topic.as_bytes());
+        match index.messages.get(topic) {
+            Some(message) => is_current(message),
+            None => index.deletions.contains(&hash),
+        }
+    }
+
+    /// Writes a change to the journal. `$SYS` topics are skipped, because they describe the
+    /// running process and its connections.
     fn persist(
         &self,
         topic: &TopicName,

@@ -74,7 +74,7 @@ fn subscribe_with(
         filtered: false,
     };
     let filter = TopicFilter::parse(filter).unwrap();
-    router.subscribe(&filter, subscription, 100).unwrap();
+    router.subscribe(&filter, subscription, 1000).unwrap();
 }
 
 pub(super) fn publish(
@@ -137,6 +137,18 @@ fn overlapping_filters_give_one_copy_with_all_identifiers() {
     assert_eq!(publish(&router, "x/y", QoS::AtLeastOnce, None).matched, 2);
     assert_eq!(received(&a), [(QoS::AtLeastOnce, vec![1, 2], false)]);
     assert_eq!(received(&b), [(QoS::AtLeastOnce, vec![], false)]);
+}
+
+#[test]
+fn identifiers_of_a_copy_are_bounded() {
+    let (router, a) = (router(), session("a"));
+    for id in 1..=256 {
+        let level = |bit: u32| if (id >> bit) & 1 == 0 { "x" } else { "+" };
+        let filter = (0..8).map(level).collect::<Vec<_>>().join("/");
+        subscribe(&router, &a, &filter, QoS::AtMostOnce, Some(id));
+    }
+    publish(&router, "x/x/x/x/x/x/x/x", QoS::AtMostOnce, None);
+    assert_eq!(received(&a)[0].1.len(), MAX_SUBSCRIPTION_IDS);
 }
 
 #[test]

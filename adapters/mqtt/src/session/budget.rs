@@ -27,6 +27,10 @@ pub(crate) const FREE_BYTES: usize = 16 << 10;
 /// Messages up to this size are charged in full to each copy, because sharing would save little.
 const SMALL_BYTES: usize = 1 << 10;
 
+/// A new message counts against its queue's fair share with at most this size, so that a large one
+/// is not dropped because a few others are ahead of it.
+const LARGE_BYTES: usize = 1 << 20;
+
 /// Per-copy overhead of a larger message.
 const COPY_BYTES: usize = 256;
 
@@ -174,8 +178,8 @@ impl QueueReservation {
         if referenced > FREE_BYTES {
             let extra = charge(new) - charge(self.overhead.bytes);
             let (budget, is_only_message) = (&self.overhead.budget, self.referenced == 0);
-            let reserve =
-                |content| budget.reserve(extra + content, charge(referenced), is_only_message);
+            let share = charge(self.referenced + message.cost().min(LARGE_BYTES));
+            let reserve = |content| budget.reserve(extra + content, share, is_only_message);
             payload_reservation = message.charge.acquire(budget, content, reserve)?;
         }
         // `reserve` has already charged the budget.

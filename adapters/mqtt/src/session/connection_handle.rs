@@ -1,6 +1,6 @@
 //! The shared handle to a session's current connection.
 
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, Guard};
@@ -26,6 +26,8 @@ pub(crate) struct ConnectionHandle {
     /// Updated by the driver and shown in the admin API.
     pub(crate) activity: Activity,
     pub(crate) in_flight: AtomicUsize,
+    /// Whether the connection has ended for another reason than a takeover.
+    pub(crate) ended_itself: AtomicBool,
 }
 
 /// The identity and permissions of an authenticated connection.
@@ -64,6 +66,7 @@ impl ConnectionHandle {
             released: CancellationToken::new(),
             activity: Activity::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
+            ended_itself: AtomicBool::new(false),
         });
         handle.session.attach(&handle);
         handle

@@ -7,12 +7,14 @@
 mod backlog;
 mod lifecycle;
 mod overflow;
+mod pacing;
 mod routed;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use self::backlog::Backlog;
 pub(crate) use self::backlog::{BacklogEntry, StoredCopy};
@@ -25,6 +27,11 @@ use crate::metrics::ListenerMetrics;
 
 /// Number of queued copies after which the gauges are updated even if the client does not read.
 const REPORT_EVERY: usize = 64;
+/// The size of queued QoS 0 copies above which senders that can wait add no more. The rest of
+/// `write_buffer` absorbs the bursts of senders that cannot.
+const QOS0_BACKPRESSURE_BYTES: usize = 128 << 10;
+/// An empty QoS 0 queue with room for more copies than this is freed.
+const MAX_IDLE_COPIES: usize = 4096;
 
 /// The limits of the client that is connected to a queue.
 #[derive(Debug, Clone, Copy)]
@@ -42,7 +49,7 @@ pub(crate) struct ReceiverLimits {
 pub(crate) enum EnqueueResult {
     /// Queued.
     Queued,
-    /// Queued, and the queue is more than half full. The publisher should yield.
+    /// Queued, and the queue is filling up. The publisher should yield.
     Congested,
     /// Dropped and counted.
     Dropped,
@@ -121,6 +128,10 @@ pub(crate) struct OutboundQueue {
     /// Whether the queue held more than twice its limit when the client stalled. Until the queue
     /// drains, routes may then no longer exceed the limit.
     is_overfull: bool,
+    /// Cancelled to resume the publishers that have paused for this client.
+    caught_up: Option<CancellationToken>,
+    /// Whether the client failed to catch up in time. No publisher pauses for it until it does.
+    is_lagging: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -162,6 +173,8 @@ impl OutboundQueue {
             stalled: false,
             is_route_waiting: false,
             is_overfull: false,
+            caught_up: None,
+            is_lagging: false,
         }
     }
 
@@ -225,12 +238,9 @@ impl OutboundQueue {
                 ticket.sent();
             }
             self.persister.unstore_copy(&mut copy);
+            while !self.fits_qos0(copy.message.cost()) && self.drop_oldest_qos0() {}
             self.qos0_bytes += copy.message.cost();
             self.qos0.push_back(copy);
-            while self.qos0_bytes > self.limits.write_buffer_bytes
-                && self.qos0.len() > 1
-                && self.drop_oldest_qos0()
-            {}
             JournalToken::COMMITTED
         } else {
             self.append(copy)
@@ -245,8 +255,7 @@ impl OutboundQueue {
 
     fn push_qos0(&mut self, mut copy: MessageCopy) -> EnqueueResult {
         let bytes = copy.message.cost();
-        let max = self.limits.write_buffer_bytes;
-        while self.qos0_bytes + bytes > max && self.drop_oldest_qos0() {}
+        while !self.fits_qos0(bytes) && self.drop_oldest_qos0() {}
         copy.payload_reservation = loop {
             if let Some(payload_reservation) = self.reservation.try_reserve(&copy.message) {
                 break payload_reservation;
@@ -258,11 +267,23 @@ impl OutboundQueue {
         };
         self.qos0_bytes += bytes;
         self.qos0.push_back(copy);
-        if self.qos0_bytes * 2 > max {
+        if self.qos0_bytes > self.qos0_backpressure_bytes() {
             EnqueueResult::Congested
         } else {
             EnqueueResult::Queued
         }
+    }
+
+    /// Returns whether the limits allow another QoS 0 copy. A queue that is at most half full takes
+    /// a copy of any size.
+    fn fits_qos0(&self, bytes: usize) -> bool {
+        let max = self.limits.write_buffer_bytes;
+        self.qos0.len() < self.limits.qos0_messages()
+            && (self.qos0_bytes + bytes <= max || self.qos0_bytes <= max / 2)
+    }
+
+    fn qos0_backpressure_bytes(&self) -> usize {
+        QOS0_BACKPRESSURE_BYTES.min(self.limits.write_buffer_bytes / 2)
     }
 
     fn drop_oldest_qos0(&mut self) -> bool {
@@ -345,8 +366,10 @@ impl OutboundQueue {
             ClientState::Online | ClientState::Ended => (0, 0),
         };
         let count = self.unacked + others;
+        let (used, max) = (self.unacked_bytes + other_bytes, self.limits.bytes);
+        // A client that keeps up does not miss a large message because small ones are ahead of it.
         count < self.limits.messages
-            && (count == 0 || self.unacked_bytes + other_bytes + bytes <= self.limits.bytes)
+            && (count == 0 || used + bytes <= max || (used <= max / 2 && self.keeps_up()))
     }
 
     fn append(&mut self, mut copy: MessageCopy) -> JournalToken {
@@ -429,6 +452,10 @@ impl OutboundQueue {
             self.reservation.release(&copy.message);
             into.push_back(copy);
         }
+        if self.qos0.is_empty() && self.qos0.capacity() > MAX_IDLE_COPIES {
+            self.qos0 = VecDeque::new();
+        }
+        self.check_caught_up();
         !self.is_loading && self.unsent.range_to_load().is_some()
     }
 
@@ -466,12 +493,12 @@ impl OutboundQueue {
         }
     }
 
-    /// Returns whether the queue would be at most half full with another copy.
+    /// Returns whether a sender that can wait should add another copy. The queue is then at most
+    /// half full.
     pub(crate) fn has_room(&self, qos: QoS, bytes: usize) -> bool {
         match qos {
             QoS::AtMostOnce => {
-                let max_bytes = self.limits.write_buffer_bytes / 2;
-                self.qos0.is_empty() || self.qos0_bytes + bytes <= max_bytes
+                self.qos0.is_empty() || self.qos0_bytes + bytes <= self.qos0_backpressure_bytes()
             }
             QoS::AtLeastOnce | QoS::ExactlyOnce => {
                 let QueueLimits {
@@ -495,6 +522,7 @@ impl OutboundQueue {
             self.remove(copy, *pubrec_received);
         }
         self.unblock();
+        self.check_caught_up();
         self.update_gauges();
     }
 

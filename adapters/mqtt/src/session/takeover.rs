@@ -175,6 +175,16 @@ impl SessionTable {
                     return Ok(guard);
                 }
             };
+            existing.close(DisconnectRequest::TakenOver);
+            let released = existing.released().cancelled();
+            timeout_at(deadline, released)
+                .await
+                .map_err(|_| AcquireError::Busy)?;
+            if existing.ended_itself.load(Ordering::Relaxed) {
+                // The client had closed the old connection, so this is an ordinary reconnect.
+                takeovers.pop_back();
+                continue;
+            }
             info!(
                 claimed_id = ?request.key.client_id,
                 principal = %request.key.principal,
@@ -183,11 +193,6 @@ impl SessionTable {
                 "session taken over"
             );
             took_over = true;
-            existing.close(DisconnectRequest::TakenOver);
-            let released = existing.released().cancelled();
-            timeout_at(deadline, released)
-                .await
-                .map_err(|_| AcquireError::Busy)?;
         }
     }
 

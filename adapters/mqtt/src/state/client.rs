@@ -290,7 +290,7 @@ impl ClientConnection {
             outbound_aliases: OutboundAliases::new(aliases),
             // Under load, Mosquitto 2.0.11 exceeds the client's Receive Maximum. Disconnecting
             // would make it resend everything, so the driver applies its own bound instead.
-            quota: InboundQuota::new(None),
+            quota: InboundQuota::default(),
         }));
         ServerEvent::Accepted(negotiated)
     }
@@ -321,6 +321,14 @@ impl ClientConnection {
             session_expiry_secs: properties
                 .session_expiry_secs
                 .unwrap_or(self.requested.session_expiry_secs),
+        }
+    }
+
+    /// Lowers the size limit of outgoing packets, for a server that does not announce its own.
+    pub fn limit_packet_size(&mut self, max_bytes: u32) {
+        if let Phase::Connected(established) = &mut self.phase {
+            let limit = &mut established.encoder.peer_max_packet_bytes;
+            *limit = max_bytes.min(*limit);
         }
     }
 
@@ -426,7 +434,6 @@ impl Established {
                 packet_id,
                 qos: publish.qos,
             }),
-            QuotaCheck::Exceeded { max } => Err(Violation::ReceiveMaximumExceeded { max }),
         }
     }
 }

@@ -353,7 +353,8 @@ impl Connection {
         properties.response_information = params.response_information;
         self.phase = Phase::Connected(Box::new(Established::new(peer, &self.limits, now)));
         Packet::Connack(Box::new(Connack {
-            session_present: params.session_present,
+            // MQTT 3.1 has no such flag, and some of its clients reject it.
+            session_present: params.session_present && !peer.legacy,
             reason: ReasonCode::Success,
             properties: match peer.version {
                 Version::V5 => properties,

@@ -155,12 +155,13 @@ impl OutboundWindow {
     }
 }
 
-/// Unacknowledged incoming messages, counted against the local Receive Maximum. [MQTT5 3.2.2.3.3]
-#[derive(Debug, Clone)]
+/// The identifiers of unacknowledged incoming messages.
+///
+/// The Receive Maximum is not enforced here, because Paho and Mosquitto's bridge ignore it. The
+/// driver stops reading from such a peer instead. [MQTT5 3.2.2.3.3]
+#[derive(Debug, Clone, Default)]
 pub struct InboundQuota {
     open: FxHashMap<PacketId, QoS>,
-    /// `None` in 3.1.1, which has no such limit.
-    max: Option<u16>,
 }
 
 /// The result of checking an incoming QoS 1 or 2 PUBLISH against the [`InboundQuota`].
@@ -172,38 +173,20 @@ pub enum QuotaCheck {
     Duplicate,
     /// The identifier is in use by another message.
     InUse,
-    /// The Receive Maximum is exceeded.
-    Exceeded {
-        /// The advertised Receive Maximum.
-        max: u16,
-    },
 }
 
 impl InboundQuota {
-    /// Creates a quota for the advertised Receive Maximum, or an unlimited one for `None`.
-    #[must_use]
-    pub fn new(max: Option<u16>) -> Self {
-        Self {
-            open: FxHashMap::default(),
-            max,
-        }
-    }
-
     /// Counts a PUBLISH.
     pub fn admit(&mut self, packet_id: PacketId, qos: QoS) -> QuotaCheck {
-        let open = self.open.len();
         match self.open.entry(packet_id) {
             Entry::Occupied(entry) => match (entry.get(), qos) {
                 (QoS::ExactlyOnce, QoS::ExactlyOnce) => QuotaCheck::Duplicate,
                 _ => QuotaCheck::InUse,
             },
-            Entry::Vacant(entry) => match self.max {
-                Some(max) if open >= usize::from(max) => QuotaCheck::Exceeded { max },
-                _ => {
-                    entry.insert(qos);
-                    QuotaCheck::New
-                }
-            },
+            Entry::Vacant(entry) => {
+                entry.insert(qos);
+                QuotaCheck::New
+            }
         }
     }
 

@@ -173,6 +173,10 @@ impl ServerLimits {
 pub struct ClientParams {
     /// Version of the connection.
     pub version: Version,
+    /// Whether the client uses MQTT 3.1.
+    pub legacy: bool,
+    /// Whether the client is a bridge from another broker.
+    pub bridge: bool,
     /// Maximum in-flight messages to the client, capped by the server's limit.
     pub send_window: u16,
     /// The client's Maximum Packet Size; `u32::MAX` for none.
@@ -209,6 +213,8 @@ impl ClientParams {
         };
         Self {
             version: connect.version,
+            legacy: connect.legacy,
+            bridge: connect.bridge,
             send_window,
             max_packet_bytes: properties
                 .maximum_packet_bytes

@@ -95,6 +95,9 @@ impl RowBatch {
                     None
                 }
             };
+            if let Some(spare) = keys::spare_of(&key) {
+                rows.0.insert(spare, value.clone());
+            }
             rows.0.insert(key, value);
         }
         rows.write_copies(queued, bodies, &mut deltas, clock);

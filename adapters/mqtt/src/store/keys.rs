@@ -7,6 +7,7 @@
 //! I K packet id u16  incoming QoS 2     B id u64           message shared by several copies
 //! W K                will               R H(group) topic   retained message
 //! M name             store metadata     X key              quarantined row
+//! C K                spare of `S K`
 //! ```
 //!
 //! `K` is a [`StoredKey`] and `H` is a 16-byte hash.
@@ -58,6 +59,8 @@ pub enum QueueId {
 pub enum Table {
     /// Messages that several copies share.
     Body = b'B',
+    /// Spare copies of the session rows. All other rows of a session are useless without that one.
+    SpareSession = b'C',
     /// Subscriptions.
     Filter = b'F',
     /// Copies queued for shared subscriptions.
@@ -100,6 +103,13 @@ impl Table {
 #[must_use]
 pub fn session(session: StoredKey) -> Bytes {
     Table::Session.key(&[&session.0])
+}
+
+/// Returns the key of the spare copy, if `key` is that of a session.
+#[must_use]
+pub fn spare_of(key: &[u8]) -> Option<Bytes> {
+    let session = owner_of(key).filter(|_| key[0] == Table::Session as u8)?;
+    Some(Table::SpareSession.key(&[&session.0]))
 }
 
 /// Returns the key of a subscription.

@@ -240,13 +240,39 @@ impl StoreScanner<'_> {
         Ok(record.and_then(|record| decode_row(&key, &record).ok()))
     }
 
+    /// Returns the session rows, and restores the missing ones from their spare copies.
+    async fn session_rows(&mut self) -> Result<HashMap<Bytes, SessionRow<'static>>, StoreError> {
+        let mut rows: HashMap<_, _> = self.table(Table::Session).await?.into_iter().collect();
+        let mut range = Table::SpareSession.all();
+        loop {
+            let spares = self.store.scan(range.clone(), PAGE_ROWS).await?;
+            let Some((last, _)) = spares.last() else {
+                return Ok(rows);
+            };
+            range = range.after(last);
+            for (spare, record) in spares {
+                let key = keys::owner_of(&spare).map(keys::session);
+                let Some(key) = key.filter(|key| !rows.contains_key(key)) else {
+                    continue;
+                };
+                match decode_row(&key, &record) {
+                    Ok(row) => {
+                        self.batch.push(Write::Put(key.clone(), record));
+                        rows.insert(key, row);
+                    }
+                    Err(_) => self.batch.push(Write::Delete(spare)),
+                }
+            }
+        }
+    }
+
     /// Loads the sessions without their queues, and schedules orphaned rows for deletion.
     async fn sessions(
         &mut self,
         stopped_at: u64,
     ) -> Result<HashMap<StoredKey, StoredSession>, StoreError> {
         let mut sessions = HashMap::new();
-        for (key, row) in self.table::<SessionRow<'static>>(Table::Session).await? {
+        for (key, row) in self.session_rows().await? {
             let Some(key) = keys::owner_of(&key) else {
                 continue;
             };

@@ -1135,7 +1135,7 @@ fn unsupported_versions_get_a_compatible_connack() {
             Some(V311),
         ),
         (
-            "0006'MQIsdp' 03 02 003c 0001'a'",
+            "0004'MQTT' 83 02 003c 0001'a'",
             ReasonCode::UnsupportedProtocolVersion,
             Some(V311),
         ),

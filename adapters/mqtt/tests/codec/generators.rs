@@ -219,6 +219,8 @@ pub(crate) fn connect(version: Version) -> impl Strategy<Value = Packet> {
                 let (user, password) = login.unzip();
                 Packet::Connect(Box::new(Connect {
                     version,
+                    legacy: false,
+                    bridge: false,
                     clean_start,
                     keep_alive_secs,
                     client_id: ClientId::parse(id.as_str()).unwrap(),

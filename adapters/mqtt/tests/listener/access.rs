@@ -10,7 +10,8 @@ use weida_mqtt::config::{AuthMethod, ClientIdGlob, Qos0Refusal};
 use weida_mqtt::metrics::{Operation, RejectionCause};
 
 use crate::common::{
-    Client, ConnectOptions, TestServer, allow, config, eventually, filters, with_passwords,
+    Client, ConnectOptions, TestServer, allow, config, eventually, filters, persistent_config,
+    persistent_options, with_passwords,
 };
 
 #[tokio::test]
@@ -105,10 +106,61 @@ async fn overlapping_deny_filter_withholds_messages() {
     assert_eq!(&a.next_message().await.payload[..], b"seen");
 }
 
+#[tokio::test]
+async fn session_resumed_at_another_listener_gets_only_what_that_one_allows() {
+    let mut config = persistent_config();
+    let mut public = config.listeners[0].clone();
+    public.name = "public".into();
+    config.listeners.push(public);
+    let mut rule = allow("anonymous", &[], &["open/#"]);
+    rule.listener = Some("public".into());
+    config.acl.insert(0, rule);
+    let server = TestServer::with_config(config).await;
+    let mut inside = Client::connect(server.addr, persistent_options("a")).await;
+    inside.subscribe("#", QoS::AtLeastOnce).await;
+    drop(inside);
+    server.wait_offline(1).await;
+    let mut publisher = server.client("publisher").await;
+    publisher.publish_acked("secret/queued", b"").await;
+
+    let mut outside = Client::connect(server.addrs[1], persistent_options("a")).await;
+    assert!(outside.session_present());
+    publisher.publish_acked("secret/live", b"").await;
+    publisher.publish_acked("open/live", b"").await;
+    assert_eq!(outside.next_message().await.topic.as_str(), "open/live");
+}
+
+#[tokio::test]
+async fn filter_wider_than_the_acl_gets_only_allowed_messages() {
+    let mut config = config();
+    config.acl = vec![allow("anonymous", &["#"], &["plant/#"])];
+    let server = TestServer::with_config(config).await;
+    let (mut reader, mut writer) = (server.client("reader").await, server.client("writer").await);
+    for retain in [true, false] {
+        for topic in ["office/1", "plant/1"] {
+            let mut publish = crate::common::client::message(topic, b"x", QoS::AtLeastOnce);
+            publish.retain = retain;
+            writer.publish_with(publish).await;
+            writer.puback().await;
+        }
+        if retain {
+            assert_eq!(
+                reader.subscribe("#", QoS::AtMostOnce).await,
+                ReasonCode::Success
+            );
+        }
+        let received = reader.next_message().await;
+        assert_eq!(
+            (received.topic.as_str(), received.retain),
+            ("plant/1", retain)
+        );
+    }
+}
+
 /// Guards against bugs like CVE-2017-7650.
 #[tokio::test]
 async fn wildcard_in_a_user_name_grants_nothing() {
-    let (mut config, _passwords) = with_passwords(&["ann", "#", "+"]);
+    let (mut config, _passwords) = with_passwords(&["ann", "ann/#", "+"]);
     config.acl = vec![allow("user:*", &["own/{user}/#"], &["own/{user}/#"])];
     let server = TestServer::with_config(config).await;
     let mut ann = Client::connect(server.addr, ConnectOptions::v5("a").login("ann", "ann")).await;
@@ -116,7 +168,7 @@ async fn wildcard_in_a_user_name_grants_nothing() {
         ann.subscribe("own/ann/#", QoS::AtMostOnce).await,
         ReasonCode::Success
     );
-    for hostile in ["#", "+"] {
+    for hostile in ["ann/#", "+"] {
         let options = ConnectOptions::v5("b").login(hostile, hostile);
         let mut client = Client::connect(server.addr, options).await;
         for filter in ["own/#", "own/+/#", "own/ann/#"] {

@@ -31,14 +31,13 @@ async fn idle_handshakes_do_not_block_new_clients() {
     assert_eq!(silent[0].next().await, None, "closed");
 }
 
-/// Covers protocol levels 3 and 6 and an unknown protocol name.
+/// Covers protocol levels 2 and 6 and an unknown protocol name.
 #[tokio::test]
 async fn unsupported_versions_get_a_compatible_connack() {
     let server = TestServer::local().await;
     let _valid = server.client("ok").await;
     let mut v3 = Client::open(server.addr, Version::V311).await;
-    v3.send_hex("10 0f 0006 4d5149736470 03 02 003c 0001 61")
-        .await;
+    v3.send_hex("10 0d 0004 4d515454 02 02 003c 0001 61").await;
     assert_eq!(
         v3.wait_closed().await,
         Some(ReasonCode::UnsupportedProtocolVersion)

@@ -72,7 +72,7 @@ async fn persistent_session_is_downgraded_when_expiry_is_disabled() {
     );
     assert_eq!(
         connack.properties.maximum_packet_bytes.map(|m| m.get()),
-        Some((1 << 20) + (64 << 10))
+        Some((16 << 20) + (64 << 10))
     );
     first.subscribe("kept/#", QoS::AtLeastOnce).await;
     first.disconnect(ReasonCode::Success).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use weida_bridge::config::{Count, Time};
+use weida_bridge::config::{Count, Size, Time};
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::CloseCause;
 
@@ -57,7 +57,9 @@ async fn assert_unaffected(client: &mut Client, load_enabled: &AtomicBool) {
 /// The flood is paced so that the CPU is not the bottleneck.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_reader_does_not_affect_other_clients() {
-    let server = TestServer::local().await;
+    let mut config = config();
+    config.listeners[0].options.mqtt.write_buffer = Size::new(256 << 10);
+    let server = TestServer::with_config(config).await;
     let mut probe = probe(&server).await;
     let mut stalled = server.client("lazy").await;
     stalled.subscribe("flood/#", QoS::AtLeastOnce).await;
@@ -151,6 +153,7 @@ async fn control_packets_bypass_a_full_queue() {
 async fn connection_flood_does_not_affect_other_clients() {
     let mut config = config();
     config.fixed.exempt_loopback = false;
+    config.limits.new_connections_per_second_per_ip = Count::new(20);
     config.listeners[0].common.handshake_timeout = Some(Time::new(500));
     let server = TestServer::with_config(config).await;
     let mut probe = probe(&server).await;

@@ -50,11 +50,18 @@ async fn invalid_lengths_close_the_connection() {
 
 #[tokio::test]
 async fn oversized_packet_closes_the_connection() {
-    assert_closes(&[(
-        "2 MiB announced",
-        "30 80 80 80 01",
-        Some(ReasonCode::PacketTooLarge),
-    )])
+    assert_closes(&[
+        (
+            "PUBLISH of 32 MiB",
+            "30 80 80 80 10",
+            Some(ReasonCode::PacketTooLarge),
+        ),
+        (
+            "SUBSCRIBE of 2 MiB",
+            "82 80 80 80 01",
+            Some(ReasonCode::PacketTooLarge),
+        ),
+    ])
     .await;
 }
 
@@ -285,7 +292,7 @@ async fn oversized_user_properties_reject_the_message() {
 }
 
 #[tokio::test]
-async fn exceeding_receive_maximum_disconnects() {
+async fn qos_1_beyond_the_receive_maximum_is_tolerated() {
     use weida_bridge::{MemoryRouteTable, Outcome};
     use weida_mqtt::codec::QoS;
     let route_table = MemoryRouteTable::new();
@@ -295,15 +302,15 @@ async fn exceeding_receive_maximum_disconnects() {
     let server = TestServer::start(config, route_table).await;
     let mut client = server.client("c").await;
     probe.hold();
-    for _ in 0..64 {
+    for _ in 0..200 {
         client.publish("x", b"", QoS::AtLeastOnce).await;
     }
     client.ping().await;
-    client.publish("x", b"", QoS::AtLeastOnce).await;
-    assert_eq!(
-        client.wait_closed().await,
-        Some(ReasonCode::ReceiveMaximumExceeded)
-    );
+    crate::common::eventually("the route has all messages", || probe.seen() == 200).await;
+    probe.release_all();
+    for _ in 0..200 {
+        assert_eq!(client.puback().await.1, ReasonCode::Success);
+    }
 }
 
 #[tokio::test]

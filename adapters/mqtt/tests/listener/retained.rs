@@ -332,7 +332,7 @@ async fn retain_policy_applies_to_messages_from_routes() {
     }
     let mut late = server.client("late").await;
     late.subscribe("#", QoS::AtLeastOnce).await;
-    for topic in ["all/false", "all/true", "as_published/true"] {
+    for topic in ["all/false", "all/true", "as-published/true"] {
         let received = late.next_message().await;
         assert_eq!(
             summary(&received),

@@ -87,6 +87,22 @@ async fn acknowledgements_wait_for_the_store() {
 }
 
 #[tokio::test]
+async fn retained_messages_do_not_overtake_a_delayed_suback() {
+    let server = TestServer::with_disk(persistent_config(), &Disk::new()).await;
+    let mut client = Client::connect(server.addr, persistent_options("c")).await;
+    let mut publish = message("a", b"1", QOS1);
+    publish.retain = true;
+    client.publish_with(publish).await;
+    client.puback().await;
+    server.fail_disk();
+    client.send(&subscribe("a")).await;
+    client.assert_silent_for(QUIET_PERIOD).await;
+    server.restore_disk();
+    assert!(matches!(client.next().await, Some(Packet::Suback(_))));
+    assert_eq!(client.next_message().await.topic.as_str(), "a");
+}
+
+#[tokio::test]
 async fn failing_store_refuses_only_persistent_sessions() {
     let mut config = persistent_config();
     config.listeners[0].common.handshake_timeout = Some(Time::new(300));
@@ -266,6 +282,30 @@ async fn clock_set_forward_expires_no_session() {
 }
 
 #[tokio::test]
+async fn damaged_session_row_costs_no_queued_message() {
+    let disk = Disk::new();
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+    reader.subscribe("x", QOS1).await;
+    drop(reader);
+    server.wait_offline(1).await;
+    server.client("p").await.publish_acked("x", b"kept").await;
+    server.stop().await;
+    let (key, _) = disk
+        .0
+        .scan(Table::Session.all(), 1)
+        .await
+        .unwrap()
+        .remove(0);
+    let damage = Batch::new().put(key, "damaged");
+    disk.0.batch(damage).await.unwrap().await.unwrap();
+    let server = TestServer::with_disk(persistent_config(), &disk).await;
+    let mut reader = Client::connect(server.addr, persistent_options("r")).await;
+    assert!(reader.session_present());
+    assert_eq!(&reader.next_message().await.payload[..], b"kept");
+}
+
+#[tokio::test]
 async fn will_delay_restarts_after_a_crash() {
     let disk = Disk::new();
     let mut server = TestServer::with_disk(persistent_config(), &disk).await;
@@ -352,7 +392,12 @@ async fn sessions_of_a_removed_listener_group_expire() {
     .await;
     config.listeners[0].options.mqtt.group = "renamed".into();
     TestServer::with_disk(config, &disk).await.stop().await;
-    for table in [Table::Session, Table::Filter, Table::Queue] {
+    for table in [
+        Table::Session,
+        Table::SpareSession,
+        Table::Filter,
+        Table::Queue,
+    ] {
         let rows = disk.0.scan(table.all(), 9).await.unwrap();
         assert_eq!(rows.len(), 1, "{table:?}");
     }

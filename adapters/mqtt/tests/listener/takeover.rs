@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use tokio::io::AsyncWriteExt;
 use tokio::time::Instant;
 use weida_bridge::config::Count;
 use weida_mqtt::codec::{QoS, ReasonCode, Version};
@@ -127,12 +128,11 @@ async fn principal_scoped_client_ids_do_not_collide() {
     bob.ping().await;
 }
 
-/// The limit is five takeovers per minute.
 #[tokio::test]
 async fn flapping_takeovers_ban_the_newest_address() {
     let mut config = config();
     config.fixed.exempt_loopback = false;
-    config.limits.new_connections_per_second_per_ip = Count::new(1000);
+    config.limits.takeovers_per_minute = Count::new(5);
     let server = TestServer::with_config(config).await;
     let mut owner = server.client("flap").await;
     for _ in 0..5 {
@@ -202,4 +202,69 @@ fn a_takeover_is_logged_with_both_addresses() {
         assert!(line.contains(&format!("new_address={new}")), "{line}");
         assert!(line.contains(r#"claimed_id="same\"id""#), "{line}");
     });
+}
+
+/// A QoS 0 PUBLISH of one byte to `data`.
+const PUBLISH: &[u8] = b"\x30\x07\x00\x04datax";
+
+/// Returns a server that reads 5,000 publishes at once and then 5,000 per second, so that input
+/// waits in the socket, and a subscriber to all topics.
+async fn server_that_reads_slowly() -> (TestServer, Client) {
+    let mut config = config();
+    config.acl[0].rate = Some(weida_bridge::auth::PublishRate {
+        messages_per_second: Some(Count::new(5000)),
+        ..Default::default()
+    });
+    config.limits.takeovers_per_minute = Count::new(1);
+    let server = TestServer::with_config(config).await;
+    let mut reader = server.client("reader").await;
+    reader.subscribe("#", QoS::AtMostOnce).await;
+    (server, reader)
+}
+
+async fn expect_data_without_will(server: &TestServer, reader: &mut Client, count: usize) {
+    for _ in 0..count {
+        assert_eq!(reader.next_message().await.topic.as_str(), "data");
+    }
+    server
+        .client("marker")
+        .await
+        .publish_acked("end", b"")
+        .await;
+    assert_eq!(reader.next_message().await.topic.as_str(), "end");
+}
+
+#[tokio::test]
+async fn takeover_first_processes_what_the_old_connection_has_sent() {
+    let (server, mut reader) = server_that_reads_slowly().await;
+    let options = || ConnectOptions::v4("script").will("will", "off", None);
+    for _ in 0..3 {
+        let mut client = Client::connect(server.addr, options()).await;
+        client.send_raw(&PUBLISH.repeat(5500)).await;
+        client.disconnect(ReasonCode::Success).await;
+    }
+    expect_data_without_will(&server, &mut reader, 3 * 5500).await;
+    assert_eq!(server.metrics.takeovers_same.get(), 0);
+}
+
+#[tokio::test]
+async fn input_before_a_reset_is_processed() {
+    let (server, mut reader) = server_that_reads_slowly().await;
+    let options = ConnectOptions::v4("script").will("will", "off", None);
+    let mut client = Client::connect(server.addr, options).await;
+    // The server fails to write the client's own copies.
+    client.subscribe("data", QoS::AtMostOnce).await;
+    client.send_raw(&PUBLISH.repeat(5500)).await;
+    client.disconnect(ReasonCode::Success).await;
+    drop(client);
+    expect_data_without_will(&server, &mut reader, 5500).await;
+}
+
+#[tokio::test]
+async fn flooding_connection_is_taken_over() {
+    let (server, _reader) = server_that_reads_slowly().await;
+    let mut old = server.client_v4("same").await;
+    let flood = async { while old.stream.write_all(&PUBLISH.repeat(1000)).await.is_ok() {} };
+    tokio::join!(flood, server.client_v4("same"));
+    assert_eq!(server.metrics.takeovers_same.get(), 1);
 }

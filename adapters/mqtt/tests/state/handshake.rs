@@ -167,7 +167,7 @@ fn unsupported_levels_get_a_compatible_connack() {
     let now = start_time();
     for (input, expected) in [
         (
-            &b"\x10\x0f\x00\x06MQIsdp\x03\x02\x00\x3c\x00\x01a"[..],
+            &b"\x10\x0d\x00\x04MQTT\x03\x02\x00\x3c\x00\x01a"[..],
             Some(&b"\x20\x02\x00\x01"[..]),
         ),
         (

@@ -3,7 +3,7 @@
 use std::num::NonZeroU16;
 
 use bytes::BytesMut;
-use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode, Version, Violation};
+use weida_mqtt::codec::{Ack, Packet, PacketType, QoS, ReasonCode, Version};
 use weida_mqtt::state::{AckEffect, Event, InboundQuota, OutboundWindow, SendError, ServerLimits};
 
 use crate::helpers::{connect, connected, connected_with, id, publish, read_as_client, start_time};
@@ -144,34 +144,6 @@ fn oversized_message_uses_no_send_quota() {
 }
 
 #[test]
-fn receive_maximum_is_enforced_exactly() {
-    let now = start_time();
-    let mut connection = connected(Version::V5);
-    for n in 1..=64 {
-        let packet = Packet::Publish(publish("t", QoS::AtLeastOnce, Some(n)));
-        assert!(
-            matches!(connection.on_packet(packet, now), Ok(Event::Publish(_))),
-            "{n}"
-        );
-    }
-    let mut other = connected(Version::V5);
-    for n in 1..=64 {
-        let packet = Packet::Publish(publish("t", QoS::AtLeastOnce, Some(n)));
-        other.on_packet(packet, now).unwrap();
-    }
-    other.puback(id(7), ReasonCode::Success);
-    let next = || Packet::Publish(publish("t", QoS::AtLeastOnce, Some(65)));
-    assert!(other.on_packet(next(), now).is_ok(), "one was acknowledged");
-    let violation = connection.on_packet(next(), now).unwrap_err();
-    assert_eq!(violation, Violation::ReceiveMaximumExceeded { max: 64 });
-    assert_eq!(violation.reason_code(), ReasonCode::ReceiveMaximumExceeded);
-    let Some(Packet::Disconnect(last)) = connection.close(violation.reason_code()) else {
-        panic!()
-    };
-    assert_eq!(last.reason, ReasonCode::ReceiveMaximumExceeded);
-}
-
-#[test]
 fn identifier_in_use_is_rejected_only_in_v5() {
     let now = start_time();
     let packet = || Packet::Publish(publish("t", QoS::AtLeastOnce, Some(9)));
@@ -263,8 +235,8 @@ fn resumed_messages_keep_their_identifiers_and_use_send_quota() {
 }
 
 #[test]
-fn quota_without_a_maximum_admits_everything() {
-    let mut quota = InboundQuota::new(None);
+fn quota_counts_open_identifiers() {
+    let mut quota = InboundQuota::default();
     for n in 1..=1000 {
         quota.admit(id(n), QoS::AtLeastOnce);
     }

@@ -4,12 +4,12 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::time::Instant;
 use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
-use weida_bridge::{Envelope, HeaderNames, Headers, HeadersError, Reply, Trace, Via};
+use weida_bridge::{Envelope, HeaderNames, Headers, HeadersError, Trace, Via};
 use weida_core::trace::fit_tracestate;
 use weida_core::{PeerIdentity, TraceContext};
 
-use super::names::{PEER, VIA, is_gateway_only};
-use crate::client::IncomingMessage;
+use super::kv::{self, KeyChange};
+use super::names::{PEER, VIA, has_nats_prefix, is_gateway_only, is_server_command};
 use crate::codec::{HeaderError, HeaderList};
 use crate::state::AckSubject;
 
@@ -18,10 +18,18 @@ pub(super) const MSG_ID: &str = "Nats-Msg-Id";
 /// The time to live of a message.
 const TTL: &str = "Nats-TTL";
 const CONTENT_TYPE: &str = "Content-Type";
+/// The sender's spelling of `Content-Type`, if it differs in case.
+const CONTENT_TYPE_NAME: &str = "nats.content-type-name";
+/// The prefix under which commands to the server travel, until a route allows them.
+const COMMAND: &str = "nats.command.";
+/// The subject of a message that was read from NATS.
+pub(super) const SOURCE_SUBJECT: &str = "nats.subject";
 /// The sender's own message ID.
 const MESSAGE_ID: &str = "message-id";
 /// The `Nats-Msg-Id` of a message that was read from NATS.
 const SOURCE_MSG_ID: &str = "nats.msg-id";
+/// Marks a message that had a `message-id` besides its `Nats-Msg-Id`.
+const HAS_MESSAGE_ID: &str = "nats.has-message-id";
 /// The key-value revision header. A write uses it for the expected revision, and a read returns the
 /// current revision in it.
 pub(super) const REVISION: &str = "revision";
@@ -48,36 +56,51 @@ impl MappedProperties<'_> {
     /// Fails if the headers exceed the envelope's size limit.
     pub(super) fn fill(&self, envelope: &mut Envelope) -> Result<u64, HeadersError> {
         let mut removed = 0;
-        let (mut parent, mut state) = (None, None);
+        envelope.content_type = content_type(self.headers, &mut envelope.headers)?;
+        envelope.trace = self.trace();
+        let trace = envelope.trace.as_deref();
+        let (has_parent, has_state) = (trace.is_some(), trace.is_some_and(|t| t.state.is_some()));
+        let mut has_msg_id = false;
         for (name, value) in self.headers.iter() {
             match name {
-                TRACEPARENT if TraceContext::parse_traceparent(value).is_ok() => {
-                    parent = Some(value.to_owned());
-                }
-                TRACESTATE => state = fit_tracestate(value).map(str::to_owned),
-                TRACEPARENT => {}
+                TRACEPARENT if has_parent => {}
+                TRACESTATE if has_state => {}
                 // A malformed value is ignored. The route checks this list of gateways for loops.
                 VIA => envelope.via = Via::parse(value).unwrap_or_default(),
-                TTL => envelope.expires_at = self.expiry(value, envelope.received_at),
-                _ if name.eq_ignore_ascii_case(CONTENT_TYPE) && value.len() <= MAX_CONTENT_TYPE => {
-                    envelope.content_type = Some(value.into());
-                }
+                _ if envelope.content_type.is_some() && is_content_type(name) => {}
                 MSG_ID => {
-                    if self.headers.get(MESSAGE_ID).is_none() {
-                        envelope.headers.push(MESSAGE_ID, value)?;
+                    if !std::mem::replace(&mut has_msg_id, true) {
+                        match self.headers.get(MESSAGE_ID) {
+                            None => envelope.headers.push(MESSAGE_ID, value)?,
+                            Some(_) => envelope.headers.push(HAS_MESSAGE_ID, "1")?,
+                        }
                     }
                     envelope.headers.push(SOURCE_MSG_ID, value)?;
                 }
                 _ if is_gateway_only(name) => removed += 1,
-                // Other `Nats-*` headers are commands to the server, which has already applied
-                // them.
-                _ if name.starts_with("Nats-") => {}
+                _ if is_server_command(name) => {
+                    if name == TTL {
+                        envelope.expires_at = self.expiry(value, envelope.received_at);
+                    }
+                    envelope.headers.push(format!("{COMMAND}{name}"), value)?;
+                }
                 _ => envelope.headers.push(name, value)?,
             }
         }
-        envelope.trace = parent.map(|parent| Box::new(Trace { parent, state }));
         self.add_origin(&mut envelope.headers);
         Ok(removed)
+    }
+
+    /// Returns the trace context. Repeated or invalid trace headers stay ordinary headers.
+    fn trace(&self) -> Option<Box<Trace>> {
+        let (_, parent) = only_header(self.headers, |name| name == TRACEPARENT)?;
+        TraceContext::parse_traceparent(parent).ok()?;
+        let state = only_header(self.headers, |name| name == TRACESTATE);
+        let state = state.filter(|(_, state)| fit_tracestate(state) == Some(*state));
+        Some(Box::new(Trace {
+            parent: parent.to_owned(),
+            state: state.map(|(_, state)| state.to_owned()),
+        }))
     }
 
     /// Adds the `nats.*` headers that describe the origin. They are informational, and are omitted
@@ -86,7 +109,7 @@ impl MappedProperties<'_> {
         let mut push = |name: &'static str, value: &str| {
             let _: Result<(), HeadersError> = headers.push(name, value);
         };
-        push("nats.subject", self.subject);
+        push(SOURCE_SUBJECT, self.subject);
         if let Some(queue) = self.queue {
             push("nats.queue", queue);
         }
@@ -118,6 +141,39 @@ impl MappedProperties<'_> {
         let age = stored.and_then(|stored| SystemTime::now().duration_since(stored).ok());
         received_at.checked_add(duration.saturating_sub(age.unwrap_or_default()))
     }
+}
+
+/// Returns the header whose name matches, if there is exactly one.
+fn only_header(headers: &HeaderList, matches: impl Fn(&str) -> bool) -> Option<(&str, &str)> {
+    let mut found = headers.iter().filter(|(name, _)| matches(name));
+    found.next().filter(|_| found.next().is_none())
+}
+
+pub(super) const fn is_content_type(name: &str) -> bool {
+    name.eq_ignore_ascii_case(CONTENT_TYPE)
+}
+
+/// Returns the content type, and records an unusual spelling of its name in `mapped`. A repeated or
+/// overlong `Content-Type` stays an ordinary header.
+pub(super) fn content_type(
+    headers: &HeaderList,
+    mapped: &mut Headers,
+) -> Result<Option<Box<str>>, HeadersError> {
+    let header = only_header(headers, is_content_type);
+    let Some((name, value)) = header.filter(|(_, value)| value.len() <= MAX_CONTENT_TYPE) else {
+        return Ok(None);
+    };
+    if name != CONTENT_TYPE {
+        mapped.push(CONTENT_TYPE_NAME, name)?;
+    }
+    Ok(Some(value.into()))
+}
+
+/// Returns `Content-Type` as the sender spelled it.
+pub(super) fn content_type_name(headers: &Headers) -> &str {
+    let name = headers.get(CONTENT_TYPE_NAME);
+    name.filter(|name| is_content_type(name))
+        .unwrap_or(CONTENT_TYPE)
 }
 
 /// Parses a TTL in seconds, or with the units `h`, `m` and `s`. Returns `None` for `never` and for
@@ -218,7 +274,14 @@ impl HeaderEncoder {
         }
         let headers = &mut self.headers;
         if let Some(text) = &envelope.content_type {
-            push(headers, CONTENT_TYPE, text)?;
+            push(headers, content_type_name(&envelope.headers), text)?;
+        }
+        if self.destination == Destination::Bucket {
+            for (name, value) in KeyChange::of(envelope).headers() {
+                if headers.get(name).is_none() {
+                    push(headers, name, value)?;
+                }
+            }
         }
         if let Some(trace) = &envelope.trace {
             push(headers, TRACEPARENT, &trace.parent)?;
@@ -256,24 +319,33 @@ impl HeaderEncoder {
     }
 
     fn encode_envelope_headers(&mut self, envelope: &Envelope) -> Result<(), EncodeHeaderError> {
-        for (name, value) in envelope
-            .headers
-            .iter()
-            .filter(|(name, _)| is_application_header(name))
-        {
+        let has = |name| envelope.headers.get(name).is_some();
+        let is_bucket = self.destination == Destination::Bucket;
+        // A stream deduplicates by `Nats-Msg-Id`, so it is set only if the route allows that
+        // header. A route between two core subjects forwards the original one regardless.
+        let may_set_id = has(MESSAGE_ID) && !envelope.id.is_replay() && !has(MSG_ID);
+        let sets_id = may_set_id && self.allowed.contains(MSG_ID);
+        let original_id = (sets_id || may_set_id && self.destination == Destination::Subject)
+            .then(|| envelope.headers.get(SOURCE_MSG_ID))
+            .flatten();
+        for (name, value) in envelope.headers.iter() {
             let name = match name {
-                MESSAGE_ID => {
-                    let id = self.sender_msg_id(envelope, value);
-                    if let Some(id) = id {
-                        push(&mut self.headers, MSG_ID, id)?;
-                    }
-                    if id == Some(value) {
-                        continue;
-                    }
-                    name
-                }
-                REVISION if self.destination == Destination::Bucket => EXPECTED_REVISION,
-                _ if is_server_command(name) && !self.allowed.contains(name) => {
+                SOURCE_MSG_ID if original_id.is_some() => MSG_ID,
+                MESSAGE_ID if original_id == Some(value) && !has(HAS_MESSAGE_ID) => continue,
+                MESSAGE_ID if sets_id && original_id.is_none() => MSG_ID,
+                kv::CHANGE if !is_bucket && value != KeyChange::Put.as_str() => kv::OPERATION,
+                kv::TIME if is_bucket => kv::STORED_TIME,
+                kv::REPLACES if is_bucket => EXPECTED_REVISION,
+                REVISION if is_bucket && !has(kv::CHANGE) => EXPECTED_REVISION,
+                _ if !is_application_header(name) => match name.strip_prefix(COMMAND) {
+                    Some(command) if self.allowed.contains(command) => command,
+                    _ => continue,
+                },
+                // A newer server may know more commands, so only NATS clients may use the prefix.
+                _ if has_nats_prefix(name)
+                    && !self.allowed.contains(name)
+                    && (is_server_command(name) || !has(SOURCE_SUBJECT)) =>
+                {
                     return Err(EncodeHeaderError::ServerCommand(name.into()));
                 }
                 MSG_ID if envelope.id.is_replay() => MESSAGE_ID,
@@ -282,21 +354,6 @@ impl HeaderEncoder {
             push(&mut self.headers, name, value)?;
         }
         Ok(())
-    }
-
-    /// Returns the `Nats-Msg-Id` to derive from the sender's `message-id` header, if any.
-    ///
-    /// A stream deduplicates by `Nats-Msg-Id`, so it is set only if the route allows that header. A
-    /// route between two core subjects forwards the original `Nats-Msg-Id` regardless.
-    fn sender_msg_id<'a>(&self, envelope: &'a Envelope, message_id: &'a str) -> Option<&'a str> {
-        if envelope.id.is_replay() || envelope.headers.get(MSG_ID).is_some() {
-            return None;
-        }
-        let original = envelope.headers.get(SOURCE_MSG_ID);
-        if self.allowed.contains(MSG_ID) {
-            return original.or(Some(message_id));
-        }
-        original.filter(|_| self.destination == Destination::Subject)
     }
 }
 
@@ -310,53 +367,8 @@ pub(super) fn push(
 }
 
 /// Returns whether an envelope header is an application header.
-fn is_application_header(name: &str) -> bool {
+pub(super) fn is_application_header(name: &str) -> bool {
     !is_protocol_field(name) && !is_reserved(name, HeaderDirection::External)
-}
-
-fn is_server_command(name: &str) -> bool {
-    name.get(..5)
-        .is_some_and(|prefix| prefix.eq_ignore_ascii_case("nats-"))
-}
-
-/// Converts the reply of a NATS responder. Headers beyond the size limit are omitted.
-pub(super) fn to_reply(message: &IncomingMessage) -> Reply {
-    let mut reply = Reply {
-        payload: message.payload.clone(),
-        ..Reply::default()
-    };
-    for (name, value) in message.headers.iter() {
-        if name.eq_ignore_ascii_case(CONTENT_TYPE) && value.len() <= MAX_CONTENT_TYPE {
-            reply.content_type = Some(value.into());
-        } else if !is_gateway_only(name)
-            && !name.starts_with("Nats-")
-            && reply.headers.push(name, value).is_err()
-        {
-            break;
-        }
-    }
-    reply
-}
-
-/// Converts the headers of a reply for a NATS requester. Invalid headers are omitted rather than
-/// failing the reply.
-pub(super) fn from_reply(reply: &Reply) -> HeaderList {
-    let mut headers = HeaderList::new();
-    let mut push = |name: &str, value: &str| {
-        let _: Result<(), _> = headers.push(name, value); // Invalid headers are omitted.
-    };
-    for (name, value) in reply.headers.iter() {
-        if is_application_header(name) && !is_server_command(name) {
-            push(name, value);
-        }
-    }
-    if let Some(text) = &reply.content_type {
-        push(CONTENT_TYPE, text);
-    }
-    if let Some(peer) = &reply.peer {
-        push(PEER, &peer.to_string());
-    }
-    headers
 }
 
 #[cfg(test)]

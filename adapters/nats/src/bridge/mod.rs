@@ -4,13 +4,15 @@
 //! | --- | --- |
 //! | `names` | subject syntax and reserved names |
 //! | `headers` | conversion between NATS headers and envelope headers |
-//! | `service_error` | conversion between outcomes and service errors |
+//! | `kv` | the changes to the keys of a bucket |
+//! | `reply` | conversion between NATS replies and request outcomes |
 //! | `source` | route sources for subjects, streams and buckets |
 //! | `sink` | route sinks for subjects, streams, buckets and responders |
 
 mod headers;
+mod kv;
 mod names;
-mod service_error;
+mod reply;
 mod sink;
 mod source;
 

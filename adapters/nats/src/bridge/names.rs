@@ -45,6 +45,44 @@ pub(super) fn is_gateway_only(name: &str) -> bool {
     is_reserved(name, HeaderDirection::Weida)
 }
 
+/// The starts of the header names that a server acts on or vouches for, after `Nats-`.
+const SERVER_COMMANDS: [&str; 16] = [
+    "Batch-",
+    "Counter-",
+    "Expected-",
+    "Incr",
+    "Marker-",
+    "Msg-Id",
+    "No-Expire",
+    "Pin-",
+    "Request-Info",
+    "Required-",
+    "Rollup",
+    "Schedule",
+    "Server-",
+    "Stream-Source",
+    "Trace-",
+    "TTL",
+];
+
+fn strip_prefix_ignore_case<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
+    let (head, rest) = name.split_at_checked(prefix.len())?;
+    head.eq_ignore_ascii_case(prefix).then_some(rest)
+}
+
+/// Returns whether a header name is in the namespace that NATS reserves.
+pub(super) fn has_nats_prefix(name: &str) -> bool {
+    strip_prefix_ignore_case(name, "Nats-").is_some()
+}
+
+/// Returns whether a header is a known command to the server.
+pub(super) fn is_server_command(name: &str) -> bool {
+    strip_prefix_ignore_case(name, "Nats-").is_some_and(|rest| {
+        let mut commands = SERVER_COMMANDS.iter();
+        commands.any(|command| strip_prefix_ignore_case(rest, command).is_some())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

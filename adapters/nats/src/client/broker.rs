@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use weida_bridge::adapter::{ComponentError, Instance};
+use weida_bridge::adapter::{ComponentError, ComponentSpec};
 use weida_bridge::config::ClientTlsConfig;
 use weida_net::{BrokerUrl, Disconnect, ServerPool, with_timeout};
 
 use super::handler::Connect;
 use super::login::Login;
 use crate::NatsAdapter;
-use crate::config::{NatsOptions, URLS};
+use crate::config::{KvOperation, NatsOptions, URLS};
 use crate::metrics::BrokerMetrics;
 
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -22,6 +22,8 @@ pub(crate) struct Broker {
     /// The configured servers. The pool also has the discovered ones.
     pub(crate) urls: Vec<BrokerUrl>,
     pub(crate) nats: NatsOptions,
+    /// The buckets that one route watches and another writes to.
+    pub(crate) two_way_buckets: Vec<String>,
     pub(super) pool: ServerPool,
     pub(super) login: Login,
     pub(super) tls: Option<ClientTlsConfig>,
@@ -29,7 +31,16 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    pub(crate) fn new(instance: &Instance<NatsAdapter>) -> Result<Self, ComponentError> {
+    pub(crate) fn new(spec: &ComponentSpec<NatsAdapter>) -> Result<Self, ComponentError> {
+        let instance = spec.instance();
+        let is_written = |bucket: &String| {
+            let mut sinks = spec.sinks.iter().map(|sink| &sink.config);
+            sinks.any(|sink| sink.bucket.as_ref() == Some(bucket) && sink.kv == KvOperation::Put)
+        };
+        let watched = spec
+            .sources
+            .iter()
+            .filter_map(|source| source.config.bucket.clone());
         let common = &instance.common;
         let urls = common.url.iter().map(|url| URLS.parse(url));
         let urls: Vec<_> = urls.collect::<Result<_, _>>()?;
@@ -37,6 +48,7 @@ impl Broker {
         Ok(Self {
             name: Arc::clone(&instance.name),
             nats: instance.options.nats.clone(),
+            two_way_buckets: watched.filter(is_written).collect(),
             pool: ServerPool::new(urls.clone(), common.reconnect.into()),
             urls,
             login: Login::new(instance),
@@ -52,7 +64,8 @@ impl Broker {
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<C, Disconnect> {
         let connection = with_timeout(self.connect_timeout, C::open(self, url, metrics)).await?;
-        if self.nats.discover {
+        // A WebSocket URL usually leads to a proxy, which hides the announced addresses.
+        if self.nats.discover && url.websocket.is_none() {
             let announced = connection.server_info().cluster_urls.iter();
             let parse = |server: &String| URLS.parse_authority(server, url.tls).ok();
             self.pool.discover(announced.filter_map(parse));

@@ -31,8 +31,8 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{debug, warn};
-use weida_net::tls::client_config_with_server_name;
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind};
+use weida_net::tls::broker_config;
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, WebSocketTarget};
 
 pub(crate) use self::handle::{ClientHandle, OutgoingMessage, RequestError};
 pub(crate) use self::reader::{IncomingMessage, SubscriptionReader};
@@ -99,7 +99,8 @@ impl Connect for LibraryConnection {
         let options = options(broker, addr, sender, Arc::clone(metrics))?;
         // `connect` returns after the first PONG, so the login has succeeded. It runs in its own
         // task because the library panics on some malformed `INFO` lines.
-        let address = addr.to_string();
+        let query = addr.websocket.as_ref().map_or("", WebSocketTarget::query);
+        let address = format!("{addr}{query}");
         let mut connect_task = JoinSet::new();
         connect_task.spawn(async move { options.connect(address).await });
         let Some(Ok(connected)) = connect_task.join_next().await else {
@@ -218,8 +219,14 @@ fn options(
     if broker.nats.tls_first {
         options = options.tls_first();
     }
-    if addr.tls || broker.nats.tls_first {
-        let config = client_config_with_server_name(broker.tls.as_ref());
+    // The library also starts TLS if the server requires it.
+    if addr.tls || broker.nats.tls_first || broker.tls.is_some() {
+        let alpn: &[u8] = if addr.websocket.is_some() {
+            b"http/1.1"
+        } else {
+            b"nats"
+        };
+        let config = broker_config(broker.tls.as_ref(), &[alpn]);
         let config = config.map_err(|error| reason::BAD_FILE.with_detail(error))?;
         options = options.tls_client_config(config);
     }
@@ -240,7 +247,15 @@ fn options(
 }
 
 fn connect_error(error: async_nats::ConnectError) -> Disconnect {
-    let detail = std::error::Error::source(&error).map_or_else(String::new, ToString::to_string);
+    let source = std::error::Error::source(&error);
+    let detail = source.map_or_else(String::new, ToString::to_string);
+    // Over WebSocket, the I/O error is wrapped once more.
+    let mut causes = std::iter::successors(source, |cause| cause.source());
+    if let Some(cause) = causes.find_map(|cause| cause.downcast_ref())
+        && detail.contains("tls.pin")
+    {
+        return Disconnect::from_tls_error(cause);
+    }
     let mentions = |word| detail.to_ascii_lowercase().contains(word);
     let disconnect = match error.kind() {
         ConnectErrorKind::AuthorizationViolation => reason::BAD_LOGIN,

@@ -1,7 +1,7 @@
 //! Connections to NATS servers, one per route.
 //!
-//! Core subscriptions and all publishing use a `Connection`, which its route polls directly,
-//! without a task or channel per connection. Consumers, bucket reads and requests use async-nats
+//! Core subscriptions, requests and all publishing use a `Connection`, which its route polls
+//! directly, without a task or channel per connection. Consumers and bucket watches use async-nats
 //! (`LibraryConnection`).
 //!
 //! | Module | Purpose |
@@ -32,9 +32,9 @@ pub(crate) use connection::{Connection, Event};
 pub(crate) use connector::{RouteConnector, RouteHandler};
 pub(crate) use handler::{ConnectionContext, ConnectionHandler, subscribe_denied};
 pub(crate) use jetstream::{
-    ApiError, BoundConsumer, ConsumerSpec, JetStreamApi, StoredMessage, api_prefix, bind_consumer,
-    code, consumer_state, create_watch_consumer, get_message, last_message, next_message,
-    parse_pub_ack, parse_response,
+    ApiError, BoundConsumer, ConsumerSpec, JetStreamApi, StoredMessage, bind_consumer, code,
+    consumer_state, create_watch_consumer, get_message, next_message, parse_pub_ack,
+    parse_response,
 };
 pub(crate) use library::{
     ClientHandle, ConnectionEvent, IncomingMessage, LibraryConnection, OutgoingMessage,

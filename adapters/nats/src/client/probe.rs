@@ -47,9 +47,9 @@ pub(crate) async fn probe(spec: &ComponentSpec<NatsAdapter>) -> Vec<ProbeResult>
         route,
         result: Ok(found),
     }];
-    let domain = spec.instance().options.nats.jetstream_domain.as_deref();
+    let prefix = spec.instance().options.nats.api_prefix();
     let server = ServerChecker {
-        api: JetStreamApi::new(connection.client.clone(), domain),
+        api: JetStreamApi::new(connection.client.clone(), &prefix),
         server_info: connection.server_info.clone(),
     };
     let mut report = |route: &RouteSpec, found: Result<Option<CheckResult>, Disconnect>| {
@@ -85,7 +85,7 @@ async fn connect(
     spec: &ComponentSpec<NatsAdapter>,
     context: &ConnectionContext,
 ) -> Result<(LibraryConnection, String), ComponentError> {
-    let broker = Broker::new(spec.instance())?;
+    let broker = Broker::new(spec)?;
     let mut failure = ComponentError::from(reason::UNREACHABLE);
     for url in &broker.urls {
         let disconnect = match broker
@@ -334,7 +334,10 @@ fn api_failure(error: ApiError) -> CheckResult {
             "allow the user to publish to `$JS.API.>` and `$JS.ACK.>`, and to subscribe below \
              `nats.inbox_prefix` (by default `_INBOX.>`)"
         }
-        _ => "start the server with `--jetstream`, and check the broker's `nats.jetstream_domain`",
+        _ => {
+            "start the server with `--jetstream`, and check the broker's `nats.jetstream_domain` \
+              or `nats.jetstream_prefix`"
+        }
     };
     Err(ComponentError::from(Disconnect::from(error)).with_help(help))
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use weida_net::DisconnectKind::{Handshake, LameDuck, Lost, PingTimeout, Refused, Requested};
+use weida_net::DisconnectKind::{Handshake, LameDuck, Lost, PingTimeout, Refused};
 use weida_net::DisconnectKind::{Tls, Unreachable, Unsupported};
 use weida_net::{Disconnect, Retry};
 
@@ -26,10 +26,6 @@ pub(crate) const NO_HEADERS: Disconnect =
 pub(crate) const NO_INBOX: Disconnect = misconfigured(
     "no permission to subscribe to the reply inbox; allow it on the server or change \
      nats.inbox_prefix",
-);
-pub(crate) const TOO_MANY_TIMEOUTS: Disconnect = Disconnect::new(
-    Requested,
-    "too many requests on the connection had no reply",
 );
 pub(crate) const LAME_DUCK: Disconnect =
     Disconnect::new(LameDuck, "the server is shutting down (lame duck mode)")

@@ -16,6 +16,8 @@ const INITIAL_CAPACITY: usize = 256;
 /// An ordered list of validated NATS headers. Names may repeat.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HeaderList {
+    /// The rest of the version line, with its leading space. Empty if there is no status.
+    status: String,
     /// The encoded header lines.
     lines: String,
     /// The lengths of each name and value.
@@ -27,6 +29,7 @@ impl HeaderList {
     #[must_use]
     pub const fn new() -> Self {
         Self {
+            status: String::new(),
             entries: Vec::new(),
             lines: String::new(),
         }
@@ -55,6 +58,20 @@ impl HeaderList {
         }
         self.lines.extend([name, ": ", value, "\r\n"]);
         self.entries.push((name.len(), value.len()));
+        Ok(())
+    }
+
+    /// Sets the status, such as `503` or `404 Message Not Found`.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless `text` is a three-digit code with an optional description on one line.
+    pub fn set_status(&mut self, text: &str) -> Result<(), HeaderError> {
+        let line = format!(" {text}");
+        if text.contains(['\r', '\n']) || status(line.as_bytes())?.is_none() {
+            return Err(HeaderError::Version);
+        }
+        self.status = line;
         Ok(())
     }
 
@@ -88,18 +105,19 @@ impl HeaderList {
             .map(move |&(name, value)| (next(name), next(value)))
     }
 
-    /// Returns whether there are no headers.
+    /// Returns whether there are no headers and no status.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.entries.is_empty()
+        self.entries.is_empty() && self.status.is_empty()
     }
 
     /// Returns the size of the encoded block, or 0 if there are no headers.
     #[must_use]
     pub const fn wire_bytes(&self) -> usize {
-        match self.entries.is_empty() {
+        let text = self.status.len().saturating_add(self.lines.len());
+        match self.is_empty() {
             true => 0,
-            false => self.lines.len().saturating_add(FRAME_BYTES),
+            false => text.saturating_add(FRAME_BYTES),
         }
     }
 
@@ -112,7 +130,9 @@ impl HeaderList {
     }
 
     pub(super) fn encode(&self, out: &mut BytesMut) {
-        out.extend_from_slice(b"NATS/1.0\r\n");
+        out.extend_from_slice(VERSION);
+        out.extend_from_slice(self.status.as_bytes());
+        out.extend_from_slice(b"\r\n");
         out.extend_from_slice(self.lines.as_bytes());
         out.extend_from_slice(b"\r\n");
     }
@@ -286,6 +306,17 @@ mod tests {
         let parsed = HeaderBlock::parse(b"NATS/1.0\r\na: \xe4\r\nb:c\r\n\r\n").unwrap();
         assert_eq!(parsed.skipped, 1);
         assert_eq!(parsed.headers.iter().collect::<Vec<_>>(), [("b", "c")]);
+    }
+
+    #[test]
+    fn only_a_valid_status_is_written() {
+        let mut headers = HeaderList::new();
+        for text in ["", "5", "404 a\r\nNats-Rollup: all"] {
+            assert!(headers.set_status(text).is_err(), "{text:?}");
+        }
+        headers.set_status("503").unwrap();
+        assert_eq!(&*headers.to_block(), b"NATS/1.0 503\r\n\r\n");
+        assert_eq!(headers.wire_bytes(), 16);
     }
 
     #[test]

@@ -7,7 +7,7 @@ use weida_bridge::config::{
     BrokerConfig, Diagnostics, FilePath, HOUR, SECOND, Secret, Section, Time, files,
 };
 use weida_bridge::report;
-use weida_net::{UrlSyntax, check};
+use weida_net::{UrlSyntax, WebSocketSyntax, check};
 
 use super::check_name;
 use crate::codec::{Subject, is_literal};
@@ -18,6 +18,10 @@ pub(crate) const URLS: UrlSyntax = UrlSyntax {
     tls_scheme: "tls",
     tls_port: 4222,
     has_path: false,
+    websocket: Some(WebSocketSyntax {
+        subprotocol: None,
+        default_path: "/",
+    }),
 };
 
 /// The keys that a NATS broker has in addition to those of all brokers.
@@ -40,6 +44,8 @@ pub struct BrokerOptions {
 pub struct NatsOptions {
     /// The JetStream domain, if the servers have several.
     pub jetstream_domain: Option<String>,
+    /// The subject prefix under which the account has imported another account's JetStream API.
+    pub jetstream_prefix: Option<Subject>,
     /// The prefix of reply subjects. The user must be allowed to subscribe and publish below it.
     #[default(Subject::parse("_INBOX").expect("`_INBOX` is a valid subject"))]
     pub inbox_prefix: Subject,
@@ -58,12 +64,25 @@ pub struct NatsOptions {
     pub answer_timeout: Time<100, HOUR>,
 }
 
+impl NatsOptions {
+    /// The prefix of the account's own JetStream API.
+    pub(crate) const LOCAL_API: &str = "$JS.API";
+
+    /// Returns the subject prefix of the JetStream API, without a final dot.
+    pub(crate) fn api_prefix(&self) -> Box<str> {
+        match (&self.jetstream_prefix, &self.jetstream_domain) {
+            (Some(prefix), _) => prefix.as_str().trim_end_matches('.').into(),
+            (None, Some(domain)) => format!("$JS.{domain}.API").into(),
+            (None, None) => Self::LOCAL_API.into(),
+        }
+    }
+}
+
 impl BrokerOptions {
     /// Validates the options. `section` is the broker's TOML table, used to locate diagnostics.
     pub(crate) fn check(&self, common: &BrokerConfig, section: &Section, out: &mut Diagnostics) {
         let sends_secret = common.password.is_some() || self.token.is_some();
         check::broker(&URLS, common, sends_secret, section, out);
-        section.reject(&["tls.alpn"], "a NATS broker", out);
         check_login(section, out);
         if let Some(path) = &self.creds_file
             && files::read(path, section.value("creds_file"), out).is_some()
@@ -73,6 +92,18 @@ impl BrokerOptions {
         let nats = section.section("nats");
         let domain = self.nats.jetstream_domain.as_deref();
         check_name("jetstream_domain", domain, &nats, out);
+        if let Some(prefix) = &self.nats.jetstream_prefix {
+            nats.reject(
+                &["jetstream_domain"],
+                "a broker with `jetstream_prefix`",
+                out,
+            );
+            if !is_literal(&self.nats.api_prefix()) {
+                report!(out, error "E035" at nats.value("jetstream_prefix"),
+                    "the JetStream prefix \"{prefix}\" contains a wildcard";
+                    help: "write the subject without wildcards, such as `\"JS.orders.API\"`");
+            }
+        }
         let prefix = self.nats.inbox_prefix.as_str();
         if !is_literal(prefix) {
             report!(out, error "E035" at nats.value("inbox_prefix"),

@@ -5,7 +5,7 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, Diagnostics, HOUR, SECOND, Section, Time};
+use weida_bridge::config::{Count, Diagnostics, HOUR, Section, Time};
 use weida_bridge::report;
 
 use super::{check_bucket, check_name};
@@ -24,20 +24,21 @@ pub struct SinkConfig {
     pub bucket: Option<String>,
     /// With `bucket`: the operation on the key.
     pub kv: KvOperation,
-    /// Which replies a request waits for. The default on a route that carries requests is `first`,
-    /// or `none` for a stream or bucket.
+    /// Which replies a request waits for. By default, a route that carries requests forwards all
+    /// replies to a requester that can receive several, and the first to any other. The default for
+    /// a stream or bucket is `none`.
     pub reply: Option<ReplyMode>,
-    /// With `reply = "many"`: the maximum number of replies to collect.
-    #[default(Count::new(16))]
-    pub max_replies: Count<1, 4096>,
-    /// With `reply = "many"`: how long to collect replies.
-    #[default(Time::new(SECOND))]
-    pub window: Time<1, HOUR>,
+    /// With `reply = "many"`: the maximum number of replies. The default is no limit, or 16 if they
+    /// are joined into one.
+    pub max_replies: Option<Count<1, 4096>>,
+    /// With `reply = "many"`: how long to wait for replies. The default is the route's `timeout`,
+    /// or 1 s if they are joined into one.
+    pub window: Option<Time<1, HOUR>>,
     /// With `expect_stream`: sets `Nats-Msg-Id`, so that the stream discards a repeated message.
     #[default(true)]
     pub dedup: bool,
-    /// The `Nats-` headers that senders may set. With `Nats-Msg-Id`, a stream deduplicates by the
-    /// sender's `message-id`.
+    /// The `Nats-` headers with which senders may command the server, such as `Nats-TTL`. With
+    /// `Nats-Msg-Id`, a stream deduplicates by the sender's `message-id`.
     pub allow_nats_headers: Vec<String>,
 }
 
@@ -58,7 +59,7 @@ pub enum KvOperation {
 pub enum ReplyMode {
     /// The first reply.
     First,
-    /// All replies within `window`, as one CBOR array.
+    /// All replies within `window`. A requester that can receive only one gets a CBOR array.
     Many,
     /// No reply. The requester gets an empty one once the server has confirmed the message.
     None,
@@ -83,9 +84,11 @@ pub(crate) enum Target {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReplyPolicy {
     First,
+    /// All replies if the requester can receive several, and otherwise the first.
+    AsAccepted,
     Many {
-        max_replies: usize,
-        window: Duration,
+        max_replies: Option<usize>,
+        window: Option<Duration>,
     },
 }
 
@@ -101,10 +104,11 @@ impl SinkConfig {
                 dedup: self.dedup,
             },
             (None, None, Some(ReplyMode::Many)) => Target::Request(ReplyPolicy::Many {
-                max_replies: self.max_replies.get(),
-                window: self.window.get(),
+                max_replies: self.max_replies.map(|count| count.get()),
+                window: self.window.map(|window| window.get()),
             }),
-            (None, None, None | Some(ReplyMode::First)) if is_request => {
+            (None, None, None) if is_request => Target::Request(ReplyPolicy::AsAccepted),
+            (None, None, Some(ReplyMode::First)) if is_request => {
                 Target::Request(ReplyPolicy::First)
             }
             (None, None, _) => Target::Subject,

@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use serde_json::json;
 use weida_bridge::{MemoryRouteTable, Outcome};
 
-use crate::fixture::{Fixture, Version, broker_config, durable, next, stream_source};
+use crate::fixture::{
+    Fixture, Server, Table, Version, broker_config, connect_client, durable, next, stream_source,
+};
 use crate::streams::{orders, server_with_orders};
 use crate::with_both;
 
@@ -152,4 +154,26 @@ async fn multiple_filters_need_nats_2_10() {
         }
         fixture.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn declared_stream_and_consumer_are_declared_again() {
+    let server = Server::start(Version::Current).await;
+    let client = connect_client(&server).await;
+    let from =
+        Table::new("stream = 'S'\nstream_subjects = 's.>'\nconsumer = 'c'\nprovision = 'ensure'");
+    let (fixture, probe) = Fixture::with_source(&broker_config(&server), stream_source("in", from));
+    let exists = |info: &serde_json::Value| info["num_waiting"].as_u64() > Some(0);
+    for deletion in ["CONSUMER.DELETE.S.c", "STREAM.DELETE.S"] {
+        client
+            .wait_for("CONSUMER.INFO.S.c", json!({}), exists)
+            .await;
+        client.api(deletion, json!({})).await;
+    }
+    client
+        .wait_for("CONSUMER.INFO.S.c", json!({}), exists)
+        .await;
+    client.stream_publish("s.a", "again").await;
+    assert_eq!(next(&probe).await.payload, "again");
+    fixture.stop().await;
 }

@@ -16,6 +16,7 @@ mod order;
 mod outages;
 mod permissions;
 mod probe;
+mod remote;
 mod requests;
 mod shutdown;
 mod streams;

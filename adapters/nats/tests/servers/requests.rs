@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use weida_bridge::metrics::BROKER_CONNECTS;
-use weida_bridge::{DropCause, MemoryRouteTable, Outcome, Refusal, Reply};
+use weida_bridge::{DropCause, MemoryRouteTable, Outcome, Refusal, Reply, RequestFailure};
 use weida_nats::metrics::NO_REPLY_SUBJECT;
 use weida_testkit::eventually;
 
@@ -74,8 +74,14 @@ async fn weida_peers_get_replies_from_nats_responders(version: Version) {
         assert_eq!(reply.payload, format!("re {number}"));
         assert_eq!(reply.peer, None, "a NATS reply has no weida peer");
     }
-    let refused = request(&out, envelope("price.get", "bad")).await;
-    assert_eq!(refused, Outcome::Refused(Refusal::Rejected));
+    let Outcome::Reply(error) = request(&out, envelope("price.get", "bad")).await else {
+        panic!("no reply")
+    };
+    assert_eq!(error.failure, Some(RequestFailure::Rejected));
+    assert_eq!(
+        error.headers.get("Nats-Service-Error"),
+        Some("no such price")
+    );
     drop(responder);
     fixture.stop().await;
 }
@@ -103,16 +109,16 @@ async fn nats_requesters_get_replies_from_weida_peers(version: Version) {
     for response in join_all(requests).await {
         assert_eq!(response.unwrap().payload, "21.5");
     }
-    probe.set_outcome(Outcome::Refused(Refusal::UnknownEndpoint));
+    probe.set_outcome(Outcome::Refused(Refusal::Rejected));
     let refused = client.0.request("temp.get", "now".into()).await.unwrap();
     let headers = refused.headers.unwrap();
     assert_eq!(
         headers.get("Nats-Service-Error-Code").unwrap().as_str(),
-        "503"
+        "400"
     );
     assert_eq!(
         headers.get("Nats-Service-Error").unwrap().as_str(),
-        "unknown-endpoint"
+        "rejected"
     );
     let seen = probe.seen();
     client.publish("temp.get", "not a request").await;

@@ -4,17 +4,20 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use tracing::warn;
+use weida_bridge::WEIDA;
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task, WatchedCounter,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, ListenerConfig};
+use weida_bridge::engine::{Ordering, Unroutable};
 use zeroize::Zeroizing;
 
 use super::check::{TableChecker, parse_key};
 use super::config::{Curve, Options, PrefixMatch, Sink, Source};
 use super::settings::{ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute};
+use super::topics::SYNTAXES;
 use super::{SocketPattern, ZmqSocket, metrics, route_ends, setup};
 use crate::{CurveKey, CurveSecret, Keepalive, Security, SocketOptions};
 
@@ -23,6 +26,9 @@ const MIN_PEERS: usize = 16;
 const MAX_PEERS: usize = 4096;
 /// The memory that a peer uses apart from its queues.
 const PEER_OVERHEAD_BYTES: u64 = 48 * 1024;
+
+/// The default of `queue_bytes`.
+const QUEUE_BYTES: usize = 1 << 20;
 
 /// Returns the adapters for ZeroMQ listeners and brokers.
 #[must_use]
@@ -183,12 +189,12 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
         R::check(instance, settings, out)
     }
 
-    fn source_exchange(_source: &Source, cx: &EndContext<'_, Self>) -> Exchange {
-        route_ends::exchange(cx.instance().options.pattern, true)
+    fn source_exchange(source: &Source, cx: &EndContext<'_, Self>) -> Exchange {
+        route_ends::exchange(source.frames.as_deref(), true, cx)
     }
 
-    fn sink_exchange(_sink: &Sink, cx: &EndContext<'_, Self>) -> Exchange {
-        route_ends::exchange(cx.instance().options.pattern, false)
+    fn sink_exchange(sink: &Sink, cx: &EndContext<'_, Self>) -> Exchange {
+        route_ends::exchange(sink.frames.as_deref(), false, cx)
     }
 
     fn source_caps(
@@ -238,7 +244,9 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
             true => socket.connect.len(),
             false => socket.options.max_peers,
         };
-        peer_bytes(&spec.instance().options, socket.max_message_bytes).saturating_mul(peers as u64)
+        peer_bytes(&spec.instance().options, socket.max_message_bytes)
+            .saturating_mul(peers as u64)
+            .saturating_add(socket.burst_bytes as u64)
     }
 
     async fn build(
@@ -250,8 +258,30 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
 }
 
 /// Returns the memory that one peer can use: a full queue and one more message per direction.
-const fn peer_bytes(options: &Options, max_message_bytes: usize) -> u64 {
-    2 * (options.zmq.queue_bytes.as_u64() + max_message_bytes as u64) + PEER_OVERHEAD_BYTES
+fn peer_bytes(options: &Options, max_message_bytes: usize) -> u64 {
+    2 * (queue_bytes(options) + max_message_bytes) as u64 + PEER_OVERHEAD_BYTES
+}
+
+/// Returns the size of a burst that a route from a SUB socket, and the peers of a PUB or ROUTER
+/// socket, absorb by default.
+pub(super) fn burst_bytes(settings: &GatewaySettings) -> usize {
+    let share = settings.machine_memory.map_or(u64::MAX, |bytes| bytes / 32);
+    usize::try_from(share)
+        .unwrap_or(usize::MAX)
+        .clamp(16 << 20, 128 << 20)
+}
+
+fn queue_bytes(options: &Options) -> usize {
+    options
+        .zmq
+        .queue_bytes
+        .map_or(QUEUE_BYTES, |size| size.get())
+}
+
+/// Returns whether the socket drops the messages of a peer whose queue is full.
+const fn drops_when_full(options: &Options) -> bool {
+    use SocketPattern::{Pub, Router, XPub};
+    matches!(options.pattern, Pub | XPub | Router)
 }
 
 /// Returns the socket's configured size limit, or else the largest of the global limit and the
@@ -278,6 +308,10 @@ fn socket_settings<R: SocketRole>(
         connect: instance.options.connect_endpoints.clone(),
         options,
         max_message_bytes: max_message_bytes(spec),
+        burst_bytes: match instance.options.zmq.queue_bytes {
+            None if drops_when_full(&instance.options) => burst_bytes(&spec.settings),
+            Some(_) | None => 0,
+        },
         acl: spec.acl.clone(),
         limits: spec.settings.limits.clone(),
         drain_timeout: spec.settings.drain_timeout,
@@ -285,18 +319,20 @@ fn socket_settings<R: SocketRole>(
 }
 
 fn socket_options(options: &Options) -> SocketOptions {
-    use SocketPattern::{Pub, Push, XPub};
     let tuning = &options.zmq;
-    // A libzmq peer at its high-water mark stops reading, so it does not reply to pings although it
-    // is alive. Sockets that can fill a peer's queue rely on TCP keepalive instead.
-    let can_fill_peer = matches!(options.pattern, Pub | XPub | Push);
-    let heartbeat = Duration::from_secs(if can_fill_peer { 0 } else { 10 });
+    let send_hwm = if drops_when_full(options) {
+        10_000
+    } else {
+        1000
+    };
     SocketOptions {
-        send_hwm: tuning.sndhwm.get(),
+        send_hwm: tuning.sndhwm.map_or(send_hwm, |count| count.get()),
         recv_hwm: tuning.rcvhwm.get(),
-        queue_bytes: tuning.queue_bytes.get(),
+        queue_bytes: queue_bytes(options),
         linger: tuning.linger.get(),
-        heartbeat_ivl: tuning.heartbeat_ivl.map_or(heartbeat, |time| time.get()),
+        heartbeat_ivl: tuning
+            .heartbeat_ivl
+            .map_or(Duration::ZERO, |time| time.get()),
         heartbeat_timeout: tuning.heartbeat_timeout.map(|time| time.get()),
         backlog: tuning.backlog.as_u16().into(),
         ipv6: tuning.ipv6,
@@ -322,6 +358,16 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
         on_demand: end.config.subscribe_on_demand,
         frames: end.config.layout.clone(),
         topic_encoding: end.config.topic_encoding,
+        topic_separator: end.config.topic_separator,
+        keeps_frames: *end.spec.sink.syntax == WEIDA || SYNTAXES.contains(end.spec.sink.syntax),
+        // A weida peer may reorder different keys. One key is harmless unless a message waits for
+        // a subscriber of its topic, or for the peer's report of the previous message.
+        keeps_total_order: *end.spec.sink.syntax == WEIDA
+            && (end.spec.on_unroutable != Unroutable::Retry
+                || end.spec.sink.fixed_destination && end.spec.ordering == Ordering::None),
+        marks_feed: *end.spec.sink.syntax == WEIDA
+            && end.spec.sink.fixed_destination
+            && !end.spec.source.backpressure,
         on_error: end.config.on_error,
         max_pending_per_peer: end.config.max_pending_per_peer.get(),
         max_pending: end.spec.max_pending_replies,
@@ -330,8 +376,10 @@ pub(super) fn socket_routes<R: SocketRole>(spec: &ComponentSpec<ZmqAdapter<R>>) 
         route: end.spec.route.clone(),
         frames: end.config.layout.clone(),
         topic_encoding: end.config.topic_encoding,
+        topic_separator: end.config.topic_separator,
         strict_prefixes: end.config.prefix_match == PrefixMatch::Strict,
         blocks_when_full: end.spec.source.is_queue && !end.spec.accepts_loss,
+        feeds_wait: end.spec.sets_on_unroutable,
         max_pending: end.spec.max_pending_replies,
     });
     SocketRoutes {
@@ -357,11 +405,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_that_can_fill_a_peer_use_tcp_keepalive_instead_of_heartbeats() {
-        for (pattern, seconds) in [("pub", 0), ("push", 0), ("sub", 10), ("dealer", 10)] {
+    fn every_socket_uses_tcp_keepalive_instead_of_heartbeats() {
+        for pattern in [
+            "pub", "sub", "push", "pull", "req", "rep", "dealer", "router", "pair",
+        ] {
             let table = section(&format!("pattern = {pattern:?}"));
             let options = socket_options(&table.parse(&mut Diagnostics::default()).unwrap());
-            assert_eq!(options.heartbeat_ivl.as_secs(), seconds, "{pattern}");
+            assert_eq!(options.heartbeat_ivl, Duration::ZERO, "{pattern}");
             assert_eq!(options.keepalive.enabled, Some(true));
         }
     }

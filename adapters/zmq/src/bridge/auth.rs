@@ -5,6 +5,7 @@
 //! | SUB | Some `publish` prefix. Each message is then checked by its topic. |
 //! | PULL, ROUTER | `publish = [""]` |
 //! | PUSH, DEALER | `subscribe = [""]` |
+//! | PAIR | Both |
 //! | PUB | Nothing. Each subscription is checked later. |
 
 use std::net::IpAddr;
@@ -48,7 +49,7 @@ impl ZapHandler for Authenticator {
 
 impl Authenticator {
     async fn check_request(&self, request: ZapRequest) -> ZapReply {
-        use SocketPattern::{Dealer, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
+        use SocketPattern::{Dealer, Pair, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
         let address = request.address.parse();
         if self.pressure.refuses_sessions() || address.is_ok_and(|ip| self.is_at_limit(ip)) {
             self.record_rejection(&request, None, RefusedCause::Limit);
@@ -65,6 +66,9 @@ impl Authenticator {
             Sub | XSub => rule.is_some_and(|rule| !rule.publish.is_empty()),
             Pull | Router | Rep => rule.is_some_and(acl::may_publish_all),
             Push | Dealer | Req => rule.is_some_and(|rule| acl::may_subscribe(rule, b"")),
+            Pair => {
+                rule.is_some_and(|rule| acl::may_publish_all(rule) && acl::may_subscribe(rule, b""))
+            }
         };
         if !is_allowed {
             self.record_rejection(&request, Some(&principal), RefusedCause::NotAuthorized);

@@ -6,18 +6,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_bridge::config::{
-    Bind, Count, FilePath, GIB, HOUR, KIB, MIB, OneOrMany, SECOND, Secret, Size, Time,
+    Bind, Count, FilePath, GIB, HOUR, KIB, OneOrMany, SECOND, Secret, Size, Time,
 };
 
-use super::{FrameLayout, SocketPattern, TopicEncoding};
+use super::{FrameLayout, SocketPattern, TopicEncoding, TopicSeparator};
 use crate::CurveKey;
 
 /// The ZeroMQ keys of a listener, which binds a socket, or of a broker, which connects one.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct Options {
-    /// The type of the gateway's own socket. `sub`, `pull`, `router` and `rep` are route sources;
-    /// `pub`, `push`, `dealer` and `req` are destinations. `xsub` and `xpub` are aliases of `sub`
-    /// and `pub`.
+    /// The type of the gateway's own socket. `sub`, `pull` and `rep` are route sources; `pub`,
+    /// `push` and `req` are destinations; `router`, `dealer` and `pair` can be both. `xsub` and
+    /// `xpub` are aliases of `sub` and `pub`.
     pub pattern: SocketPattern,
     /// Encrypts connections with CURVE, and authenticates peers by their keys.
     pub curve: Option<Curve>,
@@ -59,17 +59,17 @@ pub struct Curve {
 pub struct Tuning {
     /// Listeners only: accepts anonymous peers from other machines, without encryption.
     pub allow_insecure: bool,
-    /// Maximum number of messages queued for one peer.
-    #[default(Count::new(1000))]
-    pub sndhwm: Count<1, 10_000_000>,
+    /// Maximum number of messages queued for one peer. The default is 10,000 for `pub` and
+    /// `router`, which drop further messages, and 1,000 otherwise.
+    pub sndhwm: Option<Count<1, 10_000_000>>,
     /// Maximum number of messages queued from one peer.
     #[default(Count::new(1000))]
     pub rcvhwm: Count<1, 10_000_000>,
-    /// Maximum number of bytes queued per peer and direction.
-    #[default(Size::new(MIB))]
-    pub queue_bytes: Size<KIB, GIB>,
-    /// The time between pings, or `"0s"` for none. The default is 10 s, and none for `pub`, `xpub`
-    /// and `push`, because a libzmq peer does not reply while its receive queue is full.
+    /// Maximum number of bytes queued per peer and direction. The default is 1 MiB, and the peers
+    /// of a `pub` or `router` socket share up to 128 MiB more for bursts.
+    pub queue_bytes: Option<Size<KIB, GIB>>,
+    /// The time between pings. The default is none, because a busy libzmq peer does not reply while
+    /// its receive queue is full. TCP keepalive detects dead peers.
     pub heartbeat_ivl: Option<Time<0, HOUR>>,
     /// How long to wait for traffic after a ping. The default is `heartbeat_ivl`.
     pub heartbeat_timeout: Option<Time<1, HOUR>>,
@@ -108,11 +108,14 @@ pub struct Tuning {
 pub struct Source {
     /// `sub` only: the prefixes to subscribe to, without wildcards. The default is everything.
     pub topic: OneOrMany<String>,
-    /// The frames of a message: `single`, `topic-payload`, or `cbor`, which carries any frames as
-    /// one array. The default is `topic-payload` for `sub`, and `single` otherwise.
+    /// The frames of a message: `single`, `topic-payload`, `cbor` (all frames as one array), or one
+    /// template per frame, such as `["{topic}", "{payload}", "{meta.sequence:u32le}"]` or
+    /// `"{topic} {payload}"`. The default reads any message, with the simplest layout that fits.
     pub frames: Option<OneOrMany<String>>,
     /// How topic frames are converted to text. It applies to every topic of the route.
     pub topic_encoding: TopicEncoding,
+    /// The character between the segments of a topic frame.
+    pub topic_separator: TopicSeparator,
     /// `sub` only: subscribes only while the weida destination has a subscriber, and 5 s longer.
     pub subscribe_on_demand: bool,
     /// `router` and `rep` only: the reply that a requester receives when its request fails.
@@ -132,12 +135,14 @@ pub struct Source {
 pub struct Sink {
     /// The template for the topic frame. The default is the source's topic.
     pub topic: Option<String>,
-    /// The frames of a message: `single`, `topic-payload`, `cbor`, or a list with one `{payload}`
-    /// and any of `{topic}`, `{content_type}`, `{peer}`, `{meta.NAME}` and text. The default is
-    /// `topic-payload` for `pub`, and `single` otherwise.
+    /// The frames of a message, as in `from`. A template can also use `{peer}`. By default, a
+    /// message from ZeroMQ is written as it was read. Others are `topic-payload` for `pub`, and
+    /// otherwise `single`.
     pub frames: Option<OneOrMany<String>>,
     /// How topics are converted to topic frames. It applies to every topic of the route.
     pub topic_encoding: TopicEncoding,
+    /// The character between the segments of a topic frame.
+    pub topic_separator: TopicSeparator,
     /// `pub` only: the handling of a subscription whose prefix ends inside a topic segment.
     pub prefix_match: PrefixMatch,
     /// The parsed form of `frames`.

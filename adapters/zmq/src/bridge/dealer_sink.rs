@@ -1,14 +1,16 @@
 //! A DEALER socket as the destination of request routes.
 //!
 //! ```text
-//!  request ──> [8-byte request ID] [] [body]  ──> a worker
-//!  reply   <── [the same ID]       [] [body]  <──
+//!  request ──> [8-byte request ID] [envelope] [body]  ──> a worker
+//!  reply   <── [the same ID]       [envelope] [body]  <──
 //! ```
+//!
+//! The envelope is that of the ZeroMQ requester, or else one empty frame.
 //!
 //! A REP socket echoes the first frame automatically; a ROUTER application must do so itself. The
 //! ID is random, so a worker can only reply to requests that it received.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,16 +18,24 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
-use weida_bridge::{Delivery, DeliveryId, DropCause, Outcome, Refusal, Reply};
+use weida_bridge::{
+    Delivery, DeliveryId, DropCause, Outcome, Refusal, Reply, ReplyQueues, ReplySender,
+};
 
-use super::frames::FRAMES_CONTENT_TYPE;
+use super::cbor::MAX_FRAMES;
 use super::output::RouteOutputs;
+use super::reply_envelope;
 use super::socket_context::SocketContext;
 use crate::error::Error;
 use crate::message::Message;
+use crate::zmtp::Frames;
 
 /// The timeout of a request whose route has none.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The number of most recently answered requests that may get further replies. ZeroMQ does not mark
+/// the last reply, and each of these requests may hold a stream to another gateway.
+const MAX_ANSWERED: usize = 128;
 
 /// The task of a DEALER socket.
 #[derive(Debug)]
@@ -34,6 +44,10 @@ pub(super) struct DealerSink {
     sinks: RouteOutputs,
     /// Requests that await a reply, by request ID.
     pending: HashMap<u64, PendingRequest>,
+    /// Requests that may get further replies, with their IDs, oldest first.
+    answered: VecDeque<(u64, PendingRequest, ReplySender)>,
+    reply_queues: ReplyQueues,
+    /// The deadlines of `pending` and `answered`.
     deadlines: BTreeSet<(Instant, u64)>,
 }
 
@@ -43,6 +57,8 @@ struct PendingRequest {
     deadline: Instant,
     /// The index of the request's route in `sinks.routes`.
     route: usize,
+    envelope: Vec<Bytes>,
+    accepts_several_replies: bool,
 }
 
 impl DealerSink {
@@ -51,6 +67,8 @@ impl DealerSink {
             socket_context,
             sinks,
             pending: HashMap::new(),
+            answered: VecDeque::new(),
+            reply_queues: ReplyQueues::default(),
             deadlines: BTreeSet::new(),
         }
     }
@@ -81,6 +99,8 @@ impl DealerSink {
                     if let Some(request) = self.remove(id) {
                         let sink = &self.sinks.routes[request.route];
                         sink.handle.complete([(request.delivery, Outcome::Indeterminate)]);
+                    } else if let Some(index) = self.find_answered(id) {
+                        self.forget_answered(index);
                     }
                 }
                 route = socket_context.recv_deliveries(&mut self.sinks, &mut batch, 1),
@@ -110,15 +130,21 @@ impl DealerSink {
 
     fn send(&mut self, route: usize, delivery: &Delivery) {
         let sink = &mut self.sinks.routes[route];
-        let Some(mut frames) = sink.prepare(delivery) else {
+        let Some(body) = sink.prepare(delivery) else {
             return;
         };
         let mut id = rand::random::<u64>();
         while self.pending.contains_key(&id) {
             id = rand::random();
         }
-        frames.push_front(Bytes::new());
-        frames.push_front(Bytes::copy_from_slice(&id.to_be_bytes()));
+        let envelope = reply_envelope::read(&delivery.envelope.headers);
+        let envelope = envelope.filter(|_| sink.config.frames.is_transparent());
+        let envelope = envelope.unwrap_or_else(|| vec![Bytes::new()]);
+        let mut frames = Vec::with_capacity(1 + envelope.len() + body.len());
+        frames.push(Bytes::copy_from_slice(&id.to_be_bytes()));
+        frames.extend_from_slice(&envelope);
+        body.append_to(&mut frames);
+        let frames = Frames::many(frames);
         if let Err((error, _)) = self.socket_context.socket.shared.send(frames) {
             let outcome = match error {
                 Error::MessageTooLarge { .. } => Outcome::Refused(Refusal::TooLarge),
@@ -134,6 +160,8 @@ impl DealerSink {
             delivery: delivery.id,
             deadline,
             route,
+            envelope,
+            accepts_several_replies: delivery.envelope.accepts_several_replies,
         };
         self.pending.insert(id, request);
     }
@@ -144,35 +172,71 @@ impl DealerSink {
         Some(request)
     }
 
+    fn find_answered(&self, id: u64) -> Option<usize> {
+        self.answered.iter().rposition(|(other, ..)| *other == id)
+    }
+
+    fn forget_answered(&mut self, index: usize) {
+        if let Some((id, request, _)) = self.answered.remove(index) {
+            self.deadlines.remove(&(request.deadline, id));
+        }
+    }
+
     fn handle_reply(&mut self, reply: &Message) {
-        let matched = match reply.frames() {
-            [id, delimiter, body @ ..] if delimiter.is_empty() && !body.is_empty() => {
-                let id = <[u8; 8]>::try_from(&id[..]).ok().map(u64::from_be_bytes);
-                let request = id.and_then(|id| self.remove(id));
-                request.map(|request| (request, body))
-            }
-            _ => None,
-        };
-        let Some((request, body)) = matched else {
+        if self.forward_reply(reply.frames()).is_none() {
             self.socket_context.metrics.late_reply.inc();
             debug!(
                 socket = &*self.socket_context.config.name,
                 "dropped a reply that matches no pending request"
             );
-            return;
+        }
+    }
+
+    /// Passes a reply to its request. Returns `None` if no request accepts it.
+    fn forward_reply(&mut self, frames: &[Bytes]) -> Option<()> {
+        let (id, frames) = frames.split_first().filter(|(_, rest)| !rest.is_empty())?;
+        let id = u64::from_be_bytes(id[..].try_into().ok()?);
+        let Some(request) = self.remove(id) else {
+            let (_, request, sender) = &self.answered[self.find_answered(id)?];
+            let reply = self.read_reply(request, frames).ok()?;
+            return sender.send(reply).then_some(());
         };
-        let sink = &self.sinks.routes[request.route];
+        let (route, delivery) = (request.route, request.delivery);
+        let mut reply = self.read_reply(&request, frames);
+        if let Ok(first) = &mut reply
+            && request.accepts_several_replies
+        {
+            if self.answered.len() >= MAX_ANSWERED {
+                self.forget_answered(0);
+            }
+            self.deadlines.insert((request.deadline, id));
+            let sender = self.reply_queues.open(first);
+            self.answered.push_back((id, request, sender));
+        }
+        let outcome = reply.map_or_else(Outcome::Dropped, |reply| Outcome::Reply(Box::new(reply)));
+        self.sinks.routes[route]
+            .handle
+            .complete([(delivery, outcome)]);
+        Some(())
+    }
+
+    /// Converts the frames after the request ID.
+    fn read_reply(&self, request: &PendingRequest, frames: &[Bytes]) -> Result<Reply, DropCause> {
+        let mut reply = Reply::default();
+        let body = frames.strip_prefix(&request.envelope[..]);
+        let body = body.filter(|body| !body.is_empty()).unwrap_or_else(|| {
+            let (envelope, body) = reply_envelope::split(frames);
+            reply_envelope::write(envelope, &mut reply.headers);
+            body
+        });
+        let layout = &self.sinks.routes[request.route].config.frames;
+        let parsed = layout.read_reply(body).map_err(|_| DropCause::BadPayload)?;
         let limit = self.socket_context.config.max_message_bytes;
-        let outcome = match sink.config.frames.read_reply(body) {
-            Ok((payload, _)) if payload.len() > limit => Outcome::Dropped(DropCause::TooLarge),
-            Ok((payload, is_cbor)) => Outcome::Reply(Box::new(Reply {
-                payload,
-                content_type: is_cbor.then(|| FRAMES_CONTENT_TYPE.into()),
-                ..Reply::default()
-            })),
-            Err(cause) => Outcome::Dropped(cause),
-        };
-        sink.handle.complete([(request.delivery, outcome)]);
+        if parsed.payload.len() > limit || frames.len() >= MAX_FRAMES {
+            return Err(DropCause::TooLarge);
+        }
+        (reply.payload, reply.content_type) = (parsed.payload, parsed.content_type);
+        Ok(reply)
     }
 }
 

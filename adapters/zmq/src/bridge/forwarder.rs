@@ -11,6 +11,7 @@ use weida_bridge::adapter::ComponentContext;
 
 use super::SocketPattern;
 use super::dealer_sink::DealerSink;
+use super::duplex::Duplex;
 use super::input::RouteInput;
 use super::output::{RouteOutput, RouteOutputs};
 use super::pub_sink::PubSink;
@@ -34,6 +35,7 @@ pub(super) enum Forwarder {
     Push(Box<PushSink>),
     Router(Box<RouterSource>),
     Dealer(Box<DealerSink>),
+    Duplex(Box<Duplex>),
 }
 
 impl Forwarder {
@@ -43,7 +45,7 @@ impl Forwarder {
         routes: &SocketRoutes,
         cx: &ComponentContext,
     ) -> Result<(Self, RouteHandles), RouteTableError> {
-        use SocketPattern::{Dealer, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
+        use SocketPattern::{Dealer, Pair, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
         let socket = &*socket_context.config;
         let inputs = routes
             .sources
@@ -64,7 +66,18 @@ impl Forwarder {
         };
         let sinks = RouteOutputs::new(sinks, &socket_context.next_sinks);
         let socket_context = Arc::clone(socket_context);
+        let is_one_way = routes.sources.iter().any(|end| !end.route.is_request)
+            || routes.sinks.iter().any(|end| !end.route.is_request);
         let forwarder = match socket.pattern {
+            Router | Dealer | Pair if is_one_way => Self::Duplex(Box::new(Duplex {
+                source: inputs.pop().map(|input| PullSource {
+                    socket_context: Arc::clone(&socket_context),
+                    input,
+                }),
+                socket_context,
+                sinks,
+            })),
+            Pair => Self::Idle,
             Sub | XSub if inputs.is_empty() => Self::Idle,
             Sub | XSub => Self::Sub(Box::new(SubSource::new(socket_context, inputs))),
             // A PUB socket without a route must still handle subscriptions.
@@ -145,6 +158,7 @@ impl Forwarder {
                 forwarder.run(stop).await;
                 return Some(*forwarder);
             }
+            Self::Duplex(forwarder) => forwarder.run(stop, shutdown).await,
             Self::Router(forwarder) => forwarder.run(stop, drain_deadline).await,
             Self::Dealer(forwarder) => forwarder.run(stop, drain_deadline).await,
         }

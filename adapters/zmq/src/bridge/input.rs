@@ -3,23 +3,30 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::Instant;
 use tracing::warn;
 use weida_bridge::adapter::ComponentContext;
-use weida_bridge::{Ack, DropCause, Envelope, Outcome, RouteTableError, SourceHandle, Topic};
+use weida_bridge::{
+    Ack, DropCause, Envelope, Headers, Outcome, RouteTableError, SourceHandle, Topic,
+};
 
-use super::frames::{FRAMES_CONTENT_TYPE, ParsedMessage, encode};
+use super::SocketPattern;
+use super::cbor::MAX_FRAMES;
+use super::frames::{FEED_HEADER, ParsedMessage, SHAPE_HEADER, Shape};
 use super::settings::{SocketSettings, SourceRoute};
 use super::socket_context::PeerSession;
-use super::topics::ZEROMQ;
 
 /// Allowance for a topic and a reply envelope in addition to the payload. The socket truncates a
 /// message that exceeds `max_message_bytes` by more than this.
 pub(super) const OVERHEAD_BYTES: usize = 64 * 1024;
 /// Smaller payloads are copied, because a slice keeps its read buffer of up to 128 KiB alive.
 const COPY_THRESHOLD_BYTES: usize = 32 * 1024;
+
+/// Minimum interval between two warnings about messages that cannot be converted.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The input of one route: converts messages and queues them for the route.
 #[derive(Debug)]
@@ -29,9 +36,10 @@ pub(super) struct RouteInput {
     socket: Arc<str>,
     /// Maximum payload size. The socket reads slightly more, for the topic and the reply envelope.
     max_message_bytes: usize,
-    /// Whether the socket type treats the first frame as the topic, whatever the frame layout.
-    has_topics: bool,
-    warned_about_frames: bool,
+    pattern: SocketPattern,
+    /// The headers that record each [`Shape`].
+    shape_headers: [Headers; Shape::ALL.len()],
+    last_warning: Option<Instant>,
     /// Cache of the last topic frame and its converted topic.
     last_topic: Option<(Bytes, Topic)>,
     /// Always empty, because ZeroMQ has no acknowledgements.
@@ -62,8 +70,9 @@ impl RouteInput {
             source: cx.source(&config.route.id)?,
             socket: Arc::clone(&socket.name),
             max_message_bytes: socket.max_message_bytes,
-            has_topics: socket.pattern.has_topics(),
-            warned_about_frames: false,
+            pattern: socket.pattern,
+            shape_headers: Shape::ALL.map(|shape| shape_header(shape, &config)),
+            last_warning: None,
             last_topic: None,
             acks: Vec::new(),
             config,
@@ -72,7 +81,7 @@ impl RouteInput {
 
     /// Adds a message to the backlog, or reports why it cannot be converted.
     pub(super) fn push(&mut self, peer: &PeerSession, frames: &[Bytes], now: Instant) {
-        match self.build_envelope(peer, frames, now) {
+        match self.build_envelope(peer, frames, frames, now) {
             Ok(envelope) => self.source.push(None, envelope),
             // A dead letter could be replayed, which would bypass the ACL.
             Err(error) if error.cause == DropCause::NotAuthorized => {
@@ -108,7 +117,11 @@ impl RouteInput {
     }
 
     /// Fails if the socket has truncated the message.
-    pub(super) fn check_complete(&self, frames: &[Bytes]) -> Result<(), ConversionError> {
+    fn check_complete(&self, frames: &[Bytes]) -> Result<(), ConversionError> {
+        if frames.len() > MAX_FRAMES {
+            let reason = format!("the message has more than {MAX_FRAMES} frames and was not kept");
+            return Err(ConversionError::new(DropCause::TooLarge, reason));
+        }
         let limit = self.max_message_bytes;
         if frames.iter().map(Bytes::len).sum::<usize>() <= limit + OVERHEAD_BYTES {
             return Ok(());
@@ -120,26 +133,71 @@ impl RouteInput {
         Err(ConversionError::new(DropCause::TooLarge, reason))
     }
 
-    /// Converts the frames of one message.
+    /// Converts `body`, which is `frames` without the envelope of a request. Logs a failure.
     pub(super) fn build_envelope(
         &mut self,
         peer: &PeerSession,
         frames: &[Bytes],
+        body: &[Bytes],
         now: Instant,
     ) -> Result<Envelope, ConversionError> {
-        let parsed = self.config.frames.read(frames, self.has_topics);
-        // The ACL rule applies to the topic frame even if the layout treats it as a payload.
-        let acl_topic = frames.first().filter(|_| self.has_topics);
-        let acl_topic = acl_topic.or_else(|| parsed.as_ref().ok().map(|parsed| &parsed.topic));
-        if !peer.may_publish(acl_topic.map_or(&[], |topic| topic)) {
-            return Err(ConversionError::new(DropCause::NotAuthorized, ""));
+        let converted = self.convert(peer, frames, body, now);
+        if let Err(ConversionError { cause, reason }) = &converted
+            && *cause != DropCause::NotAuthorized
+            && self
+                .last_warning
+                .is_none_or(|last| now >= last + WARNING_INTERVAL)
+        {
+            self.last_warning = Some(now);
+            let route = &self.config.route.id;
+            warn!(%route, %cause, reason, "cannot forward a ZeroMQ message");
         }
+        converted
+    }
+
+    fn parse(&self, frames: &[Bytes]) -> Result<ParsedMessage, ConversionError> {
+        let topics = self
+            .pattern
+            .has_topics()
+            .then_some(self.config.topic_encoding);
+        let parsed = self.config.frames.read(frames, topics);
+        parsed.map_err(|error| ConversionError::new(DropCause::BadPayload, error.to_string()))
+    }
+
+    fn convert(
+        &mut self,
+        peer: &PeerSession,
+        frames: &[Bytes],
+        body: &[Bytes],
+        now: Instant,
+    ) -> Result<Envelope, ConversionError> {
+        let authorize = |topic: &[u8]| {
+            let topic = if self.pattern.has_topics() {
+                topic
+            } else {
+                &[]
+            };
+            // The messages of a DEALER socket's peers are replies, which need no permission.
+            match self.pattern == SocketPattern::Dealer || peer.may_publish(topic) {
+                true => Ok(()),
+                false => Err(ConversionError::new(DropCause::NotAuthorized, "")),
+            }
+        };
+        // The ACL rule applies to the first frame even if the layout treats it as a payload.
+        let first = body.first().map_or(&[][..], |frame| frame);
+        authorize(first)?;
         self.check_complete(frames)?;
         let ParsedMessage {
+            shape,
             topic,
             payload,
-            is_cbor,
-        } = parsed.map_err(|cause| self.frame_count_error(cause, frames.len()))?;
+            content_type,
+            trace,
+            headers,
+        } = self.parse(body)?;
+        if !first.starts_with(&topic) {
+            authorize(&topic)?;
+        }
         if payload.len() > self.max_message_bytes {
             let (size, limit) = (payload.len(), self.max_message_bytes);
             let reason = format!(
@@ -148,14 +206,19 @@ impl RouteInput {
             );
             return Err(ConversionError::new(DropCause::TooLarge, reason));
         }
-        let payload = if payload.len() < COPY_THRESHOLD_BYTES && !is_cbor {
+        let payload = if payload.len() < COPY_THRESHOLD_BYTES && !shape.is_cbor() {
             Bytes::copy_from_slice(&payload)
         } else {
             payload
         };
         let mut envelope = Envelope::new(self.topic(&topic)?, payload, now);
-        if is_cbor {
-            envelope.content_type = Some(FRAMES_CONTENT_TYPE.into());
+        (envelope.content_type, envelope.trace) = (content_type, trace);
+        envelope.headers = match self.config.frames.is_transparent() {
+            true => self.shape_headers[shape as usize].clone(),
+            false => mark_feed(headers, &self.config),
+        };
+        if self.config.keeps_total_order {
+            envelope.ordering_key = Some(Bytes::new());
         }
         if self.config.route.add_client_headers {
             let principal = peer.session.principal.as_ref();
@@ -178,50 +241,31 @@ impl RouteInput {
     /// Builds the dead letter of an unconvertible message. If the frames do not match the layout,
     /// its payload holds all of them as a CBOR array. A truncated message has no payload.
     fn dead_letter(&self, peer: &PeerSession, frames: &[Bytes], now: Instant) -> Envelope {
+        let topic = frames.first().filter(|_| self.pattern.has_topics());
         let parsed = match self.check_complete(frames) {
-            Ok(()) => self.config.frames.read(frames, self.has_topics),
-            Err(_) => Ok(ParsedMessage {
-                topic: match frames {
-                    [topic, _, ..] if self.has_topics && topic.len() <= OVERHEAD_BYTES => {
-                        topic.clone()
-                    }
-                    _ => Bytes::new(),
-                },
-                payload: Bytes::new(),
-                is_cbor: false,
-            }),
+            Ok(()) => self
+                .parse(frames)
+                .unwrap_or_else(|_| ParsedMessage::cbor(topic, frames)),
+            Err(_) => {
+                let topic = topic.filter(|topic| frames.len() > 1 && topic.len() <= OVERHEAD_BYTES);
+                ParsedMessage {
+                    topic: topic.cloned().unwrap_or_default(),
+                    ..ParsedMessage::default()
+                }
+            }
         };
-        let parsed = parsed.unwrap_or_else(|_| ParsedMessage {
-            topic: match frames {
-                [topic, ..] if self.has_topics => topic.clone(),
-                _ => Bytes::new(),
-            },
-            payload: encode(frames),
-            is_cbor: true,
-        });
         let name = self.config.topic_encoding.read(&parsed.topic);
         let name = name.unwrap_or_else(|_| String::from_utf8_lossy(&parsed.topic));
         let payload = Bytes::copy_from_slice(&parsed.payload);
-        let mut envelope = Envelope::new(Topic::new(&ZEROMQ, &*name), payload, now);
-        envelope.content_type = parsed.is_cbor.then(|| FRAMES_CONTENT_TYPE.into());
+        let topic = Topic::new(self.config.topic_separator.syntax(), &*name);
+        let mut envelope = Envelope::new(topic, payload, now);
+        envelope.content_type = parsed.content_type;
+        envelope.headers = match self.config.frames.is_transparent() {
+            true => self.shape_headers[parsed.shape as usize].clone(),
+            false => parsed.headers,
+        };
         envelope.session = Some(Arc::clone(&peer.session));
         envelope
-    }
-
-    /// Describes a frame count that does not match the layout, and logs the first one.
-    fn frame_count_error(&mut self, cause: DropCause, frames: usize) -> ConversionError {
-        let expected = self.config.frames.expected();
-        if !std::mem::replace(&mut self.warned_about_frames, true) {
-            warn!(
-                route = %self.config.route.id,
-                frames,
-                expected,
-                "dropping messages whose frame count does not match the route's `frames` setting; \
-                 \"single\" reads one frame, \"topic-payload\" two, \"cbor\" any number"
-            );
-        }
-        let reason = format!("the message has {frames} frames, but `frames` expects {expected}");
-        ConversionError::new(cause, reason)
     }
 
     fn topic(&mut self, frame: &Bytes) -> Result<Topic, ConversionError> {
@@ -231,8 +275,29 @@ impl RouteInput {
         let name = self.config.topic_encoding.read(frame).map_err(|cause| {
             ConversionError::new(cause, "the topic is not UTF-8; set `topic_encoding`")
         })?;
-        let topic = Topic::new(&ZEROMQ, &*name);
+        let topic = Topic::new(self.config.topic_separator.syntax(), &*name);
         self.last_topic = Some((Bytes::copy_from_slice(frame), topic.clone()));
         Ok(topic)
     }
+}
+
+/// Returns the headers that let a ZeroMQ destination restore a message of this shape.
+fn shape_header(shape: Shape, config: &SourceRoute) -> Headers {
+    let mut headers = Headers::new();
+    // A route that gives a single frame a topic wants that topic to be published.
+    let gains_topic = shape == Shape::Single && !config.route.topic.is_identity();
+    let is_default = shape == Shape::Single && config.route.is_request;
+    if config.keeps_frames && !gains_topic && !is_default {
+        // One short header is within the limit.
+        let _: Result<(), _> = headers.push(SHAPE_HEADER, shape.as_str());
+    }
+    mark_feed(headers, config)
+}
+
+fn mark_feed(mut headers: Headers, config: &SourceRoute) -> Headers {
+    if config.marks_feed {
+        // At the size limit, the message's own headers take precedence.
+        let _: Result<(), _> = headers.push(FEED_HEADER, "1");
+    }
+    headers
 }

@@ -76,8 +76,6 @@ labels! {
         UpstreamRefused = "upstream refused",
         /// The peer sent a request before it received the previous reply.
         OneAtATime = "one request at a time",
-        /// The reply envelope of a request has more than 16 frames.
-        BadEnvelope = "bad envelope",
     }
 }
 

@@ -11,16 +11,20 @@
 //! | PUSH | PULL | `pull` | `push_sink` |
 //! | ROUTER, REP | REQ, DEALER | `request` | `router_source` |
 //! | DEALER, REQ | REP, ROUTER | `reply` | `dealer_sink` |
+//! | ROUTER, DEALER, PAIR | any that match | one-way, in both directions | `duplex` |
 
 mod acl;
 mod adapter;
 mod auth;
+mod cbor;
 mod check;
 mod client;
 mod component;
 pub mod config;
 mod dealer_sink;
+mod duplex;
 mod forwarder;
+mod frame_list;
 mod frames;
 mod input;
 pub mod metrics;
@@ -30,6 +34,7 @@ mod pub_sink;
 mod pull_source;
 mod push_sink;
 mod reload;
+mod reply_envelope;
 mod route_ends;
 mod router_source;
 mod routing_id;
@@ -42,10 +47,11 @@ mod topics;
 
 pub use adapter::adapters;
 pub use component::ZmqSocket;
-pub use frames::{FrameLayout, FramePart, LayoutError};
+pub use frame_list::{FrameList, LayoutError};
+pub use frames::FrameLayout;
 pub use pattern::SocketPattern;
 pub use routing_id::RoutingId;
-pub use topics::{TopicEncoding, ZEROMQ};
+pub use topics::{TopicEncoding, TopicSeparator, ZEROMQ};
 
 /// Maximum number of messages moved between a socket and a route in one batch.
 const BATCH_MESSAGES: usize = 128;

@@ -9,10 +9,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use weida_bridge::adapter::ComponentContext;
 use weida_bridge::{
-    Delivery, Envelope, Outcome, Refusal, ReservedNames, RouteId, RouteTableError, SinkHandle,
-    Topic,
+    Delivery, DropCause, Envelope, Outcome, Refusal, ReservedNames, RouteId, RouteTableError,
+    SinkHandle, Topic,
 };
 
+use super::SocketPattern;
+use super::frames::{FrameLayout, Shape};
 use super::settings::{SinkRoute, SocketSettings};
 use crate::zmtp::Frames;
 
@@ -26,6 +28,7 @@ pub(super) struct RouteOutput {
     pub(super) config: SinkRoute,
     pub(super) handle: SinkHandle,
     socket: Arc<str>,
+    pattern: SocketPattern,
     /// The handle before the last reload. Dropping it would end its pending requests.
     previous: Option<SinkHandle>,
     max_message_bytes: usize,
@@ -42,6 +45,7 @@ impl RouteOutput {
         Ok(Self {
             handle: cx.sink(&config.route.id)?,
             socket: Arc::clone(&socket.name),
+            pattern: socket.pattern,
             max_message_bytes: socket.max_message_bytes.min(config.route.max_message_bytes),
             config,
             previous: None,
@@ -64,14 +68,34 @@ impl RouteOutput {
                 format!("the payload has {size} bytes; the limit of socket {socket:?} is {limit}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
-        let topic = match self.config.frames.has_topic() {
+        // Subscribers match the first frame, so a topic from the route's template is always sent.
+        let needs_topic = self.pattern.has_topics() && !self.config.route.topic.is_identity();
+        let shape = match (&self.config.frames, Shape::of(envelope)) {
+            (FrameLayout::Auto, Some(shape)) => shape,
+            (FrameLayout::Auto, None) if self.pattern.has_topics() => Shape::TopicPayload,
+            (FrameLayout::Auto, None) if self.pattern == SocketPattern::Router => Shape::Cbor,
+            (FrameLayout::Cbor, Some(shape)) if !shape.is_cbor() => shape,
+            (FrameLayout::Cbor, _) => Shape::Cbor,
+            (FrameLayout::TopicPayload, _) => Shape::TopicPayload,
+            (FrameLayout::Auto | FrameLayout::Single | FrameLayout::List(_), _) => Shape::Single,
+        };
+        let adds_topic =
+            needs_topic && self.config.frames == FrameLayout::Auto && !shape.has_topic();
+        let topic = match adds_topic || shape.has_topic() || self.config.frames.has_topic() {
             true => self.topic(envelope)?,
             false => Bytes::new(),
         };
-        self.config.frames.write(envelope, topic).map_err(|cause| {
-            let reason = "`frames = \"cbor\"` needs a payload that is a CBOR array of byte strings";
-            (Outcome::Dropped(cause), reason.to_owned())
-        })
+        let frames = match &self.config.frames {
+            FrameLayout::List(list) => list.write(envelope, &topic),
+            _ if adds_topic => shape
+                .write(&envelope.payload, Bytes::new())
+                .map(|mut frames| {
+                    frames.push_front(topic);
+                    frames
+                }),
+            _ => shape.write(&envelope.payload, topic),
+        };
+        frames.map_err(|error| (Outcome::Dropped(DropCause::BadPayload), error.to_string()))
     }
 
     fn topic(&mut self, envelope: &Envelope) -> Result<Bytes, (Outcome, String)> {

@@ -25,10 +25,12 @@ pub enum SocketPattern {
     Req,
     /// The same as `router`, with one request per connection at a time.
     Rep,
-    /// Sends requests to REP and ROUTER peers, round-robin.
+    /// Sends to REP, ROUTER and DEALER peers, round-robin, and receives from them.
     Dealer,
-    /// Receives requests from REQ and DEALER peers.
+    /// Receives from REQ and DEALER peers, and sends to them by routing ID.
     Router,
+    /// Sends to and receives from one PAIR peer.
+    Pair,
 }
 
 impl SocketPattern {
@@ -46,10 +48,16 @@ impl SocketPattern {
             Self::Rep => "rep",
             Self::Dealer => "dealer",
             Self::Router => "router",
+            Self::Pair => "pair",
         }
     }
 
-    /// Returns whether the socket is a route source. Otherwise it is a destination.
+    /// Returns whether the socket can be both a source and a destination of one-way messages.
+    pub(super) const fn is_duplex(self) -> bool {
+        matches!(self, Self::Router | Self::Dealer | Self::Pair)
+    }
+
+    /// Returns whether the socket's usual role is that of a route source, not a destination.
     pub(super) const fn is_source(self) -> bool {
         matches!(
             self,
@@ -72,9 +80,12 @@ impl SocketPattern {
         matches!(self, Self::Rep | Self::Req)
     }
 
-    /// Returns the weida pattern that handles a slow consumer in the same way.
-    pub(super) const fn weida_pattern(self) -> &'static str {
+    /// Returns the weida pattern that handles a slow consumer in the same way, for a socket with
+    /// routes in only one direction.
+    pub(super) const fn weida_pattern(self, is_source: bool) -> &'static str {
         match self {
+            Self::Pair if is_source => "push",
+            Self::Pair => "pull",
             Self::Sub | Self::XSub => "publish",
             Self::Pub | Self::XPub => "subscribe",
             Self::Pull => "push",
@@ -91,6 +102,7 @@ impl SocketPattern {
             Self::Sub | Self::XSub => SocketType::Sub,
             Self::Push => SocketType::Push,
             Self::Pull => SocketType::Pull,
+            Self::Pair => SocketType::Pair,
             Self::Router | Self::Rep => SocketType::Router,
             Self::Dealer | Self::Req => SocketType::Dealer,
         }

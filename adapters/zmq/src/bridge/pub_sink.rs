@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::{Delivery, DropCause, Outcome};
 
 use super::BATCH_MESSAGES;
+use super::frames::FEED_HEADER;
 use super::metrics::RejectReason;
 use super::output::RouteOutputs;
 use super::socket_context::SocketContext;
@@ -37,9 +38,7 @@ impl PubSink {
 
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let socket_context = Arc::clone(&self.socket_context);
-        let mut disconnects = socket_context
-            .socket
-            .monitor(EventKind::Disconnected as u32);
+        let mut disconnects = socket_context.socket.monitor(EventKind::DISCONNECTED);
         let (mut dropped_events, mut batch) = (0, Vec::new());
         // The number of peers at their high-water mark when a message last had to wait.
         let mut full_peers = 0;
@@ -180,11 +179,16 @@ impl PubSink {
         let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
         let mut core = self.socket_context.core();
         for (delivery, frames) in messages {
+            let is_live =
+                !sink.config.feeds_wait && delivery.envelope.headers.get(FEED_HEADER).is_some();
             let published = match waiting_keys.contains(&delivery.key) {
                 true => Err(Error::Again),
-                false => core.publish_counted(frames, sink.config.blocks_when_full),
+                false => core.publish_counted(&frames, sink.config.blocks_when_full && !is_live),
             };
             match published {
+                Ok(copies) if is_live && copies.queued == 0 && copies.dropped == 0 => {
+                    results.push((delivery.id, Outcome::Filtered));
+                }
                 Ok(copies) => results.push((delivery.id, to_outcome(copies))),
                 Err(Error::Again) => {
                     waiting_keys.insert(delivery.key);

@@ -1,4 +1,4 @@
-//! A PULL socket as the source of a route.
+//! A PULL socket, or the receiving half of a duplex socket, as the source of a route.
 //!
 //! The socket is read only after the route has accepted all earlier messages, so a full route
 //! applies backpressure to the PUSH peers.
@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use tokio_util::sync::CancellationToken;
+use weida_bridge::{DropCause, Outcome};
 
+use super::SocketPattern;
 use super::input::RouteInput;
 use super::socket_context::SocketContext;
 use crate::message::Message;
@@ -57,6 +59,16 @@ impl PullSource {
             socket_context,
             input,
         } = self;
-        socket_context.read_batch(first, |peer, frames, now| input.push(peer, frames, now))
+        let is_router = socket_context.config.pattern == SocketPattern::Router;
+        socket_context.read_batch(first, |peer, frames, now| {
+            if is_router
+                && let (Some(id), Some(principal)) = (&peer.routing_id, &peer.session.principal)
+                && !principal.is_anonymous()
+                && !socket_context.routing_ids.lock().claim(id, principal, now)
+            {
+                return input.discard(frames, &Outcome::Dropped(DropCause::NotAuthorized));
+            }
+            input.push(peer, frames, now);
+        })
     }
 }

@@ -1,4 +1,4 @@
-//! A PUSH socket as the destination of routes.
+//! A PUSH socket, or the sending half of a DEALER or PAIR socket, as the destination of routes.
 //!
 //! Deliveries are received only while a connected peer is below its high-water mark, so a socket
 //! without such a peer applies backpressure.

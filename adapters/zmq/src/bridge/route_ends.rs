@@ -7,22 +7,44 @@ use weida_bridge::adapter::{
 };
 use weida_bridge::config::{Bind, Diagnostics, Location, Section};
 use weida_bridge::engine::Unroutable;
-use weida_bridge::{LossDescription, report};
+use weida_bridge::{LossDescription, WEIDA, report};
 
-use super::adapter::{SocketRole, ZmqAdapter};
+use super::adapter::{SocketRole, ZmqAdapter, burst_bytes};
 use super::check::{TableChecker, describe_socket, tcp_target};
 use super::config::{OnError, Sink, Source};
-use super::{FrameLayout, SocketPattern, ZEROMQ};
+use super::topics::SYNTAXES;
+use super::{FrameLayout, FrameList, SocketPattern};
 
 const NO_ACKS: &str = "ZeroMQ has no acknowledgements";
 const NOT_OPEN: &str = "the socket is not open yet";
+const REPLIES_ONLY: &str = "only replies within `timeout` return (to pass all messages to and from \
+                            a `router` at another gateway, remove `pattern` from both routes)";
 
-pub(super) const fn exchange(pattern: SocketPattern, is_source: bool) -> Exchange {
-    match (pattern.is_source() == is_source, pattern.has_requests()) {
+/// A route from a SUB socket cannot slow its publishers down. By default, it buffers one message
+/// for this many bytes of its buffer.
+const SUB_BUFFER_BYTES_PER_MESSAGE: usize = 1024;
+
+pub(super) fn exchange<R: SocketRole>(
+    frames: Option<&[String]>,
+    is_source: bool,
+    cx: &EndContext<'_, ZmqAdapter<R>>,
+) -> Exchange {
+    let pattern = cx.instance().options.pattern;
+    let has_usual_role = pattern.is_source() == is_source;
+    let requests = has_usual_role && pattern.has_requests();
+    // These keys describe a request's body or its failure, not a message with a routing ID.
+    let configures_requests = frames.is_some_and(|frames| frames != ["cbor"])
+        || cx.section.has("on_error")
+        || cx.section.has("max_pending_per_peer");
+    if pattern.is_duplex() && !(requests && configures_requests) {
+        Exchange::Duplex { requests }
+    } else if requests {
+        Exchange::Request
+    } else if has_usual_role {
+        Exchange::OneWay
+    } else {
         // A wrong direction is reported separately, as E048.
-        (false, _) => Exchange::Either,
-        (true, true) => Exchange::Request,
-        (true, false) => Exchange::OneWay,
+        Exchange::Either
     }
 }
 
@@ -37,7 +59,7 @@ pub(super) fn source_caps<R: SocketRole>(
     for (key, applies) in [
         ("topic", pattern.has_topics()),
         ("subscribe_on_demand", pattern.has_topics()),
-        ("on_error", pattern.has_requests()),
+        ("on_error", pattern.has_requests() && pattern.is_source()),
         ("max_pending_per_peer", pattern == SocketPattern::Router),
     ] {
         if !applies {
@@ -52,27 +74,34 @@ pub(super) fn source_caps<R: SocketRole>(
         }
     }
     let mut losses = vec![no_acks_loss()];
-    if pattern.has_requests() && source.on_error == OnError::Silent {
+    if cx.scope.is_request && source.on_error == OnError::Silent {
         let detail = "a requester receives no reply when its request fails";
         losses.push(LossDescription::new("no-error-reply", detail));
     }
+    let defaults = SourceCaps::new(source.topic_separator.syntax());
     SourceCaps {
         prefixes: source.topic.to_vec(),
         acks: Support::No(NO_ACKS),
         redelivers: Support::No(NO_ACKS),
         backpressure: !pattern.has_topics(),
         is_queue: !pattern.has_topics(),
-        rejections: match pattern {
-            SocketPattern::Pull => Rejections::Unsupported,
-            _ if pattern.has_topics() => Rejections::Lost,
-            _ => Rejections::Reported,
+        rejections: match pattern.has_topics() {
+            true => Rejections::Lost,
+            false if cx.scope.is_request => Rejections::Reported,
+            false => Rejections::Unsupported,
+        },
+        buffer: if pattern.has_topics() {
+            let bytes = burst_bytes(cx.scope.settings);
+            (bytes / SUB_BUFFER_BYTES_PER_MESSAGE, bytes)
+        } else {
+            defaults.buffer
         },
         has_user_names: options.plain && R::KIND == RoleKind::Listener,
-        node: graph_node(cx),
+        node: graph_node(true, cx),
         initial_status: Some(NOT_OPEN),
         unbounded_peer_latency: true,
         losses,
-        ..SourceCaps::new(&ZEROMQ)
+        ..defaults
     }
 }
 
@@ -87,8 +116,17 @@ pub(super) fn sink_caps<R: SocketRole>(
     if !is_publisher {
         section.reject(&["prefix_match"], &describe_socket(options), out);
     }
-    if !sink.layout.has_topic() {
+    let source = cx.scope.source;
+    let is_from_sub = source.is_some_and(|caps| !caps.is_queue && SYNTAXES.contains(caps.syntax));
+    let writes_topic = sink.layout == FrameLayout::Auto && (is_publisher || is_from_sub);
+    if !writes_topic && !sink.layout.has_topic() {
         TableChecker { section, out }.warn_unused("topic", "unless `frames` includes the topic");
+    }
+    let mut losses = vec![no_acks_loss()];
+    let is_from_weida = source.is_some_and(|caps| caps.address.is_some() && *caps.syntax == WEIDA);
+    let is_transparent = options.pattern.is_duplex() && sink.layout.is_transparent();
+    if cx.scope.is_request && is_from_weida && is_transparent {
+        losses.push(LossDescription::new("replies-only", REPLIES_ONLY));
     }
     SinkCaps {
         template: sink.topic.clone(),
@@ -99,11 +137,11 @@ pub(super) fn sink_caps<R: SocketRole>(
             false => Unroutable::Retry,
         },
         reports_interest: is_publisher,
-        node: graph_node(cx),
+        node: graph_node(false, cx),
         initial_status: Some(NOT_OPEN),
         unbounded_peer_latency: true,
-        losses: vec![no_acks_loss()],
-        ..SinkCaps::unconfirmed(&ZEROMQ, NO_ACKS)
+        losses,
+        ..SinkCaps::unconfirmed(sink.topic_separator.syntax(), NO_ACKS)
     }
 }
 
@@ -122,7 +160,7 @@ fn check_common_keys<R: SocketRole>(
     let (instance, section) = (cx.instance(), cx.section);
     let (name, pattern) = (&instance.name, instance.options.pattern);
     let socket = describe_socket(&instance.options);
-    if pattern.is_source() != is_source {
+    if pattern.is_source() != is_source && !pattern.is_duplex() {
         let (problem, other_end, patterns) = match is_source {
             true => ("only sends", "to", "`sub`, `pull` or `router`"),
             false => ("only receives", "from", "`pub`, `push` or `dealer`"),
@@ -132,13 +170,10 @@ fn check_common_keys<R: SocketRole>(
             help: "use it in `{other_end}`, or change its `pattern` to {patterns}");
     }
     let layout = frames.and_then(|frames| parse_frames(frames, is_source, section, out));
-    let layout = layout.unwrap_or_else(|| match pattern.has_topics() {
-        true => FrameLayout::TopicPayload,
-        false => FrameLayout::Single,
-    });
+    let layout = layout.unwrap_or_default();
     if !pattern.has_topics() && !layout.has_topic() {
         let subject = format!("{socket} without a topic frame");
-        section.reject(&["topic_encoding"], &subject, out);
+        section.reject(&["topic_encoding", "topic_separator"], &subject, out);
     }
     layout
 }
@@ -149,23 +184,28 @@ fn parse_frames(
     section: &Section,
     out: &mut Diagnostics,
 ) -> Option<FrameLayout> {
-    const LAYOUT_HELP: &str = "set `frames` to \"single\", \"topic-payload\" or \"cbor\"";
     let location = section.value("frames");
     match section.text("frames") {
         Some("single") => return Some(FrameLayout::Single),
         Some("topic-payload") => return Some(FrameLayout::TopicPayload),
         Some("cbor") => return Some(FrameLayout::Cbor),
-        Some(other) => report!(out, error "E008" at location,
-            "{other:?} is not a frame layout"; help: "{LAYOUT_HELP}"),
-        None if is_source => report!(out, error "E045" at location,
-            "a list of frames only works in `to`"; help: "{LAYOUT_HELP}"),
-        None => match FrameLayout::parts(frames.iter().map(String::as_str)) {
-            Ok(layout) => return Some(layout),
-            Err(error) => report!(out, error "E036" at location, "{error}";
-                help: "write a list such as `frames = [\"{{topic}}\", \"{{payload}}\"]`"),
-        },
+        Some(other) if !other.contains('{') => {
+            report!(out, error "E008" at location, "{other:?} is not a frame layout";
+                help: "set `frames` to \"single\", \"topic-payload\" or \"cbor\", or remove it");
+            return None;
+        }
+        Some(_) | None => {}
     }
-    None
+    let list = FrameList::parse(frames.iter().map(String::as_str));
+    let list = list.and_then(|list| match is_source {
+        true => list.check_readable().map(|()| list),
+        false => Ok(list),
+    });
+    if let Err(error) = &list {
+        report!(out, error "E036" at location, "{error}";
+            help: "write a list such as `frames = [\"{{topic}}\", \"{{payload}}\"]`");
+    }
+    list.ok().map(FrameLayout::List)
 }
 
 /// Returns the text in front of the first wildcard of another protocol, if `prefix` has one.
@@ -180,8 +220,9 @@ fn before_wildcard(prefix: &str) -> Option<&str> {
 }
 
 /// Returns the socket's node in the route graph. A broker that connects to one of the gateway's own
-/// listeners shares that listener's node.
-fn graph_node<R: SocketRole>(cx: &EndContext<'_, ZmqAdapter<R>>) -> GraphNode {
+/// listeners shares that listener's node. A duplex socket has one node per direction, because it
+/// does not receive what it sends.
+fn graph_node<R: SocketRole>(is_source: bool, cx: &EndContext<'_, ZmqAdapter<R>>) -> GraphNode {
     let instance = cx.instance();
     let find_local_listener = |endpoint: &String| match tcp_target(endpoint) {
         Some((host, port)) => cx.scope.own_listener("zmq", host, port),
@@ -197,7 +238,13 @@ fn graph_node<R: SocketRole>(cx: &EndContext<'_, ZmqAdapter<R>>) -> GraphNode {
         RoleKind::Broker => endpoints.find_map(find_local_listener),
         RoleKind::Listener => None,
     };
-    GraphNode::Local(format!("zmq/{}", listener.unwrap_or(&instance.name)))
+    let (name, pattern) = (listener.unwrap_or(&instance.name), instance.options.pattern);
+    let is_two_way = pattern.has_requests() || pattern.is_duplex();
+    let is_from_listener = (R::KIND == RoleKind::Listener) != is_source;
+    GraphNode::Local(match is_two_way && is_from_listener {
+        true => format!("zmq/{name}/out"),
+        false => format!("zmq/{name}"),
+    })
 }
 
 /// Checks the routes of one socket together.
@@ -218,11 +265,29 @@ pub(super) fn check_routes<R: SocketRole>(
         }
     }
     let (sources, sinks) = (spec.sources.iter(), spec.sinks.iter());
-    let sources = sources.map(|end| (&end.section, &end.spec, "to"));
-    let sinks = sinks.map(|end| (&end.section, &end.spec, "from"));
-    for (section, route, other_end) in sources.chain(sinks) {
-        let (other, expected) = (route.section.section(other_end), pattern.weida_pattern());
-        if let Some(found) = other.text("pattern").filter(|found| *found != expected) {
+    let sources = sources.map(|end| (&end.section, &end.spec, true));
+    let sinks = sinks.map(|end| (&end.section, &end.spec, false));
+    let mut ends = sources.chain(sinks);
+    if pattern.is_duplex() && !spec.sources.is_empty() && !spec.sinks.is_empty() {
+        if let Some((section, ..)) = ends.find(|(_, route, _)| route.route.is_request) {
+            report!(out, error "E048" at name_location(section),
+                "`{name}` has routes in both directions, so this route cannot carry requests";
+                help: "add another socket for this route, or use one-way messages in both");
+        }
+        return;
+    }
+    for (section, route, is_source) in ends {
+        let (other_end, expected) = (
+            if is_source { "to" } else { "from" },
+            pattern.weida_pattern(is_source),
+        );
+        let other = route.section.section(other_end);
+        if pattern.is_duplex() && pattern.has_requests() && !route.route.is_request {
+            report!(out, error "E048" at name_location(section),
+                "`{name}` is {socket}, and no route carries its messages in the other direction";
+                help: "add a route with `{name}` in `{other_end}`, or connect a `router` source or \
+                       a `dealer` destination to an end that uses requests");
+        } else if let Some(found) = other.text("pattern").filter(|found| *found != expected) {
             report!(out, error "E048" at name_location(section),
                 "`{name}` is {socket}, which needs the weida pattern {expected:?}, not {found:?}";
                 help: "pair a `sub` socket with `publish`, `pub` with `subscribe`, `pull` with \

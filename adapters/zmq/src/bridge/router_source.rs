@@ -5,6 +5,8 @@
 //!  [routing ID] [reply envelope ...] [] [reply] <── sent on the same connection, or dropped
 //! ```
 //!
+//! The envelope and its delimiter are optional.
+//!
 //! A request is identified by its connection and reply envelope, not by the routing ID. A peer that
 //! takes over the routing ID therefore never receives another peer's reply.
 
@@ -12,22 +14,25 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::stream::{BoxStream, FuturesUnordered, SelectAll, StreamExt};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 use weida_bridge::metrics::RefusedOp;
-use weida_bridge::{BoxFuture, DropCause, Envelope, Outcome, RequestFailure, SourceHandle};
+use weida_bridge::{
+    BoxFuture, DropCause, Envelope, Outcome, Reply, ReplyStream, RequestFailure, SourceHandle,
+};
 
 use super::config::OnError;
 use super::input::RouteInput;
 use super::metrics::RejectReason;
+use super::reply_envelope;
 use super::socket_context::SocketContext;
 use crate::message::{Message, PeerInfo};
 use crate::zmtp::{Frames, SocketType};
 
-/// Maximum number of frames before the empty delimiter frame.
-const MAX_ENVELOPE_FRAMES: usize = 16;
+/// Maximum number of answered requests that may get further replies.
+const MAX_REPLY_STREAMS: usize = 512;
 
 const MALFORMED: Outcome = Outcome::Dropped(DropCause::BadPayload);
 
@@ -60,11 +65,22 @@ impl RouterSource {
         let socket_context = Arc::clone(&self.socket_context);
         let max_pending = self.input.config.max_pending.max(1);
         let mut in_flight: FuturesUnordered<PendingReply> = FuturesUnordered::new();
+        let mut later: SelectAll<BoxStream<'static, (Arc<ReplyAddress>, Box<Reply>)>> =
+            SelectAll::new();
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,
                 Some((reply_to, outcome)) = in_flight.next(), if !in_flight.is_empty() => {
-                    self.complete_request(&reply_to, outcome);
+                    let more = self.complete_request(&reply_to, outcome);
+                    if let Some(more) = more.filter(|_| later.len() < MAX_REPLY_STREAMS) {
+                        let reply_to = Arc::new(reply_to);
+                        later.push(more.map(move |reply| (Arc::clone(&reply_to), reply)).boxed());
+                    }
+                }
+                Some((reply_to, reply)) = later.next(), if !later.is_empty() => {
+                    if reply.failure.is_none() {
+                        self.send_reply(&reply_to, &reply);
+                    }
                 }
                 message = socket_context.recv(), if in_flight.len() < max_pending => match message {
                     Some(message) => in_flight.extend(self.start_request(&message)),
@@ -97,20 +113,11 @@ impl RouterSource {
             self.input.discard(frames, &Outcome::Expired);
             return None;
         }
-        let Some(delimiter) = frames.iter().position(Bytes::is_empty) else {
-            // A request without a delimiter is dropped, but the connection stays open.
-            self.input.discard(frames, &MALFORMED);
-            return None;
-        };
         let pending = self.pending.get(&peer.connection).copied().unwrap_or(0);
         let lock_step = self.socket_context.config.pattern.is_lock_step()
             || peer.socket_type == Some(SocketType::Req);
-        let rejection = match () {
-            () if delimiter > MAX_ENVELOPE_FRAMES => Some(RejectReason::BadEnvelope),
-            () if lock_step && pending > 0 => Some(RejectReason::OneAtATime),
-            () => None,
-        };
-        if let Some(reason) = rejection {
+        if lock_step && pending > 0 {
+            let reason = RejectReason::OneAtATime;
             self.socket_context
                 .record_rejection(peer, b"", RefusedOp::Publish, reason);
             self.input.discard(frames, &MALFORMED);
@@ -119,10 +126,10 @@ impl RouterSource {
                 .refuse_router_peer(peer, reason.as_str());
             return None;
         }
-        let (envelope, body) = frames.split_at(delimiter + 1);
-        let complete = self.input.check_complete(frames);
-        let request = match complete
-            .and_then(|()| self.input.build_envelope(&session, body, Instant::now()))
+        let (envelope, body) = reply_envelope::split(frames);
+        let mut request = match self
+            .input
+            .build_envelope(&session, frames, body, Instant::now())
         {
             Ok(request) => request,
             Err(error) => {
@@ -136,6 +143,12 @@ impl RouterSource {
                 return None;
             }
         };
+        let config = &self.input.config;
+        let is_transparent = config.keeps_frames && config.frames.is_transparent();
+        request.accepts_several_replies = is_transparent && !lock_step;
+        if is_transparent && !reply_envelope::is_plain(envelope) {
+            reply_envelope::write(envelope, &mut request.headers);
+        }
         let outcome = forward_request(
             self.input.source.fork(),
             request,
@@ -155,7 +168,12 @@ impl RouterSource {
         Some(Box::pin(async move { (reply_to, outcome.await) }))
     }
 
-    fn complete_request(&mut self, reply_to: &ReplyAddress, outcome: Option<Outcome>) {
+    /// Sends the first reply or the failure, and returns the replies that may follow.
+    fn complete_request(
+        &mut self,
+        reply_to: &ReplyAddress,
+        outcome: Option<Outcome>,
+    ) -> Option<ReplyStream> {
         self.socket_context.metrics.add_pending(-1);
         let connection = reply_to.peer.connection;
         let remaining = self.pending.get(&connection).map_or(0, |count| count - 1);
@@ -169,18 +187,16 @@ impl RouterSource {
             self.socket_context.core().resume_peer(&reply_to.peer);
         }
         match outcome {
-            Some(Outcome::Reply(reply)) => {
-                let layout = &self.input.config.frames;
-                self.send(
-                    reply_to,
-                    layout.write_reply(&reply.payload, reply.content_type.as_deref()),
-                );
+            Some(Outcome::Reply(reply)) if reply.failure.is_none() => {
+                self.send_reply(reply_to, &reply);
+                return reply.more.take();
             }
             Some(outcome) => self.fail(reply_to, &outcome),
             None => {
                 self.socket_context.metrics.unanswered.inc();
             }
         }
+        None
     }
 
     /// Handles a failed request according to `on_error`.
@@ -197,17 +213,26 @@ impl RouterSource {
             }
             OnError::Frames => {
                 let frames = ["ERR", code, text].map(|text| Bytes::from_static(text.as_bytes()));
-                self.send(reply_to, frames.to_vec());
+                self.send(&reply_to.peer, [&reply_to.envelope[..], &frames].concat());
             }
         }
     }
 
-    fn send(&self, reply_to: &ReplyAddress, body: Vec<Bytes>) {
-        let mut frames = reply_to.envelope.clone();
-        frames.extend(body);
-        let mut core = self.socket_context.core();
-        if core
-            .send_reply(&reply_to.peer, Frames::many(frames))
+    fn send_reply(&self, reply_to: &ReplyAddress, reply: &Reply) {
+        // A ZeroMQ service may reply with another envelope than that of the request.
+        let envelope = reply_envelope::read(&reply.headers);
+        let mut frames = envelope.unwrap_or_else(|| reply_to.envelope.clone());
+        let layout = &self.input.config.frames;
+        frames.extend(layout.write_reply(&reply.payload, reply.content_type.as_deref()));
+        self.send(&reply_to.peer, frames);
+    }
+
+    fn send(&self, peer: &PeerInfo, frames: Vec<Bytes>) {
+        let frames = Frames::many(frames);
+        if self
+            .socket_context
+            .core()
+            .send_reply(peer, &frames)
             .is_err()
         {
             // The connection has closed or its queue is full, so the reply is dropped.

@@ -1,9 +1,13 @@
 //! Routing IDs chosen by peers. They are unauthenticated and only used as labels.
 
+use std::collections::HashMap;
 use std::fmt;
+use std::time::Duration;
 
 use bytes::Bytes;
 use data_encoding::HEXLOWER;
+use tokio::time::Instant;
+use weida_bridge::Principal;
 
 use crate::message::PeerInfo;
 
@@ -39,5 +43,65 @@ impl fmt::Debug for RoutingId {
     /// Formats the ID quoted and escaped, because it is untrusted input.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "\"{}\"", self.0.escape_ascii())
+    }
+}
+
+/// A routing ID stays reserved for at least this long after its owner's last message.
+const RESERVATION: Duration = Duration::from_secs(60);
+/// Maximum number of routing IDs in each of the two generations.
+const GENERATION_SIZE: usize = 32_768;
+
+/// The principals that have recently sent messages under each routing ID.
+///
+/// Without this, a peer could take the ID of one that has disconnected, and receive its replies.
+#[derive(Debug, Default)]
+pub(super) struct RoutingIdOwners {
+    current: HashMap<Bytes, Principal>,
+    previous: HashMap<Bytes, Principal>,
+    rotated_at: Option<Instant>,
+}
+
+impl RoutingIdOwners {
+    /// Reserves `id` for `principal`. Returns `false` if another principal has reserved it.
+    pub(super) fn claim(&mut self, id: &RoutingId, principal: &Principal, now: Instant) -> bool {
+        let age = now - *self.rotated_at.get_or_insert(now);
+        if age >= RESERVATION || self.current.len() >= GENERATION_SIZE {
+            self.previous = std::mem::take(&mut self.current);
+            self.rotated_at = Some(now);
+        }
+        let is_free = self.owner(&id.0).is_none_or(|owner| owner == principal);
+        if is_free && !self.current.contains_key(&id.0) {
+            self.current.insert(id.0.clone(), principal.clone());
+        }
+        is_free
+    }
+
+    /// Returns whether `peer` may receive the messages for its routing ID.
+    pub(super) fn allows(&self, peer: &PeerInfo) -> bool {
+        let owner = self.owner(&peer.routing_id);
+        owner.is_none_or(|owner| peer.user_id.as_deref() == Some(owner.as_str()))
+    }
+
+    fn owner(&self, id: &Bytes) -> Option<&Principal> {
+        self.current.get(id).or_else(|| self.previous.get(id))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::NewPeer;
+
+    #[test]
+    fn routing_id_is_reserved_for_its_principal_until_it_is_idle() {
+        let (mut owners, start) = (RoutingIdOwners::default(), Instant::now());
+        let (id, [ann, bob]) = (RoutingId("id".into()), ["ann", "bob"].map(Principal::user));
+        let mut peer = NewPeer::anonymous(None).info;
+        (peer.routing_id, peer.user_id) = ("id".into(), Some(bob.to_string()));
+        assert!(owners.claim(&id, &ann, start));
+        assert!(!owners.claim(&id, &bob, start + RESERVATION));
+        assert!(!owners.allows(&peer));
+        assert!(owners.claim(&id, &bob, start + 2 * RESERVATION));
+        assert!(owners.allows(&peer));
     }
 }

@@ -8,9 +8,10 @@ use weida_bridge::Route;
 use weida_bridge::auth::AclRule;
 use weida_bridge::config::{Bind, Limits};
 
+use super::cbor::MAX_FRAMES;
 use super::config::OnError;
 use super::input::OVERHEAD_BYTES;
-use super::{FrameLayout, SocketPattern, TopicEncoding};
+use super::{FrameLayout, SocketPattern, TopicEncoding, TopicSeparator};
 use crate::options::{CurveAuth, DuplicatePolicy, PlainAuth, Security};
 use crate::{CurveKey, CurveSecret, SocketOptions};
 
@@ -31,6 +32,8 @@ pub struct SocketSettings {
     pub options: SocketOptions,
     /// Maximum payload size.
     pub max_message_bytes: usize,
+    /// PUB and ROUTER: the bytes that all peers together may queue beyond `queue_bytes`.
+    pub burst_bytes: usize,
     /// The ACL rules of a listener. The first rule that matches a peer applies.
     pub acl: Vec<AclRule>,
     /// The limits of the process.
@@ -67,9 +70,11 @@ pub enum ListenerAuth {
 impl SocketSettings {
     /// Returns [`options`](Self::options) with the values that the adapter depends on.
     pub(super) fn effective_options(&self) -> SocketOptions {
-        use SocketPattern::{Dealer, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
-        let mut options = self.options.clone();
+        use SocketPattern::{Dealer, Pair, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
+        // A drain unbinds first, and then finishes the requests of the connected peers.
+        let mut options = self.options.clone().unbind_closes_peers(false);
         options.max_message_bytes = (self.max_message_bytes + OVERHEAD_BYTES) as u64;
+        options.max_frames = MAX_FRAMES;
         if let Side::Listener(auth) = &self.side {
             options.security = match auth {
                 ListenerAuth::Anonymous => Security::Null,
@@ -86,7 +91,7 @@ impl SocketSettings {
             // A subscription must pass the ACL before it delivers anything.
             Pub | XPub => options.xpub_manual = true,
             // Messages must not queue for a disconnected peer while other peers are idle.
-            Push | Dealer | Req => options.immediate = true,
+            Push | Dealer | Req | Pair => options.immediate = true,
             // Only a peer with the same key or login may take over a routing ID.
             Router | Rep => options.router_duplicate = DuplicatePolicy::HandoverIfSameKey,
             Sub | XSub | Pull => {}
@@ -95,7 +100,7 @@ impl SocketSettings {
     }
 }
 
-/// The routes of a socket. One of the two lists is empty, depending on the socket type.
+/// The routes of a socket.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SocketRoutes {
     /// The routes that the socket feeds.
@@ -117,6 +122,16 @@ pub struct SourceRoute {
     pub frames: FrameLayout,
     /// How topic frames are converted to text.
     pub topic_encoding: TopicEncoding,
+    /// The character between the segments of a topic frame.
+    pub topic_separator: TopicSeparator,
+    /// Whether a ZeroMQ socket may be the final destination, so that messages carry the headers
+    /// that restore their frames.
+    pub keeps_frames: bool,
+    /// Whether all messages share one ordering key.
+    pub keeps_total_order: bool,
+    /// SUB: whether messages are marked as published, because a weida push would otherwise make
+    /// them wait for a subscriber at the next gateway.
+    pub marks_feed: bool,
     /// ROUTER: the reply that a requester receives when its request fails.
     pub on_error: OnError,
     /// ROUTER: maximum number of pending requests per peer.
@@ -134,11 +149,16 @@ pub struct SinkRoute {
     pub frames: FrameLayout,
     /// How topics are converted to topic frames.
     pub topic_encoding: TopicEncoding,
+    /// The character between the segments of a topic frame.
+    pub topic_separator: TopicSeparator,
     /// PUB: whether to reject a prefix that ends inside a topic segment.
     pub strict_prefixes: bool,
     /// PUB: whether a message waits while all its subscribers are at their high-water mark.
     /// Otherwise it is dropped.
     pub blocks_when_full: bool,
+    /// PUB: whether `on_unroutable` and `blocks_when_full` also apply to messages that are marked
+    /// as published. Otherwise those never wait for a subscriber.
+    pub feeds_wait: bool,
     /// DEALER: maximum number of pending requests.
     pub max_pending: usize,
 }

@@ -24,10 +24,10 @@ use super::auth::Authenticator;
 use super::client::PeerClient;
 use super::metrics::{DisconnectReason, RejectReason, SocketMetrics};
 use super::output::{ReplacementSinks, RouteOutputs};
-use super::routing_id::RoutingId;
+use super::routing_id::{RoutingId, RoutingIdOwners};
 use super::settings::{Side, SocketSettings};
 use super::{BATCH_MESSAGES, SocketPattern, acl};
-use crate::context::Context;
+use crate::context::{Context, ContextOptions};
 use crate::core::{PeerKey, Received, SocketCore};
 use crate::engine::EndpointState;
 use crate::error::Error;
@@ -58,6 +58,8 @@ pub(super) struct SocketContext {
     /// The ZeroMQ context, which owns the socket's connection tasks.
     pub(super) zmq_context: Context,
     pub(super) peers: Mutex<HashMap<u64, PeerEntry>>,
+    /// Locked before the socket's state.
+    pub(super) routing_ids: Mutex<RoutingIdOwners>,
     /// A monitor that is created before the socket binds or connects, so that
     /// `handle_monitor_events` counts the first connection.
     pub(super) early_events: Mutex<Option<MonitorStream>>,
@@ -129,7 +131,9 @@ impl SocketContext {
     /// Creates the socket, neither bound nor connected.
     pub(super) fn new(config: Arc<SocketSettings>, cx: ComponentContext) -> Result<Self, Error> {
         let metrics = Arc::new(SocketMetrics::new(&config, &cx));
-        let (context, kind) = (Context::new(), config.pattern.socket_type());
+        // The gateway's drain decides how long the socket lingers.
+        let context = Context::with_options(ContextOptions::new().linger_on_exit(false));
+        let kind = config.pattern.socket_type();
         let socket = SocketHandle::new(&context, kind, config.effective_options())?;
         let mut core = socket.core();
         // `retry_failed_endpoints` retries refused endpoints, so a refusal must not end the
@@ -137,6 +141,7 @@ impl SocketContext {
         core.reconnects_externally = true;
         // Subscribers and PULL peers send no messages that a route could dead-letter.
         core.truncate_oversized = !matches!(kind, SocketType::XPub | SocketType::Push);
+        core.burst.max_bytes = config.burst_bytes;
         drop(core);
         if matches!(config.side, Side::Listener(_)) {
             context.set_zap_handler(Authenticator {
@@ -150,7 +155,7 @@ impl SocketContext {
         }
         Ok(Self {
             config,
-            early_events: Mutex::new(Some(socket.monitor(u32::MAX))),
+            early_events: Mutex::new(Some(socket.monitor(EventKind::all()))),
             socket,
             metrics,
             component_context: Mutex::new(cx),
@@ -158,6 +163,7 @@ impl SocketContext {
             next_sinks: Arc::default(),
             zmq_context: context,
             peers: Mutex::default(),
+            routing_ids: Mutex::default(),
         })
     }
 
@@ -363,7 +369,7 @@ impl SocketContext {
             RejectReason::NotAllowed => RefusedCause::NotAuthorized,
             RejectReason::BadPrefix => RefusedCause::BadName,
             RejectReason::Limit | RejectReason::UpstreamRefused => RefusedCause::Limit,
-            RejectReason::OneAtATime | RejectReason::BadEnvelope => RefusedCause::Malformed,
+            RejectReason::OneAtATime => RefusedCause::Malformed,
         };
         self.metrics.refused_peers(reason).inc();
         self.metrics.refused(op, cause).inc();
@@ -392,7 +398,7 @@ impl SocketContext {
     /// Handles monitor events until the socket is closed.
     pub(super) async fn handle_monitor_events(&self) {
         let early = self.early_events.lock().take();
-        let mut events = early.unwrap_or_else(|| self.socket.monitor(u32::MAX));
+        let mut events = early.unwrap_or_else(|| self.socket.monitor(EventKind::all()));
         let mut retry_checks = tokio::time::interval(RETRY_CHECK_INTERVAL);
         retry_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut failed: HashMap<String, Instant> = HashMap::new();
@@ -437,11 +443,10 @@ impl SocketContext {
         let connected = self.core().connected();
         self.metrics.set_peers(connected);
         let accepts = !self.config.bind.is_empty();
-        // PUSH and DEALER sockets cannot send without a peer. Any other bound socket counts as
-        // connected.
+        // These sockets cannot send without a peer. Any other bound socket counts as connected.
         let needs_peers = matches!(
             self.config.pattern,
-            SocketPattern::Push | SocketPattern::Dealer | SocketPattern::Req
+            SocketPattern::Push | SocketPattern::Dealer | SocketPattern::Req | SocketPattern::Pair
         );
         let (broker_state, state) = if connected > 0 || (accepts && !needs_peers) {
             (BrokerState::Running, ConnectionState::Connected)
@@ -542,7 +547,7 @@ impl SocketContext {
             );
         };
         match event.kind {
-            EventKind::HandshakeSucceeded => {
+            EventKind::HANDSHAKE_SUCCEEDED => {
                 metrics.accepted.inc();
                 status.set_connected(None);
                 if let Some(peer) = &event.peer {
@@ -550,7 +555,7 @@ impl SocketContext {
                 }
                 debug!(socket = &*self.config.name, "peer connected");
             }
-            EventKind::Disconnected => {
+            EventKind::DISCONNECTED => {
                 if let Some(peer) = &event.peer {
                     metrics.disconnects(disconnect_reason(&event.detail)).inc();
                     self.unregister_peer(peer.connection);
@@ -568,25 +573,25 @@ impl SocketContext {
                 }
             }
             // The library enforces its own subscription limit.
-            EventKind::PeerRefused if event.detail == "subscription limit" => {
+            EventKind::PEER_REFUSED if event.detail == "subscription limit" => {
                 metrics.refused_peers(RejectReason::Limit).inc();
                 metrics
                     .refused(RefusedOp::Subscribe, RefusedCause::Limit)
                     .inc();
             }
-            EventKind::AcceptFailed => record_refusal(RefusedCause::Limit),
-            EventKind::HandshakeFailedProtocol if event.detail.starts_with("duplicate") => {
+            EventKind::ACCEPT_FAILED => record_refusal(RefusedCause::Limit),
+            EventKind::HANDSHAKE_FAILED_PROTOCOL if event.detail.starts_with("duplicate") => {
                 metrics.duplicate_ids.inc();
                 metrics.takeovers.inc();
                 record_refusal(RefusedCause::ClientIdInUse);
             }
-            EventKind::HandshakeFailedProtocol
+            EventKind::HANDSHAKE_FAILED_PROTOCOL
                 if event.value == ProtocolCode::MECHANISM_MISMATCH.value()
                     || event.value == ProtocolCode::CRYPTOGRAPHIC.value() =>
             {
                 record_refusal(RefusedCause::NotAuthenticated);
             }
-            EventKind::HandshakeFailedProtocol | EventKind::HandshakeFailedNoDetail => {
+            EventKind::HANDSHAKE_FAILED_PROTOCOL | EventKind::HANDSHAKE_FAILED_NO_DETAIL => {
                 record_refusal(RefusedCause::Malformed);
             }
             _ => {}
@@ -606,12 +611,12 @@ impl fmt::Debug for SocketContext {
 /// Records why the last connection attempt failed. A successful handshake clears the error.
 fn update_last_error(last_error: &mut Option<String>, event: &MonitorEvent) {
     match event.kind {
-        EventKind::HandshakeSucceeded => *last_error = None,
+        EventKind::HANDSHAKE_SUCCEEDED => *last_error = None,
         // With several endpoints down, keeping the first error keeps the state from flapping.
-        EventKind::Closed
-        | EventKind::HandshakeFailedAuth
-        | EventKind::HandshakeFailedProtocol
-        | EventKind::HandshakeFailedNoDetail
+        EventKind::CLOSED
+        | EventKind::HANDSHAKE_FAILED_AUTH
+        | EventKind::HANDSHAKE_FAILED_PROTOCOL
+        | EventKind::HANDSHAKE_FAILED_NO_DETAIL
             if !event.detail.is_empty()
                 && last_error
                     .as_ref()
@@ -672,6 +677,7 @@ mod tests {
             connect: Vec::new(),
             options: SocketOptions::default(),
             max_message_bytes: 1024,
+            burst_bytes: 0,
             acl: Vec::new(),
             limits: Limits::default(),
             drain_timeout: Duration::ZERO,
@@ -686,9 +692,9 @@ mod tests {
             // Overflow the monitor queue before it is polled, so that the disconnect event is
             // dropped.
             shared.core.lock().detach(key, 0);
-            shared.emit_peer(EventKind::Disconnected, "", 0, "", Some(peer));
+            shared.emit_peer(EventKind::DISCONNECTED, "", 0, "", Some(peer));
             for _ in 0..2000 {
-                shared.emit(EventKind::Accepted, "", 0, "");
+                shared.emit(EventKind::ACCEPTED, "", 0, "");
             }
             session.disconnected.cancelled().await;
         };

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use bytes::Bytes;
 use weida_bridge::config::Limits;
-use weida_bridge::{Route, WEIDA};
+use weida_bridge::{Route, TopicSyntax, WEIDA};
 use weida_core::Filter;
 
+use super::frames::FrameLayout;
 use super::metrics::RejectReason;
 use super::settings::SinkRoute;
 use super::topics::{PrefixCoverage, TopicEncoding, cover_prefix};
@@ -31,7 +32,11 @@ pub(super) struct SubscriptionTable {
 #[derive(Debug)]
 struct RouteFilters {
     route_filter: Filter,
+    syntax: &'static TopicSyntax,
     strict: bool,
+    /// Whether the route also publishes messages without a topic, whose first frame may match any
+    /// prefix.
+    has_untitled: bool,
     /// Whether the route leaves topics unchanged, so that a prefix can be converted to a filter.
     preserves_topics: bool,
     /// The number of prefixes that require each filter.
@@ -45,7 +50,10 @@ impl SubscriptionTable {
     ) -> Self {
         let source = |route: &SinkRoute| RouteFilters {
             route_filter: weida_filter(&route.route),
+            syntax: route.topic_separator.syntax(),
             strict: route.strict_prefixes,
+            has_untitled: route.frames == FrameLayout::Auto
+                && weida_filter(&route.route).matches(""),
             preserves_topics: route.route.topic.is_identity()
                 && route.topic_encoding == TopicEncoding::Refuse
                 && route.frames.begins_with_topic(),
@@ -182,7 +190,15 @@ impl SubscriptionTable {
         if source.ref_counts.len() > MAX_FILTERS {
             return vec![source.route_filter.clone()];
         }
-        source.ref_counts.keys().cloned().collect()
+        let mut filters: Vec<_> = source.ref_counts.keys().cloned().collect();
+        if source.has_untitled
+            && !filters.is_empty()
+            && !filters.iter().any(|filter| filter.matches(""))
+        {
+            // This is the narrowest filter that matches the empty topic.
+            filters.extend(Filter::new("*"));
+        }
+        filters
     }
 }
 
@@ -197,8 +213,9 @@ fn weida_filter(route: &Route) -> Filter {
 
 impl RouteFilters {
     fn coverage(&self, prefix: &[u8]) -> PrefixCoverage {
-        if self.preserves_topics {
-            cover_prefix(&self.route_filter, prefix, self.strict)
+        let is_binary = self.has_untitled && str::from_utf8(prefix).is_err();
+        if self.preserves_topics && !is_binary {
+            cover_prefix(self.syntax, &self.route_filter, prefix, self.strict)
         } else {
             PrefixCoverage::Filter(self.route_filter.clone())
         }
@@ -210,8 +227,7 @@ mod tests {
     use weida_bridge::Template;
     use weida_bridge::config::Count;
 
-    use super::super::frames::FrameLayout;
-    use super::super::topics::ZEROMQ;
+    use super::super::topics::{TopicSeparator, ZEROMQ};
     use super::*;
 
     fn route(filter: &str, topic: &str) -> SinkRoute {
@@ -221,8 +237,10 @@ mod tests {
             route,
             frames: FrameLayout::TopicPayload,
             topic_encoding: TopicEncoding::Refuse,
+            topic_separator: TopicSeparator::Dot,
             strict_prefixes: false,
             blocks_when_full: false,
+            feeds_wait: false,
             max_pending: 1,
         }
     }
@@ -297,6 +315,20 @@ mod tests {
         let mut subscriptions = SubscriptionTable::new(&limits, [&strict]);
         assert_eq!(subscriptions.add(1, &prefix("eu")), bad);
         assert_eq!(subscriptions.add(1, &prefix("eu.")), Ok(true));
+    }
+
+    #[test]
+    fn default_layout_also_requests_messages_without_a_topic() {
+        let route = SinkRoute {
+            frames: FrameLayout::Auto,
+            topic_separator: TopicSeparator::Slash,
+            ..route("#", "{topic}")
+        };
+        let mut subscriptions = SubscriptionTable::new(&Limits::default(), [&route]);
+        subscriptions.add(1, &prefix("eu/de/")).unwrap();
+        assert_eq!(filter_strings(&subscriptions), ["eu.de.#", "*"]);
+        subscriptions.add(1, &Bytes::from_static(b"\xff")).unwrap();
+        assert_eq!(filter_strings(&subscriptions), ["#", "eu.de.#"]);
     }
 
     /// A template changes topics, so a prefix cannot be converted to a source filter. Too many

@@ -23,6 +23,47 @@ use weida_core::Filter;
 /// ```
 pub const ZEROMQ: TopicSyntax = weida_bridge::names::syntax::ZEROMQ;
 
+/// The character between the segments of a topic frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
+pub enum TopicSeparator {
+    /// A dot.
+    #[default]
+    #[serde(rename = ".")]
+    Dot,
+    /// A slash.
+    #[serde(rename = "/")]
+    Slash,
+    /// A colon.
+    #[serde(rename = ":")]
+    Colon,
+    /// A hyphen.
+    #[serde(rename = "-")]
+    Hyphen,
+    /// An underscore.
+    #[serde(rename = "_")]
+    Underscore,
+    /// A space.
+    #[serde(rename = " ")]
+    Space,
+}
+
+/// The syntax of each [`TopicSeparator`], in the order of its variants.
+pub(super) static SYNTAXES: [TopicSyntax; 6] = [
+    ZEROMQ,
+    TopicSyntax::new('/'),
+    TopicSyntax::new(':'),
+    TopicSyntax::new('-'),
+    TopicSyntax::new('_'),
+    TopicSyntax::new(' '),
+];
+
+impl TopicSeparator {
+    /// Returns the syntax of topic frames with this separator.
+    pub(super) fn syntax(self) -> &'static TopicSyntax {
+        &SYNTAXES[self as usize]
+    }
+}
+
 /// How topic frames, which are bytes, are converted to and from text.
 ///
 /// An encoding applies to every topic of its route. If only binary topics were encoded, an encoded
@@ -30,7 +71,7 @@ pub const ZEROMQ: TopicSyntax = weida_bridge::names::syntax::ZEROMQ;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TopicEncoding {
-    /// UTF-8 is used as it is. Other topics are rejected as `bad_name`.
+    /// UTF-8 is used as it is. Other bytes are not a topic.
     #[default]
     Refuse,
     /// The frame becomes one segment of hexadecimal digits.
@@ -40,6 +81,11 @@ pub enum TopicEncoding {
 }
 
 impl TopicEncoding {
+    /// Returns whether [`read`](Self::read) succeeds.
+    pub(super) fn accepts(self, frame: &[u8]) -> bool {
+        self != Self::Refuse || str::from_utf8(frame).is_ok()
+    }
+
     /// Converts a topic frame to a topic in [`ZEROMQ`] syntax.
     pub(super) fn read(self, frame: &[u8]) -> Result<Cow<'_, str>, DropCause> {
         match self {
@@ -77,12 +123,17 @@ pub(super) enum PrefixCoverage {
 
 /// Finds a filter within `route_filter` that covers `prefix`. The filter may match more topics than
 /// the prefix, because the socket also matches each topic frame against each subscription.
-pub(super) fn cover_prefix(route_filter: &Filter, prefix: &[u8], strict: bool) -> PrefixCoverage {
+pub(super) fn cover_prefix(
+    syntax: &TopicSyntax,
+    route_filter: &Filter,
+    prefix: &[u8],
+    strict: bool,
+) -> PrefixCoverage {
     let Ok(prefix) = std::str::from_utf8(prefix) else {
         return PrefixCoverage::BadPrefix;
     };
     // A prefix that is too long for a weida filter is matched by the socket alone.
-    let Ok(cover) = ZEROMQ.prefix_cover(&WEIDA, prefix) else {
+    let Ok(cover) = syntax.prefix_cover(&WEIDA, prefix) else {
         return PrefixCoverage::Filter(route_filter.clone());
     };
     if strict && cover.post_filter == PostFilter::Refilter {
@@ -184,37 +235,43 @@ mod tests {
             ("a.b#.", "a.*.#"),
         ] {
             assert_eq!(
-                cover_prefix(&all, prefix.as_bytes(), false),
+                cover_prefix(&ZEROMQ, &all, prefix.as_bytes(), false),
                 covered_by(filter),
                 "{prefix}"
             );
         }
-        assert_eq!(cover_prefix(&all, b"ticks.", true), covered_by("ticks.#"));
         assert_eq!(
-            cover_prefix(&all, b"ticks.E", true),
+            cover_prefix(&ZEROMQ, &all, b"ticks.", true),
+            covered_by("ticks.#")
+        );
+        assert_eq!(
+            cover_prefix(&ZEROMQ, &all, b"ticks.E", true),
             PrefixCoverage::MidSegment
         );
         assert_eq!(
-            cover_prefix(&all, b"\xff", false),
+            cover_prefix(&ZEROMQ, &all, b"\xff", false),
             PrefixCoverage::BadPrefix
         );
-        assert_eq!(cover_prefix(&all, &[b'a'; 400], false), covered_by("#"));
         assert_eq!(
-            cover_prefix(&all, &[&[b'a'; 400][..], b"."].concat(), false),
+            cover_prefix(&ZEROMQ, &all, &[b'a'; 400], false),
+            covered_by("#")
+        );
+        assert_eq!(
+            cover_prefix(&ZEROMQ, &all, &[&[b'a'; 400][..], b"."].concat(), false),
             covered_by("#")
         );
         let plant = Filter::new("plant.*.temp").unwrap();
         assert_eq!(
-            cover_prefix(&plant, b"plant.", false),
+            cover_prefix(&ZEROMQ, &plant, b"plant.", false),
             covered_by("plant.*.temp")
         );
         assert_eq!(
-            cover_prefix(&plant, b"ticks.", false),
+            cover_prefix(&ZEROMQ, &plant, b"ticks.", false),
             PrefixCoverage::NoMatch
         );
         let below = Filter::new("plant.#").unwrap();
         assert_eq!(
-            cover_prefix(&below, b"plant.7.", false),
+            cover_prefix(&ZEROMQ, &below, b"plant.7.", false),
             covered_by("plant.7.#")
         );
     }
@@ -229,7 +286,7 @@ mod tests {
             let all = Filter::new("#").unwrap();
             let end = cut.min(topic.len());
             let weida = ZEROMQ.name_to(&WEIDA, &topic).unwrap();
-            match cover_prefix(&all, &topic.as_bytes()[..end], false) {
+            match cover_prefix(&ZEROMQ, &all, &topic.as_bytes()[..end], false) {
                 PrefixCoverage::Filter(filter) => {
                     prop_assert!(filter.matches(&weida), "{} {weida}", filter.as_str());
                 }

@@ -28,28 +28,48 @@ impl SocketCore {
     /// high-water mark.
     pub(crate) fn publish_counted(
         &mut self,
-        frames: Frames,
+        frames: &Frames,
         blocks_when_full: bool,
     ) -> Result<PublishCounts, Error> {
+        if self.terminated {
+            return Err(Error::Terminated);
+        }
         let mut targets = std::mem::take(&mut self.publish_targets);
         targets.clear();
         self.subscriptions.matching(frames.first(), &mut targets);
         targets.sort_unstable();
         targets.dedup();
-        let (mut queued, mut dropped) = (0, 0);
-        let pipes = targets.iter().filter_map(|id| self.pipes.get(id));
-        for pipe in pipes.filter(|pipe| pipe.accepts_messages(true)) {
-            match pipe.out_full && !self.options.conflate {
-                true => dropped += 1,
-                false => queued += 1,
-            }
-        }
+        targets.retain(|id| {
+            self.pipes
+                .get(id)
+                .is_some_and(|pipe| pipe.accepts_messages(true))
+        });
+        let is_full = |id| self.pipes.get(id).is_some_and(|pipe| pipe.out_full);
+        let counts = if blocks_when_full && !targets.is_empty() && targets.iter().all(is_full) {
+            Err(Error::Again)
+        } else {
+            let queued = self.queue_with_overflow(&targets, frames);
+            let dropped = targets.len() - queued;
+            Ok(PublishCounts { queued, dropped })
+        };
         self.publish_targets = targets;
-        if blocks_when_full && queued == 0 && dropped > 0 {
-            return Err(Error::Again);
-        }
-        self.send(frames).map_err(|(error, _)| error)?;
-        Ok(PublishCounts { queued, dropped })
+        counts
+    }
+
+    /// Queues a message for the ROUTER peer that its first frame names, if `is_allowed` accepts
+    /// that peer. Returns whether it was queued.
+    pub(crate) fn send_to_routing_id(
+        &mut self,
+        mut frames: Frames,
+        is_allowed: impl FnOnce(&PeerInfo) -> bool,
+    ) -> bool {
+        let target = frames.pop_front().and_then(|routing_id| {
+            let id = *self.routes.get(&routing_id)?;
+            let pipe = self.pipes.get(&id)?;
+            (pipe.accepts_messages(false) && is_allowed(pipe.info.as_ref()?)).then_some(id)
+        });
+        self.counters.dropped_unroutable += u64::from(target.is_none());
+        self.queue_with_overflow(target.as_slice(), &frames) > 0
     }
 
     /// Returns the number of peers that are at their high-water mark.
@@ -80,23 +100,20 @@ impl SocketCore {
     }
 
     /// Queues a reply on the connection that sent the request.
-    pub(crate) fn send_reply(&mut self, peer: &PeerInfo, frames: Frames) -> Result<(), Error> {
-        let limits = self.options.send_limits();
-        let pipe = self
-            .router_peer_key(peer)
-            .and_then(|key| self.pipes.get_mut(&key.pipe))
-            .filter(|pipe| pipe.close_action.is_none());
-        let Some(pipe) = pipe else {
+    pub(crate) fn send_reply(&mut self, peer: &PeerInfo, frames: &Frames) -> Result<(), Error> {
+        let open = self.router_peer_key(peer).and_then(|key| {
+            let pipe = self.pipes.get_mut(&key.pipe)?;
+            pipe.close_action.is_none().then_some((key.pipe, pipe))
+        });
+        let Some((id, pipe)) = open else {
             self.counters.dropped_unroutable += 1;
             return Err(Error::HostUnreachable);
         };
-        if pipe.out_full {
-            self.counters.dropped_hwm += 1;
-            return Err(Error::Again);
-        }
         pipe.holds_replies = true;
-        pipe.push_out(frames, limits);
-        Ok(())
+        match self.queue_with_overflow(&[id], frames) {
+            0 => Err(Error::Again),
+            _ => Ok(()),
+        }
     }
 
     /// Sends ERROR with `reason` to a ROUTER peer and closes its connection.
@@ -150,7 +167,13 @@ impl SocketCore {
     /// Returns a connection's number of subscriptions, queued messages and queued bytes.
     pub(crate) fn queue_stats(&mut self, key: PeerKey) -> Option<(usize, usize, usize)> {
         let pipe = self.connected_pipe(key)?;
-        Some((pipe.prefixes.len(), pipe.out.len(), pipe.out_payload_bytes))
+        let overflow = pipe.overflow.iter().map(|(_, frames)| frames.bytes());
+        let bytes = pipe.out_payload_bytes + overflow.sum::<usize>();
+        Some((
+            pipe.prefixes.len(),
+            pipe.out.len() + pipe.overflow.len(),
+            bytes,
+        ))
     }
 
     /// Returns the IDs of all open connections.

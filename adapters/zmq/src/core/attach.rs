@@ -204,6 +204,15 @@ impl SocketCore {
         }
     }
 
+    /// Returns whether the socket is open and a connected peer has `routing_id`.
+    pub(crate) fn is_routing_id_in_use(&self, routing_id: &[u8]) -> bool {
+        let owner = self
+            .routes
+            .get(routing_id)
+            .and_then(|id| self.pipes.get(id));
+        !self.terminated && owner.is_some_and(|pipe| pipe.conn.is_some())
+    }
+
     /// Assigns the routing ID of a new peer, and disconnects a previous owner of that ID.
     fn assign_routing_id(
         &mut self,

@@ -50,15 +50,12 @@ impl SocketCore {
         }
         let mut became_readable = false;
         loop {
-            let Some(pipe) = self.connected_pipe(key) else {
-                batch.clear();
+            let pipe = self.connected_pipe(key);
+            let Some(pipe) = pipe.filter(|pipe| pipe.close_action.is_none()) else {
+                // The peer is being disconnected, or has lost its routing ID.
+                self.counters.dropped_unwanted += batch.drain(..).len() as u64;
                 break;
             };
-            if pipe.close_action.is_some() {
-                // Discard input from a peer that is being disconnected.
-                batch.clear();
-                break;
-            }
             if pipe.in_full && !self.options.conflate {
                 let drops_overflow = self.kind.is_subscriber()
                     && self.options.sub_overflow == SubOverflow::DropNewest;

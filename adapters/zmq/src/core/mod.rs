@@ -7,6 +7,8 @@
 #[cfg(feature = "bridge")]
 mod adapter_ext;
 mod attach;
+#[cfg(feature = "bridge")]
+mod burst;
 mod direct_write;
 mod inbound;
 mod outbound;
@@ -56,7 +58,8 @@ pub struct Counters {
     pub dropped_unroutable: u64,
     /// Received messages whose structure is invalid for the socket type.
     pub dropped_malformed: u64,
-    /// Received messages that match no subscription or pending request.
+    /// Received messages that match no subscription or pending request, or whose sender has been
+    /// refused or has lost its routing ID.
     pub dropped_unwanted: u64,
     /// Queued messages lost because their peer disconnected or the linger period expired.
     pub lost_on_disconnect: u64,
@@ -153,6 +156,8 @@ pub(crate) struct SocketCore {
     /// Whether an oversized message is truncated and passed to the application. Otherwise it closes
     /// the connection.
     pub(crate) truncate_oversized: bool,
+    #[cfg(feature = "bridge")]
+    pub(crate) burst: burst::BurstWindow,
     pub(crate) counters: Counters,
     pub(crate) terminated: bool,
     connected: usize,

@@ -37,10 +37,13 @@ impl SocketCore {
         if self.terminated {
             return Err((Error::Terminated, frames));
         }
+        if frames.as_slice().is_empty() {
+            return Err((Error::MissingFrame { index: 0 }, frames));
+        }
         match self.kind {
             SocketType::Pub | SocketType::XPub | SocketType::Radio => self.publish(frames),
             SocketType::XSub => {
-                self.send_to_all(&frames);
+                self.send_upstream(&frames);
                 Ok(())
             }
             kind if kind.addresses_peers() => self.send_routed(frames),
@@ -215,7 +218,20 @@ impl SocketCore {
         Ok(())
     }
 
-    fn send_to_all(&mut self, frames: &Frames) {
+    /// Sends an XSUB socket's message to all peers. `01 prefix` and `00 prefix` change its
+    /// subscriptions instead.
+    fn send_upstream(&mut self, frames: &Frames) {
+        if let [frame] = frames.as_slice()
+            && let Some((&flag @ (0 | 1), prefix)) = frame.split_first()
+        {
+            let prefix = Bytes::copy_from_slice(prefix);
+            if flag == 1 {
+                self.subscribe(&prefix, true);
+            } else {
+                self.unsubscribe(&prefix, self.options.xsub_verbose_unsubscribe);
+            }
+            return;
+        }
         for index in 0..self.round_robin.len() {
             self.send_copy(self.round_robin[index], frames);
         }

@@ -22,7 +22,7 @@ const FRAME_COST: usize = 64;
 
 /// Returns the size that a message counts toward `queue_bytes`.
 #[inline]
-fn cost(frames: &Frames) -> usize {
+pub(super) fn cost(frames: &Frames) -> usize {
     frames.bytes() + FRAME_COST * frames.len()
 }
 
@@ -96,7 +96,7 @@ pub(crate) enum Control {
 pub(crate) enum CloseAction {
     /// Send ERROR with `reason` after `delay`.
     Refuse { reason: String, delay: Duration },
-    /// Close immediately.
+    /// Detach immediately, because another peer has taken over the routing ID.
     Close,
 }
 
@@ -122,6 +122,8 @@ pub(crate) struct Pipe {
     /// Size of the queued frames, without the per-frame overhead.
     pub(crate) out_payload_bytes: usize,
     pub(crate) out_full: bool,
+    /// Messages that wait for room in `out`, with their position in the socket's burst window.
+    pub(crate) overflow: VecDeque<(u64, Frames)>,
     pub(crate) control: VecDeque<Control>,
     pub(crate) pongs: usize,
     pub(crate) inbox: VecDeque<Inbound>,
@@ -281,7 +283,8 @@ impl Pipe {
         before - self.out_payload_bytes
     }
 
-    /// Clears `out_full` at the low-water mark. Returns whether it was cleared.
+    /// Refills the queue from the overflow at the low-water mark. Returns whether `out_full` was
+    /// cleared.
     pub(crate) fn update_out_full(&mut self, limits: QueueLimits) -> bool {
         let QueueLimits { hwm, max_bytes, .. } = limits;
         let low = hwm.div_ceil(2);
@@ -289,8 +292,16 @@ impl Pipe {
             self.out_full && (hwm == 0 || self.out.len() <= low) && self.out_cost <= max_bytes / 2;
         if cleared {
             self.out_full = false;
+            while !self.out_full
+                && let Some((_, frames)) = self.overflow.pop_front()
+            {
+                self.queue_out(frames, limits);
+            }
+            if self.overflow.is_empty() {
+                self.overflow.shrink_to_fit();
+            }
         }
-        cleared
+        cleared && !self.out_full
     }
 
     pub(crate) fn push_control(&mut self, control: Control) {
@@ -438,7 +449,7 @@ impl Pipe {
 
     /// Discards the send queue and returns the number of messages in it.
     pub(crate) fn discard_out(&mut self) -> u64 {
-        let count = self.out.len() as u64;
+        let count = (self.out.len() + std::mem::take(&mut self.overflow).len()) as u64;
         self.out.clear();
         (self.out_cost, self.out_payload_bytes) = (0, 0);
         self.out_full = false;

@@ -8,12 +8,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{PeerKey, SocketCore};
-use crate::error::RefuseError;
+use crate::error::Error;
 use crate::zmtp::command::printable_reason;
 
 /// Maximum number of tracked origins. The oldest entry is evicted first.
 const MAX_ORIGINS: usize = 4096;
-/// Maximum number of connections that are held open to delay their refusal (the tarpit).
+/// Maximum number of connections that are held open without being served (the tarpit): to delay
+/// their refusal, or because they have lost their routing ID.
 const MAX_TARPIT: usize = 128;
 /// An origin's refusal count resets after this long without a refusal.
 const RESET_WINDOW: Duration = Duration::from_secs(10);
@@ -63,12 +64,12 @@ impl SocketCore {
         key: PeerKey,
         reason: &str,
         now: Instant,
-    ) -> Result<bool, RefuseError> {
-        let peer = self.peer_info(key).ok_or(RefuseError::NoPeer)?;
+    ) -> Result<bool, Error> {
+        let peer = self.peer_info(key).ok_or(Error::NoSubscriber)?;
         let origin = PeerOrigin::new(peer.curve_key, peer.user_id.as_deref(), peer.remote_address);
         // Do not count a peer that is already being disconnected.
         if self.is_closing(key) {
-            return Err(RefuseError::NoPeer);
+            return Err(Error::NoSubscriber);
         }
         let delay = origin.map_or(Duration::ZERO, |origin| {
             self.refusals.record(origin, &printable_reason(reason), now)

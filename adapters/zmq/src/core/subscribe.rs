@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::attach::subscription_control;
 use super::pipe::{CloseAction, Inbound};
 use super::{PeerKey, SocketCore};
-use crate::error::RefuseError;
+use crate::error::Error;
 use crate::options::SubscriptionModel;
 use crate::zmtp::command::printable_reason;
 use crate::zmtp::{Frames, SocketType, Violation};
@@ -158,13 +158,9 @@ impl SocketCore {
     }
 
     /// Subscribes a peer to `prefix` in manual mode.
-    pub(crate) fn apply_subscription(
-        &mut self,
-        key: PeerKey,
-        prefix: &Bytes,
-    ) -> Result<(), RefuseError> {
+    pub(crate) fn apply_subscription(&mut self, key: PeerKey, prefix: &Bytes) -> Result<(), Error> {
         if self.is_closing(key) {
-            return Err(RefuseError::NoPeer);
+            return Err(Error::NoSubscriber);
         }
         self.add_subscription(key.pipe, prefix);
         self.writable.notify_waiters();
@@ -187,8 +183,8 @@ impl SocketCore {
         &mut self,
         key: PeerKey,
         prefix: &[u8],
-    ) -> Result<bool, RefuseError> {
-        self.connected_pipe(key).ok_or(RefuseError::NoPeer)?;
+    ) -> Result<bool, Error> {
+        self.connected_pipe(key).ok_or(Error::NoSubscriber)?;
         let removed = self.subscriptions.remove(prefix, key.pipe, false);
         if let Some((true, _)) = removed
             && let Some(pipe) = self.connected_pipe(key)
@@ -216,11 +212,11 @@ impl SocketCore {
         key: PeerKey,
         reason: &str,
         delay: Duration,
-    ) -> Result<bool, RefuseError> {
+    ) -> Result<bool, Error> {
         let pipe = self
             .connected_pipe(key)
             .filter(|pipe| pipe.close_action.is_none())
-            .ok_or(RefuseError::NoPeer)?;
+            .ok_or(Error::NoSubscriber)?;
         let can_receive_reason = pipe.conn.as_ref().is_some_and(|conn| conn.info.is_zmtp_3_1);
         self.refuse_pipe(key.pipe, reason, delay);
         Ok(can_receive_reason)

@@ -11,14 +11,13 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::driver::{Connection, ConnectionOutcome};
-use super::stream::{Stream, apply_tcp_options};
+use super::stream::{Stream, Transport, apply_tcp_options};
 use super::{
-    EndpointPhase, EndpointState, SharedSocket, is_lingering, linger_started, wait_for_stop,
+    EndpointPhase, EndpointState, SharedSocket, exit, is_lingering, linger_started, wait_for_stop,
 };
 use crate::endpoint::{Endpoint, IpcAddress, TcpEndpoint};
 use crate::monitor::EventKind;
 use crate::options::SocketOptions;
-use crate::zmtp::SocketType;
 
 /// Maximum number of resolved addresses to try per attempt.
 const MAX_ADDRESSES: usize = 8;
@@ -39,7 +38,7 @@ pub(crate) async fn run(
             break;
         }
         shared.set_state(pipe, EndpointState::Connecting);
-        shared.emit(EventKind::ConnectDelayed, &name, 0, "");
+        shared.emit(EventKind::CONNECT_DELAYED, &name, 0, "");
         let attempt = timeout(
             shared.options.connect_timeout,
             open(&endpoint, &shared.options),
@@ -47,12 +46,13 @@ pub(crate) async fn run(
         let attempt = tokio::select! {
             biased;
             () = wait_for_stop(&shared, Some(pipe), phase.clone()) => break,
+            () = exit::moved() => continue,
             attempt = attempt => attempt.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())),
         };
         match attempt {
             Ok(stream) => {
                 shared.set_state(pipe, EndpointState::Active);
-                shared.emit(EventKind::Connected, &name, 0, "");
+                shared.emit(EventKind::CONNECTED, &name, 0, "");
                 let connection = Connection {
                     shared: Arc::clone(&shared),
                     stream: Arc::new(stream),
@@ -73,9 +73,7 @@ pub(crate) async fn run(
                         if received_any || duration >= STABLE_AFTER {
                             backoff.reset();
                         }
-                        let is_pair = matches!(shared.kind, SocketType::Pair | SocketType::Channel);
-                        let stop_after_disconnect = shared.options.reconnect_stop_after_disconnect;
-                        (fatal, stop_after_disconnect.unwrap_or(is_pair))
+                        (fatal, shared.options.reconnect_stop_after_disconnect)
                     }
                 };
                 if let Some(reason) = fatal {
@@ -88,7 +86,7 @@ pub(crate) async fn run(
                 }
             }
             Err(error) => {
-                shared.emit_io_error(EventKind::Closed, &name, &error);
+                shared.emit_io_error(EventKind::CLOSED, &name, &error);
                 let refused = error.kind() == io::ErrorKind::ConnectionRefused;
                 if refused && shared.options.reconnect_stop_conn_refused {
                     shared.set_failed(pipe, "connection refused");
@@ -102,9 +100,10 @@ pub(crate) async fn run(
         };
         let millis = u32::try_from(delay.as_millis()).unwrap_or(u32::MAX);
         shared.set_state(pipe, EndpointState::Connecting);
-        shared.emit(EventKind::ConnectRetried, &name, millis, "");
+        shared.emit(EventKind::CONNECT_RETRIED, &name, millis, "");
         tokio::select! {
             () = wait_for_stop(&shared, Some(pipe), phase.clone()) => break,
+            () = exit::moved() => {}
             () = sleep(delay) => {}
         }
     }
@@ -159,7 +158,7 @@ async fn open_tcp(tcp: &TcpEndpoint, options: &SocketOptions) -> io::Result<Stre
             }
             Ok(stream) => {
                 apply_tcp_options(&stream, options)?;
-                return Ok(Stream::Tcp(stream));
+                return Ok(Transport::Tcp(stream).into());
             }
             Err(error) => last_error = error,
         }
@@ -173,7 +172,7 @@ async fn open_ipc(address: &IpcAddress) -> io::Result<Stream> {
         IpcAddress::Abstract(name) => UnixStream::connect(format!("\0{name}")).await?,
         IpcAddress::Unique => return Err(io::ErrorKind::InvalidInput.into()),
     };
-    Ok(Stream::Unix(stream))
+    Ok(Transport::Unix(stream).into())
 }
 
 /// Exponential backoff between connection attempts.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::handshake::{self, HandshakeFailure, HandshakeSuccess};
@@ -19,13 +19,14 @@ use super::stream::Stream;
 use super::write::Writer;
 use super::{
     CLOSE_GRACE, EndpointPhase, SharedSocket, YieldCounter, is_lingering, linger_expired,
-    linger_started, wait_for_stop,
+    linger_started, standby, wait_for_stop,
 };
 use crate::core::pipe::{CloseAction, Control};
 use crate::core::{AttachError, DirectWriter, NewPeer, OutboundStatus, PeerKey, PipeSignals};
 use crate::message::PeerInfo;
 use crate::monitor::EventKind;
 use crate::zmtp::curve::CurveDecryptor;
+use crate::zmtp::frame::reserve_for_read;
 use crate::zmtp::{
     Command, Frames, Incoming, MessageLimits, SocketType, TrafficDecoder, Violation,
 };
@@ -92,7 +93,7 @@ impl Connection {
         match result {
             Ok(success) => self.run_established(success, remote).await,
             Err(HandshakeFailure { fatal }) => {
-                self.emit(EventKind::Disconnected, "handshake failed");
+                self.emit(EventKind::DISCONNECTED, "handshake failed");
                 ConnectionOutcome::HandshakeFailed { fatal }
             }
         }
@@ -158,7 +159,7 @@ impl Connection {
             Ok(attached) => attached,
             Err(error) => return self.reject(error, &announced_id, &mut writer).await,
         };
-        self.emit_peer(EventKind::HandshakeSucceeded, 0, "", &info);
+        self.emit_peer(EventKind::HANDSHAKE_SUCCEEDED, 0, "", &info);
         let Some(signals) = self.shared.core.lock().signals(key) else {
             return ConnectionOutcome::Stopped;
         };
@@ -178,6 +179,7 @@ impl Connection {
             signals: &signals,
             heartbeat: &heartbeat,
             received_any: AtomicBool::new(false),
+            pinged: Notify::new(),
             yield_counter: YieldCounter::default(),
         };
         let ping = |command| {
@@ -187,15 +189,19 @@ impl Connection {
                 .push_control(key, Control::Command(command))
         };
         let (shared, phase) = (&self.shared, &self.phase);
+        let mut reading = Box::pin(reader.run(established.decryptor, rest));
         let stop_reason = tokio::select! {
             biased;
             () = linger_expired(phase.clone()) => StopReason::LingerExpired,
             reason = write_loop(shared, key, &signals, &mut writer, phase.clone()) => reason,
-            reason = reader.run(established.decryptor, rest) => reason,
+            reason = &mut reading => reason,
             cause = heartbeat.run(&shared.options, info.is_zmtp_3_1, ping) => {
                 StopReason::HeartbeatExpired(cause)
             }
         };
+        let is_displaced = matches!(stop_reason, StopReason::Close(CloseAction::Close));
+        // Otherwise this frees the read buffer.
+        let reading = is_displaced.then_some(reading);
         let received_any = reader.received_any.load(Ordering::Relaxed);
         let duration = start.elapsed();
         let outcome = self.finish(stop_reason, key, &info, &mut writer).await;
@@ -208,7 +214,11 @@ impl Connection {
             CloseReason::Closed(detail) => (detail.clone(), None),
             CloseReason::Fatal(detail) => (format!("peer error: {detail}"), Some(detail.clone())),
         };
-        self.emit_peer(EventKind::Disconnected, 0, &detail, &info);
+        self.emit_peer(EventKind::DISCONNECTED, 0, &detail, &info);
+        if let Some(reading) = reading {
+            let pinged = &reader.pinged;
+            standby::hold(shared, &info, &mut writer, reading, pinged, phase.clone()).await;
+        }
         match outcome {
             CloseReason::Stopped => ConnectionOutcome::Stopped,
             _ => ConnectionOutcome::Disconnected {
@@ -234,12 +244,12 @@ impl Connection {
             StopReason::Stale => CloseReason::Closed(String::new()),
             StopReason::LingerExpired => CloseReason::Stopped,
             StopReason::Violation(Violation::PeerError { reason }) => {
-                event(EventKind::PeerError, 0, &reason);
+                event(EventKind::PEER_ERROR, 0, &reason);
                 CloseReason::Fatal(reason)
             }
             StopReason::Violation(violation) => {
                 let detail = violation.to_string();
-                event(EventKind::PeerViolation, violation.code().value(), &detail);
+                event(EventKind::PEER_VIOLATION, violation.code().value(), &detail);
                 CloseReason::Closed(detail)
             }
             StopReason::Drained => {
@@ -250,7 +260,7 @@ impl Connection {
                 CloseReason::Closed("routing id taken over by a new connection".to_owned())
             }
             StopReason::Close(CloseAction::Refuse { reason, delay }) => {
-                event(EventKind::PeerRefused, 0, &reason);
+                event(EventKind::PEER_REFUSED, 0, &reason);
                 // Detach now, so that only the stream remains during the delay.
                 self.shared.core.lock().detach(key, 0);
                 self.send_error_and_close(&reason, delay, info.is_zmtp_3_1, writer)
@@ -313,12 +323,12 @@ impl Connection {
                 }
             }
             AttachError::SecondPair => {
-                self.emit(EventKind::AcceptFailed, "PAIR socket already has a peer")
+                self.emit(EventKind::ACCEPT_FAILED, "PAIR socket already has a peer")
             }
-            AttachError::TooManyPeers => self.emit(EventKind::AcceptFailed, "too many peers"),
+            AttachError::TooManyPeers => self.emit(EventKind::ACCEPT_FAILED, "too many peers"),
             AttachError::PipeClosed => return ConnectionOutcome::Stopped,
         }
-        self.emit(EventKind::Disconnected, "rejected after the handshake");
+        self.emit(EventKind::DISCONNECTED, "rejected after the handshake");
         ConnectionOutcome::HandshakeFailed { fatal: None }
     }
 }
@@ -384,6 +394,8 @@ struct Reader<'a> {
     signals: &'a PipeSignals,
     heartbeat: &'a HeartbeatMonitor,
     received_any: AtomicBool,
+    /// Notified of each PING, which the core does not answer for a detached connection.
+    pinged: Notify,
     yield_counter: YieldCounter,
 }
 
@@ -428,7 +440,7 @@ impl Reader<'_> {
                 ready
             })
             .await?;
-            buffer.reserve(*size);
+            reserve_for_read(buffer, *size);
             match self.stream.try_read_all(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Ok(count) => {
@@ -496,6 +508,7 @@ impl Reader<'_> {
         } = &command
         {
             self.heartbeat.set_peer_ttl(*ttl_deciseconds);
+            self.pinged.notify_one();
         }
         while !self
             .shared

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout;
 
 use super::SharedSocket;
 use super::auth::{self, AuthResult};
@@ -80,9 +80,9 @@ pub(crate) async fn run(
     remote: Option<SocketAddr>,
     accepted: bool,
 ) -> Result<HandshakeSuccess, HandshakeFailure> {
-    let deadline = Instant::now() + shared.options.handshake_ivl;
+    let limit = shared.options.handshake_ivl;
     let mut handshake = Handshake::new(local_peer(shared, accepted), mechanism(shared));
-    let result = timeout_at(deadline, drive(shared, stream, remote, &mut handshake)).await;
+    let result = timeout(limit, drive(shared, stream, remote, &mut handshake)).await;
     let emit = |kind, value, detail: &str| shared.emit(kind, endpoint, value, detail);
     let mut fatal = None;
     match result {
@@ -91,16 +91,18 @@ pub(crate) async fn run(
             report_violation(shared, endpoint, &violation);
             fatal = violation.is_permanent().then(|| fatal_reason(violation));
         }
-        Ok(Err(HandshakeError::HeldDown(reason))) => emit(EventKind::PeerRefused, 0, &reason),
+        Ok(Err(HandshakeError::HeldDown(reason))) => emit(EventKind::PEER_REFUSED, 0, &reason),
         Ok(Err(HandshakeError::Zap(code))) => {
             let detail = "invalid or missing reply from the authentication handler";
-            emit(EventKind::HandshakeFailedProtocol, code.value(), detail);
+            emit(EventKind::HANDSHAKE_FAILED_PROTOCOL, code.value(), detail);
         }
         Ok(Err(HandshakeError::DuplicateRoutingId(routing_id))) => {
             report_duplicate_id(shared, endpoint, &routing_id, remote);
         }
-        Ok(Err(HandshakeError::Io(detail))) => emit(EventKind::HandshakeFailedNoDetail, 0, detail),
-        Err(_) => emit(EventKind::HandshakeFailedNoDetail, ETIMEDOUT, "timeout"),
+        Ok(Err(HandshakeError::Io(detail))) => {
+            emit(EventKind::HANDSHAKE_FAILED_NO_DETAIL, 0, detail)
+        }
+        Err(_) => emit(EventKind::HANDSHAKE_FAILED_NO_DETAIL, ETIMEDOUT, "timeout"),
     }
     Err(HandshakeFailure { fatal })
 }
@@ -118,13 +120,19 @@ fn fatal_reason(violation: Violation) -> String {
 fn report_violation(shared: &SharedSocket, endpoint: &str, violation: &Violation) {
     let (kind, value) = match violation {
         Violation::AuthenticationRefused { status } => {
-            (EventKind::HandshakeFailedAuth, u32::from(*status))
+            (EventKind::HANDSHAKE_FAILED_AUTH, u32::from(*status))
         }
         Violation::PeerError { reason } => match reason.as_str() {
-            "300" | "400" | "500" => (EventKind::HandshakeFailedAuth, reason.parse().unwrap_or(0)),
-            _ => return shared.emit(EventKind::PeerError, endpoint, 0, reason),
+            "300" | "400" | "500" => (
+                EventKind::HANDSHAKE_FAILED_AUTH,
+                reason.parse().unwrap_or(0),
+            ),
+            _ => return shared.emit(EventKind::PEER_ERROR, endpoint, 0, reason),
         },
-        _ => (EventKind::HandshakeFailedProtocol, violation.code().value()),
+        _ => (
+            EventKind::HANDSHAKE_FAILED_PROTOCOL,
+            violation.code().value(),
+        ),
     };
     shared.emit(kind, endpoint, value, violation);
 }
@@ -285,5 +293,5 @@ pub(crate) fn report_duplicate_id(
         Bytes::copy_from_slice(routing_id),
     );
     let code = ProtocolCode::UNSPECIFIED.value();
-    shared.emit(EventKind::HandshakeFailedProtocol, endpoint, code, detail);
+    shared.emit(EventKind::HANDSHAKE_FAILED_PROTOCOL, endpoint, code, detail);
 }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::standby::routing_id_released;
 use super::{
     EndpointPhase, EndpointState, SharedSocket, YieldCounter, is_lingering, linger_expired,
     linger_started,
@@ -103,7 +104,7 @@ pub(crate) async fn run(
                 theirs: other.kind,
             }
             .to_string();
-            shared.emit(EventKind::HandshakeFailedProtocol, &endpoint, 0, &reason);
+            shared.emit(EventKind::HANDSHAKE_FAILED_PROTOCOL, &endpoint, 0, &reason);
             shared.core.lock().drop_pipe(pipe);
             shared.set_refused(pipe, reason);
             drop(other);
@@ -117,9 +118,9 @@ pub(crate) async fn run(
                     shared.emit_peer(kind, &endpoint, 0, "", Some(Arc::clone(&remote_info)));
                     other.emit_peer(kind, &endpoint, 0, "", Some(Arc::clone(&local_info)));
                 };
-                shared.emit(EventKind::Connected, &endpoint, 0, "");
-                other.emit(EventKind::Accepted, &endpoint, 0, "");
-                emit_both(EventKind::HandshakeSucceeded);
+                shared.emit(EventKind::CONNECTED, &endpoint, 0, "");
+                other.emit(EventKind::ACCEPTED, &endpoint, 0, "");
+                emit_both(EventKind::HANDSHAKE_SUCCEEDED);
                 let local = InprocEnd {
                     shared: &shared,
                     key: local_key,
@@ -139,22 +140,32 @@ pub(crate) async fn run(
                 };
                 shared.core.lock().detach(local_key, 0);
                 other.core.lock().detach(remote_key, 0);
-                emit_both(EventKind::Disconnected);
+                emit_both(EventKind::DISCONNECTED);
                 if let Some(refusal) = refused {
                     shared.core.lock().drop_pipe(pipe);
                     match refusal {
                         Refusal::Remote(reason) => {
-                            shared.emit(EventKind::PeerError, &endpoint, 0, &reason);
+                            shared.emit(EventKind::PEER_ERROR, &endpoint, 0, &reason);
                             shared.set_refused(pipe, reason);
                         }
                         Refusal::Local(reason) => {
-                            other.emit(EventKind::PeerError, &endpoint, 0, &reason);
+                            other.emit(EventKind::PEER_ERROR, &endpoint, 0, &reason);
                             shared.set_failed(pipe, reason);
                         }
                     }
                     drop(other);
                     linger_started(&mut phase).await;
                     break;
+                }
+                // If another peer has taken over either routing ID, do not take it back.
+                let released = async {
+                    routing_id_released(&other, &local_info.routing_id).await;
+                    routing_id_released(&shared, &remote_info.routing_id).await;
+                };
+                tokio::select! {
+                    biased;
+                    () = released => {}
+                    () = linger_started(&mut phase) => break,
                 }
             }
             Err(_) => {
@@ -310,7 +321,7 @@ impl InprocEnd<'_> {
                 }
                 OutboundStatus::Close(CloseAction::Refuse { reason, .. }) => {
                     self.shared
-                        .emit(EventKind::PeerRefused, "inproc", 0, &reason);
+                        .emit(EventKind::PEER_REFUSED, "inproc", 0, &reason);
                     return Some(reason);
                 }
                 OutboundStatus::Close(CloseAction::Close)
@@ -366,6 +377,6 @@ impl InprocEnd<'_> {
 
     fn report(&self, violation: &Violation) {
         self.shared
-            .emit(EventKind::PeerViolation, "inproc", 0, violation);
+            .emit(EventKind::PEER_VIOLATION, "inproc", 0, violation);
     }
 }

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::driver::Connection;
-use super::stream::{Stream, apply_tcp_options};
+use super::stream::{Stream, Transport, apply_tcp_options};
 use super::{EndpointPhase, SharedSocket, wait_until_not_open};
 use crate::endpoint::{IpcAddress, TcpEndpoint};
 use crate::error::Error;
@@ -224,8 +224,8 @@ fn remove_stale(path: &Path, name: &str) -> Result<(), Error> {
 impl Listener {
     async fn accept(&self) -> io::Result<Stream> {
         Ok(match self {
-            Self::Tcp(listener) => Stream::Tcp(listener.accept().await?.0),
-            Self::Unix { listener, .. } => Stream::Unix(listener.accept().await?.0),
+            Self::Tcp(listener) => Transport::Tcp(listener.accept().await?.0).into(),
+            Self::Unix { listener, .. } => Transport::Unix(listener.accept().await?.0).into(),
         })
     }
 }
@@ -266,7 +266,7 @@ pub(crate) async fn run(
                 stream
             }
             Err(error) => {
-                shared.emit_io_error(EventKind::AcceptFailed, &name, &error);
+                shared.emit_io_error(EventKind::ACCEPT_FAILED, &name, &error);
                 tokio::select! {
                     () = wait_until_not_open(&mut closing) => break,
                     () = sleep(backoff) => {}
@@ -276,23 +276,23 @@ pub(crate) async fn run(
             }
         };
         if !shared.core.lock().can_accept_peer() {
-            shared.emit(EventKind::AcceptFailed, &name, 0, "too many peers");
+            shared.emit(EventKind::ACCEPT_FAILED, &name, 0, "too many peers");
             continue;
         }
         let address = stream
             .remote_address()
             .map(|address| address.ip().to_canonical());
         let Some(permit) = limiter.try_acquire(address, &shared.options) else {
-            shared.emit(EventKind::AcceptFailed, &name, 0, "too many handshakes");
+            shared.emit(EventKind::ACCEPT_FAILED, &name, 0, "too many handshakes");
             continue;
         };
-        if let Stream::Tcp(tcp) = &stream
+        if let Transport::Tcp(tcp) = &stream.transport
             && let Err(error) = apply_tcp_options(tcp, &shared.options)
         {
-            shared.emit_io_error(EventKind::AcceptFailed, &name, &error);
+            shared.emit_io_error(EventKind::ACCEPT_FAILED, &name, &error);
             continue;
         }
-        shared.emit(EventKind::Accepted, &name, 0, "");
+        shared.emit(EventKind::ACCEPTED, &name, 0, "");
         next_accept_at = next_accept_at.max(Instant::now()) + accept_interval.unwrap_or_default();
         let connection = Connection {
             shared: Arc::clone(&shared),
@@ -304,12 +304,12 @@ pub(crate) async fn run(
         let task = async move {
             Box::pin(connection.run(move || drop(permit))).await;
         };
-        if shared.context.spawn(task).is_err() {
+        if shared.spawn_connection(task).is_err() {
             break;
         }
     }
     drop(listener);
-    shared.emit(EventKind::Closed, &name, 0, "");
+    shared.emit(EventKind::CLOSED, &name, 0, "");
 }
 
 /// Limits the concurrent handshakes of one listener, in total and per IP address.

@@ -3,10 +3,12 @@
 pub(crate) mod auth;
 pub(crate) mod connect;
 pub(crate) mod driver;
+mod exit;
 pub(crate) mod handshake;
 mod heartbeat;
 pub(crate) mod inproc;
 pub(crate) mod listen;
+mod standby;
 pub(crate) mod stream;
 mod write;
 
@@ -20,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use self::exit::{ExitQueue, LingeringTask};
 use crate::context::ContextInner;
 use crate::core::{DirectWrite, PeerSnapshot, PrefetchBuffer, Received, SocketCore};
 use crate::error::Error;
@@ -115,6 +118,23 @@ impl SharedSocket {
             monitors: MonitorHub::default(),
             context,
         }
+    }
+
+    /// Spawns a task that carries this socket's messages. It lingers if the runtime shuts down.
+    pub(crate) fn spawn_connection(
+        self: &Arc<Self>,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<(), Error> {
+        let runtime = tokio::runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;
+        // Dropping the last reference can block, so this one outlives the context's lock.
+        let queue = ExitQueue::of(&runtime);
+        self.context
+            .spawn(LingeringTask::new(Box::pin(task), self, &queue))
+    }
+
+    /// Returns the current value of the `linger` option.
+    pub(crate) fn linger(&self) -> Duration {
+        self.core.lock().options.linger
     }
 
     /// Yields to the runtime periodically. A send or receive is cheap, so only every
@@ -313,6 +333,11 @@ impl SharedSocket {
         }
         self.core.lock().set_refused(refused);
     }
+}
+
+/// Returns the time at which `duration` ends, or `None` if it is too long to end.
+pub(crate) fn deadline_after(duration: Duration) -> Option<Instant> {
+    Instant::now().checked_add(duration)
 }
 
 /// Waits until the endpoint's linger deadline has passed.

@@ -1,7 +1,9 @@
 //! The byte streams that carry ZMTP: TCP and Unix sockets.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::net::{Shutdown, SocketAddr};
+use std::sync::OnceLock;
 use std::task::{Context, Poll};
 
 use bytes::{BufMut, BytesMut};
@@ -9,33 +11,78 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::Interest;
 use tokio::net::{TcpStream, UnixStream};
 
+use super::exit::is_exit_thread;
 use crate::core::DirectWriter;
 use crate::options::SocketOptions;
 
-/// A connected stream. Reads and writes take `&self`, so that one task can do both concurrently.
+/// A connected socket that is registered with one runtime.
 #[derive(Debug)]
-pub(crate) enum Stream {
+pub(crate) enum Transport {
     Tcp(TcpStream),
     Unix(UnixStream),
 }
 
-impl Stream {
-    pub(crate) fn remote_address(&self) -> Option<SocketAddr> {
+impl Transport {
+    /// Duplicates the socket and registers the duplicate with the current runtime.
+    fn register_again(&self) -> io::Result<Self> {
         match self {
-            Self::Tcp(stream) => stream.peer_addr().ok(),
-            Self::Unix(_) => None,
+            Self::Tcp(stream) => {
+                TcpStream::from_std(SockRef::from(stream).try_clone()?.into()).map(Self::Tcp)
+            }
+            Self::Unix(stream) => {
+                UnixStream::from_std(SockRef::from(stream).try_clone()?.into()).map(Self::Unix)
+            }
+        }
+    }
+}
+
+/// A connected stream. Reads and writes take `&self`, so that one task can do both concurrently.
+#[derive(Debug)]
+pub(crate) struct Stream {
+    pub(super) transport: Transport,
+    /// The same socket after its task has moved to the exit thread.
+    moved: OnceLock<Transport>,
+}
+
+impl From<Transport> for Stream {
+    fn from(transport: Transport) -> Self {
+        Self {
+            transport,
+            moved: OnceLock::new(),
+        }
+    }
+}
+
+impl Stream {
+    /// Returns the registration whose readiness the calling thread's runtime keeps up to date.
+    #[inline]
+    fn registered(&self) -> io::Result<&Transport> {
+        if !is_exit_thread() {
+            return Ok(&self.transport);
+        }
+        if let Some(moved) = self.moved.get() {
+            return Ok(moved);
+        }
+        let moved = self.transport.register_again()?;
+        Ok(self.moved.get_or_init(|| moved))
+    }
+
+    pub(crate) fn remote_address(&self) -> Option<SocketAddr> {
+        match &self.transport {
+            Transport::Tcp(stream) => stream.peer_addr().ok(),
+            Transport::Unix(_) => None,
         }
     }
 
     /// Returns the peer's address for a ZAP request: an IP address, or `uid:gid:pid` for a Unix
     /// socket.
     pub(crate) fn zap_address(&self) -> String {
-        match self {
-            Self::Tcp(stream) => stream.peer_addr().map_or_else(
+        match &self.transport {
+            Transport::Tcp(stream) => stream.peer_addr().map_or_else(
                 |_| String::new(),
                 |address| address.ip().to_canonical().to_string(),
             ),
-            Self::Unix(stream) => stream.peer_cred().map_or_else(
+            Transport::Unix(stream) => stream.peer_cred().map_or_else(
                 |_| String::new(),
                 |peer| {
                     let pid = peer.pid().unwrap_or(0);
@@ -45,19 +92,18 @@ impl Stream {
         }
     }
 
-    /// Waits until the stream is readable.
-    pub(crate) async fn readable(&self) -> io::Result<()> {
-        match self {
-            Self::Tcp(stream) => stream.readable().await,
-            Self::Unix(stream) => stream.readable().await,
+    /// Polls whether the stream is readable. Only one task may use this.
+    pub(crate) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.registered()? {
+            Transport::Tcp(stream) => stream.poll_read_ready(context),
+            Transport::Unix(stream) => stream.poll_read_ready(context),
         }
     }
 
-    /// Like `readable`, but keeps the waker registered between polls. Only one task may use this.
-    pub(crate) fn poll_readable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self {
-            Self::Tcp(stream) => stream.poll_read_ready(context),
-            Self::Unix(stream) => stream.poll_read_ready(context),
+    fn poll_writable(&self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self.registered()? {
+            Transport::Tcp(stream) => stream.poll_write_ready(context),
+            Transport::Unix(stream) => stream.poll_write_ready(context),
         }
     }
 
@@ -74,9 +120,9 @@ impl Stream {
                 _ => Ok(()),
             }
         };
-        let cleared = match self {
-            Self::Tcp(stream) => stream.try_io(Interest::READABLE, read),
-            Self::Unix(stream) => stream.try_io(Interest::READABLE, read),
+        let cleared = match self.registered()? {
+            Transport::Tcp(stream) => stream.try_io(Interest::READABLE, read),
+            Transport::Unix(stream) => stream.try_io(Interest::READABLE, read),
         };
         // The result of the read is already in `result`.
         drop(cleared);
@@ -86,16 +132,16 @@ impl Stream {
     /// Reads into the buffer's spare capacity without waiting. Returns 0 at the end of the stream.
     pub(crate) fn try_read(&self, buffer: &mut BytesMut) -> io::Result<usize> {
         debug_assert!(buffer.has_remaining_mut());
-        match self {
-            Self::Tcp(stream) => stream.try_read_buf(buffer),
-            Self::Unix(stream) => stream.try_read_buf(buffer),
+        match self.registered()? {
+            Transport::Tcp(stream) => stream.try_read_buf(buffer),
+            Transport::Unix(stream) => stream.try_read_buf(buffer),
         }
     }
 
     /// Reads at least one byte, or returns 0 at the end of the stream.
     pub(crate) async fn read(&self, buffer: &mut BytesMut) -> io::Result<usize> {
         loop {
-            self.readable().await?;
+            poll_fn(|context| self.poll_readable(context)).await?;
             match self.try_read(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => return result,
@@ -107,11 +153,11 @@ impl Stream {
     pub(crate) async fn write_all(&self, mut head: &[u8], mut body: &[u8]) -> io::Result<()> {
         while !head.is_empty() || !body.is_empty() {
             let slices = [IoSlice::new(head), IoSlice::new(body)];
-            let result = match self {
-                Self::Tcp(stream) if body.is_empty() => stream.try_write(head),
-                Self::Unix(stream) if body.is_empty() => stream.try_write(head),
-                Self::Tcp(stream) => stream.try_write_vectored(&slices),
-                Self::Unix(stream) => stream.try_write_vectored(&slices),
+            let result = match self.registered()? {
+                Transport::Tcp(stream) if body.is_empty() => stream.try_write(head),
+                Transport::Unix(stream) if body.is_empty() => stream.try_write(head),
+                Transport::Tcp(stream) => stream.try_write_vectored(&slices),
+                Transport::Unix(stream) => stream.try_write_vectored(&slices),
             };
             match result {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
@@ -120,10 +166,9 @@ impl Stream {
                     head = &head[from_head..];
                     body = &body[written - from_head..];
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => match self {
-                    Self::Tcp(stream) => stream.writable().await?,
-                    Self::Unix(stream) => stream.writable().await?,
-                },
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    poll_fn(|context| self.poll_writable(context)).await?;
+                }
                 Err(error) => return Err(error),
             }
         }
@@ -132,9 +177,9 @@ impl Stream {
 
     /// Shuts down the write half.
     pub(crate) fn shutdown_write(&self) {
-        let result = match self {
-            Self::Tcp(stream) => SockRef::from(stream).shutdown(Shutdown::Write),
-            Self::Unix(stream) => SockRef::from(stream).shutdown(Shutdown::Write),
+        let result = match &self.transport {
+            Transport::Tcp(stream) => SockRef::from(stream).shutdown(Shutdown::Write),
+            Transport::Unix(stream) => SockRef::from(stream).shutdown(Shutdown::Write),
         };
         // Fails if the peer has already closed the connection.
         drop(result);
@@ -155,9 +200,9 @@ impl Stream {
 
 impl DirectWriter for Stream {
     fn try_write(&self, bytes: &[u8]) -> usize {
-        let written = match self {
-            Self::Tcp(stream) => stream.try_write(bytes),
-            Self::Unix(stream) => stream.try_write(bytes),
+        let written = match &self.transport {
+            Transport::Tcp(stream) => stream.try_write(bytes),
+            Transport::Unix(stream) => stream.try_write(bytes),
         };
         written.unwrap_or(0)
     }

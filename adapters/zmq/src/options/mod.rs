@@ -1,5 +1,6 @@
 //! Socket options and their defaults.
 
+mod builder;
 mod live;
 mod named;
 mod table;
@@ -53,6 +54,26 @@ pub enum Security {
 }
 
 impl Security {
+    /// Returns the settings of a PLAIN client.
+    #[must_use]
+    pub fn plain_client(user: impl AsRef<[u8]>, password: impl AsRef<[u8]>) -> Self {
+        Self::PlainClient {
+            user: Bytes::copy_from_slice(user.as_ref()),
+            password: password.as_ref().to_vec().into(),
+        }
+    }
+
+    /// Returns the settings of a PLAIN server that accepts these pairs of user name and password.
+    #[must_use]
+    pub fn plain_server(
+        users: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
+    ) -> Self {
+        let users = users
+            .into_iter()
+            .map(|(user, password)| (user.as_ref().to_vec(), password.as_ref().to_vec().into()));
+        Self::PlainServer(PlainAuth::Users(users.collect()))
+    }
+
     /// Returns the name of the mechanism.
     #[must_use]
     pub const fn mechanism(&self) -> &'static str {
@@ -123,7 +144,9 @@ pub enum DuplicatePolicy {
     CloseNew,
     /// Send ERROR to the new peer. A libzmq peer then stops reconnecting.
     RejectNew,
-    /// Assign the ID to the new peer and close the old connection (`ZMQ_ROUTER_HANDOVER`).
+    /// Assign the ID to the new peer (`ZMQ_ROUTER_HANDOVER`). The old connection stays open and its
+    /// messages are dropped, so that a live peer does not reconnect and take the ID back. It is
+    /// closed when the ID becomes free.
     Handover,
     /// Like `Handover` if both peers have the same CURVE key or user ID, otherwise like `CloseNew`.
     HandoverIfSameKey,
@@ -166,16 +189,26 @@ pub struct Keepalive {
 
 /// The options of a socket. Most correspond to a libzmq option; see `docs/zmq-options.md`.
 ///
+/// Each field has a builder method of the same name. Options are validated when you create the
+/// socket.
+///
 /// ```
-/// let mut options = weida_zmq::SocketOptions::default();
-/// options.send_hwm = 5;
-/// assert_eq!(options.recv_hwm, 1000);
+/// use std::time::Duration;
+/// use weida_zmq::{Context, DealerSocket, SocketOptions};
+///
+/// let options = SocketOptions::new()
+///     .routing_id("worker-1")
+///     .send_hwm(5)
+///     .recv_timeout(Duration::from_secs(2));
+/// assert_eq!(options.send_hwm, 5);
+/// let dealer = DealerSocket::with_options(&Context::new(), options)?;
+/// # Ok::<(), weida_zmq::Error>(())
 /// ```
 #[derive(Debug, Clone, SmartDefault)]
 #[non_exhaustive]
 pub struct SocketOptions {
-    /// REQ, DEALER, ROUTER: the routing ID to announce. 1 to 255 bytes, not starting with a zero
-    /// byte.
+    /// The routing ID to announce: 1 to 255 bytes, not starting with a zero byte. Only REQ, DEALER
+    /// and ROUTER announce it.
     pub routing_id: Option<Bytes>,
     /// Send high-water mark in messages per peer. With 0, only `queue_bytes` applies. Default 1000.
     #[default(1000)]
@@ -192,7 +225,8 @@ pub struct SocketOptions {
     pub send_timeout: Option<Duration>,
     /// Timeout for receiving. `None` waits indefinitely.
     pub recv_timeout: Option<Duration>,
-    /// How long a dropped socket keeps sending queued messages. Default 1 s.
+    /// How long a socket keeps sending queued messages after it is closed or dropped, or its
+    /// runtime shuts down. [`Duration::MAX`] waits indefinitely. Default 1 s.
     #[default(Duration::from_secs(1))]
     pub linger: Duration,
     /// Initial delay before reconnecting. `None` disables reconnecting. Default 100 ms.
@@ -204,9 +238,8 @@ pub struct SocketOptions {
     pub reconnect_stop_conn_refused: bool,
     /// Stop reconnecting after a failed handshake.
     pub reconnect_stop_handshake_failed: bool,
-    /// Stop reconnecting after an established connection has closed. The default, `None`, enables
-    /// this for PAIR and CHANNEL only.
-    pub reconnect_stop_after_disconnect: Option<bool>,
+    /// Stop reconnecting after an established connection has closed.
+    pub reconnect_stop_after_disconnect: bool,
     /// Timeout for establishing a connection. Default 30 s.
     #[default(Duration::from_secs(30))]
     pub connect_timeout: Duration,
@@ -274,7 +307,8 @@ pub struct SocketOptions {
     /// A message that the application receives when an outgoing connection is interrupted. Applies
     /// to the same socket types as `hello_msg`.
     pub hiccup_msg: Option<Bytes>,
-    /// REQ: allow a new request to abandon the pending one. Requires `req_correlate`.
+    /// REQ: allow a new request to abandon the pending one. Also set `req_correlate`, or a late
+    /// reply may be taken for the reply to the new request.
     pub req_relaxed: bool,
     /// REQ: add a request ID to each request, and drop replies with a different ID.
     pub req_correlate: bool,
@@ -341,6 +375,7 @@ pub struct SocketOptions {
     /// Mode of a Unix socket file. Default `0o600`.
     #[default(0o600)]
     pub ipc_mode: u32,
-    /// Close existing connections on `unbind`.
+    /// Close existing connections on `unbind`. Default true.
+    #[default(true)]
     pub unbind_closes_peers: bool,
 }

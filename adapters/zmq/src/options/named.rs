@@ -162,8 +162,7 @@ impl SocketOptions {
             "routing_id" | "identity" => self.routing_id = Some(value.bytes()?),
             "sndbuf" => self.send_buffer_bytes = value.or_none(OptionValue::number)?,
             "rcvbuf" => self.recv_buffer_bytes = value.or_none(OptionValue::number)?,
-            // -1 is rejected, because only `close(None)` may linger indefinitely.
-            "linger" => self.linger = value.millis()?,
+            "linger" => self.linger = value.or_none(OptionValue::millis)?.unwrap_or(Duration::MAX),
             "reconnect_ivl" => self.reconnect_ivl = value.or_none(OptionValue::millis)?,
             "backlog" => self.backlog = value.number()?,
             "reconnect_ivl_max" => self.reconnect_ivl_max = value.millis()?,
@@ -193,7 +192,7 @@ impl SocketOptions {
                 }
             }
             "tos" => self.tos = Some(value.number()?),
-            "handshake_ivl" => self.handshake_ivl = value.millis()?,
+            "handshake_ivl" => self.handshake_ivl = time_limit(value)?,
             "xpub_nodrop" => self.xpub_nodrop = value.boolean()?,
             "xpub_manual" => self.xpub_manual = value.boolean()?,
             "xpub_welcome_msg" => self.xpub_welcome_msg = Some(value.bytes()?),
@@ -202,7 +201,7 @@ impl SocketOptions {
             "heartbeat_ttl" => self.heartbeat_ttl = value.millis()?,
             "heartbeat_timeout" => self.heartbeat_timeout = value.or_none(OptionValue::millis)?,
             "xpub_verboser" => self.xpub_verboser = value.boolean()?,
-            "connect_timeout" => self.connect_timeout = value.millis()?,
+            "connect_timeout" => self.connect_timeout = time_limit(value)?,
             "tcp_maxrt" => self.tcp_maxrt = Some(value.millis()?),
             "bindtodevice" => self.bind_to_device = Some(value.text()?),
             "zap_enforce_domain" => self.zap_enforce_domain = value.boolean()?,
@@ -220,7 +219,7 @@ impl SocketOptions {
                 let bits = value.number::<u8>().filter(|bits| *bits < 8)?;
                 self.reconnect_stop_conn_refused = bits & 1 != 0;
                 self.reconnect_stop_handshake_failed = bits & 2 != 0;
-                self.reconnect_stop_after_disconnect = Some(bits & 4 != 0);
+                self.reconnect_stop_after_disconnect = bits & 4 != 0;
             }
             "hello_msg" => self.hello_msg = Some(value.bytes()?),
             "disconnect_msg" => self.disconnect_msg = Some(value.bytes()?),
@@ -277,6 +276,16 @@ impl SocketOptions {
     }
 }
 
+/// Reads a timeout that libzmq disables with 0.
+fn time_limit(value: &OptionValue) -> Option<Duration> {
+    let limit = value.millis()?;
+    Some(if limit.is_zero() {
+        Duration::MAX
+    } else {
+        limit
+    })
+}
+
 /// Reads a keepalive duration, which libzmq specifies in seconds.
 fn seconds(value: &OptionValue) -> Option<Option<Duration>> {
     value.or_none(|value| value.number().map(Duration::from_secs))
@@ -327,6 +336,8 @@ mod tests {
             ("tcp_keepalive_idle", 60),
             ("reconnect_stop", 5),
             ("router_handover", 1),
+            ("linger", -1),
+            ("handshake_ivl", 0),
         ] {
             options.set(name, value).unwrap();
         }
@@ -335,11 +346,13 @@ mod tests {
         assert_eq!(options.keepalive.enabled, Some(true));
         assert_eq!(options.keepalive.idle, Some(Duration::from_secs(60)));
         assert!(options.reconnect_stop_conn_refused);
-        assert_eq!(options.reconnect_stop_after_disconnect, Some(true));
+        assert!(options.reconnect_stop_after_disconnect);
+        assert_eq!(options.linger, Duration::MAX);
+        assert_eq!(options.handshake_ivl, Duration::MAX);
         assert!(!options.reconnect_stop_handshake_failed);
         assert_eq!(options.router_duplicate, DuplicatePolicy::Handover);
         for (name, value) in [
-            ("linger", -1),
+            ("linger", -2),
             ("sndhwm", -1),
             ("conflate", 2),
             ("zap_domain", 1),

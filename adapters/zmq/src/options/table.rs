@@ -196,11 +196,7 @@ pub const OPTIONS: &[OptionInfo] = &[
         10,
         Unsupported("frames always share the read buffer where possible"),
     ),
-    libzmq(
-        "blocky",
-        70,
-        Unsupported("`Context::shutdown` always returns by its deadline"),
-    ),
+    libzmq("blocky", 70, Elsewhere("`ContextOptions::linger_on_exit`")),
     extension("queue_bytes"),
     extension("max_frames"),
     extension("max_peers"),

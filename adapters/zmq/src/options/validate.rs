@@ -78,8 +78,7 @@ impl SocketOptions {
         let drops_overflow = self.sub_overflow != SubOverflow::Backpressure;
         allow_only_for("sub_overflow", drops_overflow, &[Sub, XSub])?;
         let has_hold_down = self.refuse_hold_down.is_some() || self.refuse_hold_down_by_ip;
-        allow_only_for("refuse_hold_down", has_hold_down, &[XPub])?;
-        allow_only_for("routing_id", self.routing_id.is_some(), WITH_ROUTING_ID)
+        allow_only_for("refuse_hold_down", has_hold_down, &[XPub])
     }
 
     /// Rejects values that are out of range or conflict with another option.
@@ -101,9 +100,6 @@ impl SocketOptions {
         )?;
         let ttl_fits = self.heartbeat_ttl <= Duration::from_millis(6_553_599);
         require("heartbeat_ttl", ttl_fits, "must not exceed 6553.5 s")?;
-        if self.req_relaxed {
-            require("req_relaxed", self.req_correlate, "needs req_correlate")?;
-        }
         require(
             "max_peers",
             self.max_peers > 0 && self.max_handshakes > 0,
@@ -168,10 +164,6 @@ mod tests {
         let id = |id: &'static [u8]| rejected_option(Req, |o| o.routing_id = Some(id.into()));
         assert_eq!(id(b""), "routing_id");
         assert_eq!(id(b"\0a"), "routing_id");
-        assert_eq!(
-            rejected_option(Req, |o| o.req_relaxed = true),
-            "req_relaxed"
-        );
         let max = Duration::from_millis(50);
         assert_eq!(
             rejected_option(Sub, |o| o.reconnect_ivl_max = max),
@@ -207,10 +199,6 @@ mod tests {
         assert_eq!(
             rejected_option(Dealer, |o| o.router_mandatory = true),
             "router_mandatory"
-        );
-        assert_eq!(
-            rejected_option(Pull, |o| o.routing_id = Some("x".into())),
-            "routing_id"
         );
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::handle::into_message;
 use super::macros::{impl_recv, socket};
 use crate::error::{Error, TrySendError};
-use crate::message::Message;
+use crate::message::{IntoFrame, Message};
 use crate::zmtp::is_valid_group;
 
 socket! {
@@ -54,8 +54,8 @@ macro_rules! impl_single_frame_send {
             /// # Cancel safety
             ///
             /// If the future is dropped, the message is not queued.
-            pub async fn send(&self, body: impl Into<Bytes>) -> Result<(), Error> {
-                self.handle.send(body.into().into()).await
+            pub async fn send(&self, body: impl IntoFrame) -> Result<(), Error> {
+                self.handle.send(body.into_frame().into()).await
             }
 
             /// Queues a message without waiting.
@@ -63,8 +63,8 @@ macro_rules! impl_single_frame_send {
             /// # Errors
             ///
             /// Returns the message and the reason if it cannot be queued.
-            pub fn try_send(&self, body: impl Into<Bytes>) -> Result<(), TrySendError> {
-                self.handle.try_send(body.into().into())
+            pub fn try_send(&self, body: impl IntoFrame) -> Result<(), TrySendError> {
+                self.handle.try_send(body.into_frame().into())
             }
         }
     )*};
@@ -79,10 +79,10 @@ macro_rules! impl_numeric_routing {
             ///
             /// Returns [`Error::HostUnreachable`] if no peer has the ID, or [`Error::Again`] if its
             /// queue is full.
-            pub fn send_to(&self, number: u32, body: impl Into<Bytes>) -> Result<(), Error> {
+            pub fn send_to(&self, number: u32, body: impl IntoFrame) -> Result<(), Error> {
                 let number = Bytes::copy_from_slice(&number.to_be_bytes());
                 self.handle
-                    .try_send(Message::multipart([number, body.into()]))
+                    .try_send(Message::multipart([number, body.into_frame()]))
                     .map_err(|error| error.reason)
             }
 
@@ -160,8 +160,8 @@ impl RadioSocket {
     /// # Cancel safety
     ///
     /// If the future is dropped, the message is not sent.
-    pub async fn send(&self, to: impl AsRef<[u8]>, body: impl Into<Bytes>) -> Result<(), Error> {
-        let message = Message::multipart([parse_group(to)?, body.into()]);
+    pub async fn send(&self, to: impl AsRef<[u8]>, body: impl IntoFrame) -> Result<(), Error> {
+        let message = Message::multipart([parse_group(to)?, body.into_frame()]);
         self.handle.send(message).await
     }
 
@@ -174,7 +174,12 @@ impl RadioSocket {
     /// # Cancel safety
     ///
     /// This method is cancel safe.
-    pub async fn wait_for_members(&self, group: &[u8], count: usize) -> Result<(), Error> {
+    pub async fn wait_for_members(
+        &self,
+        group: impl AsRef<[u8]>,
+        count: usize,
+    ) -> Result<(), Error> {
+        let group = group.as_ref();
         self.handle
             .wait_until(|core| core.subscriber_count(group) >= count)
             .await

@@ -1,71 +1,32 @@
 //! The halves of a split socket, and the connection events of a ROUTER socket.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
+use futures_core::Stream;
 
 use super::RouterSocket;
-use super::handle::{SocketHandle, into_message};
-use super::pubsub::forward;
-use crate::error::{Error, TrySendError};
-use crate::message::{Message, PeerInfo};
+use super::handle::SocketHandle;
+use super::macros::{impl_recv, impl_send};
+use crate::message::PeerInfo;
 use crate::monitor::{EventKind, MonitorStream};
 
-/// The sending half of a split socket.
-#[derive(Debug)]
-pub struct SendHalf(pub(crate) SocketHandle);
-
-impl SendHalf {
-    /// Queues a message, like the socket's `send`.
-    ///
-    /// # Errors
-    ///
-    /// See the socket's `send`.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the message is not queued.
-    pub async fn send(&self, message: impl Into<Message>) -> Result<(), Error> {
-        forward(&self.0, message.into()).await
-    }
-
-    /// Queues a message without waiting.
-    ///
-    /// # Errors
-    ///
-    /// Returns the message and the reason if it cannot be queued.
-    pub fn try_send(&self, message: impl Into<Message>) -> Result<(), TrySendError> {
-        self.0.try_send(message.into())
-    }
+/// The sending half of a split socket. Clone it to send from several tasks.
+#[derive(Debug, Clone)]
+pub struct SendHalf {
+    pub(super) handle: SocketHandle,
 }
+impl_send!(SendHalf);
 
 /// The receiving half of a split socket.
 #[derive(Debug)]
-pub struct RecvHalf(pub(crate) SocketHandle);
-
-impl RecvHalf {
-    /// Receives the next message, like the socket's `recv`.
-    ///
-    /// # Errors
-    ///
-    /// See the socket's `recv`.
-    ///
-    /// # Cancel safety
-    ///
-    /// This method is cancel safe.
-    pub async fn recv(&self) -> Result<Message, Error> {
-        self.0.recv().await.map(into_message)
-    }
-
-    /// Receives the next message without waiting.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Again`] if no message is queued.
-    pub fn try_recv(&self) -> Result<Message, Error> {
-        self.0.try_recv().map(into_message)
-    }
+pub struct RecvHalf {
+    pub(super) handle: SocketHandle,
 }
+impl_recv!(RecvHalf);
 
 /// A connection event of a ROUTER socket.
 #[derive(Debug, Clone)]
@@ -96,8 +57,24 @@ impl RouterSocket {
     /// Returns a stream of connection events. This replaces libzmq's `ZMQ_ROUTER_NOTIFY`.
     #[must_use]
     pub fn notifications(&self) -> RouterEvents {
-        let mask = EventKind::HandshakeSucceeded as u32 | EventKind::Disconnected as u32;
-        RouterEvents(self.monitor(mask))
+        RouterEvents(self.monitor(EventKind::HANDSHAKE_SUCCEEDED | EventKind::DISCONNECTED))
+    }
+}
+
+impl Stream for RouterEvents {
+    type Item = RouterEvent;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<RouterEvent>> {
+        while let Some(event) = ready!(Pin::new(&mut self.0).poll_next(cx)) {
+            // Skip connections that never completed the handshake.
+            let Some(peer) = event.peer else { continue };
+            let routing_id = peer.routing_id.clone();
+            return Poll::Ready(Some(match event.kind {
+                EventKind::HANDSHAKE_SUCCEEDED => RouterEvent::Connected { routing_id, peer },
+                _ => RouterEvent::Disconnected { routing_id, peer },
+            }));
+        }
+        Poll::Ready(None)
     }
 }
 
@@ -108,21 +85,7 @@ impl RouterEvents {
     ///
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<RouterEvent> {
-        loop {
-            let event = self.0.next().await?;
-            // Skip connections that never completed the handshake.
-            let Some(peer) = event.peer else { continue };
-            let routing_id = peer.routing_id.clone();
-            match event.kind {
-                EventKind::HandshakeSucceeded => {
-                    return Some(RouterEvent::Connected { routing_id, peer });
-                }
-                EventKind::Disconnected => {
-                    return Some(RouterEvent::Disconnected { routing_id, peer });
-                }
-                _ => {}
-            }
-        }
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
     /// Returns the number of events that were dropped because the buffer was full.

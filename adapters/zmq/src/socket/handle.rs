@@ -9,13 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
+use super::poll::PollState;
 use crate::context::Context;
 use crate::core::{Counters, PeerSnapshot, Received, SocketCore};
 use crate::endpoint::{Endpoint, EndpointRole};
 use crate::engine::{
-    EndpointEntry, EndpointPhase, EndpointState, SharedSocket, connect, inproc, listen,
+    EndpointEntry, EndpointPhase, EndpointState, SharedSocket, connect, deadline_after, inproc,
+    listen,
 };
 use crate::error::{Error, TrySendError};
 use crate::message::Message;
@@ -33,6 +35,13 @@ impl BoundEndpoint {
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
+    }
+
+    /// Returns the port of a TCP endpoint.
+    #[must_use]
+    pub fn port(&self) -> Option<u16> {
+        let (_, port) = self.0.strip_prefix("tcp://")?.rsplit_once(':')?;
+        port.parse().ok()
     }
 }
 
@@ -71,10 +80,20 @@ pub struct CloseReport {
 }
 
 /// An untyped handle to a socket. The socket closes when all clones are dropped.
-#[derive(Clone)]
 pub(crate) struct SocketHandle {
     pub(crate) shared: Arc<SharedSocket>,
-    _close_guard: Arc<CloseGuard>,
+    pub(super) poll: PollState,
+    close_guard: Arc<CloseGuard>,
+}
+
+impl Clone for SocketHandle {
+    fn clone(&self) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            poll: PollState::default(),
+            close_guard: Arc::clone(&self.close_guard),
+        }
+    }
 }
 
 /// Closes the socket when its last handle is dropped.
@@ -91,7 +110,8 @@ impl SocketHandle {
         let shared = Arc::new(SharedSocket::new(kind, options, Arc::clone(&context.inner)));
         context.inner.register(&shared);
         Ok(Self {
-            _close_guard: Arc::new(CloseGuard(Arc::clone(&shared))),
+            poll: PollState::default(),
+            close_guard: Arc::new(CloseGuard(Arc::clone(&shared))),
             shared,
         })
     }
@@ -114,8 +134,8 @@ impl SocketHandle {
         self.core().set_option(option)
     }
 
-    fn linger_deadline(&self) -> Instant {
-        Instant::now() + self.core().options.linger
+    fn linger_phase(&self) -> EndpointPhase {
+        EndpointPhase::Linger(deadline_after(self.shared.linger()))
     }
 
     fn add_entry(
@@ -150,8 +170,8 @@ impl SocketHandle {
     pub(crate) fn bind(&self, endpoint: &str) -> Result<BoundEndpoint, Error> {
         let (result, shared) = (self.try_bind(endpoint), &self.shared);
         match &result {
-            Ok(bound) => shared.emit(EventKind::Listening, bound.as_str(), 0, ""),
-            Err(error) => shared.emit(EventKind::BindFailed, endpoint, error.errno(), error),
+            Ok(bound) => shared.emit(EventKind::LISTENING, bound.as_str(), 0, ""),
+            Err(error) => shared.emit(EventKind::BIND_FAILED, endpoint, error.errno(), error),
         }
         result
     }
@@ -163,7 +183,7 @@ impl SocketHandle {
         self.check_can_bind()?;
         let bound = self.spawn_listener(listen::from_std_listener(listener)?)?;
         self.shared
-            .emit(EventKind::Listening, bound.as_str(), 0, "");
+            .emit(EventKind::LISTENING, bound.as_str(), 0, "");
         Ok(bound)
     }
 
@@ -231,10 +251,13 @@ impl SocketHandle {
         let pipe = pipe.ok_or(id_in_use)?;
         let phase = self.add_entry(text, false, Some(pipe));
         let shared = Arc::clone(&self.shared);
-        let context = &self.shared.context;
         match endpoint {
-            Endpoint::Inproc(name) => context.spawn(inproc::run(shared, pipe, name, phase)),
-            endpoint => context.spawn(connect::run(shared, pipe, endpoint, phase)),
+            Endpoint::Inproc(name) => self
+                .shared
+                .spawn_connection(inproc::run(shared, pipe, name, phase)),
+            endpoint => self
+                .shared
+                .spawn_connection(connect::run(shared, pipe, endpoint, phase)),
         }
     }
 
@@ -244,7 +267,7 @@ impl SocketHandle {
             inproc::unbind(&self.shared, name);
         }
         if self.shared.options.unbind_closes_peers {
-            entry_phase.send_replace(EndpointPhase::Linger(Some(self.linger_deadline())));
+            entry_phase.send_replace(self.linger_phase());
         } else {
             entry_phase.send_replace(EndpointPhase::Unbound);
         }
@@ -253,7 +276,7 @@ impl SocketHandle {
 
     pub(crate) fn disconnect(&self, text: &str) -> Result<(), Error> {
         let phase = self.remove_endpoint(text, false)?;
-        phase.send_replace(EndpointPhase::Linger(Some(self.linger_deadline())));
+        phase.send_replace(self.linger_phase());
         Ok(())
     }
 
@@ -310,8 +333,8 @@ impl SocketHandle {
         self.core().counters
     }
 
-    pub(crate) fn monitor(&self, mask: u32) -> MonitorStream {
-        self.shared.monitors.subscribe(mask)
+    pub(crate) fn monitor(&self, kinds: EventKind) -> MonitorStream {
+        self.shared.monitors.subscribe(kinds)
     }
 
     pub(crate) fn try_send(&self, message: Message) -> Result<(), TrySendError> {
@@ -406,26 +429,15 @@ impl SocketHandle {
         }
     }
 
-    /// Closes the socket, sending queued messages for up to `linger`, or indefinitely if it is
-    /// `None`.
-    pub(crate) async fn close(self, linger: Option<Duration>) -> CloseReport {
+    /// Closes the socket, sending queued messages for up to `linger`.
+    pub(crate) async fn close(self, linger: Duration) -> CloseReport {
         let before = self.counters();
         let shared = Arc::clone(&self.shared);
-        let deadline = linger.map(|linger| Instant::now() + linger);
-        shared.begin_close(deadline);
+        shared.begin_close(deadline_after(linger));
         drop(self);
-        match deadline {
-            // Drivers stop at the deadline. Allow them some time to count their unsent messages.
-            Some(deadline) => {
-                let closed = timeout_at(
-                    deadline + crate::engine::CLOSE_GRACE * 2,
-                    shared.wait_closed(),
-                )
-                .await;
-                drop(closed);
-            }
-            None => shared.wait_closed().await,
-        }
+        // Drivers stop at the deadline. Allow them some time to count their unsent messages.
+        let limit = linger.saturating_add(crate::engine::CLOSE_GRACE * 2);
+        drop(timeout(limit, shared.wait_closed()).await);
         let after = shared.core.lock().counters;
         CloseReport {
             discarded: after.lost_on_disconnect - before.lost_on_disconnect,
@@ -442,7 +454,7 @@ impl Drop for CloseGuard {
             (!core.terminated).then_some(core.options.linger)
         };
         if let Some(linger) = linger {
-            shared.begin_close(Some(Instant::now() + linger));
+            shared.begin_close(deadline_after(linger));
         }
         for entry in shared.endpoints.lock().iter().filter(|entry| entry.bound) {
             if let Some(name) = entry.name.strip_prefix("inproc://") {

@@ -73,8 +73,8 @@ macro_rules! socket {
                 self.handle.connect(endpoint.as_ref(), None)
             }
 
-            /// Stops accepting connections on an endpoint. Existing ones stay open unless
-            /// `unbind_closes_peers` is set.
+            /// Stops accepting connections on an endpoint. Existing ones send their queued messages
+            /// and close, unless `unbind_closes_peers` is false.
             ///
             /// # Errors
             ///
@@ -117,15 +117,14 @@ macro_rules! socket {
                 self.handle.counters()
             }
 
-            /// Returns a stream of the events whose bits are set in `mask`; `u32::MAX` selects all.
-            /// The stream buffers 1024 events.
+            /// Returns a stream of the socket's events of the given kinds. It buffers 1024 events.
             #[must_use]
-            pub fn monitor(&self, mask: u32) -> $crate::MonitorStream {
-                self.handle.monitor(mask)
+            pub fn monitor(&self, kinds: $crate::EventKind) -> $crate::MonitorStream {
+                self.handle.monitor(kinds)
             }
 
-            /// Sends the events in `mask` to a PAIR socket that connects to an `inproc` endpoint,
-            /// like `zmq_socket_monitor`.
+            /// Sends events to a PAIR socket that connects to an `inproc` endpoint, like
+            /// `zmq_socket_monitor`.
             ///
             /// Each event has two frames: a native-endian 16-bit event number and 32-bit value,
             /// then the endpoint. Events that libzmq does not have are not sent. Events are
@@ -137,9 +136,9 @@ macro_rules! socket {
             pub fn monitor_socket(
                 &self,
                 endpoint: impl AsRef<str>,
-                mask: u16,
+                kinds: $crate::EventKind,
             ) -> Result<(), $crate::Error> {
-                $crate::monitor::serve(&self.handle, endpoint.as_ref(), mask)
+                $crate::monitor::serve(&self.handle, endpoint.as_ref(), kinds)
             }
 
             /// Changes an option of the open socket.
@@ -165,26 +164,37 @@ macro_rules! socket {
                 self.handle.wait_until(|core| core.connected() >= count).await
             }
 
-            /// Closes the socket. Queued messages are sent for up to `linger`, or indefinitely if
-            /// it is `None`.
+            /// Closes the socket, and waits until its queued messages are sent or its `linger` has
+            /// expired. The report tells you whether any were lost.
+            ///
+            /// Dropping the socket does the same in the background.
             ///
             /// # Cancel safety
             ///
-            /// If the future is dropped, the socket keeps closing in the background with the same
-            /// deadline.
-            pub async fn close(self, linger: Option<std::time::Duration>) -> $crate::CloseReport {
+            /// If the future is dropped, the socket keeps closing in the background.
+            pub async fn close(self) -> $crate::CloseReport {
+                let linger = self.handle.shared.linger();
+                self.handle.close(linger).await
+            }
+
+            /// Like `close`, but waits for up to `linger` instead of the socket's option.
+            /// `Duration::MAX` waits indefinitely.
+            pub async fn close_within(self, linger: std::time::Duration) -> $crate::CloseReport {
                 self.handle.close(linger).await
             }
         }
     };
 }
 
-/// Implements `send` and `try_send` with a `&self` receiver.
+/// Implements `send` and `try_send` with a `&self` receiver, and the sending traits.
 macro_rules! impl_send {
     ($name:ident) => {
         impl $name {
             /// Queues a message. Depending on the socket type, waits at the high-water mark or
             /// drops the message.
+            ///
+            /// A string or byte string is sent as one frame, and an array, tuple or vector of them
+            /// as several. See [`crate::Message`].
             ///
             /// # Errors
             ///
@@ -214,10 +224,12 @@ macro_rules! impl_send {
                 self.handle.try_send(message.into())
             }
         }
+
+        $crate::socket::traits::impl_send_traits!($name);
     };
 }
 
-/// Implements `recv` and `try_recv` with a `&self` receiver.
+/// Implements `recv` and `try_recv` with a `&self` receiver, and the receiving traits.
 macro_rules! impl_recv {
     ($name:ident) => {
         impl $name {
@@ -248,6 +260,8 @@ macro_rules! impl_recv {
                     .map($crate::socket::handle::into_message)
             }
         }
+
+        $crate::socket::traits::impl_recv_traits!($name);
     };
 }
 
@@ -259,8 +273,13 @@ macro_rules! impl_split {
             /// are dropped.
             #[must_use]
             pub fn split(self) -> ($crate::SendHalf, $crate::RecvHalf) {
-                let other = self.handle.clone();
-                ($crate::SendHalf(other), $crate::RecvHalf(self.handle))
+                let handle = self.handle.clone();
+                (
+                    $crate::SendHalf {
+                        handle: self.handle,
+                    },
+                    $crate::RecvHalf { handle },
+                )
             }
         }
     };

@@ -7,8 +7,10 @@ mod halves;
 pub(crate) mod handle;
 mod macros;
 mod patterns;
-pub(crate) mod pubsub;
+mod poll;
+mod pubsub;
 mod reqrep;
+mod traits;
 
 #[cfg(feature = "draft")]
 pub use draft::{
@@ -22,3 +24,4 @@ pub use pubsub::{
     EventToken, PubSocket, RefuseOutcome, SubSocket, XPubEvent, XPubSocket, XSubSocket,
 };
 pub use reqrep::{RepSocket, ReqSocket};
+pub use traits::{SocketRecv, SocketSend};

@@ -1,9 +1,8 @@
 //! The PUSH, PULL, DEALER, ROUTER and PAIR sockets (28/REQREP, 30/PIPELINE, 31/EXPAIR).
 
-use bytes::Bytes;
-
 use super::macros::{impl_recv, impl_send, impl_split, socket};
 use crate::error::Error;
+use crate::message::IntoFrame;
 
 socket! {
     /// A PUSH socket: sends messages round-robin, and waits while all peers are at their high-water
@@ -38,8 +37,7 @@ socket! {
     /// use weida_zmq::{Context, PullSocket, PushSocket, SocketOptions};
     ///
     /// let context = Context::new();
-    /// let mut options = SocketOptions::default();
-    /// options.recv_hwm = 100;
+    /// let options = SocketOptions::new().recv_hwm(100);
     /// let pull = PullSocket::with_options(&context, options)?;
     /// pull.bind("inproc://jobs")?;
     /// for worker in ["ann", "bob"] {
@@ -65,7 +63,7 @@ socket! {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), weida_zmq::Error> {
-    /// use weida_zmq::{Context, DealerSocket, Message, RepSocket};
+    /// use weida_zmq::{Context, DealerSocket, RepSocket};
     ///
     /// let context = Context::new();
     /// let mut rep = RepSocket::new(&context)?;
@@ -73,7 +71,7 @@ socket! {
     /// let dealer = DealerSocket::new(&context)?;
     /// dealer.connect("inproc://service")?;
     /// for request in ["1", "2"] {
-    ///     dealer.send(Message::multipart(["", request])).await?;
+    ///     dealer.send(["", request]).await?;
     /// }
     /// for _ in 0..2 {
     ///     let request = rep.recv().await?;
@@ -100,18 +98,17 @@ socket! {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), weida_zmq::Error> {
-    /// use weida_zmq::{Context, DealerSocket, Message, RouterSocket, SocketOptions};
+    /// use weida_zmq::{Context, DealerSocket, RouterSocket, SocketOptions};
     ///
     /// let context = Context::new();
     /// let router = RouterSocket::new(&context)?;
     /// let endpoint = router.bind("tcp://127.0.0.1:*")?;
-    /// let mut options = SocketOptions::default();
-    /// options.routing_id = Some("ann".into());
+    /// let options = SocketOptions::new().routing_id("ann");
     /// let dealer = DealerSocket::with_options(&context, options)?;
     /// dealer.connect(&endpoint)?;
     /// dealer.send("hello").await?;
     /// assert_eq!(router.recv().await?.frames(), ["ann", "hello"]);
-    /// router.send(Message::multipart(["ann", "welcome"])).await?;
+    /// router.send(["ann", "welcome"]).await?;
     /// assert_eq!(dealer.recv().await?.first(), "welcome");
     /// # Ok(())
     /// # }
@@ -132,9 +129,9 @@ impl RouterSocket {
     pub fn connect_as(
         &self,
         endpoint: impl AsRef<str>,
-        routing_id: impl Into<Bytes>,
+        routing_id: impl IntoFrame,
     ) -> Result<(), Error> {
-        let routing_id = routing_id.into();
+        let routing_id = routing_id.into_frame();
         if routing_id.is_empty() || routing_id.len() > 255 {
             return Err(Error::InvalidOption {
                 option: "connect_routing_id",
@@ -147,10 +144,6 @@ impl RouterSocket {
 
 socket! {
     /// A PAIR socket: exchanges messages with exactly one peer. Further connections are closed.
-    ///
-    /// Unlike libzmq, it does not reconnect after losing its connection, because the next peer
-    /// would not share the previous one's state. Set `reconnect_stop_after_disconnect` to
-    /// `Some(false)` to reconnect.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -1,19 +1,22 @@
 //! The PUB, SUB, XPUB and XSUB sockets (29/PUBSUB).
 
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{self, Poll};
 
 use bytes::Bytes;
+use futures_core::Stream;
 use tokio::time::Instant;
 
 use super::halves::SendHalf;
-use super::handle::{SocketHandle, into_message};
+use super::handle::into_message;
 use super::macros::{impl_recv, impl_send, impl_split, socket};
 use crate::context::Context;
 use crate::core::{PeerKey, Received};
-use crate::error::{Error, RefuseError};
+use crate::error::Error;
 use crate::message::{Message, PeerInfo};
 use crate::options::SocketOptions;
-use crate::zmtp::SocketType;
+use crate::zmtp::Frames;
 
 socket! {
     /// A PUB socket: sends each message to all peers that subscribed to a prefix of its first
@@ -31,7 +34,7 @@ socket! {
     /// let sub = SubSocket::new(&context)?;
     /// sub.subscribe("")?;
     /// sub.connect("inproc://news")?;
-    /// publisher.wait_for_subscribers(b"", 1).await?;
+    /// publisher.wait_for_subscribers("", 1).await?;
     /// publisher.send("delivered").await?;
     /// assert_eq!(sub.recv().await?.first(), "delivered");
     /// # Ok(())
@@ -50,7 +53,7 @@ socket! {
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() -> Result<(), weida_zmq::Error> {
-    /// use weida_zmq::{Context, Message, PubSocket, SubSocket};
+    /// use weida_zmq::{Context, PubSocket, SubSocket};
     ///
     /// let context = Context::new();
     /// let publisher = PubSocket::new(&context)?;
@@ -58,9 +61,9 @@ socket! {
     /// let sub = SubSocket::new(&context)?;
     /// sub.subscribe("ticks.")?;
     /// sub.connect(&endpoint)?;
-    /// publisher.wait_for_subscribers(b"ticks.", 1).await?;
-    /// publisher.send(Message::multipart(["ticks.EUR", "1.07"])).await?;
-    /// assert_eq!(sub.recv().await?.frames()[1], "1.07");
+    /// publisher.wait_for_subscribers("ticks.", 1).await?;
+    /// publisher.send(["ticks.EUR", "1.07"]).await?;
+    /// assert_eq!(sub.recv().await?[1], "1.07");
     /// # Ok(())
     /// # }
     /// ```
@@ -82,7 +85,7 @@ socket! {
     /// use weida_zmq::{Context, SocketOptions, SubSocket, XPubEvent, XPubSocket};
     ///
     /// let context = Context::new();
-    /// let mut publisher = XPubSocket::with_admission(&context, SocketOptions::default())?;
+    /// let mut publisher = XPubSocket::with_admission(&context, SocketOptions::new())?;
     /// publisher.bind("inproc://feed")?;
     /// let sub = SubSocket::new(&context)?;
     /// sub.subscribe("public.")?;
@@ -118,8 +121,8 @@ socket! {
     /// publisher.bind("inproc://upstream")?;
     /// let sub = XSubSocket::new(&context)?;
     /// sub.connect("inproc://upstream")?;
-    /// sub.subscribe("A").await?;
-    /// publisher.wait_for_subscribers(b"A", 1).await?;
+    /// sub.subscribe("A")?;
+    /// publisher.wait_for_subscribers("A", 1).await?;
     /// publisher.send("A1").await?;
     /// assert_eq!(sub.recv().await?.first(), "A1");
     /// # Ok(())
@@ -127,6 +130,7 @@ socket! {
     /// ```
     XSubSocket, XSub
 }
+impl_send!(XSubSocket);
 impl_recv!(XSubSocket);
 impl_split!(XSubSocket);
 
@@ -154,27 +158,14 @@ impl SubSocket {
 }
 
 impl XSubSocket {
-    /// Sends `01 prefix`, `00 prefix` or any other message to all publishers. Never waits for a
-    /// peer.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Terminated`] if the socket is closed.
-    ///
-    /// # Cancel safety
-    ///
-    /// If the future is dropped, the message is not sent.
-    pub async fn send(&self, message: impl Into<Message>) -> Result<(), Error> {
-        forward(&self.handle, message.into()).await
-    }
-
     /// Sends `01 prefix`.
     ///
     /// # Errors
     ///
     /// Returns [`Error::Terminated`] if the socket is closed.
-    pub async fn subscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.send(subscription_frame(1, prefix.as_ref())).await
+    pub fn subscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
+        let frames = Frames::subscription(true, prefix.as_ref());
+        self.handle.shared.send(frames).map_err(|(error, _)| error)
     }
 
     /// Sends `00 prefix`.
@@ -182,33 +173,10 @@ impl XSubSocket {
     /// # Errors
     ///
     /// Returns [`Error::Terminated`] if the socket is closed.
-    pub async fn unsubscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
-        self.send(subscription_frame(0, prefix.as_ref())).await
+    pub fn unsubscribe(&self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
+        let frames = Frames::subscription(false, prefix.as_ref());
+        self.handle.shared.send(frames).map_err(|(error, _)| error)
     }
-}
-
-/// Sends a message. On an XSUB socket, `01 prefix` and `00 prefix` change the subscriptions
-/// instead.
-pub(crate) async fn forward(handle: &SocketHandle, message: Message) -> Result<(), Error> {
-    if handle.shared.kind == SocketType::XSub
-        && let [frame] = message.frames()
-        && let Some((&flag @ (0 | 1), _)) = frame.split_first()
-    {
-        let prefix = Bytes::copy_from_slice(&frame[1..]);
-        let mut core = handle.core_if_open()?;
-        if flag == 1 {
-            core.subscribe(&prefix, true);
-        } else {
-            let forward_all = core.options.xsub_verbose_unsubscribe;
-            core.unsubscribe(&prefix, forward_all);
-        }
-        return Ok(());
-    }
-    handle.send(message).await
-}
-
-fn subscription_frame(flag: u8, prefix: &[u8]) -> Vec<u8> {
-    [&[flag][..], prefix].concat()
 }
 
 macro_rules! impl_publisher {
@@ -225,9 +193,10 @@ macro_rules! impl_publisher {
             /// This method is cancel safe.
             pub async fn wait_for_subscribers(
                 &self,
-                prefix: &[u8],
+                prefix: impl AsRef<[u8]>,
                 count: usize,
             ) -> Result<(), Error> {
+                let prefix = prefix.as_ref();
                 self.handle
                     .wait_until(|core| core.subscriber_count(prefix) >= count)
                     .await
@@ -286,6 +255,17 @@ pub enum RefuseOutcome {
     ClosedWithoutReason,
 }
 
+/// See [streams and sinks](crate#streams-and-sinks).
+impl Stream for XPubSocket {
+    type Item = Result<XPubEvent, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Self::Item>> {
+        let handle = &mut self.handle;
+        let received = handle.poll.poll_next(&handle.shared, cx);
+        received.map_ok(|received| self.to_event(received))
+    }
+}
+
 impl XPubSocket {
     /// Creates a publisher that delivers nothing until the application admits the subscription.
     ///
@@ -331,7 +311,8 @@ impl XPubSocket {
     /// socket closes when both are dropped.
     #[must_use]
     pub fn split(self) -> (SendHalf, Self) {
-        (SendHalf(self.handle.clone()), self)
+        let handle = self.handle.clone();
+        (SendHalf { handle }, self)
     }
 
     /// Receives the next event.
@@ -399,8 +380,8 @@ impl XPubSocket {
     ///
     /// # Errors
     ///
-    /// Returns [`RefuseError::NoPeer`] if there was no such event or its peer has disconnected.
-    pub fn subscribe(&mut self, prefix: impl AsRef<[u8]>) -> Result<(), RefuseError> {
+    /// Returns [`Error::NoSubscriber`] if there was no such event or its peer has disconnected.
+    pub fn subscribe(&mut self, prefix: impl AsRef<[u8]>) -> Result<(), Error> {
         let token = self.last_token()?;
         self.apply_event(token, prefix)
     }
@@ -414,7 +395,7 @@ impl XPubSocket {
         &mut self,
         token: EventToken,
         prefix: impl AsRef<[u8]>,
-    ) -> Result<(), RefuseError> {
+    ) -> Result<(), Error> {
         let prefix = Bytes::copy_from_slice(prefix.as_ref());
         self.handle.core().apply_subscription(token.0, &prefix)
     }
@@ -429,7 +410,7 @@ impl XPubSocket {
         &mut self,
         token: EventToken,
         prefix: impl AsRef<[u8]>,
-    ) -> Result<bool, RefuseError> {
+    ) -> Result<bool, Error> {
         self.handle
             .core()
             .remove_subscription(token.0, prefix.as_ref())
@@ -451,9 +432,9 @@ impl XPubSocket {
     ///
     /// # Errors
     ///
-    /// [`RefuseError::NoPeer`] if there was no such event or its peer has disconnected. A peer can
+    /// [`Error::NoSubscriber`] if there was no such event or its peer has disconnected. A peer can
     /// disconnect at any time, so a server should ignore this error.
-    pub fn refuse(&mut self, reason: &str) -> Result<RefuseOutcome, RefuseError> {
+    pub fn refuse(&mut self, reason: &str) -> Result<RefuseOutcome, Error> {
         let token = self.last_token()?;
         self.refuse_event(token, reason)
     }
@@ -462,12 +443,12 @@ impl XPubSocket {
     ///
     /// # Errors
     ///
-    /// Returns [`RefuseError::NoPeer`] if the peer has disconnected.
+    /// Returns [`Error::NoSubscriber`] if the peer has disconnected.
     pub fn refuse_event(
         &mut self,
         token: EventToken,
         reason: &str,
-    ) -> Result<RefuseOutcome, RefuseError> {
+    ) -> Result<RefuseOutcome, Error> {
         let mut core = self.handle.core();
         Ok(
             if core.refuse_with_backoff(token.0, reason, Instant::now())? {
@@ -478,10 +459,10 @@ impl XPubSocket {
         )
     }
 
-    fn last_token(&self) -> Result<EventToken, RefuseError> {
+    fn last_token(&self) -> Result<EventToken, Error> {
         let core = self.handle.core();
         core.last_subscriber
             .map(EventToken)
-            .ok_or(RefuseError::NoPeer)
+            .ok_or(Error::NoSubscriber)
     }
 }

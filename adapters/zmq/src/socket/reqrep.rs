@@ -2,6 +2,7 @@
 
 use super::handle::into_message;
 use super::macros::socket;
+use super::traits::{impl_recv_traits, impl_send_traits};
 use crate::error::{Error, TrySendError};
 use crate::message::Message;
 
@@ -45,7 +46,7 @@ socket! {
     /// req.connect("inproc://square")?;
     /// req.send("12").await?;
     /// let request = rep.recv().await?;
-    /// let number: u32 = std::str::from_utf8(request.first()).unwrap().parse().unwrap();
+    /// let number: u32 = request.text(0)?.parse().unwrap();
     /// rep.send((number * number).to_string()).await?;
     /// assert_eq!(req.recv().await?.first(), "144");
     /// # Ok(())
@@ -67,8 +68,11 @@ macro_rules! impl_lock_step {
             /// # Cancel safety
             ///
             /// If the future is dropped, the message is not queued.
-            pub async fn send(&mut self, message: impl Into<Message>) -> Result<(), Error> {
-                self.handle.send(message.into()).await
+            pub fn send(
+                &mut self,
+                message: impl Into<Message>,
+            ) -> impl Future<Output = Result<(), Error>> + Send {
+                self.handle.send(message.into())
             }
 
             /// Queues a message without waiting.
@@ -104,6 +108,9 @@ macro_rules! impl_lock_step {
                 self.handle.try_recv().map(into_message)
             }
         }
+
+        impl_send_traits!($name);
+        impl_recv_traits!($name);
     };
 }
 

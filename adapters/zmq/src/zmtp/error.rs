@@ -173,7 +173,7 @@ impl Violation {
     }
 }
 
-/// The value of a `HandshakeFailedProtocol` event: one of libzmq's `ZMQ_PROTOCOL_ERROR_*` codes.
+/// The value of a `HANDSHAKE_FAILED_PROTOCOL` event: one of libzmq's `ZMQ_PROTOCOL_ERROR_*` codes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ProtocolCode(u32);
 

@@ -79,6 +79,31 @@ pub fn encode(flags: FrameFlags, body: &[u8], out: &mut BytesMut) {
     out.put_slice(body);
 }
 
+/// A frame above this size gets an allocation of its own.
+const LARGE_FRAME_BYTES: usize = 128 << 10;
+
+/// Makes room for the next read of up to `read_bytes`.
+///
+/// A frame keeps its allocation alive, so the buffer of a large frame does not grow beyond that
+/// frame. It still grows in steps, because the declared size is not trusted.
+pub(crate) fn reserve_for_read(buffer: &mut BytesMut, read_bytes: usize) {
+    let header = Header::decode(buffer).ok().flatten();
+    let declared = header.map_or(0, |header| header.body_bytes);
+    // The room for a second header lets the last read show that no more data is waiting.
+    let total = usize::try_from(declared)
+        .unwrap_or(usize::MAX)
+        .saturating_add(2 * MAX_HEADER_BYTES);
+    if total <= LARGE_FRAME_BYTES.max(buffer.len()) {
+        return buffer.reserve(read_bytes);
+    }
+    let wanted = buffer.len().saturating_add(read_bytes);
+    if buffer.capacity() < wanted.min(total) {
+        let mut larger = BytesMut::with_capacity(wanted.saturating_mul(4).min(total));
+        larger.put_slice(buffer);
+        *buffer = larger;
+    }
+}
+
 /// A decoded frame header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Header {
@@ -239,6 +264,18 @@ mod tests {
             FrameFlags::COMMAND,
             &[7; 300],
         );
+    }
+
+    #[test]
+    fn read_buffer_grows_in_steps_to_the_size_of_a_large_frame() {
+        let mut buffer = BytesMut::new();
+        encode_header(FrameFlags::LAST, 1 << 20, &mut buffer);
+        while buffer.len() < 1 << 20 {
+            reserve_for_read(&mut buffer, 1000);
+            assert!(buffer.capacity() <= 4 * (buffer.len() + 1000));
+            buffer.resize(buffer.capacity(), 0);
+        }
+        assert_eq!(buffer.capacity(), (1 << 20) + 2 * MAX_HEADER_BYTES);
     }
 
     #[test]

@@ -13,6 +13,9 @@ enum Inner {
 }
 
 impl Frames {
+    /// No frames. Only a `Message` that the application edits has none, and no socket accepts it.
+    pub(crate) const NONE: Self = Self(Inner::Many(Vec::new()));
+
     /// Creates a single-frame message.
     #[must_use]
     pub const fn one(frame: Bytes) -> Self {
@@ -27,6 +30,29 @@ impl Frames {
             0 => Self::one(Bytes::new()),
             1 => Self::one(frames.pop().unwrap_or_default()),
             _ => Self(Inner::Many(frames)),
+        }
+    }
+
+    /// Like `many`, but an empty vector produces `NONE`.
+    pub(crate) fn exactly(frames: Vec<Bytes>) -> Self {
+        match frames.is_empty() {
+            true => Self::NONE,
+            false => Self::many(frames),
+        }
+    }
+
+    /// Lets `change` modify the frames as a vector. The result may be `NONE`.
+    pub(crate) fn edit<T>(&mut self, change: impl FnOnce(&mut Vec<Bytes>) -> T) -> T {
+        let mut frames = std::mem::replace(self, Self::NONE).into_vec();
+        let result = change(&mut frames);
+        *self = Self::exactly(frames);
+        result
+    }
+
+    pub(crate) fn as_mut_slice(&mut self) -> &mut [Bytes] {
+        match &mut self.0 {
+            Inner::One(frame) => std::slice::from_mut(frame),
+            Inner::Many(frames) => frames,
         }
     }
 

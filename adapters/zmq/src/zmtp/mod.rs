@@ -1,7 +1,7 @@
 //! A sans-I/O implementation of ZMTP 3.1 (37/ZMTP) with the NULL, PLAIN and CURVE mechanisms.
 //!
 //! This module uses no sockets, clocks or tasks, and takes randomness as an argument. No peer input
-//! can make it panic, recurse, or allocate more than the received bytes plus a constant.
+//! can make it panic, recurse, or allocate out of proportion to the received bytes.
 
 // Tests may index and do arithmetic freely.
 #![cfg_attr(

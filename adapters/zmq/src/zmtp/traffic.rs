@@ -73,8 +73,8 @@ impl TrafficDecoder {
         }
     }
 
-    /// Truncates an oversized message to one byte more than the limit, instead of failing. The
-    /// receiver recognizes it by that size.
+    /// Truncates an oversized message to one byte or one frame more than the limit, instead of
+    /// failing. The receiver recognizes it by that size.
     #[must_use]
     pub fn truncating(mut self) -> Self {
         self.truncate_oversized = true;
@@ -183,9 +183,14 @@ impl TrafficDecoder {
             }
         }
         if self.partial.len() >= self.limits.max_frames {
-            return Err(Violation::TooManyFrames {
-                max: self.limits.max_frames,
-            });
+            if !self.truncate_oversized {
+                return Err(Violation::TooManyFrames {
+                    max: self.limits.max_frames,
+                });
+            }
+            if flags.more {
+                return Ok(None);
+            }
         }
         if flags.more {
             self.partial_bytes = total;

@@ -46,17 +46,17 @@ fn push_client(security: Security) -> PushSocket {
 
 async fn is_accepted(adapter: &TestAdapter, security: Security) -> bool {
     let push = push_client(security);
-    let mut monitor = push.monitor(u32::MAX);
+    let mut monitor = push.monitor(EventKind::all());
     push.connect(&adapter.endpoint).unwrap();
     let mask = [
-        EventKind::HandshakeSucceeded,
-        EventKind::HandshakeFailedAuth,
+        EventKind::HANDSHAKE_SUCCEEDED,
+        EventKind::HANDSHAKE_FAILED_AUTH,
     ];
     with_timeout(async {
         loop {
             let event = monitor.next().await.unwrap();
             if mask.contains(&event.kind) {
-                return event.kind == EventKind::HandshakeSucceeded;
+                return event.kind == EventKind::HANDSHAKE_SUCCEEDED;
             }
         }
     })
@@ -107,9 +107,9 @@ async fn curve_key_becomes_the_principal() {
     }
     // A peer with the wrong mechanism fails before authentication.
     let null_client = push_client(Security::Null);
-    let mut monitor = null_client.monitor(u32::MAX);
+    let mut monitor = null_client.monitor(EventKind::all());
     null_client.connect(&adapter.endpoint).unwrap();
-    wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+    wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
 }
 
 #[tokio::test]

@@ -176,7 +176,7 @@ async fn shutdown_forwards_received_messages() {
         push.send(number.to_string()).await.unwrap();
     }
     // The socket sees the disconnect only after it has read all messages.
-    push.close(Some(TIMEOUT)).await;
+    push.close_within(TIMEOUT).await;
     eventually("disconnected", || adapter.metrics.peers.get() == 0).await;
     let stopping = adapter.stop();
     probe.resume();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-use weida_bridge::{DropCause, MemoryRouteTable, Outcome, Pattern, Refusal, Reply, RequestFailure};
+use weida_bridge::{MemoryRouteTable, Outcome, Pattern, Refusal, Reply, RequestFailure};
 use weida_zmq::bridge::config::OnError;
 use weida_zmq::bridge::metrics::RejectReason;
 use weida_zmq::bridge::{FrameLayout, SocketPattern};
@@ -69,6 +69,11 @@ async fn reply_envelope_is_preserved() {
             .collect();
         assert_eq!(response.frames(), expected);
     }
+    dealer.send("no delimiter").await.unwrap();
+    assert_eq!(
+        with_timeout(dealer.recv()).await.unwrap().frames(),
+        ["done"]
+    );
 }
 
 /// ZeroMQ has no error replies, so `on_error` selects between no reply and `ERR` frames.
@@ -167,7 +172,7 @@ async fn reused_routing_id_does_not_receive_earlier_replies() {
 }
 
 #[tokio::test]
-async fn pipelining_req_and_oversized_envelope_are_disconnected() {
+async fn pipelining_req_is_disconnected() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("ask", reply_outcome("x"));
     let adapter = TestAdapter::start(router(), &route_table).await;
@@ -186,24 +191,6 @@ async fn pipelining_req_and_oversized_envelope_are_disconnected() {
             .refused_peers(RejectReason::OneAtATime)
             .get(),
         1
-    );
-    // A request without a delimiter is dropped. An envelope of 17 frames closes the connection.
-    let mut raw = RawPeer::connect(&adapter.endpoint, "DEALER").await;
-    raw.send(b"\x00\x01a").await;
-    let lost = || {
-        route_table
-            .counters("ask")
-            .dropped
-            .of(DropCause::BadPayload)
-    };
-    eventually("counted", || lost() == 2).await;
-    raw.send(&[&b"\x01\x01w".repeat(17)[..], b"\x01\x00\x00\x01a"].concat())
-        .await;
-    let received = raw.read_to_end().await;
-    assert!(
-        received.ends_with(b"bad envelope"),
-        "{}",
-        received.escape_ascii()
     );
 }
 

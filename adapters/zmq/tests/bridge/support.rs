@@ -20,7 +20,9 @@ use weida_zmq::bridge::metrics::SocketMetrics;
 use weida_zmq::bridge::settings::{
     ListenerAuth, Side, SinkRoute, SocketRoutes, SocketSettings, SourceRoute,
 };
-use weida_zmq::bridge::{FrameLayout, SocketPattern, TopicEncoding, ZEROMQ, ZmqSocket};
+use weida_zmq::bridge::{
+    FrameLayout, SocketPattern, TopicEncoding, TopicSeparator, ZEROMQ, ZmqSocket,
+};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -149,6 +151,7 @@ pub(crate) fn broker(pattern: SocketPattern, endpoint: &str) -> TestConfig {
             connect: vec![endpoint.to_owned()],
             options: SocketOptions::default(),
             max_message_bytes: 1024 * 1024,
+            burst_bytes: 0,
             acl: Vec::new(),
             limits: Limits::default(),
             drain_timeout: Duration::from_secs(2),
@@ -185,6 +188,10 @@ pub(crate) fn source_route(id: &str, pattern: Pattern, frames: FrameLayout) -> S
         on_demand: false,
         frames,
         topic_encoding: TopicEncoding::Refuse,
+        topic_separator: TopicSeparator::Dot,
+        keeps_frames: true,
+        keeps_total_order: false,
+        marks_feed: false,
         on_error: OnError::Silent,
         max_pending_per_peer: 256,
         max_pending: 4096,
@@ -196,8 +203,10 @@ pub(crate) fn sink_route(id: &str, pattern: Pattern, frames: FrameLayout) -> Sin
         route: route(id, pattern),
         frames,
         topic_encoding: TopicEncoding::Refuse,
+        topic_separator: TopicSeparator::Dot,
         strict_prefixes: false,
         blocks_when_full: false,
+        feeds_wait: false,
         max_pending: 4096,
     }
 }

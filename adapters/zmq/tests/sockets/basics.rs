@@ -226,10 +226,10 @@ async fn xpub_reports_first_subscribe_and_last_unsubscribe() {
         Error::Again,
         "a second subscriber raises no event"
     );
-    first.close(None).await;
+    first.close_within(std::time::Duration::MAX).await;
     eventually(|| xpub.peers().len() == 1).await;
     assert_eq!(xpub.try_recv().unwrap_err(), Error::Again);
-    second.close(None).await;
+    second.close_within(std::time::Duration::MAX).await;
     let event = with_timeout(xpub.recv()).await.unwrap();
     assert!(
         matches!(&event, XPubEvent::Unsubscribe { prefix, .. } if prefix == "A"),
@@ -258,7 +258,7 @@ async fn xsub_sends_subscriptions_and_messages_upstream() {
     );
     xpub.send("B1").await.unwrap();
     assert_eq!(with_timeout(xsub.recv()).await.unwrap().first(), "B1");
-    xsub.unsubscribe("B").await.unwrap();
+    xsub.unsubscribe("B").unwrap();
     assert_eq!(
         with_timeout(xpub.recv_raw()).await.unwrap().first(),
         &b"\x00B"[..]
@@ -334,9 +334,9 @@ async fn manual_subscribe_for_a_disconnected_peer_fails() {
     sub.connect(&endpoint).unwrap();
     sub.subscribe("A").unwrap();
     with_timeout(xpub.recv()).await.unwrap();
-    sub.close(None).await;
+    sub.close_within(std::time::Duration::MAX).await;
     eventually(|| xpub.peers().is_empty()).await;
-    assert_eq!(xpub.subscribe("A"), Err(weida_zmq::RefuseError::NoPeer));
+    assert_eq!(xpub.subscribe("A"), Err(Error::NoSubscriber));
     assert_eq!(xpub.topics_count(), 0);
 }
 
@@ -397,9 +397,9 @@ async fn pair_accepts_only_one_peer() {
     let mut options = SocketOptions::default();
     options.reconnect_ivl = None;
     let second = PairSocket::with_options(&context, options).unwrap();
-    let mut monitor = second.monitor(u32::MAX);
+    let mut monitor = second.monitor(weida_zmq::EventKind::all());
     second.connect(&endpoint).unwrap();
-    crate::support::wait_for_event(&mut monitor, weida_zmq::EventKind::Disconnected).await;
+    crate::support::wait_for_event(&mut monitor, weida_zmq::EventKind::DISCONNECTED).await;
     first.send("a").await.unwrap();
     assert_eq!(with_timeout(pair.recv()).await.unwrap().first(), "a");
     pair.send("b").await.unwrap();
@@ -443,7 +443,7 @@ async fn req_reports_a_lost_peer() {
     req.connect(&endpoint).unwrap();
     req.send("x").await.unwrap();
     with_timeout(rep.recv()).await.unwrap();
-    rep.close(None).await;
+    rep.close_within(std::time::Duration::MAX).await;
     assert_eq!(with_timeout(req.recv()).await, Err(Error::PeerLost));
 }
 

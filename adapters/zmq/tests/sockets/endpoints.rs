@@ -151,7 +151,7 @@ async fn reconnecting_can_be_disabled() {
         PushSocket::with_options(&context, options_with(|o| o.reconnect_ivl = None)).unwrap();
     push.connect(&endpoint).unwrap();
     assert_delivers(&push, &pull).await;
-    pull.close(None).await;
+    pull.close_within(Duration::MAX).await;
     let failed = |state: &EndpointState| matches!(state, EndpointState::Failed { .. });
     eventually(|| failed(&push.endpoints()[0].state)).await;
     let pull = PullSocket::new(&context).unwrap();
@@ -183,7 +183,7 @@ async fn reconnect_stop_options_end_reconnecting() {
 
     let pull = PullSocket::new(&context).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
-    let disconnected = options_with(|o| o.reconnect_stop_after_disconnect = Some(true));
+    let disconnected = options_with(|o| o.reconnect_stop_after_disconnect = true);
     let push = PushSocket::with_options(&context, disconnected).unwrap();
     push.connect(&endpoint).unwrap();
     assert_delivers(&push, &pull).await;
@@ -192,34 +192,18 @@ async fn reconnect_stop_options_end_reconnecting() {
 }
 
 #[tokio::test]
-async fn pair_reconnects_only_if_configured() {
+async fn pair_reconnects() {
     let context = Context::new();
-    for (options, reconnects) in [
-        (options_with(|_| {}), false),
-        (
-            options_with(|o| o.reconnect_stop_after_disconnect = Some(false)),
-            true,
-        ),
-    ] {
+    let endpoint = format!("tcp://{}", free_address());
+    let client = PairSocket::with_options(&context, options_with(|_| {})).unwrap();
+    client.connect(&endpoint).unwrap();
+    for round in ["first", "second"] {
         let server = PairSocket::new(&context).unwrap();
-        let endpoint = server.bind(format!("tcp://{}", free_address())).unwrap();
-        let client = PairSocket::with_options(&context, options).unwrap();
-        client.connect(&endpoint).unwrap();
-        client.send("hello").await.unwrap();
-        assert_eq!(with_timeout(server.recv()).await.unwrap().first(), "hello");
-        drop(server);
-        let state = || client.endpoints()[0].state.clone();
-        if reconnects {
-            let successor = PairSocket::new(&context).unwrap();
-            eventually(|| successor.bind(&endpoint).is_ok()).await;
-            client.send("again").await.unwrap();
-            assert_eq!(
-                with_timeout(successor.recv()).await.unwrap().first(),
-                "again"
-            );
-        } else {
-            eventually(|| matches!(state(), EndpointState::Failed { .. })).await;
-        }
+        server.bind(&endpoint).unwrap();
+        client.send(round).await.unwrap();
+        assert_eq!(with_timeout(server.recv()).await.unwrap().first(), round);
+        server.close().await;
+        eventually(|| client.peers().is_empty()).await;
     }
 }
 
@@ -232,7 +216,7 @@ async fn backoff_grows_when_the_server_closes_immediately() {
         o.reconnect_ivl_max = Duration::from_millis(64);
     });
     let push = PushSocket::with_options(&context, options).unwrap();
-    let mut monitor = push.monitor(EventKind::ConnectRetried as u32);
+    let mut monitor = push.monitor(EventKind::CONNECT_RETRIED);
     push.connect(format!("tcp://{}", listener.local_addr().unwrap()))
         .unwrap();
     let closing = async {
@@ -245,7 +229,7 @@ async fn backoff_grows_when_the_server_closes_immediately() {
         let mut delays = Vec::new();
         for _ in 0..6 {
             delays.push(
-                wait_for_event(&mut monitor, EventKind::ConnectRetried)
+                wait_for_event(&mut monitor, EventKind::CONNECT_RETRIED)
                     .await
                     .value,
             );
@@ -277,11 +261,11 @@ async fn connect_times_out_and_retries() {
     let context = Context::new();
     let push =
         PushSocket::with_options(&context, options_with(|o| o.connect_timeout = limit)).unwrap();
-    let mut monitor = push.monitor(u32::MAX);
+    let mut monitor = push.monitor(EventKind::all());
     push.connect(format!("tcp://{address}")).unwrap();
     for _ in 0..2 {
-        let closed = wait_for_event(&mut monitor, EventKind::Closed).await;
+        let closed = wait_for_event(&mut monitor, EventKind::CLOSED).await;
         assert_eq!(closed.detail, "timed out");
-        wait_for_event(&mut monitor, EventKind::ConnectRetried).await;
+        wait_for_event(&mut monitor, EventKind::CONNECT_RETRIED).await;
     }
 }

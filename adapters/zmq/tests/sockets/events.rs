@@ -12,38 +12,38 @@ use crate::support::{RawPeer, eventually, options_with, wait_for_event, with_tim
 async fn monitor_reports_the_connection_lifecycle() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
-    let mut server = pull.monitor(u32::MAX);
+    let mut server = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let push = PushSocket::new(&context).unwrap();
-    let mut client = push.monitor(u32::MAX);
+    let mut client = push.monitor(EventKind::all());
     push.connect(&endpoint).unwrap();
     push.send("x").await.unwrap();
     with_timeout(pull.recv()).await.unwrap();
-    push.close(None).await;
+    push.close_within(std::time::Duration::MAX).await;
     let mut kinds = Vec::new();
     while let Some(event) = with_timeout(client.next()).await {
         kinds.push(event.kind);
     }
     let expected = [
-        EventKind::ConnectDelayed,
-        EventKind::Connected,
-        EventKind::HandshakeSucceeded,
-        EventKind::Disconnected,
-        EventKind::MonitorStopped,
+        EventKind::CONNECT_DELAYED,
+        EventKind::CONNECTED,
+        EventKind::HANDSHAKE_SUCCEEDED,
+        EventKind::DISCONNECTED,
+        EventKind::MONITOR_STOPPED,
     ];
     assert_eq!(kinds, expected);
     for kind in [
-        EventKind::Listening,
-        EventKind::Accepted,
-        EventKind::HandshakeSucceeded,
-        EventKind::Disconnected,
+        EventKind::LISTENING,
+        EventKind::ACCEPTED,
+        EventKind::HANDSHAKE_SUCCEEDED,
+        EventKind::DISCONNECTED,
     ] {
         let event = with_timeout(server.next()).await.unwrap();
         assert_eq!((event.kind, &event.endpoint[..]), (kind, endpoint.as_str()));
     }
     let error = pull.bind(&endpoint).unwrap_err();
     assert!(matches!(error, Error::AddrInUse { .. }));
-    let failed = wait_for_event(&mut server, EventKind::BindFailed).await;
+    let failed = wait_for_event(&mut server, EventKind::BIND_FAILED).await;
     assert_eq!(failed.value, 98, "EADDRINUSE");
 }
 
@@ -51,7 +51,7 @@ async fn monitor_reports_the_connection_lifecycle() {
 async fn monitor_socket_uses_the_libzmq_encoding() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
-    let mask = EventKind::Listening as u16 | EventKind::Accepted as u16;
+    let mask = EventKind::LISTENING | EventKind::ACCEPTED;
     pull.monitor_socket("inproc://monitor", mask).unwrap();
     assert!(pull.monitor_socket("tcp://127.0.0.1:*", mask).is_err());
     let reader = PairSocket::new(&context).unwrap();
@@ -73,7 +73,7 @@ async fn monitor_socket_uses_the_libzmq_encoding() {
     assert_eq!(
         next().await.0,
         0x0400,
-        "MonitorStopped is sent regardless of the mask"
+        "MONITOR_STOPPED is sent regardless of the mask"
     );
     drop(raw);
     eventually(|| context.sockets() == 1).await;

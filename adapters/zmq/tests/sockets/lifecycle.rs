@@ -44,7 +44,7 @@ async fn subscriptions_survive_publisher_restarts() {
                 format!("{prefix}{round}").as_bytes()
             );
         }
-        publisher.close(Some(Duration::from_secs(5))).await;
+        publisher.close_within(Duration::from_secs(5)).await;
     }
 }
 
@@ -53,10 +53,10 @@ async fn push_retries_until_the_peer_binds() {
     let context = Context::new();
     let endpoint = format!("tcp://{}", free_address());
     let push = PushSocket::with_options(&context, fast_reconnect()).unwrap();
-    let mut monitor = push.monitor(u32::MAX);
+    let mut monitor = push.monitor(EventKind::all());
     push.connect(&endpoint).unwrap();
     push.send("early").await.unwrap();
-    wait_for_event(&mut monitor, EventKind::ConnectRetried).await;
+    wait_for_event(&mut monitor, EventKind::CONNECT_RETRIED).await;
     let pull = PullSocket::new(&context).unwrap();
     pull.bind(&endpoint).unwrap();
     assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "early");
@@ -90,7 +90,7 @@ async fn heartbeat_timeout_reports_the_peer() {
     options.heartbeat_timeout = Some(Duration::from_secs(1));
     options.heartbeat_ttl = Duration::from_secs(70);
     let pull = PullSocket::with_options(&context, options).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let mut raw = RawPeer::connect(endpoint.as_str(), "PUSH").await;
     let start = Instant::now();
@@ -98,7 +98,7 @@ async fn heartbeat_timeout_reports_the_peer() {
     // Any byte counts as activity, even part of a frame.
     raw.send(b"\x00").await;
     assert_eq!(raw.read_frame().await.0, 4);
-    let lost = wait_for_event(&mut monitor, EventKind::Disconnected).await;
+    let lost = wait_for_event(&mut monitor, EventKind::DISCONNECTED).await;
     assert_eq!(lost.detail, "heartbeat timeout");
     assert!(
         lost.peer.is_some(),
@@ -113,7 +113,7 @@ async fn heartbeat_timeout_reports_the_peer() {
 async fn peer_ttl_is_enforced() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let mut long_ttl = RawPeer::connect(endpoint.as_str(), "PUSH").await;
     long_ttl.send(b"\x04\x07\x04PING\x02\xbc").await;
@@ -121,7 +121,7 @@ async fn peer_ttl_is_enforced() {
     let mut short_ttl = RawPeer::connect(endpoint.as_str(), "PUSH").await;
     short_ttl.send(b"\x04\x09\x04PING\x00\x02ab").await;
     assert_eq!(short_ttl.read_frame().await, (4, b"\x04PONGab".to_vec()));
-    let lost = wait_for_event(&mut monitor, EventKind::Disconnected).await;
+    let lost = wait_for_event(&mut monitor, EventKind::DISCONNECTED).await;
     assert_eq!(lost.detail, "heartbeat TTL expired");
     assert_eq!(
         pull.peers().len(),
@@ -176,7 +176,7 @@ async fn close_reports_discarded_messages() {
     for _ in 0..3 {
         push.send("x").await.unwrap();
     }
-    let report = push.close(Some(Duration::ZERO)).await;
+    let report = push.close_within(Duration::ZERO).await;
     assert_eq!(report.discarded, 3);
 }
 
@@ -225,9 +225,25 @@ async fn shutdown_closes_a_connection_in_mid_write() {
 }
 
 #[tokio::test]
-async fn disconnect_flushes_and_unbind_keeps_peers() {
+async fn unbind_closes_the_connections_of_the_endpoint() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
+    let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
+    let mut raw = RawPeer::connect(endpoint.as_str(), "PUSH").await;
+    with_timeout(pull.wait_for_peers(1)).await.unwrap();
+    assert_eq!(
+        endpoint.port(),
+        Some(raw.stream.peer_addr().unwrap().port())
+    );
+    pull.unbind(&endpoint).unwrap();
+    assert!(raw.read_to_end().await.is_empty());
+}
+
+#[tokio::test]
+async fn disconnect_flushes_and_unbind_can_keep_peers() {
+    let context = Context::new();
+    let options = SocketOptions::new().unbind_closes_peers(false);
+    let pull = PullSocket::with_options(&context, options).unwrap();
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let push = PushSocket::new(&context).unwrap();
     push.connect(&endpoint).unwrap();
@@ -310,7 +326,7 @@ fn with_routing_id(name: &'static str) -> SocketOptions {
 async fn duplicate_routing_id_is_served_after_the_first_leaves() {
     let context = Context::new();
     let router = RouterSocket::new(&context).unwrap();
-    let mut monitor = router.monitor(u32::MAX);
+    let mut monitor = router.monitor(EventKind::all());
     let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
     let first = DealerSocket::with_options(&context, with_routing_id("ann")).unwrap();
     first.connect(&endpoint).unwrap();
@@ -318,35 +334,12 @@ async fn duplicate_routing_id_is_served_after_the_first_leaves() {
     let second = DealerSocket::with_options(&context, with_routing_id("ann")).unwrap();
     second.connect(&endpoint).unwrap();
     second.send("from the second").await.unwrap();
-    let refused = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+    let refused = wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
     assert!(refused.detail.contains("ann"), "{}", refused.detail);
     assert_eq!(router.peers().len(), 1);
     drop(first);
     let message = with_timeout(router.recv()).await.unwrap();
     assert_eq!(message.frames()[1], "from the second");
-}
-
-#[tokio::test]
-async fn handover_moves_the_routing_id_to_the_new_peer() {
-    let context = Context::new();
-    let mut options = SocketOptions::default();
-    options.router_duplicate = DuplicatePolicy::Handover;
-    let router = RouterSocket::with_options(&context, options).unwrap();
-    let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
-    let mut old =
-        RawPeer::connect_with(endpoint.as_str(), "DEALER", b"\x08Identity\0\0\0\x03ann", 1).await;
-    with_timeout(router.wait_for_peers(1)).await.unwrap();
-    let mut new =
-        RawPeer::connect_with(endpoint.as_str(), "DEALER", b"\x08Identity\0\0\0\x03ann", 1).await;
-    assert!(
-        old.read_to_end().await.is_empty(),
-        "the old connection is closed immediately"
-    );
-    router
-        .send(Message::multipart(["ann", "for the new one"]))
-        .await
-        .unwrap();
-    assert_eq!(new.read_frame().await, (0, b"for the new one".to_vec()));
 }
 
 #[tokio::test]
@@ -391,7 +384,7 @@ async fn connecting_router_uses_the_restarted_peers_id() {
         .await
         .unwrap();
     with_timeout(first.recv()).await.unwrap();
-    first.close(None).await;
+    first.close_within(Duration::MAX).await;
     let second = DealerSocket::with_options(&context, with_routing_id("second")).unwrap();
     second.bind(&endpoint).unwrap();
     with_timeout(second.wait_for_peers(1)).await.unwrap();
@@ -445,7 +438,7 @@ async fn max_sockets_and_max_peers_are_enforced() {
     let mut options = SocketOptions::default();
     options.max_peers = 1;
     let pull = PullSocket::with_options(&context, options).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let other = PullSocket::new(&context).unwrap();
     assert!(matches!(
         PullSocket::new(&context),
@@ -457,7 +450,7 @@ async fn max_sockets_and_max_peers_are_enforced() {
     let first = RawPeer::connect(endpoint.as_str(), "PUSH").await;
     with_timeout(pull.wait_for_peers(1)).await.unwrap();
     let mut second = RawPeer::connect_tcp(endpoint.as_str()).await;
-    wait_for_event(&mut monitor, EventKind::AcceptFailed).await;
+    wait_for_event(&mut monitor, EventKind::ACCEPT_FAILED).await;
     assert!(second.read_to_end().await.is_empty());
     drop(first);
 }
@@ -466,21 +459,21 @@ async fn max_sockets_and_max_peers_are_enforced() {
 async fn monitor_ends_with_its_last_event_and_is_bounded() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
-    let mut monitor = pull.monitor(0);
-    let mut idle = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::empty());
+    let mut idle = pull.monitor(EventKind::all());
     for _ in 0..1100 {
         assert!(pull.bind("pgm://x").is_err());
     }
     drop(pull);
     assert_eq!(
         with_timeout(monitor.next()).await.unwrap().kind,
-        EventKind::MonitorStopped
+        EventKind::MONITOR_STOPPED
     );
     assert!(with_timeout(monitor.next()).await.is_none());
     assert_eq!(idle.dropped(), 1100 - 1024);
     assert_eq!(
         with_timeout(idle.next()).await.unwrap().kind,
-        EventKind::BindFailed
+        EventKind::BIND_FAILED
     );
 }
 
@@ -499,6 +492,6 @@ async fn close_reports_unread_messages() {
     for _ in 0..3 {
         with_timeout(pull.recv()).await.unwrap();
     }
-    let report = pull.close(Some(Duration::from_secs(1))).await;
+    let report = pull.close_within(Duration::from_secs(1)).await;
     assert_eq!((report.unread, report.discarded), (7, 0));
 }

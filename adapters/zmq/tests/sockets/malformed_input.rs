@@ -23,7 +23,7 @@ fn fixture_with(context: &Context, mut options: SocketOptions) -> Fixture {
     options.max_message_bytes = 1 << 20;
     options.max_frames = 16;
     let pull = PullSocket::with_options(context, options).unwrap();
-    let monitor = pull.monitor(u32::MAX);
+    let monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap().to_string();
     Fixture {
         pull,
@@ -128,7 +128,8 @@ async fn invalid_handshakes_raise_a_protocol_event() {
         let mut raw = RawPeer::connect_tcp(&fixture.endpoint).await;
         raw.send(&bytes).await;
         raw.read_to_end().await;
-        let failed = wait_for_event(&mut fixture.monitor, EventKind::HandshakeFailedProtocol).await;
+        let failed =
+            wait_for_event(&mut fixture.monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
         assert_eq!(failed.value, code, "{case}: {}", failed.detail);
         assert!(fixture.pull.peers().is_empty(), "{case}");
         assert_still_serves(&fixture).await;
@@ -167,7 +168,7 @@ async fn slow_greeting_hits_the_handshake_timeout() {
     }
     raw.read_to_end().await;
     assert!(start.elapsed() >= Duration::from_secs(2));
-    let failed = wait_for_event(&mut fixture.monitor, EventKind::HandshakeFailedNoDetail).await;
+    let failed = wait_for_event(&mut fixture.monitor, EventKind::HANDSHAKE_FAILED_NO_DETAIL).await;
     assert_eq!(failed.detail, "timeout");
     assert_still_serves(&fixture).await;
 }
@@ -204,7 +205,7 @@ async fn invalid_traffic_closes_the_connection() {
             raw.read_to_end().await.is_empty(),
             "{case}: expected no reply"
         );
-        let event = wait_for_event(&mut fixture.monitor, EventKind::PeerViolation).await;
+        let event = wait_for_event(&mut fixture.monitor, EventKind::PEER_VIOLATION).await;
         assert!(event.peer.is_some(), "{case}");
         assert!(fixture.pull.try_recv().is_err(), "{case}");
         assert_still_serves(&fixture).await;
@@ -261,7 +262,7 @@ async fn partial_message_is_discarded_on_disconnect() {
     let mut raw = RawPeer::connect(&fixture.endpoint, "PUSH").await;
     raw.send(b"\x01\x01a\x00\x05b").await;
     drop(raw);
-    wait_for_event(&mut fixture.monitor, EventKind::Disconnected).await;
+    wait_for_event(&mut fixture.monitor, EventKind::DISCONNECTED).await;
     assert!(fixture.pull.try_recv().is_err());
     assert_still_serves(&fixture).await;
 }
@@ -361,7 +362,7 @@ async fn rep_drops_requests_without_a_delimiter() {
 async fn req_closes_a_peer_whose_reply_has_no_delimiter() {
     let context = Context::new();
     let mut req = ReqSocket::new(&context).unwrap();
-    let mut monitor = req.monitor(u32::MAX);
+    let mut monitor = req.monitor(EventKind::all());
     let endpoint = req.bind("tcp://127.0.0.1:*").unwrap();
     let mut raw = RawPeer::connect(endpoint.as_str(), "ROUTER").await;
     with_timeout(req.send("q")).await.unwrap();
@@ -369,7 +370,7 @@ async fn req_closes_a_peer_whose_reply_has_no_delimiter() {
     raw.read_frame().await;
     raw.send(b"\x00\x01x").await;
     assert!(raw.read_to_end().await.is_empty());
-    wait_for_event(&mut monitor, EventKind::PeerViolation).await;
+    wait_for_event(&mut monitor, EventKind::PEER_VIOLATION).await;
 }
 
 #[tokio::test]
@@ -378,14 +379,14 @@ async fn idle_handshakes_are_limited_per_address() {
     let mut options = SocketOptions::default();
     options.max_handshakes_per_address = 2;
     let pull = PullSocket::with_options(&context, options).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap().to_string();
     let first = RawPeer::connect_tcp(&endpoint).await;
     let second = RawPeer::connect_tcp(&endpoint).await;
     let mut third = RawPeer::connect_tcp(&endpoint).await;
     assert!(third.read_to_end().await.is_empty());
     assert_eq!(
-        wait_for_event(&mut monitor, EventKind::AcceptFailed)
+        wait_for_event(&mut monitor, EventKind::ACCEPT_FAILED)
             .await
             .detail,
         "too many handshakes"

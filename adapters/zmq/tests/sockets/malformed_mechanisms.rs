@@ -49,7 +49,7 @@ async fn invalid_plain_handshakes_are_rejected() {
     let mut options = SocketOptions::default();
     options.security = Security::PlainServer(PlainAuth::Users(BTreeMap::new()));
     let pull = PullSocket::with_options(&context, options).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     for (as_server, command, code) in [
         (1, &b""[..], 0x1000_0000),
@@ -61,7 +61,7 @@ async fn invalid_plain_handshakes_are_rejected() {
         raw.send(&[&greeting(b"PLAIN", as_server)[..], command].concat())
             .await;
         raw.read_to_end().await;
-        let failed = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+        let failed = wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
         assert_eq!(failed.value, code, "{}", failed.detail);
     }
 }
@@ -70,7 +70,7 @@ async fn invalid_plain_handshakes_are_rejected() {
 async fn metadata_is_limited() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let mut body = b"\x05READY\x0bSocket-Type\0\0\0\x04PUSH".to_vec();
     body.extend(b"\x01a\0\0\0\0".repeat(64));
@@ -80,7 +80,7 @@ async fn metadata_is_limited() {
     let mut raw = RawPeer::connect_tcp(endpoint.as_str()).await;
     raw.send(&[&GREETING[..], &frame].concat()).await;
     raw.read_to_end().await;
-    let failed = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+    let failed = wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
     assert_eq!(
         (failed.value, &failed.detail[..]),
         (0x1000_0018, "invalid metadata: more than 64 properties")
@@ -91,7 +91,7 @@ async fn metadata_is_limited() {
 async fn router_rejects_reserved_and_oversized_routing_ids() {
     let context = Context::new();
     let router = RouterSocket::new(&context).unwrap();
-    let mut monitor = router.monitor(u32::MAX);
+    let mut monitor = router.monitor(EventKind::all());
     let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
     let long = [&b"\x08Identity\0\0\x01\0"[..], &[b'x'; 256]].concat();
     let mut body = b"\x05READY\x0bSocket-Type\0\0\0\x06DEALER".to_vec();
@@ -106,7 +106,7 @@ async fn router_rejects_reserved_and_oversized_routing_ids() {
         let mut raw = RawPeer::connect_tcp(endpoint.as_str()).await;
         raw.send(&[&GREETING[..], &frame].concat()).await;
         raw.read_to_end().await;
-        let failed = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+        let failed = wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
         assert_eq!(failed.value, 0x1000_0018, "{}", failed.detail);
     }
     assert!(router.peers().is_empty());
@@ -116,7 +116,7 @@ async fn router_rejects_reserved_and_oversized_routing_ids() {
 async fn too_many_unknown_commands_close_the_connection() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let mut raw = RawPeer::connect(endpoint.as_str(), "PUSH").await;
     raw.send(&b"\x04\x03\x02HI".repeat(1000)).await;
@@ -124,19 +124,19 @@ async fn too_many_unknown_commands_close_the_connection() {
     assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "x");
     raw.send(b"\x04\x03\x02HI").await;
     assert!(raw.read_to_end().await.is_empty());
-    wait_for_event(&mut monitor, EventKind::PeerViolation).await;
+    wait_for_event(&mut monitor, EventKind::PEER_VIOLATION).await;
 }
 
 #[tokio::test]
 async fn error_reason_is_escaped() {
     let context = Context::new();
     let pull = PullSocket::new(&context).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let mut raw = RawPeer::connect(endpoint.as_str(), "PUSH").await;
     raw.send(b"\x04\x0b\x05ERROR\x04a\x1b\n\xff").await;
     raw.read_to_end().await;
-    let error = wait_for_event(&mut monitor, EventKind::PeerError).await;
+    let error = wait_for_event(&mut monitor, EventKind::PEER_ERROR).await;
     assert_eq!(error.detail, "a\\x1b\\n\\xff");
 }
 
@@ -162,7 +162,7 @@ async fn unexpected_messages_are_dropped_and_counted() {
 async fn oversized_request_envelope_closes_the_connection() {
     let context = Context::new();
     let mut rep = RepSocket::new(&context).unwrap();
-    let mut monitor = rep.monitor(u32::MAX);
+    let mut monitor = rep.monitor(EventKind::all());
     let endpoint = rep.bind("tcp://127.0.0.1:*").unwrap();
     let mut raw = RawPeer::connect(endpoint.as_str(), "DEALER").await;
     raw.send(&[&b"\x01\x01e".repeat(16)[..], b"\x01\x00\x00\x01q"].concat())
@@ -175,7 +175,7 @@ async fn oversized_request_envelope_closes_the_connection() {
     raw.send(&[&b"\x01\x01e".repeat(17)[..], b"\x01\x00\x00\x01q"].concat())
         .await;
     assert!(raw.read_to_end().await.is_empty());
-    wait_for_event(&mut monitor, EventKind::PeerViolation).await;
+    wait_for_event(&mut monitor, EventKind::PEER_VIOLATION).await;
 }
 
 /// Completes a CURVE handshake, and returns the raw connection and its ciphers.
@@ -212,7 +212,7 @@ async fn invalid_curve_traffic_closes_the_connection() {
         auth: CurveAuth::Keys([public].into()),
     };
     let pull = PullSocket::with_options(&context, options).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let encrypt = |encryptor: &mut CurveEncryptor, bits: u8, body: &[u8]| {
         let mut out = BytesMut::new();
@@ -250,7 +250,7 @@ async fn invalid_curve_traffic_closes_the_connection() {
         };
         raw.send(&bad).await;
         raw.read_to_end().await;
-        let violation = wait_for_event(&mut monitor, EventKind::PeerViolation).await;
+        let violation = wait_for_event(&mut monitor, EventKind::PEER_VIOLATION).await;
         assert_eq!(violation.value, code, "{case}: {}", violation.detail);
         assert!(pull.try_recv().is_err(), "{case}");
     }
@@ -265,7 +265,7 @@ async fn invalid_curve_hello_is_closed_without_a_reply() {
         auth: CurveAuth::Any,
     };
     let pull = PullSocket::with_options(&context, options).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let hello = |size: usize, version: u8| {
         let mut body = b"\x05HELLO".to_vec();
@@ -286,7 +286,7 @@ async fn invalid_curve_hello_is_closed_without_a_reply() {
             64,
             "only the greeting is sent"
         );
-        let failed = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+        let failed = wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
         assert_eq!(failed.value, code, "{}", failed.detail);
     }
 }
@@ -305,14 +305,14 @@ async fn malformed_zap_reply_rejects_the_peer() {
     let mut options = SocketOptions::default();
     options.zap_domain = "d".to_owned();
     let pull = PullSocket::with_options(&context, options).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let scenario = async {
         let mut raw = RawPeer::connect_tcp(endpoint.as_str()).await;
         raw.send(&[&GREETING[..], &ready_command("PUSH", b"")].concat())
             .await;
         raw.read_to_end().await;
-        wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await
+        wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await
     };
     let failed = tokio::select! {
         failed = scenario => failed,
@@ -328,13 +328,13 @@ async fn missing_socket_type_is_accepted_unless_required() {
         let mut options = SocketOptions::default();
         options.require_socket_type = strict;
         let pull = PullSocket::with_options(&context, options).unwrap();
-        let mut monitor = pull.monitor(u32::MAX);
+        let mut monitor = pull.monitor(EventKind::all());
         let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
         let mut raw = RawPeer::connect_tcp(endpoint.as_str()).await;
         raw.send(&[&GREETING[..], b"\x04\x06\x05READY"].concat())
             .await;
         if strict {
-            let failed = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+            let failed = wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
             assert_eq!(failed.value, 0x1000_0018, "{}", failed.detail);
             continue;
         }

@@ -353,7 +353,7 @@ async fn new_peer_interrupts_prefetching() {
             }
         }
         assert!(served, "the new peer was not served in round {round}");
-        new_peer.close(Some(Duration::from_secs(1))).await;
+        new_peer.close_within(Duration::from_secs(1)).await;
     }
     while next < 1000 {
         let message = with_timeout(pull.recv()).await.unwrap();
@@ -395,7 +395,7 @@ async fn prefetched_messages_outlive_the_peer_but_not_the_context() {
             push.send(number.to_string()).await.unwrap();
         }
         assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "0");
-        push.close(Some(Duration::from_secs(5))).await;
+        push.close_within(Duration::from_secs(5)).await;
         eventually(|| pull.peers().is_empty()).await;
         for number in 1..size {
             assert_eq!(

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_zmq::{
-    Context, EndpointState, Error, EventKind, RefuseError, RefuseOutcome, SocketOptions, SubSocket,
-    XPubEvent, XPubSocket,
+    Context, EndpointState, Error, EventKind, RefuseOutcome, SocketOptions, SubSocket, XPubEvent,
+    XPubSocket,
 };
 
 use crate::support::{RawPeer, eventually, wait_for_event, with_timeout};
@@ -23,9 +23,9 @@ async fn next_subscription(xpub: &mut XPubSocket) -> (bytes::Bytes, weida_zmq::E
 async fn refused_subscriber_receives_only_error() {
     let context = Context::new();
     let mut xpub = XPubSocket::new(&context).unwrap();
-    assert_eq!(xpub.refuse("too early"), Err(RefuseError::NoPeer));
+    assert_eq!(xpub.refuse("too early"), Err(Error::NoSubscriber));
     let endpoint = xpub.bind("tcp://127.0.0.1:*").unwrap();
-    let mut monitor = xpub.monitor(u32::MAX);
+    let mut monitor = xpub.monitor(EventKind::all());
 
     let other = SubSocket::new(&context).unwrap();
     other.subscribe("A").unwrap();
@@ -43,14 +43,14 @@ async fn refused_subscriber_receives_only_error() {
     xpub.send("B after").await.unwrap();
     assert_eq!(raw.read_to_end().await, b"\x04\x12\x05ERROR\x0bnot?allowed");
     assert_eq!(with_timeout(other.recv()).await.unwrap().first(), "A after");
-    let refused = wait_for_event(&mut monitor, EventKind::PeerRefused).await;
+    let refused = wait_for_event(&mut monitor, EventKind::PEER_REFUSED).await;
     assert_eq!(refused.detail, "not?allowed");
     assert!(refused.peer.is_some());
     assert_eq!(xpub.topics_count(), 1);
     assert_eq!(xpub.counters().refused, 1);
     assert_eq!(
         xpub.refuse("again"),
-        Err(RefuseError::NoPeer),
+        Err(Error::NoSubscriber),
         "another peer must not be refused instead"
     );
     let event = xpub.try_recv().unwrap();
@@ -70,13 +70,13 @@ async fn refused_sub_socket_stops_and_reports_the_reason() {
         let mut xpub = XPubSocket::new(&context).unwrap();
         let endpoint = xpub.bind(transport).unwrap();
         let sub = SubSocket::new(&context).unwrap();
-        let mut monitor = sub.monitor(u32::MAX);
+        let mut monitor = sub.monitor(EventKind::all());
         sub.subscribe("A").unwrap();
         sub.connect(&endpoint).unwrap();
         next_subscription(&mut xpub).await;
         xpub.refuse("not allowed").unwrap();
         assert_eq!(
-            wait_for_event(&mut monitor, EventKind::PeerError)
+            wait_for_event(&mut monitor, EventKind::PEER_ERROR)
                 .await
                 .detail,
             "not allowed"
@@ -127,7 +127,7 @@ async fn refuse_event_targets_an_earlier_subscriber() {
     xpub.apply_event(second_token, "B").unwrap();
     xpub.refuse_event(token, "no").unwrap();
     assert_eq!(first.read_to_end().await, b"\x04\x09\x05ERROR\x02no");
-    assert_eq!(xpub.refuse_event(token, "no"), Err(RefuseError::NoPeer));
+    assert_eq!(xpub.refuse_event(token, "no"), Err(Error::NoSubscriber));
     xpub.send("B1").await.unwrap();
     assert_eq!(second.read_frame().await, (0, b"B1".to_vec()));
 }

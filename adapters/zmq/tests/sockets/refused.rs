@@ -46,7 +46,7 @@ async fn waiting_recv_returns_the_refusal() {
         drop(sub);
 
         let xsub = XSubSocket::new(&context).unwrap();
-        xsub.subscribe("A").await.unwrap();
+        xsub.subscribe("A").unwrap();
         xsub.connect(&endpoint).unwrap();
         let (received, ()) = tokio::join!(with_timeout(xsub.recv()), refuse_next(&mut xpub));
         assert_eq!(received.unwrap_err(), expected);

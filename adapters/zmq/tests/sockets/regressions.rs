@@ -99,12 +99,12 @@ async fn every_socket_type_reports_disconnects() {
     macro_rules! assert_reports_disconnect {
         ($($socket:ident of $peer:literal,)*) => {$(
             let socket = $socket::new(&context).unwrap();
-            let mut monitor = socket.monitor(EventKind::Disconnected as u32);
+            let mut monitor = socket.monitor(EventKind::DISCONNECTED);
             let endpoint = socket.bind("tcp://127.0.0.1:*").unwrap();
             let raw = RawPeer::connect(endpoint.as_str(), $peer).await;
             with_timeout(socket.wait_for_peers(1)).await.unwrap();
             drop(raw);
-            let disconnected = wait_for_event(&mut monitor, EventKind::Disconnected).await;
+            let disconnected = wait_for_event(&mut monitor, EventKind::DISCONNECTED).await;
             assert!(disconnected.peer.unwrap().remote_address.is_some(), "{}", $peer);
         )*};
     }
@@ -135,7 +135,7 @@ async fn receiving_survives_the_loss_of_the_only_peer() {
     pull.connect(&endpoint).unwrap();
     push.send("first").await.unwrap();
     eventually(|| pull.try_recv().is_ok()).await;
-    push.close(None).await;
+    push.close_within(Duration::MAX).await;
     assert_eq!(with_timeout(pull.recv()).await, Err(Error::Again));
     let push = PushSocket::new(&context).unwrap();
     push.bind(&endpoint).unwrap();
@@ -304,7 +304,7 @@ async fn receiver_misses_no_wakeup_under_load() {
             for _ in 0..per_sender {
                 push.send("x").await.unwrap();
             }
-            push.close(None).await
+            push.close_within(Duration::MAX).await
         });
     }
     for _ in 0..4 * per_sender {
@@ -344,7 +344,7 @@ async fn inproc_pair_honors_hwm_timeouts_and_linger() {
             number.to_string().as_bytes()
         );
     }
-    assert_eq!(b.close(Some(Duration::from_secs(1))).await.discarded, 0);
+    assert_eq!(b.close_within(Duration::from_secs(1)).await.discarded, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -396,13 +396,13 @@ async fn size_limit_is_exact_on_every_transport() {
         options.max_message_bytes = 1000;
         options.security = server_security;
         let pull = PullSocket::with_options(&context, options).unwrap();
-        let mut monitor = pull.monitor(EventKind::PeerViolation as u32);
+        let mut monitor = pull.monitor(EventKind::PEER_VIOLATION);
         let bound = pull.bind(endpoint).unwrap();
         let mut options = SocketOptions::default();
         options.reconnect_ivl = Some(Duration::from_millis(5));
         options.security = client_security;
         let push = PushSocket::with_options(&context, options).unwrap();
-        let mut disconnects = push.monitor(EventKind::Disconnected as u32);
+        let mut disconnects = push.monitor(EventKind::DISCONNECTED);
         push.connect(&bound).unwrap();
         let halves = |size: usize| Message::multipart([vec![0; 500], vec![0; size - 500]]);
         push.send(halves(1000)).await.unwrap();
@@ -416,9 +416,9 @@ async fn size_limit_is_exact_on_every_transport() {
             assert_eq!(sent, Err(too_large));
         } else {
             sent.unwrap();
-            let violation = wait_for_event(&mut monitor, EventKind::PeerViolation).await;
+            let violation = wait_for_event(&mut monitor, EventKind::PEER_VIOLATION).await;
             assert!(violation.detail.contains("too large"), "{endpoint}");
-            wait_for_event(&mut disconnects, EventKind::Disconnected).await;
+            wait_for_event(&mut disconnects, EventKind::DISCONNECTED).await;
         }
         push.send("next").await.unwrap();
         assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "next");
@@ -438,10 +438,10 @@ async fn oversized_queued_inproc_message_is_counted_as_lost() {
     let mut options = SocketOptions::default();
     options.max_message_bytes = 1000;
     let pull = PullSocket::with_options(&context, options).unwrap();
-    let mut monitor = pull.monitor(EventKind::PeerViolation as u32);
+    let mut monitor = pull.monitor(EventKind::PEER_VIOLATION);
     pull.bind("inproc://small").unwrap();
     assert_eq!(with_timeout(pull.recv()).await.unwrap().size_bytes(), 10);
-    wait_for_event(&mut monitor, EventKind::PeerViolation).await;
+    wait_for_event(&mut monitor, EventKind::PEER_VIOLATION).await;
     eventually(|| push.counters().lost_in_flight == 1).await;
     push.send("next").await.unwrap();
     assert_eq!(with_timeout(pull.recv()).await.unwrap().first(), "next");

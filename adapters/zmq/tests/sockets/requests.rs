@@ -314,7 +314,7 @@ async fn routing_id_can_be_reused_sequentially() {
             with_timeout(dealer.recv()).await.unwrap().first(),
             round.to_string().as_bytes()
         );
-        dealer.close(Some(Duration::from_secs(1))).await;
+        dealer.close_within(Duration::from_secs(1)).await;
     }
 }
 

@@ -45,14 +45,14 @@ async fn plain_accepts_a_valid_password() {
 async fn plain_rejects_invalid_logins_permanently() {
     let context = Context::new();
     let pull = PullSocket::with_options(&context, plain_server_options()).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     for (user, password) in [("ann", "wrong"), ("ann", "secret2"), ("eve", ""), ("", "")] {
         let push =
             PushSocket::with_options(&context, plain_client_options(user, password)).unwrap();
         push.connect(&endpoint).unwrap();
         assert_eq!(
-            wait_for_event(&mut monitor, EventKind::HandshakeFailedAuth)
+            wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_AUTH)
                 .await
                 .value,
             400
@@ -136,17 +136,17 @@ async fn wrong_server_key_is_reported_on_both_sides() {
     let (server, _) = curve_pair(|_| CurveAuth::Any);
     let (_, client) = curve_pair(|_| CurveAuth::Any);
     let pull = PullSocket::with_options(&context, server).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let push = PushSocket::with_options(&context, client).unwrap();
-    let mut client_monitor = push.monitor(u32::MAX);
+    let mut client_monitor = push.monitor(EventKind::all());
     push.connect(&endpoint).unwrap();
-    let failed = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+    let failed = wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
     assert_eq!(
         failed.value,
         weida_zmq::zmtp::ProtocolCode::CRYPTOGRAPHIC.value()
     );
-    wait_for_event(&mut client_monitor, EventKind::HandshakeFailedNoDetail).await;
+    wait_for_event(&mut client_monitor, EventKind::HANDSHAKE_FAILED_NO_DETAIL).await;
 }
 
 #[tokio::test]
@@ -234,7 +234,7 @@ async fn zap_handler_can_be_a_socket() {
     ));
     let pull =
         PullSocket::with_options(&context, options(Security::PlainServer(PlainAuth::Zap))).unwrap();
-    let mut monitor = pull.monitor(u32::MAX);
+    let mut monitor = pull.monitor(EventKind::all());
     let endpoint = pull.bind("tcp://127.0.0.1:*").unwrap();
     let push = PushSocket::with_options(&context, plain_client_options("ann", "pw")).unwrap();
     push.connect(&endpoint).unwrap();
@@ -247,7 +247,7 @@ async fn zap_handler_can_be_a_socket() {
         .send(Message::multipart(["1.0", "other", "200", "OK", "eve", ""]))
         .await
         .unwrap();
-    let failed = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+    let failed = wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
     assert_eq!(failed.value, 0x2000_0002);
     let request = with_timeout(handler.recv()).await.unwrap().into_frames();
     let id = request[1].clone();
@@ -301,7 +301,7 @@ async fn routing_id_is_handed_over_only_to_the_same_user() {
     ))));
     server.router_duplicate = DuplicatePolicy::HandoverIfSameKey;
     let router = RouterSocket::with_options(&context, server).unwrap();
-    let mut monitor = router.monitor(EventKind::HandshakeFailedProtocol as u32);
+    let mut monitor = router.monitor(EventKind::HANDSHAKE_FAILED_PROTOCOL);
     let endpoint = router.bind("tcp://127.0.0.1:*").unwrap();
     let dealer = |user: &'static str| {
         let mut options = plain_client_options(user, "secret");
@@ -311,10 +311,10 @@ async fn routing_id_is_handed_over_only_to_the_same_user() {
         dealer.connect(&endpoint).unwrap();
         dealer
     };
-    let first = dealer("ann");
+    let _first = dealer("ann");
     with_timeout(router.wait_for_peers(1)).await.unwrap();
     let _impostor = dealer("eve");
-    let refused = wait_for_event(&mut monitor, EventKind::HandshakeFailedProtocol).await;
+    let refused = wait_for_event(&mut monitor, EventKind::HANDSHAKE_FAILED_PROTOCOL).await;
     assert!(refused.detail.contains("name"), "{}", refused.detail);
     let reconnected = dealer("ann");
     reconnected.send("back").await.unwrap();
@@ -322,7 +322,7 @@ async fn routing_id_is_handed_over_only_to_the_same_user() {
         with_timeout(router.recv()).await.unwrap().frames(),
         ["name", "back"]
     );
-    eventually(|| first.peers().is_empty()).await;
+    eventually(|| router.peers().len() == 1).await;
     let reply = Message::multipart(["name", "for ann"]);
     router.send(reply).await.unwrap();
     assert_eq!(

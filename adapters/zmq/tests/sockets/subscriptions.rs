@@ -105,10 +105,10 @@ async fn xsub_verbose_unsubscribe_forwards_every_cancel() {
         let mut raw = RawPeer::connect(endpoint.as_str(), "XPUB").await;
         with_timeout(xsub.wait_for_peers(1)).await.unwrap();
         for _ in 0..2 {
-            xsub.subscribe("A").await.unwrap();
+            xsub.subscribe("A").unwrap();
         }
         for _ in 0..2 {
-            xsub.unsubscribe("A").await.unwrap();
+            xsub.unsubscribe("A").unwrap();
         }
         xsub.send("end").await.unwrap();
         let (mut subscribed, mut cancelled) = (0, 0);
@@ -268,10 +268,10 @@ async fn closing_cancels_all_subscriptions() {
     let mut raw = RawPeer::connect(endpoint.as_str(), "XPUB").await;
     with_timeout(xsub.wait_for_peers(1)).await.unwrap();
     for prefix in ["A", "B"] {
-        xsub.subscribe(prefix).await.unwrap();
+        xsub.subscribe(prefix).unwrap();
         raw.read_frame().await;
     }
-    let closing = xsub.close(Some(std::time::Duration::from_secs(5)));
+    let closing = xsub.close_within(std::time::Duration::from_secs(5));
     let (bytes, _) = tokio::join!(raw.read_to_end(), closing);
     assert_eq!(bytes, b"\x04\x08\x06CANCELA\x04\x08\x06CANCELB");
 }

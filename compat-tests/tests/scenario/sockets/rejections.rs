@@ -35,13 +35,13 @@ async fn subscription_is_rejected_with_its_reason() {
     for (prefix, reason) in [("us.", "not allowed"), ("eu.de", "bad prefix")] {
         let context = Context::new();
         let subscriber = SubSocket::new(&context).unwrap();
-        let mut events = subscriber.monitor(u32::MAX);
+        let mut events = subscriber.monitor(EventKind::all());
         subscriber.subscribe(prefix).unwrap();
         subscriber.connect(&endpoint).unwrap();
         let detail = async {
             loop {
                 let event = events.next().await.unwrap();
-                if event.kind == EventKind::PeerError {
+                if event.kind == EventKind::PEER_ERROR {
                     return event.detail;
                 }
             }
@@ -79,7 +79,7 @@ url = "{}"
 pattern = "sub"
 [[route]]
 name = "feed"
-from = {{ socket = "feed" }}
+from = {{ socket = "feed", frames = "topic-payload" }}
 to = {{ weida = "/feed", pattern = "publish" }}
 delivery = "at-most-once"
 "#,
@@ -107,9 +107,9 @@ delivery = "at-most-once"
     }
     let logged = gateway
         .process
-        .wait_for_line("frame count does not match", TIMEOUT);
+        .wait_for_line("cannot forward a ZeroMQ message", TIMEOUT);
     let logged = logged.await.expect("the log has the reason");
-    assert!(logged.contains("a topic and a payload"), "{logged}");
+    assert!(logged.contains("`frames` expects 2"), "{logged}");
     gateway.assert_counters_balance().await;
 }
 

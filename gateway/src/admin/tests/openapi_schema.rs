@@ -6,16 +6,17 @@ use std::path::Path;
 
 use serde_json::Value;
 use tokio::time::Instant;
-use weida_bridge::Rejection;
+use weida_bridge::engine::RouteStore as _;
 use weida_bridge::metrics::RefusedOp;
+use weida_bridge::{Envelope, MemoryStore, Rejection, Topic, WEIDA};
 
 use super::operators::send_request;
 use super::*;
 use crate::config::{AuditDestination, AuditSettings};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::logging;
-use crate::topology::PeerConnection;
 use crate::topology::state::{Command, ReloadResult};
+use crate::topology::{PeerConnection, Topology, TopologyContext};
 
 /// Validates `value` against `schema`. The error names the path of the first mismatch.
 fn validate(
@@ -118,6 +119,24 @@ async fn populated_state(folder: &Path) -> Arc<GatewayState> {
     state
 }
 
+/// Gives `state` an orphaned spool named `old`, for as long as the returned topology lives.
+async fn add_orphaned_spool(state: &Arc<GatewayState>) -> Topology {
+    let store = Arc::new(MemoryStore::new(u64::MAX, u64::MAX));
+    let load = || Persistence::load(store.clone(), CancellationToken::new());
+    let message = Envelope::new(Topic::new(&WEIDA, "t"), "x".into(), Instant::now());
+    let spool = load().await.unwrap().route(&"old".into(), true);
+    spool.append(vec![(0, Arc::new(message))]).await.unwrap();
+    let cx = TopologyContext {
+        process: Arc::default(),
+        state: Arc::clone(state),
+        persistence: Some(Arc::new(load().await.unwrap())),
+        tracer: Arc::default(),
+        inherited: Default::default(),
+        failed: CancellationToken::new(),
+    };
+    Topology::new(&config(), cx)
+}
+
 /// Returns the path and body of a successful request to an endpoint.
 fn valid_request(path: &str) -> (String, &'static str) {
     let name = match path.split('/').nth(3).unwrap_or_default() {
@@ -125,6 +144,7 @@ fn valid_request(path: &str) -> (String, &'static str) {
         "listeners" => "devices",
         "brokers" => "b",
         "sessions" => "7",
+        "spools" => "old",
         _ => "up.0",
     };
     let (query, body) = match path.trim_start_matches("/api/v1/") {
@@ -132,6 +152,7 @@ fn valid_request(path: &str) -> (String, &'static str) {
         "routes/{name}:replay" => ("?since=5m", ""),
         "deadletters:replay" | "deadletters:discard" => ("?route=up", ""),
         "deadletters/{id}" => ("?payload=1", ""),
+        "spools/{name}:move" => ("?to=up", ""),
         "loglevel" => ("", r#"{"filter":"off"}"#),
         "config:check" => ("", "nonsense = 1"),
         _ => ("", ""),
@@ -162,6 +183,10 @@ async fn responses_match_the_openapi_description() {
             // Use a new state for each operation, because some delete what others list.
             let folder = tempfile::tempdir().unwrap();
             let state = populated_state(folder.path()).await;
+            let _topology = match path.contains("spools") {
+                true => Some(add_orphaned_spool(&state).await),
+                false => None,
+            };
             let mut commands = state.commands().take_receiver().unwrap();
             main_loops.spawn(async move {
                 if let Some(Command::Reload(reply)) = commands.recv().await {

@@ -29,8 +29,11 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
         true => ", but messages published while the gateway is disconnected are missed",
         false => "",
     };
+    let mut losses = spec.route.losses.iter();
+    let replies_only = losses.find(|loss| loss.name == "replies-only");
+    let note = replies_only.map_or_else(String::new, |loss| format!("; {}", loss.detail));
     format!(
-        "route {}: {delivery}{caveat}; {}",
+        "route {}: {delivery}{caveat}; {}{note}",
         spec.route.id,
         ordering(config)
     )

@@ -20,9 +20,9 @@ use crate::config::names::unique_name;
 
 /// Reads the routes of one configuration.
 pub(super) struct RouteLoader<'a> {
-    scope: RouteScope<'a>,
+    pub(super) scope: RouteScope<'a>,
     listeners: Vec<ListenerAddresses>,
-    names: HashSet<String>,
+    pub(super) names: HashSet<String>,
 }
 
 impl<'a> RouteLoader<'a> {
@@ -43,7 +43,7 @@ impl<'a> RouteLoader<'a> {
 
     /// Returns the context for validating a route's source or destination. It starts as a one-way
     /// route with an unknown source.
-    fn end_scope<'b>(&'b self, route: &'b str) -> EndScope<'b> {
+    pub(super) fn end_scope<'b>(&'b self, route: &'b str) -> EndScope<'b> {
         EndScope {
             route,
             is_request: false,
@@ -78,8 +78,25 @@ impl<'a> RouteLoader<'a> {
         let exchange = |end: &AnyEnd| end.exchange(instances, scope);
         let source_exchange = from.as_ref().map_or(Exchange::Either, exchange);
         let sink_exchange = to.as_ref().map_or(Exchange::Either, exchange);
-        let is_request = source_exchange == Exchange::Request || sink_exchange == Exchange::Request;
-        let end_uses_requests = |exchange| is_request && exchange != Exchange::OneWay;
+        let is_request = match (source_exchange, sink_exchange) {
+            (Exchange::Request, _) | (_, Exchange::Request) => true,
+            (Exchange::Duplex { requests }, Exchange::Either)
+            | (Exchange::Either, Exchange::Duplex { requests }) => requests,
+            // Only requests can tell apart the replies for several routes.
+            (Exchange::Duplex { requests: true }, Exchange::Duplex { requests: true }) => {
+                to.as_ref().is_some_and(|to| {
+                    self.count_uses("to", to) > 1 && self.count_uses("from", to) == 0
+                })
+            }
+            _ => false,
+        };
+        let end_uses_requests = |exchange| {
+            is_request
+                && !matches!(
+                    exchange,
+                    Exchange::OneWay | Exchange::Duplex { requests: false }
+                )
+        };
         scope.is_request = end_uses_requests(source_exchange);
         let source = from
             .as_mut()
@@ -192,7 +209,7 @@ impl<'a> RouteLoader<'a> {
         self.build_route_config(&name, draft, Some(route.route.id.clone()), out)
     }
 
-    fn build_route_config(
+    pub(super) fn build_route_config(
         &self,
         name: &str,
         draft: RouteDraft,

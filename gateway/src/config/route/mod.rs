@@ -6,6 +6,7 @@
 
 mod cycles;
 mod derive;
+mod duplex;
 mod ends;
 mod guarantee;
 mod table;
@@ -31,6 +32,8 @@ pub use self::table::{
 
 /// Suffix that is appended to a route's name to name the route that carries its dead letters.
 pub const DEAD_LETTER_SUFFIX: &str = ".dead";
+/// Suffix that is appended to a route's name, and to its weida path, for the opposite direction.
+pub const RETURN_SUFFIX: &str = ".return";
 
 /// The parts of the configuration that routes can refer to.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +47,7 @@ pub(super) struct RouteScope<'a> {
 }
 
 /// Reads and checks all routes, and returns the enabled and the disabled ones in file order.
-/// Routes that carry dead letters come last.
+/// Routes that the gateway adds, for an opposite direction or for dead letters, come last.
 pub(super) fn load(
     scope: RouteScope<'_>,
     out: &mut Diagnostics,
@@ -53,6 +56,10 @@ pub(super) fn load(
     let sections = scope.root.sections("route");
     let routes = sections.iter().filter_map(|table| loader.route(table, out));
     let (mut routes, disabled): (Vec<_>, Vec<_>) = routes.partition(|route| route.options.enabled);
+    let return_routes = routes
+        .iter()
+        .filter_map(|route| loader.return_route(route, out));
+    routes.extend(return_routes.collect::<Vec<_>>());
     let dead_letter_routes = routes
         .iter()
         .filter_map(|route| loader.dead_letter_route(route, out));

@@ -1,5 +1,4 @@
-//! Tests that acknowledged spool rows and dead letters survive power losses in order, on every
-//! engine.
+//! Tests that acknowledged spool rows and dead letters survive power losses in order.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -149,21 +148,19 @@ pub(super) async fn power_cuts<M: Medium>(medium: &mut M, cuts: u64) {
 
 #[tokio::test]
 async fn spool_and_dead_letters_survive_a_restart() {
-    for engine in [StoreEngine::Redb, StoreEngine::Fjall] {
-        let folder = tempfile::tempdir().unwrap();
-        let settings = settings(engine, folder.path());
-        for run in 0..3 {
-            let route = TestRoute::open(open(&settings)).await;
-            assert_eq!(route.spool.recovered().messages, run * 5, "{engine:?}");
-            assert_eq!(route.dead_letters.size().0 as u64, run, "{engine:?}");
-            for number in 0..5 {
-                assert!(route.spill(run * 5 + number).await);
-            }
-            assert!(route.dead_letter(run).await);
-        }
+    let folder = tempfile::tempdir().unwrap();
+    let settings = settings(StoreEngine::Log, folder.path());
+    for run in 0..3 {
         let route = TestRoute::open(open(&settings)).await;
-        let (spooled, dead_letters) = route.read().await;
-        assert_eq!(spooled, (7..15).collect::<Vec<_>>(), "{engine:?}");
-        assert_eq!(dead_letters.len(), 3);
+        assert_eq!(route.spool.recovered().messages, run * 5);
+        assert_eq!(route.dead_letters.size().0 as u64, run);
+        for number in 0..5 {
+            assert!(route.spill(run * 5 + number).await);
+        }
+        assert!(route.dead_letter(run).await);
     }
+    let route = TestRoute::open(open(&settings)).await;
+    let (spooled, dead_letters) = route.read().await;
+    assert_eq!(spooled, (7..15).collect::<Vec<_>>());
+    assert_eq!(dead_letters.len(), 3);
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
 use weida_bridge::engine::{RouteEnds, RouteStore as _};
-use weida_bridge::{AckAction, Outcome, SourceHandle};
+use weida_bridge::{AckAction, DropCause, Outcome, SourceHandle};
 
 use super::replay::Replay;
 use super::{RouteHandle, RouteShared};
@@ -65,6 +65,7 @@ impl Orphan {
             discarded += page.len();
             self.remove(&page).await;
         }
+        self.forget_damaged().await;
         let dead_letters = self.storage.dead_letters();
         discarded + dead_letters.discard_all(dead_letters.numbers()).await
     }
@@ -80,17 +81,18 @@ impl Orphan {
     }
 
     /// Sends the spooled messages through `ends`, and adds the dead letters to those of `target`. A
-    /// message is deleted only when the route has acknowledged it.
+    /// message that the route drops or rejects stays here.
     pub(super) async fn move_to(self, target: &RouteStorage, ends: &RouteEnds) {
         target.adopt_dead_letters(&self.storage).await;
         let (mut source, mut from) = (ends.replay_source(), 0);
         while let Some(mut page) = self.next_page(&mut from).await {
-            let is_complete = send(&mut page, target, &mut source).await;
-            self.remove(&page).await;
-            if !is_complete {
+            send(&mut page, target, &mut source).await;
+            if page.is_empty() {
                 break;
             }
+            self.remove(&page).await;
         }
+        self.forget_damaged().await;
         let (route, to) = (self.route.engine.id(), ends.engine().id());
         match self.route.stored_messages() {
             0 => info!(code = "RTE016", %route, %to, "moved all stored messages"),
@@ -109,6 +111,14 @@ impl Orphan {
         self.route.is_stopped.load(Relaxed).then_some(page)
     }
 
+    /// Resets the count of an empty spool, which still includes the rows that were quarantined.
+    async fn forget_damaged(&self) {
+        let first = self.storage.read_spool_page(0, 1, 1).await;
+        if first.is_ok_and(|page| page.is_empty()) && self.route.is_stopped.load(Relaxed) {
+            self.route.engine.forget_spooled(u64::MAX, u64::MAX);
+        }
+    }
+
     async fn remove(&self, page: &SpoolPage) {
         let bytes = page.iter().map(|(_, row)| row.payload.len() as u64).sum();
         let numbers = page.iter().map(|(number, _)| *number).collect();
@@ -118,9 +128,8 @@ impl Orphan {
     }
 }
 
-/// Sends a page, and keeps in it only the rows that the route has finished with. Returns whether
-/// that is all of them.
-async fn send(page: &mut SpoolPage, target: &RouteStorage, source: &mut SourceHandle) -> bool {
+/// Sends a page, and keeps in it only the rows that have moved or expired.
+async fn send(page: &mut SpoolPage, target: &RouteStorage, source: &mut SourceHandle) {
     for (number, row) in &*page {
         if let Some(envelope) = target.envelope(row.clone()) {
             source.push(Some(*number), envelope);
@@ -130,9 +139,14 @@ async fn send(page: &mut SpoolPage, target: &RouteStorage, source: &mut SourceHa
     while source.outstanding() > 0 {
         source.acks(&mut acks).await;
     }
-    acks.retain(|ack| ack.action == AckAction::Acknowledge || ack.outcome == Outcome::Expired);
+    acks.retain(|ack| match ack.outcome {
+        Outcome::Expired | Outcome::Dropped(DropCause::Expired) => true,
+        // A route acknowledges these if its policy allows the loss.
+        Outcome::Dropped(_) | Outcome::Indeterminate | Outcome::Published { copies: 0, .. } => {
+            false
+        }
+        _ => ack.action == AckAction::Acknowledge,
+    });
     acks.sort_unstable_by_key(|ack| ack.tag);
-    let sent = page.len();
     page.retain(|(number, _)| acks.binary_search_by_key(number, |ack| ack.tag).is_ok());
-    page.len() == sent
 }

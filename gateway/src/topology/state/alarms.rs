@@ -257,7 +257,7 @@ fn current_alarms(
         ));
     }
     if state.metrics.value(&STORE_ERRORS, &[("kind", "corrupt")]) > Some(0.0) {
-        let message = "the store was damaged; unreadable data was quarantined";
+        let message = "the store was damaged; STO004 in the log says how many records were lost";
         current.push(alarm("store_repaired", "store", message.to_owned()));
     }
     for route in state.routes().iter() {

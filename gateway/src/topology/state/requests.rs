@@ -3,7 +3,7 @@
 use weida_bridge::metrics::{ADMIN_REQUESTS, Counter, MetricsScope};
 
 /// The values of the label `handler`. The last one is used for all other paths.
-const HANDLERS: [&str; 21] = [
+const HANDLERS: [&str; 23] = [
     "livez",
     "readyz",
     "metrics",
@@ -16,6 +16,8 @@ const HANDLERS: [&str; 21] = [
     "brokers",
     "routes",
     "deadletters",
+    "spools",
+    "peers",
     "refusals",
     "topology",
     "history",

@@ -8,10 +8,11 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
+use tracing::debug;
 use weida::{Acknowledgement, Error, IncomingTransfer, Requester, StopReason};
 use weida_bridge::{
     Completer, ConnectionState, Delivery, DropCause, Envelope, Level, Outcome, Refusal, Reply,
-    SinkHandle,
+    ReplyQueues, SinkHandle,
 };
 
 use super::super::dial::LinkState;
@@ -20,6 +21,7 @@ use super::super::extension::{
     EncodedMetadata, MetadataEncoder, decode, gateway_required_failure, max_prefix_bytes,
     set_payload,
 };
+use super::super::reply_list;
 use super::{BATCH, write_payload};
 use crate::topology::route::RouteHandle;
 
@@ -45,6 +47,8 @@ impl RequestSink {
             url: &self.url,
             sink: self.sink.completer(),
             max_reply_bytes: self.route.max_message_bytes(),
+            reply_queues: ReplyQueues::default(),
+            closed: CancellationToken::new(),
         };
         let mut link_states = self.link.subscribe();
         let mut stopped = pin!(stop.cancelled());
@@ -63,9 +67,17 @@ impl RequestSink {
                 }
                 taken = self.sink.recv_many(&mut batch, capacity), if !is_closed => {
                     is_closed = taken.is_none();
+                    if is_closed {
+                        context.closed.cancel();
+                    }
                     for delivery in batch.drain(..) {
                         match encoder.encode(&delivery.envelope) {
-                            Ok(encoded) => exchanges.push(context.run(delivery, encoded)),
+                            Ok(mut encoded) => {
+                                if delivery.envelope.ordering_key.is_some() {
+                                    encoded.set_ordering(delivery.key, None);
+                                }
+                                exchanges.push(context.run(delivery, encoded));
+                            }
                             Err(failure) => failure.complete(&self.sink, delivery.id, &self.url),
                         }
                     }
@@ -75,6 +87,9 @@ impl RequestSink {
     }
 }
 
+/// The first reply to a request, and the transfer if it is a list that may hold more.
+type FirstReply = (Box<Reply>, Option<Box<IncomingTransfer>>);
+
 /// The state that the exchanges of one sink share.
 struct ExchangeContext<'a> {
     requester: &'a Requester,
@@ -82,6 +97,9 @@ struct ExchangeContext<'a> {
     url: &'a str,
     sink: Completer,
     max_reply_bytes: usize,
+    reply_queues: ReplyQueues,
+    /// Cancelled when the sink is closed, which ends the wait for additional replies.
+    closed: CancellationToken,
 }
 
 impl ExchangeContext<'_> {
@@ -107,7 +125,10 @@ impl ExchangeContext<'_> {
             () = abandoned => Err(no_reply("the peer did not reply in time")),
         };
         match result {
-            Ok(reply) => self.sink.complete([(delivery.id, Outcome::Reply(reply))]),
+            Ok((first, Some(list))) if delivery.envelope.accepts_several_replies => {
+                Box::pin(self.forward_list(delivery, first, list)).await;
+            }
+            Ok((reply, _)) => self.sink.complete([(delivery.id, Outcome::Reply(reply))]),
             Err(failure) => {
                 if failure == SendFailure::Draining {
                     self.link.set_draining(self.url);
@@ -117,12 +138,43 @@ impl ExchangeContext<'_> {
         }
     }
 
+    /// Completes a delivery with its first reply, and forwards the rest of `list` until the
+    /// request's deadline.
+    async fn forward_list(
+        &self,
+        delivery: Delivery,
+        mut first: Box<Reply>,
+        mut list: Box<IncomingTransfer>,
+    ) {
+        let (sender, peer) = (self.reply_queues.open(&mut first), first.peer);
+        self.sink.complete([(delivery.id, Outcome::Reply(first))]);
+        let deadline = delivery.deadline.unwrap_or_else(Instant::now);
+        drop(delivery);
+        let forward = async {
+            while let Ok(reply) = reply_list::read(&mut list, self.max_reply_bytes).await {
+                if !sender.send(Reply { peer, ..reply }) {
+                    debug!(
+                        url = self.url,
+                        "additional reply dropped: the requester is too slow"
+                    );
+                }
+            }
+        };
+        tokio::select! {
+            () = forward => {}
+            () = sender.closed() => {}
+            () = self.closed.cancelled() => {}
+            () = sleep_until(deadline) => {}
+        }
+    }
+
     async fn exchange(
         &self,
         envelope: &Envelope,
         encoded: EncodedMetadata,
-    ) -> Result<Box<Reply>, SendFailure> {
-        let EncodedMetadata { meta, prefix } = encoded;
+    ) -> Result<FirstReply, SendFailure> {
+        let EncodedMetadata { mut meta, prefix } = encoded;
+        reply_list::offer(&mut meta, envelope);
         let (mut transfer, reply) = match self.link.while_connected(self.requester.open(meta)).await
         {
             Ok(exchange) => exchange,
@@ -155,7 +207,12 @@ impl ExchangeContext<'_> {
         }
     }
 
-    async fn read(&self, mut reply: IncomingTransfer) -> Result<Box<Reply>, SendFailure> {
+    async fn read(&self, mut reply: IncomingTransfer) -> Result<FirstReply, SendFailure> {
+        if reply_list::is_list(reply.meta()) {
+            let mut first = reply_list::read(&mut reply, self.max_reply_bytes).await?;
+            first.peer = reply.meta().peer;
+            return Ok((Box::new(first), Some(Box::new(reply))));
+        }
         let too_large = || SendFailure::refused(Refusal::TooLarge, "the reply is too large");
         let max_bytes = self.max_reply_bytes + max_prefix_bytes(reply.meta());
         let bytes = reply
@@ -171,13 +228,15 @@ impl ExchangeContext<'_> {
         if envelope.payload.len() > self.max_reply_bytes {
             return Err(too_large());
         }
-        Ok(Box::new(Reply {
+        let reply = Reply {
             payload: envelope.payload,
             content_type: envelope.content_type,
             headers: envelope.headers,
             achieved: reply.meta().achieved.map(level_of),
             peer: envelope.peer,
-        }))
+            ..Reply::default()
+        };
+        Ok((Box::new(reply), None))
     }
 }
 

@@ -26,6 +26,7 @@ use super::{BATCH, has_capacity};
 use crate::topology::route::{RouteHandle, RouteShared};
 use crate::weida::acl::ListenerAcl;
 use crate::weida::report::{DeliveryReport, ReportQueue};
+use crate::weida::resync::ResyncQueries;
 
 /// Maximum number of unread transfers that the source takes from the runtime while its route is
 /// full. Further transfers stay queued in their connections, which then count against the
@@ -118,6 +119,7 @@ impl PullSource {
             reports: ReportQueue::new(self.route.reports()),
             reporters: HashMap::new(),
             next_tag: 0,
+            queries: ResyncQueries::default(),
         };
         let mut queue = self.puller.queue.lock().await;
         let route = Arc::downgrade(self.route.shared());
@@ -128,6 +130,7 @@ impl PullSource {
         }
         source.read(&mut queue, &stop, &superseded).await;
         drop(queue);
+        source.queries.refuse_oldest(0, &mut source.reports);
         let PullReader {
             mut handle,
             mut reports,
@@ -173,6 +176,7 @@ struct PullReader<'a, 'p> {
     reports: ReportQueue<'a>,
     reporters: Reporters,
     next_tag: AckTag,
+    queries: ResyncQueries,
 }
 
 impl PullReader<'_, '_> {
@@ -214,7 +218,11 @@ impl PullReader<'_, '_> {
                 Some(received) = queue.reader.next(), if !is_superseded => {
                     self.push(queue, received);
                 }
-                _ = sweep.tick(), if !queue.unread.is_empty() => {
+                count = self.queries.next_request() => {
+                    self.queries.answer(count, &mut self.reports);
+                }
+                _ = sweep.tick(), if !queue.unread.is_empty() || !self.queries.is_empty() => {
+                    self.queries.remove_lost();
                     queue.unread.retain(|_, (transfer, _)| !is_abandoned(transfer));
                 }
                 transfer = self.puller.recv(), if may_accept => match transfer {
@@ -261,6 +269,10 @@ impl PullReader<'_, '_> {
                 .stats()
                 .record_rejection(RefusedCause::NotAuthorized);
             return self.refuse(&transfer, NOT_AUTHORIZED);
+        }
+        if let Some(known) = extension::resync_query(transfer.meta()) {
+            let (source, reports) = (&self.handle, &mut self.reports);
+            return self.queries.add((transfer, known), source, reports);
         }
         if sequence.is_some_and(|(id, number)| !queue.sequences.advance(id, number)) {
             // An earlier message was rejected, and this one must not overtake its resend.

@@ -11,14 +11,15 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
-use weida::{Acknowledgement, ErrorCode, IncomingRequest, Replier, TransferMeta};
+use weida::{Acknowledgement, ErrorCode, IncomingRequest, OutgoingTransfer, Replier, TransferMeta};
 use weida_bridge::metrics::RefusedCause;
-use weida_bridge::{AckTag, Level, Outcome, Refusal, RequestFailure, SourceHandle};
+use weida_bridge::{AckTag, Level, Outcome, Refusal, ReplyStream, RequestFailure, SourceHandle};
 
-use super::super::extension::{EncodedMetadata, encode_reply};
+use super::super::extension::{EncodedMetadata, encode_reply, ordering_key};
 use super::super::fair_queue::{FairQueue, ReadPermit, SenderKey};
 use super::super::inbound::{self, PayloadReader, ReceivedTransfer};
 use super::super::outbound::write_payload;
+use super::super::reply_list;
 use super::has_capacity;
 use crate::topology::route::RouteHandle;
 use crate::weida::acl::ListenerAcl;
@@ -46,6 +47,8 @@ impl ReplySource {
         let mut reader = PayloadReader::default();
         let mut pending = PendingRequests::default();
         let mut replies = FuturesUnordered::new();
+        // The requests that may get more replies. The route's sink bounds their number.
+        let mut lists = FuturesUnordered::new();
         let mut acks = Vec::new();
         let mut stopped = pin!(stop.cancelled());
         let mut is_stopped = false;
@@ -56,19 +59,25 @@ impl ReplySource {
                 && let Some((permit, mut request)) = unread.next()
             {
                 let (body, now) = (request.take_body(), Instant::now());
-                let read = reader.start(body, None, self.max_bytes, now, (permit, request));
+                let key = ordering_key(body.meta());
+                let read = reader.start(body, key, self.max_bytes, now, (permit, request));
                 if let Some(received) = read {
                     self.push(received, &mut pending).await;
                 }
             }
             let is_idle = unread.is_empty() && reader.is_empty() && pending.requests.is_empty();
-            if is_stopped && is_idle && replies.is_empty() {
+            if is_stopped && is_idle && replies.is_empty() && lists.is_empty() {
                 return;
             }
             tokio::select! {
                 biased;
                 () = &mut stopped, if !is_stopped => is_stopped = true,
-                Some(()) = replies.next() => {}
+                Some(open) = replies.next() => {
+                    if let Some((list, more)) = open {
+                        lists.push(continue_list(list, more, &stop));
+                    }
+                }
+                Some(()) = lists.next() => {}
                 () = self.source.acks(&mut acks) => {
                     for ack in acks.drain(..) {
                         let request = pending.requests.remove(&ack.tag);
@@ -113,11 +122,12 @@ impl ReplySource {
         received: ReceivedTransfer<(ReadPermit, IncomingRequest)>,
         pending: &mut PendingRequests,
     ) {
-        let ((_permit, request), envelope) = (received.context, received.envelope);
+        let ((_permit, request), mut envelope) = (received.context, received.envelope);
         if let Some(error) = received.error {
             error.record(&self.route, &self.acl, &received.transfer);
             return request.refuse(ErrorCode::Rejected).await;
         }
+        envelope.accepts_several_replies = reply_list::accepts_several(request.meta());
         inbound::record_stats(&self.route, &envelope);
         pending.last_tag += 1;
         pending.requests.insert(pending.last_tag, request);
@@ -132,29 +142,72 @@ struct PendingRequests {
     last_tag: AckTag,
 }
 
-async fn send_reply(route: &RouteHandle, request: IncomingRequest, outcome: Outcome) {
-    let (EncodedMetadata { meta, prefix }, payload) = match reply(outcome) {
-        Ok(reply) => reply,
-        Err(code) => return request.refuse(code).await,
+/// Sends the first reply. Returns the open list if more replies may follow.
+async fn send_reply(
+    route: &RouteHandle,
+    request: IncomingRequest,
+    outcome: Outcome,
+) -> Option<(OutgoingTransfer, ReplyStream)> {
+    let more = match &outcome {
+        Outcome::Reply(first) => first.more.take(),
+        _ => None,
     };
     let send = async {
-        let mut transfer = request.reply(meta).await?;
-        write_payload(&mut transfer, prefix, payload).await?;
-        transfer.finish().map(drop)
+        match outcome {
+            Outcome::Reply(first)
+                if (more.is_some() || first.failure.is_some())
+                    && reply_list::is_offered(request.meta()) =>
+            {
+                let mut list = request.reply(reply_list::header()).await?;
+                reply_list::write(&mut list, *first).await?;
+                match more {
+                    Some(more) => return Ok(Some((list, more))),
+                    None => drop(list.finish()?),
+                }
+            }
+            outcome => match reply(outcome) {
+                Ok((EncodedMetadata { meta, prefix }, payload)) => {
+                    let mut transfer = request.reply(meta).await?;
+                    write_payload(&mut transfer, prefix, payload).await?;
+                    drop(transfer.finish()?);
+                }
+                Err(code) => request.refuse(code).await,
+            },
+        }
+        Ok(None)
     };
     let sent = timeout(REPLY_TIMEOUT, send).await;
-    if let Err(error) = sent.unwrap_or(Err(weida::Error::Expired)) {
+    let sent = sent.unwrap_or(Err(weida::Error::Expired));
+    sent.unwrap_or_else(|error| {
         debug!(route = %route.id(), err = %error, "failed to send the reply to the requester");
+        None
+    })
+}
+
+/// Appends the later replies to a list until they end or `stop` is cancelled, and finishes it.
+async fn continue_list(
+    mut list: OutgoingTransfer,
+    mut more: ReplyStream,
+    stop: &CancellationToken,
+) {
+    while let Some(Some(reply)) = stop.run_until_cancelled(more.next()).await {
+        let written = timeout(REPLY_TIMEOUT, reply_list::write(&mut list, *reply)).await;
+        if !matches!(written, Ok(Ok(()))) {
+            return;
+        }
     }
+    // The requester may have stopped reading.
+    drop(list.finish());
 }
 
 /// Returns the reply for an outcome. If the destination is one-way, the reply is empty and carries
 /// the acknowledgement level that the message reached.
 fn reply(outcome: Outcome) -> Result<(EncodedMetadata, Bytes), ErrorCode> {
-    if let Outcome::Reply(reply) = outcome {
-        return Ok((encode_reply(&reply), reply.payload));
-    }
-    if let Some(level) = outcome.reached() {
+    if let Outcome::Reply(reply) = &outcome {
+        if reply.failure.is_none() {
+            return Ok((encode_reply(reply), reply.payload.clone()));
+        }
+    } else if let Some(level) = outcome.reached() {
         let meta = TransferMeta::default().with_achieved(achieved(level));
         return Ok((EncodedMetadata { meta, prefix: None }, Bytes::new()));
     }
@@ -177,7 +230,7 @@ const fn achieved(level: Level) -> Acknowledgement {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::DropCause;
+    use weida_bridge::{DropCause, Reply};
 
     use super::*;
 
@@ -199,6 +252,13 @@ mod tests {
             (Outcome::Dropped(DropCause::QueueFull), ErrorCode::Rejected),
             (Outcome::Indeterminate, ErrorCode::NoReply),
             (Outcome::Expired, ErrorCode::NoReply),
+            (
+                Outcome::Reply(Box::new(Reply {
+                    failure: Some(RequestFailure::Rejected),
+                    ..Reply::default()
+                })),
+                ErrorCode::Rejected,
+            ),
             (Outcome::Unavailable, ErrorCode::NoReply),
         ] {
             assert_eq!(reply(outcome).err(), Some(code));

@@ -12,12 +12,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida::{IncomingTransfer, Subscriber};
-use weida_bridge::{Backoff, SourceHandle};
+use weida_bridge::{Backoff, Resent, ResyncRequests, SourceHandle};
 use weida_core::Filter;
 
 use super::super::dial::LinkState;
 use super::super::extension;
 use super::super::inbound::{self, PayloadReader, ReceivedTransfer};
+use super::super::resync::send_requests;
 use super::{BATCH, has_capacity};
 use crate::topology::route::RouteHandle;
 
@@ -31,12 +32,15 @@ pub(in crate::weida) struct SubscribedRoute {
     pub(in crate::weida) filters: Vec<Filter>,
     /// Each [`SubscribeSource`] forks this handle.
     source: SourceHandle,
+    resync: ResyncRequests,
 }
 
 impl SubscribedRoute {
     pub(in crate::weida) fn new(route: Arc<RouteHandle>, filters: Vec<Filter>) -> Self {
+        let source = route.ends().source();
         Self {
-            source: route.ends().source(),
+            resync: source.resync_requests(),
+            source,
             route,
             filters,
         }
@@ -57,6 +61,16 @@ pub(in crate::weida) struct SubscribeSource {
 impl SubscribeSource {
     /// Accepts copies until `stop` is cancelled, then finishes those that it is reading.
     pub(in crate::weida) async fn run(self, stop: CancellationToken) {
+        let routes = self.routes.iter();
+        let requests = routes.map(|route| route.source.resync_requests());
+        let requests = send_requests(&self.subscriber, &self.link, requests.collect());
+        tokio::select! {
+            () = self.read(stop) => {}
+            () = requests => {}
+        }
+    }
+
+    async fn read(&self, stop: CancellationToken) {
         let mut sources: Vec<_> = self
             .routes
             .iter()
@@ -121,6 +135,10 @@ impl SubscribeSource {
                 .iter()
                 .any(|filter| filter.matches(topic))
             {
+                continue;
+            }
+            // Another subscriber has asked for this value, and the route already had it.
+            if Resent::of(envelope).is_some() && subscribed.resync.count() == 0 {
                 continue;
             }
             inbound::record_stats(&subscribed.route, envelope);

@@ -202,6 +202,12 @@ impl Publisher {
         self.state.attachment.path().filter_count()
     }
 
+    /// Returns whether there are subscribers, and all of them would miss a payload of this size
+    /// because their queues are full.
+    pub fn is_full(&self, payload_bytes: usize) -> bool {
+        self.state.attachment.path().is_full(payload_bytes)
+    }
+
     /// Returns the total number of dropped copies.
     pub fn dropped(&self) -> u64 {
         self.state.drops.total()

@@ -39,6 +39,11 @@ impl ByteBudget {
             .is_ok()
     }
 
+    /// Returns whether `bytes` fit now.
+    pub(super) fn has_room(&self, bytes: usize) -> bool {
+        self.queued.load(Ordering::Acquire).saturating_add(bytes) <= self.max
+    }
+
     /// Releases `bytes` and wakes all waiters.
     pub(crate) fn release(&self, bytes: usize) {
         self.queued.fetch_sub(bytes, Ordering::AcqRel);

@@ -110,6 +110,14 @@ impl PathSubscriptions {
         self.state.lock().by_connection.len()
     }
 
+    pub(crate) fn is_full(&self, payload_bytes: usize) -> bool {
+        let state = self.state.lock();
+        let mut members = state.members.iter().flatten();
+        !state.by_connection.is_empty()
+            && payload_bytes <= self.max_payload_bytes
+            && !members.any(|member| member.writer.has_room(payload_bytes))
+    }
+
     pub(crate) fn filter_count(&self) -> usize {
         self.state.lock().filters
     }

@@ -166,6 +166,11 @@ impl CopyWriter {
         Ok(())
     }
 
+    /// Returns whether a copy with a payload of this size fits now.
+    pub(super) fn has_room(&self, payload_bytes: usize) -> bool {
+        self.budget.has_room(payload_bytes) && self.queue.lock().copies.len() < MAX_QUEUED_COPIES
+    }
+
     /// Stops accepting copies but still writes the queued ones. Returns `true` if there are none.
     pub(crate) fn close(&self) -> bool {
         let mut queue = self.queue.lock();

@@ -293,13 +293,17 @@ impl Channel {
         Ok(declared.name().as_str().into())
     }
 
-    pub(crate) async fn bind(&self, binding: &Binding) -> Result<(), ClientError> {
+    pub(crate) async fn bind(
+        &self,
+        binding: &Binding,
+        arguments: Table,
+    ) -> Result<(), ClientError> {
         let source = short_string(&binding.exchange)?;
         let key = short_string(&binding.routing_key)?;
         let (queue, options) = (short_string(&binding.queue)?, QueueBindOptions::default());
         let bound = self
             .inner
-            .queue_bind(queue, source, key, options, FieldTable::default());
+            .queue_bind(queue, source, key, options, table(arguments)?);
         Ok(bound.await?)
     }
 
@@ -368,7 +372,7 @@ impl Channel {
     /// Publishes a message and waits for the publisher confirm.
     ///
     /// The message is sent on the first poll, so futures that are polled in order publish in order.
-    /// It must have a message ID, which identifies it if the broker returns it.
+    /// It must have an [ID](Properties::id), which identifies it if the broker returns it.
     pub(crate) fn publish(
         &self,
         exchange: &str,
@@ -379,7 +383,7 @@ impl Channel {
     ) -> PublisherConfirm {
         let (channel, returns) = (Arc::clone(&self.inner), self.returns.clone());
         let (writer, key) = (Arc::clone(&channel), routing_key.to_owned());
-        let id = properties.message_id.clone();
+        let id = Box::<str>::from(properties.id());
         let options = BasicPublishOptions {
             mandatory,
             immediate: false,
@@ -401,7 +405,7 @@ impl Channel {
             let confirm = written.await?;
             let confirmed = confirm.await?;
             // The broker also acknowledges a message that it returned.
-            if returns.take(channel.id(), &key, id.as_deref().unwrap_or_default()) {
+            if returns.take(channel.id(), &key, &id) {
                 return Ok(PublishResult::Unroutable);
             }
             Ok(match confirmed {

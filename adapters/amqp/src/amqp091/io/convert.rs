@@ -7,7 +7,7 @@ use lapin::types::{
 };
 
 use super::connection::ClientError;
-use crate::amqp091::value::{Properties, Table, Value, is_short_string};
+use crate::amqp091::value::{DeliveryMode, Properties, Table, Value, is_short_string};
 
 pub(super) fn short_string(text: &str) -> Result<ShortString, ClientError> {
     if !is_short_string(text) {
@@ -91,7 +91,8 @@ fn from_table(table: &FieldTable) -> Table {
         .collect()
 }
 
-/// The `delivery-mode` of a persistent message.
+// The values of `delivery-mode`.
+const TRANSIENT: u8 = 1;
 const PERSISTENT: u8 = 2;
 
 pub(super) fn from_properties(from: &BasicProperties) -> Properties {
@@ -100,7 +101,11 @@ pub(super) fn from_properties(from: &BasicProperties) -> Properties {
         content_type: text(from.content_type()),
         content_encoding: text(from.content_encoding()),
         headers: from.headers().as_ref().map(from_table).unwrap_or_default(),
-        persistent: *from.delivery_mode() == Some(PERSISTENT),
+        delivery_mode: match *from.delivery_mode() {
+            None => DeliveryMode::Unset,
+            Some(PERSISTENT) => DeliveryMode::Persistent,
+            Some(_) => DeliveryMode::Transient,
+        },
         priority: *from.priority(),
         correlation_id: text(from.correlation_id()),
         reply_to: text(from.reply_to()),
@@ -114,10 +119,12 @@ pub(super) fn from_properties(from: &BasicProperties) -> Properties {
 }
 
 pub(super) fn to_properties(from: Properties) -> Result<BasicProperties, ClientError> {
-    let mut out = BasicProperties::default().with_delivery_mode(match from.persistent {
-        true => PERSISTENT,
-        false => 1,
-    });
+    let mut out = BasicProperties::default();
+    match from.delivery_mode {
+        DeliveryMode::Unset => {}
+        DeliveryMode::Transient => out = out.with_delivery_mode(TRANSIENT),
+        DeliveryMode::Persistent => out = out.with_delivery_mode(PERSISTENT),
+    }
     if let Some(text) = &from.content_type {
         out = out.with_content_type(short_string(text)?);
     }
@@ -194,7 +201,7 @@ mod tests {
             content_type: Some("text/plain".into()),
             content_encoding: Some("gzip".into()),
             headers,
-            persistent: true,
+            delivery_mode: DeliveryMode::Persistent,
             priority: Some(9),
             correlation_id: Some("c".into()),
             reply_to: Some("r".into()),

@@ -21,17 +21,20 @@ use tokio_util::io::poll_read_buf;
 use super::heartbeat::HeartbeatMonitor;
 use super::returns::ReturnTracker;
 use crate::amqp091::value::INVALID_UTF8_MARKER;
+use crate::names::ID;
 
 /// The size of a frame header: type, channel and payload size.
 const FRAME_HEADER_SIZE: usize = 7;
 /// The number of bytes to read at once.
 const READ_CHUNK_SIZE: usize = 64 << 10;
+/// The largest content header that `lapin` parses. RabbitMQ relays those that exceed `frame_max`.
+const MAX_CONTENT_HEADER_SIZE: usize = (16 << 20) + FRAME_HEADER_SIZE + 1;
 /// `basic.deliver`.
 const DELIVER: (u16, u16) = (60, 60);
 /// `basic.return`.
 const RETURN: (u16, u16) = (60, 50);
 /// The maximum nesting of tables and arrays in a header. Deeper values become byte arrays.
-const MAX_DEPTH: usize = 8;
+const MAX_DEPTH: usize = 32;
 
 /// A stream that sanitizes the frames read from it.
 #[derive(Debug)]
@@ -172,7 +175,11 @@ impl FrameSanitizer {
             let frame_len = usize::try_from(size)
                 .unwrap_or(usize::MAX)
                 .saturating_add(FRAME_HEADER_SIZE + 1);
-            let inspect = matches!(frame[0], 1 | 2) && frame_len <= self.max_frame;
+            let inspect = match frame[0] {
+                1 => frame_len <= self.max_frame,
+                2 => frame_len <= MAX_CONTENT_HEADER_SIZE,
+                _ => false,
+            };
             if !inspect {
                 self.passthrough = frame_len;
             } else if rest < frame_len {
@@ -261,7 +268,8 @@ impl<'a> FieldCursor<'a> {
         Some((method, self.short_string()?))
     }
 
-    /// Repairs the properties of a content header, and returns the message ID.
+    /// Repairs the properties of a content header, and returns the message ID, or else the
+    /// [`ID`] header.
     fn header(&mut self) -> Option<&'a [u8]> {
         let mut message_id = None;
         self.take(12)?;
@@ -277,7 +285,7 @@ impl<'a> FieldCursor<'a> {
             match kind {
                 b'm' => message_id = self.short_string(),
                 b's' => self.short_string().map(|_| ())?,
-                b'F' => self.headers()?,
+                b'F' => message_id = self.headers()?,
                 b'T' => self.take(8).map(|_| ())?,
                 _ => self.take(1).map(|_| ())?,
             }
@@ -285,13 +293,23 @@ impl<'a> FieldCursor<'a> {
         message_id
     }
 
-    fn headers(&mut self) -> Option<()> {
+    /// Repairs the header table, and returns the value of its [`ID`] header, if any.
+    fn headers(&mut self) -> Option<Option<&'a [u8]>> {
         let size = self.long()?;
         let entries = self.take(size)?;
         if sanitize_table(entries, 0).is_none() {
             overwrite_table(entries);
         }
-        Some(())
+        Some(Self { rest: entries }.find_id())
+    }
+
+    fn find_id(mut self) -> Option<&'a [u8]> {
+        while self.short_string()? != ID.as_bytes() {
+            self.value(0)?;
+        }
+        self.octet().filter(|kind| *kind == b'S')?;
+        let size = self.long()?;
+        self.take(size).map(|id| &*id)
     }
 
     fn value(&mut self, depth: usize) -> Option<()> {

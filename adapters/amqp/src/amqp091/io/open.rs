@@ -48,7 +48,7 @@ pub(crate) async fn open(
             user_name: broker.user_name().into(),
             password: broker.password()?.unwrap_or_else(|| Secret::new(GUEST)),
         };
-        let stream = dial(url, broker.common.tls.as_ref(), &[]).await?;
+        let stream = dial(url, broker.common.tls.as_ref(), &[b"amqp"]).await?;
         handshake(broker, url, purpose, login, stream).await
     };
     with_timeout(broker.connect_timeout(), Box::pin(opened)).await

@@ -10,8 +10,8 @@ use weida_bridge::HeaderType;
 use crate::amqp091::Value;
 use crate::text::{base64url, from_base64url};
 
-/// The maximum nesting depth when decoding a table or an array.
-const MAX_NESTING: usize = 64;
+/// The maximum CBOR nesting when decoding a table or an array. Each table takes three levels.
+const MAX_NESTING: usize = 128;
 
 /// Returns the text form of a value, and its type.
 pub(crate) fn to_text(value: &Value) -> (Cow<'_, str>, HeaderType) {
@@ -56,12 +56,14 @@ pub(crate) fn from_text(text: &str, value_type: HeaderType) -> Option<Value> {
         b'u' => Value::U16(text.parse().ok()?),
         b'I' => Value::I32(text.parse().ok()?),
         b'i' => Value::U32(text.parse().ok()?),
-        b'l' => Value::I64(text.parse().ok()?),
+        // `L` and `M` are AMQP 1.0's `ulong` and its timestamp in milliseconds.
+        b'l' | b'L' => Value::I64(text.parse().ok()?),
         b'f' => Value::F32(text.parse().ok()?),
         b'd' => Value::F64(text.parse().ok()?),
         b'D' => from_decimal(text)?,
         b'S' => Value::Octets(from_base64url(text)?),
         b'T' => Value::Timestamp(text.parse().ok()?),
+        b'M' => Value::Timestamp(text.parse::<u64>().ok()? / 1000),
         b'x' => Value::Bytes(from_base64url(text)?),
         b'A' | b'F' => {
             let bytes = from_base64url(text)?;

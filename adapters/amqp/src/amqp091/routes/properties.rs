@@ -1,27 +1,26 @@
 //! Converts the properties of an AMQP 0-9-1 message to an envelope's headers and back.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
-use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
 use weida_bridge::{DropCause, Envelope, HeaderType, Headers, HeadersError, Reply, Trace, Via};
-use weida_core::TraceContext;
-use weida_core::trace::fit_tracestate;
 
 use super::field_text::{from_text, to_text};
+use crate::amqp091::value::{DeliveryMode, is_short_string};
 use crate::amqp091::{INVALID_UTF8_MARKER, Properties, ReceivedMessage, Table, Value};
+use crate::headers::{
+    ANNOTATION_PREFIX, APP_ID, APP_ID_ANNOTATION, CONTENT_ENCODING, CORRELATION_ID, CREATION_TIME,
+    EXCHANGE, EXPIRATION, Field, KIND, KIND_ANNOTATION, MESSAGE_ID, MQTT_CORRELATION,
+    MQTT_RESPONSE_TOPIC, PERSISTENT, PRIORITY, REPLY_TO, TIMESTAMP, USER_ID, add_gateway_headers,
+    fields, is_from_amqp, is_in_trace, merge_repeated, push_application_header, push_durability,
+    trace_context,
+};
 use crate::metrics::DroppedHeaders;
-use crate::names::{ERROR, PEER, VIA, is_forged};
-use crate::text::LEGACY_TYPE_PREFIX;
+use crate::names::{ERROR, ID, PEER, SENT_TO, VIA, is_forged};
+use crate::text::{from_base64url, random_id};
 
-const CONTENT_ENCODING: &str = "content-encoding";
-const MESSAGE_ID: &str = "message-id";
-const PERSISTENT: &str = "amqp.persistent";
-const PRIORITY: &str = "amqp.priority";
-const KIND: &str = "amqp.type";
-const APP_ID: &str = "amqp.app-id";
-const TIMESTAMP: &str = "amqp.timestamp";
+/// Ten years. RabbitMQ closes the channel if `expiration` is longer.
+const MAX_EXPIRATION_MILLIS: u128 = 315_360_000_000;
 
 /// Maps an incoming message's properties into an envelope.
 pub(super) struct PropertyMapper<'a> {
@@ -30,6 +29,8 @@ pub(super) struct PropertyMapper<'a> {
     pub(super) rewrites_topic: bool,
     /// Whether to add the publisher's `user-id` as a header.
     pub(super) add_client_headers: bool,
+    /// Whether the gateway sends the reply itself, so that `reply-to` must not be forwarded.
+    pub(super) is_request: bool,
 }
 
 impl PropertyMapper<'_> {
@@ -39,129 +40,158 @@ impl PropertyMapper<'_> {
     ///
     /// Returns the drop cause if the headers are too large, or if a header name is not UTF-8.
     pub(super) fn fill(self, envelope: &mut Envelope) -> Result<DroppedHeaders, DropCause> {
-        let properties = &self.message.properties;
-        let mut dropped = DroppedHeaders::default();
-        envelope.content_type = self
-            .valid_text(properties.content_type.as_deref(), &mut dropped)
+        let (message, properties) = (self.message, &self.message.properties);
+        // The route performs the loop check.
+        let via = properties.text_header(VIA);
+        let via = via.filter(|_| !is_new_attempt(message)).map(Via::parse);
+        envelope.via = via.and_then(Result::ok).unwrap_or_default();
+        envelope.trace = trace_context(|name| properties.text_header(name));
+        let millis = properties.expiration.as_deref().map(str::parse);
+        // 0 means "only if a consumer is ready", which the destination decides again.
+        if let Some(Ok(millis @ 1..)) = millis {
+            let lifetime = Duration::from_millis(millis);
+            envelope.expires_at = envelope.received_at.checked_add(lifetime);
+        }
+        let mut writer = HeaderWriter::new(&mut envelope.headers);
+        envelope.content_type = writer
+            .valid(properties.content_type.as_deref())
             .map(Into::into);
-        if let Some(text) = &properties.expiration
-            && let Ok(millis) = text.parse()
-        {
-            envelope.expires_at = envelope
-                .received_at
-                .checked_add(Duration::from_millis(millis));
-        }
-        // Add the properties that round-trip before the informational headers, which are optional.
-        let number = |value: Option<u64>| value.map(|value| value.to_string());
-        let text = |value: &Option<Box<str>>| value.as_deref().map(str::to_owned);
-        for (name, value) in [
-            (CONTENT_ENCODING, text(&properties.content_encoding)),
-            (MESSAGE_ID, text(&properties.message_id)),
-            (PERSISTENT, (!properties.persistent).then(|| "0".to_owned())),
-            (PRIORITY, number(properties.priority.map(u64::from))),
-            (KIND, text(&properties.kind)),
-            (APP_ID, text(&properties.app_id)),
-            (TIMESTAMP, number(properties.timestamp)),
-        ] {
-            if let Some(value) = self.valid_text(value.as_deref(), &mut dropped) {
-                let pushed = envelope.headers.push(name, value);
-                pushed.map_err(|_too_large| DropCause::HeadersTooLarge)?;
-            }
-        }
-        self.copy_headers(envelope, &mut dropped)?;
-        self.add_origin_headers(&mut envelope.headers);
-        Ok(dropped)
-    }
-
-    fn copy_headers(
-        &self,
-        envelope: &mut Envelope,
-        dropped: &mut DroppedHeaders,
-    ) -> Result<(), DropCause> {
-        let (mut parent, mut state) = (None, None);
-        for (name, value) in &self.message.properties.headers {
-            if name.contains(INVALID_UTF8_MARKER) {
-                return Err(DropCause::BadPayload);
-            }
-            match (&**name, value) {
-                // The route performs the loop check.
-                (VIA, Value::Text(text)) => envelope.via = Via::parse(text).unwrap_or_default(),
-                ("traceparent", Value::Text(text))
-                    if TraceContext::parse_traceparent(text).is_ok() =>
-                {
-                    parent = Some(text.to_string());
-                }
-                ("tracestate", Value::Text(text)) => {
-                    state = fit_tracestate(text).map(str::to_owned);
-                }
-                // The broker sets these. `add_origin_headers` adds them under other names.
-                ("x-delivery-count" | "x-death", _) => {}
-                (name, _) if is_forged(name) => dropped.reserved += 1,
-                (name, value) => {
-                    let (text, value_type) = to_text(value);
-                    let pushed = envelope.headers.push_typed(name, text, value_type);
-                    pushed.map_err(|_too_large| DropCause::HeadersTooLarge)?;
-                }
-            }
-        }
-        envelope.trace = parent.map(|parent| Box::new(Trace { parent, state }));
-        Ok(())
-    }
-
-    /// Adds informational headers about the message's origin, as far as the size limit allows.
-    fn add_origin_headers(&self, headers: &mut Headers) {
-        let message = self.message;
-        let properties = &message.properties;
-        let header = |name| {
-            properties
-                .header(name)
-                .map(|value| to_text(value).0.into_owned())
-        };
-        let text = |value: &str| {
-            (!value.is_empty() && !value.contains(INVALID_UTF8_MARKER)).then(|| value.to_owned())
-        };
-        let owned = |value: &Option<Box<str>>| value.as_deref().and_then(text);
-        let user_id = owned(&properties.user_id).filter(|_| self.add_client_headers);
-        let key = text(&message.routing_key).filter(|_| self.rewrites_topic);
-        for (name, value) in [
-            ("amqp.user-id", user_id),
-            ("amqp.exchange", text(&message.exchange)),
-            ("amqp.routing-key", key),
-            ("amqp.correlation-id", owned(&properties.correlation_id)),
-            ("amqp.reply-to", owned(&properties.reply_to)),
+        let user_id = properties.user_id.as_deref();
+        let has_routing_key = self.rewrites_topic && !message.routing_key.is_empty();
+        writer.properties([
+            (CORRELATION_ID, properties.correlation_id.as_deref()),
             (
-                "amqp.redelivered",
-                message.redelivered.then(|| "1".to_owned()),
+                REPLY_TO,
+                properties.reply_to.as_deref().filter(|_| !self.is_request),
             ),
-            ("amqp.delivery-count", header("x-delivery-count")),
-            ("amqp.death", header("x-death")),
-        ] {
-            if let Some(value) = value {
-                let _: Result<(), HeadersError> = headers.push(name, value);
-            }
-        }
-    }
-
-    fn valid_text<'t>(
-        &self,
-        text: Option<&'t str>,
-        dropped: &mut DroppedHeaders,
-    ) -> Option<&'t str> {
-        let is_invalid = text.is_some_and(|text| text.contains(INVALID_UTF8_MARKER));
-        dropped.others += u64::from(is_invalid);
-        text.filter(|_| !is_invalid)
+            (USER_ID, user_id.filter(|_| self.add_client_headers)),
+            (
+                EXCHANGE,
+                Some(&*message.exchange).filter(|name| !name.is_empty()),
+            ),
+            (
+                "amqp.routing-key",
+                has_routing_key.then_some(&*message.routing_key),
+            ),
+            ("amqp.redelivered", message.redelivered.then_some("1")),
+        ])?;
+        writer.finish(properties, envelope.trace.as_deref())
     }
 }
 
-/// Ten years. RabbitMQ closes the channel if `expiration` is longer.
-const MAX_EXPIRATION_MILLIS: u128 = 315_360_000_000;
+/// Returns whether the broker has dead-lettered `message` since a gateway published it. Retry
+/// queues work this way, so the message may pass the same routes again.
+///
+/// `x-death` alone cannot tell: routes forward it, and RabbitMQ 4 resets its count on a publish.
+fn is_new_attempt(message: &ReceivedMessage) -> bool {
+    let properties = &message.properties;
+    has_died(properties)
+        && properties.text_header(SENT_TO)
+            != Some(&sent_to(&message.exchange, &message.routing_key))
+}
+
+/// Adds the header by which [`is_new_attempt`] recognizes a message that has not moved since.
+pub(super) fn record_destination(properties: &mut Properties, exchange: &str, routing_key: &str) {
+    if has_died(properties) {
+        let value = Value::Text(sent_to(exchange, routing_key).into());
+        properties.headers.push((SENT_TO.into(), value));
+    }
+}
+
+fn has_died(properties: &Properties) -> bool {
+    matches!(properties.header("x-death"), Some(Value::Array(_)))
+}
+
+fn sent_to(exchange: &str, routing_key: &str) -> String {
+    format!("{exchange}/{routing_key}")
+}
+
+/// Appends the properties and headers of a message or a reply.
+struct HeaderWriter<'a> {
+    headers: &'a mut Headers,
+    dropped: DroppedHeaders,
+}
+
+impl<'a> HeaderWriter<'a> {
+    fn new(headers: &'a mut Headers) -> Self {
+        let dropped = DroppedHeaders::default();
+        Self { headers, dropped }
+    }
+
+    /// Returns `text`, unless the sender's value was not UTF-8.
+    fn valid<'t>(&mut self, text: Option<&'t str>) -> Option<&'t str> {
+        let is_invalid = text.is_some_and(|text| text.contains(INVALID_UTF8_MARKER));
+        self.dropped.others += u64::from(is_invalid);
+        text.filter(|_| !is_invalid)
+    }
+
+    fn properties<'t>(
+        &mut self,
+        properties: impl IntoIterator<Item = (&'t str, Option<&'t str>)>,
+    ) -> Result<(), DropCause> {
+        for (name, value) in properties {
+            if let Some(value) = self.valid(value) {
+                self.headers.push(name, value).map_err(too_large)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends everything that messages and replies have in common.
+    fn finish(
+        mut self,
+        properties: &Properties,
+        trace: Option<&Trace>,
+    ) -> Result<DroppedHeaders, DropCause> {
+        let priority = properties.priority.map(|value| value.to_string());
+        let timestamp = properties.timestamp.map(|value| value.to_string());
+        self.properties([
+            (CONTENT_ENCODING, properties.content_encoding.as_deref()),
+            (MESSAGE_ID, properties.message_id.as_deref()),
+            (PRIORITY, priority.as_deref()),
+            (EXPIRATION, properties.expiration.as_deref()),
+            (KIND, properties.kind.as_deref()),
+            (APP_ID, properties.app_id.as_deref()),
+            (TIMESTAMP, timestamp.as_deref()),
+        ])?;
+        for (name, value) in &properties.headers {
+            if name.contains(INVALID_UTF8_MARKER) {
+                return Err(DropCause::BadPayload);
+            }
+            match &**name {
+                VIA | ID | SENT_TO => {}
+                name if is_in_trace(trace, name) => {}
+                name if is_forged(name) => self.dropped.reserved += 1,
+                name => {
+                    let (text, value_type) = to_text(value);
+                    push_application_header(self.headers, name, &text, value_type)
+                        .map_err(too_large)?;
+                }
+            }
+        }
+        let persistent = match properties.delivery_mode {
+            DeliveryMode::Unset => "",
+            DeliveryMode::Transient => "0",
+            DeliveryMode::Persistent => "1",
+        };
+        push_durability(self.headers, PERSISTENT, persistent).map_err(too_large)?;
+        Ok(self.dropped)
+    }
+}
+
+const fn too_large(_error: HeadersError) -> DropCause {
+    DropCause::HeadersTooLarge
+}
 
 /// Builds the properties of outgoing messages.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PropertyBuilder {
+    /// Whether a message is persistent unless a 0-9-1 publisher chose its delivery mode.
     pub(super) persistent: bool,
     /// Whether `CC` and `BCC` are forwarded. They add routing keys, so the operator must opt in.
     pub(super) allow_cc: bool,
+    /// Whether `user-id` is forwarded. The broker checks it against the gateway's login.
+    pub(super) allow_user_id: bool,
 }
 
 impl PropertyBuilder {
@@ -169,63 +199,22 @@ impl PropertyBuilder {
     pub(super) fn for_envelope(self, envelope: &Envelope, now: Instant) -> (Properties, u64) {
         let (mut properties, dropped) = self.for_headers(&envelope.headers);
         properties.content_type = envelope.content_type.clone();
-        properties.expiration = envelope.expires_at.and_then(|at| {
-            // With 0, the message would expire unless a consumer is ready immediately.
-            let remaining = at.saturating_duration_since(now).as_millis().max(1);
-            (remaining <= MAX_EXPIRATION_MILLIS).then(|| remaining.to_string().into())
-        });
-        let mut push = |name: &str, value: &str| {
+        if envelope.dead_letter.is_some() {
+            // A dead letter must stay until an operator has seen it.
+            properties.expiration = None;
+        } else if properties.expiration.is_none() {
+            properties.expiration = envelope.expires_at.and_then(|at| {
+                // With 0, the message would expire unless a consumer is ready immediately.
+                let remaining = at.saturating_duration_since(now).as_millis().max(1);
+                (remaining <= MAX_EXPIRATION_MILLIS).then(|| remaining.to_string().into())
+            });
+        }
+        add_gateway_headers(envelope, |name, value| {
             properties.headers.push((name.into(), value.into()));
-        };
-        if let Some(trace) = &envelope.trace {
-            push("traceparent", &trace.parent);
-            if let Some(state) = &trace.state {
-                push("tracestate", state);
-            }
-        }
-        if let Some(peer) = envelope.peer_text() {
-            push(PEER, &peer);
-        }
-        if !envelope.via.is_empty() {
-            push(VIA, &envelope.via.to_string());
-        }
-        (properties, dropped)
-    }
-
-    fn for_headers(self, headers: &Headers) -> (Properties, u64) {
-        let mut properties = Properties {
-            persistent: self.persistent && headers.get(PERSISTENT) != Some("0"),
-            ..Properties::default()
-        };
-        let mut dropped = 0;
-        let mut table = Table::new();
-        // Earlier versions sent a header's type as a separate header. Such messages may still come
-        // from a spool or from an older gateway.
-        let tags = headers.iter().filter_map(|(name, code)| {
-            Some((
-                name.strip_prefix(LEGACY_TYPE_PREFIX)?,
-                HeaderType::from_code(*code.as_bytes().first()?),
-            ))
         });
-        let tags: HashMap<&str, HeaderType> = tags.collect();
-        for (name, value, value_type) in headers.iter_typed() {
-            let owned = || Some(Box::from(value));
-            match name {
-                CONTENT_ENCODING => properties.content_encoding = owned(),
-                MESSAGE_ID => properties.message_id = owned(),
-                PRIORITY => properties.priority = value.parse().ok(),
-                KIND => properties.kind = owned(),
-                APP_ID => properties.app_id = owned(),
-                TIMESTAMP => properties.timestamp = value.parse().ok(),
-                "CC" | "BCC" if !self.allow_cc => dropped += 1,
-                _ if is_reserved(name, HeaderDirection::External) || is_protocol_field(name) => {}
-                _ => {
-                    let typed = from_text(value, tags.get(name).copied().unwrap_or(value_type));
-                    table.push((name.into(), typed.unwrap_or_else(|| value.into())));
-                }
-            }
-        }
-        properties.headers = table;
+        identify(&mut properties, &envelope.headers, || {
+            envelope.id.to_string().into()
+        });
         (properties, dropped)
     }
 
@@ -237,7 +226,116 @@ impl PropertyBuilder {
             let peer = peer.to_string();
             properties.headers.push((PEER.into(), Value::from(&*peer)));
         }
+        if let Some(failure) = reply.failure {
+            properties
+                .headers
+                .push((ERROR.into(), failure.as_str().into()));
+        }
+        identify(&mut properties, &reply.headers, random_id);
         properties
+    }
+
+    fn for_headers(self, headers: &Headers) -> (Properties, u64) {
+        let mut properties = Properties {
+            delivery_mode: match (headers.get(PERSISTENT), self.persistent) {
+                (Some(""), _) => DeliveryMode::Unset,
+                (Some("1"), _) | (None, true) => DeliveryMode::Persistent,
+                (Some(_), _) | (None, false) => DeliveryMode::Transient,
+            },
+            ..Properties::default()
+        };
+        let mut dropped = 0;
+        for (field, text, value_type) in fields(headers) {
+            match field {
+                Field::Property(USER_ID) if !self.allow_user_id => {}
+                // RabbitMQ's time to live is per queue, so the sender's value applies again.
+                Field::Property(EXPIRATION) if headers.get(PERSISTENT).is_none() => {}
+                Field::Property(name) => set_property(&mut properties, name, text, value_type),
+                Field::Application("CC" | "BCC") if !self.allow_cc => dropped += 1,
+                Field::Application(name) => {
+                    properties
+                        .headers
+                        .push((name.into(), to_value(text, value_type)));
+                }
+            }
+        }
+        merge_repeated(&mut properties.headers, |name| &**name, append);
+        (properties, dropped)
+    }
+}
+
+/// Sets the property that the envelope header `name` holds, or its equivalent.
+fn set_property(properties: &mut Properties, name: &str, text: &str, value_type: HeaderType) {
+    let owned = || Some(Box::from(text));
+    let headers = &mut properties.headers;
+    match name {
+        CONTENT_ENCODING => properties.content_encoding = owned(),
+        // `lapin` reads a short string with NUL, but cannot write it.
+        MESSAGE_ID if text.contains('\0') => headers.push(("x-message-id".into(), text.into())),
+        MESSAGE_ID => properties.message_id = owned(),
+        PRIORITY => properties.priority = text.parse().ok(),
+        EXPIRATION => properties.expiration = owned(),
+        KIND => properties.kind = owned(),
+        APP_ID => properties.app_id = owned(),
+        USER_ID => properties.user_id = owned(),
+        TIMESTAMP => properties.timestamp = text.parse().ok(),
+        CREATION_TIME => properties.timestamp = text.parse().ok().map(|millis: u64| millis / 1000),
+        CORRELATION_ID | MQTT_CORRELATION => {
+            let is_binary = name == MQTT_CORRELATION || value_type.code() == b'x';
+            let value = match is_binary.then(|| from_base64url(text)).flatten() {
+                Some(bytes) => String::from_utf8(bytes).map_or_else(
+                    |invalid| Value::Bytes(invalid.into_bytes()),
+                    |text| Value::Text(text.into()),
+                ),
+                None => text.into(),
+            };
+            properties.correlation_id = short_or_header(value, "x-correlation-id", headers);
+        }
+        REPLY_TO | MQTT_RESPONSE_TOPIC => {
+            properties.reply_to = short_or_header(text.into(), "x-reply-to", headers);
+        }
+        _ => match name.strip_prefix(ANNOTATION_PREFIX) {
+            Some(KIND_ANNOTATION) => properties.kind = owned(),
+            Some(APP_ID_ANNOTATION) => properties.app_id = owned(),
+            // RabbitMQ converts the same annotations to headers.
+            Some(name) if name.starts_with("x-") && name != VIA && !is_forged(name) => {
+                headers.push((name.into(), to_value(text, value_type)));
+            }
+            Some(_) | None => {}
+        },
+    }
+}
+
+/// Returns `value` if a property can hold it, and otherwise adds it as the header `name`.
+fn short_or_header(value: Value, name: &str, headers: &mut Table) -> Option<Box<str>> {
+    match value {
+        Value::Text(text) if is_short_string(&text) => Some(text),
+        value => {
+            headers.push((name.into(), value));
+            None
+        }
+    }
+}
+
+fn to_value(text: &str, value_type: HeaderType) -> Value {
+    from_text(text, value_type).unwrap_or_else(|| text.into())
+}
+
+/// Collects the values of a repeated header in an array.
+fn append(first: &mut Value, later: &Value) {
+    match first {
+        Value::Array(values) => values.push(later.clone()),
+        _ => *first = Value::Array(vec![first.clone(), later.clone()]),
+    }
+}
+
+/// Gives a message without a `message-id` the ID by which a `basic.return` is matched to it. A
+/// resend has the same one, so consumers can detect it.
+fn identify(properties: &mut Properties, headers: &Headers, id: impl FnOnce() -> Box<str>) {
+    match (&properties.message_id, is_from_amqp(headers)) {
+        (Some(_), _) => {}
+        (None, true) => properties.headers.push((ID.into(), Value::Text(id()))),
+        (None, false) => properties.message_id = Some(id()),
     }
 }
 
@@ -245,27 +343,30 @@ impl PropertyBuilder {
 pub(super) fn error_properties(error: &str) -> Properties {
     Properties {
         headers: vec![(ERROR.into(), error.into())],
+        delivery_mode: DeliveryMode::Transient,
+        message_id: Some(random_id()),
         ..Properties::default()
     }
 }
 
-/// Converts a 0-9-1 responder's reply. Headers beyond the size limit are dropped.
-pub(super) fn to_reply(message: ReceivedMessage) -> Reply {
+/// Converts a 0-9-1 responder's reply. Its correlation ID is the gateway's, and is left out.
+///
+/// # Errors
+///
+/// Returns the drop cause if the headers are too large, or if a header name is not UTF-8.
+pub(super) fn to_reply(message: ReceivedMessage) -> Result<Reply, DropCause> {
+    let properties = &message.properties;
     let mut reply = Reply {
-        content_type: message.properties.content_type.clone(),
         payload: message.payload,
         ..Reply::default()
     };
-    for (name, value) in &message.properties.headers {
-        if &**name == VIA || is_forged(name) || name.contains(INVALID_UTF8_MARKER) {
-            continue;
-        }
-        let (text, value_type) = to_text(value);
-        if reply.headers.push_typed(name, text, value_type).is_err() {
-            break;
-        }
-    }
-    reply
+    let mut writer = HeaderWriter::new(&mut reply.headers);
+    reply.content_type = writer
+        .valid(properties.content_type.as_deref())
+        .map(Into::into);
+    writer.properties([(REPLY_TO, properties.reply_to.as_deref())])?;
+    writer.finish(properties, None)?;
+    Ok(reply)
 }
 
 /// Returns the routing keys that the `CC` and `BCC` headers add to a message.
@@ -283,184 +384,4 @@ pub(super) fn cc_keys(properties: &Properties) -> impl Iterator<Item = &str> {
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use weida_bridge::Topic;
-
-    use super::*;
-
-    const BUILDER: PropertyBuilder = PropertyBuilder {
-        persistent: true,
-        allow_cc: false,
-    };
-
-    #[test]
-    fn cc_and_bcc_headers_are_routing_keys() {
-        let header = |name: &str, key: &str| (name.into(), Value::Array(vec![key.into()]));
-        let properties = Properties {
-            headers: vec![header("CC", "a"), header("x", "b"), header("BCC", "c")],
-            ..Properties::default()
-        };
-        assert_eq!(cc_keys(&properties).collect::<Vec<_>>(), ["a", "c"]);
-    }
-
-    fn envelope() -> Envelope {
-        Envelope::new(Topic::default(), Bytes::new(), Instant::now())
-    }
-
-    #[test]
-    fn stored_message_keeps_its_peer_header() {
-        let mut stored = envelope();
-        stored.stored_peer_id = Some("sha256:ab".into());
-        let (properties, _) = BUILDER.for_envelope(&stored, Instant::now());
-        assert_eq!(
-            properties.headers,
-            [(PEER.into(), Value::from("sha256:ab"))]
-        );
-    }
-
-    fn received(properties: Properties) -> ReceivedMessage {
-        ReceivedMessage {
-            exchange: "orders".into(),
-            routing_key: "eu.new".into(),
-            redelivered: false,
-            properties,
-            payload: Bytes::new(),
-        }
-    }
-
-    fn convert(message: &ReceivedMessage) -> Result<(Envelope, DroppedHeaders), DropCause> {
-        let mut envelope = envelope();
-        let mapper = PropertyMapper {
-            message,
-            rewrites_topic: false,
-            add_client_headers: false,
-        };
-        let dropped = mapper.fill(&mut envelope)?;
-        Ok((envelope, dropped))
-    }
-
-    /// Properties and their types survive a route from a queue to an exchange.
-    #[test]
-    fn every_property_round_trips() {
-        let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
-        let sent = Properties {
-            content_type: Some("text/plain".into()),
-            content_encoding: Some("gzip".into()),
-            headers: vec![
-                ("site".into(), "7".into()),
-                ("count".into(), Value::I32(5)),
-                ("list".into(), Value::Array(vec![Value::Bool(true)])),
-                ("traceparent".into(), trace.into()),
-            ],
-            persistent: true,
-            priority: Some(4),
-            expiration: Some("60000".into()),
-            message_id: Some("id-1".into()),
-            timestamp: Some(1_700_000_000),
-            kind: Some("order".into()),
-            app_id: Some("shop".into()),
-            ..Properties::default()
-        };
-        let (converted, dropped) = convert(&received(sent.clone())).unwrap();
-        assert_eq!(dropped, DroppedHeaders::default());
-        assert_eq!(converted.headers.get("count"), Some("5"));
-        assert_eq!(converted.headers.get("amqp.t.count"), None);
-        assert_eq!(converted.headers.get("amqp.exchange"), Some("orders"));
-        assert_eq!(converted.trace.as_ref().unwrap().parent, trace);
-        let (restored, dropped) = BUILDER.for_envelope(&converted, converted.received_at);
-        assert_eq!((restored, dropped), (sent, 0));
-    }
-
-    /// A publisher's `user-id` becomes a header only if the route enables it, and is never
-    /// forwarded as a property.
-    #[test]
-    fn user_id_is_not_an_identity() {
-        let message = received(Properties {
-            user_id: Some("root".into()),
-            ..Properties::default()
-        });
-        let (converted, _) = convert(&message).unwrap();
-        assert_eq!(converted.headers.get("amqp.user-id"), None);
-        let mut with_client_headers = envelope();
-        let mapper = PropertyMapper {
-            message: &message,
-            rewrites_topic: false,
-            add_client_headers: true,
-        };
-        mapper.fill(&mut with_client_headers).unwrap();
-        assert_eq!(
-            with_client_headers.headers.get("amqp.user-id"),
-            Some("root")
-        );
-        assert!(with_client_headers.peer.is_none());
-        let (restored, _) =
-            BUILDER.for_envelope(&with_client_headers, with_client_headers.received_at);
-        assert_eq!(restored.user_id, None);
-    }
-
-    /// Reserved headers are removed in both directions.
-    #[test]
-    fn reserved_headers_are_removed_and_counted() {
-        let names = ["X-Weida-Peer", "gateway.principal", "mqtt.retain", "ok"];
-        let headers = names.map(|name| (Box::from(name), Value::from("x")));
-        let (converted, dropped) = convert(&received(Properties {
-            headers: headers.into(),
-            persistent: true,
-            ..Properties::default()
-        }))
-        .unwrap();
-        assert_eq!(dropped.reserved, 3);
-        assert_eq!(converted.headers.get("ok"), Some("x"));
-        let mut from_peer = envelope();
-        for name in ["x-weida-peer", "gateway.principal", "mqtt.qos", "CC", "ok"] {
-            from_peer.headers.push(name, "x").unwrap();
-        }
-        let (restored, dropped) = BUILDER.for_envelope(&from_peer, from_peer.received_at);
-        assert_eq!(restored.headers, vec![("ok".into(), "x".into())]);
-        assert_eq!(dropped, 1, "CC would add a routing key");
-    }
-
-    #[test]
-    fn oversized_headers_and_invalid_names_are_rejected() {
-        let header_count = |count: usize, name: &str| {
-            let header = |n: usize| (format!("{name}{n}").into(), Value::I32(7));
-            convert(&received(Properties {
-                headers: (0..count).map(header).collect(),
-                persistent: true,
-                ..Properties::default()
-            }))
-            .map(|(converted, _)| converted.headers.len())
-        };
-        assert_eq!(
-            header_count(1000, "k"),
-            Ok(1001),
-            "1000 headers plus `amqp.exchange`"
-        );
-        assert_eq!(header_count(20_000, "k"), Err(DropCause::HeadersTooLarge));
-        assert_eq!(header_count(1, "\u{1a}"), Err(DropCause::BadPayload));
-    }
-
-    #[test]
-    fn legacy_type_headers_are_applied() {
-        let mut old = envelope();
-        old.headers.push("count", "5").unwrap();
-        old.headers.push("amqp.t.count", "I").unwrap();
-        let (properties, _) = BUILDER.for_envelope(&old, old.received_at);
-        assert_eq!(properties.headers, [("count".into(), Value::I32(5))]);
-    }
-
-    #[test]
-    fn expiration_is_in_milliseconds() {
-        let mut converted = envelope();
-        let now = converted.received_at;
-        for (remaining, expected) in [(1500, "1500"), (0, "1")] {
-            converted.expires_at = Some(now + Duration::from_millis(remaining));
-            let (properties, _) = BUILDER.for_envelope(&converted, now);
-            assert_eq!(properties.expiration.as_deref(), Some(expected));
-        }
-        converted.expires_at = Some(now + Duration::from_secs(u32::MAX.into()));
-        let (properties, _) = BUILDER.for_envelope(&converted, now);
-        assert_eq!(properties.expiration, None, "the broker would reject it");
-    }
-}
+mod tests;

@@ -11,7 +11,6 @@ use tokio::time::{sleep, timeout};
 use weida_bridge::Backoff;
 
 use crate::amqp091::{Channel, ClientError, ConnectionSnapshot, Properties, PublishResult};
-use crate::text::random_id;
 
 /// The timeout for a publisher confirm.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,11 +59,9 @@ impl ReplyPublisher {
         &self,
         exchange: &str,
         routing_key: &str,
-        mut properties: Properties,
+        properties: Properties,
         payload: Bytes,
     ) -> Result<PublishResult, ClientError> {
-        // The ID lets the requester detect a duplicate.
-        properties.message_id.get_or_insert_with(random_id);
         let mut state = self.state.clone();
         let mut backoff = Backoff::default();
         loop {

@@ -3,12 +3,12 @@
 use std::collections::HashMap;
 use std::task::{Context, Poll};
 
-use weida_bridge::{Completer, DeliveryId, Outcome, Refusal};
+use weida_bridge::{Completer, DeliveryId, Outcome, Refusal, RequestFailure};
 
 use super::properties::to_reply;
 use crate::amqp091::{
     Channel, ChannelDelivery, ClientError, ConsumeOptions, Consumer, Properties, Queue,
-    ReceivedMessage, ReplyMode, Topology, Value,
+    ReceivedMessage, ReplyMode, Topology,
 };
 use crate::names::{ERROR, outcome_of_error};
 use crate::text::random_id;
@@ -125,10 +125,16 @@ fn outcome(reply: ReceivedMessage, max_bytes: usize) -> Outcome {
         return Outcome::Refused(Refusal::TooLarge);
     }
     // Another gateway reports a failed request with this header.
-    if let Some(Value::Text(error)) = reply.properties.header(ERROR) {
-        return outcome_of_error(error);
+    let failure = reply.properties.text_header(ERROR).map(outcome_of_error);
+    let has_payload = !reply.payload.is_empty();
+    match (to_reply(reply), failure) {
+        (_, Some(failure)) if !has_payload => failure,
+        (Ok(mut reply), failure) => {
+            reply.failure = failure.as_ref().map(RequestFailure::of);
+            Outcome::Reply(Box::new(reply))
+        }
+        (Err(cause), _) => Outcome::Dropped(cause),
     }
-    Outcome::Reply(Box::new(to_reply(reply)))
 }
 
 #[cfg(test)]

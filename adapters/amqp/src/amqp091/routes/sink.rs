@@ -12,6 +12,7 @@ mod message;
 mod pacing;
 mod session;
 
+use std::collections::HashSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
-use weida_bridge::{ComponentContext, ConnectionState, RouteTableError, SinkHandle};
+use weida_bridge::{ComponentContext, ConnectionState, MessageId, RouteTableError, SinkHandle};
 
 use self::pacing::Pacing;
 use self::session::{PublishSession, SessionEnd};
@@ -32,6 +33,9 @@ use crate::metrics::BrokerMetrics;
 
 /// How long a route waits for a dedicated connection before it returns to the shared one.
 const DEDICATED_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The number of returned messages to remember, in addition to those in flight.
+const MAX_RETURNED_ONCE: usize = 8192;
 
 /// The sink of one route.
 pub(crate) struct ExchangePublisher {
@@ -48,6 +52,10 @@ pub(crate) struct ExchangePublisher {
     user_id: Option<Box<str>>,
     /// Whether `CC` and `BCC` headers are forwarded.
     allow_cc: bool,
+    /// Whether a message's own `user-id` is forwarded.
+    allow_user_id: bool,
+    /// Messages that were returned once, and are retried after the declarations were repeated.
+    returned_once: HashSet<MessageId>,
     pacing: Pacing,
     /// Whether the broker closed the last channel because of a publish. If so, the route's error
     /// stays in the status when a new channel opens.
@@ -72,6 +80,8 @@ impl ExchangePublisher {
             suspects_poison_message: false,
             user_id: broker.amqp.set_user_id.then(|| broker.user_name().into()),
             allow_cc: broker.amqp.allow_cc,
+            allow_user_id: broker.amqp.allow_user_id,
+            returned_once: HashSet::new(),
             pacing: Pacing::default(),
             was_rejected: false,
             config,
@@ -143,12 +153,16 @@ impl ExchangePublisher {
         let Some(opened) = stop.run_until_cancelled(self.open(&connection)).await else {
             return ControlFlow::Break(());
         };
-        drop(connection);
         let end = match opened {
             Ok((channel, replies)) => {
-                let end = PublishSession::new(self, &channel, replies)
-                    .run(stop, drain)
-                    .await;
+                let (topology, route) =
+                    (self.config.topology.clone(), self.config.route.id.clone());
+                let is_watched = topology.needs_watching() || !self.config.mandatory;
+                let end = tokio::select! {
+                    biased;
+                    end = PublishSession::new(self, &channel, replies).run(stop, drain) => end,
+                    never = topology.watch(&connection, &route), if is_watched => match never {},
+                };
                 channel.close().await;
                 end
             }
@@ -157,6 +171,7 @@ impl ExchangePublisher {
                 SessionEnd::Failed
             }
         };
+        drop(connection);
         match end {
             SessionEnd::Stopped => return ControlFlow::Break(()),
             SessionEnd::MessageRejected => {}
@@ -188,6 +203,21 @@ impl ExchangePublisher {
         }
         self.handle.set_state(ConnectionState::Connected);
         Ok((channel, replies))
+    }
+
+    /// Returns whether a returned message is retried, because a declared queue or binding may have
+    /// been deleted. If only the broker can tell whether a binding matches, it is retried once.
+    fn retries_return(&mut self, routing_key: &str, id: MessageId) -> bool {
+        let config = &self.config;
+        config
+            .topology
+            .binds(&config.exchange, routing_key)
+            .unwrap_or_else(|| {
+                if self.returned_once.len() >= MAX_RETURNED_ONCE + config.in_flight {
+                    self.returned_once.clear();
+                }
+                !self.returned_once.remove(&id) && self.returned_once.insert(id)
+            })
     }
 
     /// Declares the route's queue and bindings again, after a message reached no queue.

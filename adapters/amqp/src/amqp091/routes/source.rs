@@ -7,7 +7,7 @@
 mod session;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -22,13 +22,18 @@ use self::session::{ConsumeSession, SessionEnd};
 use super::properties::PropertyMapper;
 use super::reply_publisher::ReplyPublisher;
 use super::{SharedConnection, failure_state};
+use crate::amqp091::topology::argument_table;
 use crate::amqp091::{
     Channel, ClientError, Connection, ConnectionSnapshot, ConsumeOptions, INVALID_UTF8_MARKER,
-    Queue, QueueSource, ReceivedMessage, StreamOffset, Value,
+    Queue, QueueSource, ReceivedMessage, Value,
 };
 use crate::metrics::{BrokerMetrics, DroppedHeaders};
 use crate::names::AMQP;
-use crate::stream::{STREAM_OFFSET, StreamPosition};
+use crate::stream::{PositionStore, STREAM_OFFSET, Start, StreamPosition};
+
+/// How long an operator who deletes a queue has to create it again with other arguments, before the
+/// source declares it.
+const REDECLARE_DELAY: Duration = Duration::from_secs(3);
 
 /// The source of one route.
 pub(crate) struct QueueConsumer {
@@ -43,6 +48,10 @@ pub(crate) struct QueueConsumer {
     position: StreamPosition,
     /// The generation of the last connection on which the queue existed.
     found_in_generation: u64,
+    /// When the source first found the queue missing on that connection.
+    missing_since: Option<Instant>,
+    /// Whether this source has created the queue.
+    has_created_queue: bool,
 }
 
 impl QueueConsumer {
@@ -62,14 +71,26 @@ impl QueueConsumer {
             reply_publisher,
             origin,
             last_topic: Topic::new(&AMQP, ""),
-            position: StreamPosition::default(),
+            position: StreamPosition::new(config.route.id.clone(), config.stream_offset),
             found_in_generation: 0,
+            missing_since: None,
+            has_created_queue: false,
             config,
         })
     }
 
     /// Consumes the queue until `stop`. Messages at the destination then have `drain` to finish.
-    pub(crate) async fn run(mut self, stop: CancellationToken, drain: Duration) {
+    pub(crate) async fn run(
+        mut self,
+        positions: PositionStore,
+        stop: CancellationToken,
+        drain: Duration,
+    ) {
+        let writer = positions.restore(&mut self.position).await;
+        tokio::join!(Box::pin(self.keep_consuming(stop, drain)), writer.run());
+    }
+
+    async fn keep_consuming(mut self, stop: CancellationToken, drain: Duration) {
         while let Some(connection) = self
             .connection
             .next(&stop, |state| self.handle.set_state(state))
@@ -87,9 +108,11 @@ impl QueueConsumer {
                     self.report(ConnectionState::Reconnecting(reason.into()));
                 }
                 Err(error) => {
-                    // The queue no longer exists, or is not a stream after all.
-                    if error.code() == Some(404) || rejects_offset(&error) {
-                        self.position = StreamPosition::default();
+                    if error.code() == Some(404) {
+                        self.missing_since.get_or_insert_with(Instant::now);
+                        self.position.on_missing();
+                    } else if rejects_offset(&error) {
+                        self.position.forget();
                     }
                     let action = format!("consume from queue {:?}", self.config.queue);
                     self.report(failure_state(&action, &error));
@@ -132,8 +155,14 @@ impl QueueConsumer {
             return Ok(SessionEnd::Stopped);
         };
         let (channel, queue) = opened?;
+        let topology = self.config.topology.clone().with_generated_name(&queue);
+        let (route, is_watched) = (self.config.route.id.clone(), topology.needs_watching());
         let mut session = ConsumeSession::new(self, &channel, &queue);
-        let end = session.run(stop, drain).await;
+        let end = tokio::select! {
+            biased;
+            end = session.run(stop, drain) => end,
+            never = topology.watch(connection, &route), if is_watched => match never {},
+        };
         // Closing ends the consumer and returns its messages in one step, so the next consumer of
         // a single-active-consumer queue starts with them. Dropping `session` first would cancel.
         channel.close().await;
@@ -145,35 +174,41 @@ impl QueueConsumer {
     /// choose.
     async fn open(&mut self, connection: &Connection) -> Result<(Channel, Box<str>), ClientError> {
         let (config, generation) = (&self.config, self.connection.generation);
-        // An operator who deletes a queue may be about to create it with other arguments. Only a
-        // queue that the route binds is declared again at once, because it would miss messages.
-        let mut declared = config.topology.declared().into_iter();
+        let is_overdue = self
+            .missing_since
+            .is_some_and(|since| since.elapsed() >= REDECLARE_DELAY);
+        // A queue that the route binds would miss messages during the delay.
         if self.found_in_generation != generation
-            || declared.any(|declarations| !declarations.bindings.is_empty())
+            || self.has_created_queue
+            || is_overdue
+            || config.topology.needs_watching()
         {
-            config.topology.declare_missing(connection).await?;
+            self.has_created_queue |= config.topology.declare_missing(connection).await?;
         }
         let channel = connection.channel().await?;
         let queue = config
             .topology
             .prepare_queue(&channel, &config.queue)
             .await?;
-        self.found_in_generation = generation;
+        (self.found_in_generation, self.missing_since) = (generation, None);
         channel.set_prefetch(config.prefetch).await?;
         info!(route = %config.route.id, %queue, "source ready");
         Ok((channel, queue))
     }
 
     fn consume_options(&mut self) -> ConsumeOptions {
-        let configured = self.config.stream_offset.map(|start| match start {
-            StreamOffset::First => "first".into(),
-            StreamOffset::Last => "last".into(),
-            StreamOffset::Next => "next".into(),
-            StreamOffset::At(offset) => Value::I64(i64::try_from(offset).unwrap_or(i64::MAX)),
-        });
-        let offset = self.position.rewind().map(Value::I64).or(configured);
+        let mut arguments = argument_table(&self.config.arguments, &[]);
+        if let Some(start) = self.position.rewind(SystemTime::now()) {
+            let start = match start {
+                Start::Named(name) => name.into(),
+                Start::Offset(offset) => Value::I64(offset),
+                Start::Time(seconds) => Value::Timestamp(seconds),
+            };
+            arguments.retain(|(name, _)| **name != *STREAM_OFFSET);
+            arguments.push((STREAM_OFFSET.into(), start));
+        }
         ConsumeOptions {
-            arguments: Vec::from_iter(offset.map(|offset| (STREAM_OFFSET.into(), offset))),
+            arguments,
             ..ConsumeOptions::default()
         }
     }
@@ -223,6 +258,7 @@ impl QueueConsumer {
             message,
             rewrites_topic: !route.topic.is_identity(),
             add_client_headers: route.add_client_headers,
+            is_request: route.is_request,
         };
         let dropped = mapper.fill(envelope).map_err(|cause| {
             let reason = match cause {

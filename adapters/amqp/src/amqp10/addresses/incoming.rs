@@ -23,7 +23,7 @@ use self::pipes::BodyPipes;
 use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::config::{Body, IngressRoute};
-use crate::amqp10::intake::{Intake, Origin};
+use crate::amqp10::intake::{Intake, Origin, decode};
 use crate::amqp10::mapping::{ReplyTo, disposition};
 use crate::amqp10::state::{Connection, Delivery, LinkId};
 
@@ -183,11 +183,10 @@ impl IncomingLinks {
             reserved_headers_removed: &metrics.reserved_headers_removed,
             headers_dropped: &metrics.headers_dropped,
         };
-        let pushed = intake.push(&mut entry.source, self.next_tag, &delivery, now, finish);
+        let message = (&delivery, decode(&delivery));
+        let reply_to = intake.push(&mut entry.source, self.next_tag, message, now, finish);
         delivery.message = Bytes::new();
-        entry
-            .unsettled
-            .insert(self.next_tag, (delivery, pushed.reply_to));
+        entry.unsettled.insert(self.next_tag, (delivery, reply_to));
         self.next_tag += 1;
     }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
@@ -31,10 +31,11 @@ use super::copies::{ByteBudget, CopyReceiver, CopySender, copy_channel};
 use super::requests::PendingRequests;
 use super::unsettled::{DeliveryOwner, DeliveryResult, UnsettledDelivery};
 use crate::amqp10::ListenerMetrics;
-use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message, encode_data_header};
+use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, Message};
 use crate::amqp10::config::{EgressRoute, MAX_BUFFERED_BYTES};
 use crate::amqp10::mapping::{
-    allow_long_subjects, describe, encode_message, from_envelope, must_not_resend,
+    allow_long_subjects, describe, encode_before_body, encode_message, from_envelope,
+    must_not_resend,
 };
 use crate::amqp10::termini::StoredRow;
 
@@ -540,14 +541,11 @@ impl OutgoingAddress {
                 "the body exceeds 4 GiB",
             )
         })?;
-        let mut head_message =
+        let message =
             Self::build_message(delivery, now).ok_or((Outcome::Expired, "the message expired"))?;
-        head_message.body.clear();
-        let mut head = BytesMut::new();
-        head_message.encode(&mut head);
-        encode_data_header(length, &mut head);
+        let head = encode_before_body(message, length);
         let total = head.len() + bytes;
-        Ok((head.freeze(), total))
+        Ok((head, total))
     }
 
     fn build_message(delivery: &UnsettledDelivery, now: Instant) -> Option<Message> {

@@ -208,6 +208,7 @@ fn connector_config(spec: &ComponentSpec<Amqp10Broker>) -> ConnectorConfig {
             stops_at_oversize: end.spec.dead_letter == DeadLetterTarget::Stop,
             default_topic: default_topic(&end.spec, end.config.queue.as_deref().unwrap_or(address)),
             removed_headers: removed_headers(&end.spec),
+            destination: end.spec.destination.clone(),
         }
     });
     let sinks = spec.sinks.iter().map(|end| NodeSink {

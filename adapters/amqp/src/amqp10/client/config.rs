@@ -1,5 +1,7 @@
 //! The `[[broker]]`, `from` and `to` configuration tables for AMQP 1.0.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
@@ -8,6 +10,7 @@ use weida_bridge::{HeaderNames, Route};
 
 use crate::Durability;
 use crate::amqp10::config::{Body, SettleMode};
+use crate::amqp091::{Argument, StreamOffset};
 use crate::broker::Mechanism;
 
 /// The placeholder in a destination address for a message's percent-encoded subject.
@@ -75,6 +78,13 @@ pub struct SourceConfig {
     pub body: Body,
     /// The receiver settle mode.
     pub settle: SettleMode,
+    /// Where to start in a RabbitMQ stream: `"first"`, `"last"`, `"next"`, or an offset. The route
+    /// then continues at its stored position, until this key changes to `"first"` or an offset.
+    pub stream_offset: Option<StreamOffset>,
+    /// The link's filters by descriptor, such as `{ "rabbitmq:stream-filter" = ["eu"] }`.
+    pub filters: BTreeMap<String, Argument>,
+    /// The link's properties, such as `{ "rabbitmq:priority" = 5 }`.
+    pub link_properties: BTreeMap<String, Argument>,
 }
 
 /// `to` at an AMQP 1.0 broker.
@@ -89,7 +99,8 @@ pub struct SinkConfig {
     pub address: Option<String>,
     /// The template for the subject. The default is `"{topic}"`.
     pub topic: Option<String>,
-    /// Whether messages are marked as durable.
+    /// Whether messages are marked as durable. A message that its AMQP sender marked as not durable
+    /// stays so, unless `sink_durability` is `stored`.
     #[default(true)]
     pub durable: bool,
     /// Sends messages settled, so that the broker confirms nothing and they may be lost.
@@ -128,6 +139,8 @@ pub struct NodeSource {
     pub default_topic: Box<str>,
     /// The headers that the route removes, which do not count against the size limit.
     pub removed_headers: HeaderNames,
+    /// Identifies the route's destination, so that a renamed route finds its position in a stream.
+    pub destination: String,
 }
 
 impl NodeSource {
@@ -135,6 +148,7 @@ impl NodeSource {
     #[must_use]
     pub fn new(route: Route, address: &str) -> Self {
         Self {
+            destination: route.id.to_string(),
             route,
             address: address.into(),
             from: SourceConfig::default(),

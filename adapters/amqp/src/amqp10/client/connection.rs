@@ -119,7 +119,7 @@ impl BrokerConnection {
     ) -> Result<Self, Disconnect> {
         let opened = async {
             let login = client_login(broker, url)?;
-            let stream = dial(url, broker.common.tls.as_ref(), &[]).await?;
+            let stream = dial(url, broker.common.tls.as_ref(), &[b"amqp"]).await?;
             let (read, write) = split(stream);
             let limits = ConnectionLimits {
                 container_id: broker.container_id().into(),

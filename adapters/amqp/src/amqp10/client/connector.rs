@@ -14,6 +14,7 @@ use super::routes::{NodeReader, NodeWriter};
 use crate::broker::NOT_CONNECTED;
 use crate::error::{RunError, task_panicked};
 use crate::metrics::BrokerMetrics;
+use crate::stream::PositionStore;
 
 /// How long closing a connection may take.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,7 +35,8 @@ pub struct ConnectorConfig {
 /// The client of one AMQP 1.0 broker.
 pub struct Connector {
     broker: Arc<Broker>,
-    endpoints: Vec<RouteEndpoint>,
+    /// Each source has a store for its position in a stream.
+    endpoints: Vec<(RouteEndpoint, Option<PositionStore>)>,
     metrics: Arc<BrokerMetrics>,
     drain: Duration,
 }
@@ -52,15 +54,17 @@ impl Connector {
         let (container_id, origin) = (broker.container_id(), broker.session_ref());
         let mut endpoints = Vec::new();
         for source in config.sources {
+            let ends = (&source.route.id, &*source.destination);
+            let positions = PositionStore::new(cx, &broker, ends, &source.address);
             let receiver = NodeReader::new(source, container_id, cx, &metrics, &origin)?;
-            endpoints.push(RouteEndpoint::Source(Box::new(receiver)));
+            endpoints.push((RouteEndpoint::Source(Box::new(receiver)), Some(positions)));
         }
         for sink in config.sinks {
             let sender = NodeWriter::new(sink, container_id, cx, &metrics)?;
-            endpoints.push(RouteEndpoint::Sink(Box::new(sender)));
+            endpoints.push((RouteEndpoint::Sink(Box::new(sender)), None));
         }
         if endpoints.is_empty() {
-            endpoints.push(RouteEndpoint::Unused);
+            endpoints.push((RouteEndpoint::Unused, None));
         }
         Ok(Self {
             broker,
@@ -98,7 +102,12 @@ impl Connector {
             .iter()
             .map(|_| metrics.status.connection())
             .collect();
-        for (number, (endpoint, status)) in endpoints.into_iter().zip(statuses).enumerate() {
+        for (number, ((mut endpoint, positions), status)) in
+            endpoints.into_iter().zip(statuses).enumerate()
+        {
+            if let (RouteEndpoint::Source(source), Some(positions)) = (&mut endpoint, positions) {
+                routes.spawn(positions.restore(source.position()).await.run());
+            }
             let span = error_span!("broker", broker = %broker.name, number);
             // A broker's connection limit may reject one route, which must not delay the others.
             let (broker, pool, stop) = (Arc::clone(&broker), broker.pool(), routes.token().clone());

@@ -11,12 +11,34 @@ const FOOTER: u64 = 0x78;
 /// The maximum size of a section descriptor. The longest standard one has 37 bytes.
 const MAX_DESCRIPTOR_BYTES: usize = 64;
 
+/// The kind of body that a payload was taken from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BodyKind {
+    /// The bytes of `data` sections.
+    Data,
+    /// The text of an `amqp-value` that is a string.
+    String,
+    /// The bytes of an `amqp-value` that is a binary.
+    Binary,
+    /// The encoding of an `amqp-value`.
+    Value,
+    /// The encodings of `amqp-sequence` sections.
+    Sequence,
+}
+
+impl BodyKind {
+    /// Returns whether the payload keeps its AMQP encoding, including constructors.
+    #[must_use]
+    pub const fn is_encoded(self) -> bool {
+        matches!(self, Self::Value | Self::Sequence)
+    }
+}
+
 /// An incremental decoder for one message body. Input may be split anywhere, and at most a partial
 /// descriptor is buffered.
 #[derive(Debug)]
 pub struct BodyDecoder {
-    /// Whether the payload keeps its AMQP encoding, including constructors.
-    is_encoded: bool,
+    kind: BodyKind,
     /// The descriptor code of the current section.
     section: u64,
     /// The number of values left in the section. A described value counts as two.
@@ -46,9 +68,15 @@ impl BodyDecoder {
                 _ => reader.skip()?,
             }
         };
-        let is_text = matches!(reader.octet("a body")?, 0xa0 | 0xa1 | 0xb0 | 0xb1);
+        let kind = match (section, reader.octet("a body")?) {
+            (DATA, _) => BodyKind::Data,
+            (VALUE, 0xa0 | 0xb0) if text_body => BodyKind::Binary,
+            (VALUE, 0xa1 | 0xb1) if text_body => BodyKind::String,
+            (VALUE, _) => BodyKind::Value,
+            _ => BodyKind::Sequence,
+        };
         let decoder = Self {
-            is_encoded: section != DATA && !(section == VALUE && is_text && text_body),
+            kind,
             section,
             values: 0,
             remaining: 0,
@@ -58,10 +86,10 @@ impl BodyDecoder {
         Ok((decoder, leading_sections))
     }
 
-    /// Returns whether the payload keeps its AMQP encoding.
+    /// Returns the kind of the body.
     #[must_use]
-    pub const fn is_encoded(&self) -> bool {
-        self.is_encoded
+    pub const fn kind(&self) -> BodyKind {
+        self.kind
     }
 
     /// Returns whether the input so far ends at a section boundary.
@@ -122,7 +150,7 @@ impl BodyDecoder {
             (self.section, self.values) = (code, 1);
         }
         let bytes = part.len().saturating_sub(reader.remaining());
-        Ok((bytes, is_value && self.is_encoded))
+        Ok((bytes, is_value && self.kind.is_encoded()))
     }
 
     fn constructor(&mut self, reader: &mut Reader<'_>) -> Result<(), DecodeError> {
@@ -141,8 +169,14 @@ impl BodyDecoder {
     }
 }
 
-/// Appends the header of a `data` section with `bytes` bytes of content.
-pub fn encode_data_header(bytes: u32, out: &mut BytesMut) {
-    out.extend_from_slice(&[0x00, 0x53, 0x75, 0xb0]);
+/// Appends the start of a body section with `bytes` bytes of content. An encoded body is written as
+/// `data`, because it cannot be validated before it is sent.
+pub fn encode_body_header(kind: BodyKind, bytes: u32, out: &mut BytesMut) {
+    let (section, format) = match kind {
+        BodyKind::String => (0x77, 0xb1),
+        BodyKind::Binary => (0x77, 0xb0),
+        BodyKind::Data | BodyKind::Value | BodyKind::Sequence => (0x75, 0xb0),
+    };
+    out.extend_from_slice(&[0x00, 0x53, section, format]);
     out.extend_from_slice(&bytes.to_be_bytes());
 }

@@ -86,6 +86,8 @@ pub struct Attach {
     pub initial_delivery_count: Option<u32>,
     /// The maximum message size. `None` and 0 mean unlimited.
     pub max_message_size: Option<u64>,
+    /// The link properties to send. Those of the peer are not decoded.
+    pub properties: Value,
 }
 
 impl Attach {
@@ -106,6 +108,7 @@ impl Attach {
             incomplete_unsettled: false,
             initial_delivery_count: (role == Role::Sender).then_some(0),
             max_message_size: None,
+            properties: Value::Null,
         }
     }
 
@@ -142,6 +145,7 @@ impl Attach {
             incomplete_unsettled: fields.boolean()?,
             initial_delivery_count: fields.number("initial-delivery-count")?,
             max_message_size: fields.number("max-message-size")?,
+            properties: Value::Null,
         })
     }
 
@@ -165,6 +169,10 @@ impl Attach {
             list.flag(self.incomplete_unsettled);
             list.uint(self.initial_delivery_count);
             list.ulong(self.max_message_size);
+            // The offered and the desired capabilities.
+            list.value(&Value::Null);
+            list.value(&Value::Null);
+            list.value(&self.properties);
         });
     }
 }

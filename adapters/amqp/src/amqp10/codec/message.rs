@@ -38,6 +38,32 @@ pub enum Section {
     Sequence(Bytes),
 }
 
+impl Section {
+    /// Returns the content of a `data` section, and the encoding of any other.
+    #[must_use]
+    pub const fn bytes(&self) -> &Bytes {
+        match self {
+            Self::Data(bytes) | Self::Value(_, bytes) | Self::Sequence(bytes) => bytes,
+        }
+    }
+}
+
+/// Splits consecutive encoded values, one for each body section. Returns `None` if there is none,
+/// one is incomplete, or there are too many.
+#[must_use]
+pub fn split_values(bytes: &Bytes) -> Option<Vec<Bytes>> {
+    let (mut reader, mut values) = (Reader::new(bytes), Vec::new());
+    while values.len() < MAX_BODY_SECTIONS {
+        let mut rest = reader.remainder();
+        reader.skip().ok()?;
+        values.push(rest.split_to(rest.len().saturating_sub(reader.remaining())));
+        if reader.is_empty() {
+            return Some(values);
+        }
+    }
+    None
+}
+
 /// The `header` section, which controls delivery. [AMQP10 3.2.1]
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct MessageHeader {
@@ -80,6 +106,8 @@ pub struct MessageProperties {
     pub group_id: Option<Box<str>>,
     /// The position of the message in its group.
     pub group_sequence: Option<u32>,
+    /// The group that replies belong to.
+    pub reply_to_group_id: Option<Box<str>>,
 }
 
 impl Message {
@@ -136,12 +164,7 @@ impl Message {
     /// Returns the size of the body in bytes, excluding section descriptors.
     #[must_use]
     pub fn body_bytes(&self) -> usize {
-        let sections = self.body.iter().map(|section| match section {
-            Section::Data(bytes) | Section::Value(_, bytes) | Section::Sequence(bytes) => {
-                bytes.len()
-            }
-        });
-        sections.sum()
+        self.body.iter().map(|section| section.bytes().len()).sum()
     }
 
     /// Appends the encoded message.
@@ -179,12 +202,11 @@ impl Message {
 /// The maximum number of body sections.
 const MAX_BODY_SECTIONS: usize = 1024;
 /// The maximum size of a section other than the body.
-const MAX_SECTION_BYTES: usize = 64 << 10;
+const MAX_SECTION_BYTES: usize = 256 << 10;
 /// The maximum number of list, map and array entries in a section, including nested ones.
 const MAX_ENTRIES: usize = 256;
-/// The maximum number of entries in the application properties. A property uses at least four
-/// bytes, so in effect only the section size limits them.
-const MAX_PROPERTY_ENTRIES: usize = MAX_SECTION_BYTES / 4;
+/// The maximum number of entries in the application properties.
+pub(super) const MAX_PROPERTY_ENTRIES: usize = 16 << 10;
 /// The largest `amqp-value` body that is decoded, unless it is a string or a binary.
 const MAX_VALUE_BYTES: usize = 4 << 10;
 
@@ -262,6 +284,7 @@ impl MessageProperties {
             creation_time: fields.timestamp()?,
             group_id: fields.string()?,
             group_sequence: fields.number("group-sequence")?,
+            reply_to_group_id: fields.string()?,
         })
     }
 
@@ -279,6 +302,7 @@ impl MessageProperties {
             list.timestamp(self.creation_time);
             list.string(self.group_id.as_deref());
             list.uint(self.group_sequence);
+            list.string(self.reply_to_group_id.as_deref());
         });
     }
 }

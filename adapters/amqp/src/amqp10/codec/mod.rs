@@ -44,13 +44,13 @@ mod transfer;
 mod value;
 mod writer;
 
-pub use body_decoder::{BodyDecoder, encode_data_header};
+pub use body_decoder::{BodyDecoder, BodyKind, encode_body_header};
 pub use error::{Condition, DecodeError, ErrorBody};
 pub use frame::{
     Decoded, Frame, FrameError, FrameKind, ProtocolHeader, decode_frame, encode_empty,
 };
 pub use link::{Attach, Detach, ReceiverSettleMode, Role, SenderSettleMode};
-pub use message::{Message, MessageHeader, MessageProperties, Section};
+pub use message::{Message, MessageHeader, MessageProperties, Section, split_values};
 pub use open::Open;
 pub use outcome::DeliveryState;
 pub use performative::Performative;

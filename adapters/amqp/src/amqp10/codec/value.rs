@@ -3,6 +3,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::error::DecodeError;
+use super::message::MAX_PROPERTY_ENTRIES;
 use super::reader::{MAX_DEPTH, Reader, descriptor_code};
 use super::writer::Writer;
 
@@ -95,6 +96,16 @@ impl Value {
         let mut out = BytesMut::new();
         self.write(&mut Writer::new(&mut out));
         out.to_vec()
+    }
+
+    /// Reverses [`to_bytes`](Self::to_bytes). Returns `None` unless `bytes` is exactly one value.
+    #[must_use]
+    pub fn from_bytes(bytes: &Bytes) -> Option<Self> {
+        let mut reader = Reader::new(bytes);
+        reader.set_entry_budget(MAX_PROPERTY_ENTRIES);
+        Self::read(&mut reader, 0)
+            .ok()
+            .filter(|_| reader.is_empty())
     }
 
     pub(super) fn read(reader: &mut Reader<'_>, depth: usize) -> Result<Self, DecodeError> {
@@ -262,28 +273,17 @@ impl Value {
                     value.write(writer);
                 }
             }),
-            // Only symbol arrays are written as arrays. Others become lists, which every peer can
-            // read.
-            Self::Array(items) => match items
-                .iter()
-                .map(Self::as_symbol)
-                .collect::<Option<Vec<_>>>()
-            {
-                Some(symbols) => writer.symbols(&symbols),
-                None => Self::List(items.clone()).write(writer),
-            },
+            Self::Array(items) => {
+                if !writer.array(items.iter().map(Self::to_bytes)) {
+                    // The elements differ in type, or are null or described.
+                    Self::List(items.clone()).write(writer);
+                }
+            }
             Self::Described(described) => {
                 writer.octets(&[0x00]);
                 described.0.write(writer);
                 described.1.write(writer);
             }
-        }
-    }
-
-    fn as_symbol(&self) -> Option<&str> {
-        match self {
-            Self::Symbol(symbol) => Some(symbol),
-            _ => None,
         }
     }
 }

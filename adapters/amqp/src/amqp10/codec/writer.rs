@@ -86,6 +86,25 @@ impl<'a> Writer<'a> {
         self.sized(0xe0, symbols.len(), &body);
     }
 
+    /// Writes an array of encoded values. Returns `false`, and writes nothing, unless they have one
+    /// type. An empty array is one of symbols.
+    pub(super) fn array(&mut self, elements: impl ExactSizeIterator<Item = Vec<u8>>) -> bool {
+        let (count, mut body, mut array_code) = (elements.len(), BytesMut::new(), None);
+        body.put_u8(0xb3);
+        for element in elements {
+            let code = put_widest(&element, &mut body);
+            if code.is_none() || array_code.is_some() && array_code != code {
+                return false;
+            }
+            array_code = code;
+        }
+        if let (Some(first), Some(code)) = (body.first_mut(), array_code) {
+            *first = code;
+        }
+        self.sized(0xe0, count, &body);
+        true
+    }
+
     /// Writes a described list.
     pub(super) fn described(&mut self, code: u64, write: impl FnOnce(&mut FieldList)) {
         self.octets(&[0x00]);
@@ -98,6 +117,50 @@ impl<'a> Writer<'a> {
         list.body.truncate(list.trimmed_bytes);
         self.sized(0xc0, list.trimmed_count, &list.body);
     }
+}
+
+/// Appends the data of an encoded value in the widest encoding of its type, which all elements of
+/// an array can share. Returns its format code, or `None` for a null or described value.
+fn put_widest(encoded: &[u8], out: &mut BytesMut) -> Option<u8> {
+    let (&code, data) = encoded.split_first()?;
+    let small = data.first().copied().unwrap_or(0);
+    let code = match (code, data) {
+        (0x00 | 0x40, _) => return None,
+        (0x45, _) => {
+            out.put_u32(4);
+            out.put_u32(0);
+            0xd0
+        }
+        (0x41 | 0x42, _) => {
+            out.put_u8((code == 0x41).into());
+            0x56
+        }
+        (0x43 | 0x52, _) => {
+            out.put_u32(small.into());
+            0x70
+        }
+        (0x44 | 0x53, _) => {
+            out.put_u64(small.into());
+            0x80
+        }
+        (0xa0..=0xaf, [size, bytes @ ..]) => {
+            out.put_u32((*size).into());
+            out.put_slice(bytes);
+            code | 0x10
+        }
+        (0xc0..=0xcf | 0xe0, [size, count, items @ ..]) => {
+            // The size includes the count, which grows by three bytes.
+            out.put_u32(u32::from(*size).saturating_add(3));
+            out.put_u32((*count).into());
+            out.put_slice(items);
+            code | 0x10
+        }
+        _ => {
+            out.put_slice(data);
+            code
+        }
+    };
+    Some(code)
 }
 
 /// A builder for the fields of a composite type. Trailing null fields are omitted.

@@ -5,13 +5,14 @@ use std::task::Context;
 use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tracing::{debug, warn};
-use weida_bridge::AckTag;
+use weida_bridge::{AckTag, Via};
 
 use super::{BrokerDriver, CloseReason};
 use crate::bridge::{IncomingPublish, RoutingResult};
 use crate::client::inbox::Disposition;
+use crate::client::retained::Novelty;
 use crate::client::session::ClientSession;
-use crate::codec::{PacketId, Publish, QoS, ReasonCode, SubscriptionId, TopicName};
+use crate::codec::{PacketId, Publish, QoS, ReasonCode};
 use crate::metrics::PublishResult;
 use crate::session::JournalToken;
 
@@ -49,10 +50,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         if publish.payload.len() < DETACH_BELOW {
             publish.payload = Bytes::copy_from_slice(&publish.payload);
         }
-        let routed = match skipped_bytes.is_none() && self.is_known_retained(&publish) {
-            true => Disposition::Accepted.into(),
-            false => self.dispatch(&mut publish, tag, skipped_bytes),
+        let class = match skipped_bytes {
+            None => self.classify(&publish),
+            Some(_) => (Novelty::Live, None),
         };
+        let routed = self.dispatch(&mut publish, tag, skipped_bytes, class);
         match tag {
             Some(tag) => {
                 let inbox = &mut self.session.inbox;
@@ -68,43 +70,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         }
     }
 
-    /// Returns whether this is a retained value that the routes have already received.
-    fn is_known_retained(&mut self, publish: &Publish) -> bool {
-        let session = &mut *self.session;
-        if !publish.retain
-            && self.granted.version.is_v5()
-            && session.broker.mqtt().retain_as_published
-        {
-            return false;
-        }
-        let is_known = session.retained.is_duplicate(publish, self.now);
-        if is_known {
-            session.metrics.retained_known.add(1);
-        }
-        is_known
-    }
-
-    fn dispatch(
+    pub(super) fn dispatch(
         &mut self,
         publish: &mut Publish,
         tag: Option<AckTag>,
         skipped_bytes: Option<usize>,
+        (novelty, mut via): (Novelty, Option<Via>),
     ) -> RoutingResult {
+        let is_stored = publish.retain && !self.has_retain_as_published();
         let session = &mut *self.session;
         session.endpoints.sanitize(publish);
-        let (mut via, mut is_resent_retained) = (None, false);
-        if !self.granted.version.is_v5() {
+        if !self.granted.version.is_v5() && novelty != Novelty::Unchanged {
             via = session.echo.received(publish, self.now);
             session.metrics.echoes.add(via.is_some().into());
-            is_resent_retained =
-                publish.retain && !publish.dup && session.is_resubscription(&publish.topic);
         }
         let routed = session.endpoints.dispatch(&IncomingPublish {
             publish,
             tag,
             skipped_bytes,
             via,
-            is_resent_retained,
+            novelty,
+            is_stored,
             now: self.now,
         });
         if routed.dropped || routed.disposition == Disposition::Requeue {
@@ -172,28 +158,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.send_after_commit(token, ack)?;
         }
         Ok(())
-    }
-
-    /// With `retain_sync`, forwards the deletion of retained messages that disappeared during an
-    /// outage.
-    pub(super) fn clear_retained(
-        &mut self,
-        removed_topics: Vec<(Option<SubscriptionId>, TopicName)>,
-    ) {
-        if !self.session.broker.mqtt().retain_sync {
-            return;
-        }
-        for (subscription, topic) in removed_topics {
-            let mut publish = Publish {
-                qos: QoS::AtLeastOnce,
-                retain: true,
-                topic,
-                ..Publish::default()
-            };
-            publish.properties.subscription_ids = subscription.into_iter().collect();
-            let routed = self.dispatch(&mut publish, None, None);
-            debug!(?routed, "retained message was removed at the broker");
-        }
     }
 }
 

@@ -116,7 +116,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                     && let Some(sent) = session.outbox.next_item()
                     && let Some(pending) = &sent.pending
                 {
-                    session.echo.sent(&publish, pending.via(), now);
+                    let via = pending.via().clone();
+                    session.record_sent(&publish, &via, now);
                 }
                 self.mark_sent();
             }
@@ -188,7 +189,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
                     && session.endpoints.sources.is_subscribed(&publish.topic)
                     && let Some(pending) = &pending
                 {
-                    session.echo.sent(&publish, pending.via(), self.now);
+                    session.record_sent(&publish, pending.via(), self.now);
                 }
                 let (copies, dropped) = (1, 0);
                 (
@@ -309,15 +310,18 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         self.send_control(&Packet::PubRel(Ack::new(packet_id, reason)))
     }
 
-    /// Publishes the retained availability message, `online` or `offline`.
-    pub(super) fn publish_availability(&mut self, online: bool) {
-        let Some(topic) = self.session.broker.availability() else {
+    /// Publishes the retained message that tells whether the gateway is connected, if there is one.
+    pub(super) fn publish_state(&mut self, is_connected: bool) {
+        let Some(state) = &self.state_message else {
             return;
         };
-        let payload: &'static [u8] = if online { b"online" } else { b"offline" };
+        let payload = match is_connected {
+            true => state.connected,
+            false => state.disconnected,
+        };
         let publish = Publish {
             retain: self.granted.retain,
-            topic,
+            topic: state.topic.clone(),
             payload: Bytes::from_static(payload),
             ..Publish::default()
         };

@@ -1,5 +1,4 @@
-//! Timers of a broker connection: keep-alive, stall detection, subscription retries, and detecting
-//! that the broker has sent all retained messages.
+//! Timers of a broker connection: keep-alive, stall detection and subscription retries.
 
 use std::future::Future;
 use std::task::Context;
@@ -68,18 +67,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
             self.retry_at = None;
             self.session.retry_rejected();
         }
-        if self.retained_set_deadline().is_some_and(|at| at <= now) {
-            // A retained message may still be unread, not yet subscribed to, or held back by our
-            // Receive Maximum.
-            let inbox = self.session.inbox.len() + self.deferred_acks.len();
-            if is_input_drained && self.subscriber.is_idle() && inbox == 0 {
-                self.session.retained.ping_sent();
-                self.send_control(&Packet::Pingreq)?;
-            } else {
-                self.session.retained.restart_quiet_period(now);
-            }
-        }
-        Ok(())
+        self.check_retained_set()
     }
 
     /// Stops taking messages from the routes, and ends the connection once the broker has
@@ -183,10 +171,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> BrokerDriver<'_, S> {
         self.status
             .set(BrokerState::Running, status.map(Into::into));
         session.echo.extend(self.now);
-    }
-
-    fn retained_set_deadline(&self) -> Option<Instant> {
-        self.session.retained.ping_at()
     }
 
     /// Arms the timer for the next deadline. The timer only moves earlier: a postponed deadline is

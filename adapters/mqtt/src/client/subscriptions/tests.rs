@@ -107,7 +107,7 @@ async fn widest_filter_covers_the_others_without_identifiers() {
 
 #[tokio::test(start_paused = true)]
 async fn filters_are_batched_and_rejections_retried_after_a_minute() {
-    let names: Vec<_> = (0..70).map(|n| format!("t/{n}")).collect();
+    let names: Vec<_> = (0..22).map(|n| format!("t/{n}")).collect();
     let filters: Vec<_> = names.iter().map(|name| (&**name, QOS1)).collect();
     let entries = subscriptions(&filters);
     let mut subscriber = BrokerSubscriber::new(Arc::clone(&entries), OPTIONS, granted(false));
@@ -117,7 +117,7 @@ async fn filters_are_batched_and_rejections_retried_after_a_minute() {
         .iter()
         .map(|(_, filters)| filters.len())
         .collect();
-    assert_eq!(sizes, [32, 32, 6]);
+    assert_eq!(sizes, [8, 8, 6]);
     let refused =
         SubscriptionStatus::Refused("the broker rejected the subscription: not authorized");
     assert!(subscriber.statuses().all(|(_, status)| status == refused));

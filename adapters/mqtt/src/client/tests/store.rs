@@ -16,7 +16,7 @@ async fn rows(store: &MemoryStore) -> String {
     let rows = store.scan(weida_bridge::store::KeyRange::all(), 100).await;
     let tables = rows.unwrap().into_iter();
     let tables = tables.map(|(key, _)| char::from(key[0]));
-    tables.filter(|table| !"SM".contains(*table)).collect()
+    tables.filter(|table| !"CSM".contains(*table)).collect()
 }
 
 fn success(packet_id: crate::codec::PacketId) -> Ack {

@@ -60,7 +60,6 @@ impl CloseReason {
         let cause = match reason {
             ReasonCode::KeepAliveTimeout => CloseCause::KeepAlive,
             ReasonCode::PacketTooLarge => CloseCause::TooLarge,
-            ReasonCode::ReceiveMaximumExceeded => CloseCause::ReceiveMaximum,
             ReasonCode::TopicAliasInvalid => CloseCause::Alias,
             ReasonCode::QosNotSupported | ReasonCode::RetainNotSupported => CloseCause::Unsupported,
             ReasonCode::MalformedPacket => CloseCause::Malformed,

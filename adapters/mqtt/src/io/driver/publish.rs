@@ -68,7 +68,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         };
         let (verdict, dispatched) = match self.validate(&mut publish, skipped_bytes.is_some()) {
             Ok(()) => self.dispatch(publish, serial, is_first),
-            Err(rejection) => {
+            Err(mut rejection) => {
+                rejection.keeps_connection = self.is_bridge()
+                    || (rejection.cause == RejectionCause::NotAuthorized
+                        && publish.topic.is_reserved());
                 self.report_rejection(rejection, Some(&publish.topic));
                 let verdict = match rejection.cause {
                     RejectionCause::TooLarge => self.reject_too_large(publish, serial, rejection),
@@ -97,7 +100,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             Violation::TopicTooBig { .. } => RejectionCause::NameTooLong,
             _ => RejectionCause::BadName,
         };
-        let rejection = PublishRejection::new(violation.reason_code(), cause);
+        let mut rejection = PublishRejection::new(violation.reason_code(), cause);
+        rejection.keeps_connection = self.is_bridge();
         self.report_rejection(rejection, None);
         let Some(packet_id) = packet_id else {
             let verdict = PublishVerdict::Refused(rejection);
@@ -149,7 +153,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let access = self.client_handle.access();
         let is_allowed = access.may_publish(&publish.topic)
             && (!publish.retain || access.may_retain(&publish.topic));
-        if !access.is_reserved(&publish.topic) && !is_allowed {
+        if !is_allowed && !access.is_route_reply(&publish.topic) {
             return Err(not_authorized());
         }
         if self.server.mqtt().validate_payload_utf8
@@ -180,7 +184,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         serial: Option<u64>,
         is_first: bool,
     ) -> (PublishVerdict, DispatchResult) {
-        if self.client_handle.access().is_reserved(&publish.topic) {
+        if publish.topic.is_reserved() && self.client_handle.access().is_route_reply(&publish.topic)
+        {
             return (
                 self.handler.handle_reply(&publish),
                 DispatchResult::default(),
@@ -248,8 +253,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let make_message =
             move || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
         let blocked = BlockedPublishSlot::new();
+        let mut behind = Vec::new();
         let publication = PublishContext {
             origin: Some(origin),
+            behind: self.pacing.may_pause(now).then_some(&mut behind),
             blocked_slot: serial.map(|_| &blocked),
             wakes: Some(&mut self.wakes),
             ..PublishContext::default()
@@ -257,6 +264,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let router = &self.server.router;
         let delivered = router.publish(topic.as_bytes(), publication, make_message);
         self.should_yield |= delivered.congested;
+        if !behind.is_empty() {
+            self.pacing.pause(behind, now);
+        }
         if let Some(serial) = serial {
             self.acks.queue.wait_for_commit(serial, delivered.commit);
             self.wait_for_space(serial, blocked);
@@ -277,7 +287,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             && self.session.journal().health() == StoreHealth::Full
             && ((retains && !publish.payload.is_empty())
                 || (!self.server.mqtt().routes_only
-                    && self.server.router.would_persist(publish.topic.as_bytes())))
+                    && self.server.router.would_persist(&publish.topic)))
     }
 
     fn finish_qos0(
@@ -381,7 +391,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if self.is_v5() {
             return Ok(());
         }
-        match (self.server.config.options.v3_deny_action, pending) {
+        let action = match rejection.keeps_connection {
+            true => V3DenyAction::Drop,
+            false => self.server.config.options.v3_deny_action,
+        };
+        match (action, pending) {
             // A QoS 0 publish is dropped, as with MQTT 5.
             (_, None) => Ok(()),
             (V3DenyAction::Close, Some((packet_id, qos))) => {
@@ -416,6 +430,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             code,
             cause,
             reason,
+            ..
         } = rejection;
         let bit = 1u32 << cause.index();
         if self.logged_causes & bit == 0 {
@@ -442,6 +457,12 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             debug!(topic, cause, %code, reason = reason, "publish refused");
         }
         self.logged_causes |= bit;
+    }
+
+    /// Returns whether the client is a bridge. If it were disconnected for a message that can never
+    /// be accepted, it would resend that message forever and deliver no others.
+    pub(super) fn is_bridge(&self) -> bool {
+        self.connection.peer().is_some_and(|peer| peer.bridge)
     }
 
     pub(super) fn is_v5(&self) -> bool {

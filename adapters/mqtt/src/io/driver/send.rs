@@ -12,6 +12,9 @@ use crate::router::seconds_left;
 use crate::session::{InFlightCopy, JournalToken, MessageCopy, PullLimits};
 use crate::state::{OutboundWindow, SendError};
 
+/// A payload of at least this size is written from the message instead of being copied.
+const SHARED_PAYLOAD_BYTES: usize = 256 << 10;
+
 /// The result of encoding one message.
 enum WriteResult {
     Written,
@@ -39,10 +42,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             if self.outgoing.copies.is_empty() {
                 let resumed = self.outgoing.resend.is_empty();
                 if resumed {
-                    // If this part of the retained messages had no match, yield before scanning the
-                    // next part.
-                    let retained = self.server.router.retained();
-                    self.should_yield |= self.outgoing.replays.advance(retained, self.now);
+                    self.replay_retained();
                     self.has_backlog = self.session.shares().pull(&self.session)
                         || !self.outgoing.replays.is_empty();
                 }
@@ -72,6 +72,18 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
         }
         Ok(())
+    }
+
+    /// Queues retained messages for new subscriptions, but not ahead of a SUBACK. MQTT allows that,
+    /// but a bridge could not tell them from the live messages that its session has queued.
+    fn replay_retained(&mut self) {
+        let is_suback = |(_, packet): &(_, Packet)| matches!(packet, Packet::Suback(_));
+        if self.outgoing.replays.is_empty() || self.deferred_acks.iter().any(is_suback) {
+            return;
+        }
+        // If this part of the retained messages had no match, yield before scanning the next part.
+        let retained = self.server.router.retained();
+        self.should_yield |= self.outgoing.replays.advance(retained, self.now);
     }
 
     fn free_window(&self) -> usize {
@@ -160,17 +172,25 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         dup: bool,
     ) -> Result<WriteResult, CloseReason> {
         let expires_at = copy.message.expires_at();
+        // The message may have arrived after this task read the clock. Its expiry must not grow.
+        let now = self.now.max(copy.message.received_at());
+        let payload = &copy.message.publish().payload;
         let outgoing = PublishRef {
+            header_only: payload.len() >= SHARED_PAYLOAD_BYTES,
             dup,
             qos: copy.qos,
             retain: copy.retain,
             packet_id: (copy.qos != QoS::AtMostOnce).then_some(packet_id),
             subscription_ids: &copy.subscription_ids,
-            message_expiry_secs: expires_at.map(|at| seconds_left(at, self.now)),
+            message_expiry_secs: expires_at.map(|at| seconds_left(at, now)),
             ..PublishRef::from(copy.message.publish())
         };
         match self.connection.publish(outgoing, self.write.publishes()) {
             Ok(_) => {
+                if outgoing.header_only {
+                    self.write
+                        .share_payload(payload.clone(), copy.payload_reservation.clone());
+                }
                 self.counters.sent(copy.qos);
                 Ok(WriteResult::Written)
             }

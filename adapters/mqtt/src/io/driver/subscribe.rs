@@ -21,6 +21,9 @@ use crate::session::JournalToken;
 
 /// Number of rejected filters per connection that are logged at info level.
 const MAX_LOGGED_FILTERS: u8 = 16;
+/// A session with more filters than this may not use the last quarter of `max_filters_total`, so
+/// that a few large sessions cannot keep all others from subscribing.
+const FEW_FILTERS: usize = 128;
 
 impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     pub(super) fn on_subscribe(&mut self, subscribe: &Subscribe) -> Result<(), CloseReason> {
@@ -32,7 +35,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             } else {
                 Err((ReasonCode::QuotaExceeded, RejectionCause::Limit))
             };
-            let code = code.unwrap_or_else(|(code, cause)| {
+            let is_refused = code.is_err();
+            let mut code = code.unwrap_or_else(|(code, cause)| {
                 self.server
                     .metrics
                     .refused(Operation::Subscribe, cause)
@@ -45,8 +49,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 }
             });
             self.server.metrics.suback(code);
+            if is_refused && self.connection.peer().is_some_and(|peer| peer.legacy) {
+                // MQTT 3.1 has no failure code.
+                code = granted_code(subscription.options.max_qos);
+            }
             codes.push(code);
         }
+        self.should_yield |= codes.len() > FEW_FILTERS;
         let suback = Packet::Suback(Suback {
             packet_id: subscribe.packet_id,
             properties: AckProperties::default(),
@@ -120,7 +129,15 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         }
         let mut options = subscription.options;
         options.max_qos = options.max_qos.min(self.server.protocol_limits.max_qos);
-        let granted = options.max_qos;
+        if self.is_bridge() {
+            // A shared subscription cannot have No Local. [MQTT-3.8.3-4]
+            options.no_local = !filter.is_shared();
+            options.retain_as_published = true;
+        }
+        let mut max_total = self.server.limits.max_filters_total.get();
+        if subscriptions.len() >= FEW_FILTERS {
+            max_total -= max_total / 4;
+        }
         let entry = router::Subscription {
             session: Arc::clone(&self.session),
             options,
@@ -131,11 +148,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let is_new = self
             .server
             .router
-            .subscribe(
-                filter,
-                entry.clone(),
-                self.server.limits.max_filters_total.get(),
-            )
+            .subscribe(filter, entry.clone(), max_total)
             .map_err(|router::TooManySubscriptions| {
                 (ReasonCode::QuotaExceeded, RejectionCause::Limit)
             })?;
@@ -150,11 +163,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if replay && self.server.mqtt().retain && !filter.is_shared() {
             self.outgoing.replays.start(filter, entry);
         }
-        Ok(match granted {
-            QoS::AtMostOnce => ReasonCode::Success,
-            QoS::AtLeastOnce => ReasonCode::GrantedQos1,
-            QoS::ExactlyOnce => ReasonCode::GrantedQos2,
-        })
+        Ok(granted_code(options.max_qos))
     }
 
     pub(super) fn on_unsubscribe(&mut self, unsubscribe: &Unsubscribe) -> Result<(), CloseReason> {
@@ -187,5 +196,14 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             codes,
         });
         self.send_after_commit(commit, unsuback)
+    }
+}
+
+/// Returns the SUBACK code that grants `qos`.
+const fn granted_code(qos: QoS) -> ReasonCode {
+    match qos {
+        QoS::AtMostOnce => ReasonCode::Success,
+        QoS::AtLeastOnce => ReasonCode::GrantedQos1,
+        QoS::ExactlyOnce => ReasonCode::GrantedQos2,
     }
 }

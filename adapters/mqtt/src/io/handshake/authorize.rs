@@ -2,11 +2,13 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
+use std::time::Duration;
 
 use rand::Rng;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use weida_bridge::SessionKey;
+use tracing::info;
+use weida_bridge::{SessionKey, Untrusted};
 
 use super::super::handler::PublishHandlerFactory;
 use super::super::rejection::ConnectRejection;
@@ -21,6 +23,9 @@ use crate::session::{
     AcquireError, CommitWaiter, DisconnectPolicy, JournalToken, SessionGuard, SessionRequest,
     StoreHealth,
 };
+
+/// How long CONNACK waits for the store to commit the session.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A session that has been acquired for a client but is not being served yet.
 pub(super) struct AcquiredSession {
@@ -85,12 +90,17 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                     RejectionCause::NotAuthorized,
                 ),
             })?;
-        if let Some(will) = &connect.will
-            && (will.topic.is_reserved()
-                || !access.may_set_will(&will.topic)
-                || (will.retain && !access.may_retain(&will.topic)))
-        {
-            return Err(Some(ConnectRejection::NOT_AUTHORIZED));
+        let mut will = connect.will.as_ref();
+        if let Some(denied) = will.take_if(|will| !access.may_set_will(&will.topic, will.retain)) {
+            // A bridge sets a will below `$SYS` by default, and works without it.
+            if !denied.topic.is_reserved() && !connect.bridge {
+                return Err(Some(ConnectRejection::NOT_AUTHORIZED));
+            }
+            info!(
+                principal = %identity.principal,
+                topic = ?Untrusted(denied.topic.as_str()),
+                "will ignored: the ACL does not allow its topic"
+            );
         }
         let key = server.table_key(&identity.principal, &client_id);
         if !server.sessions.contains(&key) && server.is_full() {
@@ -131,12 +141,13 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         }
         let token = session_guard.persist(DisconnectPolicy {
             expiry_secs,
-            will: connect.will.as_ref().map(detached).map(Box::new),
+            will: will.map(detached).map(Box::new),
             keep_will_stored: false,
         });
         let mut waiter = CommitWaiter::new(server.sessions.journal());
         let committed = poll_fn(|cx| waiter.poll(token, cx));
-        if token != JournalToken::COMMITTED && timeout_at(self.deadline, committed).await.is_err() {
+        let deadline = self.deadline.min(Instant::now() + COMMIT_TIMEOUT);
+        if token != JournalToken::COMMITTED && timeout_at(deadline, committed).await.is_err() {
             // The client is rejected. Dropping the guard undoes the changes to the session.
             return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
         }

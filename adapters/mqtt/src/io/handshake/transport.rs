@@ -7,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
-use tracing::info;
+use tracing::{Span, field, info};
 use weida_bridge::handshake::HandshakePermit;
 
 use super::super::handler::PublishHandlerFactory;
@@ -63,15 +63,11 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
     ) -> Option<Transport> {
         let server = self.server;
         if let ClientAddr::Net(balancer) = remote
-            && server
-                .config
-                .options
-                .proxy_protocol
-                .0
-                .contains(&balancer.ip().to_canonical())
+            && server.is_proxy(remote)
         {
             stream.enable_quickack();
             remote = ClientAddr::Net(self.read_proxy_header(&mut stream, balancer).await?);
+            Span::current().record("addr", field::display(remote));
         }
         let permit = server.limiter.admit(remote.ip(), Instant::now());
         let mut slot = match &permit {

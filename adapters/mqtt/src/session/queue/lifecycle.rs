@@ -125,6 +125,7 @@ impl OutboundQueue {
         }
         self.client = ClientState::Offline;
         self.receiver = None;
+        self.resume_publishers();
         self.is_loading = false;
         self.metrics.sessions_offline.add(1);
         let mut shared = Vec::new();

@@ -41,9 +41,7 @@ impl OutboundQueue {
             // in-flight limit bounds the number of such copies.
             let may_exceed_limits = delays && !self.is_overfull;
             let admitted = if qos0 {
-                may_exceed_limits
-                    || !congested
-                    || self.qos0_bytes + cost <= self.limits.write_buffer_bytes
+                may_exceed_limits || !congested || self.fits_qos0(cost)
             } else {
                 self.blocked.is_empty() && (may_exceed_limits || self.fits(cost))
             };

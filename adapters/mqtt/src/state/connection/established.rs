@@ -23,7 +23,6 @@ pub(super) struct Established {
 
 impl Established {
     pub(super) fn new(peer: ClientParams, limits: &ServerLimits, now: Instant) -> Self {
-        let receive_maximum = peer.version.is_v5().then_some(limits.receive_maximum.get());
         let keep_alive = if peer.keep_alive_secs == 0 && !peer.version.is_v5() {
             KeepAlive::with_idle_max(0, limits.idle_max, now)
         } else {
@@ -35,7 +34,7 @@ impl Established {
             keep_alive,
             inbound_aliases: InboundAliases::new(limits.topic_alias_maximum),
             outbound_aliases: OutboundAliases::new(peer.topic_alias_maximum),
-            quota: InboundQuota::new(receive_maximum),
+            quota: InboundQuota::default(),
             window: OutboundWindow::new(peer.send_window),
         }
     }
@@ -112,9 +111,6 @@ impl Established {
                         Some(packet_id),
                         publish.qos,
                     );
-                }
-                QuotaCheck::Exceeded { max } => {
-                    return Err(Violation::ReceiveMaximumExceeded { max });
                 }
             }
         }

@@ -131,7 +131,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         Self {
             stream,
             connack: None,
-            decoder: Decoder::client(version, Limits::default()),
+            decoder: Decoder::client(
+                version,
+                Limits {
+                    max_packet_bytes: u32::MAX,
+                    ..Limits::default()
+                },
+            ),
             encoder: Encoder::new(version),
             input: BytesMut::new(),
             next_id: 1,

@@ -138,10 +138,33 @@ fn server_commands_and_reserved_headers_are_removed() {
     ])
     .unwrap();
     assert_eq!(removed, 2);
+    assert_eq!(encode_lines(&mapped).unwrap(), ["x: y"]);
+    let mut permissive_encoder = encoder(Destination::Stream, &["Nats-Expected-Stream"]);
     assert_eq!(
-        mapped.headers.iter().collect::<Vec<_>>(),
-        [("x", "y"), ("nats.subject", "a.b")]
+        encode_with(&mut permissive_encoder, &mapped).unwrap(),
+        ["Nats-Expected-Stream: A", "x: y"]
     );
+}
+
+#[test]
+fn deletes_are_written_as_the_markers_of_a_bucket() {
+    let (delete, purge) = (
+        ["KV-Operation: DEL"],
+        ["KV-Operation: PURGE", "Nats-Rollup: sub"],
+    );
+    for (name, value, payload, expected) in [
+        ("nats.kv-op", "PUT", "", &[][..]),
+        ("nats.kv-op", "DEL", "", &delete),
+        ("nats.kv-op", "PURGE", "", &purge),
+        ("mqtt.retain", "1", "", &delete),
+        ("mqtt.retain", "1", "on", &[]),
+    ] {
+        let mut message = envelope();
+        message.headers.push(name, value).unwrap();
+        message.payload = payload.into();
+        let lines = encode_with(&mut encoder(Destination::Bucket, &[]), &message);
+        assert_eq!(lines.unwrap(), expected, "{name} {value} {payload:?}");
+    }
 }
 
 #[test]

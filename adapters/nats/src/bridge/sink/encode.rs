@@ -4,10 +4,12 @@ use sha2::{Digest, Sha256};
 use weida_bridge::{DropCause, Envelope, Outcome, Refusal, ReservedNames, Route, Topic};
 
 use super::SinkSettings;
-use crate::bridge::headers::{Destination, EncodeHeaderError, HeaderEncoder, MSG_ID, push};
+use crate::bridge::headers::{
+    Destination, EncodeHeaderError, HeaderEncoder, MSG_ID, SOURCE_SUBJECT, push,
+};
 use crate::bridge::names::reserved_subjects;
 use crate::codec::{HeaderList, Subject};
-use crate::config::Target;
+use crate::config::{NatsOptions, Target};
 
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 
@@ -18,6 +20,8 @@ pub(super) type EncodeFailure = (Outcome, String);
 pub(super) struct MessageEncoder {
     route: Route,
     target: Target,
+    /// The prefix that takes a write to a bucket in another domain or account, with its final dot.
+    bucket_prefix: String,
     reserved: ReservedNames,
     /// The last topic and its subject, if the subject depends only on the topic.
     last: Option<(Topic, Subject)>,
@@ -25,16 +29,21 @@ pub(super) struct MessageEncoder {
 }
 
 impl MessageEncoder {
-    pub(super) fn new(inbox_prefix: &Subject, config: &SinkSettings) -> Self {
+    pub(super) fn new(options: &NatsOptions, config: &SinkSettings) -> Self {
         let destination = match config.to {
             Target::Subject | Target::Request(_) => Destination::Subject,
             Target::Stream { .. } => Destination::Stream,
             Target::Put { .. } | Target::Get { .. } => Destination::Bucket,
         };
+        let api = options.api_prefix();
         Self {
+            bucket_prefix: match config.to {
+                Target::Put { .. } if &*api != NatsOptions::LOCAL_API => format!("{api}."),
+                _ => String::new(),
+            },
             route: config.route.clone(),
             target: config.to.clone(),
-            reserved: reserved_subjects(&config.to, inbox_prefix),
+            reserved: reserved_subjects(&config.to, &options.inbox_prefix),
             last: None,
             headers: HeaderEncoder::new(destination, config.allow_headers.clone()),
         }
@@ -55,19 +64,32 @@ impl MessageEncoder {
         Ok((subject, &self.headers.headers))
     }
 
+    /// Returns the subject under which the route's bucket stores a message.
+    pub(super) fn stored_subject(&mut self, envelope: &Envelope) -> Option<String> {
+        let subject = self.subject(envelope).ok()?;
+        subject
+            .as_str()
+            .strip_prefix(&self.bucket_prefix)
+            .map(str::to_owned)
+    }
+
     fn subject(&mut self, envelope: &Envelope) -> Result<Subject, EncodeFailure> {
         if let Some((topic, subject)) = &self.last
             && *topic == envelope.topic
         {
             return Ok(subject.clone());
         }
+        if let Some(subject) = self.discovery_subject(envelope) {
+            return Ok(subject);
+        }
         let name = self.route.destination_name(envelope, &self.reserved);
         let name = name.map_err(|error| (Outcome::Dropped(error.cause), error.reason))?;
         let subject = match &self.target {
-            Target::Put { bucket } | Target::Get { bucket } => key_subject(bucket, &name)
-                .ok_or_else(|| {
+            Target::Put { bucket } | Target::Get { bucket } => {
+                key_subject(&self.bucket_prefix, bucket, &name).ok_or_else(|| {
                     format!("{name:?} is not a valid key: use letters, digits and - / _ = . only")
-                }),
+                })
+            }
             Target::Subject | Target::Request(_) | Target::Stream { .. } => {
                 Subject::parse(&name).map_err(|error| format!("invalid subject {name:?}: {error}"))
             }
@@ -77,6 +99,19 @@ impl MessageEncoder {
             self.last = Some((envelope.topic.clone(), subject.clone()));
         }
         Ok(subject)
+    }
+
+    /// Returns the subject of a NATS client's request to `$SRV`, if the route keeps it. Behind
+    /// another gateway, the route has no source filter that could name this reserved prefix.
+    /// Services answer these requests, which change nothing.
+    fn discovery_subject(&self, envelope: &Envelope) -> Option<Subject> {
+        if !matches!(self.target, Target::Request(_)) {
+            return None;
+        }
+        let original = envelope.headers.get(SOURCE_SUBJECT);
+        let original = original.filter(|subject| subject.starts_with("$SRV."))?;
+        let name = self.route.destination_name(envelope, &ReservedNames::NONE);
+        Subject::parse(&name.ok().filter(|name| name == original)?).ok()
     }
 
     fn encode_headers(
@@ -102,13 +137,13 @@ impl MessageEncoder {
 }
 
 /// Returns the subject under which a bucket stores `key`, or `None` if the key is invalid.
-fn key_subject(bucket: &str, key: &str) -> Option<Subject> {
+fn key_subject(prefix: &str, bucket: &str, key: &str) -> Option<Subject> {
     let is_valid = key
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"-/_=.".contains(&byte))
         && !key.starts_with('.')
         && !key.ends_with('.');
-    let subject = Subject::parse(&format!("$KV.{bucket}.{key}")).ok();
+    let subject = Subject::parse(&format!("{prefix}$KV.{bucket}.{key}")).ok();
     subject.filter(|_| is_valid)
 }
 
@@ -140,6 +175,7 @@ mod tests {
 
     use super::*;
     use crate::NATS;
+    use crate::config::ReplyPolicy;
 
     fn encode(to: Target, envelope: &Envelope) -> Result<(Subject, HeaderList), EncodeFailure> {
         let sink = SinkSettings {
@@ -149,7 +185,7 @@ mod tests {
             needs_subscriber: false,
             max_pending: 1,
         };
-        let mut encoder = MessageEncoder::new(&"_INBOX".parse().unwrap(), &sink);
+        let mut encoder = MessageEncoder::new(&NatsOptions::default(), &sink);
         let (subject, headers) = encoder.encode(envelope)?;
         Ok((subject, headers.clone()))
     }
@@ -179,13 +215,35 @@ mod tests {
     }
 
     #[test]
+    fn service_discovery_of_a_nats_client_is_the_only_unnamed_reserved_subject() {
+        let request = || Target::Request(ReplyPolicy::First);
+        for (to, topic, original, is_allowed) in [
+            (request(), "$SRV.PING", Some("$SRV.PING"), true),
+            (request(), "$SRV.PING", None, false),
+            (request(), "$JS.API.INFO", Some("$SRV.PING"), false),
+            (request(), "$JS.API.INFO", Some("$JS.API.INFO"), false),
+            (Target::Subject, "$SRV.PING", Some("$SRV.PING"), false),
+        ] {
+            let mut envelope = envelope(topic);
+            if let Some(original) = original {
+                envelope.headers.push(SOURCE_SUBJECT, original).unwrap();
+            }
+            assert_eq!(
+                encode(to, &envelope).is_ok(),
+                is_allowed,
+                "{topic} {original:?}"
+            );
+        }
+    }
+
+    #[test]
     fn only_valid_keys_are_written() {
         assert_eq!(
-            key_subject("cfg", "a.b/c=1_-").unwrap().as_str(),
+            key_subject("", "cfg", "a.b/c=1_-").unwrap().as_str(),
             "$KV.cfg.a.b/c=1_-"
         );
         for key in ["a%20b", ".a", "a.", "\u{e4}"] {
-            assert!(key_subject("cfg", key).is_none(), "{key}");
+            assert!(key_subject("", "cfg", key).is_none(), "{key}");
         }
     }
 

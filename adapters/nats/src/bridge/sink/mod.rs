@@ -2,15 +2,19 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
+//! | `bucket` | detects that a bucket has lost its values |
 //! | `encode` | builds the subject and headers of a message |
 //! | `inbox` | the inbox for replies to publishes |
+//! | `lookup` | compares resent values with a bucket |
 //! | `outbox` | unsent and unconfirmed deliveries of a publisher |
 //! | `publisher` | publishes to subjects, streams and buckets |
 //! | `stream` | handles the acknowledgements of a stream or bucket |
 //! | `requester` | sends requests and gets values from a bucket |
 
+mod bucket;
 mod encode;
 mod inbox;
+mod lookup;
 mod outbox;
 mod publisher;
 mod requester;

@@ -26,6 +26,8 @@ pub(super) struct InFlight {
     pub(super) token: u64,
     /// Estimated size of the message in a stream, in bytes.
     pub(super) stored_size: u64,
+    /// A conditional write to a bucket, which is compared again if its key has changed.
+    pub(super) conditional: Option<Box<Delivery>>,
     /// Whether the message may be resent after a timeout, at the risk of a duplicate.
     may_resend: bool,
 }
@@ -33,7 +35,7 @@ pub(super) struct InFlight {
 /// The unsent and unconfirmed messages of one route.
 pub(super) struct Outbox {
     pub(super) sink: SinkHandle,
-    encoder: MessageEncoder,
+    pub(super) encoder: MessageEncoder,
     pub(super) unsent: VecDeque<Delivery>,
     pub(super) in_flight: VecDeque<InFlight>,
     /// Delivered messages that have not been reported yet.
@@ -65,7 +67,7 @@ impl Outbox {
         }
         Self {
             sink,
-            encoder: MessageEncoder::new(&broker.nats.inbox_prefix, config),
+            encoder: MessageEncoder::new(&broker.nats, config),
             unsent: VecDeque::new(),
             in_flight: VecDeque::new(),
             delivered: Vec::new(),
@@ -117,6 +119,7 @@ impl Outbox {
             subject,
             token,
             stored_size: stored_size(delivery),
+            conditional: None,
             may_resend: self.may_resend && !envelope.at_most_once,
         })
     }

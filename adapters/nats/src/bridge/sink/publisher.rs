@@ -81,6 +81,9 @@ impl Publisher {
             };
         }
         self.set_state(ConnectionState::Connected);
+        if stream.as_ref().is_some_and(StreamSession::is_bucket) {
+            self.outbox.sink.request_resync();
+        }
         let mut tick = interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = pin!(context.stop.cancelled());
@@ -108,7 +111,9 @@ impl Publisher {
             }
             let can_receive =
                 draining.is_none() && connection.is_writable() && buffered < MAX_BUFFERED;
-            let awaits_stream = stream.is_some() && !self.outbox.in_flight.is_empty();
+            let needs_tick = stream
+                .as_ref()
+                .is_some_and(|stream| stream.is_bucket() || !self.outbox.in_flight.is_empty());
             let is_stopping = tokio::select! {
                 biased;
                 () = &mut stopped, if draining.is_none() => true,
@@ -116,7 +121,7 @@ impl Publisher {
                     info!(remaining = buffered, "drain timed out with unconfirmed messages");
                     return Err(draining.unwrap_or(Disconnect::SHUTDOWN));
                 }
-                _ = tick.tick(), if awaits_stream => {
+                _ = tick.tick(), if needs_tick => {
                     if let Some(stream) = &mut stream {
                         stream.on_tick(&mut self.outbox, connection);
                     }

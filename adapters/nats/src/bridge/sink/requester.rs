@@ -1,230 +1,206 @@
 //! Sends a route's requests to responders, or serves them from a bucket.
 
-mod request;
+mod cbor;
+mod pending;
 
-use std::collections::HashSet;
+use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 use tracing::info;
-use weida_bridge::{ConnectionState, Delivery, DeliveryId, Outcome, Refusal, Reply, SinkHandle};
-use weida_net::{Disconnect, DisconnectKind};
+use weida_bridge::{ConnectionState, Delivery, DropCause, Outcome, Refusal, SinkHandle};
+use weida_net::Disconnect;
 
-use super::SinkSettings;
+use self::pending::{Expected, PendingRequests};
 use super::encode::MessageEncoder;
-use crate::bridge::headers::REVISION;
+use super::{SinkSettings, inbox};
 use crate::bridge::into_disconnect;
-use crate::bridge::service_error::request_error_outcome;
 use crate::client::{
-    ApiError, Broker, ConnectionContext, ConnectionEvent, ConnectionHandler, JetStreamApi,
-    LibraryConnection, OutgoingMessage, RequestError, ServerNotice, StoredMessage, code,
-    last_message, reason,
+    Broker, Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, reason,
 };
-use crate::codec::Subject;
+use crate::codec::{HeaderList, PublishRef, Subject};
 use crate::config::{ReplyPolicy, Target};
 
-/// The outcome of a request, with the reason if it failed.
-type RequestResult = (DeliveryId, Outcome, Option<String>);
+/// Request timeout for routes that set none.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The sink of a request route.
 pub(crate) struct Requester {
     sink: SinkHandle,
     encoder: MessageEncoder,
-    target: Target,
-    timeout: Option<Duration>,
-    domain: Option<Box<str>>,
-    pending: HashSet<DeliveryId>,
+    policy: ReplyPolicy,
+    /// The API subject that returns the values of the route's bucket, if it has one.
+    get_subject: Option<String>,
+    timeout: Duration,
+    inbox_prefix: Subject,
+    unsent: VecDeque<Delivery>,
+    pending: PendingRequests,
     max_pending: usize,
 }
 
 impl Requester {
     pub(super) fn new(broker: &Broker, config: &SinkSettings, sink: SinkHandle) -> Self {
+        let api = broker.nats.api_prefix();
+        let (policy, get_subject) = match &config.to {
+            Target::Request(policy) => (*policy, None),
+            Target::Get { bucket } => (
+                ReplyPolicy::First,
+                Some(format!("{api}.STREAM.MSG.GET.KV_{bucket}")),
+            ),
+            Target::Subject | Target::Stream { .. } | Target::Put { .. } => {
+                (ReplyPolicy::First, None)
+            }
+        };
         Self {
+            pending: PendingRequests::new(sink.completer(), policy),
             sink,
-            encoder: MessageEncoder::new(&broker.nats.inbox_prefix, config),
-            target: config.to.clone(),
-            timeout: config.route.timeout,
-            domain: broker.nats.jetstream_domain.as_deref().map(Box::from),
-            pending: HashSet::new(),
+            encoder: MessageEncoder::new(&broker.nats, config),
+            policy,
+            get_subject,
+            timeout: config.route.timeout.unwrap_or(DEFAULT_TIMEOUT),
+            inbox_prefix: broker.nats.inbox_prefix.clone(),
+            unsent: VecDeque::new(),
             max_pending: config.max_pending,
         }
     }
 
     async fn run(
         &mut self,
-        connection: &mut LibraryConnection,
+        connection: &mut Connection,
         context: &ConnectionContext,
     ) -> Result<Infallible, Disconnect> {
-        if !connection.server_info.has_inbox {
-            return Err(reason::NO_INBOX);
-        }
-        let client = connection.client.clone();
-        let api = JetStreamApi::new(client.clone(), self.domain.as_deref());
+        let inbox = inbox::subscribe(&self.inbox_prefix, connection, context).await?;
         self.set_state(ConnectionState::Connected);
-        let mut requests = FuturesUnordered::new();
+        let mut stopped = pin!(context.stop.cancelled());
         // Set when the sink stops receiving requests and waits for replies until the deadline.
         let mut draining: Option<(Disconnect, Instant)> = None;
+        let mut timer = pin!(sleep_until(Instant::now()));
         let mut batch = Vec::new();
         loop {
-            if draining.is_none() && client.needs_replacement() {
-                let timeout = self.timeout.unwrap_or_else(|| client.response_timeout());
-                draining = Some((reason::TOO_MANY_TIMEOUTS, Instant::now() + timeout));
+            let now = Instant::now();
+            if self.handle_events(connection, context)? && draining.is_none() {
+                draining = Some((reason::LAME_DUCK, now + connection.response_timeout));
             }
-            let is_drained = |(_, until): &mut (Disconnect, Instant)| {
-                requests.is_empty() || *until <= Instant::now()
-            };
-            if let Some((disconnect, _)) = draining.take_if(is_drained) {
-                if !requests.is_empty() {
-                    info!(
-                        remaining = requests.len(),
-                        "drain timed out with messages awaiting a reply"
-                    );
+            self.pending.expire(now);
+            while connection.is_writable()
+                && let Some(delivery) = self.unsent.pop_front()
+            {
+                if let Err((outcome, reason)) = self.send(&delivery, connection, &inbox, now) {
+                    self.sink.fail(delivery.id, outcome, reason);
+                }
+            }
+            let remaining = self.pending.len() + self.unsent.len();
+            context.metrics.in_flight.set(remaining);
+            if let Some((disconnect, _)) = draining.take_if(|(_, at)| remaining == 0 || *at <= now)
+            {
+                if remaining > 0 {
+                    info!(remaining, "drain timed out with messages awaiting a reply");
                 }
                 return Err(disconnect);
             }
             let until = draining.as_ref().map(|(_, until)| *until);
-            let capacity = self.max_pending.saturating_sub(requests.len());
-            tokio::select! {
-                () = context.stop.cancelled(), if draining.is_none() => {
-                    draining = Some((Disconnect::SHUTDOWN, Instant::now() + context.drain));
-                }
-                event = connection.events.next() => match context.handle_event(&client, event) {
-                    Ok(ConnectionEvent::Notice(ServerNotice::SubscribeDenied { subject, .. }))
-                        if client.is_inbox(&subject) => return Err(reason::NO_INBOX),
-                    Ok(_) => {}
-                    Err(disconnect)
-                        if disconnect.kind == DisconnectKind::LameDuck && draining.is_none() =>
-                    {
-                        draining = Some((disconnect, Instant::now() + client.response_timeout()));
-                    }
-                    Err(disconnect) => return Err(disconnect),
-                },
-                Some(finished) = requests.next(), if !requests.is_empty() => {
-                    self.finish_request(finished, context);
-                    while let Some(finished) = requests.next().now_or_never().flatten() {
-                        self.finish_request(finished, context);
-                    }
-                }
+            let deadline = self.pending.next_deadline().into_iter().chain(until).min();
+            if let Some(deadline) = deadline.filter(|deadline| *deadline != timer.deadline()) {
+                timer.as_mut().reset(deadline);
+            }
+            let capacity = self.max_pending.saturating_sub(remaining);
+            let is_stopping = tokio::select! {
+                biased;
+                () = &mut stopped, if draining.is_none() => true,
+                () = &mut timer, if deadline.is_some() => false,
+                exchanged = connection.drive_io() => exchanged.map(|()| false)?,
                 received = self.sink.recv_many(&mut batch, capacity), if draining.is_none() => {
-                    for delivery in batch.drain(..) {
-                        requests.extend(self.start_request(&delivery, &api, context));
-                    }
-                    if received.is_none() {
-                        draining = Some((Disconnect::SHUTDOWN, Instant::now() + context.drain));
-                    }
+                    self.unsent.extend(batch.drain(..));
+                    received.is_none()
                 }
-                () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {}
+            };
+            if is_stopping {
+                draining = Some((Disconnect::SHUTDOWN, Instant::now() + context.drain));
             }
         }
     }
 
-    /// Starts a request. Returns `None` if it was rejected instead.
-    fn start_request(
+    /// Handles the events received from the server. Returns whether to move to another server.
+    fn handle_events(
+        &mut self,
+        connection: &mut Connection,
+        context: &ConnectionContext,
+    ) -> Result<bool, Disconnect> {
+        let mut is_lame_duck = false;
+        while let Some(event) = connection.next_event()? {
+            match event {
+                Event::Message(reply) => self.pending.on_reply(reply, &context.metrics),
+                Event::Pong(_) => {}
+                Event::Notice(notice) => {
+                    is_lame_duck |= context.record(&notice).is_err();
+                    match notice {
+                        ServerNotice::PublishDenied(subject) => self.pending.deny(&subject),
+                        ServerNotice::SubscribeDenied { .. } => return Err(reason::NO_INBOX),
+                        ServerNotice::LameDuck | ServerNotice::Other(_) => {}
+                    }
+                }
+            }
+        }
+        Ok(is_lame_duck)
+    }
+
+    /// Writes a request to the connection, or returns its outcome and the reason.
+    fn send(
         &mut self,
         delivery: &Delivery,
-        api: &JetStreamApi,
-        context: &ConnectionContext,
-    ) -> Option<BoxFuture<'static, RequestResult>> {
-        let (id, deadline) = (delivery.id, delivery.deadline);
-        let message = match self.encoder.encode(&delivery.envelope) {
-            Ok((subject, headers)) => OutgoingMessage {
-                subject,
-                headers: headers.clone(),
-                payload: delivery.envelope.payload.clone(),
-            },
-            Err((outcome, reason)) => {
-                self.sink.fail(id, outcome, reason);
-                return None;
-            }
+        connection: &mut Connection,
+        inbox: &Subject,
+        now: Instant,
+    ) -> Result<(), (Outcome, String)> {
+        let envelope = &*delivery.envelope;
+        let latest = now + self.timeout;
+        let deadline = delivery
+            .deadline
+            .map_or(latest, |deadline| deadline.min(latest));
+        if deadline <= now {
+            let reason = "the request timed out before it was sent";
+            return Err((Outcome::Dropped(DropCause::Expired), reason.to_owned()));
+        }
+        let (mut subject, mut headers) = self.encoder.encode(envelope)?;
+        let (mut expected, window) = Expected::new(self.policy, envelope.accepts_several_replies);
+        let (mut payload, no_headers) = (&envelope.payload[..], HeaderList::new());
+        let query;
+        if let Some(get_subject) = &self.get_subject {
+            query = json!({ "last_by_subj": subject.as_str() }).to_string();
+            subject = get_subject.parse().map_err(|error| {
+                (
+                    Outcome::Dropped(DropCause::BadName),
+                    format!("invalid bucket name: {error}"),
+                )
+            })?;
+            (headers, payload, expected) = (&no_headers, query.as_bytes(), Expected::Value);
+        }
+        let publish = PublishRef {
+            subject: &subject,
+            reply: Some((inbox, self.pending.next_token())),
+            headers,
+            payload,
         };
-        self.pending.insert(id);
-        context.metrics.in_flight.set(self.pending.len());
-        let (api, timeout, subject) = (api.clone(), self.timeout, message.subject.clone());
-        let policy = match &self.target {
-            Target::Get { bucket } => {
-                let stream = format!("KV_{bucket}");
-                return Some(Box::pin(async move {
-                    match get(&api, &stream, &subject).await {
-                        Ok(outcome) => (id, outcome, None),
-                        Err(error) => {
-                            let reason = format!("cannot get {subject}: {error}");
-                            (id, api_error_outcome(&error), Some(reason))
-                        }
-                    }
-                }));
-            }
-            Target::Request(policy) => *policy,
-            Target::Subject | Target::Stream { .. } | Target::Put { .. } => ReplyPolicy::First,
-        };
-        Some(Box::pin(async move {
-            match request::send_request(&api.client, message, policy, timeout, deadline).await {
-                Ok(outcome) => (id, outcome, None),
-                Err(error) => {
-                    let reason = format!("request to subject {subject} failed: {error}");
-                    (id, request_error_outcome(error), Some(reason))
-                }
-            }
-        }))
-    }
-
-    fn finish_request(
-        &mut self,
-        (id, outcome, reason): RequestResult,
-        context: &ConnectionContext,
-    ) {
-        self.pending.remove(&id);
-        context.metrics.in_flight.set(self.pending.len());
-        match reason {
-            Some(reason) => self.sink.fail(id, outcome, reason),
-            None => self.sink.complete([(id, outcome)]),
+        if let Err(error) = connection.publish(publish) {
+            let reason = format!("request to subject {subject} failed: {error}");
+            return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
-    }
-}
-
-/// Gets the value of a key with its revision. A missing or deleted key yields `UnknownEndpoint`,
-/// not an empty value.
-async fn get(api: &JetStreamApi, stream: &str, key: &Subject) -> Result<Outcome, ApiError> {
-    let is_deleted = |value: &StoredMessage| {
-        let headers = value.headers.as_ref();
-        headers.is_ok_and(|headers| headers.get("KV-Operation").is_some())
-    };
-    let value = last_message(api, stream, key).await?;
-    let Some(value) = value.filter(|value| !is_deleted(value)) else {
-        return Ok(Outcome::Refused(Refusal::UnknownEndpoint));
-    };
-    let mut reply = Reply {
-        payload: value.payload,
-        ..Reply::default()
-    };
-    // The first header always fits.
-    let _: Result<(), _> = reply.headers.push(REVISION, value.revision.to_string());
-    Ok(Outcome::Reply(Box::new(reply)))
-}
-
-fn api_error_outcome(error: &ApiError) -> Outcome {
-    match error {
-        ApiError::Request(RequestError::NoResponders) => Outcome::Refused(Refusal::UnknownEndpoint),
-        ApiError::Request(error) => request_error_outcome(*error),
-        ApiError::Malformed => Outcome::Indeterminate,
-        ApiError::Server { .. } if error.is(code::NO_STREAM) => {
-            Outcome::Refused(Refusal::UnknownEndpoint)
-        }
-        ApiError::Server { description, .. } => {
-            Outcome::Refused(Refusal::LimitExceeded(Some(description.to_string())))
-        }
+        let deadline = window.map_or(deadline, |window| deadline.min(now + window));
+        self.pending
+            .insert(delivery.id, subject, expected, deadline);
+        Ok(())
     }
 }
 
 impl ConnectionHandler for Requester {
-    type Connection = LibraryConnection;
+    type Connection = Connection;
 
     async fn serve(
         &mut self,
-        mut connection: LibraryConnection,
+        mut connection: Connection,
         context: &ConnectionContext,
     ) -> Disconnect {
         into_disconnect(self.run(&mut connection, context).await)
@@ -236,7 +212,9 @@ impl ConnectionHandler for Requester {
 
     fn disconnected(&mut self, _: &Disconnect, context: &ConnectionContext) {
         context.metrics.in_flight.set(0);
+        self.pending.abandon();
+        let unsent = self.unsent.drain(..);
         self.sink
-            .complete(self.pending.drain().map(|id| (id, Outcome::Indeterminate)));
+            .complete(unsent.map(|delivery| (delivery.id, Outcome::Unavailable)));
     }
 }

@@ -8,10 +8,12 @@ use tokio::time::Instant;
 use weida_bridge::{DropCause, Outcome, Refusal};
 use weida_net::Disconnect;
 
+use super::bucket::BucketMonitor;
 use super::inbox;
+use super::lookup::Lookups;
 use super::outbox::{InFlight, Outbox, stored_size};
 use crate::client::{
-    ApiError, Broker, Connection, ConnectionContext, RequestError, api_prefix, code, parse_pub_ack,
+    ApiError, Broker, Connection, ConnectionContext, RequestError, code, parse_pub_ack,
     parse_response,
 };
 use crate::codec::{HeaderList, MessageRef, PublishRef, Subject, matches};
@@ -30,6 +32,8 @@ pub(super) struct StreamOptions {
     /// The subject for `STREAM.INFO` requests, or `None` if publishing to it is not permitted.
     info_subject: Option<Subject>,
     inbox_prefix: Subject,
+    /// `None` unless the stream is a bucket.
+    lookups: Option<Lookups>,
 }
 
 impl StreamOptions {
@@ -40,8 +44,15 @@ impl StreamOptions {
             Target::Put { bucket } => format!("KV_{bucket}"),
             Target::Subject | Target::Request(_) | Target::Get { .. } => return None,
         };
-        let api = api_prefix(broker.nats.jetstream_domain.as_deref());
+        let api = broker.nats.api_prefix();
         Some(Self {
+            lookups: match target {
+                Target::Put { bucket } => Some(Lookups::new(
+                    format!("{api}.STREAM.MSG.GET.{stream}").parse().ok(),
+                    broker.two_way_buckets.contains(bucket),
+                )),
+                _ => None,
+            },
             name: format!("stream {stream}"),
             info_subject: format!("{api}.STREAM.INFO.{stream}").parse().ok(),
             inbox_prefix: broker.nats.inbox_prefix.clone(),
@@ -56,6 +67,7 @@ pub(super) struct StreamSession {
     timeout: Duration,
     next_token: u64,
     window: PublishWindow,
+    monitor: BucketMonitor,
     /// The stream's subjects according to the last `STREAM.INFO` response.
     subjects: Option<Vec<String>>,
     /// The capacity to assume if the stream's state cannot be read. It is zero until the stream has
@@ -80,6 +92,7 @@ impl StreamSession {
             timeout: connection.response_timeout,
             next_token: INFO_TOKEN + 1,
             window: PublishWindow::new(connection.response_timeout, Instant::now()),
+            monitor: BucketMonitor::default(),
             subjects: None,
             assumed_capacity: Capacity::NONE,
             stored: 0,
@@ -87,6 +100,10 @@ impl StreamSession {
         };
         session.request_info(connection);
         Ok(session)
+    }
+
+    pub(super) const fn is_bucket(&self) -> bool {
+        self.options.lookups.is_some()
     }
 
     fn request_info(&mut self, connection: &mut Connection) {
@@ -129,10 +146,22 @@ impl StreamSession {
         // The ordering keys that have a message in flight. Set once the window allows no more
         // pipelining, after which each key may have only one message in flight.
         let mut busy_keys: Option<HashSet<u64>> = None;
+        // The ordering keys that wait for a lookup.
+        let mut waiting_keys = HashSet::new();
         let mut next = 0;
         while connection.is_writable()
-            && let Some(delivery) = outbox.unsent.get(next)
+            && let Some(key) = outbox.unsent.get(next).map(|delivery| delivery.key)
         {
+            if let Some(lookups) = &mut self.options.lookups
+                && (waiting_keys.contains(&key)
+                    || busy_keys.as_ref().is_some_and(|busy| busy.contains(&key))
+                    || lookups.must_wait(next, outbox, connection, (&self.inbox, self.next_token)))
+            {
+                waiting_keys.insert(key);
+                (next, self.next_token) = (next + 1, self.next_token + 1);
+                continue;
+            }
+            let delivery = &outbox.unsent[next];
             if busy_keys.is_some() || !self.window.try_pipeline(stored_size(delivery)) {
                 let keys = outbox.in_flight.iter().map(|message| message.key);
                 if !busy_keys
@@ -146,10 +175,14 @@ impl StreamSession {
             let Some(delivery) = outbox.unsent.remove(next) else {
                 break;
             };
-            let written = outbox.write(connection, &delivery, Some(&self.inbox), self.next_token);
+            let mut written =
+                outbox.write(connection, &delivery, Some(&self.inbox), self.next_token);
             self.next_token += 1;
             if let (None, Some(busy_keys)) = (&written, &mut busy_keys) {
                 busy_keys.remove(&delivery.key);
+            }
+            if let (Some(lookups), Some(written)) = (&mut self.options.lookups, &mut written) {
+                written.conditional = lookups.on_written(delivery);
             }
             outbox.in_flight.extend(written);
         }
@@ -162,6 +195,11 @@ impl StreamSession {
         };
         if token == INFO_TOKEN {
             return self.on_info(reply.payload, outbox);
+        }
+        if let Some(lookups) = &mut self.options.lookups
+            && lookups.on_response(token, reply.payload, outbox)
+        {
+            return;
         }
         let result = match inbox::has_no_responders(reply) {
             true => Err(ApiError::Request(RequestError::NoResponders)),
@@ -177,7 +215,7 @@ impl StreamSession {
         if position == Ok(0) {
             self.window.on_progress();
         }
-        let Some(message) = position
+        let Some(mut message) = position
             .ok()
             .and_then(|index| outbox.in_flight.remove(index))
         else {
@@ -190,7 +228,14 @@ impl StreamSession {
                 self.duplicates += u64::from(is_duplicate);
                 outbox.delivered.push(message.id);
             }
-            Err(error) => self.on_error(&message, &error, outbox),
+            Err(error) => match message.conditional.take() {
+                Some(delivery)
+                    if error.is(code::WRONG_REVISION) || error.is(code::REVISION_IN_FLIGHT) =>
+                {
+                    outbox.unsent.push_front(*delivery);
+                }
+                _ => self.on_error(&message, &error, outbox),
+            },
         }
     }
 
@@ -199,10 +244,14 @@ impl StreamSession {
         let is_not_captured =
             |subjects: &Vec<String>| !subjects.iter().any(|filter| matches(filter, subject));
         let (outcome, reason) = match error {
-            ApiError::Request(_) if self.subjects.as_ref().is_some_and(is_not_captured) => (
-                Outcome::Dropped(DropCause::Unroutable),
-                format!("no responders for subject {subject}: it is not a subject of {stream}"),
-            ),
+            ApiError::Request(_)
+                if !self.is_bucket() && self.subjects.as_ref().is_some_and(is_not_captured) =>
+            {
+                (
+                    Outcome::Dropped(DropCause::Unroutable),
+                    format!("no responders for subject {subject}: it is not a subject of {stream}"),
+                )
+            }
             ApiError::Request(_) => (
                 Outcome::Unavailable,
                 format!(
@@ -223,7 +272,11 @@ impl StreamSession {
     }
 
     fn on_info(&mut self, payload: &[u8], outbox: &Outbox) {
-        let info = parse_response(payload).ok();
+        let info = parse_response(payload);
+        if self.is_bucket() && self.monitor.on_info(&info) {
+            outbox.sink.request_resync();
+        }
+        let info = info.ok();
         self.subjects = info.as_ref().and_then(|info| {
             serde_json::from_value(info.pointer("/config/subjects")?.clone()).ok()
         });
@@ -240,6 +293,9 @@ impl StreamSession {
     }
 
     pub(super) fn on_denied(&mut self, subject: &str) {
+        if let Some(lookups) = &mut self.options.lookups {
+            lookups.on_denied(subject);
+        }
         let info_subject = &mut self.options.info_subject;
         if info_subject
             .take_if(|info| info.as_str() == subject)
@@ -255,8 +311,14 @@ impl StreamSession {
     }
 
     /// Checks for publishes that the server has read but not acknowledged in time, and returns them
-    /// to the route for a retry.
+    /// to the route for a retry. Also polls the state of a bucket.
     pub(super) fn on_tick(&mut self, outbox: &mut Outbox, connection: &mut Connection) {
+        if let Some(lookups) = &mut self.options.lookups {
+            lookups.on_tick(outbox, Instant::now());
+            if self.monitor.should_poll(Instant::now()) {
+                self.request_info(connection);
+            }
+        }
         let Some(oldest) = outbox.in_flight.front().map(|message| message.token) else {
             return;
         };

@@ -33,7 +33,7 @@ use crate::state::{AckKind, AckSubject, PendingAcks};
 /// The source of a route that reads a stream. Each message is tagged with its stream sequence.
 pub(crate) struct StreamSource {
     spec: ConsumerSpec,
-    domain: Option<Box<str>>,
+    api_prefix: Box<str>,
     is_at_most_once: bool,
     /// Makes the message IDs of two consumers of one stream differ.
     id_salt: u64,
@@ -61,13 +61,13 @@ impl StreamSource {
     pub(super) fn new(
         route: &Route,
         spec: ConsumerSpec,
-        domain: Option<Box<str>>,
+        api_prefix: Box<str>,
         converter: Converter,
         source: SourceHandle,
     ) -> Self {
         Self {
             spec,
-            domain,
+            api_prefix,
             is_at_most_once: route.delivery == DeliveryClass::AtMostOnce,
             id_salt: 0,
             converter,

@@ -131,6 +131,12 @@ impl Converter {
         converted
     }
 
+    /// Creates a message without a payload or headers.
+    pub(super) fn empty_message(&mut self, topic: &str, now: Instant) -> ConvertedMessage {
+        (self.last_topic, self.plain_headers) = (Topic::new(&NATS, topic), None);
+        self.new_message(Bytes::new(), None, now)
+    }
+
     /// Creates a message to `last_topic` without headers.
     fn new_message(
         &self,

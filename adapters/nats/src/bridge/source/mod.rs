@@ -20,7 +20,7 @@ use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
 use self::consume::StreamSource;
 use self::convert::Converter;
 use self::subscribe::SubjectSource;
-use self::watch::BucketSource;
+use self::watch::{BucketSource, ForwardedKeys};
 use crate::client::{Broker, ConsumerSpec, RouteHandler};
 use crate::config::SourceConfig;
 
@@ -33,12 +33,21 @@ pub(crate) fn source(
     let (config, route) = (&endpoint.config, endpoint.spec.source_route());
     let source = cx.source(&route.id)?;
     let converter = Converter::new(broker, &route, config.queue.as_ref());
-    let domain = broker.nats.jetstream_domain.as_deref().map(Box::from);
+    let api = broker.nats.api_prefix();
     Ok(if let Some(bucket) = &config.bucket {
         let keys = config.watched_keys();
-        Box::new(BucketSource::new(bucket, keys, domain, converter, source))
+        let owner = [route.id.as_str(), &*broker.name, bucket.as_str()];
+        let is_two_way = broker.two_way_buckets.contains(bucket);
+        // The route that writes to a two-way bucket restores its vanished keys.
+        let forwarded = match is_two_way {
+            true => ForwardedKeys::disabled(),
+            false => ForwardedKeys::new(cx.process.store.clone(), owner),
+        };
+        Box::new(BucketSource::new(
+            bucket, keys, api, is_two_way, forwarded, converter, source,
+        ))
     } else if let Some(spec) = ConsumerSpec::new(endpoint, cx.process.gateway_id) {
-        Box::new(StreamSource::new(&route, spec, domain, converter, source))
+        Box::new(StreamSource::new(&route, spec, api, converter, source))
     } else {
         Box::new(SubjectSource::new(endpoint, converter, source))
     })

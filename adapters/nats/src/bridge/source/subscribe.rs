@@ -10,6 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{BoxStream, SelectAll, StreamExt as _};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 use weida_bridge::adapter::RouteEndSpec;
@@ -19,8 +20,7 @@ use weida_bridge::{
 use weida_net::{Disconnect, DisconnectKind};
 
 use super::convert::Converter;
-use crate::bridge::headers::from_reply;
-use crate::bridge::service_error::ServiceError;
+use crate::bridge::reply::{from_failure, from_reply};
 use crate::client::{
     Connection, ConnectionContext, ConnectionHandler, Event, ServerNotice, subscribe_denied,
 };
@@ -55,6 +55,8 @@ pub(crate) struct SubjectSource {
     acks: Vec<Ack>,
     /// Replies and errors that have not been written yet.
     replies: Vec<(Subject, Outcome)>,
+    /// The replies that follow a first one. The route's sink bounds their number and size.
+    later_replies: SelectAll<BoxStream<'static, (Subject, Outcome)>>,
     /// The old connection to a server in lame duck mode. It is read until the new connection has
     /// subscribed.
     previous: Option<(Connection, Arc<BrokerMetrics>)>,
@@ -79,6 +81,7 @@ impl SubjectSource {
             next_tag: 0,
             acks: Vec::new(),
             replies: Vec::new(),
+            later_replies: SelectAll::new(),
             previous: None,
         }
     }
@@ -112,6 +115,7 @@ impl SubjectSource {
                 biased;
                 () = &mut stopped => return Ok(()),
                 () = self.source.acks(&mut self.acks) => self.queue_replies(),
+                Some(reply) = self.later_replies.next() => self.replies.push(reply),
                 () = &mut handover, if self.previous.is_some() => {
                     self.close_previous(context).await;
                 }
@@ -230,6 +234,7 @@ impl SubjectSource {
         };
         // A request may be retried if the route allows it.
         converted.envelope.at_most_once = !self.is_request;
+        converted.envelope.accepts_several_replies = self.is_request;
         let tag = reply_subject.map(|subject| {
             self.next_tag += 1;
             self.reply_subjects.insert(self.next_tag, subject);
@@ -252,9 +257,21 @@ impl SubjectSource {
 
     fn queue_replies(&mut self) {
         for ack in self.acks.drain(..) {
-            let subject = self.reply_subjects.remove(&ack.tag);
-            self.replies
-                .extend(subject.map(|subject| (subject, ack.outcome)));
+            let Some(subject) = self.reply_subjects.remove(&ack.tag) else {
+                continue;
+            };
+            if let Outcome::Reply(first) = &ack.outcome
+                && let Some(more) = first.more.take()
+            {
+                let subject = subject.clone();
+                let more = more.map(move |reply| (subject.clone(), Outcome::Reply(reply)));
+                self.later_replies.push(more.boxed());
+            }
+            // A filtered request, such as the echo on a two-way bridge, is meant for another
+            // responder. An error would overtake its reply.
+            if ack.outcome != Outcome::Filtered {
+                self.replies.push((subject, ack.outcome));
+            }
         }
     }
 
@@ -277,12 +294,10 @@ impl SubjectSource {
                 Outcome::Reply(reply) if send(&from_reply(reply), &reply.payload).is_ok() => {
                     continue;
                 }
-                Outcome::Reply(_) => {
-                    ServiceError::from_outcome(&Outcome::Refused(Refusal::TooLarge))
-                }
-                failure => ServiceError::from_outcome(failure),
+                Outcome::Reply(_) => from_failure(&Outcome::Refused(Refusal::TooLarge)),
+                failure => from_failure(failure),
             };
-            if send(&error.to_headers(), b"").is_err() {
+            if send(&error, b"").is_err() {
                 metrics.reply_undeliverable.inc();
             }
         }

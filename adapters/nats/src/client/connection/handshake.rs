@@ -1,4 +1,4 @@
-//! Opens a [`Connection`]: TCP, `INFO`, TLS, then `CONNECT` with the login.
+//! Opens a [`Connection`]: TCP or WebSocket, `INFO`, TLS, then `CONNECT` with the login.
 
 use std::sync::Arc;
 
@@ -8,8 +8,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio_util::either::Either;
-use weida_net::{BrokerUrl, Disconnect, DisconnectKind, connect_tcp, start_tls};
+use weida_net::{BrokerUrl, Disconnect, DisconnectKind, Stream, connect_tcp, dial, start_tls};
 
 use super::{Connection, Event, MIN_READ};
 use crate::client::Broker;
@@ -27,26 +26,31 @@ impl Connect for Connection {
         url: &BrokerUrl,
         metrics: &Arc<BrokerMetrics>,
     ) -> Result<Self, Disconnect> {
-        let mut socket = connect_tcp(&url.host, url.port).await?;
         let tls = broker.tls.as_ref();
-        let (stream, info) = if broker.nats.tls_first {
-            let mut stream = start_tls(socket, &url.host, tls, &[]).await?;
+        let (stream, info) = if url.websocket.is_some() {
+            let mut stream = dial(url, tls, &[]).await?;
             let info = read_info(&mut stream).await?;
-            (Either::Right(stream), info)
+            (stream, info)
+        } else if broker.nats.tls_first {
+            let socket = connect_tcp(&url.host, url.port).await?;
+            let mut stream = start_tls(socket, &url.host, tls, &[b"nats"]).await?;
+            let info = read_info(&mut stream).await?;
+            (Stream::Tls(stream), info)
         } else {
+            let mut socket = connect_tcp(&url.host, url.port).await?;
             let info = read_info(&mut socket).await?;
             match url.tls || info.tls_required {
                 true => (
-                    Either::Right(start_tls(socket, &url.host, tls, &[]).await?),
+                    Stream::Tls(start_tls(socket, &url.host, tls, &[b"nats"]).await?),
                     info,
                 ),
-                false => (Either::Left(socket), info),
+                false => (Stream::Tcp(socket), info),
             }
         };
         if !info.headers {
             return Err(reason::NO_HEADERS);
         }
-        let is_tls = matches!(stream, Either::Right(_));
+        let is_tls = stream.is_tls();
         let options = connect_options(broker, &info.nonce, is_tls)?.to_string();
         let mut connection = Self::new(stream, info, broker, Arc::clone(metrics));
         ClientOp::Connect(&options).encode(&mut connection.write);

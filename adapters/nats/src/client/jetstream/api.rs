@@ -18,6 +18,10 @@ pub(crate) mod code {
     pub(crate) const NO_MESSAGE: u64 = 10037;
     /// The account has used up its storage.
     pub(crate) const ACCOUNT_FULL: u64 = 10002;
+    /// The subject's last sequence is not the expected one.
+    pub(crate) const WRONG_REVISION: u64 = 10071;
+    /// Like [`WRONG_REVISION`], while a cluster is still storing the subject's last message.
+    pub(crate) const REVISION_IN_FLIGHT: u64 = 10164;
     /// The stream is sealed.
     pub(crate) const SEALED: u64 = 10109;
     /// The stream does not permit the message's `Nats-Rollup` header.
@@ -67,7 +71,7 @@ impl From<ApiError> for Disconnect {
                 reason::misconfigured("no permission to use the JetStream API")
             }
             ApiError::Request(RequestError::NoResponders) => reason::unavailable(
-                "JetStream is unavailable; check that it is enabled for the account and domain",
+                "JetStream is unavailable; check that it is enabled, and the domain or prefix",
             ),
             ApiError::Request(_) => reason::silent("the JetStream API did not respond in time"),
             _ if error.is(code::NO_STREAM) => reason::unavailable("the stream does not exist"),
@@ -82,17 +86,9 @@ impl From<ApiError> for Disconnect {
     }
 }
 
-/// Returns the subject prefix of the JetStream API in `domain`.
-pub(crate) fn api_prefix(domain: Option<&str>) -> Box<str> {
-    match domain {
-        Some(domain) => format!("$JS.{domain}.API").into(),
-        None => "$JS.API".into(),
-    }
-}
-
 impl JetStreamApi {
-    pub(crate) fn new(client: ClientHandle, domain: Option<&str>) -> Self {
-        let prefix = api_prefix(domain);
+    pub(crate) fn new(client: ClientHandle, prefix: &str) -> Self {
+        let prefix = prefix.into();
         Self { client, prefix }
     }
 

@@ -12,8 +12,8 @@ mod consumer;
 mod default_consumer;
 mod stored;
 
-pub(crate) use api::{ApiError, JetStreamApi, api_prefix, code, parse_pub_ack, parse_response};
+pub(crate) use api::{ApiError, JetStreamApi, code, parse_pub_ack, parse_response};
 pub(crate) use consumer::{
     BoundConsumer, ConsumerSpec, bind_consumer, consumer_state, create_watch_consumer,
 };
-pub(crate) use stored::{StoredMessage, get_message, last_message, next_message};
+pub(crate) use stored::{StoredMessage, get_message, next_message};

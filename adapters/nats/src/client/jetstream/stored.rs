@@ -2,6 +2,8 @@
 //!
 //! The API returns them as base64 in JSON, so malformed headers cannot break the connection.
 
+use std::time::UNIX_EPOCH;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -9,7 +11,7 @@ use serde_json::{Value as Json, json};
 
 use super::api::{ApiError, JetStreamApi, code};
 use crate::client::library::IncomingMessage;
-use crate::codec::{HeaderBlock, HeaderError, HeaderList, Subject};
+use crate::codec::{HeaderBlock, HeaderError, HeaderList};
 
 /// A message stored in a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -17,6 +19,8 @@ pub(crate) struct StoredMessage {
     pub(crate) subject: Box<str>,
     /// The stream sequence, which is the revision of a key.
     pub(crate) revision: u64,
+    /// When the server stored the message, in nanoseconds since the Unix epoch.
+    pub(crate) timestamp: u64,
     /// The parsed headers.
     pub(crate) headers: Result<HeaderList, HeaderError>,
     /// Whether async-nats can parse the headers. It closes the connection if a value is not UTF-8.
@@ -25,6 +29,17 @@ pub(crate) struct StoredMessage {
 }
 
 impl StoredMessage {
+    /// Converts the response to `STREAM.MSG.GET`. Returns `None` if there is no such message.
+    pub(crate) fn from_response(
+        response: Result<Json, ApiError>,
+    ) -> Result<Option<Self>, ApiError> {
+        match response {
+            Ok(response) => parse(&response).map(Some).ok_or(ApiError::Malformed),
+            Err(error) if error.is(code::NO_MESSAGE) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Converts the message into a delivery that is acknowledged at `reply`.
     pub(crate) fn into_delivery(self, reply: String) -> IncomingMessage {
         IncomingMessage {
@@ -36,15 +51,6 @@ impl StoredMessage {
             payload: self.payload,
         }
     }
-}
-
-/// Returns the last message of a subject, if any.
-pub(crate) async fn last_message(
-    api: &JetStreamApi,
-    stream: &str,
-    subject: &Subject,
-) -> Result<Option<StoredMessage>, ApiError> {
-    get(api, stream, &json!({ "last_by_subj": subject.as_str() })).await
 }
 
 /// Returns the message with this sequence, or `None` if it has been deleted.
@@ -71,14 +77,8 @@ async fn get(
     stream: &str,
     query: &Json,
 ) -> Result<Option<StoredMessage>, ApiError> {
-    match api
-        .request(&format!("STREAM.MSG.GET.{stream}"), query)
-        .await
-    {
-        Ok(response) => parse(&response).map(Some).ok_or(ApiError::Malformed),
-        Err(error) if error.is(code::NO_MESSAGE) => Ok(None),
-        Err(error) => Err(error),
-    }
+    let endpoint = format!("STREAM.MSG.GET.{stream}");
+    StoredMessage::from_response(api.request(&endpoint, query).await)
 }
 
 fn parse(response: &Json) -> Option<StoredMessage> {
@@ -96,9 +96,16 @@ fn parse(response: &Json) -> Option<StoredMessage> {
         readable: parsed.as_ref().is_ok_and(|parsed| parsed.skipped == 0),
         subject: message.get("subject")?.as_str()?.into(),
         revision: message.get("seq")?.as_u64()?,
+        timestamp: parse_time(&message["time"]).unwrap_or(0),
         headers: parsed.map(|parsed| parsed.headers),
         payload: bytes("data")?.into(),
     })
+}
+
+fn parse_time(time: &Json) -> Option<u64> {
+    let time = humantime::parse_rfc3339(time.as_str()?).ok()?;
+    let since_epoch = time.duration_since(UNIX_EPOCH).ok()?;
+    since_epoch.as_nanos().try_into().ok()
 }
 
 #[cfg(test)]

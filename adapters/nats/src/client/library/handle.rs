@@ -3,7 +3,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_nats::client::{PublishErrorKind, RequestErrorKind};
@@ -14,14 +13,12 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::reader::{IncomingMessage, SubscriptionReader, to_map};
+use super::reader::{IncomingMessage, SubscriptionReader};
 use crate::client::Broker;
-use crate::codec::{HeaderList, QueueGroup, Subject};
+use crate::codec::{QueueGroup, Subject};
 
 /// Number of recently denied subjects to keep for pending requests.
 const MAX_DENIALS: usize = 64;
-/// Number of timed-out requests after which the connection is replaced.
-const MAX_TIMEOUTS: usize = 10_000;
 
 /// A cloneable handle for sending on one connection.
 #[derive(Clone)]
@@ -33,16 +30,12 @@ struct Inner {
     inbox_prefix: Box<str>,
     denials: Denials,
     response_timeout: Duration,
-    /// Number of timed-out requests. async-nats keeps an entry for each until the connection
-    /// closes.
-    timeouts: AtomicUsize,
 }
 
 /// A message to publish.
 #[derive(Debug, Clone)]
 pub(crate) struct OutgoingMessage {
     pub(crate) subject: Subject,
-    pub(crate) headers: HeaderList,
     pub(crate) payload: Bytes,
 }
 
@@ -50,7 +43,6 @@ impl OutgoingMessage {
     pub(crate) fn new(subject: Subject, payload: impl Into<Bytes>) -> Self {
         Self {
             subject,
-            headers: HeaderList::new(),
             payload: payload.into(),
         }
     }
@@ -79,17 +71,11 @@ impl ClientHandle {
             inbox_prefix: format!("{}.", broker.nats.inbox_prefix).into(),
             denials: Denials::default(),
             response_timeout: broker.nats.answer_timeout.get(),
-            timeouts: AtomicUsize::new(0),
         }))
     }
 
     pub(crate) fn response_timeout(&self) -> Duration {
         self.0.response_timeout
-    }
-
-    /// Returns whether so many requests have timed out that the connection should be replaced.
-    pub(crate) fn needs_replacement(&self) -> bool {
-        self.0.timeouts.load(Ordering::Relaxed) >= MAX_TIMEOUTS
     }
 
     /// Returns whether `subject` is below our inbox prefix.
@@ -122,34 +108,7 @@ impl ClientHandle {
         timeout(limit, echo).await.unwrap_or(false)
     }
 
-    /// Queues a message, without confirming its arrival.
-    pub(crate) async fn publish(
-        &self,
-        message: OutgoingMessage,
-        reply: Option<&Subject>,
-    ) -> Result<(), RequestError> {
-        if message.headers.is_empty() {
-            let reply = reply.map(|reply| reply.as_str().to_owned());
-            return self
-                .publish_plain(&message.subject, message.payload, reply)
-                .await;
-        }
-        let client = &self.0.client;
-        let subject = message.subject.as_str().to_owned();
-        let (headers, payload) = (to_map(&message.headers), message.payload);
-        let published = match reply {
-            None => client.publish_with_headers(subject, headers, payload).await,
-            Some(reply) => {
-                let reply = reply.as_str().to_owned();
-                client
-                    .publish_with_reply_and_headers(subject, reply, headers, payload)
-                    .await
-            }
-        };
-        published.map_err(publish_error)
-    }
-
-    /// Queues a message without headers.
+    /// Queues a message without confirming its arrival.
     pub(crate) async fn publish_plain(
         &self,
         subject: &Subject,
@@ -172,12 +131,9 @@ impl ClientHandle {
     ) -> Result<IncomingMessage, RequestError> {
         let inner = &*self.0;
         let since = inner.denials.sequence();
-        let mut request = Request::new()
+        let request = Request::new()
             .payload(message.payload.clone())
             .timeout(Some(limit));
-        if !message.headers.is_empty() {
-            request = request.headers(to_map(&message.headers));
-        }
         let subject = message.subject.as_str();
         let response = inner.client.send_request(subject.to_owned(), request);
         let result = tokio::select! {
@@ -186,10 +142,7 @@ impl ClientHandle {
             () = inner.denials.wait_for(subject, since) => return Err(RequestError::Denied),
         };
         let reply = result.map_err(|error| match error.kind() {
-            RequestErrorKind::TimedOut => {
-                inner.timeouts.fetch_add(1, Ordering::Relaxed);
-                RequestError::TimedOut
-            }
+            RequestErrorKind::TimedOut => RequestError::TimedOut,
             RequestErrorKind::NoResponders => RequestError::NoResponders,
             RequestErrorKind::MaxPayloadExceeded => RequestError::TooLarge,
             RequestErrorKind::InvalidSubject | RequestErrorKind::Other => RequestError::Closed,

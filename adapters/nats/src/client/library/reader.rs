@@ -1,10 +1,9 @@
 //! The receiving side of a subscription, including unsubscribing without losing messages in
 //! transit.
 
-use std::str::FromStr;
 use std::time::Duration;
 
-use async_nats::{HeaderMap, HeaderName, HeaderValue, Subscriber};
+use async_nats::{HeaderMap, HeaderValue, Subscriber};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, StreamExt};
@@ -174,29 +173,4 @@ fn from_map(map: &HeaderMap) -> Result<HeaderList, HeaderError> {
         }
     }
     Ok(headers)
-}
-
-pub(super) fn to_map(headers: &HeaderList) -> HeaderMap {
-    let mut map = HeaderMap::new();
-    for (name, value) in headers.iter() {
-        // These conversions cannot fail for validated headers.
-        if let (Ok(name), Ok(value)) = (HeaderName::from_str(name), HeaderValue::from_str(value)) {
-            map.append(name, value);
-        }
-    }
-    map
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn headers_round_trip_through_async_nats() {
-        let mut headers = HeaderList::new();
-        for (name, value) in [("A", "1"), ("Nats-Msg-Id", "x"), ("b", "2"), ("b", "3")] {
-            headers.push(name, value).unwrap();
-        }
-        assert_eq!(from_map(&to_map(&headers)), Ok(headers));
-    }
 }

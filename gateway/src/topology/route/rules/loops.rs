@@ -18,14 +18,16 @@
 //! The origin hash distinguishes these cases from a new message whose headers were copied from
 //! another one. If the configuration does not prove that the destination has a message, the route
 //! delivers it.
+//!
+//! A [`Resent`] value is the exception to the echo rule: its origin may have lost it.
 
 use std::sync::Arc;
 
 use sha2::{Digest as _, Sha256};
 use weida_bridge::adapter::Subscriptions;
 use weida_bridge::{
-    Captures, DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, ReservedNames, Route,
-    RouteId, Topic, TopicMapping, TopicSyntax, Via,
+    Captures, DeliveryClass, DropCause, Envelope, GatewayId, Outcome, Reason, Resent,
+    ReservedNames, Route, RouteId, Topic, TopicMapping, TopicSyntax, Via,
 };
 
 use crate::config::RouteConfig;
@@ -81,6 +83,8 @@ fn origin_hash(exchange: &str, topic: &str) -> u64 {
 pub(super) struct LoopGuard {
     mark: RouteMark,
     max_hops: usize,
+    /// Whether the destination is a weida peer, behind which the message may travel on.
+    is_hop: bool,
     /// Whether marks include the origin hash. False if no other route could use it.
     records_origin: bool,
     /// The header that names the exchange to which a message was published.
@@ -113,6 +117,7 @@ impl LoopGuard {
         Self {
             mark: RouteMark::new(gateway_id, &config.route.id),
             max_hops: config.options.max_hops.get(),
+            is_hop: config.sink.peer_reports,
             records_origin: all.iter().any(|other| {
                 other.sink.node.is_same_node(&config.source.node)
                     || other.source.node.is_same_node(&config.sink.node)
@@ -137,6 +142,10 @@ impl LoopGuard {
         if let Some(failed_route) = self.dead_letters_of {
             self.mark_dead_letter(failed_route, route, envelope);
             return Ok(());
+        }
+        let is_resent = !envelope.via.is_empty() && Resent::of(envelope).is_some();
+        if is_resent && envelope.peer.is_none() {
+            self.restart_path(envelope);
         }
         let hops = envelope.via.len();
         if hops > 0
@@ -165,10 +174,40 @@ impl LoopGuard {
         origin_hash(exchange.unwrap_or(""), envelope.topic.as_str())
     }
 
+    /// Removes the marks of a round trip from a value that was restored to this route's source. It
+    /// then counts as that source's own value again.
+    fn restart_path(&self, envelope: &mut Envelope) {
+        if self.mark.origin(&envelope.via) == Some(self.origin(envelope)) {
+            let marks = envelope.via.as_slice().iter().copied();
+            let earlier = marks.take_while(|mark| !self.mark.matches_mark(*mark));
+            envelope.via = Via::from_received(earlier);
+            Resent::Value.mark(envelope);
+        }
+    }
+
+    /// Returns whether this route writes the message to the topic that it was first read from.
+    fn returns_to_origin(&self, route: &Route, envelope: &Envelope) -> bool {
+        destination_name(route, envelope).is_some_and(|name| {
+            let origin = Some(origin_hash(&self.exchange, &name));
+            let mut readers = self.readers.iter();
+            readers.any(|reader| reader.mark.origin(&envelope.via) == origin)
+        })
+    }
+
     /// Returns the reason to suppress the message, if it is a loop or a duplicate.
     fn suppression_reason(&self, route: &Route, envelope: &Envelope) -> Option<&'static str> {
         if self.mark.origin(&envelope.via).is_some() {
             return Some("the message has already passed this route");
+        }
+        let resent = Resent::of(envelope);
+        if resent.is_some() && self.returns_to_origin(route, envelope) {
+            return None;
+        }
+        // A value that came from another gateway has its mark too. Only that gateway can tell
+        // whether the value is back at its origin.
+        let may_return_later = self.is_hop && envelope.via.len() > 1;
+        if resent == Some(Resent::ToOrigin) && !may_return_later {
+            return Some("the resent value did not come from this destination");
         }
         if self
             .mesh_feeders
@@ -177,10 +216,15 @@ impl LoopGuard {
         {
             return Some("another route delivers the message from its origin");
         }
+        // The placeholder publishes each message to its original exchange.
+        let exchange = match (&*self.exchange, self.exchange_header) {
+            ("{exchange}", Some(name)) => envelope.headers.get(name).unwrap_or_default(),
+            (exchange, _) => exchange,
+        };
         let is_echo = self.readers.iter().any(|reader| {
             reader.mark.origin(&envelope.via).is_some_and(|origin| {
                 destination_name(route, envelope)
-                    .is_some_and(|name| reader.is_echo(origin, &self.exchange, &name, envelope))
+                    .is_some_and(|name| reader.is_echo(origin, exchange, &name, envelope))
             })
         });
         is_echo.then_some("the message came from this destination")
@@ -256,7 +300,7 @@ impl DownstreamRoute {
             may_have_other_bindings: has_unknown_subscriptions,
         } = found;
         let syntax = reader.route.source_syntax;
-        let overlaps = |filter: &String| may_match_prefix(syntax, filter, prefix);
+        let overlaps = |filter: &String| syntax.may_match_prefix(filter, prefix);
         (has_unknown_subscriptions || filters.iter().any(overlaps)).then(|| Self {
             mark: RouteMark::new(gateway_id, &reader.route.id),
             route: reader.route.clone(),
@@ -309,16 +353,6 @@ impl DownstreamRoute {
                 || syntax.name_to(topic.syntax(), &renamed).as_deref() == Ok(topic.as_str())
         })
     }
-}
-
-/// Returns whether `filter` may match a name that starts with the whole segments of `prefix`.
-fn may_match_prefix(syntax: &TopicSyntax, filter: &str, prefix: &str) -> bool {
-    let [one, rest] = syntax.wildcards();
-    let segments = prefix.split_terminator(syntax.separator());
-    filter.is_empty()
-        || (syntax.split(filter).zip(segments))
-            .take_while(|(pattern, _)| Some(*pattern) != rest)
-            .all(|(pattern, segment)| Some(pattern) == one || pattern == segment)
 }
 
 /// A route that delivers messages to the source of a two-way bridge, while another route delivers
@@ -384,4 +418,50 @@ fn mesh_feeders(
         exchange: feeder.source.namespace.clone().unwrap_or_default(),
     };
     all.iter().filter(has_shortcut).map(feeder).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+    use weida_bridge::WEIDA;
+    use weida_bridge::adapter::{AnyAdapter, GraphNode};
+
+    use super::*;
+    use crate::config::{ConfigInput, load_text};
+    use crate::topology::route::tests::TestBroker;
+
+    #[test]
+    fn echo_is_filtered_if_routes_keep_the_original_exchange() {
+        let text = r#"
+            gateway.data_dir = "data"
+            broker = [{ name = "a", url = "test://a" }, { name = "b", url = "test://b" }]
+            route = [
+                { name = "out", from = { broker = "a", topic = "*" }, to = { broker = "b" } },
+                { name = "back", from = { broker = "b", topic = "*" }, to = { broker = "a" } },
+            ]
+        "#;
+        let input = ConfigInput {
+            adapters: vec![AnyAdapter::new::<TestBroker>()],
+            ..ConfigInput::default()
+        };
+        let mut routes = load_text(&input, text.to_owned()).unwrap().0.routes;
+        for (config, (from, to)) in routes.iter_mut().zip([("a", "b"), ("b", "a")]) {
+            let spec = Arc::make_mut(&mut config.spec);
+            spec.source.node = GraphNode::Broker(from.into());
+            spec.source.namespace_header = Some("exchange");
+            spec.sink.node = GraphNode::Broker(to.into());
+            spec.sink.namespace = Some("{exchange}".into());
+        }
+        let pass = |config: &RouteConfig, exchange: &str, via: Via| {
+            let mut envelope = Envelope::new(Topic::new(&WEIDA, "k"), "x".into(), Instant::now());
+            envelope.headers.push("exchange", exchange).unwrap();
+            envelope.via = via;
+            let guard = LoopGuard::new(config, &routes, GatewayId([1; 8]), Arc::default());
+            let checked = guard.check_and_mark(&config.route, &mut envelope);
+            checked.ok().map(|()| envelope.via)
+        };
+        let via = pass(&routes[0], "orders", Via::default()).unwrap();
+        assert!(pass(&routes[1], "orders", via.clone()).is_none());
+        assert!(pass(&routes[1], "invoices", via).is_some());
+    }
 }

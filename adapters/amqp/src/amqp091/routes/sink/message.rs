@@ -5,8 +5,10 @@ use tokio::time::Instant;
 use weida_bridge::{AckOn, DropCause, Envelope, Outcome, Refusal, Untrusted};
 
 use super::ExchangePublisher;
-use crate::amqp091::routes::properties::{PropertyBuilder, cc_keys};
-use crate::amqp091::{Channel, Properties};
+use crate::amqp091::config::ORIGINAL_EXCHANGE;
+use crate::amqp091::routes::properties::{PropertyBuilder, cc_keys, record_destination};
+use crate::amqp091::{Channel, DeliveryMode, Properties};
+use crate::headers::EXCHANGE;
 use crate::names::{TOPIC, reserved_routing_keys};
 
 /// A message that is ready to publish.
@@ -17,6 +19,19 @@ pub(super) struct Message {
 }
 
 impl ExchangePublisher {
+    /// Returns whether each message goes to the exchange to which it was originally published.
+    pub(super) fn keeps_exchange(&self) -> bool {
+        *self.config.exchange == *ORIGINAL_EXCHANGE
+    }
+
+    /// Returns the exchange to publish `envelope` to.
+    pub(super) fn exchange<'a>(&'a self, envelope: &'a Envelope) -> &'a str {
+        match self.keeps_exchange() {
+            true => envelope.headers.get(EXCHANGE).unwrap_or_default(),
+            false => &self.config.exchange,
+        }
+    }
+
     /// Converts `envelope` to a message. On failure, returns the delivery's outcome and the reason.
     pub(super) fn convert(
         &self,
@@ -29,7 +44,7 @@ impl ExchangePublisher {
             let reason = format!("the message has {size} bytes; max_message_bytes is {limit}");
             return Err((Outcome::Refused(Refusal::TooLarge), reason));
         }
-        let reserved = reserved_routing_keys(&self.config.exchange);
+        let reserved = reserved_routing_keys(self.exchange(envelope));
         let routing_key = match &self.config.queue {
             Some(queue) => queue.clone(),
             None => route
@@ -39,12 +54,14 @@ impl ExchangePublisher {
         let builder = PropertyBuilder {
             persistent: self.config.persistent,
             allow_cc: self.allow_cc,
+            allow_user_id: self.allow_user_id,
         };
         let (mut properties, dropped) = builder.for_envelope(envelope, now);
         let topic = envelope.topic.as_str();
-        if self.config.queue.is_some() && !topic.is_empty() {
+        if self.config.queue.is_some() && !topic.is_empty() && envelope.dead_letter.is_none() {
             properties.headers.push((TOPIC.into(), topic.into()));
         }
+        record_destination(&mut properties, self.exchange(envelope), &routing_key);
         cc_keys(&properties)
             .try_for_each(|key| reserved.check(key, String::new))
             .map_err(|error| {
@@ -56,14 +73,15 @@ impl ExchangePublisher {
         if dropped > 0 {
             self.metrics.headers_dropped.inc_by(dropped);
         }
-        // The broker would not store a transient message.
-        properties.persistent |= route.ack_on == AckOn::Stored;
-        // Returned messages are matched by ID. A resend has the same one, so consumers can detect
-        // it.
-        properties
-            .message_id
-            .get_or_insert_with(|| envelope.id.to_string().into());
-        properties.user_id.clone_from(&self.user_id);
+        if route.ack_on == AckOn::Stored {
+            // The broker would not store a transient message.
+            properties.delivery_mode = DeliveryMode::Persistent;
+        } else if !self.config.persistent {
+            properties.delivery_mode = DeliveryMode::Transient;
+        }
+        if properties.user_id.is_none() {
+            properties.user_id.clone_from(&self.user_id);
+        }
         Ok(Message {
             routing_key,
             properties,

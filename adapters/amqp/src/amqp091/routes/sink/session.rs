@@ -14,8 +14,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 use weida_bridge::{
-    ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, Outcome, Reason, Refusal,
-    Reply,
+    ConnectionState, Delivery, DeliveryClass, DeliveryId, DropCause, MessageId, Outcome, Reason,
+    Refusal, Reply,
 };
 
 use super::ExchangePublisher;
@@ -24,7 +24,9 @@ use super::message::Message;
 use super::pacing::SendMode;
 use crate::amqp091::routes::requests::ReplyConsumer;
 use crate::amqp091::routes::sleep_until_some;
-use crate::amqp091::{Channel, ChannelDelivery, ClientError, PublishResult, PublisherConfirm};
+use crate::amqp091::{
+    Channel, ChannelDelivery, ClientError, DeliveryMode, PublishResult, PublisherConfirm,
+};
 use crate::metrics::gauge_value;
 
 /// With this many unconfirmed messages the broker is busy, and the sink sleeps for one timer tick.
@@ -49,6 +51,7 @@ struct UnconfirmedMessage {
     /// The ordering key's hash.
     key: u64,
     routing_key: String,
+    envelope_id: MessageId,
     /// The hash of the `message-id`.
     message_id: u64,
     /// Whether a `basic.return` that was matched to another message may have been for this one.
@@ -228,15 +231,18 @@ impl<'a> PublishSession<'a> {
                 }
             };
             match self.sink.pacing.send_mode(&message.routing_key, now) {
-                SendMode::Denied(reason) => {
+                // A key is denied at one exchange, and this message may go to another.
+                SendMode::Denied(reason) if !self.sink.keeps_exchange() => {
                     let outcome = Outcome::Dropped(DropCause::NotAuthorized);
                     self.sink.handle.fail(delivery.id, outcome, reason);
                 }
-                SendMode::AfterConfirms if !self.confirms.is_empty() => {
+                SendMode::Denied(_) | SendMode::AfterConfirms if !self.confirms.is_empty() => {
                     self.unsent.push_front(delivery);
                     break;
                 }
-                SendMode::AfterConfirms | SendMode::Pipelined => self.send(&delivery, message),
+                SendMode::Denied(_) | SendMode::AfterConfirms | SendMode::Pipelined => {
+                    self.send(&delivery, message)
+                }
             }
         }
         let sent = gauge_value(self.confirms.len() - before);
@@ -252,11 +258,12 @@ impl<'a> PublishSession<'a> {
             id: delivery.id,
             key: delivery.key,
             routing_key: String::new(),
+            envelope_id: delivery.envelope.id,
             message_id: BuildHasherDefault::<DefaultHasher>::new()
-                .hash_one(&message.properties.message_id),
+                .hash_one(message.properties.id()),
             may_be_returned: false,
             size: message.payload.len(),
-            is_persistent: message.properties.persistent,
+            is_persistent: message.properties.delivery_mode == DeliveryMode::Persistent,
             may_resend: config.route.delivery == DeliveryClass::AtLeastOnce
                 && !config.route.is_request
                 && !delivery.envelope.at_most_once,
@@ -275,7 +282,7 @@ impl<'a> PublishSession<'a> {
             payload,
         } = message;
         let confirm = self.channel.publish(
-            &config.exchange,
+            self.sink.exchange(&delivery.envelope),
             &routing_key,
             config.mandatory,
             properties,
@@ -296,8 +303,13 @@ impl<'a> PublishSession<'a> {
         result: Result<PublishResult, ClientError>,
     ) {
         self.sink.metrics.status.in_flight().dec();
+        let is_returned = matches!(result, Ok(PublishResult::Unroutable));
+        let is_retried = is_returned
+            && self
+                .sink
+                .retries_return(&message.routing_key, message.envelope_id);
         let (exchange, key) = (&self.sink.config.exchange, &message.routing_key);
-        if matches!(result, Ok(PublishResult::Unroutable)) {
+        if is_returned {
             // Returns are matched by ID and routing key, and senders may repeat an ID.
             for other in self
                 .confirms
@@ -318,7 +330,7 @@ impl<'a> PublishSession<'a> {
                 (Outcome::Unavailable, reason)
             }
             Ok(PublishResult::Confirmed) => return self.on_confirmed(&message),
-            Ok(PublishResult::Unroutable) if self.sink.config.topology.binds(exchange, key) => {
+            Ok(PublishResult::Unroutable) if is_retried => {
                 let reason = format!(
                     "the declared queue for routing key {key:?} of exchange {exchange:?} is \
                      missing (basic.return); declaring it again"

@@ -30,27 +30,29 @@ use super::QueueConsumer;
 use crate::amqp091::routes::properties::{PropertyBuilder, error_properties};
 use crate::amqp091::routes::sleep_until_some;
 use crate::amqp091::{
-    AckBatcher, Channel, ChannelDelivery, ClientError, Consumer, PublishResult, Value,
+    AckBatcher, Channel, ChannelDelivery, ClientError, Consumer, PublishResult, ReceivedMessage,
+    Value,
 };
 use crate::metrics::gauge_value;
-use crate::stream::STREAM_OFFSET;
+use crate::stream::{STREAM_OFFSET, StreamMessage, Verdict};
 
 /// How long a resumed source waits for in-flight messages before it consumes again.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// How long a reply waits for the broker if the route has no timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Replies are transient, because they are useless once the requester has disconnected.
+/// Replies are transient by default, because they are useless once the requester is gone.
 const REPLY_PROPERTIES: PropertyBuilder = PropertyBuilder {
     persistent: false,
     allow_cc: false,
+    allow_user_id: false,
 };
 
 /// The reason why a session ended without an error.
 pub(super) enum SessionEnd {
     /// The connector is shutting down.
     Stopped,
-    /// The route is suspended, or has messages to requeue. Closing the channel returns them to the
-    /// queue.
+    /// The route is suspended, has messages to requeue, or must read a stream from another offset.
+    /// Closing the channel returns the messages to the queue.
     Released,
     /// The broker cancelled the consumer, for example because the queue was deleted.
     Cancelled,
@@ -79,6 +81,8 @@ pub(super) struct ConsumeSession<'a> {
     queue: &'a str,
     phase: Phase,
     consumer: Option<Consumer>,
+    /// Whether the queue is configured as a stream. The broker refuses the consumer if it is none.
+    is_stream: bool,
     unacked: AckBatcher,
     /// Deliveries to reject without requeueing.
     rejected: Vec<u64>,
@@ -94,6 +98,8 @@ pub(super) struct ConsumeSession<'a> {
 impl<'a> ConsumeSession<'a> {
     pub(super) fn new(source: &'a mut QueueConsumer, channel: &'a Channel, queue: &'a str) -> Self {
         Self {
+            is_stream: source.config.stream_offset.is_some()
+                || source.config.arguments.contains_key(STREAM_OFFSET),
             source,
             channel,
             queue,
@@ -127,11 +133,12 @@ impl<'a> ConsumeSession<'a> {
             if let Some(end) = self.advance(is_stopping).await? {
                 return Ok(end);
             }
+            let accepts_deliveries = self.accepts_deliveries();
             let deadline = match self.phase {
                 Phase::Finishing(deadline) => deadline,
+                Phase::Consuming if accepts_deliveries => self.source.position.deadline(),
                 Phase::Idle | Phase::Consuming => None,
             };
-            let accepts_deliveries = self.accepts_deliveries();
             let (consumer, max) = (&mut self.consumer, self.source.config.prefetch.into());
             tokio::select! {
                 biased;
@@ -151,9 +158,17 @@ impl<'a> ConsumeSession<'a> {
                         return Ok(SessionEnd::Cancelled);
                     }
                     let now = Instant::now();
-                    deliveries.drain(..).for_each(|delivery| self.on_delivery(delivery, now));
+                    for delivery in deliveries.drain(..) {
+                        if self.on_delivery(delivery, now) == Verdict::Restart {
+                            return Ok(SessionEnd::Released);
+                        }
+                    }
                 }
-                () = sleep_until_some(deadline) => {}
+                () = sleep_until_some(deadline) => {
+                    if accepts_deliveries && self.source.position.check_time(Instant::now()) {
+                        return Ok(SessionEnd::Released);
+                    }
+                }
             }
         }
     }
@@ -197,6 +212,7 @@ impl<'a> ConsumeSession<'a> {
             if !self.source.handle.is_suspended() {
                 let options = self.source.consume_options();
                 self.consumer = Some(self.channel.consume(self.queue, options).await?);
+                self.source.position.on_subscribed(Instant::now());
                 self.source.report(ConnectionState::Connected);
                 self.phase = Phase::Consuming;
             }
@@ -228,11 +244,19 @@ impl<'a> ConsumeSession<'a> {
         self.phase == Phase::Consuming && (!self.source.is_at_most_once() || has_capacity())
     }
 
-    fn on_delivery(&mut self, ChannelDelivery { tag, mut message }: ChannelDelivery, now: Instant) {
+    fn on_delivery(
+        &mut self,
+        ChannelDelivery { tag, mut message }: ChannelDelivery,
+        now: Instant,
+    ) -> Verdict {
         let source = &mut *self.source;
         self.unacked.delivered(tag);
-        if let Some(Value::I64(offset)) = message.properties.header(STREAM_OFFSET) {
-            source.position.on_delivery(tag, *offset);
+        let verdict = source
+            .position
+            .on_delivery(tag, stream_message(&message), now);
+        if verdict != Verdict::Forward {
+            self.unacked.complete(tag);
+            return verdict;
         }
         let is_request = source.config.route.is_request;
         let is_at_most_once = source.is_at_most_once();
@@ -256,6 +280,7 @@ impl<'a> ConsumeSession<'a> {
                 },
             );
         }
+        verdict
     }
 
     fn on_ack(&mut self, ack: Ack) {
@@ -283,6 +308,8 @@ impl<'a> ConsumeSession<'a> {
         }
         match action {
             AckAction::Acknowledge => self.unacked.complete(tag),
+            // RabbitMQ 3 closes the connection if a stream gets a `basic.nack`.
+            AckAction::Reject if self.is_stream => self.unacked.complete(tag),
             AckAction::Reject => self.rejected.push(tag),
             AckAction::Requeue => self.to_requeue.push(tag),
         }
@@ -347,7 +374,11 @@ impl<'a> ConsumeSession<'a> {
     async fn requeue(&mut self) -> Result<(), ClientError> {
         self.to_requeue.sort_unstable();
         for tag in self.to_requeue.drain(..) {
-            self.channel.nack(tag, true).await?;
+            match self.is_stream {
+                // The next consumer reads it again.
+                true => self.channel.ack(tag, false).await?,
+                false => self.channel.nack(tag, true).await?,
+            }
             self.unacked.nacked(tag);
             self.source.metrics.nacked.inc();
         }
@@ -368,6 +399,14 @@ impl Drop for ConsumeSession<'_> {
     fn drop(&mut self) {
         self.set_gauge(0);
     }
+}
+
+fn stream_message(message: &ReceivedMessage) -> Option<StreamMessage> {
+    let Value::I64(offset) = message.properties.header(STREAM_OFFSET)? else {
+        return None;
+    };
+    let id = message.properties.id().as_bytes();
+    Some(StreamMessage::new(*offset, id, &message.payload))
 }
 
 /// Appends up to `max` deliveries that have arrived. Returns `false` if the consumer was cancelled.

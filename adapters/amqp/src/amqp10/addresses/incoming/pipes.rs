@@ -19,7 +19,7 @@ use weida_bridge::{DropCause, Outcome};
 
 use super::{IncomingLinks, Settlement};
 use crate::amqp10::codec::BodyDecoder;
-use crate::amqp10::mapping::{ENCODED_CONTENT_TYPE, rejected};
+use crate::amqp10::mapping::{rejected, set_streamed_kind};
 use crate::amqp10::state::{Connection, Continuation, LinkId, MessagePart};
 
 /// The size at which a chunk is completed. Buffers that grow to a MiB fragment the heap.
@@ -106,7 +106,7 @@ impl IncomingLinks {
         });
         let length = Length::AtMost(address.config.route.max_message_bytes);
         let body = slot.body(length, PipeReader(Arc::clone(&pipe)));
-        let is_encoded = decoder.is_encoded();
+        let kind = decoder.kind();
         self.pipes.open = Some((link, PipeWriter(pipe, decoder)));
         self.pipes.max_bytes = address.config.route.max_message_bytes;
         let continuation = Continuation::More;
@@ -119,9 +119,7 @@ impl IncomingLinks {
         );
         self.push((link, 0), delivery, now, |envelope| {
             envelope.set_body(body);
-            if is_encoded {
-                envelope.content_type = Some(ENCODED_CONTENT_TYPE.into());
-            }
+            set_streamed_kind(envelope, kind);
         });
     }
 

@@ -1,9 +1,10 @@
 //! The source for an address at an AMQP 1.0 broker.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 use weida_bridge::{
@@ -13,7 +14,7 @@ use weida_bridge::{
 use super::receiving_link::ReceivingLink;
 use super::reserved::is_management;
 use super::{ServeEnd, link_ended};
-use crate::amqp10::client::{BrokerConnection, ClientError, NodeSource};
+use crate::amqp10::client::{BrokerConnection, ClientError, NodeSource, SourceConfig};
 use crate::amqp10::codec::{
     Attach, Condition, DeliveryState, ReceiverSettleMode, Role, SenderSettleMode, Source, Target,
     Value,
@@ -21,8 +22,9 @@ use crate::amqp10::codec::{
 use crate::amqp10::config::{Body, SettleMode};
 use crate::amqp10::intake::{Intake, Origin};
 use crate::amqp10::state::LinkId;
+use crate::amqp091::Argument;
 use crate::metrics::BrokerMetrics;
-use crate::stream::StreamPosition;
+use crate::stream::{Start, StreamPosition};
 
 /// The filter that selects the first message of a RabbitMQ stream.
 const OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
@@ -55,9 +57,13 @@ impl NodeReader {
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
             link_name: format!("{container_id}.{id}.receiver").into(),
-            position: StreamPosition::default(),
+            position: StreamPosition::new(id.clone(), config.from.stream_offset),
             config,
         })
+    }
+
+    pub(crate) const fn position(&mut self) -> &mut StreamPosition {
+        &mut self.position
     }
 
     pub(crate) fn set_state(&self, state: ConnectionState) {
@@ -93,15 +99,16 @@ impl NodeReader {
             let Some(link) = stop.run_until_cancelled(self.attach(connection)).await else {
                 return Ok(ServeEnd::Stopped);
             };
-            // A stream that is created again starts at offset 0.
             if link
                 .as_ref()
                 .is_err_and(|error| error.is(Condition::NotFound))
             {
-                self.position = StreamPosition::default();
+                self.position.on_missing();
             }
             let link = link?;
-            let mut position = std::mem::take(&mut self.position);
+            self.position.on_subscribed(Instant::now());
+            let placeholder = StreamPosition::new(self.config.route.id.clone(), None);
+            let mut position = std::mem::replace(&mut self.position, placeholder);
             let result = ReceivingLink::new(self, link, &mut position)
                 .run(connection, stop, drain)
                 .await;
@@ -129,7 +136,7 @@ impl NodeReader {
                 progress = connection.poll_io() => progress?,
             }
         }
-        let filter = self.position.rewind().map_or(Value::Null, offset_filter);
+        let start = self.position.rewind(SystemTime::now());
         let (config, at_most_once) = (&self.config, self.is_at_most_once());
         let attach = Attach {
             snd_settle_mode: match at_most_once {
@@ -143,10 +150,17 @@ impl NodeReader {
             source: Some(Source {
                 address: Some(config.address.clone()),
                 outcomes: DeliveryState::OUTCOMES.map(Box::from).into(),
-                filter,
+                filter: filters(&config.from, start),
                 ..Source::default()
             }),
             target: Some(Target::node(Some(config.route.id.as_str()))),
+            properties: symbol_map(
+                config
+                    .from
+                    .link_properties
+                    .iter()
+                    .map(|(name, value)| (&**name, to_value(value))),
+            ),
             ..Attach::new(&self.link_name, 0, Role::Receiver)
         };
         let (link, _) = connection
@@ -178,8 +192,46 @@ impl NodeReader {
     }
 }
 
-fn offset_filter(offset: i64) -> Value {
-    let name = || Value::Symbol(OFFSET_FILTER.into());
-    let filter = Value::Described(Box::new((name(), Value::Long(offset))));
-    Value::Map(vec![(name(), filter)])
+/// Returns the configured filters, with `start` in place of any configured offset.
+fn filters(config: &SourceConfig, start: Option<Start>) -> Value {
+    let configured = config
+        .filters
+        .iter()
+        .map(|(name, value)| (&**name, to_value(value)));
+    let configured = configured.filter(|(name, _)| start.is_none() || *name != OFFSET_FILTER);
+    let offset = start.map(|start| match start {
+        Start::Named(name) => Value::String(name.into()),
+        Start::Offset(offset) => Value::Long(offset),
+        Start::Time(seconds) => Value::Timestamp(seconds.saturating_mul(1000).cast_signed()),
+    });
+    let all = configured.chain(offset.map(|offset| (OFFSET_FILTER, offset)));
+    symbol_map(all.map(|(name, value)| {
+        (
+            name,
+            Value::Described(Box::new((Value::Symbol(name.into()), value))),
+        )
+    }))
+}
+
+/// Returns a map with symbol keys, or null if there are no entries.
+fn symbol_map<'a>(entries: impl Iterator<Item = (&'a str, Value)>) -> Value {
+    let pairs: Vec<_> = entries
+        .map(|(name, value)| (Value::Symbol(name.into()), value))
+        .collect();
+    match pairs.is_empty() {
+        true => Value::Null,
+        false => Value::Map(pairs),
+    }
+}
+
+fn to_value(argument: &Argument) -> Value {
+    let string = |text: &String| Value::String(text.as_str().into());
+    match argument {
+        Argument::Text(text) => string(text),
+        Argument::Integer(number) => {
+            i32::try_from(*number).map_or(Value::Long(*number), Value::Int)
+        }
+        Argument::Bool(flag) => Value::Boolean(*flag),
+        Argument::List(texts) => Value::List(texts.iter().map(string).collect()),
+    }
 }

@@ -25,10 +25,11 @@ use super::reader::NodeReader;
 use super::replies::ReplySender;
 use crate::amqp10::client::{BrokerConnection, ClientError};
 use crate::amqp10::codec::DeliveryState;
+use crate::amqp10::intake::{decode, stream_message};
 use crate::amqp10::mapping::{ReplyTo, disposition, rejected};
 use crate::amqp10::state::{Delivery, Event, LinkId};
 use crate::metrics::{add, gauge_value};
-use crate::stream::StreamPosition;
+use crate::stream::{StreamPosition, Verdict};
 
 /// Bytes of unsettled messages above which the session window is not extended.
 const MAX_UNSETTLED_BYTES: usize = 8 << 20;
@@ -94,7 +95,8 @@ impl<'a> ReceivingLink<'a> {
 
     /// Receives until the link ends. After `stop`, messages at the sink have `drain` to finish.
     ///
-    /// Returns `None` if it detached the link because the route is suspended.
+    /// Returns `None` if it detached the link because the route is suspended, or to read a stream
+    /// from another offset.
     pub(super) async fn run(
         &mut self,
         connection: &mut BrokerConnection,
@@ -118,8 +120,12 @@ impl<'a> ReceivingLink<'a> {
             while let Some(event) = connection.receive()? {
                 match event {
                     Event::Delivered(link, delivery) if link == self.link => {
-                        if !self.on_delivery(delivery, connection, now) {
+                        if self.halts_at(&delivery) {
                             return Ok(Some(ServeEnd::Halted));
+                        }
+                        if self.on_delivery(delivery, connection, now) == Verdict::Restart {
+                            connection.machine().detach(self.link, None);
+                            return Ok(None);
                         }
                     }
                     Event::Detached(link) if link == self.link => {
@@ -139,7 +145,10 @@ impl<'a> ReceivingLink<'a> {
                 debug!(unsettled = self.unsettled.len(), "source drained");
                 return Ok(Some(ServeEnd::Stopped));
             }
-            if is_idle && self.detaches_when_suspended {
+            let is_consuming = self.state == ReceiveState::Consuming;
+            if is_idle && self.detaches_when_suspended
+                || is_consuming && self.position.check_time(now)
+            {
                 connection.machine().detach(self.link, None);
                 return Ok(None);
             }
@@ -148,6 +157,7 @@ impl<'a> ReceivingLink<'a> {
                 .next_deadline()
                 .into_iter()
                 .chain(drain_deadline)
+                .chain(self.position.deadline().filter(|_| is_consuming))
                 .min();
             tokio::select! {
                 biased;
@@ -165,8 +175,9 @@ impl<'a> ReceivingLink<'a> {
     /// Withdraws or restores credit, and releases recalled messages.
     fn update_state(&mut self, is_stopping: bool, connection: &mut BrokerConnection) {
         // Only a new link reads the released messages of a stream again.
-        let must_reattach =
-            self.state != ReceiveState::Consuming && self.position.offset().is_some();
+        let must_reattach = self.state != ReceiveState::Consuming
+            && self.position.is_known()
+            && self.detaches_when_suspended;
         let should_consume = !is_stopping && !self.source.is_suspended() && !must_reattach;
         let next = match self.state {
             _ if should_consume => ReceiveState::Consuming,
@@ -194,41 +205,57 @@ impl<'a> ReceivingLink<'a> {
         }
     }
 
-    /// Hands a message to the route. Returns `false` if the message is too large and the route has
-    /// to halt.
+    /// Returns whether the route has to halt because a message is too large, and reports it.
+    fn halts_at(&self, delivery: &Delivery) -> bool {
+        let reader = self.reader;
+        let Some(bytes) = delivery
+            .discarded_bytes
+            .filter(|_| reader.config.stops_at_oversize)
+        else {
+            return false;
+        };
+        let (route, address) = (&reader.config.route.id, &reader.config.address);
+        let reason = format!("address {address:?}: a message of {bytes} bytes is too large");
+        warn!(%route, reason, "message is undeliverable");
+        reader.metrics.set_problem(route, Some(&reason));
+        reader.set_state(ConnectionState::Failed(reason.into()));
+        true
+    }
+
+    /// Hands a message to the route, unless it only shows the position in a stream.
     fn on_delivery(
         &mut self,
         mut delivery: Delivery,
         connection: &mut BrokerConnection,
         now: Instant,
-    ) -> bool {
+    ) -> Verdict {
         let reader = self.reader;
-        if let Some(bytes) = delivery.discarded_bytes
-            && reader.config.stops_at_oversize
-        {
-            let (route, address) = (&reader.config.route.id, &reader.config.address);
-            let reason = format!("address {address:?}: a message of {bytes} bytes is too large");
-            warn!(%route, reason, "message is undeliverable");
-            reader.metrics.set_problem(route, Some(&reason));
-            reader.set_state(ConnectionState::Failed(reason.into()));
-            return false;
-        }
         let tag = self.next_tag;
         self.next_tag += 1;
         // The transfer was in flight when the credit was withdrawn.
         let is_returned = self.state != ReceiveState::Consuming && !delivery.settled;
         if !is_returned {
-            let pushed = reader
-                .intake()
-                .push(&mut self.source, tag, &delivery, now, |_| {});
-            self.requests
-                .extend(pushed.reply_to.map(|reply_to| (tag, reply_to)));
-            if let Some(offset) = pushed
-                .stream_offset
-                .filter(|_| self.detaches_when_suspended)
-            {
-                self.position.on_delivery(tag, offset);
+            let message = decode(&delivery);
+            let in_stream = message
+                .as_ref()
+                .ok()
+                .filter(|_| self.detaches_when_suspended);
+            let verdict = self
+                .position
+                .on_delivery(tag, in_stream.and_then(stream_message), now);
+            if verdict != Verdict::Forward {
+                // Not `accepted`: a message that was moved to another queue can have an offset too.
+                connection
+                    .machine()
+                    .settle(self.link, &delivery, DeliveryState::Released);
+                return verdict;
             }
+            let reply_to =
+                reader
+                    .intake()
+                    .push(&mut self.source, tag, (&delivery, message), now, |_| {});
+            self.requests
+                .extend(reply_to.map(|reply_to| (tag, reply_to)));
         }
         let bytes = std::mem::take(&mut delivery.message).len();
         self.unsettled_bytes += bytes;
@@ -242,7 +269,7 @@ impl<'a> ReceivingLink<'a> {
             }
             ReceiveState::Consuming | ReceiveState::Recalling | ReceiveState::Suspended => {}
         }
-        true
+        Verdict::Forward
     }
 
     fn on_ack(&mut self, ack: &Ack, connection: &mut BrokerConnection, now: Instant) {

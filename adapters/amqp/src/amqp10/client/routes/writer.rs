@@ -29,6 +29,7 @@ use crate::amqp10::mapping::{
     allow_long_subjects, describe, encode_message, from_envelope, must_not_resend,
 };
 use crate::amqp10::state::{Event, LinkId};
+use crate::headers::{DURABLE, PERSISTENT, is_from_amqp};
 use crate::metrics::{BrokerMetrics, add, gauge_value};
 
 /// Maximum number of messages taken from the route at once.
@@ -365,11 +366,15 @@ impl SendingLink<'_> {
             Err((outcome, reason)) => return writer.sink.fail(delivery.id, outcome, reason),
         };
         let mut message = from_envelope(envelope, &subject, 0, now);
-        message.header.durable |= config.to.durable;
+        let headers = &envelope.headers;
+        let is_transient = [DURABLE, PERSISTENT]
+            .iter()
+            .any(|name| headers.get(name) == Some("0"));
+        message.header.durable |= config.to.durable && (!is_transient || config.to.is_durable());
         if config.address.contains(SUBJECT) {
             message.properties.to = Some(address_of(&config.address, &subject).into());
         }
-        if message.properties.message_id == Value::Null {
+        if message.properties.message_id == Value::Null && !is_from_amqp(headers) {
             // The same for every attempt, so that a consumer can recognize a duplicate.
             message.properties.message_id = Value::String(envelope.id.to_string().into());
         }

@@ -102,7 +102,7 @@ impl<'a> ConsumerSession<'a> {
             return Err(reason::NO_INBOX);
         }
         let (client, server_info) = (connection.client.clone(), connection.server_info.clone());
-        let api = JetStreamApi::new(client.clone(), consumer.domain.as_deref());
+        let api = JetStreamApi::new(client.clone(), &consumer.api_prefix);
         let bound = context
             .drive(
                 connection,

@@ -1,0 +1,207 @@
+//! The envelope headers that hold AMQP properties, and the header rules of both protocol versions.
+//!
+//! A property that both versions have uses one name, so a route between them maps it.
+
+use std::collections::HashMap;
+use std::sync::LazyLock;
+
+use weida_bridge::reserved::{HeaderDirection, is_protocol_field, is_reserved};
+use weida_bridge::{Envelope, HeaderType, Headers, HeadersError, Trace};
+use weida_core::TraceContext;
+use weida_core::trace::MAX_TRACESTATE_BYTES;
+
+use crate::names::{PEER, TOPIC, VIA};
+
+// Both versions.
+pub(crate) const MESSAGE_ID: &str = "message-id";
+pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
+pub(crate) const CORRELATION_ID: &str = "amqp.correlation-id";
+pub(crate) const REPLY_TO: &str = "amqp.reply-to";
+pub(crate) const PRIORITY: &str = "amqp.priority";
+/// The time to live that the sender set, in milliseconds.
+pub(crate) const EXPIRATION: &str = "amqp.expiration";
+pub(crate) const USER_ID: &str = "amqp.user-id";
+/// The exchange to which the message was published. It is absent for the default exchange.
+pub(crate) const EXCHANGE: &str = "amqp.exchange";
+
+// AMQP 0-9-1.
+/// The delivery mode: `1` if persistent, `0` if transient, and empty if the sender set none.
+pub(crate) const PERSISTENT: &str = "amqp.persistent";
+pub(crate) const KIND: &str = "amqp.type";
+pub(crate) const APP_ID: &str = "amqp.app-id";
+/// Seconds since the Unix epoch.
+pub(crate) const TIMESTAMP: &str = "amqp.timestamp";
+
+// AMQP 1.0.
+/// The `durable` flag, as `1` or `0`.
+pub(crate) const DURABLE: &str = "amqp.durable";
+/// Milliseconds since the Unix epoch.
+pub(crate) const CREATION_TIME: &str = "amqp.creation-time";
+/// The name prefix of message annotations.
+pub(crate) const ANNOTATION_PREFIX: &str = "amqp.annotation.";
+/// The annotations in which RabbitMQ keeps the 0-9-1 properties that AMQP 1.0 lacks.
+pub(crate) const KIND_ANNOTATION: &str = "x-basic-type";
+pub(crate) const APP_ID_ANNOTATION: &str = "x-basic-app-id";
+
+// The equivalents in MQTT 5. Correlation data is in base64url.
+pub(crate) const MQTT_CORRELATION: &str = "mqtt.correlation";
+pub(crate) const MQTT_RESPONSE_TOPIC: &str = "mqtt.response-topic";
+
+const TRACEPARENT: &str = "traceparent";
+const TRACESTATE: &str = "tracestate";
+/// The name prefix of the separate header in which earlier versions stored a header's type letter.
+const LEGACY_TYPE_PREFIX: &str = "amqp.t.";
+/// Set in the type code of an application header that is named like a property.
+const NOT_A_PROPERTY: u8 = 0x80;
+
+/// Appends [`PERSISTENT`] or [`DURABLE`], which every message from an AMQP source has.
+///
+/// Call this last. A message without other headers then shares a constant list.
+pub(crate) fn push_durability(
+    headers: &mut Headers,
+    name: &str,
+    value: &str,
+) -> Result<(), HeadersError> {
+    static SHARED: LazyLock<Vec<Headers>> = LazyLock::new(|| {
+        let values = |name| ["", "0", "1"].map(|value| (name, value));
+        let lists = [PERSISTENT, DURABLE].into_iter().flat_map(values);
+        let lists = lists.map(|(name, value)| {
+            let mut headers = Headers::new();
+            headers.push(name, value).expect("one short header fits");
+            headers
+        });
+        lists.collect()
+    });
+    if headers.is_empty()
+        && let Some(shared) = SHARED.iter().find(|list| list.get(name) == Some(value))
+    {
+        headers.clone_from(shared);
+        return Ok(());
+    }
+    headers.push(name, value)
+}
+
+/// Returns whether a message came from an AMQP source, so that a sink must add no properties.
+pub(crate) fn is_from_amqp(headers: &Headers) -> bool {
+    headers
+        .iter()
+        .any(|(name, _)| matches!(name, PERSISTENT | DURABLE))
+}
+
+/// Appends a header that the sender set, as opposed to a property.
+pub(crate) fn push_application_header(
+    headers: &mut Headers,
+    name: &str,
+    text: &str,
+    value_type: HeaderType,
+) -> Result<(), HeadersError> {
+    let flag = match name {
+        MESSAGE_ID | CONTENT_ENCODING => NOT_A_PROPERTY,
+        _ => 0,
+    };
+    headers.push_typed(name, text, HeaderType::from_code(value_type.code() | flag))
+}
+
+/// Returns the trace context among the sender's text headers, which `get` looks up. Invalid and
+/// oversized values are left out, and travel as ordinary headers.
+pub(crate) fn trace_context<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Option<Box<Trace>> {
+    let parent = get(TRACEPARENT).filter(|text| TraceContext::parse_traceparent(text).is_ok())?;
+    let state = get(TRACESTATE).filter(|text| text.len() <= MAX_TRACESTATE_BYTES);
+    Some(Box::new(Trace {
+        parent: parent.to_owned(),
+        state: state.map(str::to_owned),
+    }))
+}
+
+/// Returns whether `trace` holds the header of this name.
+pub(crate) fn is_in_trace(trace: Option<&Trace>, name: &str) -> bool {
+    trace.is_some_and(|trace| name == TRACEPARENT || name == TRACESTATE && trace.state.is_some())
+}
+
+/// The name of an envelope header, classified for an AMQP sink.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Field<'a> {
+    /// A property of AMQP or of another protocol.
+    Property(&'a str),
+    /// An application header.
+    Application(&'a str),
+}
+
+/// Iterates over the headers that a sink may write, with their values and types.
+pub(crate) fn fields(headers: &Headers) -> impl Iterator<Item = (Field<'_>, &str, HeaderType)> {
+    // Such messages may still come from a spool or from an older gateway.
+    let legacy_types = headers.iter().filter_map(|(name, letter)| {
+        Some((
+            name.strip_prefix(LEGACY_TYPE_PREFIX)?,
+            letter.bytes().next()?,
+        ))
+    });
+    let legacy_types: HashMap<&str, u8> = legacy_types.collect();
+    let allowed = headers
+        .iter_typed()
+        .filter(|(name, ..)| !is_reserved(name, HeaderDirection::External));
+    allowed.map(move |(name, text, value_type)| {
+        let code = legacy_types.get(name).copied();
+        let code = code.unwrap_or_else(|| value_type.code());
+        let is_property = match name {
+            MESSAGE_ID | CONTENT_ENCODING => code & NOT_A_PROPERTY == 0,
+            _ => is_protocol_field(name),
+        };
+        let field = match is_property {
+            true => Field::Property(name),
+            false => Field::Application(name),
+        };
+        (field, text, HeaderType::from_code(code & !NOT_A_PROPERTY))
+    })
+}
+
+/// Calls `push` for each header that the gateway adds to an outgoing message.
+pub(crate) fn add_gateway_headers(envelope: &Envelope, mut push: impl FnMut(&str, &str)) {
+    if let Some(trace) = &envelope.trace {
+        push(TRACEPARENT, &trace.parent);
+        if let Some(state) = &trace.state {
+            push(TRACESTATE, state);
+        }
+    }
+    if let Some(peer) = envelope.peer_text() {
+        push(PEER, &peer);
+    }
+    if !envelope.via.is_empty() {
+        push(VIA, &envelope.via.to_string());
+    }
+    if let Some(dead_letter) = &envelope.dead_letter {
+        for (name, value) in dead_letter.headers("x-weida-") {
+            push(&name, &value);
+        }
+        push(TOPIC, envelope.topic.as_str());
+        if let Some(exchange) = envelope.headers.get(EXCHANGE) {
+            push("x-weida-exchange", exchange);
+        }
+    }
+}
+
+/// Replaces the entries that share a name, as MQTT and NATS allow, by one entry. `merge` adds a
+/// later value to the first one. The entries may be sorted by name.
+pub(crate) fn merge_repeated<K, V>(
+    entries: &mut Vec<(K, V)>,
+    name: impl Fn(&K) -> &str,
+    mut merge: impl FnMut(&mut V, &V),
+) {
+    /// Up to this many entries, comparing all pairs is cheap.
+    const FEW: usize = 32;
+    let is_repeated = |(index, (key, _)): (usize, &(K, V))| {
+        let mut earlier = entries.iter().take(index);
+        earlier.any(|(other, _)| name(other) == name(key))
+    };
+    if entries.len() <= FEW && !entries.iter().enumerate().any(is_repeated) {
+        return;
+    }
+    entries.sort_by(|one, other| name(&one.0).cmp(name(&other.0)));
+    entries.dedup_by(|later, first| {
+        let is_same = name(&later.0) == name(&first.0);
+        if is_same {
+            merge(&mut first.1, &later.1);
+        }
+        is_same
+    });
+}

@@ -1,0 +1,168 @@
+//! Converts the URIs of one end of a shovel to a `[[broker]]` table.
+
+use weida_bridge::adapter::import::Table;
+use weida_net::BrokerUrl;
+
+use super::{Protocol, ShovelError, starting_with};
+use crate::broker::URLS;
+
+/// A `[[broker]]` table whose name is still empty.
+#[derive(Debug)]
+pub(super) struct BrokerTable {
+    /// The host and virtual host, from which the name is made.
+    pub(super) label: String,
+    pub(super) table: Table,
+}
+
+/// A parsed `amqp[s]://[USER[:PASSWORD]@][HOST][:PORT][/VHOST][?QUERY]`.
+struct ShovelUri<'a> {
+    url: BrokerUrl,
+    login: Option<&'a str>,
+    query: &'a str,
+    /// Whether the URI has no host, and so means the broker that runs the shovel.
+    is_direct: bool,
+}
+
+impl<'a> ShovelUri<'a> {
+    fn parse(text: &'a str, protocol: Protocol) -> Option<Self> {
+        let (scheme, rest) = text.split_once("://")?;
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (login, address) = match rest.rsplit_once('@') {
+            Some((login, address)) => (Some(login), address),
+            None => (None, rest),
+        };
+        let is_direct = address.is_empty() || address.starts_with(['/', ':']);
+        let host = if is_direct { "localhost" } else { "" };
+        let mut url = URLS.parse(&format!("{scheme}://{host}{address}")).ok()?;
+        if protocol == Protocol::Amqp10 {
+            // AMQP 1.0 selects the virtual host with `hostname`, and ignores the path.
+            let hostname = parameters(query).find(|(key, _)| *key == "hostname");
+            let vhost = hostname.and_then(|(_, value)| Some(value.strip_prefix("vhost:")?.into()));
+            url.path = vhost.unwrap_or_default();
+        }
+        Some(Self {
+            url,
+            login,
+            query,
+            is_direct,
+        })
+    }
+}
+
+fn parameters(query: &str) -> impl Iterator<Item = (&str, String)> {
+    let pairs = query.split('&').filter(|pair| !pair.is_empty());
+    let pairs = pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.map(|(key, value)| (key, percent_decode(value)))
+}
+
+/// Decodes `%XX`. A `%` without two hexadecimal digits stands for itself.
+fn percent_decode(text: &str) -> String {
+    let mut parts = text.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let digits = part.split_at_checked(2);
+        let decoded =
+            digits.and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
+        let (byte, rest) = decoded.unwrap_or((b'%', part));
+        bytes.push(byte);
+        bytes.extend(rest.bytes());
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+/// Converts the URIs under `key`. Notes never repeat a URI, which may contain a password.
+pub(super) fn convert(
+    key: &str,
+    texts: &[&str],
+    protocol: Protocol,
+    notes: &mut Vec<String>,
+) -> Result<BrokerTable, ShovelError> {
+    let uris = texts.iter().map(|text| ShovelUri::parse(text, protocol));
+    let uris = uris.collect::<Option<Vec<_>>>().unwrap_or_default();
+    let Some(first) = uris.first() else {
+        return Err(ShovelError::Invalid(key.to_owned()));
+    };
+    let is_alike = |uri: &&ShovelUri<'_>| {
+        (uri.login, uri.query, uri.url.tls) == (first.login, first.query, first.url.tls)
+    };
+    let urls: Vec<_> = uris.iter().filter(is_alike).map(|uri| &uri.url).collect();
+    if urls.len() < uris.len() {
+        notes.push(format!(
+            "the URIs in `{key}` with another login or other options are left out"
+        ));
+    }
+    let mut table = starting_with("name");
+    if protocol == Protocol::Amqp10 {
+        table.text("protocol", "amqp10");
+    }
+    match &urls.iter().map(ToString::to_string).collect::<Vec<_>>()[..] {
+        [url] => table.text("url", url),
+        urls => table.list("url", urls),
+    };
+    let login = first.login.and_then(|login| login.split_once(':'));
+    if let Some((user, password)) = login {
+        table.text("username", percent_decode(user));
+        table.text("password", percent_decode(password));
+        if !first.url.tls && !urls.iter().all(|url| url.is_loopback()) {
+            table.set("allow_plaintext_password", true);
+        }
+    } else if first.login.is_some() {
+        notes.push(format!(
+            "`{key}` has a user without a password; set the broker's login"
+        ));
+    }
+    if first.is_direct {
+        notes.push(format!(
+            "`{key}` means the broker that runs the shovel, and became {}; check that broker's \
+             `url`, `username` and password",
+            first.url
+        ));
+    }
+    options(key, first, protocol, &mut table, notes)?;
+    let label = format!("{} {}", first.url.host, first.url.path);
+    Ok(BrokerTable { label, table })
+}
+
+fn options(
+    key: &str,
+    uri: &ShovelUri<'_>,
+    protocol: Protocol,
+    table: &mut Table,
+    notes: &mut Vec<String>,
+) -> Result<(), ShovelError> {
+    let (is_091, has_tls) = (protocol == Protocol::Amqp091, uri.url.tls);
+    for (name, value) in parameters(uri.query) {
+        let number = value.parse::<u64>().ok().filter(|number| *number > 0);
+        let (new, value) = match (name, &*value, number) {
+            ("heartbeat", _, Some(n)) if is_091 => ("amqp.heartbeat", format!("{}s", n.min(3600))),
+            ("connection_timeout", _, Some(n)) => ("connect_timeout", format!("{n}ms")),
+            ("auth_mechanism" | "sasl", "plain" | "amqplain" | "external", _) => {
+                ("amqp.mechanism", value.to_ascii_uppercase())
+            }
+            ("sasl", "anon", _) => ("amqp.mechanism", "ANONYMOUS".to_owned()),
+            ("cacertfile", ..) if has_tls => ("tls.ca_file", value),
+            ("certfile", ..) if has_tls => ("tls.cert_file", value),
+            ("keyfile", ..) if has_tls => ("tls.key_file", value),
+            ("server_name_indication", host, _) if has_tls && host != "disable" => {
+                ("tls.server_name", value)
+            }
+            ("hostname", host, _) if !is_091 && host.starts_with("vhost:") => continue,
+            ("verify", "verify_peer", _) => continue,
+            ("verify", ..) => {
+                notes.push(format!(
+                    "the gateway always verifies the broker of `{key}`; if `check --connect` \
+                     refuses its certificate, set the `tls.pin` that it prints"
+                ));
+                continue;
+            }
+            // The private key is encrypted.
+            ("password", ..) => return Err(ShovelError::Unsupported(format!("{key}?password"))),
+            _ => {
+                notes.push(format!("`{name}` in `{key}` is not converted"));
+                continue;
+            }
+        };
+        table.text(new, value);
+    }
+    Ok(())
+}

@@ -1,0 +1,169 @@
+//! Keeps stream positions in the store.
+//!
+//! ```text
+//! O hash("name", broker, route, queue)              position
+//! O hash("ends", broker URL, destination, queue)    position
+//! ```
+//!
+//! Both rows hold the same value. The first survives an edit of the route's destination or the
+//! broker's URL, and the second survives renaming the route or the broker.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tracing::warn;
+use weida_bridge::store::{Batch, MemoryStore, key_hash, record};
+use weida_bridge::{ComponentContext, RouteId, Store, StoreError};
+
+use super::{Position, StreamPosition};
+use crate::amqp091::StreamOffset;
+
+const TABLE: u8 = b'O';
+const VERSION: u8 = 1;
+/// The pause between two writes. After a crash, the messages of this interval are read again.
+const SAVE_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause after a failed write.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Serialize, Deserialize)]
+struct PositionRow {
+    position: Position,
+    /// The route's `stream_offset` when the row was written. See `explicit_offset`.
+    configured: Option<u64>,
+}
+
+/// Keeps positions across reloads if the gateway has no durable store.
+struct VolatileStore(Arc<dyn Store>);
+
+impl Default for VolatileStore {
+    fn default() -> Self {
+        Self(Arc::new(MemoryStore::new(1 << 16, 16 << 20)))
+    }
+}
+
+/// The stored position of one source.
+#[derive(Debug)]
+pub(crate) struct PositionStore {
+    store: Arc<dyn Store>,
+    keys: [Bytes; 2],
+}
+
+impl PositionStore {
+    /// Without a durable store, positions last as long as the process.
+    pub(crate) fn new<O>(
+        cx: &ComponentContext,
+        broker: &crate::Broker<O>,
+        (route, destination): (&RouteId, &str),
+        queue: &str,
+    ) -> Self {
+        let url = broker.urls.first().map(|url| format!("{url} {}", url.path));
+        let url = url.unwrap_or_default();
+        let key = |fields: [&str; 4]| {
+            let hash = key_hash(&fields.map(str::as_bytes));
+            Bytes::from([&[TABLE][..], &hash].concat())
+        };
+        let durable = cx.process.store.clone();
+        Self {
+            store: durable.unwrap_or_else(|| Arc::clone(&cx.shared::<VolatileStore>().0)),
+            keys: [
+                key(["name", &broker.name, route.as_str(), queue]),
+                key(["ends", &url, destination, queue]),
+            ],
+        }
+    }
+
+    /// Loads the stored position into `stream`. Returns a writer for its changes.
+    pub(crate) async fn restore(self, stream: &mut StreamPosition) -> PositionWriter {
+        let configured = explicit_offset(stream.configured);
+        let mut changes = stream.changes.subscribe();
+        match self.load().await {
+            // The operator rewinds a route by changing `stream_offset`.
+            Ok(Some(row)) if configured.is_some() && configured != row.configured => {}
+            Ok(row) => stream.set(row.map(|row| row.position)),
+            Err(error) => {
+                let route = &stream.route;
+                warn!(%route, %error, "cannot read the stream position; starting over");
+                stream.set(Some(Position::First));
+            }
+        }
+        // The route may have a new name or destination, whose row does not exist yet.
+        if stream.is_known() {
+            changes.mark_changed();
+        }
+        PositionWriter {
+            store: self,
+            route: stream.route.clone(),
+            configured,
+            changes,
+        }
+    }
+
+    async fn load(&self) -> Result<Option<PositionRow>, StoreError> {
+        for key in &self.keys {
+            if let Some(value) = self.store.get(key.clone()).await? {
+                return record::decode(key, VERSION, &value).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    async fn save(&self, row: Option<&PositionRow>) -> Result<(), StoreError> {
+        let batch = self.keys.iter().fold(Batch::new(), |batch, key| match row {
+            Some(row) => batch.put(key.clone(), record::encode(key, VERSION, row)),
+            None => batch.delete(key.clone()),
+        });
+        self.store.batch(batch).await?.await
+    }
+}
+
+/// Returns the offset that `stream_offset` names, unless it is relative to the end.
+const fn explicit_offset(configured: Option<StreamOffset>) -> Option<u64> {
+    match configured {
+        Some(StreamOffset::First) => Some(0),
+        Some(StreamOffset::At(offset)) => Some(offset),
+        Some(StreamOffset::Last | StreamOffset::Next) | None => None,
+    }
+}
+
+/// Writes the changes of one position to the store.
+#[derive(Debug)]
+pub(crate) struct PositionWriter {
+    store: PositionStore,
+    route: RouteId,
+    configured: Option<u64>,
+    changes: watch::Receiver<Option<Position>>,
+}
+
+impl PositionWriter {
+    /// Runs until the [`StreamPosition`] is dropped and its last value is written.
+    pub(crate) async fn run(mut self) {
+        let (configured, mut has_failed) = (self.configured, false);
+        while self.changes.changed().await.is_ok() {
+            let position = *self.changes.borrow_and_update();
+            let row = position.map(|position| PositionRow {
+                position,
+                configured,
+            });
+            let result = self.store.save(row.as_ref()).await;
+            if let (Err(error), false) = (&result, has_failed) {
+                warn!(route = %self.route, %error, "cannot save the stream position");
+            }
+            has_failed = result.is_err();
+            if self.changes.has_changed().is_err() {
+                continue;
+            }
+            if has_failed {
+                self.changes.mark_changed();
+            }
+            tokio::time::sleep(if has_failed {
+                RETRY_INTERVAL
+            } else {
+                SAVE_INTERVAL
+            })
+            .await;
+        }
+    }
+}

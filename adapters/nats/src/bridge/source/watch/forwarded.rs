@@ -1,0 +1,129 @@
+//! The keys whose values a route has forwarded from a bucket.
+//!
+//! A key can vanish without a delete marker: its bucket is recreated or purged, or the value or
+//! marker expires. The route finds such keys by comparing this set with the bucket. The set is
+//! stored, so that this also works after a restart.
+//!
+//! ```text
+//! N H(route, broker, bucket) H(key)    the key
+//! ```
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use tracing::warn;
+use weida_bridge::store::{Batch, KeyRange, key_hash, record};
+use weida_bridge::{Store, StoreError};
+
+/// Maximum number of keys, which is also the most that a server lists in one response.
+pub(super) const MAX_KEYS: usize = 100_000;
+const TABLE: u8 = b'N';
+const VERSION: u8 = 1;
+/// Maximum number of rows that are read or written at once.
+const BATCH_ROWS: usize = 1024;
+
+/// The keys that have a value at the destination because of this route.
+pub(in crate::bridge::source) struct ForwardedKeys {
+    keys: HashSet<Box<str>>,
+    /// The keys that were added or removed since they were saved.
+    unsaved: HashSet<Box<str>>,
+    store: Option<Arc<dyn Store>>,
+    row_prefix: Vec<u8>,
+    is_loaded: bool,
+    max_keys: usize,
+}
+
+impl ForwardedKeys {
+    /// Creates the set of `owner`: a route, its broker and its bucket.
+    pub(in crate::bridge::source) fn new(store: Option<Arc<dyn Store>>, owner: [&str; 3]) -> Self {
+        Self {
+            keys: HashSet::new(),
+            unsaved: HashSet::new(),
+            store,
+            row_prefix: [&[TABLE][..], &key_hash(&owner.map(str::as_bytes))].concat(),
+            is_loaded: false,
+            max_keys: MAX_KEYS,
+        }
+    }
+
+    /// Creates a set that stays empty, so that no key is ever found to have vanished.
+    pub(in crate::bridge::source) fn disabled() -> Self {
+        Self {
+            max_keys: 0,
+            ..Self::new(None, [""; 3])
+        }
+    }
+
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.keys.iter().map(|key| &**key)
+    }
+
+    /// Adds or removes a key. A key beyond [`MAX_KEYS`] is not added.
+    pub(super) fn set(&mut self, key: &str, has_value: bool) {
+        let is_changed = match has_value {
+            true if self.keys.len() >= self.max_keys || self.keys.contains(key) => false,
+            true => self.keys.insert(key.into()),
+            false => self.keys.remove(key),
+        };
+        if is_changed && self.store.is_some() {
+            self.unsaved.insert(key.into());
+        }
+    }
+
+    /// Reads the stored keys, unless that has been done. Cancel safe.
+    pub(super) async fn load(&mut self) {
+        if !self.is_loaded
+            && let Err(error) = self.read_rows().await
+        {
+            warn!(%error, "failed to read the forwarded keys of the bucket");
+        }
+        self.is_loaded = true;
+    }
+
+    async fn read_rows(&mut self) -> Result<(), StoreError> {
+        let Some(store) = &self.store else {
+            return Ok(());
+        };
+        let mut range = KeyRange::prefix(self.row_prefix.clone());
+        loop {
+            let rows = store.scan(range.clone(), BATCH_ROWS).await?;
+            let Some((last, _)) = rows.last() else {
+                return Ok(());
+            };
+            range = range.after(last);
+            let decode = |(row, value): &(Bytes, Bytes)| {
+                record::decode::<Box<str>>(row, VERSION, value).ok()
+            };
+            self.keys.extend(rows.iter().filter_map(decode));
+        }
+    }
+
+    /// Writes the changes to the store, without waiting for a sync. Changes that cannot be written
+    /// apply only until a restart. Cancel safe.
+    pub(super) async fn save(&mut self) {
+        let Some(store) = self.store.as_ref().filter(|_| !self.unsaved.is_empty()) else {
+            return;
+        };
+        let unsaved: Vec<&str> = self.unsaved.iter().map(|key| &**key).collect();
+        for keys in unsaved.chunks(BATCH_ROWS) {
+            let mut batch = Batch::new();
+            for &key in keys {
+                let row = [&self.row_prefix[..], &key_hash(&[key.as_bytes()])].concat();
+                let value = self
+                    .keys
+                    .contains(key)
+                    .then(|| record::encode(&row, VERSION, key));
+                batch = match value {
+                    Some(value) => batch.put(row, value),
+                    None => batch.delete(row),
+                };
+            }
+            if let Err(error) = store.batch(batch).await {
+                warn!(%error, "failed to store the forwarded keys of the bucket");
+                break;
+            }
+        }
+        self.unsaved.clear();
+    }
+}

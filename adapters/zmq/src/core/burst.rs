@@ -1,0 +1,108 @@
+//! Lets the peers of a socket fall behind during a burst, without multiplying its memory use.
+//!
+//! A message that does not fit a peer's `queue_bytes` waits in the pipe's *overflow*. All pipes
+//! share the same message buffers, and keep only what lies within a window of the most recent
+//! overflow. The memory of all peers together is therefore bounded by the size of that window.
+
+use super::SocketCore;
+use super::pipe::cost;
+use crate::zmtp::Frames;
+
+/// The number of overflow bytes after which messages outside the window are removed.
+const SWEEP_BYTES: usize = 1 << 20;
+
+/// The position of a socket's overflow window.
+#[derive(Debug, Default)]
+pub(crate) struct BurstWindow {
+    /// The size of the window. With 0, a message that does not fit a queue is dropped.
+    pub(crate) max_bytes: usize,
+    /// The total size of all messages that have overflowed, each counted once.
+    end: u64,
+    unswept_bytes: usize,
+}
+
+impl SocketCore {
+    /// Queues a message for each of these pipes that is below its message limit, and returns their
+    /// number.
+    pub(super) fn queue_with_overflow(&mut self, pipes: &[u64], frames: &Frames) -> usize {
+        let (limits, hwm) = (self.options.send_limits(), self.options.send_hwm);
+        let (mut queued, mut overflowed) = (0, false);
+        for id in pipes {
+            let Some(pipe) = self.pipes.get_mut(id) else {
+                continue;
+            };
+            if !pipe.out_full {
+                pipe.push_out(frames.clone(), limits);
+            } else if self.burst.max_bytes > 0 && pipe.out.len() + pipe.overflow.len() < hwm {
+                pipe.overflow.push_back((self.burst.end, frames.clone()));
+                overflowed = true;
+            } else {
+                self.counters.dropped_hwm += 1;
+                pipe.traffic.dropped_hwm += 1;
+                continue;
+            }
+            queued += 1;
+        }
+        if overflowed {
+            self.advance_window(cost(frames));
+        }
+        queued
+    }
+
+    fn advance_window(&mut self, bytes: usize) {
+        let window = &mut self.burst;
+        window.end += bytes as u64;
+        window.unswept_bytes += bytes;
+        if window.unswept_bytes < SWEEP_BYTES {
+            return;
+        }
+        window.unswept_bytes = 0;
+        let start = window.end.saturating_sub(window.max_bytes as u64);
+        for pipe in self.pipes.values_mut() {
+            let expired = pipe.overflow.partition_point(|(offset, _)| *offset < start);
+            pipe.overflow.drain(..expired);
+            self.counters.dropped_hwm += expired as u64;
+            pipe.traffic.dropped_hwm += expired as u64;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+    use crate::core::{NewPeer, OutboundStatus, PeerKey};
+    use crate::options::SocketOptions;
+    use crate::zmtp::SocketType;
+
+    /// Returns the first byte of each message that is queued for a peer.
+    fn drain(core: &mut SocketCore, key: PeerKey) -> Vec<u8> {
+        let (mut numbers, mut batch) = (Vec::new(), VecDeque::new());
+        while let OutboundStatus::Ready = core.take_outbound(key, &mut Vec::new(), &mut batch, 8) {
+            numbers.extend(batch.drain(..).map(|frames| frames.first()[0]));
+        }
+        numbers
+    }
+
+    #[test]
+    fn reading_peer_gets_every_burst_and_stalled_peer_holds_only_the_window() {
+        let options = SocketOptions {
+            queue_bytes: 1 << 20,
+            ..SocketOptions::default()
+        };
+        let mut core = SocketCore::new(SocketType::XPub, options);
+        core.burst.max_bytes = 9 << 20;
+        let [reading, stalled] = [(); 2].map(|()| core.attach(NewPeer::anonymous(None)).unwrap().0);
+        for burst in [0..8, 8..16, 16..24] {
+            for number in burst.clone() {
+                let frames = Frames::one(vec![number; 1 << 20].into());
+                core.queue_with_overflow(&[reading.pipe, stalled.pipe], &frames);
+            }
+            assert_eq!(drain(&mut core, reading), Vec::from_iter(burst));
+        }
+        let kept = Vec::from_iter((0..1).chain(16..24));
+        assert_eq!(drain(&mut core, stalled), kept);
+        assert_eq!(core.counters.dropped_hwm, 15);
+    }
+}

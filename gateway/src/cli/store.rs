@@ -1,0 +1,213 @@
+//! `store status`, `store verify`, `store repair`, `store backup` and `store restore`.
+
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use serde_json::json;
+use tokio::time::Instant;
+
+use super::{FAILED, GlobalArgs, OK, config_input, terminal};
+use crate::config::{Config, StoreEngine, load};
+use crate::process::DataDir;
+use crate::store::tools::{self, Findings, Snapshot};
+use crate::store::{FolderError, open_error};
+
+/// Minimum time between two progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The tables that `status` lists: their names in JSON and text, and their keys' first byte.
+const TABLES: [(&str, &str, u8); 7] = [
+    ("spooled", "spooled messages", b'P'),
+    ("dead_letters", "dead letters", b'D'),
+    ("history", "replay history", b'H'),
+    ("sessions", "sessions", b'S'),
+    ("session_messages", "session messages", b'Q'),
+    ("retained", "retained messages", b'R'),
+    ("quarantined", "quarantined", b'X'),
+];
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Show what the store contains. The gateway may be running.
+    Status {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+    },
+    /// Check every record, and fail if one is damaged. The gateway may be running.
+    Verify,
+    /// Remove the damaged records and keep all others. The gateway must be stopped.
+    Repair {
+        /// Show what would be lost, and change nothing.
+        #[arg(long)]
+        dry_run: bool,
+        /// If no record can be read, move the files aside and create an empty store.
+        #[arg(long, conflicts_with = "dry_run")]
+        start_empty: bool,
+    },
+    /// Copy the store to a new folder. The gateway may be running.
+    Backup {
+        /// Folder to create.
+        folder: PathBuf,
+    },
+    /// Replace the store by a backup, and keep the old files. The gateway must be stopped.
+    Restore {
+        /// Folder that `store backup` has written.
+        folder: PathBuf,
+    },
+}
+
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let input = config_input(global.running_config_file());
+    let (config, _warnings) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
+    if config.store.engine == StoreEngine::Memory {
+        return Err(terminal::fail_with(
+            "the store has no files, because `store.engine` is \"memory\"",
+        ));
+    }
+    let open = || {
+        let snapshot = Snapshot::open(&config.store.path);
+        snapshot.map_err(|error| terminal::fail(&open_error(&config.store, error)))
+    };
+    match &arguments.command {
+        Command::Status { json } => Ok(status(&config.store.path, &open()?, *json)),
+        Command::Verify => verify(&open()?, FAILED),
+        Command::Repair { dry_run: true, .. } => verify(&open()?, OK),
+        Command::Repair { start_empty, .. } => repair(&config, *start_empty),
+        Command::Backup { folder } => {
+            let snapshot = open()?;
+            let rows = snapshot.back_up(folder, &mut progress("copied"));
+            let rows = rows.map_err(|error| fail("cannot write the backup", folder, &error))?;
+            print_findings(&snapshot.findings);
+            let folder = folder.display();
+            Ok(terminal::out(format!("copied {rows} records to {folder}")))
+        }
+        Command::Restore { folder } => restore(&config, folder),
+    }
+}
+
+fn status(folder: &Path, snapshot: &Snapshot, as_json: bool) -> u8 {
+    let usage = snapshot.reader.usage();
+    let rows = |table: u8| {
+        let summary = snapshot.reader.summarize(&[table], Some(&[table + 1]));
+        summary.map_or(0, |summary| summary.rows)
+    };
+    let totals = [
+        ("disk_bytes", "bytes on disk", snapshot.disk_bytes),
+        ("bytes", "bytes of data", usage.bytes),
+        ("records", "records", usage.rows),
+    ];
+    let tables = TABLES.map(|(key, label, table)| (key, label, rows(table)));
+    let lost = ("lost_records", "lost to damage", usage.lost_records);
+    let fields = totals.into_iter().chain(tables).chain([lost]);
+    let path = folder.display().to_string();
+    if as_json {
+        let mut object = json!({ "path": path });
+        fields.for_each(|(key, _, value)| object[key] = value.into());
+        return terminal::out(format!("{object:#}"));
+    }
+    let lines = fields.map(|(_, label, value)| format!("{label:<20}{value}"));
+    let lines = lines.collect::<Vec<_>>().join("\n");
+    terminal::out(format!("{:<20}{path}\n{lines}", "path"))
+}
+
+/// Checks all records. `on_damage` is the exit code if one is damaged.
+fn verify(snapshot: &Snapshot, on_damage: u8) -> Result<u8, u8> {
+    let verified = snapshot.verify(&mut progress("checked"));
+    verified.map_err(|error| terminal::fail(&error))?;
+    let Some(lost) = print_findings(&snapshot.findings) else {
+        let rows = snapshot.reader.usage().rows;
+        return Ok(terminal::out(format!("no damage in {rows} records")));
+    };
+    terminal::out(format!(
+        "damaged records: {lost}. `weida-gateway store repair` removes them and keeps all others"
+    ));
+    Ok(on_damage)
+}
+
+fn repair(config: &Config, start_empty: bool) -> Result<u8, u8> {
+    let _lock = lock(config)?;
+    let folder = &config.store.path;
+    let failed = |error| fail("cannot repair the store", folder, &error);
+    match tools::repair(folder, &mut progress("checked")) {
+        Ok(findings) => Ok(match print_findings(&findings) {
+            Some(lost) => terminal::out(format!("repaired the store; lost records: {lost}")),
+            None => terminal::out("no damage found"),
+        }),
+        Err(FolderError::Unreadable(_)) if start_empty => {
+            print_previous(tools::start_empty(folder).map_err(failed)?);
+            Ok(terminal::out("created an empty store"))
+        }
+        Err(error) => Err(failed(error)),
+    }
+}
+
+fn restore(config: &Config, source: &Path) -> Result<u8, u8> {
+    let _lock = lock(config)?;
+    let folder = &config.store.path;
+    let backup = tools::open_backup(source, folder).map_err(|error| match error {
+        // The usual advice is about the gateway's own store.
+        FolderError::Unreadable(cause) => fail("cannot read the backup", source, &cause),
+        error => fail("cannot read the backup", source, &error),
+    })?;
+    let restored = backup.restore(folder, &mut progress("copied"));
+    let (rows, previous) =
+        restored.map_err(|error| fail("cannot restore the store", folder, &error))?;
+    print_findings(&backup.findings);
+    print_previous(previous);
+    Ok(terminal::out(format!("restored {rows} records")))
+}
+
+/// Locks the data folder, unless the gateway could not open the files that this user creates.
+fn lock(config: &Config) -> Result<DataDir, u8> {
+    let folder = &config.gateway.data_dir;
+    let owner = folder.metadata().map_or(0, |metadata| metadata.uid());
+    if owner != 0 && rustix::process::geteuid().is_root() {
+        return Err(terminal::fail_with(format!(
+            "{} belongs to uid {owner}; run this command as that user",
+            folder.display()
+        )));
+    }
+    DataDir::lock(folder).map_err(|error| terminal::fail(&error))
+}
+
+fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> u8 {
+    terminal::fail_with(format!("{action} at {}: {error}", path.display()))
+}
+
+/// Prints the damage, and returns the number of affected records if there is any damage.
+fn print_findings(findings: &Findings) -> Option<u64> {
+    let findings = findings.list();
+    for damage in &findings {
+        let (file, kind, records) = (&damage.file, damage.kind, damage.records);
+        terminal::out(format!("{file}: {kind} (records: {records})"));
+    }
+    let records = findings.iter().map(|damage| damage.records);
+    records.reduce(u64::saturating_add)
+}
+
+fn print_previous(previous: Option<PathBuf>) {
+    if let Some(previous) = previous {
+        let previous = previous.display();
+        terminal::out(format!("moved the previous store to {previous}"));
+    }
+}
+
+/// Returns a function that prints the progress to stderr now and then.
+fn progress(verb: &'static str) -> impl FnMut(u64, u64) {
+    let mut printed_at: Option<Instant> = None;
+    move |done, total| {
+        if done == total || printed_at.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {
+            printed_at = Some(Instant::now());
+            terminal::note(format!("{verb} {}%", done * 100 / total.max(1)));
+        }
+    }
+}

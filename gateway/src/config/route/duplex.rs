@@ -1,0 +1,89 @@
+//! Adds the opposite direction to a route of a socket that both sends and receives.
+
+use weida_bridge::adapter::{AnyEnd, Exchange};
+use weida_bridge::config::{Diagnostics, Section};
+use weida_bridge::engine::End;
+use weida_bridge::report;
+
+use super::derive::RouteLoader;
+use super::guarantee::RouteDraft;
+use super::{RETURN_SUFFIX, RouteConfig, RouteOptions, ends};
+
+impl RouteLoader<'_> {
+    /// Returns the number of `[[route]]` tables whose table `key` names the socket of `end`.
+    pub(super) fn count_uses(&self, key: &str, end: &AnyEnd) -> usize {
+        let role = end.adapter.role.as_str();
+        let names_end = |route: &&Section| {
+            let table = route.section(key);
+            let legacy = table.text("listen").filter(|_| role == "listener");
+            table.text(role).or_else(|| table.text("socket")).or(legacy) == Some(&end.instance)
+        };
+        let routes = self.scope.root.sections("route");
+        routes.iter().filter(names_end).count()
+    }
+
+    /// Builds the route from the destination of `route` back to its source, unless a configured
+    /// route covers that direction. One end must be a duplex socket. The other is one too, or a
+    /// peer's address without a `pattern`, where another gateway derives the matching route.
+    pub(super) fn return_route(
+        &mut self,
+        route: &RouteConfig,
+        out: &mut Diagnostics,
+    ) -> Option<RouteConfig> {
+        let name = format!("{}{RETURN_SUFFIX}", route.route.id);
+        let (instances, mut scope) = (self.scope.instances, self.end_scope(&name));
+        let is_duplex =
+            |end: &AnyEnd| matches!(end.exchange(instances, scope), Exchange::Duplex { .. });
+        let address_key =
+            |end: &AnyEnd| end.adapter.end_key.filter(|_| !end.section.has("pattern"));
+        let (from, to) = (route.from.as_ref()?, &route.to);
+        let section = route.section.without(&["to.topic"]);
+        let section = match (is_duplex(from), is_duplex(to)) {
+            _ if route.route.is_request => return None,
+            (true, true) if self.count_uses("from", to) == 0 => section,
+            (true, false) if self.count_uses("to", from) == 0 => {
+                section.with_suffix(&format!("to.{}", address_key(to)?), RETURN_SUFFIX)
+            }
+            (false, true) if self.count_uses("from", to) == 0 && self.count_uses("to", to) == 1 => {
+                let section = section.without(&["from.topic"]);
+                section.with_suffix(&format!("from.{}", address_key(from)?), RETURN_SUFFIX)
+            }
+            _ => return None,
+        };
+        // The warnings about these tables have already been reported.
+        let mut problems = Diagnostics::default();
+        let mut from = ends::read(self.scope, &section, "to", End::Source, &mut problems)?;
+        let mut to = ends::read(self.scope, &section, "from", End::Sink, &mut problems)?;
+        let source = from.source_caps(instances, scope, &mut problems);
+        scope.source = Some(&source);
+        let sink = to.sink_caps(instances, scope, &mut problems);
+        let draft = RouteDraft {
+            section,
+            options: RouteOptions {
+                delivery: route.options.delivery,
+                max_message_bytes: route.options.max_message_bytes,
+                tenant: route.options.tenant.clone(),
+                cross_tenant: route.options.cross_tenant,
+                allow_cycle: route.options.allow_cycle,
+                ..RouteOptions::default()
+            },
+            is_request: false,
+            from: Some(from),
+            source,
+            to,
+            sink,
+        };
+        let config = self.build_route_config(&name, draft, None, &mut problems);
+        if !self.names.insert(name.clone()) {
+            report!(out, error "E010" at route.section.key("name"),
+                "the route for the opposite direction is named `{name}`, like another route";
+                help: "rename the route `{name}`");
+        } else if let Some(problem) = problems.has_errors().then(|| problems.to_text(false)) {
+            let problem = problem.lines().next().unwrap_or_default().to_owned();
+            report!(out, error "E048" at route.section.key("to"),
+                "cannot derive the route for the opposite direction: {problem}";
+                help: "add a `[[route]]` from this route's destination back to its source");
+        }
+        config
+    }
+}

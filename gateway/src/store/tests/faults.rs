@@ -1,0 +1,105 @@
+//! Runs the fault tests of the `Store` contract on a simulated file system.
+
+use std::sync::Arc;
+
+use rand::Rng as _;
+use rand::rngs::StdRng;
+use weida_bridge::store::Batch;
+use weida_bridge::{Store as _, StoreError};
+use weida_store::sim::{Random, SimulatedFs};
+use weida_testkit::store_contract::faults::{self, BoundedMedium, Medium};
+
+use super::{put, writer_config};
+use crate::store::disk::DiskStore;
+
+#[derive(Default)]
+struct SimulatedMedium(SimulatedFs);
+
+impl Medium for SimulatedMedium {
+    type Store = DiskStore;
+
+    fn open(&mut self) -> Result<DiskStore, StoreError> {
+        let store = DiskStore::open(Arc::new(self.0.clone()), writer_config());
+        store.map_err(|error| StoreError::Io(std::io::Error::other(error)))
+    }
+
+    fn fail_after(&mut self, operations: u32) {
+        self.0.fail_after(operations);
+    }
+
+    fn cut(&mut self, store: DiskStore, rng: &mut StdRng) {
+        self.0.fail_after(0);
+        drop(store);
+        self.0 = self.0.after_power_cut(&mut Random(rng.random()));
+    }
+
+    fn flip(&mut self, rng: &mut StdRng) {
+        let mut files = self.0.files();
+        let largest = files.values_mut().max_by_key(|file| file.len()).unwrap();
+        let at = rng.random_range(0..largest.len());
+        largest[at] ^= 1 << rng.random_range(0..8);
+        self.0 = SimulatedFs::with_files(files, rng.random());
+    }
+}
+
+impl BoundedMedium for SimulatedMedium {
+    fn set_free_space(&mut self, bytes: Option<u64>) {
+        self.0.set_free_space(bytes.map(|bytes| bytes as usize));
+    }
+}
+
+/// Every acknowledged write survives each power loss, and no batch is applied partially.
+#[tokio::test]
+async fn acknowledged_writes_survive_power_loss() {
+    faults::power_cuts(&mut SimulatedMedium::default(), 100).await;
+}
+
+#[tokio::test]
+async fn spool_and_dead_letters_survive_power_loss() {
+    super::routes::power_cuts(&mut SimulatedMedium::default(), 50).await;
+}
+
+#[tokio::test]
+async fn flipped_bit_costs_one_row() {
+    for seed in 0..5 {
+        let lost = faults::bit_flip(&mut SimulatedMedium::default(), seed).await;
+        assert_eq!(lost.unwrap(), 1);
+    }
+}
+
+#[tokio::test]
+async fn store_recovers_when_a_full_disk_has_space_again() {
+    faults::full_disk(&mut SimulatedMedium::default()).await;
+}
+
+/// After a failed sync the page cache is unreliable, so the store closes. A restart reads the disk
+/// again.
+#[tokio::test]
+async fn failed_sync_closes_the_store() {
+    let mut medium = SimulatedMedium::default();
+    let store = medium.open().unwrap();
+    put(&store, "a", 1).await.unwrap();
+    medium.0.fail_syncs(true);
+    assert!(put(&store, "a", 2).await.is_err());
+    medium.0.fail_syncs(false);
+    let result = put(&store, "a", 3).await;
+    assert!(matches!(result, Err(StoreError::Closed)), "{result:?}");
+    drop(store);
+    let store = medium.open().unwrap();
+    assert_ne!(store.get("a".into()).await.unwrap().unwrap().len(), 3);
+    put(&store, "a", 4).await.unwrap();
+}
+
+#[tokio::test]
+async fn deferred_removals_share_a_later_sync() {
+    let mut medium = SimulatedMedium::default();
+    let store = medium.open().unwrap();
+    put(&store, "a", 1).await.unwrap();
+    let before = medium.0.syncs();
+    for _ in 0..200 {
+        let removal = Batch::new().with_deferred_sync().delete("a");
+        store.batch(removal).await.unwrap().await.unwrap();
+    }
+    assert_eq!(store.get("a".into()).await.unwrap(), None);
+    assert!(medium.0.syncs() - before < 100);
+}

@@ -1,0 +1,194 @@
+//! The operations of the `store` command. Those that change the store require the lock on the data
+//! folder. The others work next to a running gateway.
+
+use std::io;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use weida_store::{
+    Damage, DamageKind, Directory, FileSystem as _, Import, Options, Reader, Writer, is_store_file,
+};
+
+use super::{FolderError, create_private_dir, create_store_dir, migrate, sync_parent};
+
+/// Bytes per write while copying.
+const PAGE_BYTES: u64 = 1 << 20;
+
+/// Receives the amount of work that is done, and the total.
+pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
+
+/// The damage that an operation has found.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Findings(Arc<Mutex<Vec<Damage>>>);
+
+impl Findings {
+    fn options(&self) -> Options {
+        let findings = self.clone();
+        Options {
+            on_damage: Arc::new(move |damage| findings.add(damage)),
+            ..Options::default()
+        }
+    }
+
+    fn add(&self, damage: &Damage) {
+        if !damage.kind.is_loss() || damage.kind == DamageKind::Earlier {
+            return;
+        }
+        let mut all = self.0.lock();
+        let mut known = all.iter_mut();
+        match known.find(|known| (known.kind, &known.file) == (damage.kind, &damage.file)) {
+            Some(known) => known.records += damage.records,
+            None => all.push(damage.clone()),
+        }
+    }
+
+    pub(crate) fn list(&self) -> Vec<Damage> {
+        self.0.lock().clone()
+    }
+}
+
+/// A view of a store at one moment. It changes no file.
+#[derive(Debug)]
+pub(crate) struct Snapshot {
+    pub(crate) reader: Reader,
+    pub(crate) findings: Findings,
+    /// The total size of the store's files.
+    pub(crate) disk_bytes: u64,
+}
+
+impl Snapshot {
+    pub(crate) fn open(folder: &Path) -> Result<Self, FolderError> {
+        if let Some(file) = migrate::old_file(folder) {
+            return Err(FolderError::NotMigrated(file));
+        }
+        if !folder.try_exists()? {
+            return Err(weida_store::Error::Missing.into());
+        }
+        let fs = Directory::new(folder).skipping_bad_sectors().pinned()?;
+        let findings = Findings::default();
+        Ok(Self {
+            disk_bytes: fs.list()?.iter().map(|(_, len)| len).sum(),
+            reader: Reader::open(Arc::new(fs), findings.options())?,
+            findings,
+        })
+    }
+
+    pub(crate) fn verify(&self, progress: Progress<'_>) -> Result<(), FolderError> {
+        verify(&self.reader, progress)
+    }
+
+    /// Copies the intact rows into a new store at `folder`, and returns their number.
+    pub(crate) fn back_up(
+        &self,
+        folder: &Path,
+        progress: Progress<'_>,
+    ) -> Result<u64, FolderError> {
+        create_store_dir(folder)?;
+        if std::fs::read_dir(folder)?.next().is_some() {
+            return Err(FolderError::NotEmpty(folder.to_owned()));
+        }
+        let fs = Arc::new(Directory::new(folder));
+        self.copy(Import::begin(fs, Options::default(), || Ok(()))?, progress)
+    }
+
+    /// Replaces the store at `folder` by this one. Returns the number of rows, and the folder that
+    /// now holds the previous store.
+    pub(crate) fn restore(
+        &self,
+        folder: &Path,
+        progress: Progress<'_>,
+    ) -> Result<(u64, Option<PathBuf>), FolderError> {
+        let (import, previous) = replace(folder)?;
+        Ok((self.copy(import, progress)?, previous))
+    }
+
+    fn copy(&self, mut import: Import, progress: Progress<'_>) -> Result<u64, FolderError> {
+        let total = self.reader.usage().rows;
+        let (mut start, mut done, mut copied) = (Vec::new(), 0, 0);
+        loop {
+            let rows = self.reader.scan_bytes(&start, PAGE_BYTES)?;
+            let Some(last) = rows.last() else { break };
+            start = [&last.key[..], &[0]].concat();
+            let intact = rows.iter();
+            let intact = intact.filter_map(|row| Some((&*row.key, row.value.as_deref()?)));
+            import.put(intact.inspect(|_| copied += 1))?;
+            done += rows.len() as u64;
+            progress(done, total);
+        }
+        import.finish(0)?;
+        Ok(copied)
+    }
+}
+
+/// Opens the backup at `source` for restoring it to `folder`.
+pub(crate) fn open_backup(source: &Path, folder: &Path) -> Result<Snapshot, FolderError> {
+    if folder.canonicalize().ok() == Some(source.canonicalize()?) {
+        return Err(FolderError::NotABackup(source.to_owned()));
+    }
+    Snapshot::open(source)
+}
+
+/// Converts the file of an earlier version, removes the damaged rows and rewrites the damaged
+/// segments. An interrupted repair can be repeated.
+pub(crate) fn repair(folder: &Path, progress: Progress<'_>) -> Result<Findings, FolderError> {
+    let records = migrate::migrate(folder)?;
+    if !folder.try_exists()? {
+        return Err(weida_store::Error::Missing.into());
+    }
+    let findings = Findings::default();
+    if records > 0 {
+        findings.add(&Damage {
+            kind: DamageKind::Lost,
+            file: "the file of the earlier version".to_owned(),
+            records,
+        });
+    }
+    let fs = Arc::new(Directory::new(folder).skipping_bad_sectors().exclusive()?);
+    let mut writer = Writer::open(fs, findings.options())?;
+    verify(writer.reader(), progress)?;
+    writer.discard_damage()?;
+    writer.close()?;
+    Ok(findings)
+}
+
+/// Replaces the store by an empty one, and returns the folder that now holds the previous store.
+pub(crate) fn start_empty(folder: &Path) -> Result<Option<PathBuf>, FolderError> {
+    let (import, previous) = replace(folder)?;
+    import.finish(0)?;
+    Ok(previous)
+}
+
+fn verify(reader: &Reader, progress: Progress<'_>) -> Result<(), FolderError> {
+    Ok(reader.verify(|done, total| {
+        progress(done, total);
+        ControlFlow::Continue(())
+    })?)
+}
+
+/// Begins to replace a store. Its files move to a subfolder, because the folder itself may be a
+/// mount point.
+fn replace(folder: &Path) -> Result<(Import, Option<PathBuf>), FolderError> {
+    let old_file = migrate::make_way(folder)?;
+    create_store_dir(folder)?;
+    let fs = Arc::new(Directory::new(folder).exclusive()?);
+    let names = fs.list()?.into_iter().map(|(name, _)| name);
+    let files = names.filter(|name| is_store_file(name));
+    let files: Vec<_> = files.map(|name| folder.join(name)).collect();
+    let mut unused = (1..u32::MAX).map(|number| folder.join(format!("replaced-{number}")));
+    let previous = unused.find(|previous| !previous.exists());
+    let previous = previous.filter(|_| !files.is_empty() || old_file.is_some());
+    let preserve = || -> io::Result<()> {
+        let Some(previous) = &previous else {
+            return Ok(());
+        };
+        create_private_dir(previous)?;
+        for file in files.iter().chain(&old_file) {
+            std::fs::rename(file, previous.join(file.file_name().unwrap_or_default()))?;
+        }
+        std::fs::File::open(previous)?.sync_all()?;
+        sync_parent(folder)
+    };
+    Ok((Import::begin(fs, Options::default(), preserve)?, previous))
+}

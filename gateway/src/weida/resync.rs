@@ -1,0 +1,207 @@
+//! Carries the requests of [`weida_bridge::resync`] from a receiving gateway back to the sending
+//! one. `docs/decisions/0046-between-gateways.md` specifies the formats.
+//!
+//! - A pusher sends a *query*: an empty transfer with the number of requests that it knows of. The
+//!   receiver withholds the delivery report until its route's number differs, and then reports that
+//!   number.
+//! - A subscriber briefly subscribes to [`REQUEST_FILTER`].
+
+use std::collections::VecDeque;
+use std::future::{pending, poll_fn};
+use std::sync::{Arc, Weak};
+use std::task::Poll;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{sleep, timeout};
+use weida::{
+    Acknowledgement, IncomingTransfer, Pusher, REFUSED_LEVEL, ReportMode, Subscriber,
+    SubscriptionRequest, codes,
+};
+use weida_bridge::{Backoff, Completer, ConnectionState, ResyncRequests, SourceHandle};
+
+use super::dial::LinkState;
+use super::extension;
+use super::report::{DeliveryReport, ReportQueue};
+
+/// Maximum number of unanswered queries per source. Beyond it, the oldest is refused, and its
+/// sender repeats it after a backoff.
+const MAX_QUERIES: usize = 4096;
+/// The filter with which a subscribing gateway asks a publishing one for its state.
+const REQUEST_FILTER: &str = "weida-resync";
+/// Separates the frames of a request from those before them, which they could otherwise overtake.
+const FRAME_GAP: Duration = Duration::from_millis(250);
+
+/// Passes the `requests` of routes to the gateway that `subscriber` reads from, and repeats them on
+/// each connection. Never returns.
+pub(super) async fn send_requests(
+    subscriber: &Subscriber,
+    link: &LinkState,
+    mut requests: Vec<ResyncRequests>,
+) {
+    let mut states = link.subscribe();
+    loop {
+        let requested = poll_fn(|cx| {
+            let polled = requests.iter_mut().map(|route| route.poll_next(cx));
+            match polled.filter(Poll::is_ready).count() {
+                0 => Poll::Pending,
+                _ => Poll::Ready(()),
+            }
+        });
+        tokio::select! {
+            () = requested => {}
+            Ok(()) = states.changed() => {}
+        }
+        states.mark_unchanged();
+        if requests.iter().any(|route| route.count() > 0) && subscriber.peers_have_capability() {
+            // A reload may have interrupted the last request. The next connection repeats one that
+            // fails.
+            let _: Result<(), _> = subscriber.unsubscribe(REQUEST_FILTER).await;
+            sleep(FRAME_GAP).await;
+            let _: Result<(), _> = subscriber.subscribe(REQUEST_FILTER).await;
+            sleep(FRAME_GAP).await;
+            let _: Result<(), _> = subscriber.unsubscribe(REQUEST_FILTER).await;
+        }
+    }
+}
+
+/// The sinks that publish at one listener, each with its path.
+#[derive(Default)]
+pub(super) struct PublishingSinks(Mutex<Vec<(String, Weak<Completer>)>>);
+
+impl PublishingSinks {
+    /// Adds a sink for as long as the caller keeps it.
+    pub(super) fn add(&self, path: &str, sink: &Arc<Completer>) {
+        let mut sinks = self.0.lock();
+        sinks.retain(|(_, sink)| sink.strong_count() > 0);
+        sinks.push((path.to_owned(), Arc::downgrade(sink)));
+    }
+
+    /// Passes an authorized subscription to the sinks of its path if it is a request.
+    pub(super) fn on_subscription(&self, subscription: &SubscriptionRequest<'_>) {
+        if subscription.filter != REQUEST_FILTER {
+            return;
+        }
+        let sinks = self.0.lock();
+        let sinks = sinks.iter().filter(|(path, _)| path == subscription.path);
+        for sink in sinks.filter_map(|(_, sink)| sink.upgrade()) {
+            sink.request_resync();
+        }
+    }
+}
+
+/// Passes the requests of the gateway behind `pusher` to the source of `sink`. Never returns.
+pub(super) async fn receive_requests(pusher: &Pusher, link: &LinkState, sink: Completer) {
+    sink.stateful_source().await;
+    let mut states = link.subscribe();
+    let (mut known, mut backoff) = (0, Backoff::default());
+    loop {
+        let is_connected = *states.borrow_and_update() == ConnectionState::Connected;
+        let count = match is_connected && pusher.peers_have_capability() {
+            true => query(pusher, link, known).await,
+            false => None,
+        };
+        match count {
+            Some(count) if count > known => {
+                known = count;
+                backoff.reset();
+                sink.request_resync();
+            }
+            // The next receiver may be another process or route, which counts from 0.
+            Some(_) | None => {
+                known = 0;
+                let delay = backoff.next(&mut rand::rng());
+                let _: Result<_, _> = timeout(delay, states.changed()).await;
+            }
+        }
+    }
+}
+
+/// Waits until the receiver's number of requests differs from `known`, and returns it.
+async fn query(pusher: &Pusher, link: &LinkState, known: u64) -> Option<u64> {
+    let accepted = Acknowledgement::Accepted.into();
+    let meta = extension::encode_resync_query(known)
+        .with_report([accepted, REFUSED_LEVEL])
+        .with_report_mode(ReportMode::FinalOnly);
+    let mut transfer = link.while_connected(pusher.open(meta)).await.ok()?;
+    let mut cursors = transfer.cursors()?;
+    drop(transfer.finish().ok()?);
+    while cursors.offset(accepted).is_none() {
+        cursors.changed().await?;
+    }
+    cursors.offset(accepted)
+}
+
+/// The unanswered queries at one pull source.
+#[derive(Default)]
+pub(super) struct ResyncQueries {
+    /// Created by the first query, which shows that a source behind a pusher holds state.
+    requests: Option<ResyncRequests>,
+    /// Each query, with the number of requests that its sender knows of.
+    waiting: VecDeque<(IncomingTransfer, u64)>,
+}
+
+impl ResyncQueries {
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Answers a query, or keeps it until the route's sink makes its next request.
+    pub(super) fn add(
+        &mut self,
+        (query, known): (IncomingTransfer, u64),
+        source: &SourceHandle,
+        reports: &mut ReportQueue<'_>,
+    ) {
+        let requests = &mut self.requests;
+        let count = requests.get_or_insert_with(|| source.resync_requests());
+        let count = count.count();
+        if count != known {
+            return report(&query, DeliveryReport::Acknowledged(None, count), reports);
+        }
+        self.waiting.push_back((query, known));
+        self.refuse_oldest(MAX_QUERIES, reports);
+    }
+
+    /// Waits for a request of the route's sink, and returns the number of requests.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(super) async fn next_request(&mut self) -> u64 {
+        let Some(requests) = &mut self.requests else {
+            return pending().await;
+        };
+        requests.next().await;
+        requests.count()
+    }
+
+    /// Answers the queries of senders that know of fewer than `count` requests.
+    pub(super) fn answer(&mut self, count: u64, reports: &mut ReportQueue<'_>) {
+        self.waiting.retain(|(query, known)| {
+            if *known < count {
+                report(query, DeliveryReport::Acknowledged(None, count), reports);
+            }
+            *known >= count
+        });
+    }
+
+    /// Releases the connections that have ended.
+    pub(super) fn remove_lost(&mut self) {
+        self.waiting
+            .retain(|(query, _)| !query.is_connection_lost());
+    }
+
+    /// Refuses all but the newest `keep` queries.
+    pub(super) fn refuse_oldest(&mut self, keep: usize, reports: &mut ReportQueue<'_>) {
+        let excess = self.waiting.len().saturating_sub(keep);
+        for (query, _) in self.waiting.drain(..excess) {
+            report(&query, DeliveryReport::Refused(codes::CANCELED), reports);
+        }
+    }
+}
+
+fn report(query: &IncomingTransfer, report: DeliveryReport, reports: &mut ReportQueue<'_>) {
+    if let Some(reporter) = query.reporter() {
+        reports.send(reporter, report);
+    }
+}

@@ -1,0 +1,228 @@
+//! The file operations that the store needs, so that tests can simulate power loss.
+
+use std::fmt::Debug;
+use std::fs::TryLockError;
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::PathBuf;
+use std::sync::OnceLock;
+
+/// One folder.
+pub trait FileSystem: Debug + Send + Sync + 'static {
+    /// Returns the name and length of each file.
+    fn list(&self) -> io::Result<Vec<(String, u64)>>;
+
+    /// Reads up to `len` bytes at `offset`. A missing file is empty.
+    fn read(&self, name: &str, offset: u64, len: u64) -> io::Result<Vec<u8>>;
+
+    /// Opens a file for writing, and creates it if necessary.
+    fn open(&self, name: &str) -> io::Result<Box<dyn File>>;
+
+    /// Removes a file, if it exists.
+    fn remove(&self, name: &str) -> io::Result<()>;
+
+    /// Makes the creation and removal of files durable.
+    fn sync(&self) -> io::Result<()>;
+
+    /// Returns whether another process is reading the store, so that segments must stay.
+    fn is_pinned(&self) -> bool;
+
+    /// Returns a number that a client cannot predict.
+    fn random(&self) -> u64;
+}
+
+/// A file that is open for writing.
+pub trait File: Debug + Send + Sync {
+    /// Writes all of `data`. After an error, a part may have been written.
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()>;
+
+    /// Shortens the file.
+    fn truncate(&self, len: u64) -> io::Result<()>;
+
+    /// Makes the file's contents durable.
+    fn sync(&self) -> io::Result<()>;
+}
+
+/// The unit in which a disk fails to read.
+const PAGE_BYTES: usize = 4096;
+
+/// The file that a writer locks. The lock on the folder itself belongs to readers.
+const LOCK: &str = "lock";
+
+/// An existing folder on disk. Only the owner can access the files that it creates.
+#[derive(Debug)]
+pub struct Directory {
+    path: PathBuf,
+    syncs: bool,
+    skips_bad_sectors: bool,
+    /// Stays open, so that a sync cannot fail for lack of file descriptors.
+    handle: OnceLock<std::fs::File>,
+    lock: Option<std::fs::File>,
+}
+
+impl Directory {
+    /// Uses the folder at `path`.
+    #[must_use]
+    pub fn new(path: impl Into<PathBuf>) -> Self {
+        Self {
+            path: path.into(),
+            syncs: true,
+            skips_bad_sectors: false,
+            handle: OnceLock::new(),
+            lock: None,
+        }
+    }
+
+    /// Sets whether syncs reach the disk. The default is `true`.
+    #[must_use]
+    pub const fn with_syncs(mut self, syncs: bool) -> Self {
+        self.syncs = syncs;
+        self
+    }
+
+    /// Reads pages that the disk cannot read as zeros, which turns an error into damage.
+    #[must_use]
+    pub const fn skipping_bad_sectors(mut self) -> Self {
+        self.skips_bad_sectors = true;
+        self
+    }
+
+    /// Keeps the store's writer from deleting segments for as long as this value exists.
+    ///
+    /// # Errors
+    /// Fails if the folder cannot be locked.
+    pub fn pinned(self) -> io::Result<Self> {
+        self.handle()?.lock_shared()?;
+        Ok(self)
+    }
+
+    /// Excludes other writers for as long as this value exists.
+    ///
+    /// # Errors
+    /// Fails if another writer has the folder, or if the lock file cannot be created.
+    pub fn exclusive(mut self) -> io::Result<Self> {
+        let file = self.open_file(LOCK)?;
+        match self.lock.insert(file).try_lock() {
+            Ok(()) => Ok(self),
+            Err(TryLockError::WouldBlock) => Err(io::Error::new(
+                ErrorKind::ResourceBusy,
+                "another process is writing to the store",
+            )),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
+    }
+
+    fn open_file(&self, name: &str) -> io::Result<std::fs::File> {
+        let mut options = std::fs::File::options();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        options.open(self.path.join(name))
+    }
+
+    fn handle(&self) -> io::Result<&std::fs::File> {
+        if let Some(handle) = self.handle.get() {
+            return Ok(handle);
+        }
+        let handle = std::fs::File::open(&self.path)?;
+        Ok(self.handle.get_or_init(|| handle))
+    }
+}
+
+/// Converts the error for a missing file into `None`.
+fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl FileSystem for Directory {
+    fn list(&self) -> io::Result<Vec<(String, u64)>> {
+        let mut files = Vec::new();
+        for entry in std::fs::read_dir(&self.path)? {
+            let entry = entry?;
+            if let Some(metadata) = if_exists(std::fs::metadata(entry.path()))?
+                && metadata.is_file()
+                && let Ok(name) = entry.file_name().into_string()
+            {
+                files.push((name, metadata.len()));
+            }
+        }
+        Ok(files)
+    }
+
+    fn read(&self, name: &str, offset: u64, len: u64) -> io::Result<Vec<u8>> {
+        let Some(file) = if_exists(std::fs::File::open(self.path.join(name)))? else {
+            return Ok(Vec::new());
+        };
+        let len = len.min(file.metadata()?.len().saturating_sub(offset));
+        let mut data = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+        let (mut filled, mut step) = (0, usize::MAX);
+        while filled < data.len() {
+            let end = filled.saturating_add(step).min(data.len());
+            match file.read_at(&mut data[filled..end], offset + filled as u64) {
+                Ok(0) => data.truncate(filled),
+                Ok(read) => filled += read,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if !self.skips_bad_sectors => return Err(error),
+                Err(_) if step == PAGE_BYTES => {
+                    filled += PAGE_BYTES - ((offset + filled as u64) % PAGE_BYTES as u64) as usize;
+                }
+                Err(_) => step = PAGE_BYTES,
+            }
+        }
+        Ok(data)
+    }
+
+    fn open(&self, name: &str) -> io::Result<Box<dyn File>> {
+        Ok(Box::new(DiskFile {
+            file: self.open_file(name)?,
+            syncs: self.syncs,
+        }))
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        if_exists(std::fs::remove_file(self.path.join(name))).map(drop)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        match self.syncs {
+            true => self.handle()?.sync_all(),
+            false => Ok(()),
+        }
+    }
+
+    fn is_pinned(&self) -> bool {
+        std::fs::File::open(&self.path).map_or(true, |folder| {
+            matches!(folder.try_lock(), Err(TryLockError::WouldBlock))
+        })
+    }
+
+    fn random(&self) -> u64 {
+        // The operating system seeds the hasher's key.
+        RandomState::new().hash_one(())
+    }
+}
+
+#[derive(Debug)]
+struct DiskFile {
+    file: std::fs::File,
+    syncs: bool,
+}
+
+impl File for DiskFile {
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.file.write_all_at(data, offset)
+    }
+
+    fn truncate(&self, len: u64) -> io::Result<()> {
+        self.file.set_len(len)
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        match self.syncs {
+            true => self.file.sync_data(),
+            false => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! An ordered key-value map in a checksummed, segmented log. All calls block.
+//!
+//! One [`Writer`] appends atomic batches, and any number of [`Reader`]s look them up through an
+//! index in memory. Keys that end in consecutive big-endian numbers share index entries, so a queue
+//! needs almost no memory.
+//!
+//! | File | Contents |
+//! | --- | --- |
+//! | `SEQUENCE-SALT-PREFIX.log` | A segment: records, from the sequence number in its name on |
+//! | `index-a`, `index-b` | Two checkpoints of the index. Startup replays the log after them |
+//! | `head` | How far the log is synced, which tells a lost tail from a torn write |
+//! | `reserve` | Space that compaction can use on a full disk |
+//! | `lock` | Nothing. See [`Directory::exclusive`] |
+//!
+//! Damage costs only the records that it touches. A lost removal or update brings back the earlier
+//! row. Every loss is passed to [`Options::on_damage`].
+//!
+//! The disk must not alter synced bytes when it loses power during a write to the same sector.
+
+use std::fmt;
+use std::io;
+use std::sync::Arc;
+
+mod checkpoint;
+mod fs;
+mod import;
+mod index;
+mod maintenance;
+mod prefix;
+mod reader;
+mod record;
+mod recovery;
+#[cfg(any(test, feature = "test-util"))]
+pub mod sim;
+#[cfg(test)]
+mod tests;
+mod writer;
+
+pub use fs::{Directory, File, FileSystem};
+pub use import::{FolderState, Import, folder_state, is_store_file};
+pub use reader::{Reader, Row, Summary, Usage};
+pub use writer::{Write, Writer};
+
+/// The maximum length of a key.
+pub const MAX_KEY_BYTES: usize = 2047;
+
+/// The settings of a store.
+#[derive(Clone)]
+pub struct Options {
+    /// The size at which a segment is closed. Space is returned in units of segments.
+    pub segment_bytes: u64,
+    /// The number of index entries above which segments with interleaved queues are sorted.
+    pub max_index_entries: usize,
+    /// Receives each finding. It must not call the store.
+    pub on_damage: Arc<dyn Fn(&Damage) + Send + Sync>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self {
+            segment_bytes: 4 << 20,
+            max_index_entries: 1 << 15,
+            on_damage: Arc::new(|_| ()),
+        }
+    }
+}
+
+impl fmt::Debug for Options {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Options")
+            .field("segment_bytes", &self.segment_bytes)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A part of the store that could not be used.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Damage {
+    /// What happened.
+    pub kind: DamageKind,
+    /// The file in or after which it was found.
+    pub file: String,
+    /// The number of affected records, as far as it is known.
+    pub records: u64,
+}
+
+/// The kind of a [`Damage`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DamageKind {
+    /// Synced records are missing or have a wrong checksum.
+    Lost,
+    /// The last commit is damaged and was rolled back. It may have been acknowledged.
+    RolledBack,
+    /// The log ends within a commit that is not known to be synced. This is normal after a crash.
+    TornWrite,
+    /// Both checkpoints are damaged, so the whole log was replayed. Removed rows may be back, and
+    /// missing segments cannot be detected.
+    IndexRebuilt,
+    /// An earlier process found damage and did not close the store, so its report may be lost.
+    Earlier,
+}
+
+impl DamageKind {
+    /// Returns whether acknowledged data may be affected.
+    #[must_use]
+    pub const fn is_loss(self) -> bool {
+        !matches!(self, Self::TornWrite)
+    }
+}
+
+impl fmt::Display for DamageKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Lost => "records are missing or have a wrong checksum",
+            Self::RolledBack => "the last commit is damaged and was rolled back",
+            Self::TornWrite => "the last write was interrupted",
+            Self::IndexRebuilt => "the index was rebuilt, so removed records may be back",
+            Self::Earlier => {
+                "records were lost in an earlier run, or in the file of an earlier version"
+            }
+        })
+    }
+}
+
+/// An error of the store.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// An operation on a file failed. It can be retried.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// A sync failed. The kernel may have dropped written pages, so the writer rejects all further
+    /// calls.
+    #[error("a disk sync failed")]
+    SyncFailed(#[source] io::Error),
+    /// The folder held a store, but none of its records can be read.
+    #[error("none of the store's records can be read")]
+    Unreadable,
+    /// An [`Import`] into the folder was interrupted.
+    #[error("the store is incomplete, because copying data into it was interrupted")]
+    Incomplete,
+    /// The folder has no store.
+    #[error("the folder contains no store")]
+    Missing,
+    /// A later release wrote the store.
+    #[error("the store has format version {0}, which needs a later release")]
+    Version(u64),
+    /// A key is longer than [`MAX_KEY_BYTES`], or a value is longer than 4 GiB.
+    #[error("a key or value is too long")]
+    TooLarge,
+}
+
+impl Error {
+    /// Returns whether the disk or the user's disk quota is full.
+    #[must_use]
+    pub fn is_disk_full(&self) -> bool {
+        use io::ErrorKind::{QuotaExceeded, StorageFull};
+        matches!(self, Self::Io(error) if matches!(error.kind(), StorageFull | QuotaExceeded))
+    }
+}

@@ -1,0 +1,116 @@
+//! Tests of the `store` command, and of a gateway whose store is damaged.
+
+use std::net::TcpListener;
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+use crate::brokers::with_route_keys;
+use crate::harness::{Gateway, wait_until};
+
+const MESSAGES: u8 = 20;
+
+/// Starts a gateway and spools numbered messages.
+fn with_backlog() -> (Gateway, TcpListener) {
+    let (gateway, socket) = with_route_keys("overflow = 'spill'", "");
+    let mut client = gateway.client("a");
+    for number in 0..MESSAGES {
+        let payload = format!("message-{number:02}");
+        client.send(0x32, &[b"\0\x01t\0\x01\0", payload.as_bytes()].concat());
+        client.receive(0x40);
+    }
+    (gateway, socket)
+}
+
+fn store_files(gateway: &Gateway) -> Vec<(PathBuf, Vec<u8>)> {
+    let entries = std::fs::read_dir(gateway.path("data/store")).unwrap();
+    let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    let files = paths.into_iter().filter(|path| path.is_file());
+    files
+        .map(|path| (path.clone(), std::fs::read(path).unwrap()))
+        .collect()
+}
+
+/// Flips a bit in each copy of `text` in the store.
+pub(crate) fn flip_bit(gateway: &Gateway, text: &[u8]) {
+    for (path, mut bytes) in store_files(gateway) {
+        while let Some(at) = bytes.windows(text.len()).position(|part| part == text) {
+            bytes[at] ^= 1;
+        }
+        std::fs::write(path, bytes).unwrap();
+    }
+}
+
+fn status(gateway: &Gateway) -> Value {
+    serde_json::from_str(&gateway.stdout_of("store status --json")).unwrap()
+}
+
+/// Runs a command that must fail, and returns its output.
+fn failure_of(gateway: &Gateway, arguments: &str) -> String {
+    let output = gateway.command(arguments).output().unwrap();
+    assert!(!output.status.success(), "{output:?}");
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+#[test]
+fn repair_removes_only_the_record_that_verify_finds() {
+    let (mut gateway, _socket) = with_backlog();
+    assert!(gateway.stdout_of("store verify").starts_with("no damage"));
+    assert!(failure_of(&gateway, "store repair").contains("locked by another process"));
+    gateway.stop();
+    flip_bit(&gateway, b"message-07");
+
+    let before = store_files(&gateway);
+    assert!(failure_of(&gateway, "store verify").contains("damaged records: 1."));
+    let dry_run = gateway.stdout_of("store repair --dry-run");
+    assert!(dry_run.contains("damaged records: 1."));
+    assert!(store_files(&gateway) == before);
+
+    let repaired = gateway.stdout_of("store repair --start-empty");
+    assert!(repaired.contains("lost records: 1\n"), "{repaired}");
+    gateway.stdout_of("store verify");
+    let status = status(&gateway);
+    assert_eq!(status["spooled"], MESSAGES - 1);
+    assert_eq!(status["lost_records"], 1);
+}
+
+#[test]
+fn alarm_for_damage_clears_at_the_next_clean_start() {
+    let (mut gateway, _socket) = with_backlog();
+    gateway.stop();
+    flip_bit(&gateway, b"message-07");
+    gateway.start();
+    assert_eq!(gateway.wait_for_log("STO004")["records"], 1);
+    wait_until(|| gateway.has_alarm("store_repaired", "store"));
+    gateway.stop();
+    gateway.start();
+    assert_eq!(gateway.metric("store_errors_total{kind=\"corrupt\"}"), 0.0);
+    assert_eq!(status(&gateway)["spooled"], MESSAGES - 1);
+}
+
+#[test]
+fn backup_of_a_running_gateway_replaces_an_unreadable_store() {
+    let (mut gateway, _socket) = with_backlog();
+    gateway.stdout_of("store backup copy");
+    assert!(failure_of(&gateway, "store backup copy").contains("not empty"));
+    assert!(failure_of(&gateway, "store restore copy").contains("locked by another process"));
+    gateway.stop();
+    for (path, bytes) in store_files(&gateway) {
+        std::fs::write(path, vec![0; bytes.len()]).unwrap();
+    }
+
+    let before = store_files(&gateway);
+    for command in ["run", "store repair"] {
+        assert!(failure_of(&gateway, command).contains("--start-empty"));
+    }
+    assert!(failure_of(&gateway, "store restore data").contains("contains no store"));
+    assert!(store_files(&gateway) == before);
+
+    gateway.stdout_of("store repair --start-empty");
+    assert_eq!(status(&gateway)["records"], 0);
+    assert!(gateway.path("data/store/replaced-1/index-a").exists());
+    gateway.stdout_of("store restore copy");
+    gateway.start();
+    assert_eq!(gateway.get("routes/out")["queued"], MESSAGES);
+}
