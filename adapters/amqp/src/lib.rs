@@ -36,6 +36,7 @@
 
 pub mod amqp091;
 pub mod amqp10;
+mod arguments;
 mod broker;
 mod check;
 mod error;
@@ -49,6 +50,7 @@ mod text;
 
 use weida_bridge::adapter::AnyAdapter;
 
+pub use arguments::{Argument, StreamOffset};
 pub use broker::{Broker, BrokerHandle, Durability, URLS};
 pub use error::RunError;
 pub use import::IMPORTER;

@@ -34,7 +34,7 @@ use weida_bridge::store::key_hash;
 use weida_bridge::{AckTag, RouteId};
 
 pub(crate) use self::store::PositionStore;
-use crate::amqp091::StreamOffset;
+use crate::arguments::StreamOffset;
 
 /// The name of the header with a message's offset, and of the consumer argument that selects the
 /// first offset.

@@ -66,7 +66,7 @@ impl Users {
 
     /// Returns the user whose hash is checked in place of an unknown user's.
     ///
-    /// An Argon2 hash takes hundreds of times as long as one of Mosquitto's. With a fixed hash, the
+    /// An Argon2 hash takes hundreds of times as long as a SHA-512 hash. With a fixed hash, the
     /// time of a rejection would therefore show which users exist.
     fn decoy(&self, user: &str) -> Option<(&PasswordFile, &str)> {
         let files = self.files.iter();

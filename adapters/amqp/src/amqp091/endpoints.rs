@@ -6,10 +6,11 @@ use weida_bridge::config::{Diagnostics, Section, list_help};
 use weida_bridge::{Route, report};
 
 use super::config::{
-    Argument, Exchange, ORIGINAL_EXCHANGE, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig,
-    StreamOffset, TopologyMode,
+    Exchange, ORIGINAL_EXCHANGE, Queue, QueueKind, ReplyMode, SinkConfig, SourceConfig,
+    TopologyMode,
 };
 use super::topology::{Binding, Declarations, Topology};
+use crate::arguments::{Argument, StreamOffset};
 use crate::stream::STREAM_OFFSET;
 use crate::{Durability, check};
 

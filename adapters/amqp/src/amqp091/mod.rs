@@ -27,8 +27,8 @@ mod value;
 
 pub use adapter::Amqp091Broker;
 pub use config::{
-    AmqpOptions, Argument, Broker, BrokerOptions, Exchange, Mechanism, Queue, QueueBinding,
-    QueueKind, ReplyMode, SinkConfig, SourceConfig, StreamOffset, TopologyMode,
+    AmqpOptions, Broker, BrokerOptions, Exchange, Mechanism, Queue, QueueBinding, QueueKind,
+    ReplyMode, SinkConfig, SourceConfig, TopologyMode,
 };
 pub use connector::{Connector, ConnectorConfig};
 pub use endpoints::{ExchangeSink, QueueSource};

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use super::config::{Argument, Exchange, Queue, QueueKind, TopologyMode};
+use super::config::{Exchange, Queue, QueueKind, TopologyMode};
 use super::io::{Channel, ClientError, Connection};
 use super::value::{Table, Value};
+use crate::arguments::Argument;
 
 /// How long declarations may take. A broker that has lost its quorum responds late or never.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);

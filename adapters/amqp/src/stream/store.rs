@@ -19,7 +19,7 @@ use weida_bridge::store::{Batch, MemoryStore, key_hash, record};
 use weida_bridge::{ComponentContext, RouteId, Store, StoreError};
 
 use super::{Position, StreamPosition};
-use crate::amqp091::StreamOffset;
+use crate::arguments::StreamOffset;
 
 const TABLE: u8 = b'O';
 const VERSION: u8 = 1;

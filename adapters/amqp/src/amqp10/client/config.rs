@@ -10,7 +10,7 @@ use weida_bridge::{HeaderNames, Route};
 
 use crate::Durability;
 use crate::amqp10::config::{Body, SettleMode};
-use crate::amqp091::{Argument, StreamOffset};
+use crate::arguments::{Argument, StreamOffset};
 use crate::broker::Mechanism;
 
 /// The placeholder in a destination address for a message's percent-encoded subject.

@@ -22,7 +22,7 @@ use crate::amqp10::codec::{
 use crate::amqp10::config::{Body, SettleMode};
 use crate::amqp10::intake::{Intake, Origin};
 use crate::amqp10::state::LinkId;
-use crate::amqp091::Argument;
+use crate::arguments::Argument;
 use crate::metrics::BrokerMetrics;
 use crate::stream::{Start, StreamPosition};
 
