@@ -17,6 +17,10 @@ fn every_script_of_the_book_is_well_formed() {
         let (program, arguments) = match &*language {
             "sh" => ("bash", ["-n", "-c"]),
             "python" => ("python3", ["-c", "import ast, sys; ast.parse(sys.argv[1])"]),
+            "json" => (
+                "python3",
+                ["-c", "import json, sys; json.loads(sys.argv[1])"],
+            ),
             "conf" | "ini" | "rust" | "rust,ignore" | "text" | "toml" => continue,
             _ => panic!("{location}: no test reads a block of {language:?}"),
         };

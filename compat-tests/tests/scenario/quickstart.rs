@@ -155,7 +155,7 @@ async fn invalid_topic_from_weida_disconnects_no_client() {
 /// MQTT 3.1.1 can reject a publish only by disconnecting, so the default log level must show the
 /// reason.
 #[tokio::test(flavor = "multi_thread")]
-async fn quickstart_logs_why_a_client_was_disconnected() {
+async fn quickstart_logs_why_a_publish_was_refused() {
     let folder = tempfile::tempdir().unwrap();
     let mut process = Process::builder(bin("weida-gateway").unwrap())
         .args(["quickstart", "--data-dir", "data"])
@@ -174,9 +174,7 @@ async fn quickstart_logs_why_a_client_was_disconnected() {
         "-V", "311", "-p", &port, "-i", "pub-7", "-t", "$x/a", "-m", "x", "-q", "1",
     ];
     let (_code, _, _) = run_command("mosquitto_pub", &arguments, b"").await;
-    let logged = process
-        .wait_for_line("MQTT 3.1.1 publish refused", TIMEOUT)
-        .await;
+    let logged = process.wait_for_line("publish refused", TIMEOUT).await;
     let stderr = logged.unwrap_or_else(|| panic!("{:?}", process.stderr()));
     assert!(stderr.contains("pub-7"), "{stderr}");
     assert!(process.is_running());

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tokio::time::Instant;
+use weida_store::DamageKind;
 
 use super::{FAILED, GlobalArgs, OK, config_input, terminal};
 use crate::config::{Config, StoreEngine, load};
@@ -158,6 +159,18 @@ fn restore(config: &Config, source: &Path) -> Result<u8, u8> {
         FolderError::Unreadable(cause) => fail("cannot read the backup", source, &cause),
         error => fail("cannot read the backup", source, &error),
     })?;
+    let verified = backup.verify(&mut progress("checked"));
+    verified.map_err(|error| fail("cannot read the backup", source, &error))?;
+    let findings = backup.findings.list();
+    if findings
+        .iter()
+        .any(|damage| damage.kind == DamageKind::Lost)
+    {
+        print_findings(&backup.findings);
+        let advice = "it is damaged, so nothing was changed. To use its intact records, set \
+                      `store.path` to a copy of it and run `weida-gateway store repair`";
+        return Err(fail("cannot restore the backup", source, &advice));
+    }
     let restored = backup.restore(folder, &mut progress("copied"));
     let (rows, previous) =
         restored.map_err(|error| fail("cannot restore the store", folder, &error))?;

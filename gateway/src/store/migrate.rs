@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use redb::{Database, ReadOnlyDatabase, ReadableDatabase as _, TableDefinition};
-use tracing::info;
+use tracing::{info, warn};
 use weida_store::{Directory, FolderState, Import, Options, folder_state};
 
 use super::{FolderError, create_store_dir, sync_parent};
@@ -96,6 +96,10 @@ fn open(file: &Path) -> Option<ReadOnlyDatabase> {
     let read_only = || try_read(|| builder.open_read_only(file).ok());
     read_only().or_else(|| {
         // After a kill, redb must recover the file before it can be read.
+        warn!(
+            code = "STO005", file = %file.display(),
+            "the old store was not closed; if its last commit is damaged, that commit is lost"
+        );
         try_read(|| builder.open(file).ok().map(drop))?;
         read_only()
     })

@@ -114,7 +114,9 @@ impl fmt::Display for DamageKind {
             Self::Lost => "records are missing or have a wrong checksum",
             Self::RolledBack => "the last commit is damaged and was rolled back",
             Self::TornWrite => "the last write was interrupted",
-            Self::IndexRebuilt => "the index was rebuilt, so removed records may be back",
+            Self::IndexRebuilt => {
+                "the index was rebuilt, so removed records may be back and losses cannot be counted"
+            }
             Self::Earlier => {
                 "records were lost in an earlier run, or in the file of an earlier version"
             }

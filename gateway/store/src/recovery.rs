@@ -110,7 +110,7 @@ pub(crate) fn recover(
     replay.skip_to(head, file.as_deref().unwrap_or("head"));
 
     let is_unreadable = match has_checkpoint {
-        true => expects_records && files.values().all(|len| *len == 0),
+        true => expects_records && replay.bytes == 0 && !has_intact_record(fs, files.keys())?,
         false => !is_new && replay.bytes == 0,
     };
     if is_unreadable {
@@ -126,6 +126,19 @@ pub(crate) fn recover(
         short_segments,
         replayed_bytes: replay.bytes,
     })
+}
+
+fn has_intact_record<'a>(
+    fs: &dyn FileSystem,
+    segments: impl Iterator<Item = &'a SegmentName>,
+) -> Result<bool, Error> {
+    for name in segments {
+        let data = fs.read(&name.file(), 0, u64::MAX)?;
+        if records(*name, 0, &data).next().is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 struct Replay {
@@ -163,6 +176,7 @@ impl Replay {
         let next = self.state.next_sequence;
         let found = records(name, start, &data).filter(|record| record.sequence >= next);
         let found: Vec<_> = found.collect();
+        let is_sync_known = synced > 0;
         let proof = found.iter().rfind(|record| record.follows_sync);
         let synced = synced.max(proof.map_or(0, |record| record.sequence));
         let (certain, tail) = found.split_at(found.partition_point(|r| r.sequence < synced));
@@ -194,8 +208,10 @@ impl Replay {
             return Ok(None);
         }
         let intact_end = gapless.last().map_or(end, Record::end);
-        let is_torn =
-            gapless.len() == tail.len() && is_cut_short(name, intact_end, rest(intact_end));
+        // Without the `head` file, the commit may have been acknowledged.
+        let is_torn = is_sync_known
+            && gapless.len() == tail.len()
+            && is_cut_short(name, intact_end, rest(intact_end));
         let last = dropped.last().map_or(0, |record| record.sequence + 1);
         let records = last.saturating_sub(self.state.next_sequence).max(1);
         match is_torn {

@@ -114,3 +114,21 @@ fn backup_of_a_running_gateway_replaces_an_unreadable_store() {
     gateway.start();
     assert_eq!(gateway.get("routes/out")["queued"], MESSAGES);
 }
+
+#[test]
+fn damaged_backup_does_not_replace_the_store() {
+    let (mut gateway, _socket) = with_backlog();
+    gateway.stdout_of("store backup copy");
+    gateway.stop();
+    for entry in std::fs::read_dir(gateway.path("copy")).unwrap() {
+        let path = entry.unwrap().path();
+        let mut bytes = std::fs::read(&path).unwrap();
+        if let Some(at) = bytes.windows(10).position(|part| part == b"message-03") {
+            bytes[at] ^= 1;
+            std::fs::write(path, bytes).unwrap();
+        }
+    }
+    let before = store_files(&gateway);
+    assert!(failure_of(&gateway, "store restore copy").contains("it is damaged"));
+    assert!(store_files(&gateway) == before);
+}

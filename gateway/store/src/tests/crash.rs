@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::{Rows, TestStore, options, queue_key};
 use crate::prefix::NUMBER_BYTES;
-use crate::record::HEADER_BYTES;
+use crate::record::{HEADER_BYTES, SegmentName, records};
 use crate::sim::{Random, SimulatedFs};
 use crate::{DamageKind, Error, FolderState, Import, Options, Write, folder_state};
 
@@ -220,8 +220,10 @@ fn check_damage(fs: &SimulatedFs, allowed: &[Rows], random: &mut Random) {
         let store = match open(fs) {
             Err(Error::Unreadable) => {
                 let files = fs.files();
-                let mut segments = files.iter().filter(|(name, _)| name.ends_with(".log"));
-                assert!(segments.all(|(_, data)| data.is_empty()));
+                for (name, data) in &files {
+                    let name = SegmentName::parse(name);
+                    assert!(name.is_none_or(|name| records(name, 0, data).next().is_none()));
+                }
                 return None;
             }
             result => result.unwrap(),

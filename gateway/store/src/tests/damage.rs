@@ -102,7 +102,7 @@ fn without_the_head_only_the_last_commit_is_in_doubt() {
     }
     let store = damaged(395, |file, at| file.truncate(at));
     assert_eq!(store.rows().len(), 390);
-    assert!(store.reported(DamageKind::TornWrite) > 0 && !store.reported_loss());
+    assert!(store.reported(DamageKind::RolledBack) > 0);
 }
 
 #[test]
@@ -140,7 +140,14 @@ fn unreadable_store_is_left_untouched() {
         let (mut zeroed, mut without_log) = (filled(is_closed), filled(is_closed));
         zeroed.values_mut().for_each(|file| file.fill(0));
         without_log.retain(|name, _| !name.ends_with(".log"));
-        for files in [zeroed, without_log] {
+        let mut only_index_intact = filled(true);
+        for (_, file) in only_index_intact
+            .iter_mut()
+            .filter(|(name, _)| name.ends_with(".log"))
+        {
+            file.fill(0x55);
+        }
+        for files in [zeroed, without_log, only_index_intact] {
             let fs = SimulatedFs::with_files(files.clone(), 1);
             let result = TestStore::open(&fs, options(SEGMENT_BYTES));
             assert!(matches!(result, Err(Error::Unreadable)));
