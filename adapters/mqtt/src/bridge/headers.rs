@@ -67,7 +67,7 @@ impl HeaderCache {
         mapped: MappedProperties<'_>,
         envelope: &mut Envelope,
     ) -> Result<(), HeadersError> {
-        if *mapped.message != MessageProperties::default() {
+        if !mapped.message.is_empty() {
             return mapped.fill(envelope);
         }
         let key = (mapped.qos, mapped.retained);

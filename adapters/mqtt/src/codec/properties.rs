@@ -240,6 +240,19 @@ pub struct MessageProperties {
 }
 
 impl MessageProperties {
+    /// Returns whether no property is set.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        matches!(self, Self {
+            payload_is_utf8: None,
+            message_expiry_secs: None,
+            content_type: None,
+            response_topic: None,
+            correlation_data: None,
+            user_properties,
+        } if user_properties.is_empty())
+    }
+
     /// Returns how long the message may be queued. An interval of 0 is rounded up to one second,
     /// the property's resolution.
     #[must_use]

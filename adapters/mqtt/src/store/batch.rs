@@ -1,7 +1,7 @@
 //! Encodes a batch of changes as rows. Copies are encoded only here, once they are certain to be
 //! written.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -64,8 +64,10 @@ impl RefCountDeltas {
 }
 
 /// Rows that are written atomically. `None` deletes a row.
+///
+/// They are sorted, because the store indexes a run of consecutive keys as one entry.
 #[derive(Debug, Default)]
-pub(super) struct RowBatch(HashMap<Bytes, Option<Bytes>>);
+pub(super) struct RowBatch(BTreeMap<Bytes, Option<Bytes>>);
 
 impl RowBatch {
     /// Encodes `changes` and computes their effect on the reference counts.
