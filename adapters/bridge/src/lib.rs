@@ -15,7 +15,7 @@
 //! | Messages | [`envelope`], [`topic`], [`headers`], [`body`], [`message_id`], [`reserved`] |
 //! | Routes | [`route`], [`engine`], [`route_table`], [`resync`] |
 //! | Topic mapping and templates | [`names`] |
-//! | Delivery results | [`outcome`], [`request_failure`] |
+//! | Delivery results | [`outcome`], [`RequestFailure`] |
 //! | Writing an adapter | [`adapter`], [`config`], [`auth`], [`status`]; `memory` for tests |
 //! | Sessions and persistence | [`session`], [`store`] |
 //! | Resource limits | [`limits`], [`pressure`], [`handshake`] |
@@ -67,8 +67,6 @@ pub mod names;
 pub mod outcome;
 pub mod pressure;
 pub mod rejection;
-pub mod replies;
-pub mod request_failure;
 pub mod reserved;
 pub mod resync;
 pub mod route;
@@ -99,11 +97,11 @@ pub use names::{
     Captures, NameError, ReservedNameError, ReservedNames, Template, TemplateError, TopicSyntax,
     WEIDA,
 };
+pub use outcome::replies::{MoreReplies, ReplyQueues, ReplySender, ReplyStream};
+pub use outcome::request_failure::RequestFailure;
 pub use outcome::{DropCause, Level, Outcome, Reason, Refusal, Reply};
 pub use pressure::Pressure;
 pub use rejection::Rejection;
-pub use replies::{MoreReplies, ReplyQueues, ReplySender, ReplyStream};
-pub use request_failure::RequestFailure;
 pub use resync::{Resent, ResyncRequests};
 pub use route::{
     AckOn, DeliveryClass, HeaderNames, LossDescription, NameRejected, Pattern, RetainPolicy, Route,

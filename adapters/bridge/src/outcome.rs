@@ -6,8 +6,12 @@ use bytes::Bytes;
 use weida_core::PeerIdentity;
 
 use crate::headers::Headers;
-use crate::replies::MoreReplies;
-use crate::request_failure::RequestFailure;
+
+pub(crate) mod replies;
+pub(crate) mod request_failure;
+
+use self::replies::MoreReplies;
+use self::request_failure::RequestFailure;
 
 /// The result of delivering one message.
 #[derive(Debug, Clone, PartialEq)]

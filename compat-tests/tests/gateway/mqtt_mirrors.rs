@@ -208,5 +208,7 @@ async fn two_way_bridge_forwards_a_value_that_changed_while_it_was_stopped() {
     Client::connect(port).await.publish(missed).await;
     converge(port, &[("mode", "new")]).await;
     let gateway = Gateway::run_in(folder.path().to_owned(), &base_config(&tables)).await;
-    converge(gateway.mqtt_port, &[("mode", "new")]).await;
+    // A client that subscribes before the gateway has reconnected gets the old value first.
+    let mut client = Client::subscribe(gateway.mqtt_port, "#").await;
+    client.converge(&[("mode", "new")]).await;
 }
