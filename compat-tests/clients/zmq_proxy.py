@@ -101,7 +101,7 @@ def conversation(source, sink):
         gateway, *frames = service.recv_multipart()
         assert frames == [b"ann", b"<IDS|MSG>", b"%d" % number], frames
     for number in range(100):
-        service.send_multipart([gateway, b"nobody", b"dropped"])
+        service.send_multipart([gateway, b"unknown", b"dropped"])
         service.send_multipart([gateway, b"ann", b"%d" % number])
     assert [int(client.recv()) for _ in range(100)] == list(range(100))
 

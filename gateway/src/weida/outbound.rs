@@ -84,7 +84,7 @@ impl PublishSink {
         let path = self.publishers.0.first().map_or("", |first| first.path());
         let retries_unroutable = self.route.config().on_unroutable == Unroutable::Retry;
         let (mut batch, mut outcomes) = (Vec::new(), Vec::new());
-        // The route's buffer absorbs a burst. That delays nobody if the source never waits, and if
+        // The route's buffer absorbs a burst. That adds no delay if the source never waits, and if
         // no subscriber could take a message anyway.
         let absorbs_bursts = !self.route.config().source.backpressure;
         let mut is_stalled = false;

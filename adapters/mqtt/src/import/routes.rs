@@ -177,7 +177,7 @@ fn write(from: End<'_>, to: End<'_>, route: &PlannedRoute, out: &mut Conversion)
     table.set("to", sink.set("qos", route.qos));
     match (from, to) {
         (_, End::Bridge(bridge)) => {
-            // Mosquitto queues for a bridge that is down, and goes on acknowledging.
+            // Mosquitto queues for a bridge that is down, and keeps acknowledging.
             if route.qos > 0 {
                 table.text("overflow", "spill");
             }

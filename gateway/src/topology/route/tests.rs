@@ -201,11 +201,11 @@ async fn orphan_keeps_the_messages_that_the_new_route_drops() {
     let disk = FaultyStore::new();
     let (persistence, old) = orphaned_route(&disk).await;
     let mut new = TestRoute::new(&persistence, "new", "on_unroutable = \"drop\"");
-    let nobody = Outcome::Published {
+    let unrouted = Outcome::Published {
         copies: 0,
         dropped: 0,
     };
-    for (outcome, left) in [(nobody, 3), (Outcome::Receipt, 0)] {
+    for (outcome, left) in [(unrouted, 3), (Outcome::Receipt, 0)] {
         new.sink.set_state(ConnectionState::Connected);
         assert_eq!(old.orphan().unwrap().start_move(&new.handle), Ok(3));
         assert_eq!(new.complete_all(outcome).await, [1, 2, 3]);
