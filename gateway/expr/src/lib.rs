@@ -1,0 +1,1 @@
+//! CEL expressions for the routes of the weida gateway.
