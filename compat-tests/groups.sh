@@ -21,7 +21,7 @@ group dashboard "the dashboard in Chromium" "mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
 group tools "Helm chart, book, GitHub workflows" "conda-tools"
 group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
-group benchmarks "one short run of each benchmark" "mosquitto rabbitmq proton libzmq make mq-bridge"
+group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq make mq-bridge"
 
 # Each prerequisite has a source, an approximate size on disk in MB, the packages to install, and
 # the commands or files that exist once it is installed. Relative paths start at the cache folder.

@@ -27,3 +27,5 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: .ci/run
+      # This needs the advisory database on the internet, which `.ci/run` does not require.
+      - run: compat-tests/tool cargo-deny check advisories

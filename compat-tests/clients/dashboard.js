@@ -38,8 +38,9 @@ async function main() {
     page.setDefaultTimeout(TIMEOUT_MS);
     page.on("pageerror", (error) => errors.push(String(error)));
     page.on("console", (message) => {
-      // The browser logs each 401, which is expected: it makes the page prompt for the token.
-      if (["error", "warning"].includes(message.type()) && !message.text().includes("401")) errors.push(message.text());
+      // The browser logs each error status. A 401 makes the page prompt for the token, and one
+      // check provokes a 400.
+      if (["error", "warning"].includes(message.type()) && !/status of 40[01]/.test(message.text())) errors.push(message.text());
     });
     page.on("request", (request) => {
       if (!request.url().startsWith(`${base}/`) && !request.url().startsWith("data:")) errors.push(`external request: ${request.url()}`);
@@ -47,33 +48,73 @@ async function main() {
     await page.goto(`${base}/`);
     await page.getByLabel("Admin token").fill(token);
     await page.getByRole("button", { name: "Sign in" }).click();
-    await page.locator("[data-route=readings]").waitFor();
+    await page.locator("[data-route=commands]").waitFor();
     return page;
   };
 
   const page = await open("light", 1280, 900);
   passed("sign-in with a token");
 
-  const response = await page.request.get(`${base}/api/v1/topology`, { headers: { authorization: `Bearer ${token}` } });
-  const { nodes, edges } = await response.json();
-  assert.deepEqual(nodes.map((node) => node.id).sort(), ["broker:market-feed", "broker:mosquitto", "listen:devices", "weida:/archive", "weida:/commands", "weida:/readings", "weida:/ticks"]);
-  for (const node of nodes) assert.ok(await page.locator(`[data-node="${node.id}"]`).first().isVisible(), node.id);
-  for (const edge of edges) assert.ok(await page.locator(`[data-route="${edge.route}"]`).isVisible(), edge.route);
-  assert.equal(await page.locator(".lines .wire").count(), 2 * edges.length);
-  passed(`${nodes.length} nodes and ${edges.length} routes`);
+  const api = async (path) => (await page.request.get(`${base}/api/v1/${path}`, { headers: { authorization: `Bearer ${token}` } })).json();
+  const { edges } = await api("topology");
+  assert.equal(edges.length, 200);
+  const left = async (locator) => (await locator.boundingBox()).x;
+  const bridge = page.locator(".bridge", { has: page.locator("[data-route=commands]") });
+  const order = [await left(bridge.locator('[data-node="weida:"]')), await left(bridge.locator(".route")), await left(bridge.locator('[data-node="broker:mosquitto"]'))];
+  assert.deepEqual(order, order.toSorted((a, b) => a - b));
+  passed("source, route and destination run from left to right");
 
+  const problems = page.locator("main > :first-child");
+  await problems.locator("li", { hasText: "Broker market-feed" }).filter({ hasText: "affects 1 route" }).waitFor();
+  await problems.locator("li", { hasText: "Route to-archive" }).waitFor();
+  passed("problems come first");
+
+  assert.equal(await page.locator(".diagram .tiles a, .diagram [data-route]").count(), 200);
+  const diagram = await page.locator(".diagram").boundingBox();
+  assert.ok(diagram.y + diagram.height <= 900, `the routes end at ${diagram.y + diagram.height} px`);
+  await page.getByRole("button", { name: /194 routes/ }).click();
+  await page.getByRole("navigation", { name: "Pages of routes" }).getByRole("button", { name: "Next" }).click();
+  await page.getByText("11–20 of 194").waitFor();
+  await page.getByRole("button", { name: "All groups" }).click();
+  await page.keyboard.press("/");
+  await page.keyboard.type("hall/137/");
+  await page.locator("[data-route=hall-137]").waitFor();
+  await page.waitForFunction(() => document.querySelectorAll("[data-route]").length === 1);
+  passed("200 routes fit one screen, and are paged and searchable");
+
+  await page.getByLabel("Search").fill("weida");
   await page.locator("[data-route=readings] small", { hasText: /^[1-9].*\/s$/ }).waitFor();
-  const delivered = () => page.locator("table.totals tr", { hasText: "readings" }).locator("td").nth(1).innerText().then((text) => Number(text.replaceAll(",", "")));
-  const before = await delivered();
-  await page.waitForFunction((previous) => Number([...document.querySelectorAll("table.totals tr")].find((row) => row.textContent.startsWith("readings")).cells[2].textContent.replaceAll(",", "")) > previous, before);
-  passed("rates update");
-
-  await page.locator("[data-drops=to-archive]").waitFor();
   await page.locator("[data-route=to-archive] .drop-badge").waitFor();
-  assert.match(await page.locator(".legend", { hasText: "no subscriber" }).innerText(), /no subscriber/);
-  const difference = await page.locator("table.totals tbody tr td:last-child").allInnerTexts();
-  assert.ok(difference.every((text) => Math.abs(Number(text)) <= 1), `every message is accounted for: ${difference}`);
-  passed("drops are shown with their cause");
+  await page.locator("[data-drops=to-archive]").waitFor();
+  await page.locator(".legend", { hasText: "no subscriber" }).waitFor();
+  passed("rates are shown, and drops with their cause");
+
+  await page.locator("[data-route=readings]").click();
+  await page.locator("pre", { hasText: 'topic = "plant/#"' }).waitFor();
+  const total = (title) => page.locator(".details > div", { has: page.getByText(title, { exact: true }) }).locator("dd");
+  await total("Delivered").filter({ hasNotText: new RegExp(`^${await total("Delivered").innerText()}$`) }).waitFor();
+  assert.ok(Math.abs(Number(await total("Unaccounted").innerText())) <= 1, "every message is accounted for");
+  passed("a route shows its definition, and its totals update");
+
+  await page.getByLabel("Topic filter").fill("plant/7/#");
+  await page.getByRole("button", { name: "Start tap" }).click();
+  await page.locator(".records [data-outcome=delivered]").first().waitFor();
+  await page.getByRole("button", { name: "Stop tap" }).click();
+  await page.getByRole("button", { name: "Start tap" }).waitFor();
+  await page.locator(".records summary").first().click();
+  await page.locator(".records [open] .sample", { hasText: "Output" }).getByText("21.5").waitFor();
+  passed("a tap shows input, output and outcome");
+
+  await page.getByLabel("Topic at the source").fill("office/7");
+  await page.getByRole("button", { name: "Publish" }).click();
+  await page.getByRole("alert").getByText("does not read the topic").waitFor();
+  await page.getByLabel("Topic at the source").fill("plant/8/note");
+  await page.getByLabel("Payload").fill("<img src=x>\u202e");
+  await page.getByRole("button", { name: "Publish" }).click();
+  await page.locator(".result [data-outcome=delivered] pre", { hasText: "<img src=x>\\u{202e}" }).first().waitFor();
+  await assertAccessible(page, "a route with a tap");
+  await page.getByRole("link", { name: "Overview" }).click();
+  passed("a test message is published, and its payload is shown as text");
 
   const screenshot = async (name, target) => {
     if (screenshotDir) await target.screenshot({ path: `${screenshotDir}/dashboard-${name}.png` });
@@ -84,7 +125,7 @@ async function main() {
     await screenshot("dark", await open("dark", 1280, 900));
   }
 
-  for (const [key, title] of [["2", "Routes"], ["3", "Brokers"], ["4", "Sessions"], ["5", "Rejections"], ["6", "Dead letters"], ["1", "Topology"]]) {
+  for (const [key, title] of [["2", "Routes"], ["3", "Brokers"], ["4", "Sessions"], ["5", "Rejections"], ["6", "Dead letters"], ["7", "Queues"], ["1", "Throughput by protocol"]]) {
     await page.keyboard.press(key);
     await page.getByRole("heading", { name: title, exact: true }).waitFor();
     await assertAccessible(page, title);
@@ -108,10 +149,17 @@ async function main() {
 
   await page.keyboard.press("4");
   await page.getByRole("heading", { name: "Sessions", exact: true }).waitFor();
-  await page.locator("tr", { hasText: "press-7" }).waitFor();
+  await page.getByLabel("Search").fill("nobody");
+  await page.getByText("Nothing matches the search.").waitFor();
+  await page.getByLabel("Search").fill("PRESS");
+  await page.getByRole("link", { name: "press-7" }).click();
+  await page.getByRole("region", { name: "Subscriptions" }).getByText("cmd/#").waitFor();
+  await page.getByRole("link", { name: "Sessions" }).click();
+  await page.locator("tr", { hasText: "peer:sha256:" }).getByRole("link").first().click();
+  await page.getByRole("region", { name: "Subscriptions" }).getByText("/readings").waitFor();
   await page.keyboard.press("5");
   await page.locator("tr", { hasText: "secret/#" }).filter({ hasText: "press-7" }).waitFor();
-  passed("sessions and rejections are listed");
+  passed("sessions, subscriptions and rejections are listed");
 
   await page.keyboard.press("6");
   const deadLetter = page.locator("tr", { hasText: /locked.7/ });
@@ -122,15 +170,33 @@ async function main() {
   await page.getByText("Message queued for replay.").waitFor();
   passed("a dead letter is viewed and replayed");
 
+  await page.goto(`${base}/#routes/jobs`);
+  await page.getByLabel("Topic at the source").fill("print");
+  await page.getByRole("button", { name: "Publish" }).click();
+  await page.locator(".result [data-outcome=delivered]").waitFor();
+  await page.getByRole("link", { name: "Queues" }).click();
+  const queue = page.locator("tr", { hasText: "/jobs" });
+  await queue.locator("[data-label=Messages]", { hasText: "1" }).waitFor();
+  await screenshot("queues", page);
+  await queue.getByRole("button", { name: "Purge" }).click();
+  await page.getByRole("dialog").getByRole("button", { name: "Purge" }).click();
+  await queue.locator("[data-label=Messages]", { hasText: "0" }).waitFor();
+  passed("a queue is listed and purged");
+
   const phone = await open("dark", 360, 780, 2);
   await assertNoOverflow(phone, "the overview on a phone");
   await assertAccessible(phone, "on a phone, dark");
   await screenshot("small", phone);
-  for (const key of ["2", "3", "4", "5", "6"]) {
+  for (const key of ["2", "3", "4", "5", "6", "7"]) {
     await phone.keyboard.press(key);
     await phone.waitForTimeout(100);
     await assertNoOverflow(phone, `view ${key} on a phone`);
   }
+  await phone.goto(`${base}/#routes/readings`);
+  await phone.getByRole("button", { name: "Start tap" }).click();
+  await phone.locator(".records summary").first().waitFor();
+  await assertNoOverflow(phone, "a tap on a phone");
+  await phone.close();
   passed("nothing is cut off at 360 px");
   const large = await open("dark", 3840, 2160);
   await assertNoOverflow(large, "the overview on a 4K screen");
@@ -147,7 +213,10 @@ async function main() {
   const demoPage = await browser.newPage();
   demoPage.setDefaultTimeout(TIMEOUT_MS);
   await demoPage.goto(demo);
+  await demoPage.getByLabel("Search").fill("mqtt-to-amqp");
   await demoPage.locator("[data-route=mqtt-to-amqp]").click();
+  await demoPage.getByRole("button", { name: "Start tap" }).click();
+  await demoPage.locator(".records summary").first().waitFor();
   await demoPage.getByRole("button", { name: "Pause" }).click();
   await demoPage.getByRole("button", { name: "Resume" }).click();
   await demoPage.getByText("Resumed route mqtt-to-amqp.").waitFor();

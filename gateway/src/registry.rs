@@ -23,6 +23,8 @@ pub fn adapters() -> Vec<AnyAdapter> {
         weida_nats::adapters,
         #[cfg(feature = "zmq")]
         weida_zmq::bridge::adapters,
+        #[cfg(feature = "http")]
+        weida_http::adapters,
         #[cfg(feature = "weida")]
         crate::weida::adapters,
     ];
@@ -38,6 +40,7 @@ pub(crate) fn protocol_versions() -> serde_json::Map<String, serde_json::Value> 
         (cfg!(feature = "amqp"), "amqp", ["0-9-1", "1.0"].into()),
         (cfg!(feature = "nats"), "nats", ["core", "jetstream"].into()),
         (cfg!(feature = "zmq"), "zmtp", ["3.0", "3.1"].into()),
+        (cfg!(feature = "http"), "http", ["1.1"].into()),
     ];
     let built = protocols.into_iter().filter(|(is_built, ..)| *is_built);
     built

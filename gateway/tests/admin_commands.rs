@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "test helpers")]
 
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -170,6 +170,42 @@ async fn routes_show_has_the_definition_and_disabled_routes_are_listed() {
 }
 
 #[tokio::test]
+async fn expressions_are_tested_step_by_step_and_applied_to_clients() {
+    let route = ROUTE.replace("{topic}", "{json.id}");
+    let gateway = Gateway::start(&format!(
+        "{route}when = 'json.t > 30'\ntransform = 'json.t + 0.5'"
+    ))
+    .await;
+    let result = gateway.json(r#"routes test up -t plant/a -m {"id":"x","t":31}"#);
+    let steps = result["steps"].as_array().unwrap().iter();
+    let values: Vec<_> = steps.map(|step| step["value"].as_str().unwrap()).collect();
+    assert_eq!(values, ["true", "\"x\"", "31.5"]);
+    assert_eq!([&result["name"], &result["payload"]], ["site/x", "31.5"]);
+    gateway.assert_output(
+        r#"routes test up -t plant/a -m {"t":31}"#,
+        1,
+        "has no field",
+    );
+
+    let (mut publisher, mut received) = (gateway.connect(), [0; 29]);
+    let subscribe = b"\x82\x0b\x00\x01\x00\x06site/#\x00";
+    assert_response(&mut publisher, subscribe, [0x90, 3, 0, 1]);
+    for payload in [
+        r#"{"id":"x","t":29}"#,
+        r#"{"id":"y","t":31}"#,
+        r#"{"id":"z","t":32}"#,
+    ] {
+        let packet = [b"\x30\x1a\x00\x07plant/a", payload.as_bytes()].concat();
+        publisher.write_all(&packet).unwrap();
+    }
+    publisher.read_exact(&mut received).unwrap();
+    assert_eq!(
+        &received,
+        b"\x00\x30\x0c\x00\x06site/y31.5\x30\x0c\x00\x06site/z32.5"
+    );
+}
+
+#[tokio::test]
 async fn disabled_route_shows_its_stored_messages() {
     let mut gateway = Gateway::start(ROUTE).await;
     let publish = b"\x32\x0c\x00\x07plant/a\x00\x01x";
@@ -177,6 +213,86 @@ async fn disabled_route_shows_its_stored_messages() {
     gateway.configure(&format!("{ROUTE}enabled = false"));
     gateway.restart().await;
     gateway.assert_output("routes show up", 0, "is disabled and holds 1 messages");
+}
+
+#[tokio::test]
+async fn publish_reports_the_outcome_of_a_message() {
+    let gateway = Gateway::start(ROUTE).await;
+    gateway.assert_output(
+        "publish up --topic plant/a",
+        1,
+        "dead-lettered (unroutable)",
+    );
+    gateway.assert_output("publish up --topic office/a", 1, "plant/#");
+    gateway.assert_output("publish up --topic plant/+", 1, "invalid topic");
+    let mut client = gateway.connect();
+    let subscribe = b"\x82\x0b\x00\x01\x00\x06site/#\x00";
+    assert_response(&mut client, subscribe, [0x90, 3, 0, 1]);
+    std::fs::write(gateway.folder.path().join("binary"), b"\xff\x00").unwrap();
+    gateway.assert_output("publish up -t plant/a --payload binary", 0, "delivered");
+    let mut received = [0; 19];
+    client.read_exact(&mut received).unwrap();
+    assert_eq!(&received, b"\x00\x30\x10\x00\x0csite/plant/a\xff\x00");
+
+    let number = &gateway.json("sessions --json")["sessions"][0]["number"];
+    let mut stream = TcpStream::connect(gateway.admin).unwrap();
+    let path = format!("/api/v1/sessions/{number}/subscriptions");
+    let request = format!("GET {path} HTTP/1.0\r\nauthorization: Bearer {TOKEN}\r\n\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
+    let response = std::io::read_to_string(stream).unwrap();
+    assert!(response.contains(r#"[{"filter":"site/#"}]"#), "{response}");
+}
+
+#[tokio::test]
+async fn publish_tells_the_spool_from_the_destination() {
+    let tables = format!(
+        r#"
+[[broker]]
+name = "down"
+url = "mqtt://{}"
+[[route]]
+name = "up"
+from = {{ listener = "devices", topic = "plant/#" }}
+to = {{ broker = "down" }}
+overflow = "spill"
+"#,
+        free_address()
+    );
+    let gateway = Gateway::start(&tables).await;
+    gateway.assert_output("publish up --topic plant/a --wait 15s", 0, "#1 spooled");
+}
+
+#[tokio::test]
+async fn tap_continues_after_a_reload_and_ends_with_its_route() {
+    let gateway = Gateway::start(ROUTE).await;
+    let mut command = gateway.command("tap up --topic plant/a");
+    let command = command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut tap = command.spawn().unwrap();
+    let mut messages = BufReader::new(tap.stdout.take().unwrap()).lines();
+    let mut notes = BufReader::new(tap.stderr.take().unwrap()).lines();
+    let expect = |lines: &mut dyn Iterator<Item = std::io::Result<String>>, phrase| {
+        let mut lines = lines.map(Result::unwrap);
+        assert!(lines.any(|line| line.contains(phrase)), "{phrase}");
+    };
+    expect(&mut notes, "tapping up");
+    let publish = b"\x32\x0c\x00\x07plant/a\x00\x01\x1b";
+    let mut client = gateway.connect();
+    assert_response(&mut client, publish, [0x40, 2, 0, 1]);
+    for phrase in ["#1 dead-lettered", "sensor", r"\u{1b}", "site/plant/a"] {
+        expect(&mut messages, phrase);
+    }
+
+    gateway.configure(&ROUTE.replace("site/", "hall/"));
+    gateway.assert_output("reload", 0, "route.up");
+    expect(&mut notes, "reloaded");
+    expect(&mut notes, "tapping up");
+    assert_response(&mut client, publish, [0x40, 2, 0, 1]);
+    expect(&mut messages, "hall/plant/a");
+
+    gateway.configure("");
+    gateway.assert_output("reload", 0, "route.up");
+    expect(&mut notes, "unknown route");
+    assert_eq!(tap.wait().unwrap().code(), Some(1));
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use rcgen::{CertificateParams, KeyPair};
-use weida_gateway::config::passwd::{HashScheme, PasswordFile};
+use weida_auth::passwd::{HashScheme, PasswordFile};
 use weida_gateway::config::{ConfigInput, Diagnostics, load};
 use weida_gateway::registry;
 
@@ -276,7 +276,7 @@ fn one_malformed_line_invalidates_a_password_file() {
     }
     let not_text = [good.as_bytes(), b"\xff:x\n"].concat();
     assert_eq!(
-        PasswordFile::parse(&not_text).unwrap_err().to_string(),
+        PasswordFile::parse(not_text).unwrap_err().to_string(),
         "line 2: invalid UTF-8"
     );
 }
@@ -393,7 +393,7 @@ fn cookbook_recipes_are_valid() {
     for name in ["curve.key", "curve.allowed"] {
         write_secret(&folder.path().join(name), &format!("{CURVE}\n"));
     }
-    for name in ["rabbitmq.password", "nats.password"] {
+    for name in ["rabbitmq.password", "nats.password", "webhook.token"] {
         write_secret(&folder.path().join(name), "s3cret\n");
     }
     let mut read = 0;
@@ -412,6 +412,18 @@ fn cookbook_recipes_are_valid() {
     assert!(read >= 14, "{read}");
 }
 
+#[test]
+fn access_control_examples_are_valid() {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/acl.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    write_secret(&folder.path().join("passwd"), "");
+    for block in page.split("```toml\n").skip(1) {
+        let report = diagnostics_for(folder.path(), block.split_once("```").unwrap().0);
+        assert!(report.entries().is_empty(), "{}", report.to_text(false));
+    }
+}
+
 /// The examples of the AMQP guide form one valid configuration.
 #[test]
 fn amqp_guide_example_is_valid() {
@@ -423,6 +435,20 @@ fn amqp_guide_example_is_valid() {
         .collect();
     let folder = tempfile::tempdir().unwrap();
     for name in ["rabbit.password", "bus.password"] {
+        write_secret(&folder.path().join(name), "s3cret");
+    }
+    let report = diagnostics_for(folder.path(), &text);
+    assert!(report.entries().is_empty(), "{}", report.to_text(false));
+}
+
+#[test]
+fn http_guide_examples_are_valid() {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/protocols/http.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let blocks = page.split("```toml\n").skip(1);
+    let text = String::from_iter(blocks.map(|rest| rest.split_once("```").unwrap().0));
+    let folder = tempfile::tempdir().unwrap();
+    for name in ["webhook.token", "api.key"] {
         write_secret(&folder.path().join(name), "s3cret");
     }
     let report = diagnostics_for(folder.path(), &text);

@@ -30,7 +30,13 @@ fn collect_codes(folder: &Path, codes: &mut BTreeSet<String>) {
 fn every_log_code_has_one_section_in_alphabetical_order() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut logged = BTreeSet::new();
-    for folder in ["gateway/src", "adapters", "weida"] {
+    for folder in [
+        "gateway/src",
+        "gateway/auth/src",
+        "gateway/cluster/src",
+        "adapters",
+        "weida",
+    ] {
         collect_codes(&root.join(folder), &mut logged);
     }
     let page = std::fs::read_to_string(root.join("docs/log-codes.md")).unwrap();

@@ -310,10 +310,12 @@ fn reference() -> String {
     let mut page = String::new();
     for (title, metrics) in [
         ("Gateway", names::ALL),
+        ("weida queues", weida_gateway::weida::QUEUE_METRICS),
         ("MQTT", weida_mqtt::metrics::ALL),
         ("AMQP", weida_amqp::metrics::ALL),
         ("NATS", weida_nats::metrics::ALL),
         ("ZeroMQ", weida_zmq::bridge::metrics::ALL),
+        ("HTTP", weida_http::metrics::ALL),
     ] {
         page += &format!(
             "\n## {title}\n\n| Name | Type | Labels | Meaning |\n| --- | --- | --- | --- |\n"

@@ -41,6 +41,10 @@ pub use self::spec::{
     RoleKind, RouteEndSpec, RouteSpec,
 };
 use crate::config::{Config, Diagnostics};
+use crate::store::{LogSpec, ReplicatedLog};
+
+/// The result of [`Adapter::open_log`].
+pub type OpenedLog = Result<std::sync::Arc<dyn ReplicatedLog>, ComponentError>;
 
 /// One kind of broker connection or listener.
 ///
@@ -174,6 +178,12 @@ pub trait Adapter: Sized + Send + Sync + 'static {
     /// `check --connect` and `init` call this.
     fn probe(_spec: &ComponentSpec<Self>) -> impl Future<Output = Vec<ProbeResult>> + Send {
         ready(Vec::new())
+    }
+
+    /// Returns a client for the log of a cluster at this broker, without connecting. The default is
+    /// `None`, for a broker that cannot hold one.
+    fn open_log(_spec: &ComponentSpec<Self>, _log: &LogSpec) -> Option<OpenedLog> {
+        None
     }
 }
 

@@ -1,279 +1,30 @@
-//! Principals, ACL rules and password files, shared by all listeners.
+//! Authentication and admission, shared by all listeners.
+//!
+//! A listener takes these steps for each connection:
+//!
+//! | Step | Call | Defends against |
+//! | --- | --- | --- |
+//! | Accept | [`Admission::admit`] | Silent connections that use up the listener's slots |
+//! | Check a password or token | [`Security::login`] | Guessing, and floods of logins |
+//! | Accept the [`Identity`] | [`Security::register`] | Clients that outlast their credentials |
+//! | Look up its [ACL rules](crate::acl) | [`Permit::logged_in`] | Clients without any permission |
 
+mod admission;
+mod identity;
+mod login;
+mod principal;
 pub mod scram;
-pub mod sha512;
-
-use std::fmt;
-use std::future::ready;
-use std::str::FromStr;
-
-use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize};
-use weida_core::Fingerprint;
-
-use crate::BoxFuture;
-use crate::config::{Count, FilePath, GIB, Parsed, Section, Size, invalid};
-
-/// `[[acl]]`: what some principals may do. The first rule that matches a client decides, and
-/// everything else is denied.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
-pub struct AclRule {
-    /// The clients that the rule applies to: `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`,
-    /// `uid:N`, `curve-key:Z85`, `peer:sha256:HEX` or `anonymous`. A trailing `*` is a wildcard.
-    #[serde(deserialize_with = "principals")]
-    pub principals: Vec<Parsed<PrincipalPattern>>,
-    /// The listener that the rule applies to. The default is all of them.
-    pub listener: Option<String>,
-    /// Where they may publish: MQTT filters, AMQP addresses, ZeroMQ prefixes or weida paths.
-    #[serde(default)]
-    pub publish: Vec<String>,
-    /// Where they may subscribe, in the same syntax.
-    #[serde(default)]
-    pub subscribe: Vec<String>,
-    /// Exceptions from `publish`.
-    #[serde(default)]
-    pub deny_publish: Vec<String>,
-    /// Exceptions from `subscribe`.
-    #[serde(default)]
-    pub deny_subscribe: Vec<String>,
-    /// MQTT: the client IDs that they may use. A trailing `*` is a wildcard.
-    pub client_id: Option<Vec<String>>,
-    /// MQTT: where they may retain messages. The default is `publish`.
-    pub retain: Option<Vec<String>>,
-    /// MQTT: where their wills may go. The default is `publish`.
-    pub will: Option<Vec<String>>,
-    /// MQTT: how fast each session may publish.
-    pub rate: Option<PublishRate>,
-    /// MQTT: sends them one message at a time, so that the order also holds across reconnects.
-    #[serde(default)]
-    pub ordered: bool,
-    /// The table as written, for diagnostics.
-    #[serde(skip)]
-    pub section: Section,
-}
-
-/// Deserializes `acl.principals`, so that an invalid entry gets its own diagnostic code.
-fn principals<'de, D: Deserializer<'de>>(
-    list: D,
-) -> Result<Vec<Parsed<PrincipalPattern>>, D::Error> {
-    Ok(Vec::deserialize(list)?.into_iter().map(Parsed).collect())
-}
-
-impl<'de> Deserialize<'de> for PrincipalPattern {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        text.parse().map_err(|error: InvalidPrincipal| {
-            let help = match text.contains([':', '*']) || text.is_empty() {
-                true => error.to_string().replacen("expected", "write", 1),
-                false => format!("write \"user:{text}\" for the user of this name"),
-            };
-            invalid("E050", format!("{text:?} is not a principal"), help)
-        })
-    }
-}
-
-impl AclRule {
-    /// Returns whether the rule applies to the listener of this name.
-    #[must_use]
-    pub fn applies_to(&self, listener: &str) -> bool {
-        self.listener.as_deref().is_none_or(|name| name == listener)
-    }
-}
-
-/// The rate limit of one session, with a burst of one second.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct PublishRate {
-    /// The most messages per second.
-    pub messages_per_second: Option<Count<1, 10_000_000>>,
-    /// The most bytes per second.
-    pub bytes_per_second: Option<Size<1, { 64 * GIB }>>,
-    /// The action taken when a client exceeds the limit.
-    pub on_exceed: OnExceed,
-}
-
-/// The action taken when a client exceeds its rate limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub enum OnExceed {
-    /// The listener reads from it more slowly.
-    #[default]
-    Throttle,
-    /// The listener closes its connection.
-    Disconnect,
-}
-
-/// How a principal was authenticated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum PrincipalKind {
-    /// By a password.
-    User,
-    /// By a client certificate, and named by the SHA-256 of its public key.
-    Cert,
-    /// By a client certificate, and named by its subject.
-    CertSubject,
-    /// By the kernel, on a Unix socket.
-    Uid,
-    /// By a CURVE key.
-    CurveKey,
-    /// By the key of a weida peer.
-    Peer,
-    /// Not authenticated.
-    Anonymous,
-}
-
-/// An entry of `acl.principals`. It displays as it was written.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PrincipalPattern {
-    kind: PrincipalKind,
-    text: Box<str>,
-    is_prefix: bool,
-}
-
-impl PrincipalPattern {
-    /// Returns the kind of principals that the pattern matches.
-    #[must_use]
-    pub const fn kind(&self) -> PrincipalKind {
-        self.kind
-    }
-
-    /// Returns the pattern without a trailing `*`, such as `user:sensor-`, and whether it had one.
-    #[must_use]
-    pub fn parts(&self) -> (&str, bool) {
-        (&self.text, self.is_prefix)
-    }
-
-    /// Returns whether the pattern matches a principal, such as `user:ann`.
-    #[must_use]
-    pub fn matches(&self, principal: &str) -> bool {
-        match self.is_prefix {
-            true => principal.starts_with(&*self.text),
-            false => principal == &*self.text,
-        }
-    }
-
-    /// Returns whether the pattern matches every principal that `other` matches.
-    #[must_use]
-    pub fn covers(&self, other: &Self) -> bool {
-        self.matches(&other.text) && (self.is_prefix || !other.is_prefix)
-    }
-}
-
-/// The error for a text that is not a [`PrincipalPattern`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "expected `user:NAME`, `cert:SHA256`, `cert-subject:CN=NAME`, `cert-subject:SAN=NAME`, \
-     `uid:N`, `curve-key:Z85`, `peer:sha256:HEX`, `peer:*` or `anonymous`"
-)]
-pub struct InvalidPrincipal;
-
-impl FromStr for PrincipalPattern {
-    type Err = InvalidPrincipal;
-
-    fn from_str(text: &str) -> Result<Self, InvalidPrincipal> {
-        const Z85_LEN: usize = 40;
-        let (class, name) = text.split_once(':').unwrap_or((text, ""));
-        // `*` is also a character of Z85.
-        let is_whole_key = class == "curve-key" && name.len() == Z85_LEN;
-        let prefix = name.strip_suffix('*').filter(|_| !is_whole_key);
-        let (stem, is_prefix) = (prefix.unwrap_or(name), prefix.is_some());
-        let has_len = |len| match is_prefix {
-            true => stem.len() < len,
-            false => stem.len() == len,
-        };
-        let is_hex = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-        let is_z85 = |byte: u8| byte.is_ascii_graphic() && !b"\"',;\\_`|~".contains(&byte);
-        let is_subject =
-            matches!(name.split_once('='), Some(("CN" | "SAN", rest)) if !rest.is_empty());
-        let mut stem = stem.to_owned();
-        let kind = match class {
-            "anonymous" if text == class => PrincipalKind::Anonymous,
-            "user" if !name.is_empty() => PrincipalKind::User,
-            "cert" if has_len(64) && stem.bytes().all(is_hex) => PrincipalKind::Cert,
-            "cert-subject" if name == "*" || is_subject => PrincipalKind::CertSubject,
-            "curve-key" if has_len(Z85_LEN) && stem.bytes().all(is_z85) => PrincipalKind::CurveKey,
-            "peer" if name == "*" => PrincipalKind::Peer,
-            "peer" => {
-                let key: Fingerprint = name.parse().or(Err(InvalidPrincipal))?;
-                stem = key.to_string();
-                PrincipalKind::Peer
-            }
-            "uid" => {
-                stem = name.parse::<u32>().or(Err(InvalidPrincipal))?.to_string();
-                PrincipalKind::Uid
-            }
-            _ => return Err(InvalidPrincipal),
-        };
-        let text = match kind {
-            PrincipalKind::Anonymous => text.into(),
-            _ => format!("{class}:{stem}").into(),
-        };
-        Ok(Self {
-            kind,
-            text,
-            is_prefix,
-        })
-    }
-}
-
-impl fmt::Display for PrincipalPattern {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", self.text, if self.is_prefix { "*" } else { "" })
-    }
-}
-
-/// `[[credential]]`: a password file.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
-pub struct CredentialFile {
-    /// The file that `weida-gateway passwd` edits, or a password file of Mosquitto.
-    pub file: FilePath,
-    /// The tenant whose listeners use the file. Without it, the listeners without a tenant do.
-    pub tenant: Option<String>,
-}
-
-/// The users who can log in at a listener.
-pub trait Logins: Send + Sync + fmt::Debug {
-    /// Returns whether `password` is the user's password. The check takes equally long for an
-    /// unknown user.
-    fn verify<'a>(&'a self, user: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool>;
-
-    /// Returns whether the user exists.
-    fn contains(&self, user: &str) -> bool;
-}
-
-/// No users.
-impl Logins for () {
-    fn verify<'a>(&'a self, _user: &'a str, _password: &'a [u8]) -> BoxFuture<'a, bool> {
-        Box::pin(ready(false))
-    }
-
-    fn contains(&self, _user: &str) -> bool {
-        false
-    }
-}
-
+mod security;
+mod selector;
+#[cfg(any(test, feature = "test-util"))]
+pub mod testing;
 #[cfg(test)]
-mod tests {
-    use super::*;
+mod tests;
+mod throttle;
 
-    #[test]
-    fn principal_patterns_match_whole_names_or_prefixes() {
-        let pattern = |text: &str| text.parse::<PrincipalPattern>();
-        let sensors = pattern("user:sensor-*").unwrap();
-        assert!(sensors.matches("user:sensor-7") && !sensors.matches("user:ann"));
-        assert!(sensors.covers(&pattern("user:sensor-7").unwrap()));
-        assert!(!pattern("user:sensor-").unwrap().covers(&sensors));
-        let key = format!("curve-key:{}*", "a".repeat(39));
-        assert_eq!(pattern(&key).unwrap().parts(), (&*key, false));
-        for invalid in [
-            "ann",
-            "user:",
-            "anonymous:",
-            "cert:AB*",
-            "uid:*",
-            "peer:sha256:1*",
-        ] {
-            assert_eq!(pattern(invalid), Err(InvalidPrincipal), "{invalid}");
-        }
-    }
-}
+pub use self::admission::{Admission, AdmitError, Permit};
+pub use self::identity::Identity;
+pub use self::login::{Authenticator, ClientInfo, Login, LoginError, address_group};
+pub use self::principal::{InvalidPrincipal, PrincipalKind, PrincipalPattern};
+pub use self::security::{Registration, Revocation, Security};
+pub use self::selector::{Ban, ClientSelector, InvalidSelector};

@@ -68,6 +68,11 @@ pub trait Client: Send + Sync + fmt::Debug {
     /// Returns the client's current subscription and message counts.
     fn load(&self) -> ClientLoad;
 
+    /// Returns the client's subscriptions, in the protocol's syntax.
+    fn subscriptions(&self) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Closes the connection with the protocol's reason code for an administrative action.
     fn disconnect(&self);
 }

@@ -83,15 +83,36 @@ pub trait RouteFilter: Send + Sync + fmt::Debug + 'static {
     /// Returns the final outcome and its reason if the message must not enter the route.
     fn apply(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)>;
 
+    /// Applies to a replayed message the transformations that failed when it first entered.
+    ///
+    /// # Errors
+    /// See [`apply`](Self::apply).
+    fn apply_to_replay(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)>;
+
     /// Starts tracing a message, if it is sampled.
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>>;
 }
 
 /// The trace of one message.
 pub trait Span: Send + Sync + fmt::Debug {
+    /// Records a step on the message's way. The route's lock may be held during this call.
+    fn record(&mut self, _event: SpanEvent<'_>) {}
+
     /// Ends the trace. `sent_at` is the time of the last attempt. The route's lock is held during
     /// this call.
     fn end(self: Box<Self>, outcome: &Outcome, attempts: u32, sent_at: Option<Instant>);
+}
+
+/// A step between the start and the end of a [`Span`].
+#[derive(Debug, Clone, Copy)]
+pub enum SpanEvent<'a> {
+    /// The message passed the route's filter, which left it in this form.
+    Passed(&'a Envelope),
+    /// The filter, the source's adapter or the destination did not accept the message. The route
+    /// may still retry it.
+    Failed(&'a Reason),
+    /// The message was written to the spool.
+    Spooled,
 }
 
 /// The engine of one route. Clones refer to the same route.

@@ -17,6 +17,9 @@ use crate::outcome::DropCause;
 use crate::route_id::RouteId;
 use crate::topic::Topic;
 
+/// The prefix of the entries of [`Envelope::expression_state`]. Senders cannot set such a header.
+const EXPRESSION_STATE: &str = "weida-expression:";
+
 /// A message and its metadata. Cloning does not copy the payload.
 #[derive(Debug, Clone)]
 pub struct Envelope {
@@ -37,6 +40,11 @@ pub struct Envelope {
     pub ordering_key: Option<Bytes>,
     /// The headers, and the properties that only one protocol has.
     pub headers: Headers,
+    /// The values of the expressions in the route's name templates, by the text of the expression.
+    /// They are computed before the payload is transformed, and are not sent to the destination.
+    pub name_values: Headers,
+    /// Whether the route has applied its expressions. A replay applies them only if it has not.
+    pub is_evaluated: bool,
     /// The client that sent the message, for display and logs.
     pub session: Option<Arc<SessionRef>>,
     /// The weida peer that sent the message.
@@ -74,6 +82,8 @@ impl Envelope {
             expires_at: None,
             ordering_key: None,
             headers: Headers::new(),
+            name_values: Headers::new(),
+            is_evaluated: false,
             session: None,
             peer: None,
             stored_peer_id: None,
@@ -108,6 +118,36 @@ impl Envelope {
     pub fn peer_text(&self) -> Option<Cow<'_, str>> {
         let authenticated = self.peer.map(|peer| Cow::Owned(peer.to_string()));
         authenticated.or_else(|| self.stored_peer_id.as_deref().map(Cow::Borrowed))
+    }
+
+    /// Returns `is_evaluated` and `name_values` as entries that a store appends to the headers.
+    pub fn expression_state(&self) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
+        let mark = self.is_evaluated.then_some((EXPRESSION_STATE.into(), ""));
+        let values = self.name_values.iter();
+        let values =
+            values.map(|(text, value)| (format!("{EXPRESSION_STATE}{text}").into(), value));
+        mark.into_iter().chain(values)
+    }
+
+    /// Returns whether a stored header is an entry of [`expression_state`](Self::expression_state).
+    #[must_use]
+    pub fn is_expression_state(name: &str) -> bool {
+        name.starts_with(EXPRESSION_STATE)
+    }
+
+    /// Restores the entries of [`expression_state`](Self::expression_state) among stored headers.
+    pub fn restore_expression_state<'a>(
+        &mut self,
+        stored: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) {
+        for (name, value) in stored {
+            match name.strip_prefix(EXPRESSION_STATE) {
+                Some("") => self.is_evaluated = true,
+                // The values were within the limit when they were stored.
+                Some(text) => self.name_values.push(text, value).unwrap_or_default(),
+                None => {}
+            }
+        }
     }
 
     /// Returns whether the message has expired at `now`.

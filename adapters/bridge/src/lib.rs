@@ -16,9 +16,9 @@
 //! | Routes | [`route`], [`engine`], [`route_table`], [`resync`] |
 //! | Topic mapping and templates | [`names`] |
 //! | Delivery results | [`outcome`], [`RequestFailure`] |
-//! | Writing an adapter | [`adapter`], [`config`], [`auth`], [`status`]; `memory` for tests |
+//! | Writing an adapter | [`adapter`], [`config`], [`auth`], [`acl`], [`status`]; `memory` |
 //! | Sessions and persistence | [`session`], [`store`] |
-//! | Resource limits | [`limits`], [`pressure`], [`handshake`] |
+//! | Resource limits | [`limits`], [`pressure`] |
 //! | Tasks and reconnects | [`scope`], [`backoff`] |
 //! | Metric names | [`metrics`](mod@metrics) |
 //!
@@ -48,6 +48,7 @@
 //! # }
 //! ```
 
+pub mod acl;
 pub mod adapter;
 pub mod auth;
 pub mod backoff;
@@ -56,7 +57,6 @@ pub mod clients;
 pub mod config;
 pub mod engine;
 pub mod envelope;
-pub mod handshake;
 pub mod headers;
 pub mod limits;
 #[cfg(any(test, feature = "test-util"))]
@@ -104,8 +104,8 @@ pub use pressure::Pressure;
 pub use rejection::Rejection;
 pub use resync::{Resent, ResyncRequests};
 pub use route::{
-    AckOn, DeliveryClass, HeaderNames, LossDescription, NameRejected, Pattern, RetainPolicy, Route,
-    TopicMapping,
+    AckOn, DeliveryClass, HeaderNames, LossDescription, NameEvaluator, NameRejected, Pattern,
+    RetainPolicy, Route, TopicMapping,
 };
 pub use route_id::RouteId;
 pub use route_table::{RouteTable, RouteTableError};

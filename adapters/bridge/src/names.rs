@@ -523,6 +523,21 @@ impl NameError {
     }
 }
 
+/// Returns whether `text` matches `pattern`, in which `any` matches any sequence of characters.
+pub(crate) fn glob(pattern: &str, any: char, text: &str) -> bool {
+    let Some((leading, last)) = pattern.rsplit_once(any) else {
+        return pattern == text;
+    };
+    let (first, middle) = leading.split_once(any).unwrap_or((leading, ""));
+    let Some(rest) = text.strip_prefix(first) else {
+        return false;
+    };
+    // The earliest match of each part leaves the most text for the parts after it.
+    let mut parts = middle.split(any);
+    let rest = parts.try_fold(rest, |rest, part| Some(rest.split_once(part)?.1));
+    rest.is_some_and(|rest| rest.ends_with(last))
+}
+
 #[derive(Debug, Clone, Copy)]
 struct EscapeSequence {
     nested: usize,

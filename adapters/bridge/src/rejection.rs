@@ -15,6 +15,8 @@ pub struct Rejection {
     pub cause: &'static str,
     /// The authenticated principal.
     pub principal: Option<String>,
+    /// The user name with which the client tried to log in.
+    pub user: Option<String>,
     /// The ID that the client sent.
     pub client_id: Option<String>,
     /// The client's network address.
@@ -34,6 +36,7 @@ impl Rejection {
             op,
             cause,
             principal: None,
+            user: None,
             client_id: None,
             address: None,
             name: None,

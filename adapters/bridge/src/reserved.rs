@@ -9,9 +9,9 @@
 //! | `mqtt.`, `amqp.`, `nats.`, `zmq.` | protocol-specific fields | removed | kept |
 //! | `weida.resent` (whole name) | the mark of a resent value | removed | kept |
 //!
-//! The loop marker (the list of gateways that a message has passed) is accepted from every source,
-//! because forging it can only suppress a message. Adapters extract it before they call
-//! [`is_reserved`].
+//! The loop marker (the list of gateways that a message has passed) is accepted from brokers and
+//! authenticated weida peers, whose adapters extract it before they call [`is_reserved`]. It is
+//! never accepted from other clients, which could use it to keep a message out of a route.
 
 /// The direction in which a message travels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

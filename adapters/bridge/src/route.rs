@@ -1,6 +1,8 @@
 //! The protocol-independent settings of a route, which both its source and its sink adapter use.
 //! Each adapter defines its protocol-specific settings separately.
 
+mod replies;
+
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
@@ -11,12 +13,16 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use crate::envelope::Envelope;
+use crate::headers::Headers;
 use crate::names::{
     Captures, NameError, ReservedNameError, ReservedNames, Template, TopicSyntax, WEIDA,
 };
 use crate::outcome::{DropCause, Level};
 use crate::route_id::RouteId;
 use crate::topic::Topic;
+use crate::untrusted::Untrusted;
+
+pub use self::replies::{ReplyPolicy, ReplyRefused, WrittenNames};
 
 /// The settings of a route that its source and its sink need.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,6 +42,8 @@ pub struct Route {
     pub filters: Vec<String>,
     /// The template for a message's name at the destination.
     pub topic: Template,
+    /// Computes the expressions in `topic`, if it has any, for a message that lacks their values.
+    pub name_evaluator: Option<Arc<dyn NameEvaluator>>,
     /// The tenant that owns the route.
     pub tenant: Option<Arc<str>>,
     /// How MQTT topics map to the names of the other protocol.
@@ -48,9 +56,30 @@ pub struct Route {
     pub max_message_bytes: usize,
     /// How long the delivery of a message may take. Always set on a request route.
     pub timeout: Option<Duration>,
+    /// The reply addresses that requesters may choose.
+    pub replies: ReplyPolicy,
     /// The ways in which this configuration can lose messages, for display.
     pub losses: Vec<LossDescription>,
 }
+
+/// Computes the expressions in a route's name template for a message that entered the route before
+/// the template had them.
+pub trait NameEvaluator: Send + Sync + fmt::Debug {
+    /// Returns the value of every expression, by its text. Values that the message has are kept.
+    ///
+    /// # Errors
+    /// Fails if an expression has no value for this message.
+    fn evaluate(&self, envelope: &Envelope) -> Result<Headers, NameRejected>;
+}
+
+/// All evaluators compare equal, because the route's template determines its evaluator.
+impl PartialEq for dyn NameEvaluator {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for dyn NameEvaluator {}
 
 /// How MQTT topics map to the names of another protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -85,12 +114,14 @@ impl Route {
             source_syntax: &WEIDA,
             filters: vec!["#".to_owned()],
             topic,
+            name_evaluator: None,
             tenant: None,
             topic_mapping: TopicMapping::Reversible,
             add_client_headers: false,
             retain: RetainPolicy::default(),
             max_message_bytes: 1 << 20,
             timeout: None,
+            replies: ReplyPolicy::default(),
             losses: Vec::new(),
         }
     }
@@ -114,8 +145,15 @@ impl Route {
         } else {
             &self.topic
         };
+        let lacks_value = |text| envelope.name_values.get(text).is_none();
+        let values = match &self.name_evaluator {
+            Some(evaluator) if template.expressions().any(lacks_value) => {
+                Cow::Owned(evaluator.evaluate(envelope)?)
+            }
+            _ => Cow::Borrowed(&envelope.name_values),
+        };
         let name = self.with_captures(envelope, |captures| {
-            let name = template.render_unbounded(captures)?;
+            let name = template.render_unbounded(&captures.values(&values))?;
             let checked = reserved.check(&name, || template.literal_prefix(captures));
             Ok(checked.map(|()| name))
         });
@@ -153,7 +191,48 @@ impl Route {
     /// it.
     #[must_use]
     pub fn name_depends_only_on_topic(&self) -> bool {
-        !self.topic.uses_user() && !self.topic.uses_headers()
+        !self.topic.uses_user() && !self.topic.uses_headers() && self.name_evaluator.is_none()
+    }
+
+    /// Returns whether every message keeps its name, apart from the reversible change of syntax.
+    #[must_use]
+    pub fn keeps_names(&self) -> bool {
+        self.topic.is_identity() && self.topic_mapping == TopicMapping::Reversible
+    }
+
+    /// Returns a message's destination name as a client of the source would write it.
+    pub(crate) fn mapped_name(&self, envelope: &Envelope) -> Option<String> {
+        self.to_source_syntax(&self.destination_name(envelope, &ReservedNames::NONE).ok()?)
+    }
+
+    /// Like [`mapped_name`](Self::mapped_name), with a value for each placeholder that no pattern
+    /// names.
+    pub(crate) fn arbitrary_mapped_name(&self) -> Option<String> {
+        self.to_source_syntax(&replies::fill_placeholders(
+            self.topic.as_str(),
+            |_| "\u{fffd}",
+        ))
+    }
+
+    fn to_source_syntax(&self, name: &str) -> Option<String> {
+        let (source, destination) = (self.source_syntax.unbounded(), self.topic.syntax());
+        if self.topic_mapping == TopicMapping::Reversible {
+            return destination.unbounded().name_to(&source, name).ok();
+        }
+        let weida = WEIDA.unbounded();
+        let name = Topic::new(&WEIDA, destination.unbounded().name_to(&weida, name).ok()?);
+        let name = nats_server_name(&name, &WEIDA).ok()?;
+        weida.name_to(&source, &name).ok()
+    }
+
+    /// Checks the reply address of a request, and logs a refusal.
+    ///
+    /// # Errors
+    /// See [`ReplyPolicy::check`].
+    pub fn check_reply_address(&self, address: &str, name: &str) -> Result<(), ReplyRefused> {
+        self.replies.check(address, name).inspect_err(|error| {
+            warn!(route = %self.id, address = ?Untrusted(address), %error, "request rejected");
+        })
     }
 
     fn with_captures<T>(
@@ -182,6 +261,7 @@ impl Route {
         let syntax = syntax.unbounded();
         let captures = Captures::new(&syntax, &filter, &name)
             .headers(&envelope.headers)
+            .values(&envelope.name_values)
             .user(envelope.login())
             .tenant(self.tenant.as_deref());
         render(&captures)

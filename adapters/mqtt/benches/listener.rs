@@ -1,5 +1,8 @@
 //! Listener throughput over loopback with 64-byte payloads: client to client and client to route.
 //!
+//! The cases that end in `_acl` repeat another one with eleven more ACL patterns to check, and must
+//! stay within 10 % of it.
+//!
 //! The results depend on the machine and are only comparable within one run.
 
 #![expect(clippy::unwrap_used, reason = "benchmark set-up may panic")]
@@ -46,7 +49,41 @@ async fn discard(mut sink: SinkHandle) {
     }
 }
 
-async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr {
+/// Returns a rule with variables and deny patterns that matches none of the benchmark's topics.
+fn fleet_rule() -> ParsedAclRule {
+    let filters = |texts: &[&str]| {
+        texts
+            .iter()
+            .map(|text| AclFilter::parse(text).unwrap())
+            .collect()
+    };
+    ParsedAclRule {
+        principals: vec!["anonymous".parse().unwrap()],
+        publish: filters(&[
+            "plant/{client_id}/#",
+            "state/+/{client_id}",
+            "local/y/#",
+            "weida/y/#",
+            "logs/#",
+            "ota/+",
+        ]),
+        deny_publish: filters(&[
+            "+/config",
+            "local/+/secret",
+            "weida/+/secret",
+            "cmd/#",
+            "plant/{user}/config",
+        ]),
+        ..ParsedAclRule::default()
+    }
+}
+
+/// Starts a listener with `acl`, followed by a rule that allows everything.
+async fn start(
+    tasks: &mut JoinSet<()>,
+    stop: &CancellationToken,
+    acl: &[ParsedAclRule],
+) -> SocketAddr {
     let listener = Listener::new(
         "mqtt",
         "127.0.0.1:0".parse().unwrap(),
@@ -70,7 +107,7 @@ async fn start(tasks: &mut JoinSet<()>, stop: &CancellationToken) -> SocketAddr 
     let filter = TopicFilter::parse("weida/#").unwrap();
     let config = Config {
         listeners: vec![listener],
-        acl: vec![rule],
+        acl: [acl, &[rule]].concat(),
         ingress: vec![IngressRoute {
             route,
             listener: "mqtt".into(),
@@ -236,7 +273,8 @@ fn listener(criterion: &mut Criterion) {
     let runtime = Runtime::new().unwrap();
     let mut tasks = JoinSet::new();
     let stop = CancellationToken::new();
-    let addr = runtime.block_on(start(&mut tasks, &stop));
+    let addr = runtime.block_on(start(&mut tasks, &stop, &[]));
+    let acl_addr = runtime.block_on(start(&mut tasks, &stop, &[fleet_rule()]));
     let mut group = criterion.benchmark_group("listener");
     group
         .sample_size(10)
@@ -251,8 +289,15 @@ fn listener(criterion: &mut Criterion) {
         ("client_to_10_clients_qos1", "local/x", QoS::AtLeastOnce, 10),
         ("client_to_weida_qos0", "weida/x", QoS::AtMostOnce, 0),
         ("client_to_weida_qos1", "weida/x", QoS::AtLeastOnce, 0),
+        ("client_to_client_qos0_acl", "local/x", QoS::AtMostOnce, 1),
+        ("client_to_weida_qos1_acl", "weida/x", QoS::AtLeastOnce, 0),
     ];
     for (name, topic, qos, subscribers) in cases {
+        let addr = if name.ends_with("_acl") {
+            acl_addr
+        } else {
+            addr
+        };
         group.bench_function(name, |bencher| {
             bencher.iter_custom(|rounds| {
                 let mut total = Duration::ZERO;

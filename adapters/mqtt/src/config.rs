@@ -18,11 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use smart_default::SmartDefault;
-use weida_bridge::auth::CredentialFile;
 use weida_bridge::config::ListenerConfig;
 pub use weida_bridge::config::{AuthMethod, Bind, Limits};
 
-pub(crate) use self::acl::PatternVariables;
+pub(crate) use self::acl::intersects;
 pub use self::acl::{AclFilter, ClientIdGlob, ParsedAclRule};
 pub use self::broker::*;
 pub use self::listener::*;
@@ -48,10 +47,10 @@ pub struct Config {
     pub egress: Vec<EgressRoute>,
     /// The ACL rules, in file order. Without a matching rule, a client may do nothing.
     pub acl: Vec<ParsedAclRule>,
-    /// The password files.
-    pub credentials: Vec<CredentialFile>,
     /// The limits that all listeners share.
     pub limits: Limits,
+    /// The name and `store_bytes` of each tenant that has the key.
+    pub tenant_store_bytes: Vec<(Arc<str>, usize)>,
     /// The limits that cannot be configured.
     pub fixed: FixedLimits,
     /// How long a shutdown waits for messages in flight.
@@ -69,13 +68,6 @@ impl Config {
 /// Limits that the configuration file cannot change. Tests lower them.
 #[derive(Debug, Clone, Copy, SmartDefault)]
 pub struct FixedLimits {
-    /// Whether loopback is exempt from the per-address limits, because a local proxy may serve many
-    /// clients.
-    #[default(true)]
-    pub exempt_loopback: bool,
-    /// Maximum number of password checks that wait for a CPU core.
-    #[default(256)]
-    pub login_queue: usize,
     /// Maximum total size of disconnected clients' messages that wait for full routes.
     #[default(64 << 20)]
     pub max_finishing_bytes: usize,

@@ -27,6 +27,7 @@ mod error;
 mod import;
 mod io;
 pub mod metrics;
+mod quota;
 mod router;
 mod server;
 mod session;

@@ -185,6 +185,10 @@ labels! {
         Unanswered = "unanswered",
         /// The client did not read.
         WriteStall = "write_stall",
+        /// The client's token or certificate expired.
+        LoginExpired = "login_expired",
+        /// The client was anonymous or had no permissions, and another client needed its slot.
+        Evicted = "evicted",
         /// An operator ended it.
         Admin = "admin",
         /// The gateway is shutting down.

@@ -2,6 +2,7 @@
 
 mod reload;
 mod state;
+mod tenants;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +20,7 @@ use self::state::{ListenerHandle, ReloadTasks, ServerState};
 use crate::bridge::{Egress, IngressRoutes, RetainedResenders};
 use crate::config::{Bind, Config};
 use crate::error::RunError;
-use crate::io::{AcceptLoop, BoundSocket, ListenerState, restore};
+use crate::io::{AcceptLoop, BoundSocket, ListenerState, reauthorize_retained, restore};
 use crate::metrics::ListenerMetrics;
 use crate::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
 use crate::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
@@ -45,7 +46,7 @@ pub struct ServerTask {
 }
 
 impl MqttServer {
-    /// Reads the password files and certificates, restores the stored sessions, and binds the
+    /// Reads the certificates, restores the stored sessions, and binds the
     /// listeners. Without a store in `cx`, sessions end with the process.
     ///
     /// # Errors
@@ -63,7 +64,7 @@ impl MqttServer {
         };
         let (server, changes) = ServerState::new(config, cx, journal);
         let states: Vec<_> = server
-            .contexts(config, cx)?
+            .contexts(config, cx, &mut Vec::new())?
             .into_iter()
             .map(ListenerState::new)
             .collect();
@@ -168,13 +169,15 @@ impl ServerTask {
             store,
             drain,
         } = self;
-        let (sessions, finisher) = (&server.sessions, &server.finisher);
+        let (sessions, finishing) = (&server.sessions, &server.tenants.finishing_tasks);
         let stop_writer = CancellationToken::new();
         let mut writer_task = JoinSet::new();
         if let Some((writer, bodies, lease)) = store {
             let stop_writer = stop_writer.clone();
             writer_task.spawn(async move { lease.write(&writer, bodies, stop_writer).await });
         }
+        // This needs the password files, which are not active yet when the store is loaded.
+        reauthorize_retained(&server.current_contexts());
         // Process overdue expiries and wills before any client connects.
         sessions.process_overdue_deadlines();
         let stop = stop.child_token();
@@ -186,12 +189,9 @@ impl ServerTask {
         for route in egress {
             route_tasks.spawn(route.run(stop.clone(), drain));
         }
-        let mut resenders = RetainedResenders::default();
-        let mut update_resenders = |tasks: &mut JoinSet<()>| {
-            let contexts = server.current_contexts();
-            let listeners = contexts.iter().map(|context| &*context.handlers);
-            resenders.update(listeners, tasks, &stop);
-        };
+        let resend_server = Arc::clone(&server);
+        let mut resenders = RetainedResenders::new(move || resend_server.current_contexts());
+        let mut update_resenders = |tasks: &mut JoinSet<()>| resenders.update(tasks, &stop);
         update_resenders(&mut route_tasks);
         let sys_server = Arc::clone(&server);
         route_tasks.spawn(sys::run(move || sys_server.sys_topics(), stop.clone()));
@@ -258,15 +258,15 @@ impl ServerTask {
             }
         }
         sessions.end_all();
-        finisher.tasks.close();
-        if timeout_at(deadline, finisher.tasks.wait()).await.is_err() {
-            report.aborted_publishes = finisher.tasks.len();
+        finishing.close();
+        if timeout_at(deadline, finishing.wait()).await.is_err() {
+            report.aborted_publishes = finishing.len();
             warn!(
                 aborted = report.aborted_publishes,
                 "drain timed out with publishes in flight"
             );
-            finisher.abort.cancel();
-            finisher.tasks.wait().await;
+            server.tenants.abort_finishing.cancel();
+            finishing.wait().await;
         }
         while route_tasks.join_next().await.is_some() {}
         stop_writer.cancel();

@@ -9,11 +9,13 @@ mod budget;
 mod connection_handle;
 mod copy;
 mod deadlines;
+mod eviction;
 mod inbound_qos2;
 mod journal;
 mod key;
 mod orphaned_ids;
 mod queue;
+mod slots;
 mod subscriptions;
 mod table;
 mod takeover;
@@ -31,20 +33,21 @@ use weida_bridge::SessionKey;
 
 pub(crate) use blocked::{BlockedPublish, BlockedPublishSlot};
 pub(crate) use budget::{
-    MemoryBudget, PayloadCharge, PayloadReservation, QueueReservation, Reservation,
+    FREE_BYTES, MemoryBudget, PayloadCharge, PayloadReservation, QueueReservation, Reservation,
 };
 pub(crate) use connection_handle::{ConnectionHandle, ConnectionInfo, DisconnectRequest};
 pub(crate) use copy::{InFlightCopy, MessageCopy};
 pub(crate) use inbound_qos2::{InboundQos2, PayloadDigest, Qos2State, payload_digest};
 pub(crate) use journal::{
     AtomicBatch, CommitWaiter, ContentRef, CopyKey, Journal, JournalToken, NoopJournal, Persister,
-    PublisherIdentity, RetainedChange, SessionRecord, StoreHealth,
+    RetainedChange, SessionRecord, StoreHealth,
 };
 pub(crate) use key::TableKey;
 pub(crate) use orphaned_ids::{OrphanedPacketId, OrphanedPacketIds};
 pub(crate) use queue::{
     BacklogEntry, EnqueueResult, OutboundQueue, PullLimits, ReceiverLimits, StoredCopy,
 };
+pub(crate) use slots::{SessionSlot, SessionSlots};
 pub(crate) use subscriptions::Subscriptions;
 pub(crate) use table::SessionTable;
 pub(crate) use takeover::{AcquireError, SessionGuard, SessionRequest, SessionSettings};
@@ -56,6 +59,7 @@ pub(crate) use will::{
 use self::deadlines::Deadlines;
 use self::queue::PushResult;
 use crate::acl::Permissions;
+use crate::auth::ClientLogin;
 use crate::codec::TopicName;
 use crate::router::{
     FanOutTracker, Memberships, Recipient, RetainedReplays, Router, return_to_groups,
@@ -66,6 +70,7 @@ use crate::router::{
 pub(crate) struct Session {
     /// Unique number, used as the key in the subscription trie and in the admin API.
     number: u64,
+    /// Its principal is the [owner](crate::auth::session_owner).
     key: SessionKey,
     table_key: TableKey,
     /// Weak, because the router's subscriptions own the session.
@@ -92,6 +97,7 @@ pub(crate) struct Session {
 #[derive(Debug, Default)]
 struct LastConnection {
     connection: Weak<ConnectionHandle>,
+    login: Option<ClientLogin>,
     access: Arc<Permissions>,
 }
 
@@ -170,6 +176,20 @@ impl Session {
     /// Returns the permissions of the most recent connection.
     pub(crate) fn access(&self) -> Arc<Permissions> {
         Arc::clone(&self.last_connection().access)
+    }
+
+    /// Returns the login of the most recent connection.
+    pub(crate) fn login(&self) -> Option<ClientLogin> {
+        self.last_connection().login.clone()
+    }
+
+    /// Replaces the permissions of the most recent connection after a reload.
+    pub(crate) fn reauthorize(&self, resolve: impl FnOnce(&ClientLogin) -> Permissions) {
+        let mut last = self.last_connection();
+        if let Some(login) = &last.login {
+            last.access = Arc::new(resolve(login));
+        }
+        self.mark_acl_changed();
     }
 
     /// Makes the session check every delivery against the ACL from now on.
@@ -353,6 +373,7 @@ impl Session {
         }
         *last = LastConnection {
             connection: Arc::downgrade(connection),
+            login: Some(connection.login()),
             access,
         };
     }

@@ -8,11 +8,12 @@ use tracing::{Instrument, error, error_span, field};
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, DeadLetterOverflow, EndContext,
-    Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, ProbeResult,
-    SinkCaps, SourceCaps, Subscriptions, Support, Task,
+    Exchange, GatewaySettings, GraphNode, Instance, InstanceCaps, NativeDeadLetters, OpenedLog,
+    ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, format_size};
 use weida_bridge::engine::Unroutable;
+use weida_bridge::store::LogSpec;
 use weida_bridge::{Level, LossDescription, RouteId, TaskScope, report};
 
 use crate::NATS;
@@ -86,6 +87,7 @@ impl Adapter for NatsAdapter {
         source.check(&broker.options.nats.inbox_prefix, cx.section, out);
         let mut caps = SourceCaps {
             filters: source.subject.iter().map(Subject::to_string).collect(),
+            reply_prefixes: bridge::inbox_prefixes(&broker.options.nats.inbox_prefix),
             node: GraphNode::Broker(broker.name.to_string()),
             initial_status: Some(NOT_CONNECTED),
             ..SourceCaps::new(&NATS)
@@ -230,6 +232,10 @@ impl Adapter for NatsAdapter {
 
     async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
         Box::pin(client::probe(spec)).await
+    }
+
+    fn open_log(spec: &ComponentSpec<Self>, log: &LogSpec) -> Option<OpenedLog> {
+        Some(client::ClusterLog::new(spec, log).map(|log| Arc::new(log) as _))
     }
 }
 

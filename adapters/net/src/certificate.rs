@@ -3,6 +3,8 @@
 //! All parsing is bounds-checked, so an unusual encoding yields `None` instead of a panic.
 
 use sha2::{Digest, Sha256};
+use weida_bridge::Principal;
+use weida_bridge::auth::Identity;
 
 /// The key hash and names of a verified client certificate.
 #[derive(Debug, Clone)]
@@ -30,7 +32,20 @@ impl ClientCertificate {
         &self.spki_sha256
     }
 
-    /// Returns the common name, or else the first alternative name.
+    /// Returns the identity of the certificate's holder. Its principal is `cert:SHA256`, its
+    /// aliases are the `cert-subject:` names, and its user name is [`Self::subject`].
+    #[must_use]
+    pub fn identity(&self) -> Identity {
+        let principal = Principal::certificate(&self.spki_sha256);
+        let identity = Identity::new(principal).with_aliases(self.aliases());
+        match self.subject() {
+            Some(subject) => identity.with_user_name(subject),
+            None => identity,
+        }
+    }
+
+    /// Returns the common name, or else the first alternative name. A subject with several
+    /// different common names counts as having none.
     #[must_use]
     pub fn subject(&self) -> Option<&str> {
         self.common_name
@@ -39,8 +54,7 @@ impl ClientCertificate {
     }
 
     /// Returns the `cert-subject:` names that ACL rules can match.
-    #[must_use]
-    pub fn aliases(&self) -> Vec<Box<str>> {
+    fn aliases(&self) -> Vec<Box<str>> {
         let mut aliases = Vec::new();
         if let Some(name) = &self.common_name {
             aliases.push(format!("cert-subject:CN={name}").into());
@@ -144,14 +158,17 @@ fn common_name(mut subject: &[u8]) -> Option<Box<str>> {
         while let Some((attribute, more)) = element(set, SEQUENCE) {
             if let Some((COMMON_NAME, value)) = element(attribute, OBJECT_IDENTIFIER) {
                 let (_, name, _) = any_element(value)?;
-                // The last common name is the most specific.
-                found = text(name);
+                // CAs and servers disagree on which of several names counts, so a name that the
+                // CA never checked could be chosen.
+                if found.replace(name).is_some_and(|other| other != name) {
+                    return None;
+                }
             }
             set = more;
         }
         subject = rest;
     }
-    found
+    text(found?)
 }
 
 fn alternative_name(after_spki: &[u8]) -> Option<Box<str>> {
@@ -219,6 +236,22 @@ mod tests {
                 Box::from("cert-subject:CN=press-7"),
                 Box::from("cert-subject:SAN=press-7.plant.example")
             ]
+        );
+    }
+
+    #[test]
+    fn several_common_names_name_nobody() {
+        let (mut der, _) = certificate("press-7", &[]);
+        // Turn the organization of the issuer and of the subject into a second common name.
+        for index in 0..der.len() {
+            if der[index..].starts_with(&[OBJECT_IDENTIFIER, 3, 0x55, 0x04, 0x0a]) {
+                der[index + 4] = 0x03;
+            }
+        }
+        let parsed = ClientCertificate::parse(&der).unwrap();
+        assert_eq!(
+            (parsed.subject(), parsed.identity().names().count()),
+            (None, 1)
         );
     }
 

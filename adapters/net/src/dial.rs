@@ -188,3 +188,13 @@ impl Disconnect {
         Self::new(DisconnectKind::Tls, reason).with_detail(error)
     }
 }
+
+/// Lengthens the kernel's queue of connections to accept, which `std` limits to 128. When a flood
+/// fills that queue, a client has to wait a second for its SYN to be sent again.
+///
+/// # Errors
+///
+/// Fails if the socket cannot listen.
+pub fn extend_backlog(listener: &std::net::TcpListener) -> io::Result<()> {
+    SockRef::from(listener).listen(4096)
+}

@@ -7,7 +7,7 @@
 //! | Keep a broker connected | [`Connector`], [`ServerPool`], [`keep_connected`] |
 //! | Accept TLS connections | [`ServerTls`] |
 //! | Read and write WebSocket frames as a byte stream | [`WebSocket`] |
-//! | Identify a TLS client | [`ClientCertificate`] |
+//! | Identify a TLS client | [`TlsClient`], [`ClientCertificate`] |
 //! | Validate URLs and PEM files | [`check`] |
 
 mod certificate;
@@ -19,6 +19,7 @@ mod pin;
 mod pool;
 mod reconnect;
 mod retry_delay;
+mod server;
 mod stream;
 pub mod tls;
 mod url;
@@ -26,13 +27,14 @@ mod verifier;
 mod websocket;
 
 pub use certificate::ClientCertificate;
-pub use dial::{configure_socket, connect_tcp, dial, start_tls, with_timeout};
+pub use dial::{configure_socket, connect_tcp, dial, extend_backlog, start_tls, with_timeout};
 pub use disconnect::{Disconnect, DisconnectKind, Retry};
 pub use expiry::certificate_expiry;
 pub use pin::InvalidPin;
 pub use pool::ServerPool;
 pub use reconnect::{Connector, OpenConnection, keep_connected};
+pub use server::{CertificateRejected, PreparedTls, ServerTls, TlsClient};
 pub use stream::Stream;
-pub use tls::{PreparedTls, ServerTls, TlsError};
+pub use tls::TlsError;
 pub use url::{BrokerUrl, UrlError, UrlSyntax, WebSocketSyntax, WebSocketTarget};
 pub use websocket::WebSocket;

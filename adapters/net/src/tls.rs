@@ -3,20 +3,18 @@
 //! Every configuration offers TLS 1.2 and 1.3 with the `ring` provider. The process-wide default
 //! provider is neither used nor set.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, io};
 
-use arc_swap::ArcSwap;
 use rustls::client::WantsClientCert;
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::server::VerifierBuilderError;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, ConfigBuilder, InconsistentKeys, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, ConfigBuilder, InconsistentKeys, RootCertStore};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
-use tokio_rustls::TlsAcceptor;
-use weida_bridge::config::{Alpn, ClientAuth, ClientTlsConfig, MIB, ServerTlsConfig, files};
+use weida_bridge::config::{Alpn, ClientTlsConfig, MIB, files};
 
 use crate::InvalidPin;
 use crate::certificate::public_key;
@@ -118,7 +116,7 @@ pub(crate) fn system_roots() -> RootCertStore {
     roots
 }
 
-fn read_identity(chain: &Path, key: &Path) -> Result<Arc<SingleCertAndKey>, TlsError> {
+pub(crate) fn read_identity(chain: &Path, key: &Path) -> Result<Arc<SingleCertAndKey>, TlsError> {
     let identity = certified_key(read_certificates(chain)?, read_private_key(key)?)?;
     Ok(Arc::new(identity.into()))
 }
@@ -136,94 +134,6 @@ pub(crate) fn certified_key(
     match key.public_key().as_deref() == certified {
         true => Ok(CertifiedKey::new(chain, key)),
         false => Err(InconsistentKeys::KeyMismatch.into()),
-    }
-}
-
-/// Builds a server configuration with session tickets. A client that offers no ALPN is accepted.
-///
-/// # Errors
-///
-/// Fails if a file is unreadable or invalid.
-pub fn server_config(config: &ServerTlsConfig, alpn: &[&[u8]]) -> Result<ServerConfig, TlsError> {
-    let builder =
-        ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-    let builder = match (config.client_auth(), &config.client_ca_file) {
-        (ClientAuth::None, _) | (_, None) => builder.with_no_client_auth(),
-        (client_auth, Some(path)) => {
-            let roots = Arc::new(read_roots(path)?);
-            let mut verifier = WebPkiClientVerifier::builder_with_provider(roots, provider());
-            if let Some(path) = &config.client_crl_file {
-                verifier = verifier.with_crls(read_revocation_lists(path)?);
-            }
-            if client_auth == ClientAuth::Optional {
-                verifier = verifier.allow_unauthenticated();
-            }
-            builder.with_client_cert_verifier(verifier.build()?)
-        }
-    };
-    let mut server =
-        builder.with_cert_resolver(read_identity(&config.cert_file, &config.key_file)?);
-    server.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
-    server.ticketer = ring::Ticketer::new()?;
-    Ok(server)
-}
-
-/// The TLS configuration of a listener, which a reload can replace. Clones share it.
-#[derive(Clone)]
-pub struct ServerTls {
-    active: Arc<ArcSwap<ServerConfig>>,
-}
-
-/// New certificates for a [`ServerTls`]. Dropping this value changes nothing.
-#[derive(Debug)]
-#[must_use = "the listener serves the old certificates until this is committed"]
-pub struct PreparedTls {
-    target: ServerTls,
-    next: Arc<ServerConfig>,
-}
-
-impl ServerTls {
-    /// Reads the files of `config`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a file is unreadable or invalid.
-    pub fn load(config: &ServerTlsConfig, alpn: &[&[u8]]) -> Result<Self, TlsError> {
-        let active = Arc::new(ArcSwap::from_pointee(server_config(config, alpn)?));
-        Ok(Self { active })
-    }
-
-    /// Reads the files of `config` for a reload. The ALPN protocols stay the same.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a file is unreadable or invalid. The active certificates stay in use.
-    pub fn prepare_reload(&self, config: &ServerTlsConfig) -> Result<PreparedTls, TlsError> {
-        let mut next = server_config(config, &[])?;
-        next.alpn_protocols = self.active.load().alpn_protocols.clone();
-        Ok(PreparedTls {
-            target: self.clone(),
-            next: Arc::new(next),
-        })
-    }
-
-    /// Returns an acceptor with the active certificates. Call it for every connection.
-    #[must_use]
-    pub fn acceptor(&self) -> TlsAcceptor {
-        TlsAcceptor::from(self.active.load_full())
-    }
-}
-
-impl PreparedTls {
-    /// Activates the certificates for new connections. Open connections are not affected.
-    pub fn commit(self) {
-        self.target.active.store(self.next);
-    }
-}
-
-impl fmt::Debug for ServerTls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ServerTls").finish_non_exhaustive()
     }
 }
 
@@ -245,7 +155,7 @@ pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError>
     Ok(read_pem(path, "private key")?.swap_remove(0))
 }
 
-fn read_revocation_lists(
+pub(crate) fn read_revocation_lists(
     path: &Path,
 ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
     read_pem(path, "revocation list")

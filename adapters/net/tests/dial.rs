@@ -86,7 +86,7 @@ async fn reloaded_certificate_is_served_after_the_commit() {
     );
     let url = URLS.parse(&url).unwrap();
     let handshake = async || {
-        let accept = async { server.acceptor().accept(listener.accept().await?.0).await };
+        let accept = async { server.accept(listener.accept().await?.0).await };
         tokio::join!(dial(&url, Some(&client), &[]), accept).0
     };
 

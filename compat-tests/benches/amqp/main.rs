@@ -37,15 +37,19 @@ mod flood;
 mod large;
 mod plan;
 mod queues;
+mod weida_queue;
 
 use broker::Broker;
 use harness::{BenchResult, Options};
 
 fn main() -> BenchResult {
-    let options = Options::parse(std::env::args().skip(1))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
+    if std::env::args().any(|argument| argument == weida_queue::SERVE_ARGUMENT) {
+        return runtime.block_on(weida_queue::serve_published_broker());
+    }
+    let options = Options::parse(std::env::args().skip(1))?;
     runtime.block_on(async {
         // All cases share one broker, because it is slow to start.
         let broker = Broker::start().await;

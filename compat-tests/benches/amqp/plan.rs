@@ -5,7 +5,7 @@ use weida_compat_tests::figures::{BenchTarget, Better, ThirdContender};
 use super::broker::Broker;
 use super::flood::Library;
 use super::harness::{self, Contender, Options};
-use super::{exchanges, flood, large, queues};
+use super::{exchanges, flood, large, queues, weida_queue};
 use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
@@ -24,6 +24,8 @@ pub(crate) enum Workload {
     FromClient(Library),
     /// From a queue into an exchange, acknowledged after the confirm.
     QueueToExchange,
+    /// From a producer through the gateway's own queue to a consumer.
+    WeidaQueue,
     /// One large message from an AMQP 1.0 client.
     Large,
 }
@@ -74,6 +76,19 @@ pub(crate) const CASES: &[Case] = &[
     ),
     case("queue to exchange", "lapin", 0.7, Workload::QueueToExchange),
     Case {
+        name: "durable weida queue",
+        unit: "messages/s",
+        better: Better::Higher,
+        reference: "the published in-memory broker",
+        third: Some(ThirdContender::reference("a RabbitMQ quorum queue")),
+        aim: BenchTarget {
+            ratio: Some(0.5),
+            of_third: Some(1.0),
+            at_most: None,
+        },
+        workload: Workload::WeidaQueue,
+    },
+    Case {
         name: "peak memory, 1 GiB from AMQP 1.0 to weida",
         unit: "MiB",
         better: Better::Lower,
@@ -103,7 +118,10 @@ pub(crate) async fn run(
         (Workload::FromClient(library), Contender::Third) => {
             flood::into_discard(library, options.window).await
         }
+        (Workload::WeidaQueue, Contender::Third) => weida_queue::quorum_queue(broker, length).await,
         (_, Contender::Third) => return Ok(None),
+        (Workload::WeidaQueue, Contender::Ours) => weida_queue::gateway(length).await,
+        (Workload::WeidaQueue, Contender::Reference) => weida_queue::published_broker(length).await,
         (Workload::QueueToWeida, Contender::Ours) => queues::into_weida(broker, length).await,
         (Workload::QueueToWeida, Contender::Reference) => {
             queues::direct_consume(broker, length).await

@@ -27,6 +27,7 @@ mod client;
 #[path = "../mqtt/publisher.rs"]
 mod publisher;
 
+mod http;
 mod latency;
 mod plan;
 mod throughput;

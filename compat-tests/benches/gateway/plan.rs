@@ -4,7 +4,7 @@ use weida_compat_tests::figures::{BenchTarget, Better};
 
 use super::harness::{self, Contender, Options};
 use super::publisher::PAYLOAD_BYTES;
-use super::{latency, peers, throughput};
+use super::{http, latency, peers, throughput};
 use crate::harness::BenchResult;
 
 type Case = harness::Case<Workload>;
@@ -18,6 +18,8 @@ pub(crate) enum Workload {
     IntoWeida,
     /// From a weida publisher to an MQTT client.
     FromWeida,
+    /// From an MQTT client to nginx.
+    ToHttp { connections: u64 },
     /// CPU time per message in the forwarding process.
     CpuTime,
     /// Latency under a background load.
@@ -90,6 +92,22 @@ pub(crate) const CASES: &[Case] = &[
         "weida to weida, no gateway",
         None,
         Workload::FromWeida,
+    ),
+    case(
+        "MQTT to HTTP, 32 connections",
+        "messages/s",
+        Better::Higher,
+        "a bare hyper client",
+        Some(0.7),
+        Workload::ToHttp { connections: 32 },
+    ),
+    case(
+        "MQTT to HTTP, one topic in order",
+        "messages/s",
+        Better::Higher,
+        "a bare hyper client",
+        Some(0.7),
+        Workload::ToHttp { connections: 1 },
     ),
     case(
         "CPU time per message to a second broker, QoS 1",
@@ -173,6 +191,7 @@ pub(crate) async fn run(
         Workload::IntoWeida | Workload::FromWeida => {
             peers::weida_direct(PAYLOAD_BYTES, length).await
         }
+        Workload::ToHttp { connections } => http::rate(use_gateway, length, connections).await,
         Workload::Latency { quantile } => latency::latency(use_gateway, length, quantile).await,
         Workload::Spill => throughput::spill(use_gateway, length).await,
         Workload::IdleMemory => latency::idle_memory(use_gateway).await,

@@ -10,27 +10,49 @@ use super::harness::Contender;
 use super::{mosquitto, rumqttd};
 
 const CONFIG: &str = include_str!("gateway.toml");
+const KEYS: &str = include_str!("../../../gateway/auth/tests/logins/fixtures/keys.pem");
+const TOKENS: &str = include_str!("../../../gateway/auth/tests/logins/fixtures/tokens.txt");
 
 /// A running broker, stopped on drop.
 pub(crate) struct Broker {
     pub(crate) address: SocketAddr,
     /// The gateway's URL for weida subscribers. Empty for other brokers.
     pub(crate) weida: String,
+    /// The token that clients must send, if any.
+    pub(crate) token: Option<&'static str>,
     pub(crate) process: Process,
     _dir: tempfile::TempDir,
 }
 
 pub(crate) async fn start(contender: Contender) -> Broker {
     match contender {
-        Contender::Ours => gateway().await,
+        Contender::Ours => gateway(CONFIG).await,
         Contender::Reference => mosquitto().await,
         Contender::Third => start_self(rumqttd::FLAG).await,
     }
 }
 
-async fn gateway() -> Broker {
+/// Starts the gateway with a listener that requires an RS256 token.
+pub(crate) async fn gateway_with_tokens() -> Broker {
+    let config = CONFIG
+        .replace(
+            "auth = [\"anonymous\"]\nanonymous_sessions = true",
+            "auth = [\"jwt\"]",
+        )
+        .replace("principals = [\"anonymous\"]", "principals = [\"user:*\"]");
+    Broker {
+        token: TOKENS.lines().next(),
+        ..gateway(&format!(
+            "{config}[[credential]]\njwt.key_file = \"keys.pem\""
+        ))
+        .await
+    }
+}
+
+async fn gateway(config: &str) -> Broker {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("gateway.toml"), CONFIG).unwrap();
+    std::fs::write(dir.path().join("gateway.toml"), config).unwrap();
+    std::fs::write(dir.path().join("keys.pem"), KEYS).unwrap();
     let process = Process::builder(super::program::gateway())
         .args(["quickstart", "--json", "--log", "error", "--data-dir"])
         .args([dir.path()])
@@ -46,6 +68,7 @@ async fn gateway() -> Broker {
     Broker {
         address: text("mqtt").parse().unwrap(),
         weida: text("subscribe").to_owned(),
+        token: None,
         process,
         _dir: dir,
     }
@@ -56,6 +79,7 @@ async fn mosquitto() -> Broker {
     Broker {
         address: mosquitto.address,
         weida: String::new(),
+        token: None,
         process: mosquitto.process,
         _dir: mosquitto.dir,
     }
@@ -73,6 +97,7 @@ pub(crate) async fn start_self(flag: &str) -> Broker {
     Broker {
         address,
         weida: String::new(),
+        token: None,
         process,
         _dir: tempfile::tempdir().unwrap(),
     }

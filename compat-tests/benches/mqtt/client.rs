@@ -135,9 +135,10 @@ pub(crate) async fn connect_and_disconnect(
     address: SocketAddr,
     from: SocketAddr,
     name: &str,
+    token: Option<&str>,
 ) -> io::Result<()> {
     let mut stream = connect_from(address, from).await?;
-    stream.write_all(&connect_packet(name, true)).await?;
+    stream.write_all(&connect_packet(name, true, token)).await?;
     expect_connack(&mut stream).await?;
     stream.write_all(&[0xe0, 0]).await?;
     // Let the broker close first. Otherwise the client could reuse a port while the broker still
@@ -271,20 +272,27 @@ async fn connect(
 ) -> io::Result<(OwnedReadHalf, OwnedWriteHalf)> {
     stream.set_nodelay(true)?;
     let (mut reading, mut writing) = stream.into_split();
-    writing.write_all(&connect_packet(name, clean)).await?;
+    writing
+        .write_all(&connect_packet(name, clean, None))
+        .await?;
     expect_connack(&mut reading).await?;
     Ok((reading, writing))
 }
 
-fn connect_packet(name: &str, clean: bool) -> BytesMut {
+fn connect_packet(name: &str, clean: bool, token: Option<&str>) -> BytesMut {
+    let login = token.into_iter().flat_map(|token| ["jwt", token]);
+    let fields = std::iter::once(name).chain(login);
     let mut packet = BytesMut::with_capacity(64);
     packet.put_u8(0x10);
-    put_length(&mut packet, 12 + name.len());
+    let fields_len: usize = fields.clone().map(|field| 2 + field.len()).sum();
+    put_length(&mut packet, 10 + fields_len);
     packet.put_slice(b"\x00\x04MQTT\x04");
-    packet.put_u8(if clean { 2 } else { 0 });
+    packet.put_u8(if clean { 2 } else { 0 } | token.map_or(0, |_| 0xc0));
     packet.put_u16(KEEP_ALIVE_SECONDS);
-    packet.put_u16(name.len() as u16);
-    packet.put_slice(name.as_bytes());
+    for field in fields {
+        packet.put_u16(field.len() as u16);
+        packet.put_slice(field.as_bytes());
+    }
     packet
 }
 

@@ -92,6 +92,7 @@ pub(crate) async fn latency(
 struct ConnectTarget {
     broker: SocketAddr,
     name: String,
+    token: Option<&'static str>,
     /// A source address per worker, because one address has too few ports for a run.
     from: SocketAddr,
 }
@@ -100,7 +101,7 @@ impl Target for ConnectTarget {
     type Error = std::io::Error;
 
     async fn op(&mut self, _: &Bytes, _: u64) -> Result<(), std::io::Error> {
-        client::connect_and_disconnect(self.broker, self.from, &self.name).await
+        client::connect_and_disconnect(self.broker, self.from, &self.name, self.token).await
     }
 }
 
@@ -111,6 +112,7 @@ pub(crate) async fn connect_rate(broker: broker::Broker, length: RunLength) -> B
         .run(|worker| ConnectTarget {
             broker: broker.address,
             name: format!("bench-visitor-{worker}"),
+            token: broker.token,
             from: SocketAddr::from(([127, 0, 1, worker as u8 + 1], 0)),
         })
         .await;

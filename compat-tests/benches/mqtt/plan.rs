@@ -21,6 +21,8 @@ pub(crate) enum Workload {
     Connects,
     /// Like `Connects`, but compared with a server that does no MQTT processing.
     BareConnects,
+    /// Like `Connects`, but with a token, and compared with anonymous clients of the gateway.
+    TokenConnects,
     /// Memory per idle connection with one subscription.
     IdleMemory,
     /// Additional CPU use of 10 000 idle connections.
@@ -172,6 +174,15 @@ pub(crate) const CASES: &[Case] = &[
         workload: Workload::BareConnects,
     },
     Case {
+        name: "connect with a token, against anonymous",
+        unit: "connects/s",
+        better: Better::Higher,
+        reference: "anonymous",
+        third: None,
+        aim: ratio(0.5),
+        workload: Workload::TokenConnects,
+    },
+    Case {
         name: "memory of an idle connection with a subscription",
         unit: "KiB",
         better: Better::Lower,
@@ -210,6 +221,12 @@ pub(crate) async fn run(
         }
         Workload::Connects | Workload::BareConnects => {
             exchange::connect_rate(broker::start(contender).await, length).await
+        }
+        Workload::TokenConnects if contender == Contender::Ours => {
+            exchange::connect_rate(broker::gateway_with_tokens().await, length).await
+        }
+        Workload::TokenConnects => {
+            exchange::connect_rate(broker::start(Contender::Ours).await, length).await
         }
         Workload::IdleMemory => idle::memory(contender, clients(options)).await,
         Workload::IdleCpu => {

@@ -102,7 +102,8 @@ async fn clients_get_replies_from_a_route(rabbit: &Rabbit, client: &Client) {
         ..Reply::default()
     }));
     let probe = route_table.add_ingress("served", outcome);
-    let served = QueueSource::new(route("served", Pattern::Request), "served");
+    let mut served = QueueSource::new(route("served", Pattern::Request), "served");
+    served.route.replies.prefixes = vec!["amq.".into()];
     let harness =
         Harness::start(broker(&rabbit.url()), route_table, vec![served], Vec::new()).await;
     let no_ack = BasicConsumeOptions {
@@ -122,6 +123,9 @@ async fn clients_get_replies_from_a_route(rabbit: &Rabbit, client: &Client) {
             .with_reply_to(DIRECT_REPLY_TO.into())
             .with_correlation_id(id.into())
     };
+    // A request for a reply at another queue is not forwarded.
+    let misdirected = BasicProperties::default().with_reply_to("served".into());
+    requester.put_with("served", b"?", misdirected).await;
     requester
         .put_with("served", b"?", request_properties("7"))
         .await;
@@ -129,7 +133,7 @@ async fn clients_get_replies_from_a_route(rabbit: &Rabbit, client: &Client) {
     let reply = reply.unwrap().unwrap();
     assert_eq!(reply.data, b"4.2");
     let correlation = reply.properties.correlation_id().clone().unwrap();
-    assert_eq!(correlation.as_str(), "7");
+    assert_eq!((correlation.as_str(), probe.seen()), ("7", 1));
     // The requester disconnects before the reply is ready.
     probe.hold();
     requester

@@ -1,6 +1,6 @@
-//! Tests the dashboard in a real browser: the topology, live rates and drops, the absence of
-//! external requests, keyboard navigation, small screens and contrast. The checks are in
-//! `clients/dashboard.js`.
+//! Tests the dashboard in a real browser: 200 routes, problems, live rates and drops, tap and
+//! publish, the absence of external requests, keyboard navigation, small screens and contrast. The
+//! checks are in `clients/dashboard.js`.
 
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
@@ -15,8 +15,19 @@ const BROWSER_TIMEOUT: Duration = Duration::from_secs(150);
 const TOKEN: &str = "a-token-for-the-dashboard-test";
 
 /// Returns a configuration with an MQTT broker, an MQTT listener, and a ZeroMQ publisher that is
-/// down.
+/// down. It has 200 routes.
 fn configuration(admin: u16, broker: u16, closed_port: u16) -> String {
+    let hall = |number| {
+        format!(
+            r#"
+[[route]]
+name = "hall-{number}"
+from = {{ listener = "devices", topic = "hall/{number}/#" }}
+to = {{ broker = "mosquitto" }}
+"#
+        )
+    };
+    let halls = (0..193).map(hall).collect::<Vec<_>>().concat();
     format!(
         r##"
 [gateway]
@@ -83,6 +94,11 @@ delivery = "at-least-once"
 dead_letter = {{ to = "store", max_attempts = 1 }}
 
 [[route]]
+name = "jobs"
+from = {{ weida = "/jobs" }}
+to = {{ weida = "/jobs", pattern = "queue" }}
+
+[[route]]
 name = "ticks"
 from = {{ socket = "market-feed", prefix = [""] }}
 to = {{ weida = "/ticks", pattern = "publish" }}
@@ -99,7 +115,7 @@ principals = ["anonymous"]
 listener = "devices"
 publish = ["#"]
 subscribe = ["cmd/#"]
-"##
+{halls}"##
     )
 }
 

@@ -16,7 +16,7 @@ use rumqttc::v5::{AsyncClient, Event, Incoming};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use weida::{IncomingTransfer, Runtime, RuntimeConfig, ServerTls};
+use weida::{ConsumerOptions, IncomingTransfer, Runtime, RuntimeConfig, ServerTls};
 use weida_zmq::{PullSocket, Security, SocketOptions, SubSocket};
 
 use crate::TestResult;
@@ -41,16 +41,20 @@ pub(crate) enum Consumer {
     Pull(SocketAddr, ServerTls, &'static str),
     /// A weida peer that subscribes at a URL.
     Subscribe(String),
+    /// A weida peer that consumes the queue at a URL.
+    WeidaQueue(String),
     /// A ZeroMQ SUB socket that connects and subscribes to a prefix.
     Zmq(SocketAddr, Security, &'static str),
     /// A ZeroMQ PULL socket that binds.
     ZmqPull(SocketAddr),
+    /// An HTTP server.
+    Http(SocketAddr),
 }
 
 impl Consumer {
     /// See [`Producer::connects_over_quic`](crate::producer::Producer::connects_over_quic).
     pub(crate) const fn connects_over_quic(&self) -> bool {
-        matches!(self, Self::Subscribe(_))
+        matches!(self, Self::Subscribe(_) | Self::WeidaQueue(_))
     }
 
     /// Connects and receives until the connection fails or `stop` is cancelled.
@@ -66,7 +70,9 @@ impl Consumer {
                 }
                 Self::Link(listener, address) => link(*listener, address, flows).await,
                 Self::Pull(address, tls, path) => pull(*address, tls, path, flows, stop).await,
+                Self::Http(address) => crate::http::serve(*address, flows).await,
                 Self::Subscribe(url) => subscribe(url, flows).await,
+                Self::WeidaQueue(url) => weida_queue(url, flows).await,
                 Self::ZmqPull(address) => zmq_pull(*address, flows).await,
                 Self::Zmq(address, security, prefix) => {
                     zmq(*address, security, prefix, flows).await
@@ -220,6 +226,17 @@ async fn subscribe(url: &str, flows: &Flows) -> TestResult {
     subscriber.connect(url).await?;
     loop {
         flows.record_arrival(&subscriber.recv().await?.collect(1024).await?);
+    }
+}
+
+async fn weida_queue(url: &str, flows: &Flows) -> TestResult {
+    let (runtime, tls) = weida_client()?;
+    let consumer = runtime.queue_consumer(tls, ConsumerOptions::default());
+    consumer.connect(url).await?;
+    loop {
+        let message = consumer.recv().await?;
+        flows.record_arrival(message.payload());
+        message.ack();
     }
 }
 

@@ -49,6 +49,7 @@ impl Recipe {
             let gateway = Gateway::new(recipe.deployment.dir.path(), name);
             gateway.write_file("rabbitmq.password", "guest");
             gateway.write_file("nats.password", "unused");
+            gateway.write_file("webhook.token", "unused");
             recipe.deployment.gateways.push(gateway);
         }
         for (index, config) in configs.iter().enumerate().rev() {
@@ -89,6 +90,7 @@ impl Recipe {
                         "nats" | "tls" => ("nats", servers.nats),
                         "amqp" | "amqps" => ("amqp", servers.rabbit),
                         "tcp" => ("tcp", free_address()),
+                        "http" | "https" => ("http", free_address()),
                         _ => panic!("no broker for {scheme}"),
                     };
                     self.addresses.insert(name.to_owned(), address);
@@ -206,11 +208,7 @@ impl Recipe {
                 )
             }
             13 => {
-                let (file, (user, password)) = (gateway.dir.join("passwd"), LOGIN);
-                let arguments = ["passwd", "--file", file.to_str().unwrap(), "set", user];
-                let program = bin("weida-gateway").unwrap();
-                let (code, _, stderr) = run_command(program, &arguments, password.as_bytes()).await;
-                assert_eq!(code, Some(0), "{stderr}");
+                add_user(gateway).await;
                 let producer = Producer::Link(address_of("amqp"), "/uploads".to_owned(), true);
                 (
                     flow(AtLeastOnce),
@@ -233,15 +231,45 @@ impl Recipe {
                     Consumer::Zmq(address_of("feed"), Security::Null, ""),
                 )
             }
+            18 => (
+                flow(AtLeastOnce),
+                reading("mosquitto"),
+                Consumer::Http(address_of("hook")),
+            ),
+            19 => {
+                add_user(gateway).await;
+                (
+                    flow(AtLeastOnce),
+                    Producer::Http(address_of("web"), format!("/plant/{}/temp", LOGIN.0)),
+                    Consumer::MqttSession(address_of("mosquitto"), "plant/#"),
+                )
+            }
+            20 => {
+                deployment.kills_all_in_outage = true;
+                (
+                    flow(AtLeastOnce),
+                    Producer::Mqtt(address_of("centre"), "site-7/cmd/valve".to_owned()),
+                    Consumer::MqttSession(address_of("site"), "cmd/#"),
+                )
+            }
             _ => panic!("recipe {number} needs a producer and a consumer in this test"),
         };
         deployment.spawn_producer(flow, producer);
         match number {
-            2 | 5 | 8 | 13 => deployment.spawn_broker_consumer("broker", consumer),
+            2 | 5 | 8 | 13 | 19 | 20 => deployment.spawn_broker_consumer("broker", consumer),
             _ => deployment.spawn_gateway_consumer("consumer", consumer),
         }
         deployment
     }
+}
+
+/// Creates the password file of a gateway, with [`LOGIN`].
+async fn add_user(gateway: &Gateway) {
+    let (file, (user, password)) = (gateway.dir.join("passwd"), LOGIN);
+    let arguments = ["passwd", "--file", file.to_str().unwrap(), "set", user];
+    let program = bin("weida-gateway").unwrap();
+    let (code, _, stderr) = run_command(program, &arguments, password.as_bytes()).await;
+    assert_eq!(code, Some(0), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -268,6 +296,8 @@ async fn every_recipe_keeps_its_guarantees_under_faults() {
     for section in page
         .split("\n## ")
         .filter(|text| text.contains("[[route]]"))
+        // These need JSON payloads. `gateway/tests/config/expressions.rs` runs them.
+        .filter(|text| !text.contains("weida-gateway routes test"))
     {
         let (number, _) = section.split_once('.').unwrap();
         if only.as_ref().is_some_and(|only| only != number) {

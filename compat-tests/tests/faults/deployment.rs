@@ -71,6 +71,8 @@ pub(crate) struct Deployment {
     pub(crate) presence: BTreeMap<String, watch::Sender<bool>>,
     /// Changes whenever a gateway has restarted.
     pub(crate) restarts: watch::Sender<()>,
+    /// Whether the faults end with an outage of the link `hub` in which each gateway is killed.
+    pub(crate) kills_all_in_outage: bool,
     clients: JoinSet<()>,
     /// The brokers that may be restarted.
     pub(crate) brokers: BTreeMap<String, Broker>,
@@ -85,6 +87,7 @@ impl Deployment {
             links: BTreeMap::new(),
             presence: BTreeMap::new(),
             restarts: watch::Sender::new(()),
+            kills_all_in_outage: false,
             clients: JoinSet::new(),
             brokers: BTreeMap::new(),
             dir: tempfile::tempdir().unwrap(),

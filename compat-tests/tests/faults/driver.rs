@@ -148,6 +148,16 @@ impl Driver {
             faults.extend((0..self.deployment.brokers.len()).map(Fault::RestartBroker));
         }
         self.inject_all(faults).await?;
+        if self.deployment.kills_all_in_outage {
+            self.log_fault(Fault::KillInOutage, "every gateway; silent: hub");
+            self.deployment.links["hub"].set_silent(true);
+            for index in 0..self.deployment.gateways.len() {
+                let delay = self.random_millis(1000..1500);
+                sleep(delay).await;
+                self.restart(index, Signal::Kill, Duration::ZERO).await?;
+            }
+            self.deployment.links["hub"].set_silent(false);
+        }
         if let Some(routes) = &mut self.routes {
             routes.restore_removed();
             self.deployment.gateways[0].configure(&routes.config());

@@ -31,6 +31,7 @@ mod gateway;
 #[expect(dead_code, reason = "shared with the scenario tests")]
 #[path = "../shared/harness.rs"]
 mod harness;
+mod http;
 mod pairs;
 mod producer;
 #[expect(dead_code, reason = "shared with the AMQP tests")]

@@ -37,9 +37,14 @@ const SOURCES: &[(&str, &str)] = &[
     ("rabbit", "broker = 'rabbit', queue = 'NAME'"),
     ("rabbit10", "broker = 'rabbit10', address = '/queues/NAME'"),
     ("weida", "weida = '/NAME', pattern = 'pull'"),
+    (
+        "feed",
+        "weida = 'HUB/feed', subscription = 'NAME', topic = 'NAME'",
+    ),
     ("amqp10", "listener = 'amqp10', address = 'in-NAME'"),
     ("subject", "broker = 'subject', subject = 'core.in.NAME'"),
     ("zmq", "socket = 'NAME'"),
+    ("post", "listener = 'post', topic = 'in/NAME/LAST'"),
 ];
 
 /// The name and `to` of each destination. Its link and its consumer have the same name.
@@ -56,11 +61,13 @@ const DESTINATIONS: &[(&str, &str)] = &[
     ("rabbit10", "broker = 'rabbit10', address = '/queues/out10'"),
     ("hub", "weida = 'HUB/in', pattern = 'push'"),
     ("peer", "weida = 'PEER/in', pattern = 'push'"),
+    ("queue", "weida = '/queue', pattern = 'queue'"),
     ("session", "listener = 'mqtt', topic = 'session/NAME'"),
     ("clean", "listener = 'mqtt', topic = 'clean/NAME'"),
     ("receiver", "listener = 'amqp10', address = 'out-NAME'"),
     ("subject", "broker = 'subject', subject = 'core.out.NAME'"),
     ("zmq", "socket = 'zmq'"),
+    ("webhook", "broker = 'webhook', path = '/out/NAME'"),
 ];
 
 /// The sources and destinations that have no acknowledgements.
@@ -177,7 +184,7 @@ impl Route {
             _ if self.is_at_most_once() => Guarantee::AtMostOnce,
             // Without its route the gateway unsubscribes, so the broker keeps nothing for it.
             ("mosquitto", _) if self.is_removable => Guarantee::WhileSubscribed,
-            ("listener" | "mosquitto", "clean") => Guarantee::WhileSubscribed,
+            ("listener" | "mosquitto" | "post", "clean") => Guarantee::WhileSubscribed,
             _ => Guarantee::AtLeastOnce,
         };
         let mut flow = MessageSeries::new(&self.name, guarantee);
@@ -190,6 +197,9 @@ impl Route {
         flow.path = [&self.name, source, self.destination]
             .map(str::to_owned)
             .into();
+        if source == "feed" {
+            flow.path.insert(1, "hub".to_owned());
+        }
         flow
     }
 }
@@ -198,10 +208,10 @@ fn all_routes(hub: &str, peer: &str) -> Vec<Route> {
     let mut routes = Vec::new();
     for (source, from) in SOURCES {
         for (destination, to) in DESTINATIONS {
-            if from.starts_with("weida") && to.starts_with("weida") {
+            if *source == "weida" && to.ends_with("'push'") {
                 continue;
             }
-            let mut from = (*from).to_owned();
+            let mut from = from.replace("HUB", hub);
             if *source == "nats" && !is_long() {
                 // After a kill, the server redelivers only after this time. The default is 30 s.
                 from += ", ack_wait = '5s'";
@@ -264,6 +274,7 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     let mosquitto_in = deployment.mosquitto("mosquitto-in").await;
     let mosquitto = deployment.mosquitto("mosquitto").await;
     let [mqtt, amqp10, zmq, weida, hub_weida] = [(); 5].map(|()| free_address());
+    let (post, webhook) = (free_address(), free_address());
     let gateway = Gateway::new(deployment.dir.path(), "gateway");
     let hub = Gateway::new(deployment.dir.path(), "hub");
     let hub_url = deployment
@@ -276,18 +287,24 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     let to_rabbit = deployment.tcp_proxy("rabbit", rabbit).await;
     let to_rabbit10 = deployment.tcp_proxy("rabbit10", rabbit).await;
     let to_zmq = deployment.tcp_proxy("zmq", zmq).await;
+    let to_webhook = deployment.tcp_proxy("webhook", webhook).await;
     let to_subject = deployment.tcp_proxy("subject", nats).await;
 
     hub.configure(&format!(
         "listener = [{{ name = 'weida', protocol = 'weida', bind = '{hub_weida}' }}]
-         acl = [{{ principals = ['peer:*'], listener = 'weida', publish = ['/in'] }}]
+         acl = [{{ principals = ['peer:*'], listener = 'weida', publish = ['*'], \
+                   subscribe = ['/feed'] }}]
          broker = [{{ name = 'mosquitto', protocol = 'mqtt', url = 'mqtt://{mosquitto}' }}]
          [gateway]
          data_dir = 'data'
          [[route]]
          name = 'hub'
          from = {{ weida = '/in', pattern = 'pull' }}
-         to = {{ broker = 'mosquitto', topic = 'hub/{{topic}}' }}"
+         to = {{ broker = 'mosquitto', topic = 'hub/{{topic}}' }}
+         [[route]]
+         name = 'feed'
+         from = {{ weida = '/events' }}
+         to = {{ weida = '/feed', pattern = 'subscriptions' }}"
     ));
     let routes = all_routes(&hub_url, &peer_url);
     let mut zmq_sources = String::new();
@@ -302,8 +319,10 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
                 Producer::Queue(rabbit, name.clone())
             }
             "weida" => Producer::Push(format!("weida://{}@{weida}/{name}", gateway.fingerprint)),
+            "feed" => Producer::Push(format!("weida://{}@{hub_weida}/events", hub.fingerprint)),
             "amqp10" => Producer::Link(amqp10, format!("in-{name}"), false),
             "subject" => Producer::Subject(nats, format!("core.in.{name}")),
+            "post" => Producer::Http(post, format!("/in/{name}/a")),
             "zmq" => {
                 let address = free_address();
                 zmq_sources += &format!(
@@ -327,7 +346,10 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
     deployment.spawn_broker_consumer("rabbit", Consumer::Queue(rabbit, "out"));
     deployment.spawn_broker_consumer("rabbit10", Consumer::Queue(rabbit, "out10"));
     deployment.spawn_broker_consumer("zmq", Consumer::ZmqPull(zmq));
+    deployment.spawn_gateway_consumer("webhook", Consumer::Http(webhook));
     deployment.spawn_gateway_consumer("peer", Consumer::Pull(peer, peer_tls, "/in"));
+    let queue = format!("weida://{}@{weida}/queue", gateway.fingerprint);
+    deployment.spawn_gateway_consumer("queue", Consumer::WeidaQueue(queue));
     deployment.spawn_gateway_consumer("session", Consumer::MqttSession(mqtt, "session/#"));
     deployment.spawn_gateway_consumer("clean", Consumer::Mqtt(mqtt, "clean/#"));
 
@@ -337,11 +359,13 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
              anonymous_sessions = true }},
            {{ name = 'amqp10', protocol = 'amqp10', bind = '{amqp10}', auth = ['anonymous'] }},
            {{ name = 'weida', protocol = 'weida', bind = '{weida}' }},
+           {{ name = 'post', protocol = 'http', bind = '{post}', auth = ['anonymous'] }},
          ]
          acl = [
            {{ principals = ['anonymous'], listener = 'mqtt', publish = ['#'], subscribe = ['#'] }},
            {{ principals = ['anonymous'], listener = 'amqp10', publish = ['*'], subscribe = ['*'] }},
-           {{ principals = ['peer:*'], listener = 'weida', publish = ['*'] }},
+           {{ principals = ['peer:*'], listener = 'weida', publish = ['*'], subscribe = ['*'] }},
+           {{ principals = ['anonymous'], listener = 'post', publish = ['#'] }},
          ]
          broker = [
            {{ name = 'mosquitto-in', protocol = 'mqtt', url = 'mqtt://{to_mosquitto_in}' }},
@@ -351,6 +375,7 @@ async fn every_pair_keeps_its_guarantees_under_faults() {
            {{ name = 'rabbit', protocol = 'amqp091', url = 'amqp://{to_rabbit}' }},
            {{ name = 'rabbit10', protocol = 'amqp10', url = 'amqp://{to_rabbit10}' }},
            {{ name = 'zmq', protocol = 'zmq', pattern = 'push', url = 'tcp://{to_zmq}' }},
+           {{ name = 'webhook', url = 'http://{to_webhook}' }},
            {zmq_sources}
          ]
          [gateway]

@@ -57,6 +57,8 @@ pub(crate) enum Producer {
     Zmq(SocketAddr, &'static str),
     /// A ZeroMQ PUSH socket that binds.
     ZmqPush(SocketAddr),
+    /// An HTTP client that posts to a path.
+    Http(SocketAddr, String),
 }
 
 impl Producer {
@@ -84,6 +86,7 @@ impl Producer {
                 with_channel(*broker, |channel| queue(channel, name, flow)).await
             }
             Self::Link(listener, address, login) => link(*listener, address, *login, flow).await,
+            Self::Http(listener, path) => crate::http::post(*listener, path, flow).await,
             Self::Push(url) => push(url, flow).await,
             Self::Request(url) => request(url, flow, flows).await,
             Self::Publish(address, tls, path, topic) => {
@@ -125,7 +128,7 @@ impl Producer {
     }
 }
 
-async fn next_burst(flow: &MessageSeries) -> Vec<String> {
+pub(crate) async fn next_burst(flow: &MessageSeries) -> Vec<String> {
     let is_lagging = {
         let record = flow.record();
         record.acknowledged > record.highest_arrival.unwrap_or(0) + MAX_LAG

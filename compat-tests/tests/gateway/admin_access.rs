@@ -33,7 +33,7 @@ fn audited_rejections(folder: &Path) -> usize {
 }
 
 /// A non-loopback address requires a token, the `view` role is read-only, guessing is throttled
-/// after ten attempts, and every rejection is audited. Local commands need no token.
+/// after five attempts, and every rejection is audited. Local commands need no token.
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_api_enforces_tokens_and_roles() {
     let port = free_port();
@@ -105,7 +105,7 @@ bind = "127.0.0.1:{port}"
     let guesses: Vec<u16> = (0..20)
         .map(|guess| request_status(port, "GET /api/v1/status", &guess.to_string()))
         .collect();
-    assert_eq!(guesses, [vec![401; 10], vec![429; 10]].concat());
+    assert_eq!(guesses, [vec![401; 5], vec![429; 15]].concat());
     let written = || audited_rejections(folder.path()) == 22;
     let count = audited_rejections(folder.path());
     assert!(eventually(written, TIMEOUT).await, "{count} lines");

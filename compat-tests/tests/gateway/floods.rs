@@ -95,10 +95,11 @@ bind = \"127.0.0.1:{admin}\"
 
     let mut flood = tokio::task::JoinSet::new();
     // Many more logins than can be hashed at once, but few enough to finish on a busy machine.
+    // Guesses at one user would be throttled, and those at unknown users are hashed too.
     for index in 0..64 {
         let wrong = connect(
             &format!("wrong{index}"),
-            Some(("ann", &format!("guess {index}"))),
+            Some((&format!("user{index}"), "guess")),
         );
         flood.spawn(async move { session(port, &wrong).await.1 });
     }

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod admin_access;
+mod attacks;
 mod clients;
 mod connection_resets;
 #[expect(dead_code, reason = "shared with the other test tier")]
@@ -25,6 +26,7 @@ mod mqtt_mirrors;
 mod outages;
 mod pairs;
 mod peer_loss;
+mod queues;
 #[path = "../shared/raw_mqtt.rs"]
 mod raw_mqtt;
 mod reloads;

@@ -18,7 +18,7 @@ use crate::raw_mqtt::{Client, puback, publish};
 const MIB: f64 = 1024.0 * 1024.0;
 
 /// Raises this process's soft limit on open files, often 1024, to at least `files`.
-fn allow_open_files(files: u64) {
+pub(crate) fn allow_open_files(files: u64) {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.current.map(|current| current.max(files));
     setrlimit(Resource::Nofile, limit).expect("the hard limit (`ulimit -Hn`) is high enough");

@@ -2,6 +2,7 @@
 
 mod bridges;
 mod chain;
+mod cluster;
 mod defaults;
 mod fidelity;
 mod kills;

@@ -1,1 +1,48 @@
 //! CEL expressions for the routes of the weida gateway.
+//!
+//! [`Expression::compile`] validates one expression. A [`Pipeline`] holds all expressions of a
+//! route and evaluates them for a message. `docs/expressions.md` describes the language.
+//!
+//! The `cel` crate parses and interprets expressions. This crate adds what a gateway needs:
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | `expression` | parses an expression, and finds the parts of the payload that it reads |
+//! | `rewrite` | rejects unknown names and unbounded cost, and inserts calls to `functions` |
+//! | `functions` | arithmetic on mixed numbers, compiled patterns and the step limit |
+//! | `document` | decodes JSON and CBOR payloads |
+//! | `scope` | provides the variables of one message |
+//! | `output` | encodes results |
+//! | `pipeline` | evaluates a route's expressions in order, and changes the message |
+
+mod document;
+mod error;
+mod expression;
+mod functions;
+#[doc(hidden)]
+pub mod fuzzing;
+mod output;
+mod pipeline;
+mod rewrite;
+mod scope;
+#[cfg(test)]
+mod tests;
+
+pub use error::{CompileError, CompileProblem, EvalError, EvalProblem};
+pub use expression::Expression;
+pub use pipeline::{Changes, Expressions, Pipeline, Step, Verdict};
+
+/// Maximum length of an expression, in bytes.
+const MAX_EXPRESSION_BYTES: usize = 8192;
+/// Maximum depth of an expression's syntax tree. It bounds the interpreter's stack.
+const MAX_EXPRESSION_DEPTH: usize = 64;
+/// Maximum nesting of the arrays and objects in a payload.
+const MAX_DOCUMENT_DEPTH: usize = 64;
+/// Maximum nesting of a computed value.
+const MAX_VALUE_DEPTH: usize = 2 * MAX_DOCUMENT_DEPTH;
+/// Maximum number of values that are decoded from one payload. Skipped fields do not count.
+const MAX_VALUES: usize = 250_000;
+/// Maximum work that the loops of one expression may do for one message. A step is one operation,
+/// or reading one value or [`BYTES_PER_STEP`] bytes.
+const MAX_STEPS: u64 = 2_000_000;
+const BYTES_PER_STEP: usize = 16;

@@ -6,26 +6,31 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::Router;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, Request};
 use axum::http::uri::Authority;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
 use axum::middleware::{Next, from_fn};
-use axum::response::IntoResponse;
+use axum::response::{IntoResponse, Response};
 use data_encoding::HEXLOWER;
+use futures_util::{StreamExt as _, stream};
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use tokio::time::Instant;
-use weida_net::ServerTls;
+use weida_bridge::auth::{self, Login, Security};
+use weida_net::{CertificateRejected, ServerTls, TlsClient};
 
-use super::auth_throttle::{AuthThrottle, ThrottleKey};
 use super::listener::{ClientInfo, Origin};
 use super::pending_actions::PendingActions;
 use super::problem::Problem;
 use crate::config::{self, Role, TokenLine, parse_tokens};
 use crate::topology::state::GatewayState;
+
+/// How often the caller of a streamed response is authorized again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The authenticated caller of a request, as recorded in the audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,7 +77,8 @@ impl fmt::Display for Caller {
 #[derive(Debug)]
 pub struct AccessControl {
     settings: ArcSwap<AuthSettings>,
-    throttle: AuthThrottle,
+    /// Counts wrong tokens. It is not the listeners' instance, so bans never lock out an operator.
+    security: Security,
     pending_actions: PendingActions,
     /// The server's TLS certificates.
     certificates: Option<ServerTls>,
@@ -112,7 +118,7 @@ impl AccessControl {
         Arc::new(Self {
             certificates,
             settings: ArcSwap::from_pointee(AuthSettings::from_config(config)),
-            throttle: AuthThrottle::default(),
+            security: Security::default(),
             pending_actions: PendingActions::default(),
             uid: rustix::process::geteuid().as_raw(),
             local_dashboard: AtomicBool::new(false),
@@ -128,7 +134,8 @@ impl AccessControl {
         self.local_dashboard.store(true, Ordering::Relaxed);
     }
 
-    /// Replaces the tokens and roles, effective from the next request.
+    /// Replaces the tokens and roles, effective from the next request. Streamed responses to
+    /// callers that lose their role end within a second.
     pub fn reload(&self, config: &config::AdminConfig) {
         self.settings
             .store(Arc::new(AuthSettings::from_config(config)));
@@ -152,7 +159,7 @@ impl AccessControl {
         router: Router<Arc<GatewayState>>,
     ) -> Router<Arc<GatewayState>> {
         self.layer(state, router, move |access, request| {
-            access.authorize(request, required, Instant::now())
+            access.authorize(request, required).map(Some)
         })
     }
 
@@ -164,9 +171,9 @@ impl AccessControl {
     ) -> Router<Arc<GatewayState>> {
         self.layer(state, router, |access, request| {
             if access.settings.load().authenticate_probes {
-                return access.authorize(request, Role::View, Instant::now());
+                return access.authorize(request, Role::View).map(Some);
             }
-            Ok(Caller::anonymous(request))
+            Ok(None)
         })
     }
 
@@ -177,14 +184,15 @@ impl AccessControl {
         state: &Arc<GatewayState>,
         router: Router<Arc<GatewayState>>,
     ) -> Router<Arc<GatewayState>> {
-        self.layer(state, router, |_, request| Ok(Caller::anonymous(request)))
+        self.layer(state, router, |_, _| Ok(None))
     }
 
+    /// `authorize` returns `None` for a request that needs no authorization.
     fn layer(
         self: &Arc<Self>,
         state: &Arc<GatewayState>,
         router: Router<Arc<GatewayState>>,
-        authorize: impl Fn(&Self, &Request) -> Result<Caller, AccessDenied>
+        authorize: impl Fn(&Self, &Request) -> Result<Option<Caller>, AccessDenied>
         + Clone
         + Send
         + Sync
@@ -192,54 +200,82 @@ impl AccessControl {
     ) -> Router<Arc<GatewayState>> {
         let (access, state) = (Arc::clone(self), Arc::clone(state));
         // With `route_layer`, unknown paths return 404 even to unauthenticated callers.
-        router.route_layer(from_fn(move |mut request: Request, next: Next| {
-            let result = authorize(&access, &request);
+        router.route_layer(from_fn(move |request: Request, next: Next| {
             let (access, state) = (Arc::clone(&access), Arc::clone(&state));
+            let authorize = authorize.clone();
             async move {
-                match result {
-                    Ok(caller) => {
-                        let role = caller.role;
-                        let client = request
-                            .extensions()
-                            .get::<ConnectInfo<ClientInfo>>()
-                            .cloned();
-                        let mark_received = || {
-                            if let Some(ConnectInfo(client)) = &client {
-                                client.mark_request_received();
-                            }
-                        };
-                        request.extensions_mut().insert(caller);
-                        // Read-only requests and callers change nothing, so their body is not read.
-                        if PendingActions::is_read_only(request.method()) || role == Role::View {
-                            mark_received();
-                            return next.run(request).await;
-                        }
-                        access
-                            .pending_actions
-                            .run(request, next, mark_received)
-                            .await
+                let caller = match authorize(&access, &request) {
+                    Ok(Some(caller)) => caller,
+                    Ok(None) => {
+                        return access.run(Caller::anonymous(&request), request, next).await;
                     }
                     Err(rejection) => {
+                        let rejection = access.throttle(rejection, &request);
                         let (method, path) = (request.method().as_str(), request.uri().path());
                         rejection.audit(&state, &request_origin(&request), method, path);
-                        rejection.problem().into_response()
+                        return rejection.problem().into_response();
                     }
+                };
+                if client_info(&request).is_some_and(|client| !client.mark_authorized()) {
+                    return Problem::busy("too many connections are open").into_response();
                 }
+                let (head, body) = request.into_parts();
+                let request = Request::from_parts(head.clone(), body);
+                let response = access.run(caller, request, next).await;
+                end_when_denied(response, move || {
+                    authorize(&access, &Request::from_parts(head.clone(), Body::empty())).is_err()
+                })
             }
         }))
     }
 
-    fn authorize(
-        &self,
-        request: &Request,
-        required: Role,
-        now: Instant,
-    ) -> Result<Caller, AccessDenied> {
+    async fn run(&self, caller: Caller, mut request: Request, next: Next) -> Response {
+        let client = client_info(&request).cloned();
+        let mark_received = || client.iter().for_each(ClientInfo::mark_request_received);
+        // Read-only requests and callers change nothing, so their body is not read.
+        let is_read_only =
+            PendingActions::is_read_only(request.method()) || caller.role == Role::View;
+        request.extensions_mut().insert(caller);
+        if is_read_only {
+            mark_received();
+            return next.run(request).await;
+        }
+        self.pending_actions.run(request, next, mark_received).await
+    }
+
+    /// Turns the rejection of a caller that keeps trying new tokens into 429. A valid token is
+    /// never throttled, so its length is the defence against guessing.
+    fn throttle(&self, rejection: AccessDenied, request: &Request) -> AccessDenied {
+        let token = request.headers().get(header::AUTHORIZATION);
+        let Some(token) = token.filter(|_| rejection == AccessDenied::WrongToken) else {
+            return rejection;
+        };
+        let login = Login {
+            client: auth::ClientInfo {
+                address: request_origin(request).ip(),
+                ..auth::ClientInfo::default()
+            },
+            password: token.as_bytes(),
+            ..Login::default()
+        };
+        if self.security.is_throttled(&login) {
+            return AccessDenied::Throttled;
+        }
+        self.security.record_failure(&login);
+        rejection
+    }
+
+    fn authorize(&self, request: &Request, required: Role) -> Result<Caller, AccessDenied> {
         let origin = request_origin(request);
         let settings = self.settings.load();
+        let tls = client_info(request).and_then(|client| client.tls.get());
+        // The certificate may have expired or been revoked since the handshake.
+        if let Some(tls) = tls {
+            tls.verify().map_err(AccessDenied::Certificate)?;
+        }
         // On the Unix socket, root and the gateway's own user are admins. Other users may read, and
         // need a token for more.
-        let (throttle_key, tokenless_principal) = match origin {
+        let tokenless_principal = match origin {
             Origin::Local { uid } => {
                 let principal = format!("uid {uid}");
                 if uid == self.uid || uid == 0 {
@@ -250,13 +286,13 @@ impl AccessControl {
                         origin,
                     });
                 }
-                (ThrottleKey::User(uid), Some(principal))
+                Some(principal)
             }
             Origin::Net(address) => {
                 let has_token = request.headers().contains_key(header::AUTHORIZATION);
-                if let Some((role, fingerprint)) = settings
+                if let Some((role, digest)) = settings
                     .certificate_role
-                    .zip(certificate_fingerprint(request))
+                    .zip(tls.and_then(TlsClient::digest))
                     && !has_token
                 {
                     // A browser presents the certificate for requests from any site (CSRF).
@@ -265,7 +301,7 @@ impl AccessControl {
                     {
                         return Err(AccessDenied::CrossSite);
                     }
-                    let principal = format!("certificate {fingerprint}");
+                    let principal = format!("certificate {}", HEXLOWER.encode(&digest[..8]));
                     return Caller {
                         role,
                         principal,
@@ -292,7 +328,7 @@ impl AccessControl {
                 if anonymous.is_some() && has_domain_host(request) {
                     return Err(AccessDenied::DomainHost);
                 }
-                (ThrottleKey::address(address.ip()), anonymous)
+                anonymous
             }
         };
         let mut presented = request.headers().get_all(header::AUTHORIZATION).iter();
@@ -302,17 +338,11 @@ impl AccessControl {
             Some(principal) if first.is_none() || settings.tokens.is_empty() => {
                 (Role::View, principal)
             }
-            // Reject a valid token too, so that a throttled caller cannot recognize a correct
-            // guess.
-            _ if self.throttle.is_throttled(throttle_key, now) => {
-                return Err(AccessDenied::Throttled);
-            }
             _ if first.is_none() => return Err(AccessDenied::TokenRequired),
             _ => {
                 let single_header = first.filter(|_| second.is_none());
                 let Some((number, role)) = single_header.and_then(|value| settings.role(value))
                 else {
-                    self.throttle.record_failure(throttle_key, now);
                     return Err(AccessDenied::WrongToken);
                 };
                 (role, format!("token {number}"))
@@ -399,18 +429,36 @@ fn is_local_dashboard_action(request: &Request) -> bool {
         && !is_cross_site(request, "http://")
 }
 
-/// Returns a hexadecimal prefix of the SHA-256 of the verified client certificate.
-fn certificate_fingerprint(request: &Request) -> Option<String> {
-    let ConnectInfo(client) = request.extensions().get::<ConnectInfo<ClientInfo>>()?;
-    let digest = client.certificate.get()?;
-    Some(HEXLOWER.encode(&digest[..8]))
+/// Makes a streamed response fail as soon as `is_denied` returns `true`.
+fn end_when_denied(response: Response, is_denied: impl Fn() -> bool + Send + 'static) -> Response {
+    if response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    let denied = stream::once(async move {
+        tokio::time::sleep(RECHECK_INTERVAL).await;
+        while !is_denied() {
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
+        Some(Err(axum::Error::new("the caller is no longer authorized")))
+    });
+    response.map(|body| {
+        // `None` marks the end of the body.
+        let chunks = body
+            .into_data_stream()
+            .map(Some)
+            .chain(stream::iter([None]));
+        let items = stream::select(chunks, denied);
+        Body::from_stream(items.scan((), |(), item| std::future::ready(item)))
+    })
+}
+
+fn client_info(request: &Request) -> Option<&ClientInfo> {
+    let ConnectInfo(client) = request.extensions().get()?;
+    Some(client)
 }
 
 fn request_origin(request: &Request) -> Origin {
-    let client = request.extensions().get::<ConnectInfo<ClientInfo>>();
-    client.map_or(Origin::Local { uid: u32::MAX }, |ConnectInfo(client)| {
-        client.origin
-    })
+    client_info(request).map_or(Origin::Local { uid: u32::MAX }, |client| client.origin)
 }
 
 /// The reason a request is rejected.
@@ -418,6 +466,7 @@ fn request_origin(request: &Request) -> Origin {
 enum AccessDenied {
     TokenRequired,
     WrongToken,
+    Certificate(CertificateRejected),
     /// The request needs a token, but none is configured.
     NoTokenConfigured,
     /// No token is configured and the `Host` header suggests DNS rebinding.
@@ -437,6 +486,7 @@ impl AccessDenied {
             Self::TokenRequired | Self::WrongToken => {
                 Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", "token required")
             }
+            Self::Certificate(reason) => Problem::forbidden(reason.to_string()),
             Self::NoTokenConfigured => Problem::forbidden(
                 "no admin token is configured, so this action is only allowed over the Unix \
                  socket, for the user that runs the gateway",
@@ -466,6 +516,7 @@ impl AccessDenied {
         let reason = match self {
             Self::TokenRequired | Self::NoTokenConfigured | Self::DomainHost => return,
             Self::WrongToken => "wrong token",
+            Self::Certificate(_) => "invalid certificate",
             Self::CrossSite => "cross-site request",
             Self::Throttled => "too many invalid tokens",
             Self::Role { .. } => "role",
@@ -474,135 +525,9 @@ impl AccessDenied {
             json!({ "from": origin.to_string(), "why": reason, "method": method, "path": path });
         state
             .audit()
-            .record_rejection("admin-refused", "unauthenticated", details);
+            .record_rejection(None, "unauthenticated", details);
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use crate::admin::tests::admin_config;
-    use weida_bridge::config::Secret;
-
-    use super::super::auth_throttle::MAX_FAILURES;
-    use super::*;
-
-    /// Another user on the Unix socket may read, gets the role of a token it presents, and is
-    /// throttled like a remote caller.
-    #[tokio::test(start_paused = true)]
-    async fn token_grants_its_role_on_the_unix_socket() {
-        let access = AccessControl::new(&admin_config(Some("secret"), false), None);
-        let authorize = |uid: u32, token: &str, required: Role| {
-            let mut request = Request::new(axum::body::Body::empty());
-            let client = ClientInfo::new(Origin::Local { uid });
-            request.extensions_mut().insert(ConnectInfo(client));
-            if !token.is_empty() {
-                let value = format!("Bearer {token}").parse().unwrap();
-                request.headers_mut().insert(header::AUTHORIZATION, value);
-            }
-            let result = access.authorize(&request, required, Instant::now());
-            result.map(|caller| caller.role)
-        };
-        let (gateway_uid, other_uid) = (access.uid, access.uid + 1);
-        assert_eq!(authorize(gateway_uid, "", Role::Admin), Ok(Role::Admin));
-        assert_eq!(
-            authorize(gateway_uid, "stale", Role::Admin),
-            Ok(Role::Admin)
-        );
-        assert_eq!(authorize(other_uid, "", Role::View), Ok(Role::View));
-        assert!(authorize(other_uid, "", Role::Admin).is_err());
-        assert_eq!(authorize(other_uid, "secret", Role::Admin), Ok(Role::Admin));
-        for _ in 0..MAX_FAILURES {
-            assert_eq!(
-                authorize(other_uid, "wrong", Role::View),
-                Err(AccessDenied::WrongToken)
-            );
-        }
-        let throttled = authorize(other_uid, "secret", Role::Admin);
-        assert_eq!(throttled, Err(AccessDenied::Throttled));
-        assert_eq!(authorize(other_uid, "", Role::View), Ok(Role::View));
-        assert_eq!(
-            authorize(other_uid + 1, "secret", Role::Admin),
-            Ok(Role::Admin)
-        );
-    }
-
-    /// Anonymous reads are allowed, but not through DNS rebinding.
-    #[tokio::test(start_paused = true)]
-    async fn anonymous_request_with_domain_host_is_rejected() {
-        let access = AccessControl::new(&admin_config(None, false), None);
-        let authorize = |host: &str| {
-            let mut request = Request::new(axum::body::Body::empty());
-            let client = ClientInfo::new(Origin::Net("127.0.0.1:5".parse().unwrap()));
-            request.extensions_mut().insert(ConnectInfo(client));
-            let host = host.parse().unwrap();
-            request.headers_mut().insert(header::HOST, host);
-            let result = access.authorize(&request, Role::View, Instant::now());
-            result.map(|caller| caller.role)
-        };
-        for host in [
-            "127.0.0.1:9090",
-            "127.0.0.1",
-            "[::1]:9090",
-            "localhost:9090",
-            "gateway:9090",
-        ] {
-            assert_eq!(authorize(host), Ok(Role::View), "{host}");
-        }
-        for host in [
-            "site.example:9090",
-            "site.example",
-            "127.0.0.1.site.example",
-        ] {
-            assert_eq!(authorize(host), Err(AccessDenied::DomainHost), "{host}");
-        }
-    }
-
-    /// SHA-256 of `secret`.
-    const HEX: &str = "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b";
-
-    fn token_role(text: &str, presented: &str) -> Option<(usize, Role)> {
-        let tokens = parse_tokens(&Secret::new(text)).unwrap();
-        let settings = AuthSettings {
-            tokens,
-            authenticate_probes: false,
-            certificate_role: None,
-        };
-        let header = HeaderValue::from_str(&format!("Bearer {presented}")).unwrap();
-        settings.role(&header)
-    }
-
-    #[test]
-    fn token_file_accepts_a_token_or_its_digest() {
-        let digest = format!("sha256:{HEX}");
-        for file in ["secret", &digest] {
-            assert_eq!(token_role(file, "secret"), Some((1, Role::Admin)));
-            for wrong in ["Secret", "", &digest] {
-                assert_eq!(token_role(file, wrong), None, "{wrong}");
-            }
-        }
-        // The output of `openssl rand -hex 32` is a valid token. The help for a short token
-        // recommends it.
-        assert_eq!(token_role(HEX, HEX), Some((1, Role::Admin)));
-    }
-
-    #[test]
-    fn token_file_assigns_a_role_per_line() {
-        let other = format!("{:x}", Sha256::digest("other"));
-        let file = format!("view:{HEX}\noperate:{other}\n");
-        assert_eq!(token_role(&file, "secret"), Some((1, Role::View)));
-        assert_eq!(token_role(&file, "other"), Some((2, Role::Operate)));
-        assert_eq!(token_role(&file, HEX), None);
-        let broken = Secret::new(format!("view:{HEX}\noperator:{other}\n"));
-        assert_eq!(parse_tokens(&broken), Err(2));
-        let spaced = format!("# viewers\n\nview:{HEX}\n");
-        assert_eq!(token_role(&spaced, "secret"), Some((1, Role::View)));
-        for (text, line) in [
-            (format!("operator:{HEX}"), 1),
-            ("# empty\n".to_owned() + "\n#", 1),
-            ("one\ntwo".to_owned(), 1),
-        ] {
-            assert_eq!(parse_tokens(&Secret::new(text)), Err(line));
-        }
-        assert!(Role::View < Role::Operate && Role::Operate < Role::Admin);
-    }
-}
+mod tests;

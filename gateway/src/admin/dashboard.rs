@@ -24,7 +24,7 @@ macro_rules! file {
     };
 }
 
-const FILES: [(&str, &str, &str); 12] = [
+const FILES: [(&str, &str, &str); 15] = [
     file!("/", "text/html; charset=utf-8", "index.html"),
     file!(
         "/dashboard/style.css",
@@ -37,8 +37,11 @@ const FILES: [(&str, &str, &str); 12] = [
     file!("/dashboard/store.js", SCRIPT, "store.js"),
     file!("/dashboard/dom.js", SCRIPT, "dom.js"),
     file!("/dashboard/chart.js", SCRIPT, "chart.js"),
-    file!("/dashboard/topology.js", SCRIPT, "topology.js"),
-    file!("/dashboard/layout.js", SCRIPT, "layout.js"),
+    file!("/dashboard/widgets.js", SCRIPT, "widgets.js"),
+    file!("/dashboard/flow.js", SCRIPT, "flow.js"),
+    file!("/dashboard/problems.js", SCRIPT, "problems.js"),
+    file!("/dashboard/routes.js", SCRIPT, "routes.js"),
+    file!("/dashboard/tap.js", SCRIPT, "tap.js"),
     file!("/dashboard/overview.js", SCRIPT, "overview.js"),
     file!("/dashboard/views.js", SCRIPT, "views.js"),
 ];

@@ -1,13 +1,12 @@
 //! Accepts admin connections, and limits their number and lifetime.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::extract::connect_info::Connected;
@@ -17,16 +16,17 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep};
 use tokio_util::either::Either;
-use weida_net::ServerTls;
+use tokio_util::sync::WaitForCancellationFutureOwned;
+use weida_bridge::auth::{Admission, Permit};
+use weida_bridge::config::{Count, Limits};
+use weida_net::{ServerTls, TlsClient};
 
-use super::tls::{CertificateDigest, MaybeTlsStream, Stream};
-use crate::topology::state::GatewayState;
+use super::tls::{MaybeTlsStream, Stream};
 
-/// Response to a connection over the limit, so that the client fails instead of hanging.
-const UNAVAILABLE_RESPONSE: &[u8] =
-    b"HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-/// Maximum number of rejected connections kept half-open. The oldest is closed first.
-const MAX_REJECTED: usize = 16;
+/// Maximum number of connections that have made no authorized request.
+const MAX_PENDING: u64 = 256;
+/// Maximum number of bytes read from such a connection.
+const MAX_PENDING_BYTES: usize = 64 << 10;
 /// Time allowed to send a complete request, so that slow clients cannot lock out probes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after an accept error such as "too many open files".
@@ -63,6 +63,15 @@ pub(crate) enum Origin {
     Local { uid: u32 },
 }
 
+impl Origin {
+    pub(super) const fn ip(self) -> Option<IpAddr> {
+        match self {
+            Self::Net(address) => Some(address.ip()),
+            Self::Local { .. } => None,
+        }
+    }
+}
+
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -78,28 +87,27 @@ pub(super) struct AdminListener {
     socket: AdminSocket,
     /// The server certificates, if TLS is enabled.
     certificates: Option<ServerTls>,
-    state: Arc<GatewayState>,
-    permits: Arc<Semaphore>,
+    admission: Arc<Admission>,
+    /// The slots of authorized connections.
+    slots: Arc<Semaphore>,
     lifetime: Duration,
-    /// Rejected, half-closed connections. Closing one at once would reset it, which could discard
-    /// the 503 response.
-    rejected: VecDeque<Stream>,
 }
 
 impl AdminListener {
-    pub(super) fn new(
-        socket: AdminSocket,
-        state: Arc<GatewayState>,
-        max_connections: usize,
-        lifetime: Duration,
-    ) -> Self {
+    pub(super) fn new(socket: AdminSocket, max_connections: usize, lifetime: Duration) -> Self {
         Self {
             socket,
             certificates: None,
-            state,
-            permits: Arc::new(Semaphore::new(max_connections)),
+            admission: Admission::new(&Limits {
+                max_handshakes: Count::new(MAX_PENDING),
+                // Each request may use a new connection, and a flood must not lock out an operator
+                // at the same address.
+                max_connections_per_ip: Count::new(1_000_000),
+                new_connections_per_second_per_ip: Count::new(1_000_000),
+                ..Limits::default()
+            }),
+            slots: Arc::new(Semaphore::new(max_connections)),
             lifetime,
-            rejected: VecDeque::with_capacity(MAX_REJECTED),
         }
     }
 
@@ -107,26 +115,6 @@ impl AdminListener {
     pub(super) fn with_tls(mut self, certificates: Option<ServerTls>) -> Self {
         self.certificates = certificates;
         self
-    }
-
-    /// Responds with 503, which always fits in the send buffer of a new socket.
-    fn reject(&mut self, stream: Stream) {
-        self.state.requests().count_rejected_connection();
-        let (_written, socket) = match &stream {
-            Either::Left(stream) => (
-                stream.try_write(UNAVAILABLE_RESPONSE),
-                socket2::SockRef::from(stream),
-            ),
-            Either::Right(stream) => (
-                stream.try_write(UNAVAILABLE_RESPONSE),
-                socket2::SockRef::from(stream),
-            ),
-        };
-        let _: io::Result<()> = socket.shutdown(std::net::Shutdown::Write);
-        if self.rejected.len() == MAX_REJECTED {
-            self.rejected.pop_front();
-        }
-        self.rejected.push_back(stream);
     }
 }
 
@@ -143,22 +131,28 @@ impl axum::serve::Listener for AdminListener {
                     continue;
                 }
             };
-            match Arc::clone(&self.permits).try_acquire_owned() {
-                Ok(permit) => {
-                    let client = ClientInfo::new(origin);
-                    let tls = self.certificates.as_ref().map(ServerTls::acceptor);
-                    let connection = TimedConnection {
-                        stream: MaybeTlsStream::new(stream, tls.as_ref(), &client.certificate),
-                        deadline: Box::pin(tokio::time::sleep(self.lifetime.min(REQUEST_TIMEOUT))),
-                        response_timeout: Some(self.lifetime),
-                        request_received: Arc::clone(&client.request_received),
-                        extra_lifetime: Arc::clone(&client.extra_lifetime),
-                        _permit: permit,
-                    };
-                    return (connection, client);
-                }
-                Err(_full) => self.reject(stream),
-            }
+            let Ok(permit) = self.admission.admit(origin.ip()) else {
+                continue;
+            };
+            let evicted = Box::pin(permit.evicted());
+            let client = ClientInfo {
+                slot: Some(Arc::new(ConnectionSlot {
+                    permit,
+                    slots: Arc::clone(&self.slots),
+                    authorized: OnceLock::new(),
+                })),
+                ..ClientInfo::new(origin)
+            };
+            let tls = self.certificates.clone();
+            let connection = TimedConnection {
+                stream: MaybeTlsStream::new(stream, tls, Arc::clone(&client.tls)),
+                deadline: Box::pin(tokio::time::sleep(self.lifetime.min(REQUEST_TIMEOUT))),
+                response_timeout: Some(self.lifetime),
+                client: client.clone(),
+                evicted,
+                read_bytes: 0,
+            };
+            return (connection, client);
         }
     }
 
@@ -179,8 +173,17 @@ pub(super) struct ClientInfo {
     request_received: Arc<AtomicBool>,
     /// Additional connection lifetime, set by a handler that streams its response.
     pub(super) extra_lifetime: Arc<OnceLock<Duration>>,
-    /// Digest of the client certificate, set after the TLS handshake.
-    pub(super) certificate: CertificateDigest,
+    /// Set after the TLS handshake.
+    pub(super) tls: Arc<OnceLock<TlsClient>>,
+    slot: Option<Arc<ConnectionSlot>>,
+}
+
+/// A connection's share of its listener's limits.
+#[derive(Debug)]
+struct ConnectionSlot {
+    permit: Permit,
+    slots: Arc<Semaphore>,
+    authorized: OnceLock<OwnedSemaphorePermit>,
 }
 
 impl ClientInfo {
@@ -189,8 +192,29 @@ impl ClientInfo {
             origin,
             request_received: Arc::default(),
             extra_lifetime: Arc::default(),
-            certificate: CertificateDigest::default(),
+            tls: Arc::default(),
+            slot: None,
         }
+    }
+
+    /// Protects the connection of an authorized caller from eviction. Returns `false` if there are
+    /// too many such connections.
+    pub(super) fn mark_authorized(&self) -> bool {
+        let Some(slot) = self.slot.as_ref().filter(|_| self.is_pending()) else {
+            return true;
+        };
+        let Ok(acquired) = Arc::clone(&slot.slots).try_acquire_owned() else {
+            return false;
+        };
+        slot.authorized.get_or_init(|| acquired);
+        slot.permit.logged_in(true);
+        true
+    }
+
+    fn is_pending(&self) -> bool {
+        self.slot
+            .as_ref()
+            .is_some_and(|slot| slot.authorized.get().is_none())
     }
 
     /// Marks the request as complete, which ends the request timeout.
@@ -212,27 +236,30 @@ pub(super) struct TimedConnection {
     /// Lifetime that starts when the request is complete or the response begins. `None` once
     /// applied.
     response_timeout: Option<Duration>,
-    /// Whether the complete request has arrived. Checked when the deadline expires.
-    request_received: Arc<AtomicBool>,
-    /// Extra lifetime for a streaming response. Checked when the deadline expires.
-    extra_lifetime: Arc<OnceLock<Duration>>,
-    _permit: OwnedSemaphorePermit,
+    client: ClientInfo,
+    evicted: Pin<Box<WaitForCancellationFutureOwned>>,
+    read_bytes: usize,
 }
 
 impl TimedConnection {
     /// Returns an error once the lifetime has expired, so that a slow client cannot hold a
     /// connection permit.
     fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        if self.client.is_pending()
+            && (self.read_bytes > MAX_PENDING_BYTES || self.evicted.as_mut().poll(cx).is_ready())
+        {
+            return Poll::Ready(io::ErrorKind::ConnectionAborted.into());
+        }
         if self.deadline.as_mut().poll(cx).is_pending() {
             return Poll::Pending;
         }
-        if self.request_received.load(Ordering::Relaxed)
+        if self.client.request_received.load(Ordering::Relaxed)
             && let Some(lifetime) = self.response_timeout.take()
         {
             self.deadline.as_mut().reset(Instant::now() + lifetime);
             return self.poll_expired(cx);
         }
-        let extension = std::mem::take(&mut self.extra_lifetime);
+        let extension = std::mem::take(&mut self.client.extra_lifetime);
         if let Some(extra) = extension.get() {
             self.deadline.as_mut().reset(Instant::now() + *extra);
             return self.poll_expired(cx);
@@ -250,7 +277,10 @@ impl AsyncRead for TimedConnection {
         if let Poll::Ready(error) = self.poll_expired(cx) {
             return Poll::Ready(Err(error));
         }
-        Pin::new(&mut self.stream).poll_read(cx, buf)
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        self.read_bytes += buf.filled().len() - before;
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -282,6 +312,7 @@ impl AsyncWrite for TimedConnection {
 mod tests {
     use tokio::io::AsyncReadExt as _;
     use tokio::net::UnixStream;
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
 
@@ -293,14 +324,13 @@ mod tests {
         {
             let (stream, _peer) = UnixStream::pair().unwrap();
             let client = ClientInfo::new(Origin::Local { uid: 0 });
-            let permits = Arc::new(Semaphore::new(1));
             let mut connection = TimedConnection {
                 stream: MaybeTlsStream::Plain(Either::Right(stream)),
                 deadline: Box::pin(tokio::time::sleep(REQUEST_TIMEOUT)),
                 response_timeout: Some(lifetime),
-                request_received: Arc::clone(&client.request_received),
-                extra_lifetime: Arc::clone(&client.extra_lifetime),
-                _permit: permits.try_acquire_owned().unwrap(),
+                client: client.clone(),
+                evicted: Box::pin(CancellationToken::new().cancelled_owned()),
+                read_bytes: 0,
             };
             if is_complete {
                 client.mark_request_received();

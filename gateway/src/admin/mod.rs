@@ -7,19 +7,18 @@
 //! | --- | --- |
 //! | Endpoints and their description | `handlers`, [`description`], `problem`, `paging` |
 //! | Dashboard | `dashboard` |
-//! | Authentication and roles | `access`, `auth_throttle` |
+//! | Authentication and roles | `access` |
 //! | Connections and TLS | `listener`, `socket`, `tls` |
 //! | Actions that outlive their connection | `pending_actions` |
 //!
 //! # Limits
 //!
-//! The address and the socket each serve 64 connections at once, and respond to further connections
-//! with 503. A request must arrive within 2 s, and its body is limited to 1 MiB. A connection lasts
-//! at most 30 s, or an hour if it streams events. After ten invalid tokens in a minute, an address
-//! gets 429 for the rest of that minute.
+//! The address and the socket each serve 64 authorized connections at once, and respond to further
+//! ones with 503. Other connections, including those of probes, have a budget of their own in which
+//! a new one evicts an old one. A request must arrive within 2 s, and its body is limited to 1 MiB.
+//! A connection lasts at most 30 s, or an hour if it streams events.
 
 mod access;
-mod auth_throttle;
 mod dashboard;
 mod handlers;
 mod listener;
@@ -36,11 +35,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
 use axum::middleware::from_fn_with_state;
 use axum::routing::{delete, get, post, put};
+use axum::{Extension, Router};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_net::ServerTls;
@@ -50,8 +49,8 @@ pub(crate) use self::handlers::process::Status;
 pub use self::openapi::description;
 
 use self::handlers::{
-    brokers, dead_letter, events, history, listeners, peers, probes, process, routes, sessions,
-    spools, topology,
+    bans, brokers, dead_letter, events, history, listeners, peers, probes, process, publish,
+    queues, routes, sessions, spools, tap, topology,
 };
 use self::listener::{AdminListener, AdminSocket, ClientInfo};
 use self::problem::Problem;
@@ -59,7 +58,7 @@ use self::socket::SocketFile;
 use crate::config::{self, Role};
 use crate::topology::state::GatewayState;
 
-/// Maximum number of concurrent connections on each socket.
+/// Maximum number of authorized connections on each socket.
 const MAX_CONNECTIONS: usize = 64;
 /// Maximum lifetime of a connection.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
@@ -118,6 +117,7 @@ impl AdminServer {
         };
         let listener = std::net::TcpListener::bind(config.bind).map_err(address_error)?;
         listener.set_nonblocking(true).map_err(address_error)?;
+        weida_net::extend_backlog(&listener).map_err(address_error)?;
         let address = listener.local_addr().map_err(address_error)?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -145,21 +145,14 @@ impl AdminServer {
         let (local, file) = socket.map_or((None, None), |(listener, file)| (Some(listener), file));
         let certificates = config.tls.as_ref().map(|tls| ServerTls::load(tls, &[]));
         let access = AccessControl::new(config, certificates.transpose()?);
-        let router = router(&access, Arc::clone(&state), config.dashboard);
+        let router = router(&access, state, config.dashboard);
         let server_access = Arc::clone(&access);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let thread = std::thread::Builder::new()
             .name("admin".into())
             .spawn(move || {
-                runtime.block_on(serve(
-                    listener,
-                    local,
-                    router,
-                    state,
-                    server_access,
-                    stopped,
-                ));
+                runtime.block_on(serve(listener, local, router, server_access, stopped));
                 // A blocking task stuck on a hung file system must not delay process exit.
                 runtime.shutdown_background();
             })
@@ -218,15 +211,30 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
         .route("/api/v1/deadletters", get(dead_letter::list))
         .route("/api/v1/deadletters/{id}", get(dead_letter::get))
         .route("/api/v1/spools", get(spools::list))
+        .route("/api/v1/queues", get(queues::list))
         .route("/api/v1/sessions", get(sessions::list))
         .route("/api/v1/sessions/{id}", get(sessions::get))
+        .route(
+            "/api/v1/sessions/{id}/subscriptions",
+            get(sessions::subscriptions),
+        )
+        .route("/api/v1/bans", get(bans::list))
         .route("/api/v1/refusals", get(events::refusals))
         .route("/api/v1/events", get(events::events));
     let operate = Router::new()
         .route("/api/v1/config:check", post(process::check))
+        .route("/api/v1/bans", post(bans::add).delete(bans::remove))
+        .route("/api/v1/sessions:disconnect", post(bans::disconnect))
+        .route("/api/v1/queues:purge", post(queues::purge))
+        .route("/api/v1/queues:delete", post(queues::delete))
         .route("/api/v1/loglevel", put(process::log_level))
         .route("/api/v1/brokers/{name}", post(brokers::reconnect))
         .route("/api/v1/routes/{name}", post(routes::apply_action))
+        .route("/api/v1/routes/{name}/publish", post(publish::publish))
+        .route(
+            "/api/v1/routes/{name}/tap",
+            get(tap::tap).layer(Extension(tap::TapPermits::default())),
+        )
         .route("/api/v1/deadletters:replay", post(dead_letter::replay_all))
         .route(
             "/api/v1/deadletters:discard",
@@ -272,7 +280,6 @@ async fn serve(
     listener: std::net::TcpListener,
     local: Option<std::os::unix::net::UnixListener>,
     router: Router,
-    state: Arc<GatewayState>,
     access: Arc<AccessControl>,
     stop: CancellationToken,
 ) {
@@ -292,13 +299,8 @@ async fn serve(
                 continue;
             }
         };
-        let listener = AdminListener::new(
-            socket,
-            Arc::clone(&state),
-            MAX_CONNECTIONS,
-            CONNECTION_LIFETIME,
-        )
-        .with_tls(certificates);
+        let listener =
+            AdminListener::new(socket, MAX_CONNECTIONS, CONNECTION_LIFETIME).with_tls(certificates);
         let service = router
             .clone()
             .into_make_service_with_connect_info::<ClientInfo>();

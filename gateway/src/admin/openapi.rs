@@ -5,8 +5,8 @@ use utoipa::OpenApi;
 use utoipa::openapi::{Content, Ref, RefOr, Response};
 
 use super::handlers::{
-    brokers, dead_letter, events, history, listeners, peers, probes, process, routes, sessions,
-    spools, topology,
+    bans, brokers, dead_letter, events, history, listeners, peers, probes, process, publish,
+    queues, routes, sessions, spools, tap, topology,
 };
 use super::problem::Problem;
 
@@ -15,8 +15,8 @@ use super::problem::Problem;
     info(
         title = "weida-gateway",
         description = "Admin API for monitoring and controlling a gateway. Roles: `view` can \
-            read; `operate` can also pause, test and disconnect; `admin` can also reload, drain \
-            and read the audit log."
+            read; `operate` can also pause, test, tap, publish and disconnect; `admin` can also \
+            reload, drain and read the audit log."
     ),
     paths(
         probes::livez,
@@ -39,6 +39,8 @@ use super::problem::Problem;
         routes::pause,
         routes::resume,
         routes::test,
+        publish::publish,
+        tap::tap,
         dead_letter::replay_route,
         dead_letter::list,
         dead_letter::get,
@@ -50,10 +52,18 @@ use super::problem::Problem;
         spools::export,
         spools::move_spool,
         spools::discard_spool,
+        queues::list,
+        queues::purge,
+        queues::delete,
         peers::list,
         sessions::list,
         sessions::get,
+        sessions::subscriptions,
         sessions::end,
+        bans::disconnect,
+        bans::list,
+        bans::add,
+        bans::remove,
         topology::topology,
         history::history,
         events::refusals,

@@ -386,23 +386,49 @@ fn token_protects_the_api_and_optionally_the_probes() {
     assert_eq!(get(protected.address(), "/metrics", bearer).0, 200);
 }
 
-/// With 64 idle connections, the next gets 503. Closing one frees its permit.
+/// Sends a request on a connection that stays open, and returns it with the status code.
+fn keep_alive_get(address: SocketAddr, path: &str, token: &str) -> (TcpStream, u16) {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream
+        .set_read_timeout(Some(Duration::from_secs(10)))
+        .unwrap();
+    let request =
+        format!("GET {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\n\r\n");
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut line = [0; 12];
+    stream.read_exact(&mut line).unwrap();
+    (stream, str::from_utf8(&line[9..]).unwrap().parse().unwrap())
+}
+
+/// Only authorized connections use up the limit, and they never block a probe.
 #[test]
-fn connection_over_the_limit_gets_503() {
-    let server = AdminServer::start(&admin_config(None, false), state()).unwrap();
-    let mut connections: Vec<_> = (0..MAX_CONNECTIONS)
-        .map(|_| TcpStream::connect(server.address()).unwrap())
-        .collect();
-    // Connections are accepted in order, so all earlier ones hold a permit by now.
-    assert_eq!(get(server.address(), "/livez", "").0, 503);
-    connections.pop();
+fn strangers_do_not_crowd_out_operators() {
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state()).unwrap();
+    let open = |token| keep_alive_get(server.address(), "/api/v1/routes", token);
+    let _strangers: Vec<_> = (0..300).map(|_| open("wrong")).collect();
+    let operators: Vec<_> = (0..MAX_CONNECTIONS).map(|_| open("secret")).collect();
+    assert!(operators.iter().all(|(_, code)| *code == 200));
+    assert_eq!(open("secret").1, 503);
+    assert_eq!(get(server.address(), "/livez", "").0, 200);
+    drop(operators);
     let started = tokio::time::Instant::now();
-    while get(server.address(), "/livez", "").0 != 200 {
+    while open("secret").1 != 200 {
         assert!(
             started.elapsed() < Duration::from_secs(10),
-            "the permit was not released"
+            "the slots were not released"
         );
     }
+}
+
+#[test]
+fn event_stream_ends_when_its_token_is_removed() {
+    let server = AdminServer::start(&admin_config(Some("secret"), false), state()).unwrap();
+    let (mut stream, code) = keep_alive_get(server.address(), "/api/v1/events", "secret");
+    assert_eq!(code, 200);
+    server
+        .access()
+        .reload(&admin_config(Some("rotated"), false));
+    stream.read_to_end(&mut Vec::new()).unwrap();
 }
 
 #[test]
@@ -512,10 +538,9 @@ fn status_code_for_each_endpoint_and_credential() {
     }
 }
 
-/// After ten invalid tokens, even the valid one gets 429. Probes still work, and requests without a
-/// token do not count.
+/// After five invalid tokens, further ones get 429. Requests without a token do not count.
 #[test]
-fn ten_invalid_tokens_trigger_throttling() {
+fn invalid_tokens_do_not_lock_out_the_valid_one() {
     let state = state();
     let server =
         AdminServer::start(&admin_config(Some("secret"), false), Arc::clone(&state)).unwrap();
@@ -523,14 +548,14 @@ fn ten_invalid_tokens_trigger_throttling() {
     for _ in 0..20 {
         assert_eq!(status(""), 401);
     }
-    for guess in 0..10 {
+    for guess in 0..5 {
         assert_eq!(status(&format!("authorization: Bearer {guess}\r\n")), 401);
     }
     assert_eq!(status("authorization: Bearer another\r\n"), 429);
-    assert_eq!(status("authorization: Bearer secret\r\n"), 429);
+    assert_eq!(status("authorization: Bearer secret\r\n"), 200);
     assert_eq!(get(server.address(), "/livez", "").0, 200);
     let text = state.render_metrics().unwrap();
-    for (code, count) in [("401", 30), ("429", 2), ("200", 0)] {
+    for (code, count) in [("401", 25), ("429", 1), ("200", 1)] {
         let line = format!(
             "weida_gateway_admin_requests_total{{handler=\"status\",code=\"{code}\"}} {count}"
         );
@@ -676,6 +701,7 @@ mod client_certificates;
 mod dead_letter;
 mod openapi_schema;
 mod operators;
+mod tap;
 
 /// The index page and every file it references are served without a token, with a policy that
 /// blocks other hosts.
@@ -713,7 +739,7 @@ fn dashboard_files_are_complete_and_self_contained() {
             }
         }
     }
-    assert_eq!(paths.len(), 12, "{paths:?}");
+    assert_eq!(paths.len(), 15, "{paths:?}");
     let disabled = config::AdminConfig {
         dashboard: false,
         ..admin_config(None, false)

@@ -6,50 +6,49 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 
-use sha2::{Digest, Sha256};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
-use tokio_rustls::{Accept, TlsAcceptor};
 use tokio_util::either::Either;
+use weida_bridge::BoxFuture;
+use weida_net::{ServerTls, TlsClient};
 
 pub(super) type Stream = Either<TcpStream, UnixStream>;
-
-/// SHA-256 of the verified client certificate.
-pub(super) type CertificateDigest = Arc<OnceLock<[u8; 32]>>;
 
 /// A plaintext or TLS stream.
 pub(super) enum MaybeTlsStream {
     Plain(Stream),
     /// The TLS handshake is in progress.
-    Handshaking(Box<Accept<Stream>>, CertificateDigest),
+    Handshaking(BoxFuture<'static, io::Result<TlsStream<Stream>>>),
     Tls(Box<TlsStream<Stream>>),
 }
 
 impl MaybeTlsStream {
-    /// Wraps `stream`, in TLS if `tls` is given. The digest of the client certificate is stored in
-    /// `digest` before any data is read.
+    /// Wraps `stream`, in TLS if `tls` is given. `client` is set before any data is read.
     pub(super) fn new(
         stream: Stream,
-        tls: Option<&TlsAcceptor>,
-        digest: &CertificateDigest,
+        tls: Option<ServerTls>,
+        client: Arc<OnceLock<TlsClient>>,
     ) -> Self {
-        match tls {
-            None => Self::Plain(stream),
-            Some(tls) => Self::Handshaking(Box::new(tls.accept(stream)), Arc::clone(digest)),
-        }
+        let Some(tls) = tls else {
+            return Self::Plain(stream);
+        };
+        Self::Handshaking(Box::pin(async move {
+            let (stream, accepted) = tls.accept(stream).await?;
+            client.get_or_init(|| accepted);
+            Ok(stream)
+        }))
     }
 
     fn poll_handshake(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self::Handshaking(handshake, digest) = self else {
+        let Self::Handshaking(handshake) = self else {
             return Poll::Ready(Ok(()));
         };
-        let stream = ready!(Pin::new(&mut **handshake).poll(cx))?;
-        let certificates = stream.get_ref().1.peer_certificates();
-        if let Some(certificate) = certificates.and_then(|chain| chain.first()) {
-            // A connection has only one handshake, so the cell is empty.
-            let _: Result<(), [u8; 32]> = digest.set(Sha256::digest(certificate).into());
-        }
+        let stream = ready!(handshake.as_mut().poll(cx)).inspect_err(|error| {
+            // A completed future must not be polled again, so later calls get a copy of the error.
+            let kind = error.kind();
+            *handshake = Box::pin(std::future::ready(Err(kind.into())));
+        })?;
         *self = Self::Tls(Box::new(stream));
         Poll::Ready(Ok(()))
     }

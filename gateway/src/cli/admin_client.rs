@@ -3,7 +3,7 @@
 //! A method that returns `Err(code)` has printed the error, and `code` is the exit code.
 
 use std::fmt::Display;
-
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
@@ -16,7 +16,7 @@ use super::{GlobalArgs, INVALID, UNREACHABLE, USAGE, config_input, terminal};
 use crate::config::{Secret, admin_location, token_digest};
 
 /// The arguments that select a gateway.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(super) struct AdminArgs {
     /// Admin API URL: http://HOST:PORT or https://HOST:PORT. Default: the admin socket or address
     /// in the configuration.
@@ -107,6 +107,24 @@ impl AdminClient {
         }
     }
 
+    /// Passes each line of a stream of JSON lines to `on_line`, until that breaks.
+    pub(super) fn json_lines<T>(
+        &self,
+        path: &str,
+        mut on_line: impl FnMut(&Value) -> ControlFlow<T>,
+    ) -> Result<T, u8> {
+        let token = self.token.as_ref().map(|token| token.as_str());
+        let parse = |line: &[u8]| on_line(&serde_json::from_slice(line).unwrap_or_default());
+        let result = http::read_lines(&self.endpoint, path, token, parse)
+            .map_err(|error| self.report_unreachable(&error))?;
+        result.map_err(
+            |response| match serde_json::from_str::<Value>(&response.body) {
+                Ok(problem) if problem["code"].is_string() => report_problem(&problem),
+                _ => self.report_status(&response),
+            },
+        )
+    }
+
     /// Returns all items of a paginated list. `filter` is empty or starts with `&`.
     pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, u8> {
         let (mut items, mut cursor) = (Vec::new(), String::new());
@@ -115,9 +133,28 @@ impl AdminClient {
             items.extend_from_slice(as_array(&page["items"]));
             match page["cursor"].as_str() {
                 Some(next) => cursor = format!("&cursor={}", percent_encode(next)),
+                None if items.is_empty() => return self.reject_standby().map(|()| items),
                 None => return Ok(items),
             }
         }
+    }
+
+    /// Fails if the gateway is running as a standby, whose lists are empty and whose copy of the
+    /// store may be incomplete.
+    pub(super) fn reject_standby(&self) -> Result<(), u8> {
+        let response = self.get("/api/v1/status").ok();
+        let status = response.and_then(|response| serde_json::from_str(&response.body).ok());
+        let status: Value = status.unwrap_or_default();
+        if status["cluster"]["role"] != "standby" {
+            return Ok(());
+        }
+        let advice = match sanitize(&status["cluster"]["active"]) {
+            active if active.is_empty() => "see `weida-gateway cluster status`".to_owned(),
+            active => format!("run the command on the active gateway, {active}"),
+        };
+        Err(terminal::fail_with(format!(
+            "this gateway is a standby; {advice}"
+        )))
     }
 
     /// Explains an error status, with advice.
@@ -135,7 +172,7 @@ impl AdminClient {
                 )
             }
             (429, _) => format!(
-                "{endpoint} blocked this address after 10 invalid tokens: try again in a minute"
+                "{endpoint} has rejected several invalid tokens from this address: check the token"
             ),
             (status, _) => format!(
                 "{endpoint} returned HTTP {status}: check that it is the admin address of a \

@@ -1,6 +1,7 @@
 //! Blocking HTTP requests to the admin API, over TCP, TLS or a Unix socket.
 
 use std::fmt;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,13 +9,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, HOST};
-use hyper::{Request, Uri};
+use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 use weida_bridge::config::ClientTlsConfig;
 
@@ -22,6 +26,8 @@ use weida_bridge::config::ClientTlsConfig;
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit of other requests. A reload responds only when it has finished.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(20);
+/// The longest silence of a stream. The gateway sends a line every 10 seconds.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -102,6 +108,51 @@ pub(super) fn request(
     path: &str,
     token: Option<&str>,
 ) -> Result<HttpResponse, HttpError> {
+    exchange(endpoint, method, path, token, read_body)
+}
+
+/// Sends a GET request, and passes each line of the response to `on_line` until that breaks.
+/// Returns the whole response instead if its status is an error. Must not be called from an async
+/// task.
+pub(super) fn read_lines<T>(
+    endpoint: &AdminEndpoint,
+    path: &str,
+    token: Option<&str>,
+    mut on_line: impl FnMut(&[u8]) -> ControlFlow<T>,
+) -> Result<Result<T, HttpResponse>, HttpError> {
+    let read = async |mut response: Response<Incoming>, deadline| {
+        if !response.status().is_success() {
+            return read_body(response, deadline).await.map(Err);
+        }
+        let mut line = Vec::new();
+        while line.len() <= MAX_RESPONSE_BYTES {
+            let frame = timeout(STREAM_TIMEOUT, response.body_mut().frame()).await;
+            let frame = frame.map_err(|_| format!("no data for {STREAM_TIMEOUT:?}"))?;
+            let frame = frame.ok_or("the gateway closed the stream")??;
+            let data = frame.into_data().unwrap_or_default();
+            for part in data.split_inclusive(|byte| *byte == b'\n') {
+                line.extend_from_slice(part);
+                if part.ends_with(b"\n") {
+                    if let ControlFlow::Break(result) = on_line(&line) {
+                        return Ok(Ok(result));
+                    }
+                    line.clear();
+                }
+            }
+        }
+        Err("a line of the response is too long".into())
+    };
+    exchange(endpoint, Method::Get, path, token, read)
+}
+
+/// Sends a request, and calls `read` with the response and the request's deadline.
+fn exchange<T>(
+    endpoint: &AdminEndpoint,
+    method: Method<'_>,
+    path: &str,
+    token: Option<&str>,
+    read: impl AsyncFnOnce(Response<Incoming>, Instant) -> Result<T, BoxError>,
+) -> Result<T, HttpError> {
     let host = match endpoint {
         AdminEndpoint::Url(url, _) => host(url)?,
         AdminEndpoint::Socket(_) => "localhost",
@@ -118,16 +169,21 @@ pub(super) fn request(
     if let Some(token) = token {
         request = request.header(AUTHORIZATION, format!("Bearer {token}"));
     }
-    let run = || -> Result<HttpResponse, BoxError> {
+    let run = || -> Result<T, BoxError> {
         let request = request.body(Full::from(body.to_owned()))?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;
-        let exchange = Box::pin(connect_and_send(endpoint, host, request));
-        let result = runtime.block_on(async { tokio::time::timeout(limit, exchange).await });
+        let result = runtime.block_on(async {
+            let (deadline, mut connection) = (Instant::now() + limit, JoinSet::new());
+            let response = Box::pin(connect_and_send(endpoint, host, request, &mut connection));
+            let response = timeout_at(deadline, response).await;
+            let response = response.map_err(|_| format!("no response within {limit:?}"))??;
+            read(response, deadline).await
+        });
         // Dropping the runtime would wait for a name lookup that hangs.
         runtime.shutdown_background();
-        result.map_err(|_| format!("no response within {limit:?}"))?
+        result
     };
     run().map_err(|source| HttpError::Request {
         endpoint: endpoint.to_string(),
@@ -139,38 +195,43 @@ async fn connect_and_send(
     endpoint: &AdminEndpoint,
     host: &str,
     request: Request<Full<Bytes>>,
-) -> Result<HttpResponse, BoxError> {
+    tasks: &mut JoinSet<hyper::Result<()>>,
+) -> Result<Response<Incoming>, BoxError> {
     match endpoint {
-        AdminEndpoint::Socket(path) => send(UnixStream::connect(path).await?, request).await,
+        AdminEndpoint::Socket(path) => send(UnixStream::connect(path).await?, request, tasks).await,
         AdminEndpoint::Url(url, files) if url.starts_with("https:") => {
             let stream = TcpStream::connect(host).await?;
             let name = host.rsplit_once(':').map_or(host, |(name, _)| name);
             let name = ServerName::try_from(name.trim_matches(['[', ']']).to_owned())?;
-            send(files.connector()?.connect(name, stream).await?, request).await
+            let stream = files.connector()?.connect(name, stream).await?;
+            send(stream, request, tasks).await
         }
-        AdminEndpoint::Url(..) => send(TcpStream::connect(host).await?, request).await,
+        AdminEndpoint::Url(..) => send(TcpStream::connect(host).await?, request, tasks).await,
     }
 }
 
+/// Sends a request. The connection runs in `tasks`, and reports its errors through the response.
 async fn send(
-    stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: Request<Full<Bytes>>,
-) -> Result<HttpResponse, BoxError> {
+    tasks: &mut JoinSet<hyper::Result<()>>,
+) -> Result<Response<Incoming>, BoxError> {
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    let mut response = std::pin::pin!(async move {
-        let (head, body) = sender.send_request(request).await?.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await?;
-        Ok(HttpResponse {
-            status: head.status.as_u16(),
-            body: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-        })
-    });
-    tokio::select! {
-        result = &mut response => result,
-        // The connection has ended, so the response future is ready. It reports any connection
-        // error.
-        _ = connection => response.await,
-    }
+    tasks.spawn(connection);
+    Ok(sender.send_request(request).await?)
+}
+
+async fn read_body(
+    response: Response<Incoming>,
+    deadline: Instant,
+) -> Result<HttpResponse, BoxError> {
+    let (head, body) = response.into_parts();
+    let body = timeout_at(deadline, Limited::new(body, MAX_RESPONSE_BYTES).collect()).await;
+    let body = body.map_err(|_| "the response did not end in time")??;
+    Ok(HttpResponse {
+        status: head.status.as_u16(),
+        body: String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+    })
 }
 
 /// Returns the `HOST:PORT` of an admin URL. The URL must have only a scheme, a host and a port.

@@ -14,7 +14,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use argon2::password_hash::rand_core::{OsRng, RngCore as _};
 use clap::Args;
 use zeroize::Zeroizing;
 
@@ -280,7 +279,7 @@ impl GeneratedConfig {
         }
         let token_file = self.path.with_file_name(TOKEN_FILE);
         if !token_file.exists() {
-            let random = [(); 3].map(|()| format!("{:016x}", OsRng.next_u64()));
+            let random = [(); 3].map(|()| format!("{:016x}", rand::random::<u64>()));
             self.write_file(&token_file, &(random.concat() + "\n"), 0o600)?;
         }
         self.write_file(&self.path, &self.draft.to_string(), 0o666)?;

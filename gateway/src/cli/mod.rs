@@ -3,8 +3,10 @@
 //! A function that returns `Err(code)` has printed the error, and `code` is the exit code.
 
 mod admin_client;
+mod bans;
 mod bridge;
 mod check;
+mod cluster;
 mod dead_letter;
 #[cfg(feature = "demo")]
 mod demo;
@@ -16,6 +18,8 @@ mod init;
 mod man;
 mod passwd;
 mod ports;
+mod publish;
+mod queues;
 mod reload;
 mod routes;
 mod run;
@@ -23,6 +27,8 @@ mod sessions;
 mod spool;
 mod status;
 mod store;
+mod tap;
+mod tap_record;
 mod terminal;
 mod version;
 
@@ -124,12 +130,22 @@ enum Command {
     Status(status::Arguments),
     /// Manage the routes and dead letters of a running gateway.
     Routes(routes::Arguments),
+    /// Watch the messages of a route, with their outcomes.
+    Tap(tap::Arguments),
+    /// Send a test message through a route and report its outcome.
+    Publish(publish::Arguments),
+    /// List or purge the weida queues and durable subscriptions of a running gateway.
+    Queues(queues::Arguments),
     /// Export, move or discard the stored messages of renamed and removed routes.
     Spool(spool::Arguments),
     /// Inspect, verify, repair, back up or restore the store.
     Store(store::Arguments),
     /// List or end the client sessions of a running gateway.
     Sessions(sessions::Arguments),
+    /// List, add or remove the bans of a running gateway.
+    Bans(bans::Arguments),
+    /// Show a gateway's role in its cluster, or move a store into the cluster.
+    Cluster(cluster::Arguments),
     /// Reload the configuration of a running gateway.
     Reload(reload::Arguments),
     /// Print a shell completion script.
@@ -163,8 +179,13 @@ pub fn main() -> ExitCode {
         Command::Passwd(passwd) => passwd::run(&global, &passwd),
         Command::Status(status) => status::run(&global, &status),
         Command::Routes(routes) => routes::run(&global, &routes),
+        Command::Tap(tap) => tap::run(&global, &tap),
+        Command::Publish(publish) => publish::run(&global, &publish),
         Command::Store(store) => store::run(&global, &store),
+        Command::Queues(queues) => queues::run(&global, &queues),
         Command::Spool(spool) => spool::run(&global, &spool),
+        Command::Bans(bans) => bans::run(&global, &bans),
+        Command::Cluster(cluster) => cluster::run(&global, &cluster),
         Command::Sessions(sessions) => sessions::run(&global, &sessions),
         Command::Reload(reload) => reload::run(&global, &reload),
         Command::Man(man) => Ok(man::run(&man)),

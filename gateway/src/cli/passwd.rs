@@ -4,11 +4,11 @@ use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use weida_auth::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
 use zeroize::Zeroizing;
 
 use super::{GlobalArgs, OK, config_input, terminal};
 use crate::config::credential_files;
-use crate::config::passwd::{HashScheme, MAX_PASSWORD_BYTES, PasswordFile};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -95,7 +95,7 @@ fn read(path: &Path) -> Result<PasswordFile, u8> {
         Err(terminal::fail_with(format!("{}: {error}", path.display())))
     };
     match std::fs::read(path) {
-        Ok(bytes) => PasswordFile::parse(&bytes).or_else(|error| fail(&error)),
+        Ok(bytes) => PasswordFile::parse(bytes).or_else(|error| fail(&error)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(PasswordFile::default()),
         Err(error) => fail(&error),
     }

@@ -3,10 +3,12 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use data_encoding::HEXLOWER;
 use serde_json::{Value, json};
 
 use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
+use super::publish::{MAX_PAYLOAD_BYTES, parse_header, read_payload};
 use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, terminal};
 
 #[derive(Debug, Args)]
@@ -41,7 +43,7 @@ enum Command {
         /// Route name.
         name: String,
     },
-    /// Show how a route would handle a message, without sending it.
+    /// Show how a route would handle a message, step by step, without sending it.
     Test(Test),
     /// Resend recently delivered messages that are still within `store.replay_window`.
     Replay {
@@ -61,18 +63,22 @@ struct Test {
     /// Route name.
     name: String,
     /// Topic, subject or routing key of the message at the source.
-    #[arg(long, value_name = "TOPIC")]
+    #[arg(long, short, value_name = "TOPIC")]
     topic: String,
-    /// File that contains the payload. Only its size is used.
-    #[arg(long, value_name = "FILE")]
+    /// Payload as text. Default: an empty payload.
+    #[arg(long, short, value_name = "TEXT", allow_hyphen_values = true)]
+    message: Option<String>,
+    /// File that contains the payload, or `-` for standard input. Above 500 KiB, only the size of
+    /// a file is used.
+    #[arg(long, value_name = "FILE", conflicts_with = "message")]
     payload: Option<PathBuf>,
     /// Content type of the message.
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
     /// Message header. Can be repeated.
-    #[arg(long, value_name = "NAME=VALUE")]
-    meta: Vec<String>,
-    /// Name of the publishing user, for routes whose topic template contains `{user}`.
+    #[arg(long, alias = "meta", value_name = "NAME=VALUE", value_parser = parse_header)]
+    header: Vec<[String; 2]>,
+    /// Name of the publishing user, for routes that use `{user}` or `principal`.
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
 }
@@ -140,29 +146,25 @@ fn line(route: &Value) -> String {
 }
 
 fn test(client: &AdminClient, test: &Test) -> Result<u8, u8> {
-    let size = match &test.payload {
-        None => 0,
-        Some(file) => match std::fs::metadata(file) {
-            Ok(metadata) => metadata.len(),
-            Err(error) => {
-                return Err(terminal::fail_with(format!("{}: {error}", file.display())));
-            }
-        },
-    };
-    let mut headers = Vec::new();
-    for pair in &test.meta {
-        let Some((name, value)) = pair.split_once('=') else {
-            return Err(terminal::usage(format!(
-                "invalid --meta {pair:?}: expected NAME=VALUE"
-            )));
-        };
-        headers.push([name, value]);
+    let file = test.payload.as_deref();
+    let size = file
+        .and_then(|file| file.metadata().ok())
+        .map(|file| file.len());
+    let large_size = size.filter(|size| *size > MAX_PAYLOAD_BYTES);
+    if large_size.is_some() {
+        terminal::note("the file is too large to send; testing with zero bytes of its size");
     }
+    let payload = file
+        .filter(|_| large_size.is_none())
+        .map(read_payload)
+        .transpose()?;
     let message = json!({
         "topic": test.topic,
-        "payload_bytes": size,
+        "payload": test.message,
+        "payload_hex": payload.map(|bytes| HEXLOWER.encode(&bytes)),
+        "payload_bytes": large_size.unwrap_or(0),
         "content_type": test.content_type,
-        "meta": headers,
+        "meta": test.header,
         "user": test.user,
     });
     let result = client.json(

@@ -1,5 +1,8 @@
 //! `run`: loads the configuration and runs the gateway until it receives a signal.
 
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::time::Duration;
 
 use clap::Args;
@@ -9,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::{GlobalArgs, config_input, terminal};
 use crate::config::{Config, load};
 use crate::process::sockets::Sockets;
-use crate::process::{self, ExitReport, Inherited, ServiceManager, Started};
+use crate::process::{self, ExitReport, ExitStatus, Inherited, ServiceManager, Started};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -29,6 +32,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             "{}", warning.message
         );
     }
+    let environment = Vec::from_iter(std::env::vars_os());
     // Reading the inherited sockets and the service manager's settings modifies the environment,
     // which is only safe while there is one thread.
     let inherited = Inherited {
@@ -38,7 +42,21 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     let runtime = runtime(&config)?;
     let stop = CancellationToken::new();
     let running = process::start_with(config, inherited, stop, |_: Started| {});
-    Ok(finish(&block_on(runtime, running)))
+    let report = block_on(runtime, running);
+    if report.exit == ExitStatus::Rejoin {
+        terminal::fail_with(format!("failed to restart: {}", restart(environment)));
+    }
+    Ok(finish(&report))
+}
+
+/// Replaces the process with a new one that has the same ID and arguments. Returns only on failure.
+fn restart(environment: Vec<(OsString, OsString)>) -> std::io::Error {
+    // The file may have been deleted by an upgrade.
+    let program = std::env::current_exe().ok().filter(|path| path.exists());
+    let mut command = Command::new(program.unwrap_or_else(|| "/proc/self/exe".into()));
+    command.args(std::env::args_os().skip(1)).envs(environment);
+    // The inherited sockets have been closed.
+    command.env_remove("LISTEN_FDS").exec()
 }
 
 /// Creates the async runtime.

@@ -42,6 +42,11 @@ enum Command {
         #[arg(long)]
         purge: bool,
     },
+    /// Close all connections of some clients, at every listener. They may connect again.
+    Disconnect {
+        /// A principal such as `user:ann`, or `address:IP`, `address:IP/BITS` or `client-id:ID`.
+        clients: String,
+    },
 }
 
 pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
@@ -49,6 +54,12 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     match arguments.command {
         None => list(&client, arguments),
         Some(Command::End { number, purge }) => end(&client, number, purge),
+        Some(Command::Disconnect { ref clients }) => {
+            let clients = percent_encode(clients);
+            let path = format!("/api/v1/sessions:disconnect?clients={clients}");
+            let count = &client.json(Method::Post(""), &path)?["disconnected"];
+            Ok(terminal::out(format!("connections closed: {count}")))
+        }
     }
 }
 
@@ -90,21 +101,7 @@ fn table(sessions: &[Value]) -> String {
         "SUBSCRIPTIONS",
         "QUEUED",
     ];
-    let mut rows = vec![header.map(str::to_owned)];
-    rows.extend(sessions.iter().map(row));
-    let width = |column: usize| {
-        let widths = rows.iter().map(|row| row[column].chars().count());
-        widths.max().unwrap_or_default()
-    };
-    let widths: Vec<_> = (0..header.len()).map(width).collect();
-    let lines = rows.iter().map(|row| {
-        let cells = row.iter().zip(&widths);
-        let line: String = cells
-            .map(|(cell, width)| format!("{cell:width$}  "))
-            .collect();
-        line.trim_end().to_owned()
-    });
-    lines.collect::<Vec<_>>().join("\n")
+    terminal::table(header, sessions.iter().map(row))
 }
 
 fn row(session: &Value) -> [String; 8] {

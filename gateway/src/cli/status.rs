@@ -128,6 +128,8 @@ fn render(detail: &Value) -> String {
     let status = &detail["status"];
     line("name", &sanitize(&status["name"]));
     line("state", &sanitize(&status["state"]));
+    line("cluster", &sanitize(&status["cluster"]["name"]));
+    line("problem", &sanitize(&status["cluster"]["problem"]));
     line("version", &sanitize(&status["version"]));
     if let Some(seconds) = status["uptime_seconds"].as_u64() {
         line(

@@ -9,6 +9,7 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida_store::DamageKind;
 
+use super::admin_client::{AdminArgs, AdminClient};
 use super::{FAILED, GlobalArgs, OK, config_input, terminal};
 use crate::config::{Config, StoreEngine, load};
 use crate::process::DataDir;
@@ -74,6 +75,16 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             "the store has no files, because `store.engine` is \"memory\"",
         ));
     }
+    let writes = matches!(
+        arguments.command,
+        Command::Repair { .. } | Command::Restore { .. }
+    );
+    if writes && config.cluster.is_some() {
+        return Err(terminal::fail_with(
+            "the gateway rebuilds its copy of the cluster's store at every start; to restore a \
+             backup, run `weida-gateway cluster import FOLDER --replace`",
+        ));
+    }
     let open = || {
         let snapshot = Snapshot::open(&config.store.path);
         snapshot.map_err(|error| terminal::fail(&open_error(&config.store, error)))
@@ -84,6 +95,9 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         Command::Repair { dry_run: true, .. } => verify(&open()?, OK),
         Command::Repair { start_empty, .. } => repair(&config, *start_empty),
         Command::Backup { folder } => {
+            if config.cluster.is_some() {
+                AdminClient::new(global, &AdminArgs::default())?.reject_standby()?;
+            }
             let snapshot = open()?;
             let rows = snapshot.back_up(folder, &mut progress("copied"));
             let rows = rows.map_err(|error| fail("cannot write the backup", folder, &error))?;
@@ -154,6 +168,17 @@ fn repair(config: &Config, start_empty: bool) -> Result<u8, u8> {
 fn restore(config: &Config, source: &Path) -> Result<u8, u8> {
     let _lock = lock(config)?;
     let folder = &config.store.path;
+    let backup = open_intact(source, folder)?;
+    let restored = backup.restore(folder, &mut progress("copied"));
+    let (rows, previous) =
+        restored.map_err(|error| fail("cannot restore the store", folder, &error))?;
+    print_findings(&backup.findings);
+    print_previous(previous);
+    Ok(terminal::out(format!("restored {rows} records")))
+}
+
+/// Opens the backup at `source` for replacing the store at `folder`, and checks every record.
+pub(super) fn open_intact(source: &Path, folder: &Path) -> Result<Snapshot, u8> {
     let backup = tools::open_backup(source, folder).map_err(|error| match error {
         // The usual advice is about the gateway's own store.
         FolderError::Unreadable(cause) => fail("cannot read the backup", source, &cause),
@@ -171,12 +196,7 @@ fn restore(config: &Config, source: &Path) -> Result<u8, u8> {
                       `store.path` to a copy of it and run `weida-gateway store repair`";
         return Err(fail("cannot restore the backup", source, &advice));
     }
-    let restored = backup.restore(folder, &mut progress("copied"));
-    let (rows, previous) =
-        restored.map_err(|error| fail("cannot restore the store", folder, &error))?;
-    print_findings(&backup.findings);
-    print_previous(previous);
-    Ok(terminal::out(format!("restored {rows} records")))
+    Ok(backup)
 }
 
 /// Locks the data folder, unless the gateway could not open the files that this user creates.

@@ -93,3 +93,25 @@ pub(super) fn format_counts(errors: usize, warnings: usize) -> String {
         ),
     }
 }
+
+/// Formats rows as aligned columns below a header.
+pub(super) fn table<const N: usize>(
+    header: [&str; N],
+    body: impl Iterator<Item = [String; N]>,
+) -> String {
+    let mut rows = vec![header.map(str::to_owned)];
+    rows.extend(body);
+    let width = |column: usize| {
+        let widths = rows.iter().map(|row| row[column].chars().count());
+        widths.max().unwrap_or_default()
+    };
+    let widths: Vec<_> = (0..header.len()).map(width).collect();
+    let lines = rows.iter().map(|row| {
+        let cells = row.iter().zip(&widths);
+        let line: String = cells
+            .map(|(cell, width)| format!("{cell:width$}  "))
+            .collect();
+        line.trim_end().to_owned()
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}

@@ -1,36 +1,39 @@
 //! Reads and validates the `[[acl]]` and `[[credential]]` tables.
 
+mod overlap;
+
+use weida_auth::CredentialConfig;
+use weida_bridge::acl::{AclRule, fill_variables};
 use weida_bridge::adapter::{AnyAdapter, AnyInstance, RoleKind};
-use weida_bridge::auth::{AclRule, CredentialFile, PrincipalKind};
-use weida_bridge::config::{Diagnostics, Section, files, legacy};
+use weida_bridge::auth::PrincipalKind;
+use weida_bridge::config::{Diagnostics, Section, legacy};
 use weida_bridge::report;
 
 use super::names::{check_reference, names};
-use super::passwd;
 
 const ADD_LISTENER_HELP: &str =
     "add `listener = \"NAME\"` to this rule, and give the other listeners rules of their own";
 
-/// Reads `[[credential]]` and validates each password file.
-pub(super) fn credentials(root: &Section, out: &mut Diagnostics) -> Vec<CredentialFile> {
-    let credential = |section: &Section| {
-        let credential: CredentialFile = section.parse(out)?;
-        let (path, location) = (credential.file.display(), section.value("file"));
-        if !credential.file.exists() {
-            report!(out, error "E013" at location, "{path} does not exist";
-                help: "run `weida-gateway passwd --file {path} set NAME` to create it");
-        } else if let Some(bytes) = files::read(&credential.file, &location, out) {
-            files::check_private(&credential.file, &location, out);
-            if let Err(error) = passwd::PasswordFile::parse(&bytes) {
-                report!(out, error "E052" at location, "{path}: {error}";
-                    help: "delete that line, and add the user with \
-                           `weida-gateway passwd set NAME`");
-            }
+/// Reads and validates `[[credential]]`.
+pub(super) fn credentials(root: &Section, out: &mut Diagnostics) -> Vec<CredentialConfig> {
+    let mut credentials: Vec<CredentialConfig> = Vec::new();
+    for section in root.sections("credential") {
+        let errors = out.error_count();
+        let parsed = section.parse::<CredentialConfig>(out);
+        let Some(credential) = parsed.filter(|_| out.error_count() == errors) else {
+            continue;
+        };
+        credential.check(&section, out);
+        let has_callout =
+            |other: &CredentialConfig| other.http.is_some() && other.tenant == credential.tenant;
+        if has_callout(&credential) && credentials.iter().any(has_callout) {
+            report!(out, error "E010" at section.key("http").without_excerpt(),
+                "these listeners already have an authentication server";
+                help: "remove one of the two, or set `tenant`");
         }
-        Some(credential)
-    };
-    let sections = root.sections("credential");
-    sections.iter().filter_map(credential).collect()
+        credentials.push(credential);
+    }
+    credentials
 }
 
 /// Reads `[[acl]]` and checks the rules against the listeners among `instances`.
@@ -81,12 +84,15 @@ pub(super) fn read(
             check_patterns(&rule, &rule_listeners, adapters, out);
             check_optional_keys(&rule, &rule_listeners, out);
             if parsed_without_errors {
-                check_principals(&rule, &rules, &rule_listeners, out);
+                check_principals(&rule, &rule_listeners, out);
             }
         }
         rules.push(rule);
     }
     let has_no_errors = out.error_count() == errors;
+    if has_no_errors {
+        overlap::check(&rules, out);
+    }
     for AnyInstance { name, section, .. } in listeners.into_iter().filter(|_| has_no_errors) {
         if !rules.iter().any(|rule| rule.applies_to(name)) {
             report!(out, warning "W012" at section.location(),
@@ -119,6 +125,11 @@ fn check_patterns(
             .retain(|adapter| !matches!(key, "retain" | "will") || adapter.acl_keys.contains(&key));
         for (index, pattern) in patterns.iter().enumerate() {
             let location = rule.section.item(key, index);
+            if let Some(name) = unknown_variable(pattern) {
+                report!(out, warning "W015" at location.clone(),
+                    "`{{{name}}}` is not a variable, so it matches only that text";
+                    help: "write `{{user}}`, `{{client_id}}`, `{{tenant}}` or `{{claim.NAME}}`");
+            }
             let check = |adapter: &&AnyAdapter| (adapter.check_acl_pattern)(pattern).err();
             let errors: Option<Vec<_>> = rule_adapters.iter().map(check).collect();
             if key.starts_with("deny_")
@@ -141,6 +152,14 @@ fn check_patterns(
             }
         }
     }
+}
+
+/// Returns a word in braces that looks like a variable but is none.
+fn unknown_variable(pattern: &str) -> Option<String> {
+    let text = fill_variables(pattern, |_| "-");
+    let (name, _) = text.split_once('{')?.1.split_once('}')?;
+    let is_word = |char: char| char.is_ascii_alphanumeric() || matches!(char, '_' | '.');
+    (!name.is_empty() && name.chars().all(is_word)).then(|| name.to_owned())
 }
 
 /// Detects a probable typo in a wildcard filter, and returns the adapter whose filter syntax
@@ -204,13 +223,8 @@ fn check_optional_keys(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Dia
     }
 }
 
-/// Warns about principals that cannot log in, or that an earlier rule always matches first.
-fn check_principals(
-    rule: &AclRule,
-    earlier: &[AclRule],
-    listeners: &[&AnyInstance],
-    out: &mut Diagnostics,
-) {
+/// Warns about principals that cannot log in.
+fn check_principals(rule: &AclRule, listeners: &[&AnyInstance], out: &mut Diagnostics) {
     for (index, principal) in rule.principals.iter().enumerate() {
         let location = rule.section.item("principals", index);
         let name = principal.to_string();
@@ -221,16 +235,6 @@ fn check_principals(
             listener.caps.principals.contains(&principal.kind())
                 || (is_peer && listener.adapter.end_key.is_some())
         };
-        let is_shadowed = |listener: &&AnyInstance| {
-            let covers = |rule: &AclRule| {
-                rule.principals
-                    .iter()
-                    .any(|earlier_principal| earlier_principal.covers(principal))
-            };
-            earlier
-                .iter()
-                .any(|rule| rule.applies_to(&listener.name) && covers(rule))
-        };
         if !listeners
             .iter()
             .any(|listener| accepts_principal(&listener))
@@ -239,10 +243,6 @@ fn check_principals(
             report!(out, warning "W010" at location,
                 "no client of `{}` can log in as {name:?}", names.join("`, `");
                 help: "remove it, or use a listener with {}", required_listener_config(principal.kind()));
-        } else if listeners.iter().filter(accepts_principal).all(is_shadowed) {
-            report!(out, warning "W016" at location,
-                "this rule never applies to {name:?}, because an earlier rule matches first";
-                help: "merge the two rules, or put the more specific one first");
         }
     }
 }

@@ -371,11 +371,48 @@ fn check_listener(
         report!(out, error "E022" at section.value("auth"), "no client can log in without `auth`";
             help: "add `auth = [\"password\"]`, or `auth = [\"anonymous\"]` to admit everyone");
     }
-    if caps.principals.contains(&PrincipalKind::User) && !root.has("credential") {
-        report!(out, error "E022" at section.value("auth"),
-            "this listener checks passwords, but there is no password file";
-            help: "add a `[[credential]]` table with `file = \"passwd\"`, then run `weida-gateway \
-                   passwd set NAME`");
+    if caps.principals.contains(&PrincipalKind::User) {
+        check_credentials(instance, listener, root, out);
+    }
+}
+
+/// Checks that each of the listener's methods has a `[[credential]]`.
+fn check_credentials(
+    instance: &AnyInstance,
+    listener: &ListenerConfig,
+    root: &Section,
+    out: &mut Diagnostics,
+) {
+    let has = |method| listener.auth.contains(&method);
+    let (has_jwt, has_http) = (has(AuthMethod::Jwt), has(AuthMethod::Http));
+    let has_file = has(AuthMethod::Password) || has(AuthMethod::Scram) || !(has_jwt || has_http);
+    let tenant = listener.tenant.as_deref();
+    let tenant_key = tenant.map_or_else(String::new, |name| format!("`tenant = {name:?}` and "));
+    for (is_needed, key, problem, example) in [
+        (
+            has_file,
+            "file",
+            "checks passwords, but there is no password file",
+            "`file = \"passwd\"`, then run `weida-gateway passwd set NAME`",
+        ),
+        (
+            has_jwt,
+            "jwt",
+            "checks tokens, but there is no issuer",
+            "`jwt = { jwks_url = \"...\", issuer = \"...\", audience = \"...\" }`",
+        ),
+        (
+            has_http,
+            "http",
+            "asks a server to check passwords, but there is none",
+            "`http = { url = \"https://...\" }`",
+        ),
+    ] {
+        let serves = |table: &Section| table.has(key) && table.text("tenant") == tenant;
+        if is_needed && !root.sections("credential").iter().any(serves) {
+            report!(out, error "E022" at instance.section.value("auth"), "this listener {problem}";
+                help: "add a `[[credential]]` table with {tenant_key}{example}");
+        }
     }
 }
 
@@ -408,7 +445,8 @@ fn check_auth_methods(instance: &AnyInstance, listener: &ListenerConfig, out: &m
             report!(out, error "E028" at location,
                 "client certificates cannot be verified without an authority";
                 help: "add `client_ca_file` to the listener's `tls` table");
-        } else if *method == AuthMethod::Password
+        } else if method.uses_password()
+            && !earlier.iter().any(AuthMethod::uses_password)
             && is_exposed
             && !listener.allow_plaintext_password
         {

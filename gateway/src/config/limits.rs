@@ -119,7 +119,8 @@ pub struct Tenant {
     /// are dropped on a fan-out route.
     pub messages_per_second: Option<Count<0, 100_000_000>>,
     /// Maximum size of the data that the tenant's routes keep in the store. Above it, their sources
-    /// are paused.
+    /// are paused. The queues of its persistent sessions, and its retained messages, may each use
+    /// the same amount.
     pub store_bytes: Option<Size<KIB, { 1024 * GIB }>>,
     #[serde(skip)]
     section: Section,

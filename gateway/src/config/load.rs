@@ -12,8 +12,8 @@ use weida_bridge::report;
 
 use super::settings::Settings;
 use super::{
-    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, instances, limits, machine, process,
-    route, schema, telemetry,
+    Config, RouteConfig, StoreEngine, SyncMode, acl, admin, cluster, instances, limits, machine,
+    process, route, schema, telemetry,
 };
 
 /// The name of the configuration file in the working directory.
@@ -26,13 +26,14 @@ const MAX_FILE_BYTES: u64 = MIB;
 /// Maximum number of files in `conf.d`.
 const MAX_FILES: usize = 256;
 
-const TABLES: [&str; 6] = [
+const TABLES: [&str; 7] = [
     "gateway",
     "admin",
     "store",
     "limits",
     "telemetry",
     "identity",
+    "cluster",
 ];
 const ARRAYS: [&str; 6] = ["broker", "route", "listener", "acl", "credential", "tenant"];
 
@@ -137,23 +138,28 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     let root = check_top_level(root, out);
     let gateway = process::gateway(&root, &input.context(false), out);
     let root = root.with_context(input.context(gateway.allow_inline_secrets));
-    let store = process::store(&root, &gateway.data_dir, out);
+    let mut store = process::store(&root, &gateway.data_dir, out);
+    let cluster = cluster::read(&root, &gateway.data_dir, &mut store, out);
     let (telemetry, audit) = telemetry::read(&root, &gateway.data_dir, out);
     let machine_memory = machine::memory();
     let (limits, memory) = limits::read(&root, machine_memory, out);
+    let credentials = acl::credentials(&root, out);
+    let tenants = limits::tenants(&root, out);
+    let store_bytes =
+        |tenant: &limits::Tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?.get()));
     let settings = Arc::new(GatewaySettings {
         name: gateway.name.as_str().into(),
         drain_timeout: gateway.component_drain_timeout(),
         limits,
         machine_memory,
         store_is_durable: store.engine != StoreEngine::Memory,
-        store_syncs: store.sync != SyncMode::Off,
-        credentials: acl::credentials(&root, out),
+        // Replicas protect a cluster's store from the power failure of one machine.
+        store_syncs: cluster.is_some() || store.sync != SyncMode::Off,
+        tenant_store_bytes: tenants.iter().filter_map(store_bytes).collect(),
         identity: process::identity(&root, &gateway.data_dir, out),
     });
 
     let (mut instances, names) = instances::read(&root, &input.adapters, &settings, out);
-    let tenants = limits::tenants(&root, out);
     limits::apply_session_limits(&mut instances, &settings.limits, &tenants, out);
     let scope = route::RouteScope {
         root: &root,
@@ -175,9 +181,12 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
         !adapter.shared
             || instances::all_tables_were_read(adapter, &instances, &root, &input.adapters)
     });
-    let components = adapters
+    let components: Vec<_> = adapters
         .flat_map(|adapter| adapter.specs(&instances, &ends, &acl, &settings, out))
         .collect();
+    if let Some(cluster) = &cluster {
+        cluster::check_broker(cluster, &components, &routes, &root, out);
+    }
 
     let config = Config {
         admin: admin::read(&root, &gateway.data_dir, out),
@@ -191,7 +200,9 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
         disabled_routes,
         tenants,
         acl,
+        credentials,
         store,
+        cluster,
         telemetry,
         audit,
         loaded: Arc::new(ConfigSource {

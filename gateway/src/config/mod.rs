@@ -9,12 +9,12 @@
 
 mod acl;
 mod admin;
+mod cluster;
 mod instances;
 mod limits;
 mod load;
 mod machine;
 mod names;
-pub mod passwd;
 mod process;
 mod reference;
 mod route;
@@ -25,11 +25,13 @@ mod tokens;
 
 use std::sync::Arc;
 
+use weida_auth::CredentialConfig;
+use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::{AnyInstance, AnySpec, GatewaySettings};
-use weida_bridge::auth::AclRule;
 pub use weida_bridge::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
 
 pub use self::admin::{AdminConfig, AdminSocket};
+pub use self::cluster::{COPY_FOLDER, ClusterConfig};
 pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
 pub use self::load::{
     AdminLocation, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location, credential_files, load,
@@ -51,7 +53,7 @@ pub use self::tokens::{Role, TokenLine, parse_tokens, token_digest};
 pub struct Config {
     /// `[gateway]`.
     pub gateway: GatewayTable,
-    /// The settings that adapters depend on, such as limits, identity and password files.
+    /// The settings that adapters depend on, such as limits and identity.
     pub settings: Arc<GatewaySettings>,
     /// The memory pressure thresholds. `None` if the machine's memory size is unknown.
     pub memory: Option<MemoryLimits>,
@@ -69,8 +71,12 @@ pub struct Config {
     pub tenants: Vec<Tenant>,
     /// The ACL rules in file order.
     pub acl: Vec<AclRule>,
+    /// The sources of logins in file order.
+    pub credentials: Vec<CredentialConfig>,
     /// `[store]`.
     pub store: StoreSettings,
+    /// `[cluster]`. With it, `store` describes the local copy of the cluster's store.
+    pub cluster: Option<ClusterConfig>,
     /// `[admin]`.
     pub admin: AdminConfig,
     /// `[telemetry]`, except the audit log.

@@ -1,12 +1,14 @@
 //! Builds the schemas of all configuration tables, and the JSON Schema of the whole file.
 
 use serde_json::{Value, json};
+use weida_auth::CredentialConfig;
+use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::{AnyAdapter, RoleKind};
-use weida_bridge::auth::{AclRule, CredentialFile};
 use weida_bridge::config::schema::{self, KnownKey, ordered};
 use weida_bridge::config::{BrokerConfig, Limits, ListenerConfig};
 
 use super::admin::AdminTable;
+use super::cluster::ClusterConfig;
 use super::instances::{BrokerCommonKeys, ListenerCommonKeys};
 use super::limits::{MemoryTable, Tenant};
 use super::names::Named;
@@ -72,13 +74,14 @@ pub(super) fn tables(adapters: &[AnyAdapter]) -> Vec<TableSchema> {
     tables.extend(instance(RoleKind::Listener, listener));
     tables.extend([
         table("acl", true, ordered::<AclRule>()),
-        table("credential", true, ordered::<CredentialFile>()),
+        table("credential", true, ordered::<CredentialConfig>()),
         table("gateway", false, ordered::<GatewayTable>()),
         table("admin", false, ordered::<AdminTable>()),
         table("store", false, ordered::<StoreTable>()),
         table("telemetry", false, ordered::<TelemetryTable>()),
         table("limits", false, limits),
         table("identity", false, ordered::<IdentityTable>()),
+        table("cluster", false, ordered::<ClusterConfig>()),
         table("tenant", true, with_name_key(&ordered::<Tenant>())),
     ]);
     tables

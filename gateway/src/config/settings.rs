@@ -24,6 +24,7 @@ const RESTART_KEYS: &[&str] = &[
     "identity.key_file",
     "identity.cert_file",
     "store.",
+    "cluster.",
     "admin.bind",
     "admin.cert_file",
     "admin.client_ca_file",

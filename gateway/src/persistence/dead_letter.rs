@@ -365,6 +365,7 @@ impl StoredDeadLetter {
             headers: message
                 .headers
                 .into_iter()
+                .filter(|(name, _)| !weida_bridge::Envelope::is_expression_state(name))
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             payload: message.payload,

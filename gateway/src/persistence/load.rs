@@ -299,6 +299,14 @@ impl Persistence {
         }
     }
 
+    /// Sets the contents of a spool that is not open. A queue calls this when it starts and stops.
+    pub(super) fn set_unopened(&self, name: &RouteId, spool: SpoolContents) {
+        let mut routes = self.routes.lock();
+        let recovered = routes.recovered.entry(route_hash(name.as_str()));
+        let recovered = recovered.or_default();
+        (recovered.route, recovered.spool) = (name.to_string(), spool);
+    }
+
     /// Returns the name and the number of spooled messages and dead letters of each route that is
     /// in the store and has not been opened.
     pub(crate) fn unopened_spools(&self) -> Vec<(String, u64)> {

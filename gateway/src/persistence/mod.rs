@@ -5,6 +5,7 @@ mod dead_letter;
 mod history;
 mod keys;
 mod load;
+mod queue;
 mod quota;
 mod route_store;
 mod row;
@@ -15,6 +16,7 @@ pub use self::dead_letter::{DeadLetterQueue, StoredDeadLetter};
 pub use self::load::Persistence;
 
 pub(crate) use self::dead_letter::DeadLetterUsage;
+pub(crate) use self::queue::{QueueStore, SubscriptionRow};
 pub(crate) use self::row::{MessageRow, VERSION as ROW_VERSION};
 pub(crate) use self::spool::SpoolPage;
 pub(crate) use self::storage::{RouteStorage, StorageSettings};

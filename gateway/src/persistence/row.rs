@@ -76,6 +76,7 @@ pub(crate) struct MessageRow<'a> {
     pub(crate) expires_at: Option<u64>,
     #[serde(rename = "k")]
     ordering_key: Option<Bytes>,
+    /// The headers, followed by [`Envelope::expression_state`].
     #[serde(rename = "m")]
     pub(crate) headers: Vec<(Cow<'a, str>, Cow<'a, str>)>,
     /// The type code of each header. Empty if all are text.
@@ -153,6 +154,11 @@ impl<'a> MessageRow<'a> {
                 .headers
                 .iter()
                 .map(|(name, value)| (name.into(), value.into()))
+                .chain(
+                    envelope
+                        .expression_state()
+                        .map(|(name, value)| (name, value.into())),
+                )
                 .collect(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
             session: envelope.session.as_deref().map(SessionRow::new),
@@ -186,11 +192,15 @@ impl<'a> MessageRow<'a> {
             .iter()
             .copied()
             .chain(std::iter::repeat(0));
-        for ((name, value), code) in self.headers.iter().zip(types) {
+        let stored = || self.headers.iter().map(|(name, value)| (&**name, &**value));
+        let stored_headers = stored().filter(|(name, _)| !Envelope::is_expression_state(name));
+        for ((name, value), code) in stored_headers.zip(types) {
             headers
-                .push_typed(&**name, &**value, HeaderType::from_code(code))
+                .push_typed(name, value, HeaderType::from_code(code))
                 .ok()?;
         }
+        let mut envelope = Envelope::new(topic, self.payload, clock.instant(self.received_at));
+        envelope.restore_expression_state(stored());
         Some(Envelope {
             content_type: self.content_type.map(Into::into),
             trace: self
@@ -209,7 +219,7 @@ impl<'a> MessageRow<'a> {
             at_most_once: self.at_most_once,
             // The row remains until the message is delivered, so the store can redeliver it.
             redeliverable: true,
-            ..Envelope::new(topic, self.payload, clock.instant(self.received_at))
+            ..envelope
         })
     }
 }

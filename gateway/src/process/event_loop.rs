@@ -55,6 +55,7 @@ impl PendingReload {
 pub(super) async fn run(
     gateway: &mut Gateway,
     signals: &mut Signals,
+    mut commands: Option<mpsc::Receiver<Command>>,
     stop: &CancellationToken,
     failed: &CancellationToken,
 ) -> ShutdownRequest {
@@ -63,7 +64,6 @@ pub(super) async fn run(
     let mut file_checks = interval_at(start + CHECK_INTERVAL, CHECK_INTERVAL);
     file_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut counters = CounterWatch::default();
-    let mut commands = gateway.state.commands().take_receiver();
     let mut reload: Option<PendingReload> = None;
     // A request that arrives during a reload triggers another reload, because the files may have
     // changed in the meantime.
@@ -141,7 +141,9 @@ fn log_shutdown_request(signal: &str, stop: ShutdownRequest) -> ShutdownRequest 
     stop
 }
 
-async fn next_command(commands: &mut Option<mpsc::Receiver<Command>>) -> Option<Command> {
+pub(super) async fn next_command(
+    commands: &mut Option<mpsc::Receiver<Command>>,
+) -> Option<Command> {
     commands.as_mut()?.recv().await
 }
 

@@ -1,19 +1,22 @@
 //! Detects changes of certificates, revocation lists and password files.
 
 use std::collections::BTreeMap;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sha2::{Digest as _, Sha256};
+use weida_auth::CredentialConfig;
 use weida_bridge::config::TrustEntry;
-use weida_bridge::config::files::read_small;
+use weida_bridge::config::files::open_regular;
 
 use crate::config::Config;
 
 /// How often the files are checked.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
-const MAX_FILE_BYTES: u64 = 16 << 20;
+/// The size of the largest file that the gateway reads, which is a password file.
+const MAX_FILE_BYTES: u64 = 1 << 30;
 
 /// The digest of each watched file, or `None` if it cannot be read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,12 +47,8 @@ impl FileDigests {
         let collector = config.telemetry.otlp.as_ref();
         files.extend(collector.and_then(|otlp| otlp.ca_file.as_deref()));
         let settings = &config.settings;
-        files.extend(
-            settings
-                .credentials
-                .iter()
-                .map(|credential| &*credential.file),
-        );
+        let credentials = config.credentials.iter();
+        files.extend(credentials.filter_map(CredentialConfig::watched_file));
         files.extend(
             settings
                 .identity
@@ -70,6 +69,12 @@ impl FileDigests {
 }
 
 fn digest(path: &Path) -> Option<[u8; 32]> {
-    let bytes = read_small(path, MAX_FILE_BYTES).ok()?;
-    Some(Sha256::digest(&bytes).into())
+    let mut file = open_regular(path).ok()?.take(MAX_FILE_BYTES);
+    let (mut hasher, mut buffer) = (Sha256::new(), vec![0; 64 * 1024]);
+    loop {
+        match file.read(&mut buffer).ok()? {
+            0 => return Some(hasher.finalize().into()),
+            len => hasher.update(&buffer[..len]),
+        }
+    }
 }

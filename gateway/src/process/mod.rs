@@ -2,8 +2,10 @@
 //!
 //! Startup locks the data directory, opens the store, loads the identity, starts the admin API
 //! (live, but not ready), and then starts the routes and components. An unreachable broker does not
-//! delay startup. A listener that cannot bind its address aborts it.
+//! delay startup. A listener that cannot bind its address aborts it. In a cluster, the
+//! gateway waits as a standby after the admin API has started.
 
+pub(crate) mod cluster;
 mod event_loop;
 mod files;
 mod host;
@@ -23,8 +25,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 use weida::Identity;
@@ -39,6 +41,7 @@ pub(crate) use self::host::DataDir;
 use self::host::{SignalAction, Signals};
 use self::reload::Gateway;
 use self::sockets::Sockets;
+use self::storage::Storage;
 pub use self::systemd::ServiceManager;
 use crate::admin::{AccessControl, AdminServer, Status};
 use crate::config::Config;
@@ -48,7 +51,7 @@ use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
 use crate::topology::drain::DrainReport;
 pub use crate::topology::state::BoundAddress;
-use crate::topology::state::GatewayState;
+use crate::topology::state::{Command, GatewayState};
 use crate::topology::{PrepareError, Topology, TopologyContext};
 
 /// Interval of the event loop's liveness tick.
@@ -97,6 +100,8 @@ pub enum ExitStatus {
     DrainExpired,
     /// The data folder is locked or unusable.
     Storage,
+    /// The gateway is no longer the active one of its cluster, and must start again as a standby.
+    Rejoin,
 }
 
 impl ExitStatus {
@@ -105,7 +110,7 @@ impl ExitStatus {
     pub const fn code(self) -> u8 {
         match self {
             Self::Drained => 0,
-            Self::Fatal => 1,
+            Self::Fatal | Self::Rejoin => 1,
             Self::Invalid => 3,
             Self::DrainExpired => 4,
             Self::Storage => 5,
@@ -150,7 +155,11 @@ pub async fn start_with(
     let drain = match Box::pin(run(Arc::new(config), inherited, stop, ready)).await {
         Ok(drain) => drain,
         Err(RunError { exit, reason }) => {
-            error!(code = "LIF005", err = %reason, "failed to start");
+            match exit {
+                ExitStatus::Rejoin => warn!(code = "CLU005", reason, "restarting as a standby"),
+                ExitStatus::DrainExpired => warn!(code = "CLU005", reason, "drain aborted"),
+                _ => error!(code = "LIF005", err = %reason, "failed to start"),
+            }
             return ExitReport {
                 exit,
                 reason: Some(reason),
@@ -181,9 +190,9 @@ pub async fn start_with(
 
 /// The reason why the gateway could not start or keep running.
 #[derive(Debug)]
-struct RunError {
+pub(crate) struct RunError {
     exit: ExitStatus,
-    reason: String,
+    pub(crate) reason: String,
 }
 
 impl RunError {
@@ -217,6 +226,20 @@ fn storage_failure(error: impl Error) -> RunError {
     }
 }
 
+/// The parts of a gateway that exist before its routes and components.
+struct Startup {
+    config: Arc<Config>,
+    state: Arc<GatewayState>,
+    admin: AdminServer,
+    identity: Identity,
+    gateway_id: GatewayId,
+    sockets: Sockets,
+    manager: ServiceManager,
+    signals: Signals,
+    commands: Option<mpsc::Receiver<Command>>,
+    stop: CancellationToken,
+}
+
 async fn run(
     config: Arc<Config>,
     inherited: Inherited,
@@ -224,18 +247,94 @@ async fn run(
     ready: impl FnOnce(Started) + Send,
 ) -> Result<DrainReport, RunError> {
     // From here on, a signal waits for the event loop instead of killing the process.
-    let mut signals = Signals::new().map_err(fatal)?;
+    let signals = Signals::new().map_err(fatal)?;
     host::raise_open_files(&config);
+    let _lock = DataDir::lock(&config.gateway.data_dir).map_err(storage_failure)?;
+    let (metrics, failed) = (MetricsScope::default(), CancellationToken::new());
+    let stop = stop.child_token();
+    let start_admin = || {
+        let (state, gateway_id, identity) = create_state(&config, metrics.clone())?;
+        Ok::<_, RunError>(Startup {
+            config: Arc::clone(&config),
+            admin: AdminServer::start(&config.admin, Arc::clone(&state)).map_err(fatal)?,
+            commands: state.commands().take_receiver(),
+            state,
+            identity,
+            gateway_id,
+            sockets: inherited.sockets,
+            manager: inherited.manager,
+            signals,
+            stop: stop.clone(),
+        })
+    };
+    let Some(settings) = &config.cluster else {
+        cluster::check_standalone(&config)?;
+        let store = storage::open(&config.store, &metrics).await;
+        let storage = storage::load(&config, store.map_err(storage_failure)?, failed.clone()).await;
+        let storage = storage.map_err(storage_failure)?;
+        return Box::pin(serve(start_admin()?, storage, failed, ready)).await;
+    };
+
+    let mut startup = start_admin()?;
+    let Some(owner) = Box::pin(cluster::stand_by(&mut startup, settings)).await? else {
+        startup.state.audit().close();
+        return Ok(DrainReport::default());
+    };
+    let (store, release) = (owner.store(), CancellationToken::new());
+    // The owner has its own task, so that its heartbeats do not wait for the gateway's startup.
+    let mut ownership = JoinSet::new();
+    ownership.spawn(owner.run(release.clone()));
+    let mut ownership = pin!(async { ownership.join_next().await.expect("the task was spawned") });
+    let active = Box::pin(async {
+        startup.gateway_id = cluster::gateway_id(&*store, startup.gateway_id).await?;
+        let storage = storage::load(&startup.config, store, failed.clone()).await;
+        serve(startup, storage.map_err(storage_failure)?, failed, ready).await
+    });
+    let lost = tokio::select! {
+        biased;
+        // Another gateway may be serving by now, so there is no drain.
+        lost = &mut ownership => lost.map_err(fatal)?.expect_err("it was not released"),
+        result = active => {
+            release.cancel();
+            match (ownership.await.map_err(fatal)?, result) {
+                // The gateway failed because its store was closed.
+                (Err(lost), Err(_)) => lost,
+                (_, result) => return result,
+            }
+        }
+    };
+    let mut error = cluster::leave(lost, &config.store.path).await;
+    if stop.is_cancelled() && error.exit == ExitStatus::Rejoin {
+        error.exit = ExitStatus::DrainExpired;
+    }
+    Err(error)
+}
+
+/// Starts the routes and components, and runs them until the gateway stops.
+async fn serve(
+    startup: Startup,
+    storage: Storage,
+    failed: CancellationToken,
+    ready: impl FnOnce(Started) + Send,
+) -> Result<DrainReport, RunError> {
+    let Startup {
+        config,
+        state,
+        admin,
+        identity,
+        gateway_id,
+        sockets,
+        manager,
+        mut signals,
+        commands,
+        stop,
+    } = startup;
     // Hash the files before any component reads them, so that the next check detects a change in
     // between.
     let files = FileDigests::read(&config);
-    let _lock = DataDir::lock(&config.gateway.data_dir).map_err(storage_failure)?;
-    let (metrics, failed) = (MetricsScope::default(), CancellationToken::new());
-    let storage = storage::open(&config, &metrics, failed.clone()).await;
-    let storage = storage.map_err(storage_failure)?;
-    let (state, gateway_id, identity) = create_state(&config, metrics)?;
-    let admin = AdminServer::start(&config.admin, Arc::clone(&state)).map_err(fatal)?;
-
+    if let Some(store) = storage.durable.clone() {
+        state.bans().open(store).await.map_err(storage_failure)?;
+    }
     let tracer = Arc::<Tracer>::default();
     tracer.configure(config.telemetry.otlp.as_ref());
     state.set_tracer(Arc::clone(&tracer));
@@ -246,6 +345,7 @@ async fn run(
     let process = Arc::new(Process {
         gateway_id,
         store: storage.durable,
+        security: Arc::clone(state.bans().security()),
         ..Process::default()
     });
     // A key that is replaced on disk takes effect at the next start.
@@ -257,7 +357,7 @@ async fn run(
         state: Arc::clone(&state),
         persistence: Some(Arc::clone(&storage.routes)),
         tracer: Arc::clone(&tracer),
-        inherited: inherited.sockets.0,
+        inherited: sockets.0,
         failed: failed.clone(),
     };
     let mut topology = start_topology(&config, cx, &storage.routes).await?;
@@ -272,7 +372,7 @@ async fn run(
         let (state, pressure) = (Arc::clone(&state), process.pressure.clone());
         topology.spawn_until_drain(|stop| memory::watch(limits, state, pressure, stop));
     }
-    ready(announce_ready(&state, &admin, &inherited.manager));
+    ready(announce_ready(&state, &admin, &manager));
 
     let mut gateway = Gateway {
         state: Arc::clone(&state),
@@ -282,12 +382,16 @@ async fn run(
         memory,
         tracer,
         access: Arc::clone(admin.access()),
-        manager: inherited.manager,
+        manager,
         prepare_permit: Arc::new(Semaphore::new(1)),
     };
-    let stop = event_loop::run(&mut gateway, &mut signals, &stop, &failed).await;
+    let request = event_loop::run(&mut gateway, &mut signals, commands, &stop, &failed).await;
+    if !failed.is_cancelled() {
+        // A gateway that was asked to stop must not restart if it loses its lease during the drain.
+        stop.cancel();
+    }
     let abort = CancellationToken::new();
-    let report = shut_down(gateway, stop, &mut signals, &abort).await;
+    let report = shut_down(gateway, request, &mut signals, &abort).await;
     abort.run_until_cancelled(exporter.finish()).await;
     drop(admin);
     state.record_lifecycle("stop");

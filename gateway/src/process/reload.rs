@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::{info, warn};
 use weida_bridge::config::{Diagnostic, Diagnostics, Location};
-use weida_net::tls::PreparedTls;
+use weida_net::PreparedTls;
 
 use super::ServiceManager;
 use super::files::FileDigests;
@@ -96,6 +96,7 @@ impl Preparer {
             && files == self.files
             && self.planner.is_active(&config)
             && active.admin.token == config.admin.token
+            && active.credentials == config.credentials
             && active.telemetry.otlp == config.telemetry.otlp;
         if is_same && !self.planner.has_failed_components() {
             return Ok(None);
@@ -175,6 +176,10 @@ impl Gateway {
             Ok(None) => self.unchanged(trigger),
             Err(diagnostics) => self.rejected(trigger, diagnostics),
         };
+        if trigger == Trigger::Request {
+            // An issuer can withdraw a key without a change to any file.
+            self.topology.refresh_token_keys();
+        }
         self.report_result(trigger, &result);
         result
     }

@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{Store, StoreError};
 
-use crate::config::{Config, StoreEngine};
+use crate::config::{Config, StoreEngine, StoreSettings};
 use crate::persistence::Persistence;
 use crate::store::{self, OpenError};
 
@@ -21,20 +21,27 @@ pub(super) struct Storage {
     pub(super) durable: Option<Arc<dyn Store>>,
 }
 
-/// Opens the store and reads the routes' data. A store that fails later cancels `failed`.
+/// Opens the store on a blocking thread.
+pub(super) async fn open(
+    settings: &StoreSettings,
+    metrics: &MetricsScope,
+) -> Result<Arc<dyn Store>, OpenError> {
+    let (owned, metrics) = (settings.clone(), metrics.clone());
+    let opened = spawn_blocking(move || store::open(&owned, &metrics)).await;
+    opened.unwrap_or_else(|panic| Err(store::open_error(settings, StoreError::Io(panic.into()))))
+}
+
+/// Reads the routes' data. A store that fails later cancels `failed`.
 ///
 /// # Errors
-/// Fails if the store cannot be opened or read. Starting without it would lose messages.
-pub(super) async fn open(
+/// Fails if the store cannot be read. Starting without it would lose messages.
+pub(super) async fn load(
     config: &Config,
-    metrics: &MetricsScope,
+    store: Arc<dyn Store>,
     failed: CancellationToken,
 ) -> Result<Storage, OpenError> {
     let is_durable = config.store.engine != StoreEngine::Memory;
     let to_error = |error| store::open_error(&config.store, error);
-    let (settings, metrics) = (config.store.clone(), metrics.clone());
-    let opened = spawn_blocking(move || store::open(&settings, &metrics)).await;
-    let store = opened.unwrap_or_else(|panic| Err(to_error(StoreError::Io(panic.into()))))?;
     let routes = Persistence::load(Arc::clone(&store), failed)
         .await
         .map_err(to_error)?;

@@ -5,15 +5,22 @@
 //!
 //! # Limits
 //! Up to 1024 lines are queued. Further ones are dropped, and the next written line records how
-//! many. A line is at most 8 KiB. At most 60 rejections are written per minute, so that
-//! unauthenticated clients cannot displace operator actions. The next written rejection records how
-//! many were omitted.
+//! many. A line is at most 8 KiB.
+//!
+//! Anyone who reaches a listener can cause rejections, so they must not displace other records:
+//!
+//! - Each listener, and the admin API, writes at most 60 per minute. The next written rejection
+//!   records how many were omitted.
+//! - They take at most half of the queue.
+//! - Once the file has half of its rotation size, they go to an overflow file with its own chain
+//!   and rotation, so they never rotate an operator's action out of the log.
 
+use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, SystemTime};
 
@@ -31,7 +38,7 @@ const QUEUE_LINES: usize = 1024;
 const MAX_LINE_BYTES: usize = 8 << 10;
 /// How long closing waits for the queued lines.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of rejections written per [`MINUTE`].
+/// Maximum number of rejections written per listener and [`MINUTE`].
 const MAX_REJECTIONS: u64 = 60;
 const MINUTE: Duration = Duration::from_secs(60);
 /// The `prev` field of the first line.
@@ -43,7 +50,10 @@ pub struct AuditLog {
     writer: Mutex<Option<Writer>>,
     written: Arc<AtomicU64>,
     lost: Arc<AtomicU64>,
-    rejections: Mutex<RejectionWindow>,
+    /// By listener. `None` is the admin API.
+    rejections: Mutex<HashMap<Option<Arc<str>>, RejectionWindow>>,
+    /// The number of lines in the queue.
+    queued: Arc<AtomicUsize>,
     file: Option<PathBuf>,
 }
 
@@ -56,8 +66,14 @@ struct RejectionWindow {
 }
 
 #[derive(Debug)]
+struct Line {
+    fields: Map<String, Value>,
+    is_rejection: bool,
+}
+
+#[derive(Debug)]
 struct Writer {
-    lines: SyncSender<Map<String, Value>>,
+    lines: SyncSender<Line>,
     /// Disconnects when the thread has written everything.
     done: Receiver<()>,
 }
@@ -68,7 +84,7 @@ impl AuditLog {
     /// # Errors
     /// Fails if the file cannot be read or written, or the thread cannot be spawned.
     pub fn open(settings: &AuditSettings) -> io::Result<Self> {
-        let (lines, queue) = sync_channel::<Map<String, Value>>(QUEUE_LINES);
+        let (lines, queue) = sync_channel::<Line>(QUEUE_LINES);
         let (done_tx, done) = sync_channel(1);
         let (written, lost) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
         let mut chain = match &settings.to {
@@ -76,17 +92,32 @@ impl AuditLog {
             AuditDestination::Stderr => ChainWriter::stderr(),
         };
         let (written_count, lost_count) = (Arc::clone(&written), Arc::clone(&lost));
+        let queued = Arc::<AtomicUsize>::default();
+        let (queued_count, writer_settings) = (Arc::clone(&queued), settings.clone());
         std::thread::Builder::new()
             .name("audit".into())
             .spawn(move || {
                 let _done_tx: SyncSender<()> = done_tx;
                 let mut reported = 0;
-                while let Ok(mut line) = queue.recv() {
+                let mut overflow = None;
+                while let Ok(Line {
+                    fields: mut line,
+                    is_rejection,
+                }) = queue.recv()
+                {
+                    queued_count.fetch_sub(1, Ordering::Relaxed);
                     let lost_total = lost_count.load(Ordering::Relaxed);
                     if lost_total > reported {
                         line.insert("lost_before".into(), (lost_total - reported).into());
                     }
-                    if let Err(error) = chain.write(line) {
+                    let result = match chain.overflow_path().filter(|_| is_rejection) {
+                        None => chain.write(line),
+                        Some(path) => overflow
+                            .take()
+                            .map_or_else(|| ChainWriter::open(&path, &writer_settings), Ok)
+                            .and_then(|chain| overflow.insert(chain).write(line)),
+                    };
+                    if let Err(error) = result {
                         lost_count.fetch_add(1, Ordering::Relaxed);
                         warn!(code = "AUD002", err = %error, "failed to write audit log entry");
                         continue;
@@ -100,6 +131,7 @@ impl AuditLog {
             written,
             lost,
             rejections: Mutex::default(),
+            queued,
             file: match &settings.to {
                 AuditDestination::File(path) => Some(path.clone()),
                 AuditDestination::Stderr => None,
@@ -109,6 +141,10 @@ impl AuditLog {
 
     /// Records an event, the principal that caused it, and the fields of `details`.
     pub fn record(&self, event: &str, principal: &str, details: Value) {
+        self.enqueue(event, principal, details, false);
+    }
+
+    fn enqueue(&self, event: &str, principal: &str, details: Value, is_rejection: bool) {
         let mut line = Map::new();
         let now = humantime::format_rfc3339_micros(SystemTime::now());
         line.insert("ts".into(), now.to_string().into());
@@ -118,16 +154,28 @@ impl AuditLog {
             line.extend(details);
         }
         let writer = self.writer.lock();
-        if let Some(writer) = &*writer
-            && writer.lines.try_send(line).is_err()
-        {
+        let Some(writer) = &*writer else { return };
+        let is_crowded = self.queued.fetch_add(1, Ordering::Relaxed) >= QUEUE_LINES / 2;
+        let line = Line {
+            fields: line,
+            is_rejection,
+        };
+        if (is_rejection && is_crowded) || writer.lines.try_send(line).is_err() {
+            self.queued.fetch_sub(1, Ordering::Relaxed);
             self.lost.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    /// Records a rejected request, subject to the rate limit.
-    pub fn record_rejection(&self, event: &str, principal: &str, mut details: Value) {
-        let mut rejections = self.rejections.lock();
+    /// Records a request that `listener`, or else the admin API, has rejected. The rate limit
+    /// applies.
+    pub fn record_rejection(
+        &self,
+        listener: Option<&Arc<str>>,
+        principal: &str,
+        mut details: Value,
+    ) {
+        let mut windows = self.rejections.lock();
+        let rejections = windows.entry(listener.cloned()).or_default();
         let now = Instant::now();
         if rejections.since.is_none_or(|since| now >= since + MINUTE) {
             (rejections.since, rejections.written) = (Some(now), 0);
@@ -138,11 +186,12 @@ impl AuditLog {
         }
         rejections.written += 1;
         let omitted = std::mem::take(&mut rejections.omitted);
-        drop(rejections);
+        drop(windows);
         if let Some(details) = details.as_object_mut().filter(|_| omitted > 0) {
             details.insert("left_out_before".into(), omitted.into());
         }
-        self.record(event, principal, details);
+        let event = listener.map_or("admin-refused", |_| "refused");
+        self.enqueue(event, principal, details, true);
     }
 
     /// Returns the number of lines written since startup.
@@ -268,6 +317,16 @@ impl ChainWriter {
         })
     }
 
+    /// Returns the file for rejections, if this one has no room left for them.
+    fn overflow_path(&self) -> Option<PathBuf> {
+        match &self.output {
+            Output::File(file) if file.bytes >= file.rotate_bytes / 2 => {
+                Some(file.path.with_added_extension("rejections"))
+            }
+            Output::File(_) | Output::Stderr => None,
+        }
+    }
+
     fn write(&mut self, mut line: Map<String, Value>) -> io::Result<()> {
         line.insert("prev".into(), self.prev.as_str().into());
         if matches!(self.output, Output::Stderr) {
@@ -351,124 +410,4 @@ fn append(path: &Path) -> io::Result<File> {
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn settings(path: &Path, rotate_bytes: u64) -> AuditSettings {
-        AuditSettings {
-            to: AuditDestination::File(path.to_owned()),
-            rotate_bytes,
-            keep: 2,
-        }
-    }
-
-    /// The chain continues across restarts, and a modified or missing line breaks it.
-    #[test]
-    fn modified_or_missing_line_breaks_the_chain() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.jsonl");
-        for run in 0..2 {
-            let audit = AuditLog::open(&settings(&path, 1 << 20)).unwrap();
-            for number in 0..3 {
-                audit.record("reload", "uid 0", json!({ "run": run, "number": number }));
-            }
-            audit.close();
-            assert_eq!(audit.written(), 3);
-        }
-        let text = fs::read_to_string(&path).unwrap();
-        let mut lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines.len(), 6);
-        assert!(is_chained(&lines));
-        let changed = lines[2].replace("uid 0", "uid 1");
-        let mut forged = lines.clone();
-        forged[2] = &changed;
-        assert!(!is_chained(&forged));
-        lines.remove(3);
-        assert!(!is_chained(&lines));
-    }
-
-    #[test]
-    fn rotation_deletes_the_oldest_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.jsonl");
-        let audit = AuditLog::open(&settings(&path, 1)).unwrap();
-        for number in 0..5 {
-            audit.record("test", "absent", json!({ "number": number }));
-        }
-        audit.close();
-        let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();
-        let all = ["audit.jsonl.2", "audit.jsonl.1", "audit.jsonl"]
-            .map(read)
-            .concat();
-        let lines: Vec<&str> = all.lines().collect();
-        assert!(lines.len() == 3 && is_chained(&lines), "{all}");
-        assert!(!folder.path().join("audit.jsonl.3").exists());
-        let (last, is_intact) = audit.tail(10).unwrap();
-        assert_eq!((last[0]["number"].as_u64(), is_intact), (Some(4), true));
-    }
-
-    /// A file that was moved away is recreated without rotating the older ones. If rotation fails,
-    /// writing continues.
-    #[test]
-    fn log_survives_a_moved_file_and_a_failed_rotation() {
-        let folder = tempfile::tempdir().unwrap();
-        let path_of = |name: &str| folder.path().join(name);
-        let read = |name: &str| fs::read_to_string(path_of(name)).unwrap();
-        let path = path_of("audit.jsonl");
-        let mut chain = ChainWriter::open(&path, &settings(&path, 1)).unwrap();
-        let mut write = |number: u64| {
-            let line = json!({ "number": number }).as_object().cloned().unwrap();
-            chain.write(line).unwrap();
-        };
-        write(0);
-        write(1);
-        let first = read("audit.jsonl.1");
-        fs::rename(&path, path_of("moved")).unwrap();
-        write(2);
-        assert_eq!(read("audit.jsonl.1"), first);
-        let all = ["audit.jsonl.1", "moved", "audit.jsonl"].map(read).concat();
-        let lines: Vec<&str> = all.lines().collect();
-        assert!(lines.len() == 3 && is_chained(&lines), "{all}");
-        // Renaming onto a non-empty directory fails.
-        fs::create_dir_all(path_of("audit.jsonl.2/full")).unwrap();
-        write(3);
-        assert_eq!(read("audit.jsonl").lines().count(), 2);
-        assert_eq!(read("audit.jsonl.1"), first);
-    }
-
-    /// Rejections are rate limited while other events are not, and a torn line does not damage the
-    /// next one.
-    #[test]
-    fn rejections_are_rate_limited() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.jsonl");
-        fs::write(&path, "{\"event\":\"sta").unwrap();
-        let audit = AuditLog::open(&settings(&path, 1 << 20)).unwrap();
-        for _ in 0..MAX_REJECTIONS + 40 {
-            audit.record_rejection("refused", "absent", json!({}));
-        }
-        audit.record("reload", "uid 0", json!({}));
-        audit.close();
-        assert_eq!(audit.written(), MAX_REJECTIONS + 1);
-        let text = fs::read_to_string(&path).unwrap();
-        let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(lines.len() as u64, MAX_REJECTIONS + 2);
-        assert!(is_chained(&lines[..2]), "the chain includes the torn line");
-    }
-
-    #[test]
-    fn oversized_line_is_truncated() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.jsonl");
-        let audit = AuditLog::open(&settings(&path, 1 << 20)).unwrap();
-        audit.record("test", "absent", json!({ "path": "x".repeat(100_000) }));
-        audit.close();
-        let text = fs::read_to_string(&path).unwrap();
-        assert!(
-            text.len() < MAX_LINE_BYTES && text.contains("truncated"),
-            "{text}"
-        );
-    }
-}
+mod tests;

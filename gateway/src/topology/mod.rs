@@ -19,9 +19,9 @@
 
 mod component;
 pub mod drain;
-mod logins;
 mod peers;
 mod prepare;
+mod queues;
 pub mod route;
 mod routes;
 mod sockets;
@@ -35,15 +35,17 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
+use weida_auth::Credentials;
 use weida_bridge::TaskScope;
 use weida_bridge::adapter::{AnyAdapter, AnySpec, InheritedSocket, Process, RoleKind};
 
 use self::component::{RunningComponent, TaskLifetime};
 use self::drain::DrainPhases;
-use self::logins::LoginTable;
 pub use self::peers::{PeerConnection, Peers};
 pub use self::prepare::{PrepareError, PreparedTopology, ReloadPlanner};
+pub use self::queues::{QueueControl, QueueInfo, QueueKind, Queues};
 pub use self::routes::ComponentRoutes;
+pub(crate) use self::routes::QueueStores;
 use self::routes::{DrainingRoutes, RouteRegistry, serves};
 use self::sockets::ListenerSockets;
 use self::state::GatewayState;
@@ -68,11 +70,10 @@ pub struct TopologyContext {
     pub failed: CancellationToken,
 }
 
-/// The components, logins and sockets of one configuration.
+/// The components and sockets of one configuration.
 #[derive(Default)]
 struct Generation {
     components: Vec<RunningComponent>,
-    logins: LoginTable,
     sockets: Arc<ListenerSockets>,
     /// `None` before the first commit.
     config: Option<Arc<Config>>,
@@ -104,6 +105,17 @@ fn has_same_name(one: &AnySpec, other: &AnySpec) -> bool {
     one.adapter.role == other.adapter.role && one.name() == other.name()
 }
 
+/// Keeps the keys of token issuers up to date, and disconnects clients whose login is no longer
+/// valid.
+async fn revoke_logins(process: Arc<Process>, stop: CancellationToken) {
+    let credentials = process.shared::<Credentials>();
+    tokio::select! {
+        () = stop.cancelled() => {}
+        never = credentials.run(&process.security) => match never {},
+        never = Arc::clone(&process.security).run() => match never {},
+    }
+}
+
 impl Topology {
     /// Creates a topology without routes and components. Reads only those settings of `config` that
     /// a reload cannot change.
@@ -111,8 +123,11 @@ impl Topology {
     pub fn new(config: &Config, cx: TopologyContext) -> Self {
         let state = cx.state;
         state.set_client_registry(cx.process.client_registry.clone());
+        let credentials = cx.process.shared::<Credentials>();
+        cx.process.security.set_authenticator(credentials);
         state.set_pressure(cx.process.pressure.clone());
         state.set_peers(cx.process.shared());
+        state.set_queues(cx.process.shared());
         let routes = RouteRegistry::new(config, cx.process, &state, cx.persistence, cx.tracer);
         state.set_registry(&routes);
         let scope = || {
@@ -157,14 +172,16 @@ impl Topology {
             mut components,
             mut updates,
             tasks,
-            logins,
+            credentials,
             sockets,
         } = prepared;
         join_all(updates.iter_mut().map(|update| update.before_routes())).await;
 
         // There is no await from here until the replaced components are signalled to stop, so that
         // they do not serve the new routes under their old ACLs.
-        let logins = logins.commit();
+        let process = Arc::clone(self.routes.process());
+        process.shared::<Credentials>().commit(credentials);
+        process.security.set_limits(&config.settings.limits);
         let draining = self.routes.activate(&config, routes, &mut self.background);
         self.stop_replaced(&config, &components, &draining);
         sockets.commit(&self.active.sockets, self.active.config.as_deref(), &config);
@@ -182,13 +199,17 @@ impl Topology {
             component.start(task, predecessor, scope, self.failed.clone());
         }
 
+        match self.active.config {
+            Some(_) => process.security.recheck(),
+            None => self.spawn_until_drain(|stop| revoke_logins(process, stop)),
+        }
+
         self.state.set_routes(self.routes.active().all().to_vec());
         self.state.configure(&config);
         self.state
             .set_components(components.iter().map(RunningComponent::entry).collect());
         self.active = Arc::new(Generation {
             components,
-            logins,
             sockets,
             config: Some(config),
         });
@@ -237,6 +258,11 @@ impl Topology {
     {
         let phases = self.routes.process().shared::<DrainPhases>();
         self.background.spawn(task(phases.sources_token()));
+    }
+
+    /// Fetches the keys of token issuers again in the background.
+    pub(crate) fn refresh_token_keys(&self) {
+        self.routes.process().shared::<Credentials>().refresh_keys();
     }
 
     /// Returns the names of the inherited sockets that no listener has taken.

@@ -9,6 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
+use weida_auth::{Credentials, PreparedCredentials};
 use weida_bridge::RouteId;
 use weida_bridge::adapter::{
     AnySpec, ComponentContext, ComponentError, PreparedReload, Reload, RoleKind, Task,
@@ -18,7 +19,6 @@ use weida_bridge::metrics::MetricsScope;
 use weida_bridge::status::BrokerStatus;
 
 use super::component::{RunningComponent, TaskLifetime, log_failure_to_open};
-use super::logins::PreparedLogins;
 use super::routes::{RouteRegistry, RouteSet};
 use super::sockets::{ListenerSockets, check_unix_paths};
 use super::{Generation, has_same_name};
@@ -40,7 +40,7 @@ pub struct PreparedTopology {
     pub(super) updates: Vec<Box<dyn PreparedReload>>,
     /// The tasks of the components that must be started, each with its index in `components`.
     pub(super) tasks: Vec<(usize, Task)>,
-    pub(super) logins: PreparedLogins,
+    pub(super) credentials: PreparedCredentials,
     pub(super) sockets: Arc<ListenerSockets>,
 }
 
@@ -159,16 +159,17 @@ impl ReloadPlanner {
         retried: &[&AnySpec],
     ) -> Result<PreparedTopology, PrepareError> {
         let (actions, mut rebuilt_routes) = self.plan(config, retried);
-        let logins = self.active.logins.prepare(config);
+        let credentials = self.routes.process().shared::<Credentials>();
+        let credentials = credentials.prepare(&config.credentials);
         let mut prepared = PreparedTopology {
             config: Arc::clone(config),
             routes: self.routes.prepare(config, &rebuilt_routes),
             components: Vec::new(),
             updates: Vec::new(),
             tasks: Vec::new(),
-            logins: logins.map_err(|error| PrepareError {
+            credentials: credentials.map_err(|error| PrepareError {
                 component: None,
-                error,
+                error: error.into(),
             })?,
             sockets: Arc::new(ListenerSockets::successor_of(&self.active.sockets)),
         };
@@ -208,7 +209,6 @@ impl ReloadPlanner {
             routes: self.routes.component_routes(&prepared.routes, is_startup),
             process: Arc::clone(self.routes.process()),
             sockets: Arc::<ListenerSockets>::clone(&prepared.sockets),
-            logins: prepared.logins.for_component(spec, &prepared.config),
             metrics: metrics.clone(),
             status: status.clone(),
         };

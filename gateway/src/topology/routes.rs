@@ -28,7 +28,7 @@ use weida_core::Filter;
 use super::route::{Orphan, OrphanError, RouteHandle, RouteShared};
 use super::state::GatewayState;
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
-use crate::persistence::Persistence;
+use crate::persistence::{Persistence, QueueStore};
 use crate::telemetry::traces::Tracer;
 
 /// How long a removed route may take to spool the messages that it could not deliver.
@@ -394,6 +394,30 @@ impl ComponentRoutes {
     /// Fails if the route does not exist.
     pub fn route(&self, id: &RouteId) -> Result<&Arc<RouteHandle>, RouteTableError> {
         self.table.get(id).ok_or(RouteTableError::UnknownRoute)
+    }
+
+    /// Returns the access to the stores of queues, unless the process has no store.
+    pub(crate) fn queue_stores(&self) -> Option<QueueStores> {
+        Some(QueueStores {
+            persistence: self.registry.persistence.clone()?,
+            registry: Arc::clone(&self.registry),
+        })
+    }
+}
+
+/// Opens the stores of queues.
+pub(crate) struct QueueStores {
+    persistence: Arc<Persistence>,
+    registry: Arc<RouteRegistry>,
+}
+
+impl QueueStores {
+    /// Opens the spool `name`, and stops any command that works on it as an orphan.
+    pub(crate) fn open(&self, name: &RouteId) -> QueueStore {
+        if let Some(orphan) = self.registry.known.lock().remove(&(name.clone(), false)) {
+            orphan.route.set_stopped(false);
+        }
+        QueueStore::open(&self.persistence, name)
     }
 }
 

@@ -2,6 +2,8 @@
 
 mod active_config;
 mod alarms;
+mod bans;
+mod cluster;
 mod commands;
 mod components;
 mod events;
@@ -32,9 +34,11 @@ use super::route::{Orphan, OrphanError, RouteHandle};
 use super::routes::RouteRegistry;
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::traces::Tracer;
-use crate::topology::Peers;
+use crate::topology::{Peers, Queues};
 
 pub use self::alarms::{Alarm, RaisedAlarm};
+pub use self::bans::{BanError, BanInfo, BanList};
+pub use self::cluster::ClusterView;
 pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, ReloadResult};
 pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};
 pub use self::events::{Event, EventLog};
@@ -65,6 +69,7 @@ pub struct GatewayState {
     awaits_brokers: AtomicBool,
     tracer: ArcSwap<Tracer>,
     peers: ArcSwap<Peers>,
+    queues: ArcSwap<Queues>,
     pressure: OnceLock<Pressure>,
     audit: OnceLock<AuditLog>,
     /// The client registry, and the offset that is added to its client numbers to form session
@@ -74,6 +79,8 @@ pub struct GatewayState {
     next_key: OnceLock<Query<Option<(Fingerprint, SystemTime)>>>,
     requests: RequestMetrics,
     reloads: ReloadStatus,
+    bans: BanList,
+    membership: OnceLock<cluster::Membership>,
     commands: CommandQueue,
     events: EventLog,
     monitor: Monitor,
@@ -99,6 +106,7 @@ impl GatewayState {
             awaits_brokers: AtomicBool::new(false),
             tracer: ArcSwap::default(),
             peers: ArcSwap::default(),
+            queues: ArcSwap::default(),
             pressure: OnceLock::new(),
             audit: OnceLock::new(),
             client_registry: OnceLock::new(),
@@ -106,6 +114,8 @@ impl GatewayState {
             next_key: OnceLock::new(),
             requests: RequestMetrics::new(&metrics),
             reloads: ReloadStatus::new(&metrics),
+            bans: BanList::default(),
+            membership: OnceLock::new(),
             commands: CommandQueue::default(),
             events: EventLog::default(),
             monitor: Monitor::default(),
@@ -129,6 +139,12 @@ impl GatewayState {
     #[must_use]
     pub const fn fingerprint(&self) -> Fingerprint {
         self.fingerprint
+    }
+
+    /// Returns the bans.
+    #[must_use]
+    pub const fn bans(&self) -> &BanList {
+        &self.bans
     }
 
     /// Returns how long the process has been running.
@@ -189,7 +205,8 @@ impl GatewayState {
         if let Some(entry) = self.rejection_log.record(rejection, Instant::now()) {
             let principal = entry.principal.as_deref().unwrap_or("unauthenticated");
             let fields = serde_json::to_value(&entry).unwrap_or_default();
-            self.audit().record_rejection("refused", principal, fields);
+            let source = Some(&rejection.listener);
+            self.audit().record_rejection(source, principal, fields);
             self.events.push("refusal", entry);
         }
     }
@@ -214,6 +231,17 @@ impl GatewayState {
             "config_hash": self.reloads.loaded().settings.hash(),
         });
         self.audit().record(event, "gateway", fields);
+    }
+
+    /// Sets the value that [`queues`](Self::queues) returns.
+    pub fn set_queues(&self, queues: Arc<Queues>) {
+        self.queues.store(queues);
+    }
+
+    /// Returns the queues that the gateway serves.
+    #[must_use]
+    pub fn queues(&self) -> Arc<Queues> {
+        self.queues.load_full()
     }
 
     /// Sets the value that [`peers`](Self::peers) returns.
@@ -338,9 +366,12 @@ impl GatewayState {
 
     /// Returns each readiness check by name, with the reason if it fails.
     #[must_use]
-    pub fn readiness_checks(&self) -> [(&'static str, Option<&'static str>); 6] {
+    pub fn readiness_checks(&self) -> Vec<(&'static str, Option<&'static str>)> {
         let check = |name, fails: bool, reason| (name, fails.then_some(reason));
-        [
+        if self.is_standby() {
+            return vec![("cluster", Some("this gateway is a standby"))];
+        }
+        vec![
             check(
                 "listeners",
                 self.components.load().is_none(),

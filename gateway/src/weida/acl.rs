@@ -1,21 +1,24 @@
 //! The ACL of a weida listener.
 //!
-//! A decision depends only on the peer's authenticated key and on the path. The first rule that
-//! matches the peer applies, and everything that it does not allow is denied.
+//! A decision depends only on the peer's authenticated key and on the path. Topics play no part.
 //!
 //! | Denied operation | Result for the peer |
 //! | --- | --- |
 //! | subscription | no error: the subscription is recorded, but its messages are dropped and counted |
 //! | push | the stream is stopped with the code REJECTED |
 //! | request | an ERROR frame with the code REJECTED |
+//!
+//! A path at which the peer may do nothing is [hidden](super::access) instead.
 
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use tracing::info;
 use weida::{IncomingTransfer, SubscriptionRequest};
-use weida_bridge::auth::{AclRule, PrincipalKind, PrincipalPattern};
+use weida_bridge::acl::{AclClient, AclRule, Coverage, Pattern, Permissions};
+use weida_bridge::auth::Identity;
 use weida_bridge::metrics::{Counter, LISTENER_REFUSED, MetricsScope, RefusedCause, RefusedOp};
 use weida_bridge::{Rejection, RouteTable, Untrusted};
 use weida_core::{Fingerprint, PeerIdentity};
@@ -26,62 +29,87 @@ pub(super) struct ListenerAcl(Arc<AclState>);
 
 struct AclState {
     listener: Arc<str>,
-    rules: ArcSwap<Vec<Rule>>,
+    rules: ArcSwap<PeerPermissions>,
     /// Counters of rejections, indexed by operation and then by cause.
     rejections: Vec<Vec<Counter>>,
     route_table: Arc<dyn RouteTable>,
 }
 
-/// An [`AclRule`] with pre-parsed principals, so that matching a peer does not have to format its
-/// key.
-#[derive(PartialEq)]
-struct Rule {
-    any_key: bool,
-    principals: Vec<Principal>,
-    config: AclRule,
+/// A whole path, or `*` for all paths.
+#[derive(Clone, PartialEq)]
+struct PathPattern(Box<str>);
+
+impl Pattern for PathPattern {
+    type Name<'a> = &'a str;
+    type Subscription<'a> = &'a str;
+    type Error = NotAPath;
+
+    /// Patterns of other protocols match no path, and must not count as a permission.
+    fn parse(text: &str) -> Result<Self, NotAPath> {
+        let is_path = text == "*" || weida_core::validate_endpoint_path(text).is_ok();
+        is_path.then(|| Self(text.into())).ok_or(NotAPath)
+    }
+
+    fn is_literal(value: &str, _before: &str, _after: &str) -> bool {
+        !value.contains(['/', '*'])
+    }
+
+    fn widen(_text: &str) -> String {
+        "*".to_owned()
+    }
+
+    fn matches(&self, path: &str) -> bool {
+        &*self.0 == "*" || &*self.0 == path
+    }
+
+    fn covers(&self, path: &str) -> Coverage {
+        match self.matches(path) {
+            true => Coverage::All,
+            false => Coverage::None,
+        }
+    }
 }
 
-impl Rule {
-    fn new(rule: &AclRule) -> Self {
-        let patterns = || {
-            rule.principals
-                .iter()
-                .map(|pattern| -> &PrincipalPattern { pattern })
+/// The error for a text that is not a [`PathPattern`].
+struct NotAPath;
+
+/// The permissions of all peers. They are resolved in advance, so that a check does not have to
+/// format a key.
+#[derive(Default, PartialEq)]
+struct PeerPermissions {
+    anonymous: Permissions<PathPattern>,
+    /// The keys that a rule names.
+    named_keys: HashMap<Fingerprint, Permissions<PathPattern>>,
+    other_keys: Permissions<PathPattern>,
+}
+
+impl PeerPermissions {
+    fn new(rules: &[AclRule], listener: &str) -> Self {
+        let resolve = |identity: Identity| {
+            let client = AclClient {
+                listener,
+                tenant: None,
+                identity: &identity,
+                client_id: None,
+            };
+            Permissions::from_rules(rules, &client)
         };
-        let principal = |pattern: &PrincipalPattern| match pattern.kind() {
-            PrincipalKind::Anonymous => Some(Principal::Anonymous),
-            _ => pattern
-                .parts()
-                .0
-                .strip_prefix("peer:")?
-                .parse()
-                .ok()
-                .map(Principal::Key),
-        };
+        let peer = |key: &str| resolve(Identity::new(weida_bridge::Principal::key("peer", key)));
+        let principals = rules.iter().flat_map(|rule| &rule.principals);
+        let keys = principals.filter_map(|principal| principal.parts().0.strip_prefix("peer:"));
         Self {
-            any_key: patterns().any(|pattern| pattern.parts() == ("peer:", true)),
-            principals: patterns().filter_map(principal).collect(),
-            config: rule.clone(),
+            anonymous: resolve(Identity::anonymous()),
+            named_keys: (keys.filter_map(|key| Some((key.parse().ok()?, peer(key))))).collect(),
+            // Only `peer:*` matches the empty key.
+            other_keys: peer(""),
         }
     }
 
-    fn matches(&self, principal: Principal) -> bool {
-        self.any_key && matches!(principal, Principal::Key(_))
-            || self.principals.contains(&principal)
-    }
-
-    fn allows(&self, op: RefusedOp, path: &str) -> bool {
-        let rule = &self.config;
-        let contains_path =
-            |paths: &[String]| paths.iter().any(|listed| listed == "*" || listed == path);
-        match op {
-            RefusedOp::Connect => true,
-            RefusedOp::Publish => {
-                contains_path(&rule.publish) && !contains_path(&rule.deny_publish)
-            }
-            RefusedOp::Subscribe => {
-                contains_path(&rule.subscribe) && !contains_path(&rule.deny_subscribe)
-            }
+    fn get(&self, principal: Principal) -> Option<&Permissions<PathPattern>> {
+        match principal {
+            Principal::Anonymous => Some(&self.anonymous),
+            Principal::Key(key) => Some(self.named_keys.get(&key).unwrap_or(&self.other_keys)),
+            Principal::Local => None,
         }
     }
 }
@@ -115,8 +143,7 @@ impl ListenerAcl {
     /// Replaces the rules with those of `rules` that apply to this listener. Returns whether they
     /// changed.
     pub(super) fn set_rules(&self, rules: &[AclRule]) -> bool {
-        let applicable = rules.iter().filter(|rule| rule.applies_to(self.listener()));
-        let rules = Arc::new(applicable.map(Rule::new).collect::<Vec<_>>());
+        let rules = Arc::new(PeerPermissions::new(rules, self.listener()));
         self.0.rules.swap(Arc::clone(&rules)) != rules
     }
 
@@ -127,16 +154,26 @@ impl ListenerAcl {
 
     /// Returns whether a subscriber may receive messages. A denial is logged and counted.
     pub(super) fn may_subscribe(&self, request: &SubscriptionRequest<'_>) -> bool {
-        let principal = Principal::of(request.peer);
-        let allowed = self.allows(RefusedOp::Subscribe, principal, request.path);
+        self.may_consume(request.peer, request.path, request.filter)
+    }
+
+    /// Like [`may_subscribe`](Self::may_subscribe), for a consumer of a queue.
+    pub(super) fn may_consume(
+        &self,
+        peer: Option<&PeerIdentity>,
+        path: &str,
+        filter: &str,
+    ) -> bool {
+        let principal = Principal::of(peer);
+        let allowed = self.allows(RefusedOp::Subscribe, principal, path);
         if !allowed {
-            self.record_denial(RefusedOp::Subscribe, principal, None, request.path);
+            self.record_denial(RefusedOp::Subscribe, principal, None, path);
             info!(
                 code = "GRT001",
                 listener = self.listener(),
                 op = RefusedOp::Subscribe.as_str(),
-                path = request.path,
-                filter = ?Untrusted(request.filter),
+                path,
+                filter = ?Untrusted(filter),
                 peer = %principal,
                 "access denied: no matching ACL rule"
             );
@@ -173,8 +210,43 @@ impl ListenerAcl {
 
     fn allows(&self, op: RefusedOp, principal: Principal, path: &str) -> bool {
         let rules = self.0.rules.load();
-        let first = rules.iter().find(|rule| rule.matches(principal));
-        first.is_some_and(|rule| rule.allows(op, path))
+        rules.get(principal).is_some_and(|permissions| match op {
+            RefusedOp::Connect => true,
+            RefusedOp::Publish => permissions.publish.allows(path),
+            RefusedOp::Subscribe => permissions.subscribe.allows(path),
+        })
+    }
+
+    /// Returns whether `peer` may publish or subscribe anywhere.
+    pub(super) fn has_permission(&self, peer: Option<&PeerIdentity>) -> bool {
+        let rules = self.0.rules.load();
+        (rules.get(Principal::of(peer))).is_some_and(|permissions| !permissions.is_empty())
+    }
+
+    /// Returns whether `peer` may publish or subscribe at `path`.
+    pub(super) fn is_visible(&self, peer: Option<&PeerIdentity>, path: &str) -> bool {
+        let ops = [RefusedOp::Publish, RefusedOp::Subscribe];
+        ops.into_iter()
+            .any(|op| self.allows(op, Principal::of(peer), path))
+    }
+
+    /// Logs and counts an operation at a path that is not visible to the peer.
+    pub(super) fn record_hidden_path(&self, denied: &weida::DeniedAccess<'_>) {
+        let op = match denied.is_subscription {
+            true => RefusedOp::Subscribe,
+            false => RefusedOp::Publish,
+        };
+        let principal = Principal::of(denied.peer);
+        self.record_denial(op, principal, Some(denied.address.to_string()), denied.path);
+        info!(
+            code = "GRT001",
+            listener = self.listener(),
+            op = op.as_str(),
+            path = ?Untrusted(denied.path),
+            peer = %principal,
+            addr = %denied.address,
+            "access denied: no matching ACL rule"
+        );
     }
 
     fn record_denial(
@@ -310,13 +382,23 @@ mod tests {
     }
 
     #[test]
-    fn first_matching_rule_of_the_listener_decides() {
+    fn rules_of_the_listener_add_up_and_deny_wins() {
         let acl = acl(&[
             ("peer:*", "listener = 'other'\npublish = ['/other']"),
-            (&format!("peer:{}", key(1)), ""),
-            ("peer:*", "listener = 'own'\npublish = ['/in']"),
+            (
+                &format!("peer:{}", key(1)),
+                "publish = ['/own']\ndeny_publish = ['/b']",
+            ),
+            ("peer:*", "listener = 'own'\npublish = ['/in', '/b']"),
         ]);
         assert!(acl.can_publish(key(2), "/in") && !acl.can_publish(key(2), "/other"));
+        assert!(acl.can_publish(key(1), "/in") && acl.can_publish(key(1), "/own"));
+        assert!(!acl.can_publish(key(1), "/b") && !acl.can_publish(key(2), "/own"));
+    }
+
+    #[test]
+    fn deny_pattern_with_a_variable_denies_every_path() {
+        let acl = acl(&[("peer:*", "publish = ['*']\ndeny_publish = ['/{user}']")]);
         assert!(!acl.can_publish(key(1), "/in"));
     }
 }

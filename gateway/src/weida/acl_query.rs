@@ -82,9 +82,10 @@ async fn reply(mut request: IncomingRequest, acl: &ListenerAcl, publish_paths: &
     let Some(query) = read_query(&mut request).await else {
         return request.refuse(ErrorCode::Rejected).await;
     };
-    let exists = publish_paths.contains(&query.path);
     let peer = request.meta().peer;
-    let granted = exists && acl.is_subscribe_allowed(peer.as_ref(), &query.path);
+    // In this order, the time that a denied query takes does not depend on the routes.
+    let granted =
+        acl.is_subscribe_allowed(peer.as_ref(), &query.path) && publish_paths.contains(&query.path);
     let meta = TransferMeta::default().with_content_type("application/json");
     let sent = async {
         let mut transfer = request.reply(meta).await?;

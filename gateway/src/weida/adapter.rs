@@ -4,8 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weida_bridge::adapter::{
-    ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    Rejections, SinkCaps, SourceCaps, Streaming, Support, Task, WatchedCounter,
+    ComponentError, ComponentSpec, DeadLetterOverflow, EndContext, Exchange, GatewaySettings,
+    GraphNode, Instance, InstanceCaps, Rejections, SinkCaps, SourceCaps, Streaming, Support, Task,
+    WatchedCounter,
 };
 use weida_bridge::auth::PrincipalKind;
 use weida_bridge::config::{Bind, Diagnostics, ListenerConfig, Section};
@@ -84,14 +85,19 @@ impl Adapter for WeidaAdapter {
     fn source_exchange(source: &SourceConfig, _cx: &EndContext<'_, Self>) -> Exchange {
         match source.pattern() {
             SourcePattern::Reply => Exchange::Request,
-            SourcePattern::Subscribe | SourcePattern::Pull => Exchange::OneWay,
+            SourcePattern::Subscribe | SourcePattern::Pull | SourcePattern::Queue => {
+                Exchange::OneWay
+            }
         }
     }
 
     fn sink_exchange(sink: &SinkConfig, _cx: &EndContext<'_, Self>) -> Exchange {
         match sink.pattern() {
             SinkPattern::Request => Exchange::Request,
-            SinkPattern::Publish | SinkPattern::Push => Exchange::OneWay,
+            SinkPattern::Publish
+            | SinkPattern::Push
+            | SinkPattern::Queue
+            | SinkPattern::Subscriptions => Exchange::OneWay,
         }
     }
 
@@ -103,6 +109,7 @@ impl Adapter for WeidaAdapter {
         let (pattern, binds) = (source.pattern(), source.path().is_some());
         source.pattern = Some(pattern);
         source.check_topic(cx.section, out);
+        source.check_queue_keys(cx.section, out);
         let filters = source.filters();
         let caps = SourceCaps {
             node: check_address(&mut source.weida, binds, cx, out),
@@ -130,6 +137,12 @@ impl Adapter for WeidaAdapter {
                 ..caps
             },
             SourcePattern::Reply => caps,
+            SourcePattern::Queue => SourceCaps {
+                is_queue: true,
+                dead_letter_overflow: DeadLetterOverflow::Block,
+                initial_status: Some(NOT_CONNECTED),
+                ..caps
+            },
         }
     }
 
@@ -140,6 +153,7 @@ impl Adapter for WeidaAdapter {
     ) -> SinkCaps {
         let (pattern, binds) = (sink.pattern(), sink.path().is_some());
         sink.pattern = Some(pattern);
+        sink.check_queue_keys(cx.section, out);
         let caps = match pattern {
             SinkPattern::Publish => SinkCaps {
                 fan_out: true,
@@ -156,6 +170,17 @@ impl Adapter for WeidaAdapter {
                 streaming: Streaming::Supported,
                 ..SinkCaps::new(&WEIDA)
             },
+            SinkPattern::Queue | SinkPattern::Subscriptions => SinkCaps {
+                fixed_destination: pattern == SinkPattern::Queue,
+                confirms: Level::Stored,
+                max_ack: (
+                    Level::Stored,
+                    "a queue confirms a message when it is on disk",
+                ),
+                acks_from_store: true,
+                unroutable: Unroutable::Filter,
+                ..SinkCaps::new(&WEIDA)
+            },
             SinkPattern::Request => SinkCaps {
                 max_ack: (
                     Level::Receipt,
@@ -167,8 +192,14 @@ impl Adapter for WeidaAdapter {
             },
         };
         let max_topic_bytes = cx.scope.settings.limits.max_topic_bytes.get();
+        let node = check_address(&mut sink.weida, binds, cx, out);
         SinkCaps {
-            node: check_address(&mut sink.weida, binds, cx, out),
+            // A source at a queue's path feeds the queue, and does not read it.
+            node: if sink.is_queue() {
+                GraphNode::Unknown
+            } else {
+                node
+            },
             address: Some(sink.weida.clone()),
             template: sink.topic.clone(),
             // The default `limits.max_topic_bytes` equals the frame header's limit. Do not enforce
@@ -183,6 +214,7 @@ impl Adapter for WeidaAdapter {
         for spec in specs {
             check_shared_paths(spec, out);
             check_filter_count(spec, out);
+            check_queues(spec, out);
             check_acl(spec, out);
             check_return_acl(spec, out);
         }
@@ -200,7 +232,7 @@ impl Adapter for WeidaAdapter {
 pub(super) struct BoundEnd<'a> {
     pub(super) route: &'a RouteId,
     pub(super) path: &'a str,
-    /// The source's pattern, or `None` for a destination, which binds a publisher.
+    /// The source's pattern, `Queue` for a queue or its subscriptions, or `None` for a publisher.
     pub(super) pattern: Option<SourcePattern>,
     section: &'a Section,
 }
@@ -210,14 +242,17 @@ pub(super) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
         Some(BoundEnd {
             route: &sink.spec.route.id,
             path: sink.config.path()?,
-            pattern: None,
+            pattern: sink.config.is_queue().then_some(SourcePattern::Queue),
             section: &sink.section,
         })
     });
     let sources = spec.sources.iter().filter_map(|source| {
         Some(BoundEnd {
             route: &source.spec.route.id,
-            path: source.config.path()?,
+            path: source
+                .config
+                .path()
+                .filter(|_| !is_inlet(spec, &source.spec.route.id))?,
             pattern: source.config.pattern,
             section: &source.section,
         })
@@ -225,7 +260,54 @@ pub(super) fn bound_ends(spec: &Spec) -> Vec<BoundEnd<'_>> {
     sinks.chain(sources).collect()
 }
 
-/// Checks that routes share a path only if all of them publish at it.
+/// Returns whether a route has a queue's path as both its source and its destination. The messages
+/// that peers send to that queue then pass through the route.
+pub(super) fn is_inlet(spec: &Spec, route: &RouteId) -> bool {
+    let source = spec.sources.iter().find(|end| end.spec.route.id == *route);
+    let sink = spec.sinks.iter().find(|end| end.spec.route.id == *route);
+    source.zip(sink).is_some_and(|(source, sink)| {
+        (source.config.pattern(), sink.config.pattern())
+            == (SourcePattern::Pull, SinkPattern::Queue)
+            && source.config.weida == sink.config.weida
+    })
+}
+
+/// Checks the routes that share a queue, which `check_shared_paths` allows.
+fn check_queues(spec: &Spec, out: &mut Diagnostics) {
+    let sinks = Vec::from_iter(spec.sinks.iter().filter(|sink| sink.config.is_queue()));
+    for (index, sink) in sinks.iter().enumerate() {
+        let path = &sink.config.weida;
+        for first in sinks[..index]
+            .iter()
+            .filter(|first| first.config.weida == *path)
+        {
+            let route = &first.spec.route.id;
+            let message = if first.config.pattern() != sink.config.pattern() {
+                format!("route `{route}` binds {path} with another pattern")
+            } else if is_inlet(spec, route) && is_inlet(spec, &sink.spec.route.id) {
+                format!("route `{route}` already receives what peers send to {path}")
+            } else {
+                continue;
+            };
+            let help = "choose another path for this route";
+            out.error("E034", sink.section.value("weida"), message, help);
+            break;
+        }
+    }
+    let mut consumed = BTreeMap::new();
+    for source in &spec.sources {
+        let (config, route) = (&source.config, &source.spec.route.id);
+        if config.pattern() == SourcePattern::Queue
+            && let Some(first) = consumed.insert((&config.weida, &config.subscription), route)
+        {
+            report!(out, error "E034" at source.section.value("weida"),
+                "route `{first}` already consumes this queue, and each message goes to one consumer";
+                help: "give each route its own queue, or its own `subscription`");
+        }
+    }
+}
+
+/// Checks that routes share a path only if all of them publish at it, or fill a queue there.
 fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
     let ends = bound_ends(spec);
     for (index, end) in ends.iter().enumerate() {
@@ -242,7 +324,7 @@ fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
             (None, Some((route, pattern))) if pattern != end.pattern => {
                 format!("route `{route}` binds {path} with another pattern")
             }
-            (None, Some((route, Some(_)))) => {
+            (None, Some((route, Some(SourcePattern::Pull | SourcePattern::Reply)))) => {
                 format!("route `{route}` already receives what peers send to {path}")
             }
             (None, _) => continue,
@@ -257,7 +339,7 @@ fn check_shared_paths(spec: &Spec, out: &mut Diagnostics) {
 fn check_filter_count(spec: &Spec, out: &mut Diagnostics) {
     let mut by_url = BTreeMap::<&str, BTreeSet<_>>::new();
     let sources = spec.sources.iter();
-    for source in sources.filter(|source| source.config.path().is_none()) {
+    for source in sources.filter(|source| source.config.pattern() == SourcePattern::Subscribe) {
         let url = &source.config.weida;
         let filters = by_url.entry(url).or_default();
         let was_within_limit = filters.len() <= MAX_FILTERS;
@@ -300,8 +382,10 @@ fn check_acl(spec: &Spec, out: &mut Diagnostics) {
             ("publish", &rule.publish, "receives"),
             ("subscribe", &rule.subscribe, "publishes"),
         ] {
-            let matches_direction =
-                |end: &&BoundEnd<'_>| end.pattern.is_some() == (key == "publish");
+            let matches_direction = |end: &&BoundEnd<'_>| {
+                end.pattern == Some(SourcePattern::Queue)
+                    || end.pattern.is_some() == (key == "publish")
+            };
             for (index, path) in paths.iter().enumerate() {
                 if path.starts_with('/')
                     && !ends

@@ -9,13 +9,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::error;
+use tracing::{error, info};
 use weida::{ClientTls, Identity, Runtime, RuntimeConfig, Trust, TrustSource};
+use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::{ComponentError, PreparedReload, Reload, ReloadPlan, Task};
-use weida_bridge::auth::AclRule;
-use weida_bridge::config::{Bind, IdentitySettings, TrustEntry};
+use weida_bridge::config::{Bind, IdentitySettings, Limits, TrustEntry};
 use weida_bridge::{BoxFuture, Component, ComponentContext, RouteId};
 
 use super::adapter::{Spec, WeidaAdapter, bound_ends};
@@ -28,6 +28,10 @@ use crate::topology::drain::DrainPhases;
 
 /// How long the task of a removed component may take to finish its last transfers.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between checks for connections whose key is no longer trusted, or whose certificate has
+/// expired.
+const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The handle to the weida runtime.
 pub(super) struct WeidaComponent(Arc<ComponentState>);
@@ -138,6 +142,16 @@ impl ComponentState {
         Ok(())
     }
 
+    fn disconnect_untrusted(&self) {
+        let connections = self.context.runtime.disconnect_untrusted();
+        if connections > 0 {
+            info!(
+                code = "WEI009",
+                connections, "closed connections of peers that are no longer trusted"
+            );
+        }
+    }
+
     fn queue_tasks(&self, tasks: Vec<BoxFuture<'static, ()>>) {
         self.queued.lock().extend(tasks);
         self.has_queued.notify_one();
@@ -145,6 +159,8 @@ impl ComponentState {
 
     async fn run(self: Arc<Self>, shutdown: CancellationToken) -> Result<(), ComponentError> {
         let mut tasks = JoinSet::new();
+        let mut trust_check = interval(TRUST_CHECK_INTERVAL);
+        trust_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             for task in std::mem::take(&mut *self.queued.lock()) {
                 tasks.spawn(task);
@@ -155,6 +171,7 @@ impl ComponentState {
             tokio::select! {
                 () = shutdown.cancelled() => {}
                 () = self.has_queued.notified() => {}
+                _ = trust_check.tick() => self.disconnect_untrusted(),
                 Some(ended) = tasks.join_next() => {
                     if let Some(panic) = ended.err().and_then(|error| error.try_into_panic().ok()) {
                         resume_unwind(panic);
@@ -241,6 +258,7 @@ impl Component<WeidaAdapter> for WeidaComponent {
 
     fn refresh_metrics(&self) {
         self.0.metrics.refresh(&self.0.context.runtime);
+        self.0.active.lock().routes.refresh_metrics();
         self.0
             .listeners()
             .iter()
@@ -294,6 +312,7 @@ struct PreparedUpdate {
     shared: Arc<ComponentState>,
     listeners: Vec<Listener>,
     acl: Vec<AclRule>,
+    limits: Limits,
     trust: Trust,
     routes: RouteChanges,
     tasks: Vec<BoxFuture<'static, ()>>,
@@ -322,6 +341,7 @@ impl PreparedUpdate {
             shared: Arc::clone(shared),
             listeners,
             acl: spec.acl.clone(),
+            limits: spec.settings.limits.clone(),
             trust: trust(&spec.settings.identity),
             routes: RouteChanges::prepare(spec, rebuilt_routes, cx)?,
             tasks: Vec::new(),
@@ -338,6 +358,7 @@ impl PreparedUpdate {
         context.trust.update(self.trust.clone());
         for listener in &self.listeners {
             listener.configure(&self.acl, self.routes.publish_paths());
+            listener.access().reload(&self.limits);
             tasks.extend(listener.serve_acl_queries(context));
         }
         let mut active = self.shared.active.lock();

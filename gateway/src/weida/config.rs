@@ -4,7 +4,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use weida_bridge::adapter::{EndContext, GraphNode};
-use weida_bridge::config::{Diagnostics, OneOrMany, Section};
+use weida_bridge::config::{
+    Count, Diagnostics, GIB, KIB, OneOrMany, SECOND, Section, Size, Time, YEAR,
+};
 use weida_bridge::report;
 use weida_core::{DEFAULT_PORT, EndpointAddr, Filter, validate_endpoint_path};
 
@@ -12,6 +14,9 @@ use super::adapter::WeidaAdapter;
 
 const FILTER_SYNTAX: &str =
     "separate segments with `.`, and use `*` for one whole segment or a final `#` for the rest";
+
+/// Maximum length of the name of a durable subscription.
+pub(super) const MAX_SUBSCRIPTION_NAME_BYTES: usize = 128;
 
 /// The keys of a weida listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
@@ -30,13 +35,18 @@ pub(super) struct ListenerOptions {
 /// The keys of a weida source.
 #[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
 pub(super) struct SourceConfig {
-    /// A path to serve on every weida listener, such as `"/orders"`, or the URL of a publisher.
+    /// A path to serve on every weida listener, such as `"/orders"`, or the URL of a publisher or
+    /// queue.
     pub(super) weida: String,
     /// The filter to subscribe with, or a list of them. `*` matches one segment, and a final `#`
     /// the rest. The default is `"#"`.
     pub(super) topic: Option<OneOrMany<String>>,
     /// How the gateway receives. The default is `pull` for a path and `subscribe` for a URL.
     pub(super) pattern: Option<SourcePattern>,
+    /// The name of a durable subscription to register at the URL. It belongs to this gateway's key,
+    /// and collects the messages that match `topic` while the gateway is disconnected. Implies
+    /// `pattern = "queue"`.
+    pub(super) subscription: Option<String>,
 }
 
 /// How the gateway receives from weida peers.
@@ -49,18 +59,31 @@ pub(super) enum SourcePattern {
     Pull,
     /// Peers send requests to the gateway's path, and get the destination's replies.
     Reply,
+    /// The gateway consumes the queue at the URL, and acknowledges each message when the route has
+    /// delivered it.
+    Queue,
 }
 
 /// The keys of a weida destination.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub(super) struct SinkConfig {
-    /// A path to publish at on every weida listener, such as `"/events"`, or the URL of a peer:
+    /// A path to serve on every weida listener, such as `"/events"`, or the URL of a peer:
     /// `"weida://sha256:HEX@HOST:PORT/path"`.
     pub(super) weida: String,
     /// The template for the topic. The default keeps the source's topic.
     pub(super) topic: Option<String>,
     /// How the gateway sends. The default is `publish` for a path and `push` for a URL.
     pub(super) pattern: Option<SinkPattern>,
+    /// The number of messages at which a queue, or one durable subscription, is full. The default
+    /// is 100,000.
+    pub(super) max_messages: Option<Count<1, 10_000_000>>,
+    /// The size at which a queue, or one durable subscription, is full. The default is 256 MiB.
+    pub(super) max_bytes: Option<Size<KIB, { 1024 * GIB }>>,
+    /// Maximum number of durable subscriptions. The default is 1000.
+    pub(super) max_subscriptions: Option<Count<1, 100_000>>,
+    /// How long a durable subscription may have no consumer before it is deleted with its messages.
+    /// Time in which the gateway is stopped does not count. The default is 7 days.
+    pub(super) subscription_expiry: Option<Time<SECOND, YEAR>>,
 }
 
 /// How the gateway sends to weida peers.
@@ -73,6 +96,16 @@ pub(super) enum SinkPattern {
     Push,
     /// The gateway sends requests to the replier at the URL, and returns the replies to the source.
     Request,
+    /// The gateway stores the messages in a queue at its path, and gives each to one consumer.
+    Queue,
+    /// Peers register durable subscriptions at the gateway's path. The gateway stores each message
+    /// until all matching subscriptions have acknowledged it.
+    Subscriptions,
+}
+
+/// Returns whether `name` can name a durable subscription.
+pub(super) fn is_subscription_name(name: &str) -> bool {
+    (1..=MAX_SUBSCRIPTION_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control)
 }
 
 fn is_url(address: &str) -> bool {
@@ -82,6 +115,7 @@ fn is_url(address: &str) -> bool {
 impl SourceConfig {
     pub(super) fn pattern(&self) -> SourcePattern {
         self.pattern.unwrap_or_else(|| match is_url(&self.weida) {
+            true if self.subscription.is_some() => SourcePattern::Queue,
             true => SourcePattern::Subscribe,
             false => SourcePattern::Pull,
         })
@@ -89,7 +123,7 @@ impl SourceConfig {
 
     /// Returns the path that the source binds, if it binds one.
     pub(super) fn path(&self) -> Option<&str> {
-        (self.pattern() != SourcePattern::Subscribe).then_some(&self.weida)
+        matches!(self.pattern(), SourcePattern::Pull | SourcePattern::Reply).then_some(&self.weida)
     }
 
     /// Returns the valid filters, or `#` if there are none.
@@ -100,6 +134,26 @@ impl SourceConfig {
             filters.extend(Filter::new("#"));
         }
         filters
+    }
+
+    pub(super) fn check_queue_keys(&self, section: &Section, out: &mut Diagnostics) {
+        let is_queue = self.pattern() == SourcePattern::Queue;
+        if is_queue && self.filters().len() > 1 {
+            report!(out, error "E035" at section.value("topic"),
+                "a queue is consumed with one filter";
+                help: "combine the filters with wildcards");
+        }
+        match &self.subscription {
+            Some(_) if !is_queue => report!(out, error "E031" at section.key("subscription"),
+                "`subscription` needs the URL of another gateway and `pattern = \"queue\"`";
+                help: "remove `subscription`, or write that URL and remove `pattern`"),
+            Some(name) if !is_subscription_name(name) => {
+                report!(out, error "E011" at section.value("subscription"),
+                    "{name:?} is not a valid name";
+                    help: "use 1 to {MAX_SUBSCRIPTION_NAME_BYTES} bytes, and no control character");
+            }
+            Some(_) | None => {}
+        }
     }
 
     pub(super) fn check_topic(&self, section: &Section, out: &mut Diagnostics) {
@@ -153,7 +207,38 @@ impl SinkConfig {
 
     /// Returns the path that the sink binds, if it binds one.
     pub(super) fn path(&self) -> Option<&str> {
-        (self.pattern() == SinkPattern::Publish).then_some(&self.weida)
+        (self.pattern() == SinkPattern::Publish || self.is_queue()).then_some(&self.weida)
+    }
+
+    /// Returns whether the gateway stores the messages for consumers.
+    pub(super) fn is_queue(&self) -> bool {
+        matches!(
+            self.pattern(),
+            SinkPattern::Queue | SinkPattern::Subscriptions
+        )
+    }
+
+    pub(super) fn check_queue_keys(&self, section: &Section, out: &mut Diagnostics) {
+        let keys = [
+            "max_subscriptions",
+            "subscription_expiry",
+            "max_messages",
+            "max_bytes",
+        ];
+        let unused = match self.pattern() {
+            SinkPattern::Subscriptions => &[],
+            SinkPattern::Queue => &keys[..2],
+            SinkPattern::Publish | SinkPattern::Push | SinkPattern::Request => &keys[..],
+        };
+        for key in unused.iter().filter(|key| section.has(key)) {
+            let pattern = if keys[..2].contains(key) {
+                "subscriptions"
+            } else {
+                "queue"
+            };
+            report!(out, error "E031" at section.key(key), "`{key}` has no effect with this pattern";
+                help: "remove it, or serve a path with `pattern = \"{pattern}\"`");
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use weida::{PeerEvent, PeerEvents, Pusher, Requester, Subscriber};
+use weida::{PeerEvent, PeerEvents, Pusher, QueueConsumer, Requester, Subscriber};
 use weida_bridge::{Backoff, ConnectionState};
 
 /// The reason that a route's status shows until its first connection.
@@ -21,8 +21,7 @@ const DRAINING_RETRY: Duration = Duration::from_secs(30);
 /// How long a connection must last to reset the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// The operations that the runtime's client endpoints (pusher, requester and subscriber) have in
-/// common.
+/// The operations that the runtime's client endpoints have in common.
 pub(super) trait ClientEndpoint: Send + Sync + 'static {
     fn connect(&self, url: &str) -> impl Future<Output = Result<(), weida::Error>> + Send;
     fn disconnect(&self, url: &str) -> bool;
@@ -53,7 +52,7 @@ macro_rules! impl_client_endpoint {
     )+};
 }
 
-impl_client_endpoint!(Pusher, Requester, Subscriber);
+impl_client_endpoint!(Pusher, QueueConsumer, Requester, Subscriber);
 
 /// The state of the connection to one remote address. Clones share it.
 #[derive(Clone, Debug)]

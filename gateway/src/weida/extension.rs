@@ -97,7 +97,7 @@ impl EncodedMetadata {
             return;
         }
         self.prefix = Some(wrap(name, content_type, headers));
-        self.meta.topic = topic.as_deref().map(shorten);
+        self.meta.topic = topic.as_deref().map(|topic| shorten(topic).into_owned());
         self.meta.needs_capability = true;
         insert(&mut self.meta.extensions, WRAPPED, WRAPPED_VERSION);
     }
@@ -124,51 +124,12 @@ impl<'a> MetadataEncoder<'a> {
     /// # Errors
     /// Rejects a message that has no valid topic at the destination.
     pub(super) fn encode(&mut self, envelope: &Envelope) -> Result<EncodedMetadata, SendFailure> {
-        let topic = self.topic(envelope)?;
-        let trace = envelope.trace.as_deref();
-        let meta = TransferMeta {
-            trace: trace.and_then(|trace| TraceContext::parse_traceparent(&trace.parent).ok()),
-            // W3C Trace Context 3.3.1.5 lets a relay drop state beyond this size.
-            tracestate: trace
-                .and_then(|trace| trace.state.clone())
-                .filter(|state| state.len() <= MAX_TRACESTATE_BYTES),
-            extensions: self.origin_extensions(envelope),
-            ..TransferMeta::default()
-        };
-        let mut encoded = EncodedMetadata { meta, prefix: None };
-        let mut headers = Cow::Borrowed(&envelope.headers);
-        if let Some(dead_letter_info) = &envelope.dead_letter {
-            for (name, value) in dead_letter_info.headers("gateway.") {
-                // At the size limit, the message's own headers take precedence.
-                let _: Result<(), _> = headers.to_mut().push(name, value);
-            }
-        }
-        encoded.set_fields(Some(topic), envelope.content_type.as_deref(), &headers);
-        if let Some(at) = envelope.expires_at {
-            let lifetime = at.saturating_duration_since(Instant::now());
-            // Round up, so that a message that has not expired does not arrive with a lifetime
-            // of 0.
-            let millis = u64::try_from(lifetime.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
-            insert(&mut encoded.meta.extensions, LIFETIME, millis);
-        }
-        Ok(encoded)
-    }
-
-    fn topic(&self, envelope: &Envelope) -> Result<String, SendFailure> {
-        let route = &self.config.route;
-        let topic = route
-            .destination_name(envelope, &ReservedNames::NONE)
-            .map_err(|rejected| SendFailure::dropped(rejected.cause, rejected.reason))?;
-        let limit = self
-            .config
-            .sink
-            .max_topic_bytes
-            .unwrap_or(MAX_WRAPPED_TOPIC_BYTES);
-        if topic.len() > limit {
-            let reason = format!("the topic has {} bytes; the limit is {limit}", topic.len());
-            return Err(SendFailure::dropped(DropCause::NameTooLong, reason));
-        }
-        Ok(topic)
+        let topic = destination_topic(self.config, envelope)?;
+        Ok(encode(
+            envelope,
+            Some(topic),
+            self.origin_extensions(envelope),
+        ))
     }
 
     fn origin_extensions(&mut self, envelope: &Envelope) -> ExtensionsBuf {
@@ -180,6 +141,67 @@ impl<'a> MetadataEncoder<'a> {
         }
         extensions.clone()
     }
+}
+
+/// Returns the topic that a route gives a message at its weida destination.
+pub(super) fn destination_topic(
+    config: &RouteConfig,
+    envelope: &Envelope,
+) -> Result<String, SendFailure> {
+    let route = &config.route;
+    let topic = route
+        .destination_name(envelope, &ReservedNames::NONE)
+        .map_err(|rejected| SendFailure::dropped(rejected.cause, rejected.reason))?;
+    let limit = config
+        .sink
+        .max_topic_bytes
+        .unwrap_or(MAX_WRAPPED_TOPIC_BYTES);
+    if topic.len() > limit {
+        let reason = format!("the topic has {} bytes; the limit is {limit}", topic.len());
+        return Err(SendFailure::dropped(DropCause::NameTooLong, reason));
+    }
+    Ok(topic)
+}
+
+/// Encodes the metadata of a message in a queue, which already has its destination topic.
+pub(super) fn encode_queued(envelope: &Envelope) -> EncodedMetadata {
+    let topic = Some(envelope.topic.as_str()).filter(|topic| !topic.is_empty());
+    let origin = encode_origin(&envelope.via, listener(&envelope.session));
+    encode(envelope, topic.map(str::to_owned), origin)
+}
+
+fn encode(
+    envelope: &Envelope,
+    topic: Option<String>,
+    extensions: ExtensionsBuf,
+) -> EncodedMetadata {
+    let trace = envelope.trace.as_deref();
+    let meta = TransferMeta {
+        trace: trace.and_then(|trace| TraceContext::parse_traceparent(&trace.parent).ok()),
+        // W3C Trace Context 3.3.1.5 lets a relay drop state beyond this size.
+        tracestate: trace
+            .and_then(|trace| trace.state.clone())
+            .filter(|state| state.len() <= MAX_TRACESTATE_BYTES),
+        extensions,
+        ..TransferMeta::default()
+    };
+    let mut encoded = EncodedMetadata { meta, prefix: None };
+    let mut headers = Cow::Borrowed(&envelope.headers);
+    if let Some(dead_letter_info) = &envelope.dead_letter {
+        for (name, value) in dead_letter_info.headers("gateway.") {
+            // At the size limit, the message's own headers take precedence.
+            let _: Result<(), _> = headers.to_mut().push(name, value);
+        }
+    }
+    encoded.set_fields(topic, envelope.content_type.as_deref(), &headers);
+    if let Some(at) = envelope.expires_at {
+        let lifetime = at.saturating_duration_since(Instant::now());
+        // Round up, so that a message that has not expired does not arrive with a lifetime
+        // of 0.
+        let millis = u64::try_from(lifetime.as_micros().div_ceil(1000)).unwrap_or(u64::MAX);
+        insert(&mut encoded.meta.extensions, LIFETIME, millis);
+    }
+    encoded
 }
 
 /// Encodes a reply's metadata.
@@ -257,9 +279,9 @@ pub(super) fn insert<'a>(
 
 /// Shortens a topic to fit the frame header, where a publisher matches it against its subscribers'
 /// filters. Segments that do not fit are replaced by `%`, so that wildcards still match them.
-fn shorten(topic: &str) -> String {
+pub(super) fn shorten(topic: &str) -> Cow<'_, str> {
     if topic.len() <= MAX_TOPIC_BYTES {
-        return topic.to_owned();
+        return topic.into();
     }
     let mut segments_left = topic.split('.').count();
     let mut short = String::new();
@@ -273,7 +295,7 @@ fn shorten(topic: &str) -> String {
         }
         short.push('.');
     }
-    short
+    short.into()
 }
 
 pub(super) fn wrap(topic: &str, content_type: Option<&str>, headers: &Headers) -> Bytes {

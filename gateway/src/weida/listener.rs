@@ -13,13 +13,14 @@ use parking_lot::{Mutex, MutexGuard};
 use socket2::{Domain, Socket, Type};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
-use weida::{Admission, Binding, ClientTrust, Publisher, Replier, ServerTls};
+use weida::{Acceptor, Admission, Binding, ClientTrust, Publisher, Replier, ServerTls};
+use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::{ComponentError, InheritedSocket, Instance};
-use weida_bridge::auth::AclRule;
 use weida_bridge::config::{Bind, Size};
 use weida_bridge::metrics::{MetricsScope, RefusedCause, label};
 use weida_bridge::{BoxFuture, ComponentContext};
 
+use super::access::ListenerAccess;
 use super::acl::ListenerAcl;
 use super::acl_query::AclQueryServer;
 use super::adapter::{BoundEnd, WeidaAdapter};
@@ -50,6 +51,7 @@ struct Namespace {
     name: Arc<str>,
     paths: weida::Listener,
     acl: ListenerAcl,
+    access: Arc<ListenerAccess>,
     endpoints: Mutex<HashMap<String, Endpoint>>,
     /// The paths at which routes publish.
     publish_paths: Arc<ArcSwap<Vec<String>>>,
@@ -66,6 +68,8 @@ enum Endpoint {
     Publisher(Weak<Publisher>, Arc<RouteStats>),
     Puller(Weak<PullEndpoint>),
     Replier(Weak<Replier>),
+    /// The path of a queue or of a durable subscription.
+    Queue(Weak<Acceptor>),
 }
 
 /// The UDP socket of a listener.
@@ -165,14 +169,19 @@ impl Listener {
         };
         let new_namespace = || {
             let metrics = cx.metrics.child().with_label(label::LISTENER, &**name);
+            let acl = ListenerAcl::new(name, &metrics, Arc::clone(&cx.routes));
+            let query_path = instance.options.acl_query_path.clone();
+            let access = Arc::new(ListenerAccess::new(acl.clone(), query_path.clone(), cx));
+            let policy = Arc::<ListenerAccess>::clone(&access);
             Arc::new(Namespace {
                 name: Arc::clone(name),
-                paths: context.runtime.listener(),
-                acl: ListenerAcl::new(name, &metrics, Arc::clone(&cx.routes)),
+                paths: context.runtime.listener().with_access_policy(policy),
+                acl,
+                access,
                 endpoints: Mutex::default(),
                 publish_paths: Arc::default(),
                 publishing_sinks: Arc::default(),
-                query_path: Mutex::new(instance.options.acl_query_path.clone()),
+                query_path: Mutex::new(query_path),
                 metrics,
                 removed: context.stop_sources.child_token(),
             })
@@ -190,6 +199,10 @@ impl Listener {
 
     pub(super) fn acl(&self) -> &ListenerAcl {
         &self.namespace.acl
+    }
+
+    pub(super) fn access(&self) -> &ListenerAccess {
+        &self.namespace.access
     }
 
     pub(super) fn local_address(&self) -> (Arc<str>, Bind) {
@@ -347,6 +360,18 @@ impl Listener {
         Some(replier)
     }
 
+    pub(super) fn acceptor(&self, path: &str) -> Option<Arc<Acceptor>> {
+        let mut endpoints = self.endpoints();
+        if let Some(Endpoint::Queue(acceptor)) = endpoints.get(path)
+            && let Some(acceptor) = acceptor.upgrade()
+        {
+            return Some(acceptor);
+        }
+        let acceptor = Arc::new(self.ok_or_log(path, self.namespace.paths.acceptor(path))?);
+        endpoints.insert(path.to_owned(), Endpoint::Queue(Arc::downgrade(&acceptor)));
+        Some(acceptor)
+    }
+
     fn endpoints(&self) -> MutexGuard<'_, HashMap<String, Endpoint>> {
         let mut endpoints = self.namespace.endpoints.lock();
         endpoints.retain(|_, endpoint| endpoint.is_bound());
@@ -372,6 +397,7 @@ impl Endpoint {
             Self::Publisher(publisher, _) => publisher.strong_count() > 0,
             Self::Puller(puller) => puller.strong_count() > 0,
             Self::Replier(replier) => replier.strong_count() > 0,
+            Self::Queue(acceptor) => acceptor.strong_count() > 0,
         }
     }
 
@@ -380,6 +406,7 @@ impl Endpoint {
             Self::Publisher(..) => None,
             Self::Puller(_) => Some(SourcePattern::Pull),
             Self::Replier(_) => Some(SourcePattern::Reply),
+            Self::Queue(_) => Some(SourcePattern::Queue),
         }
     }
 }

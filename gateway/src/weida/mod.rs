@@ -7,12 +7,15 @@
 //! | --- | --- | --- |
 //! | to: publish | path | binds one publisher per path and listener, which routes share |
 //! | to: push, request | URL | connects, and stays connected |
+//! | to: queue, subscriptions | path | stores the messages, and serves them on every listener |
+//! | from: queue | URL | connects, and consumes |
 //! | from: subscribe | URL | connects; routes with the same URL share the connection |
 //! | from: pull, reply | path | binds the path on every weida listener |
 //!
 //! One component serves all weida listeners, sources and sinks, and applies every reload without
 //! restarting. Each listener is a separate namespace with its own ACL.
 
+mod access;
 mod acl;
 mod acl_query;
 mod adapter;
@@ -27,6 +30,7 @@ mod inbound;
 mod listener;
 mod metrics;
 mod outbound;
+mod queue;
 mod reply_list;
 mod report;
 mod resync;
@@ -39,6 +43,7 @@ use weida_bridge::adapter::AnyAdapter;
 #[doc(hidden)]
 pub use self::component::Inspector;
 pub use self::extension::CAPABILITY;
+pub use self::queue::QUEUE_METRICS;
 
 /// The version of the weida wire protocol.
 pub const VERSION: u64 = weida::VERSION;

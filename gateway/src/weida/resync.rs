@@ -5,6 +5,9 @@
 //!   receiver withholds the delivery report until its route's number differs, and then reports that
 //!   number.
 //! - A subscriber briefly subscribes to [`REQUEST_FILTER`].
+//!
+//! A request makes the source send all its state, so the sending gateway limits their rate. It
+//! delays and merges the excess, and drops none.
 
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
@@ -13,7 +16,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
 use weida::{
     Acknowledgement, IncomingTransfer, Pusher, REFUSED_LEVEL, ReportMode, Subscriber,
     SubscriptionRequest, codes,
@@ -31,6 +35,32 @@ const MAX_QUERIES: usize = 4096;
 const REQUEST_FILTER: &str = "weida-resync";
 /// Separates the frames of a request from those before them, which they could otherwise overtake.
 const FRAME_GAP: Duration = Duration::from_millis(250);
+/// Number of requests that a route serves without delay.
+const REQUEST_BURST: u32 = 4;
+/// Interval between the requests that a route serves after a burst.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The rate limit for the requests that peers make of one route.
+struct RequestLimiter {
+    /// The time by which all requests so far would have been served without a burst.
+    due: Instant,
+}
+
+impl RequestLimiter {
+    fn new() -> Self {
+        Self {
+            due: Instant::now(),
+        }
+    }
+
+    /// Counts a request, and waits until the next one may be served.
+    async fn pause(&mut self) {
+        let now = Instant::now();
+        self.due = self.due.max(now) + REQUEST_INTERVAL;
+        let ahead = self.due - now;
+        sleep(ahead.saturating_sub(REQUEST_INTERVAL * (REQUEST_BURST - 1))).await;
+    }
+}
 
 /// Passes the `requests` of routes to the gateway that `subscriber` reads from, and repeats them on
 /// each connection. Never returns.
@@ -65,13 +95,13 @@ pub(super) async fn send_requests(
     }
 }
 
-/// The sinks that publish at one listener, each with its path.
+/// The sinks that publish at one listener, each as its path and the signal for its requests.
 #[derive(Default)]
-pub(super) struct PublishingSinks(Mutex<Vec<(String, Weak<Completer>)>>);
+pub(super) struct PublishingSinks(Mutex<Vec<(String, Weak<Notify>)>>);
 
 impl PublishingSinks {
     /// Adds a sink for as long as the caller keeps it.
-    pub(super) fn add(&self, path: &str, sink: &Arc<Completer>) {
+    pub(super) fn add(&self, path: &str, sink: &Arc<Notify>) {
         let mut sinks = self.0.lock();
         sinks.retain(|(_, sink)| sink.strong_count() > 0);
         sinks.push((path.to_owned(), Arc::downgrade(sink)));
@@ -85,8 +115,18 @@ impl PublishingSinks {
         let sinks = self.0.lock();
         let sinks = sinks.iter().filter(|(path, _)| path == subscription.path);
         for sink in sinks.filter_map(|(_, sink)| sink.upgrade()) {
-            sink.request_resync();
+            sink.notify_one();
         }
+    }
+}
+
+/// Passes the requests of subscribers to the source of `sink`. Never returns.
+pub(super) async fn forward_requests(requested: &Notify, sink: &Completer) {
+    let mut limiter = RequestLimiter::new();
+    loop {
+        requested.notified().await;
+        sink.request_resync();
+        limiter.pause().await;
     }
 }
 
@@ -95,6 +135,7 @@ pub(super) async fn receive_requests(pusher: &Pusher, link: &LinkState, sink: Co
     sink.stateful_source().await;
     let mut states = link.subscribe();
     let (mut known, mut backoff) = (0, Backoff::default());
+    let mut limiter = RequestLimiter::new();
     loop {
         let is_connected = *states.borrow_and_update() == ConnectionState::Connected;
         let count = match is_connected && pusher.peers_have_capability() {
@@ -106,6 +147,7 @@ pub(super) async fn receive_requests(pusher: &Pusher, link: &LinkState, sink: Co
                 known = count;
                 backoff.reset();
                 sink.request_resync();
+                limiter.pause().await;
             }
             // The next receiver may be another process or route, which counts from 0.
             Some(_) | None => {
@@ -203,5 +245,24 @@ impl ResyncQueries {
 fn report(query: &IncomingTransfer, report: DeliveryReport, reports: &mut ReportQueue<'_>) {
     if let Some(reporter) = query.reporter() {
         reports.send(reporter, report);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_after_a_burst_are_served_at_the_limited_rate() {
+        let mut limiter = RequestLimiter::new();
+        for _ in 0..2 {
+            let (start, mut served_at) = (Instant::now(), Vec::new());
+            for _ in 0..6 {
+                served_at.push(start.elapsed().as_secs());
+                limiter.pause().await;
+            }
+            assert_eq!(served_at, [0, 0, 0, 0, 5, 10]);
+            sleep(REQUEST_INTERVAL * REQUEST_BURST).await;
+        }
     }
 }

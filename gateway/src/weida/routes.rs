@@ -5,20 +5,22 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
+use tokio::sync::Notify;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use weida::{Pusher, Requester, Subscriber};
 use weida_bridge::adapter::ComponentError;
 use weida_bridge::{BoxFuture, ComponentContext, RouteId, SinkHandle};
 
-use super::adapter::Spec;
+use super::adapter::{Spec, is_inlet};
 use super::component::RuntimeContext;
 use super::config::{SinkConfig, SinkPattern, SourceConfig, SourcePattern};
 use super::demand::FilterDemand;
 use super::dial::{ClientEndpoint, LinkState, keep_connected};
 use super::listener::Listener;
 use super::outbound::{PublishSink, Publishers, PushSink, RequestSink};
-use super::resync::receive_requests;
-use super::source::{PullSource, ReplySource, SubscribeSource, SubscribedRoute};
+use super::queue::{ActiveQueues, QueueChanges};
+use super::resync::{forward_requests, receive_requests};
+use super::source::{PullSource, QueueSource, ReplySource, SubscribeSource, SubscribedRoute};
 use crate::topology::ComponentRoutes;
 use crate::topology::route::stats::RouteStats;
 use crate::topology::route::{RouteHandle, RouteShared};
@@ -33,6 +35,7 @@ pub(super) struct RouteChanges {
     sources: Vec<(Arc<RouteHandle>, SourceConfig)>,
     sinks: Vec<(Arc<RouteHandle>, SinkConfig, SinkHandle)>,
     publish_paths: Vec<String>,
+    queues: Option<QueueChanges>,
 }
 
 impl RouteChanges {
@@ -50,17 +53,18 @@ impl RouteChanges {
                 .filter(|id| !rebuilt_routes.contains(id))
                 .cloned()
                 .collect(),
+            queues: Some(QueueChanges::prepare(spec, routes, rebuilt_routes, cx)?),
             ..Self::default()
         };
         for source in &spec.sources {
             let route = routes.route(&source.spec.route.id)?;
-            if rebuilt_routes.contains(route.id()) {
+            if rebuilt_routes.contains(route.id()) && !is_inlet(spec, route.id()) {
                 changes
                     .sources
                     .push((Arc::clone(route), source.config.clone()));
             }
         }
-        for sink in &spec.sinks {
+        for sink in spec.sinks.iter().filter(|sink| !sink.config.is_queue()) {
             let route = routes.route(&sink.spec.route.id)?;
             changes
                 .publish_paths
@@ -84,11 +88,12 @@ impl RouteChanges {
 /// handle.
 #[derive(Default)]
 pub(super) struct ActiveRoutes {
-    /// For each route that binds a path, a guard that stops its sources when dropped.
+    /// For each route that binds a path or consumes a queue, a guard that stops its sources.
     source_guards: HashMap<RouteId, DropGuard>,
     destinations: HashMap<RouteId, Arc<Destination>>,
     /// The connections to remote publishers, by URL.
     subscriptions: HashMap<Arc<str>, Subscription>,
+    queues: ActiveQueues,
 }
 
 /// The connection to a remote puller or replier. It keeps reconnecting until the last sink that
@@ -120,6 +125,10 @@ struct Subscription {
 }
 
 impl ActiveRoutes {
+    pub(super) fn refresh_metrics(&self) {
+        self.queues.refresh_metrics();
+    }
+
     /// Applies `changes`: binds the new paths, stops the sources that are replaced, and appends the
     /// new tasks to `tasks`.
     pub(super) fn apply(
@@ -152,6 +161,13 @@ impl ActiveRoutes {
                 }));
                 self.source_guards
                     .insert(route.id().clone(), stop.drop_guard());
+            } else if config.pattern() == SourcePattern::Queue {
+                let stop = context.stop_sources.child_token();
+                self.source_guards
+                    .insert(route.id().clone(), stop.clone().drop_guard());
+                let (runtime, tls) = (context.runtime.clone(), context.client_tls());
+                let source = QueueSource::new(route, &config).run(runtime, tls, stop);
+                tasks.push(Box::pin(context.phases.track(source)));
             } else {
                 let subscribed = Arc::new(SubscribedRoute::new(route, config.filters()));
                 added_routes
@@ -161,6 +177,9 @@ impl ActiveRoutes {
             }
         }
         drop(old_guards);
+        if let Some(queues) = changes.queues {
+            self.queues.apply(queues, listeners, context, tasks);
+        }
 
         for url in added_routes.keys() {
             let connect = || Subscription::connect(url, context, tasks);
@@ -194,9 +213,9 @@ impl ActiveRoutes {
                     publishers.filter_map(|listener| listener.publisher(path, route.stats()));
                 let publishers = Arc::new(Publishers(publishers.collect()));
                 route.set_fan_out(Arc::<Publishers>::downgrade(&publishers));
-                let completer = Arc::new(sink.completer());
+                let (completer, requested) = (sink.completer(), Arc::new(Notify::new()));
                 for listener in listeners {
-                    listener.publishing_sinks().add(path, &completer);
+                    listener.publishing_sinks().add(path, &requested);
                 }
                 let publish = PublishSink {
                     route,
@@ -204,8 +223,11 @@ impl ActiveRoutes {
                     sink,
                 };
                 tasks.push(Box::pin(async move {
-                    publish.run(stop).await;
-                    drop(completer);
+                    tokio::select! {
+                        biased;
+                        () = publish.run(stop) => {}
+                        () = forward_requests(&requested, &completer) => {}
+                    }
                 }));
                 continue;
             }
@@ -229,6 +251,7 @@ fn source_task(
     context: &RuntimeContext,
     stop: CancellationToken,
 ) -> Option<BoxFuture<'static, ()>> {
+    listener.access().add_source(path, route.stats());
     let max_bytes = route.max_message_bytes().min(listener.max_message_bytes);
     let (acl, source, route) = (
         listener.acl().clone(),
@@ -270,7 +293,10 @@ impl Destination {
             SinkPattern::Request => {
                 ClientSocket::Requester(Arc::new(context.runtime.requester(context.client_tls())))
             }
-            SinkPattern::Push | SinkPattern::Publish => {
+            SinkPattern::Push
+            | SinkPattern::Publish
+            | SinkPattern::Queue
+            | SinkPattern::Subscriptions => {
                 ClientSocket::Pusher(Arc::new(context.runtime.pusher(context.client_tls())))
             }
         };

@@ -6,6 +6,7 @@
 //! stalled route does not stall another.
 
 mod pull;
+mod queue;
 mod reply;
 mod sequences;
 mod subscribe;
@@ -13,7 +14,9 @@ mod subscribe;
 use weida_bridge::SourceHandle;
 
 pub(super) use self::pull::{PullEndpoint, PullSource};
+pub(super) use self::queue::QueueSource;
 pub(super) use self::reply::ReplySource;
+pub(super) use self::sequences::Sequences;
 pub(super) use self::subscribe::{SubscribeSource, SubscribedRoute};
 
 /// Maximum number of transfers that a source handles in one batch. Also the maximum number of
@@ -22,6 +25,6 @@ const BATCH: usize = 64;
 /// The backlog size at which a source stops reading.
 const MAX_BACKLOG_BYTES: usize = 1 << 20;
 
-fn has_capacity(source: &SourceHandle) -> bool {
+pub(super) fn has_capacity(source: &SourceHandle) -> bool {
     source.backlog() < BATCH && source.backlog_bytes() < MAX_BACKLOG_BYTES
 }

@@ -125,24 +125,26 @@ fn limits_and_included_files_are_converted_and_the_rest_is_listed() {
 fn acl_file_never_grants_more_than_in_mosquitto() {
     let conf = "listener 1883 localhost\nallow_anonymous true\npassword_file passwd\nacl_file acl";
     let acl = "topic read news/#\nuser ann\ntopic $SYS/#\ntopic a/{user}\ntopic deny b/{user}\n\
-               user bo*\ntopic #\nuser ann\ntopic write with space\n\
+               user bo*\ntopic #\ntopic deny c\nuser ann\ntopic write with space\n\
                pattern write dev/%u/#\npattern read id/%c\n";
     let files = [("m.conf", conf), ("passwd", PASSWD), ("acl", acl)];
     let imported = Imported::valid("mosquitto", &files);
     imported.assert_has(
         "[[acl]]
         principals = ['user:ann']
-        publish = ['$SYS/broker/connection/+/state', 'with space', 'dev/{user}/#']
-        subscribe = ['$SYS/#', 'id/{client_id}']
+        publish = ['$SYS/broker/connection/+/state', 'with space']
+        subscribe = ['$SYS/#']
         deny_publish = ['b/+']
         deny_subscribe = ['b/+']
         [[acl]]
         principals = ['user:bo*']
         publish = false
         subscribe = false
+        deny_publish = ['c']
         [[acl]]
         principals = ['user:*']
         publish = ['dev/{user}/#']
+        subscribe = ['id/{client_id}']
         [[acl]]
         principals = ['anonymous']
         publish = false

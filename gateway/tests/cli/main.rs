@@ -594,7 +594,7 @@ fn status_handles_missing_and_wrong_tokens() {
     let output = run_status(&url, &["--token-file", "token"]);
     assert_eq!(output.status.code(), Some(1));
     assert!(
-        text(&output.stderr).contains("try again in a minute"),
+        text(&output.stderr).contains("check the token"),
         "{}",
         text(&output.stderr)
     );

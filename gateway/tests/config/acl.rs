@@ -74,3 +74,88 @@ fn rate_without_a_limit_is_reported() {
         assert_eq!(found.contains(&"W015"), warns, "{rate}: {found:?}");
     }
 }
+
+#[test]
+fn rule_that_a_later_one_makes_ineffective_is_reported() {
+    let later = "[[acl]]\nprincipals = ['anonymous']\npublish = ['a/#']\ndeny_publish = ['c/#']";
+    for (keys, warns) in [
+        ("", true),
+        ("publish = ['a/1']", true),
+        ("publish = ['c/1']", true),
+        ("publish = ['b']", false),
+        ("deny_publish = ['a/1']", false),
+    ] {
+        let found = codes(load(&[MQTT], &format!("{keys}\n{later}")));
+        assert_eq!(found.contains(&"W016"), warns, "{keys}: {found:?}");
+    }
+}
+
+#[test]
+fn misspelled_variable_is_reported() {
+    for (name, warns) in [("username", true), ("user", false), ("claim.site", false)] {
+        let found = codes(load(&[MQTT], &format!("deny_publish = ['a/{{{name}}}']")));
+        assert_eq!(found.contains(&"W015"), warns, "{name}: {found:?}");
+    }
+}
+
+#[test]
+fn reply_addresses_exclude_what_routes_write_at_the_same_broker() {
+    let key = "ab".repeat(32);
+    for (broker, from, to, refused, accepted) in [
+        (
+            "url = 'mqtt://b'",
+            "filter = 'ask'",
+            "topic = 'cmd/{topic}'",
+            "cmd/7",
+            "back/1",
+        ),
+        (
+            "url = 'nats://b'",
+            "subject = 'ask'",
+            "subject = 'cmd'",
+            "orders",
+            "_INBOX.1",
+        ),
+        (
+            "url = 'nats://b'",
+            "subject = 'ask'",
+            "subject = '_INBOX.a'",
+            "_INBOX.a",
+            "_INBOX.b",
+        ),
+        (
+            "url = 'amqp://localhost'",
+            "queue = 'ask'",
+            "queue = 'cmd'",
+            "cmd",
+            "back",
+        ),
+        (
+            "url = 'amqp://localhost'",
+            "queue = 'ask'",
+            "exchange = '', topic = '{topic}'",
+            "cmd",
+            "amq.gen-1",
+        ),
+        (
+            "url = 'amqp://localhost'\nprotocol = 'amqp10'",
+            "queue = 'ask'",
+            "queue = 'cmd'",
+            "cmd",
+            "back",
+        ),
+    ] {
+        let text = format!(
+            "[gateway]\ndata_dir = 'data'\n[[listener]]\nname = 'w'\n{WEIDA}
+            [[broker]]\nname = 'b'\n{broker}
+            [[route]]\nname = 'ask'\nfrom = {{ broker = 'b', {from} }}
+            to = {{ weida = 'weida://sha256:{key}@hub:7443/ask', pattern = 'request' }}
+            [[route]]\nname = 'commands'\nfrom = {{ weida = '/commands', pattern = 'pull' }}
+            to = {{ broker = 'b', {to} }}"
+        );
+        let (config, _) = load_with(&text, &[]).unwrap();
+        let replies = &config.routes[0].route.replies;
+        assert!(replies.check(refused, refused).is_err(), "{to}");
+        assert!(replies.check(accepted, accepted).is_ok(), "{to}");
+    }
+}

@@ -81,7 +81,8 @@ fn values_of_a_file_with_old_names_take_effect() {
         ),
         (100, 64, 2)
     );
-    assert_eq!(push.options.conditions.len(), 2);
+    let when = r#"content_type == "application/json" && size(payload) <= 65536"#;
+    assert_eq!(push.options.when.as_deref(), Some(when));
     assert_eq!(
         ["rpc", "tell"].map(|name| route(name).route.ack_on),
         [AckOn::Reply, AckOn::Receipt]

@@ -28,6 +28,18 @@ who = ["anonymous"]
 listen = "clients"
 publish = ["#"]
 subscribe = ["#"]
+[[listener]]
+name = "web"
+protocol = "http"
+bind = "127.0.0.1:8080"
+auth = ["anonymous"]
+[[acl]]
+principals = ["anonymous"]
+listener = "web"
+publish = ["#"]
+[[broker]]
+name = "hook"
+url = "http://localhost"
 [[broker]]
 name = "mosquitto"
 protocol = "mqtt"
@@ -65,7 +77,7 @@ name = "r"
 "##;
 
 /// The row names of the table, each with a `from` table.
-const SOURCES: [(&str, &str); 7] = [
+const SOURCES: [(&str, &str); 8] = [
     (
         "MQTT",
         r#"{ broker = "mosquitto", filter = "a/#", qos = 1 }"#,
@@ -78,11 +90,12 @@ const SOURCES: [(&str, &str); 7] = [
     ),
     ("NATS subject", r#"{ broker = "nats", subject = "a.>" }"#),
     ("ZeroMQ", r#"{ socket = "pull" }"#),
+    ("HTTP", r#"{ listener = "web" }"#),
     ("weida", r#"{ weida = "/in", pattern = "pull" }"#),
 ];
 
 /// The column names of the table, each with a `to` table. Both AMQP versions share one column.
-const DESTINATIONS: [(&str, &str); 7] = [
+const DESTINATIONS: [(&str, &str); 8] = [
     (
         "To weida",
         r#"{ weida = "weida://hub:7443/in", pattern = "push" }"#,
@@ -102,6 +115,7 @@ const DESTINATIONS: [(&str, &str); 7] = [
         r#"{ broker = "nats", subject = "b.{topic}" }"#,
     ),
     ("To ZeroMQ", r#"{ socket = "push" }"#),
+    ("To HTTP", r#"{ broker = "hook", path = "/in" }"#),
 ];
 
 fn cells(line: &str) -> Vec<&str> {
@@ -152,5 +166,5 @@ fn documented_guarantees_match_the_loader() {
             seen += 1;
         }
     }
-    assert_eq!(seen, 48);
+    assert_eq!(seen, 63);
 }

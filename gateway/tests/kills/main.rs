@@ -6,6 +6,7 @@
 #![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
 
 mod client;
+mod queues;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
 //! Tests of ACL enforcement at the weida listener, over real connections.
 
-use weida::TransferMeta;
+use weida::{REFUSED_LEVEL, TransferMeta, codes};
 use weida_bridge::Outcome;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 
@@ -107,7 +107,7 @@ async fn denied_push_is_rejected() {
         }
     })
     .await;
-    assert!(matches!(error, weida::Error::Rejected), "{error:?}");
+    assert!(matches!(error, weida::Error::UnknownEndpoint), "{error:?}");
     assert_eq!(rejection_count(&gateway, RefusedOp::Publish), 1);
     assert_eq!(pusher.peer_count(), 1, "the connection stays open");
 
@@ -141,7 +141,44 @@ async fn denied_request_is_rejected() {
     let error = with_timeout("the reply", requester.request_with(meta, b"?"))
         .await
         .unwrap_err();
-    assert!(matches!(error, weida::Error::Rejected), "{error:?}");
+    assert!(matches!(error, weida::Error::UnknownEndpoint), "{error:?}");
     assert_eq!(rejection_count(&gateway, RefusedOp::Publish), 1);
     assert_eq!(gateway.counters("ask").received, 0);
+}
+
+/// A permission for one path reveals nothing about the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denied_path_of_any_pattern_looks_like_a_missing_one() {
+    let (stranger, neighbour) = (Peer::new(), Peer::new());
+    let gateway = TestGateway::start(&routes(&acl_rule(&neighbour, "\"/other\"", ""))).await;
+    for peer in [&stranger, &neighbour] {
+        for path in ["/mqtt", "/to-mqtt", "/devices", "/missing"] {
+            let (url, tls) = (gateway.url(path), peer.client_tls(&gateway));
+            let requester = peer.runtime.requester(tls.clone());
+            with_timeout("connect", requester.connect(&url))
+                .await
+                .unwrap();
+            let reply = with_timeout("the reply", requester.request(b"?")).await;
+            assert!(
+                matches!(reply, Err(weida::Error::UnknownEndpoint)),
+                "{path}: {reply:?}"
+            );
+
+            let pusher = peer.runtime.pusher(tls);
+            with_timeout("connect", pusher.connect(&url)).await.unwrap();
+            let meta = TransferMeta::default().with_report([REFUSED_LEVEL]);
+            let mut transfer = pusher.open(meta).await.unwrap();
+            let mut cursors = transfer.cursors().unwrap();
+            drop(transfer.finish());
+            with_timeout("the report", async {
+                while cursors.changed().await.is_some() {}
+            })
+            .await;
+            assert_eq!(
+                cursors.offset(REFUSED_LEVEL),
+                Some(codes::UNKNOWN_ENDPOINT),
+                "{path}"
+            );
+        }
+    }
 }

@@ -45,6 +45,7 @@ fn denied_subscriptions(gateway: &TestGateway) -> u64 {
 async fn route_and_acl_of_one_reload_serve_a_waiting_subscriber() {
     let (peer, mut gateway) = (Peer::new(), TestGateway::start("").await);
     let subscriber = subscribe(&peer, &gateway).await;
+    eventually("the denial", || denied_subscriptions(&gateway) == 1).await;
     gateway.reload(&format!("{PUBLISH}{ANY_PEER}")).await;
     assert_eq!(
         gateway.send("up", message("plant.1", "tick")).await,
@@ -52,7 +53,7 @@ async fn route_and_acl_of_one_reload_serve_a_waiting_subscriber() {
     );
     let copy = with_timeout("the copy", subscriber.recv()).await.unwrap();
     assert_eq!(copy.collect(4).await.unwrap(), b"tick");
-    assert_eq!(denied_subscriptions(&gateway), 0);
+    assert_eq!(denied_subscriptions(&gateway), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,13 +71,14 @@ async fn existing_subscription_follows_the_acl() {
 async fn prepared_reload_is_invisible_and_dropping_it_changes_nothing() {
     let (peer, mut gateway) = (Peer::new(), TestGateway::start("").await);
     let _subscriber = subscribe(&peer, &gateway).await;
+    eventually("the denial", || denied_subscriptions(&gateway) == 1).await;
     let port = weida_testkit::free_port();
     let next = format!(
         "{PUBLISH}{PULL}{ANY_PEER}[[listener]]\nname = 'new'\nprotocol = 'weida'\n\
          bind = '127.0.0.1:{port}'"
     );
     let prepared = gateway.prepare(&next).await.unwrap();
-    assert_eq!(denied_subscriptions(&gateway), 0);
+    assert_eq!(denied_subscriptions(&gateway), 1);
     assert!(gateway.listener(0).0.puller("/orders").is_ok());
     drop(prepared);
     drop(UdpSocket::bind(("127.0.0.1", port)).unwrap());

@@ -13,6 +13,15 @@ const BANNED: u8 = 0x8A;
 const AMQP: &str = "[[listener]]\nname = 'in'\nprotocol = 'amqp10'\nbind = '127.0.0.1:0'";
 const ZMQ: &str =
     "[[listener]]\nname = 'in'\nprotocol = 'zmq'\nbind = 'tcp://127.0.0.1:0'\npattern = 'pull'";
+const AMQP_OPEN: &[u8] = b"AMQP\0\x01\0\0\0\0\0\x11\x02\0\0\0\0\x53\x10\xc0\x04\x01\xa1\x01a";
+
+/// Returns the handshake of an anonymous PUSH socket.
+fn zmq_hello() -> Vec<u8> {
+    let mut hello = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01NULL".to_vec();
+    hello.resize(64, 0);
+    hello.extend(b"\x04\x1a\x05READY\x0bSocket-Type\0\0\0\x04PUSH");
+    hello
+}
 
 /// Opens a connection with a PROXY protocol header for this client address.
 fn dial_from(gateway: &Gateway, address: [u8; 4]) -> MqttStream {
@@ -26,31 +35,23 @@ fn dial_from(gateway: &Gateway, address: [u8; 4]) -> MqttStream {
 }
 
 #[test]
-fn twenty_violations_ban_an_address() {
+fn protocol_violations_do_not_lock_an_address_out() {
     let gateway = Gateway::run(&format!("{MQTT}{TRUSTED_PROXY}"));
-    for (address, expected) in [([127, 0, 0, 1], 0), ([192, 0, 2, 7], BANNED)] {
-        for round in 0..20 {
-            let mut violator = dial_from(&gateway, address);
-            if round % 2 == 1 {
-                assert_eq!(violator.connect("rude"), 0);
-            }
-            violator.send(0, b"");
-            violator.0.read_to_end(&mut Vec::new()).unwrap();
-        }
-        assert_eq!(dial_from(&gateway, address).connect("sorry"), expected);
+    for _ in 0..30 {
+        let mut violator = dial_from(&gateway, [192, 0, 2, 7]);
+        violator.send(0, b"");
+        violator.0.read_to_end(&mut Vec::new()).unwrap();
     }
-    assert_eq!(dial_from(&gateway, [192, 0, 2, 8]).connect("other"), 0);
-    assert_eq!(gateway.get("refusals")["items"][0]["cause"], "banned");
+    assert_eq!(dial_from(&gateway, [192, 0, 2, 7]).connect("bystander"), 0);
 }
 
 #[test]
-fn client_id_takeover_is_denied_and_flapping_raises_an_alarm() {
+fn client_id_takeover_is_denied_and_guessing_raises_an_alarm() {
     let listener = MQTT
         .replace("auth = [", "auth = ['password', ")
         .replace("principals = [", "principals = ['user:*', ");
     let mut gateway = Gateway::new(&format!(
-        "{listener}{TRUSTED_PROXY}\n[[credential]]\nfile = 'users'\n\
-         [limits]\ntakeovers_per_minute = 5"
+        "{listener}{TRUSTED_PROXY}\n[[credential]]\nfile = 'users'"
     ));
     gateway.write("word", "sesame sesame");
     let password = std::fs::File::open(gateway.path("word")).unwrap();
@@ -68,10 +69,10 @@ fn client_id_takeover_is_denied_and_flapping_raises_an_alarm() {
     assert!(dial_from(&gateway, [192, 0, 2, 2]).connect("hers") >= 0x80);
     ann.ping();
 
-    let mut rivals = [(); 7].map(|()| dial_from(&gateway, [192, 0, 2, 3]));
-    let codes = rivals.each_mut().map(|client| client.connect("flap"));
-    assert_eq!(codes, [0, 0, 0, 0, 0, 0, BANNED]);
-    rivals[5].ping();
+    let guess = |word| dial_from(&gateway, [192, 0, 2, 3]).log_in(0xC2, &["x", "ann", word]);
+    let codes = ["a", "b", "c", "d", "e", "f"].map(guess);
+    assert_eq!(codes, [0x86, 0x86, 0x86, 0x86, 0x86, BANNED]);
+    assert_eq!(gateway.get("refusals")["items"][0]["claimed_user"], "ann");
     wait_until(|| gateway.has_alarm("clients_banned", "mqtt"));
     assert_eq!(gateway.wait_for_log("ALM001")["alarm"], "clients_banned");
 }
@@ -96,10 +97,7 @@ fn a_session_is_shown_and_ended_by_its_number() {
 
 #[test]
 fn clients_of_every_protocol_are_listed_and_disconnected_with_a_reason() {
-    let open = b"AMQP\0\x01\0\0\0\0\0\x11\x02\0\0\0\0\x53\x10\xc0\x04\x01\xa1\x01a".to_vec();
-    let mut greeting = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\x01NULL".to_vec();
-    greeting.resize(64, 0);
-    greeting.extend(b"\x04\x1a\x05READY\x0bSocket-Type\0\0\0\x04PUSH");
+    let (open, greeting) = (AMQP_OPEN.to_vec(), zmq_hello());
     for (listener, protocol, allowed, hello, reason) in [
         (AMQP, "amqp10", "a", open, "amqp:connection:forced"),
         (ZMQ, "zmq", "", greeting, "disconnected by an operator"),
@@ -151,18 +149,21 @@ fn session_shows_its_tenant_and_messages_in_flight() {
 
 #[test]
 fn connection_storm_waits_in_the_listen_backlog() {
-    for listener in [AMQP, ZMQ] {
+    for (listener, allowed, hello) in [(AMQP, "a", AMQP_OPEN.to_vec()), (ZMQ, "", zmq_hello())] {
         let gateway = Gateway::run(&format!(
-            "{listener}\nauth = ['anonymous']\n[limits]\nnew_connections_per_second = 5"
+            "{listener}\nauth = ['anonymous']\n[limits]\nnew_connections_per_second = 5\n\
+             [[acl]]\nprincipals = ['anonymous']\nlistener = 'in'\npublish = ['{allowed}']"
         ));
         let start = Instant::now();
-        // The limit allows a burst of two seconds' worth, plus one.
-        for _ in 0..11 + 3 {
+        // Only connections that get a permission count. The limit allows a burst of two seconds'
+        // worth plus one, and the listener may already be waiting for another.
+        let mut streams = Vec::new();
+        for count in 1..=12 + 3 {
             let mut stream = gateway.dial();
-            if listener == AMQP {
-                stream.0.write_all(b"AMQP\0\x01\0\0").unwrap();
-            }
-            stream.0.read_exact(&mut [0; 8]).unwrap();
+            stream.0.write_all(&hello).unwrap();
+            streams.push(stream);
+            let sessions = || gateway.get("sessions")["items"].as_array().map(Vec::len);
+            wait_until(|| sessions() == Some(count));
         }
         assert!(start.elapsed() >= Duration::from_millis(600), "{listener}");
     }
@@ -177,8 +178,7 @@ fn amqp_client_is_rejected_under_memory_pressure() {
     let status = gateway.get("status");
     assert!(status["memory_pressure"] == 1 && status["memory_bytes"].as_u64() > Some(1 << 20));
     let mut stream = gateway.dial();
-    let open = b"AMQP\0\x01\0\0\0\0\0\x11\x02\0\0\0\0\x53\x10\xc0\x04\x01\xa1\x01a";
-    stream.0.write_all(open).unwrap();
+    stream.0.write_all(AMQP_OPEN).unwrap();
     let mut received = Vec::new();
     while !received.ends_with(b"amqp:resource-limit-exceeded") {
         let mut byte = [0];

@@ -4,8 +4,10 @@
 mod brokers;
 mod clients;
 mod harness;
+mod http;
 mod logs;
 mod operators;
+mod queues;
 mod reserved;
 mod storage;
 mod store_commands;

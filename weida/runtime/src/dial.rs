@@ -18,7 +18,7 @@ use crate::network::NetworkSocket;
 use crate::quic_config;
 use crate::resolver::{Lookup, dial_in_order};
 use crate::shared::RuntimeShared;
-use crate::tls::{self, ClientTls, DialCrypto, DialTlsParams};
+use crate::tls::{self, ClientTls, DialCrypto, DialTlsParams, TrustCheck};
 
 /// An address to dial and its TLS configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -165,7 +165,9 @@ impl Connector {
             self.handshake(&crypto, quic.clone(), address, name)
         })
         .await?;
-        self.exchange_hello(connection, &crypto).await
+        // A key in the address does not depend on the trust.
+        let trust = TrustCheck::for_server(&client_tls.trust, name).filter(|_| peer.is_none());
+        self.exchange_hello(connection, &crypto, trust).await
     }
 
     /// Connects to a listener at a `weida+inproc://` address.
@@ -216,9 +218,16 @@ impl Connector {
         &self,
         quic: quinn::Connection,
         crypto: &DialCrypto,
+        trust: Option<Box<TrustCheck>>,
     ) -> Result<ServedConnection, DialFailure> {
         let (peer, chain) = tls::authenticated_peer(&quic);
-        let connection = self.start(Link::Quic(quic), PeerAuth { peer, chain });
+        let auth = PeerAuth {
+            peer,
+            chain,
+            trust,
+            access: None,
+        };
+        let connection = self.start(Link::Quic(quic), auth);
         if let Err(error) = wait_for_hello(&connection).await {
             let Some(CloseCause::Quic(reason)) = connection.link().close_cause() else {
                 return Err(error.into());

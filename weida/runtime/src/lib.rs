@@ -69,6 +69,7 @@
 // 8. `guard`, `drain`: the lifetime of a runtime.
 // 9. `stream`, `endpoint`, `listener`, `runtime`, `blocking`: the public API.
 
+mod access;
 #[cfg(feature = "blocking")]
 pub mod blocking;
 mod config;
@@ -109,12 +110,16 @@ mod totals;
 mod transfer;
 mod trust;
 
+pub use access::{AcceptedConnection, AccessPolicy, DeniedAccess};
 pub use config::RuntimeConfig;
 pub use connection::ConnectionId;
 pub use cursor::{Cursors, REFUSED_LEVEL, Reporter};
 pub use cursor_set::CursorSet;
 pub use dispatch::{Consumer, ConsumerId, CreditGrant, Incoming};
 pub use drain::Drained;
+pub use endpoint::{
+    Acker, ConsumerOptions, QueueConsumer, QueueMessage, QueueProducer, SUBSCRIPTION_CONTENT_TYPE,
+};
 pub use endpoint::{
     Bus, BusDrops, BusMember, Cast, Dish, Endpoint, Pair, Paired, Pattern, Pub, Publisher, Pull,
     Puller, Push, Pusher, Radio, Rep, Replier, Req, Requester, Respond, Respondent, Sub,
@@ -172,6 +177,8 @@ mod chapters {
     struct Identity;
     #[doc = include_str!("../../../docs/runtime/patterns.md")]
     struct Patterns;
+    #[doc = include_str!("../../../docs/queues.md")]
+    struct Queues;
     #[doc = include_str!("../../../docs/runtime/guarantees.md")]
     struct Guarantees;
     #[doc = include_str!("../../../docs/runtime/failures.md")]

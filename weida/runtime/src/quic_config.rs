@@ -1,6 +1,7 @@
 //! QUIC transport parameters.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quinn::congestion::{BbrConfig, CubicConfig, NewRenoConfig};
 use quinn::{
@@ -22,6 +23,67 @@ pub(crate) fn client(limits: &Limits, prompt_receipts: bool) -> Arc<TransportCon
 pub(crate) fn server(limits: &Limits) -> Arc<TransportConfig> {
     Arc::new(transport(limits))
 }
+
+/// Builds the transport configuration of an accepted connection that starts restricted.
+pub(crate) fn restricted_server(limits: &Limits) -> Arc<TransportConfig> {
+    let mut config = transport(limits);
+    let (uni, bidi) = restricted_streams(limits);
+    config
+        .max_concurrent_uni_streams(uni)
+        .max_concurrent_bidi_streams(bidi)
+        .receive_window(restricted_window(limits))
+        .send_window(RESTRICTED_SEND_WINDOW_BYTES)
+        .initial_rtt(RESTRICTED_INITIAL_RTT);
+    Arc::new(config)
+}
+
+/// Applies the limits of [`restricted_server`] to an open connection.
+pub(crate) fn restrict(quic: &quinn::Connection, limits: &Limits) {
+    let (uni, bidi) = restricted_streams(limits);
+    quic.set_max_concurrent_uni_streams(uni);
+    quic.set_max_concurrent_bi_streams(bidi);
+    quic.set_receive_window(restricted_window(limits));
+    quic.set_send_window(RESTRICTED_SEND_WINDOW_BYTES);
+}
+
+/// Gives a restricted connection the limits of [`server`], or those of [`grant_all_streams`].
+pub(crate) fn unrestrict(quic: &quinn::Connection, limits: &Limits, all_streams: bool) {
+    let (uni, bidi) = streams(limits);
+    let max = if all_streams {
+        u32::MAX
+    } else {
+        INITIAL_STREAM_LIMIT
+    };
+    quic.set_max_concurrent_uni_streams(VarInt::from_u32(uni.min(max)));
+    quic.set_max_concurrent_bi_streams(VarInt::from_u32(bidi.min(max)));
+    quic.set_receive_window(window(limits.connection_receive_window));
+    quic.set_send_window(SEND_WINDOW_BYTES);
+}
+
+fn restricted_streams(limits: &Limits) -> (VarInt, VarInt) {
+    let (uni, bidi) = streams(limits);
+    let limit = |streams: u32| VarInt::from_u32(streams.min(RESTRICTED_STREAMS));
+    (limit(uni), limit(bidi))
+}
+
+fn restricted_window(limits: &Limits) -> VarInt {
+    window(
+        limits
+            .connection_receive_window
+            .min(RESTRICTED_WINDOW_BYTES),
+    )
+}
+
+/// Limit of a restricted connection for each kind of stream. quinn may keep 32 KiB per stream in
+/// addition to the stream's data.
+const RESTRICTED_STREAMS: u32 = 3;
+/// Receive window of a restricted connection.
+const RESTRICTED_WINDOW_BYTES: u64 = 16 << 10;
+/// Maximum unacknowledged bytes of a restricted connection, which is sent only HELLO and errors.
+const RESTRICTED_SEND_WINDOW_BYTES: u64 = 2 << 10;
+/// Assumed round-trip time until one is measured. quinn keeps an abandoned handshake in memory for
+/// nine times this long, which is 3 s by default.
+const RESTRICTED_INITIAL_RTT: Duration = Duration::from_millis(100);
 
 fn transport(limits: &Limits) -> TransportConfig {
     let mut config = TransportConfig::default();

@@ -11,7 +11,10 @@ use crate::config::RuntimeConfig;
 use crate::connection::FlowTable;
 use crate::dispatch::ServedConnection;
 use crate::drain::{self, Drained};
-use crate::endpoint::{Dish, Paired, Pusher, Requester, Subscriber, Surveyor};
+use crate::endpoint::{
+    ConsumerOptions, Dish, Paired, Pusher, QueueConsumer, QueueProducer, Requester, Subscriber,
+    Surveyor,
+};
 use crate::exec::{Exec, OwnedRuntime};
 use crate::guard::RuntimeGuard;
 use crate::listener::Listener;
@@ -122,6 +125,21 @@ impl Runtime {
         connections.iter().map(describe).collect()
     }
 
+    /// Closes the connections whose peer is no longer trusted with REJECTED, and returns their
+    /// number. This covers dialed and accepted connections.
+    ///
+    /// A peer loses its trust if [`TrustSource::update`](crate::TrustSource::update) removes its
+    /// key or CA, or if its CA-signed certificate expires. Results are cached, so this method is
+    /// cheap enough to call every second.
+    pub fn disconnect_untrusted(&self) -> usize {
+        let mut untrusted = self.guard.connections.all();
+        untrusted.retain(|connection| !connection.is_closed() && !connection.is_trusted());
+        for connection in &untrusted {
+            connection.close(weida_core::codes::REJECTED, "the key is no longer trusted");
+        }
+        untrusted.len()
+    }
+
     /// Creates a listener with no endpoints and no bindings.
     pub fn listener(&self) -> Listener {
         Listener::new(Arc::clone(&self.guard))
@@ -149,6 +167,20 @@ impl Runtime {
     /// publisher drops its messages without slowing other subscribers.
     pub fn subscriber(&self, tls: impl Into<ClientTls>) -> Subscriber {
         Subscriber::new(Arc::clone(&self.guard), tls.into())
+    }
+
+    /// Creates a producer for a message queue that connects with `tls`.
+    pub fn queue_producer(&self, tls: impl Into<ClientTls>) -> QueueProducer {
+        QueueProducer::new(Arc::clone(&self.guard), tls.into())
+    }
+
+    /// Creates a consumer of a message queue that connects with `tls`.
+    pub fn queue_consumer(
+        &self,
+        tls: impl Into<ClientTls>,
+        options: ConsumerOptions,
+    ) -> QueueConsumer {
+        QueueConsumer::new(Arc::clone(&self.guard), tls.into(), options)
     }
 
     /// Creates a dish that connects to radios with `tls`.

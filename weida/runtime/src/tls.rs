@@ -19,12 +19,15 @@ use weida_core::{Error, Fingerprint, PeerIdentity, Result};
 use crate::identity::{Identity, IdentitySource, leaf_fingerprint};
 use crate::trust::{ClientTrust, Trust, TrustSource};
 
+mod recheck;
 #[cfg(test)]
 #[cfg(feature = "generate")]
 mod tests;
 mod verify;
 
-use verify::{ClientVerifier, ServerVerifier};
+pub(crate) use recheck::TrustCheck;
+pub(crate) use verify::ClientVerifier;
+use verify::ServerVerifier;
 
 /// ALPN token of application connections.
 pub const ALPN: &[u8] = b"weida/0";
@@ -269,23 +272,28 @@ pub(crate) fn client_crypto(dial: DialTlsParams<'_>) -> Result<DialCrypto> {
     })
 }
 
+/// The TLS configuration of a binding, and its verifier if clients must authenticate.
+pub(crate) struct ServerCrypto {
+    pub(crate) config: Arc<QuicServerConfig>,
+    pub(crate) verifier: Option<Arc<ClientVerifier>>,
+}
+
 /// Builds the TLS configuration of a binding. Identity and trust are read for each handshake, so
 /// changing them needs no rebind.
 ///
 /// # Errors
 ///
 /// Returns [`Error::Tls`] if credentials fail to load or the client trust is empty.
-pub(crate) fn server_crypto(tls: &ServerTls) -> Result<Arc<QuicServerConfig>> {
+pub(crate) fn server_crypto(tls: &ServerTls) -> Result<ServerCrypto> {
     tls.identity.loaded_identity()?;
     let builder = rustls::ServerConfig::builder_with_provider(Arc::clone(provider()))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(invalid_config)?;
-    let builder = match &tls.client_trust {
+    let verifier = tls.client_trust.clone().map(ClientVerifier::new);
+    let verifier = verifier.transpose()?.map(Arc::new);
+    let builder = match verifier.clone() {
         None => builder.with_no_client_auth(),
-        Some(trust) => {
-            let verifier = ClientVerifier::new(trust.clone())?;
-            builder.with_client_cert_verifier(Arc::new(verifier))
-        }
+        Some(verifier) => builder.with_client_cert_verifier(verifier),
     };
     let mut config = builder.with_cert_resolver(Arc::new(CurrentServerCert(tls.identity.clone())));
     config.alpn_protocols = vec![tls.alpn.token().to_vec()];
@@ -293,7 +301,10 @@ pub(crate) fn server_crypto(tls: &ServerTls) -> Result<Arc<QuicServerConfig>> {
     config.send_tls13_tickets = 0;
     config.max_early_data_size = 0;
     let config = QuicServerConfig::try_from(config).map_err(invalid_config)?;
-    Ok(Arc::new(config))
+    Ok(ServerCrypto {
+        config: Arc::new(config),
+        verifier,
+    })
 }
 
 /// Returns the TLS server name for `host`, removing the brackets of an IPv6 literal. Only DNS names

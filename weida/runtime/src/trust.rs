@@ -165,8 +165,8 @@ impl TrustSource {
     }
 
     /// Replaces the trust of an external source and emits [`IdentityEvent::TrustRefreshed`]. The
-    /// change applies to new handshakes; established connections stay open, even if their key is no
-    /// longer trusted.
+    /// change applies to new handshakes; established connections stay open until
+    /// [`Runtime::disconnect_untrusted`](crate::Runtime::disconnect_untrusted) is called.
     ///
     /// On a fixed source, this changes nothing and emits [`IdentityEvent::RenewalFailed`].
     pub fn update(&self, trust: Trust) {

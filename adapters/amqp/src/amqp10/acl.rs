@@ -1,91 +1,212 @@
-//! Applies the ACL rules of a listener. The first rule that matches a client decides, and
-//! everything else is denied.
+//! Applies ACL rules to AMQP 1.0 clients.
+//!
+//! A pattern is an address, or the start of one followed by `*`. It may go on with ` topic=` and a
+//! filter for the subjects of messages, as in `/orders topic=eu.{user}.#`.
 
-use weida_bridge::auth::AclRule;
+use std::sync::Arc;
 
-use super::auth::ClientIdentity;
+use parking_lot::RwLock;
+use weida_bridge::acl::{self, AclClient, AclRule, Coverage, Pattern, UNKNOWN};
+use weida_bridge::auth::Identity;
+use weida_bridge::{Envelope, Route};
+
 use super::codec::Role;
 use super::config::strip_slash;
+use crate::names::AMQP;
 
-/// The ACL rules of one listener, in file order.
+const TOPIC: &str = " topic=";
+
+/// Some addresses, and some or all topics at them.
+#[derive(Debug, Clone)]
+pub(super) struct AddressPattern {
+    /// The address without a leading `/` or a trailing `*`.
+    address: Box<str>,
+    is_prefix: bool,
+    topic: Option<Box<str>>,
+}
+
+/// The error for a text that is not an [`AddressPattern`].
 #[derive(Debug)]
-pub(crate) struct Acl(pub(super) Vec<AclRule>);
+pub(super) struct InvalidPattern;
 
-impl Acl {
-    /// Returns whether a client may attach a link to `address`. `role` is the client's role on the
-    /// link.
-    pub(crate) fn allows(&self, identity: &ClientIdentity, address: &str, role: Role) -> bool {
-        let applies = |rule: &&AclRule| {
-            let mut patterns = rule.principals.iter();
-            patterns.any(|pattern| identity.principal_names().any(|name| pattern.matches(name)))
-        };
-        let Some(rule) = self.0.iter().find(applies) else {
-            return false;
-        };
-        let (allowed, denied) = match role {
-            Role::Sender => (&rule.publish, &rule.deny_publish),
-            Role::Receiver => (&rule.subscribe, &rule.deny_subscribe),
-        };
-        let matches_any = |addresses: &[String]| {
-            let mut addresses = addresses.iter();
-            addresses.any(|pattern| matches(strip_slash(pattern), strip_slash(address)))
-        };
-        matches_any(allowed) && !matches_any(denied)
+impl AddressPattern {
+    fn matches_address(&self, address: &str) -> bool {
+        match self.is_prefix {
+            true => strip_slash(address).starts_with(&*self.address),
+            false => *strip_slash(address) == *self.address,
+        }
     }
 }
 
-fn matches(pattern: &str, text: &str) -> bool {
-    match pattern.strip_suffix('*') {
-        Some(prefix) => text.starts_with(prefix),
-        None => pattern == text,
+impl Pattern for AddressPattern {
+    /// An address and a topic.
+    type Name<'a> = (&'a str, &'a str);
+    /// An address.
+    type Subscription<'a> = &'a str;
+    type Error = InvalidPattern;
+
+    fn parse(text: &str) -> Result<Self, InvalidPattern> {
+        let (address, topic) = text.split_once(TOPIC).unwrap_or((text, "#"));
+        let prefix = address.strip_suffix('*');
+        let has_inner_wildcard = prefix.unwrap_or(address).contains('*')
+            || topic.rsplit('.').skip(1).any(|word| word == "#");
+        if address.is_empty() || has_inner_wildcard {
+            return Err(InvalidPattern);
+        }
+        Ok(Self {
+            address: strip_slash(prefix.unwrap_or(address)).into(),
+            is_prefix: prefix.is_some(),
+            topic: (topic != "#").then(|| topic.into()),
+        })
+    }
+
+    fn is_literal(value: &str, before: &str, _after: &str) -> bool {
+        match before.contains(TOPIC) {
+            true => !value.contains(['.', '*', '#']),
+            false => !value.contains(['/', '*', ' ']),
+        }
+    }
+
+    fn widen(text: &str) -> String {
+        let (address, topic) = text.split_once(TOPIC).unwrap_or((text, "#"));
+        let words = topic.split('.').map(|word| match word.contains(UNKNOWN) {
+            true => "*",
+            false => word,
+        });
+        let topic = Vec::from_iter(words).join(".");
+        match address.split_once(UNKNOWN) {
+            Some((start, _)) => format!("{start}*{TOPIC}{topic}"),
+            None => format!("{address}{TOPIC}{topic}"),
+        }
+    }
+
+    fn matches(&self, (address, topic): (&str, &str)) -> bool {
+        self.matches_address(address)
+            && (self.topic.as_ref()).is_none_or(|filter| AMQP.matches(filter, topic))
+    }
+
+    fn covers(&self, address: &str) -> Coverage {
+        match (self.matches_address(address), &self.topic) {
+            (false, _) => Coverage::None,
+            (true, Some(_)) => Coverage::Some,
+            (true, None) => Coverage::All,
+        }
+    }
+
+    fn topic_prefix(&self) -> &str {
+        let topic = self.topic.as_deref().unwrap_or_default();
+        topic.split(['.', '*', '#']).next().unwrap_or_default()
+    }
+}
+
+/// The permissions of one connection. Clones share them, so that its links follow a reload.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Permissions(Arc<RwLock<acl::Permissions<AddressPattern>>>);
+
+impl Permissions {
+    /// Adds up the rules that match a client.
+    pub(crate) fn resolve(
+        rules: &[AclRule],
+        listener: &str,
+        tenant: Option<&str>,
+        identity: &Identity,
+    ) -> Self {
+        let client = AclClient {
+            listener,
+            tenant,
+            identity,
+            client_id: None,
+        };
+        let permissions = acl::Permissions::from_rules(rules, &client);
+        Self(Arc::new(RwLock::new(permissions)))
+    }
+
+    /// Replaces the permissions of all clones.
+    pub(crate) fn set(&self, other: &Self) {
+        let permissions = other.0.read().clone();
+        *self.0.write() = permissions;
+    }
+
+    /// Returns whether the client may use no address at all.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.read().is_empty()
+    }
+
+    /// Returns whether the client may use `address` for at least some topics. `role` is the
+    /// client's role on the link.
+    pub(crate) fn allows(&self, address: &str, role: Role) -> bool {
+        self.coverage(address, role) != Coverage::None
+    }
+
+    /// Returns whether the client may use `address` for all topics. A queue-like address requires
+    /// this of its receivers, because it gives each message to any one of them.
+    pub(crate) fn allows_all(&self, address: &str, role: Role) -> bool {
+        self.coverage(address, role) == Coverage::All
+    }
+
+    fn coverage(&self, address: &str, role: Role) -> Coverage {
+        match role {
+            Role::Sender => self.0.read().publish.coverage(address),
+            Role::Receiver => self.0.read().subscribe.coverage(address),
+        }
+    }
+
+    /// Returns whether the client may send a message to `address`, whose route is `route`.
+    pub(super) fn may_send(&self, address: &str, route: &Route, envelope: &Envelope) -> bool {
+        let permissions = self.0.read();
+        let matches = |pattern: &AddressPattern, topic: &str| pattern.matches((address, topic));
+        permissions
+            .publish
+            .allows((address, envelope.topic.as_str()))
+            && permissions.may_route(route, envelope, matches)
+    }
+
+    /// Returns whether the client may receive a message with this topic from `address`.
+    pub(super) fn may_receive(&self, address: &str, topic: &str) -> bool {
+        self.0.read().subscribe.allows((address, topic))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use weida_bridge::config::{Diagnostics, testing};
+
     use super::*;
 
-    fn rule(principal: &str, publish: &[&str], subscribe: &[&str]) -> AclRule {
-        let owned = |addresses: &[&str]| addresses.iter().map(ToString::to_string).collect();
-        AclRule {
-            principals: vec![weida_bridge::config::Parsed(principal.parse().unwrap())],
-            publish: owned(publish),
-            subscribe: owned(subscribe),
-            ..AclRule::default()
-        }
+    fn permissions(user: &str, keys: &str) -> Permissions {
+        let table = testing::section(&format!("principals = ['user:*']\n{keys}"));
+        let rule = table.parse(&mut Diagnostics::default()).unwrap();
+        Permissions::resolve(&[rule], "amqp", None, &Identity::user(user))
     }
 
     #[test]
-    fn first_matching_rule_decides_and_default_is_deny() {
-        let acl = Acl(vec![
-            rule("user:ann", &["/orders"], &[]),
-            rule("user:*", &["/orders*"], &["events/*"]),
-        ]);
-        let ann = ClientIdentity::user("ann");
-        let bob = ClientIdentity::user("bob");
-        assert!(acl.allows(&ann, "orders", Role::Sender));
-        assert!(
-            !acl.allows(&ann, "orders-eu", Role::Sender),
-            "only the first matching rule applies"
-        );
-        assert!(!acl.allows(&ann, "events/x", Role::Receiver));
-        assert!(acl.allows(&bob, "/orders-eu", Role::Sender));
-        assert!(acl.allows(&bob, "/events/x", Role::Receiver));
-        assert!(!acl.allows(&bob, "events/x", Role::Sender));
-        assert!(!acl.allows(&ClientIdentity::anonymous(), "orders", Role::Sender));
+    fn addresses_match_whole_or_by_prefix_with_or_without_a_slash() {
+        let keys = "publish = ['/in', 'orders*']\ndeny_publish = ['/orders/old*']";
+        let ann = permissions("ann", keys);
+        let addresses = ["in", "/inner", "/orders/new", "orders/older"];
+        let allowed = addresses.map(|address| ann.allows(address, Role::Sender));
+        assert_eq!(allowed, [true, false, true, false]);
+        assert!(!ann.allows("in", Role::Receiver));
     }
 
     #[test]
-    fn deny_lists_override_allow_lists() {
-        let wildcard_rule = AclRule {
-            deny_publish: vec!["/orders/old*".into()],
-            deny_subscribe: vec!["secret".into()],
-            ..rule("user:*", &["*"], &["*"])
-        };
-        let (acl, ann) = (Acl(vec![wildcard_rule]), ClientIdentity::user("ann"));
-        assert!(acl.allows(&ann, "orders/new", Role::Sender));
-        assert!(!acl.allows(&ann, "orders/older", Role::Sender));
-        assert!(acl.allows(&ann, "orders/older", Role::Receiver));
-        assert!(!acl.allows(&ann, "/secret", Role::Receiver));
+    fn user_name_cannot_widen_an_address_or_a_topic() {
+        let keys = "subscribe = ['/inbox/{user}', '/events topic=eu.{user}.#']";
+        let ann = permissions("ann", keys);
+        assert!(ann.allows_all("/inbox/ann", Role::Receiver));
+        assert!(ann.may_receive("/events", "eu.ann.1") && !ann.may_receive("/events", "eu.bob.1"));
+        assert!(!ann.allows_all("/events", Role::Receiver));
+        assert!(permissions("*", keys).is_empty());
+        assert!(!permissions("ann.1", keys).allows("/events", Role::Receiver));
+        assert!(!permissions("ann topic=x", keys).allows("/inbox/ann", Role::Receiver));
+    }
+
+    #[test]
+    fn deny_pattern_without_a_value_matches_any_value() {
+        let keys = "subscribe = ['*']
+            deny_subscribe = ['/admin/{claim.x}/log', '/events topic={tenant}.secret']";
+        let ann = permissions("ann", keys);
+        assert!(!ann.allows("/admin/7/log", Role::Receiver));
+        assert!(!ann.may_receive("/events", "a.secret") && ann.may_receive("/events", "a.b"));
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 use tracing::error;
+use weida_bridge::acl::AclPattern;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     RouteEndSpec, SinkCaps, SourceCaps, Streaming, Task,
@@ -15,6 +16,7 @@ use weida_bridge::config::{AuthMethod, Bind, Count, Diagnostics, ListenerConfig,
 use weida_bridge::engine::{DeadLetterTarget, Unroutable};
 use weida_bridge::{Adapter, ComponentContext, Level, report};
 
+use super::acl::AddressPattern;
 use super::component::ListenerHandle;
 use super::config::{
     Config, DurableTerminus, EgressRoute, IngressRoute, ListenerOptions, ListenerSettings,
@@ -54,7 +56,9 @@ impl Adapter for Amqp10Listener {
         let mut principals = Vec::new();
         for (index, method) in common.auth.iter().enumerate() {
             match method {
-                AuthMethod::Password => principals.push(PrincipalKind::User),
+                AuthMethod::Password | AuthMethod::Jwt | AuthMethod::Http => {
+                    principals.push(PrincipalKind::User);
+                }
                 AuthMethod::Anonymous => principals.push(PrincipalKind::Anonymous),
                 AuthMethod::ClientCert => {
                     principals.extend([PrincipalKind::Cert, PrincipalKind::CertSubject]);
@@ -89,10 +93,11 @@ impl Adapter for Amqp10Listener {
     }
 
     fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {
-        if pattern.is_empty() || pattern.strip_suffix('*').unwrap_or(pattern).contains('*') {
+        if AclPattern::<AddressPattern>::parse(pattern).is_err() {
             let error = ComponentError::new(format!("{pattern:?} is not an AMQP address pattern"));
             return Err(error.with_help(
-                "write an address, or the start of one followed by `*`: \"/orders\", \"/orders*\"",
+                "write an address, or the start of one followed by `*`, and optionally a topic \
+                 filter: \"/orders\", \"/orders*\", \"/orders topic=eu.#\"",
             ));
         }
         Ok(())
@@ -118,7 +123,12 @@ impl Adapter for Amqp10Listener {
         }
         SourceCaps {
             is_queue: true,
-            has_user_names: cx.instance().common.auth.contains(&AuthMethod::Password),
+            has_user_names: cx
+                .instance()
+                .common
+                .auth
+                .iter()
+                .any(AuthMethod::uses_password),
             streaming: Streaming::Above(source.stream_above.get()),
             ..SourceCaps::new(&AMQP)
         }
@@ -171,10 +181,7 @@ impl Adapter for Amqp10Listener {
     }
 
     fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
-        let (old, new) = (&current.limits, &next.limits);
         current.drain_timeout == next.drain_timeout
-            && old.max_connections_per_ip == new.max_connections_per_ip
-            && old.new_connections_per_second == new.new_connections_per_second
     }
 
     fn max_memory(spec: &ComponentSpec<Self>) -> u64 {
@@ -203,6 +210,7 @@ impl Adapter for Amqp10Listener {
             name,
             address: socket.local_addr()?,
             tls: server.tls().cloned(),
+            access: server.access(),
             termini,
         };
         let task = Task::new(|shutdown| async move {

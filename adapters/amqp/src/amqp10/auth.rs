@@ -1,62 +1,58 @@
-//! The identity of an authenticated client, and the principal names that ACL rules match.
+//! An authenticated client and its permissions.
 
 use weida_bridge::Principal;
-use weida_net::ClientCertificate;
+use weida_bridge::auth::Identity;
 
-/// The identity of an authenticated client.
+use super::Permissions;
+
+/// An authenticated client.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientIdentity {
-    pub(crate) principal: Principal,
-    /// The `cert-subject:` names of the client's certificate.
-    aliases: Vec<Box<str>>,
+    pub(crate) identity: Identity,
+    /// Empty until the connection is open.
+    pub(crate) permissions: Permissions,
 }
 
 impl ClientIdentity {
-    pub(crate) fn user(name: &str) -> Self {
+    pub(crate) fn new(identity: Identity) -> Self {
         Self {
-            principal: Principal::user(name),
-            aliases: Vec::new(),
+            identity,
+            permissions: Permissions::default(),
         }
     }
 
-    pub(crate) fn anonymous() -> Self {
-        Self {
-            principal: Principal::anonymous(),
-            aliases: Vec::new(),
-        }
+    pub(crate) fn principal(&self) -> &Principal {
+        self.identity.principal()
     }
 
-    /// Creates the identity for a certificate that TLS has verified. Returns `None` if the DER
-    /// cannot be parsed.
-    pub(crate) fn certificate(der: &[u8]) -> Option<Self> {
-        let certificate = ClientCertificate::parse(der)?;
-        Some(Self {
-            principal: Principal::certificate(certificate.spki_sha256()),
-            aliases: certificate.aliases(),
-        })
-    }
-
-    /// Returns every principal name under which an ACL rule can match this client.
-    pub(crate) fn principal_names(&self) -> impl Iterator<Item = &str> {
-        let aliases = self.aliases.iter().map(|alias| &**alias);
-        std::iter::once(self.principal.as_str()).chain(aliases)
+    /// Returns the subject of the client's certificate, which a renewal keeps.
+    pub(crate) fn certificate_subject(&self) -> Option<Principal> {
+        let mut names = self.identity.names();
+        let subject = names.find_map(|name| name.strip_prefix("cert-subject:"))?;
+        Some(Principal::key("cert-subject", subject))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use rustls::pki_types::CertificateDer;
-    use rustls::pki_types::pem::PemObject;
+    use weida_net::ClientCertificate;
     use weida_testkit::TestCa;
 
     use super::*;
 
     #[test]
-    fn acl_rules_can_match_the_alternative_name_of_a_certificate() {
-        let certificate = TestCa::new().unwrap().server(&["press.example"]).unwrap();
-        let der = CertificateDer::from_pem_slice(certificate.cert_pem.as_bytes()).unwrap();
-        let identity = ClientIdentity::certificate(&der).unwrap();
-        let mut names = identity.principal_names();
-        assert!(names.any(|name| name == "cert-subject:SAN=press.example"));
+    fn renewed_certificate_has_a_new_principal_and_the_same_subject() {
+        let ca = TestCa::new().unwrap();
+        let [old, new] = [(); 2].map(|()| {
+            let certificate = ClientCertificate::parse(&ca.client("press").unwrap().cert_der);
+            ClientIdentity::new(certificate.unwrap().identity())
+        });
+        assert_ne!(old.principal(), new.principal());
+        for client in [old, new] {
+            assert_eq!(
+                client.certificate_subject().unwrap().as_str(),
+                "cert-subject:CN=press"
+            );
+        }
     }
 }

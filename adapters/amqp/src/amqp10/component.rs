@@ -5,36 +5,60 @@ use std::sync::Arc;
 
 use weida_bridge::Component;
 use weida_bridge::adapter::{
-    ClientSession, ComponentContext, ComponentError, PreparedReload, ReloadPlan,
+    ClientSession, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
 };
 use weida_bridge::clients::ClientLoad;
 use weida_bridge::config::Bind;
-use weida_net::ServerTls;
+use weida_net::{PreparedTls, ServerTls};
 
 use super::adapter::Amqp10Listener;
+use super::server::AccessHandle;
 use super::termini::TerminusRegistry;
 
-/// The handle to a running listener. Any configuration change except new certificates restarts the
-/// listener.
+/// The handle to a running listener. New certificates, ACL rules and connection limits apply in
+/// place. Any other change restarts the listener.
 #[derive(Debug)]
 pub struct ListenerHandle {
     pub(super) name: Arc<str>,
     pub(super) address: SocketAddr,
     pub(super) tls: Option<ServerTls>,
+    pub(super) access: AccessHandle,
     pub(super) termini: Option<Arc<TerminusRegistry>>,
 }
 
 impl Component<Amqp10Listener> for ListenerHandle {
+    fn plan_reload(&self, plan: &mut ReloadPlan<'_, Amqp10Listener>) -> Reload {
+        let mut current = plan.current.clone();
+        current.acl.clone_from(&plan.next.acl);
+        let apart_from_acl = ReloadPlan {
+            current: &current,
+            next: plan.next,
+            recreated_routes: plan.recreated_routes,
+        };
+        match apart_from_acl.is_unchanged() {
+            true => Reload::InPlace,
+            false => Reload::Restart,
+        }
+    }
+
     async fn prepare_reload(
         &self,
         plan: &ReloadPlan<'_, Amqp10Listener>,
         _cx: ComponentContext,
     ) -> Result<Option<Box<dyn PreparedReload>>, ComponentError> {
-        let (Some(tls), Some(files)) = (&self.tls, &plan.next.instance().common.tls) else {
-            return Ok(None);
-        };
-        let prepared = tls.prepare_reload(files)?;
-        Ok(Some(Box::new(move || prepared.commit())))
+        let tls = self
+            .tls
+            .as_ref()
+            .zip(plan.next.instance().common.tls.as_ref());
+        let tls = tls
+            .map(|(tls, files)| tls.prepare_reload(files))
+            .transpose()?;
+        let (access, acl) = (self.access.clone(), plan.next.acl.clone());
+        let settings = Arc::clone(&plan.next.settings);
+        Ok(Some(Box::new(move || {
+            tls.into_iter().for_each(PreparedTls::commit);
+            access.reload(acl, &settings.limits);
+        })))
     }
 
     fn local_addresses(&self) -> Vec<(Arc<str>, Bind)> {
@@ -60,6 +84,12 @@ impl Component<Amqp10Listener> for ListenerHandle {
             ..ClientSession::default()
         });
         sessions.collect()
+    }
+
+    fn subscriptions(&self, number: u64) -> Vec<String> {
+        let links = self.termini.iter().flat_map(|termini| termini.links());
+        let found = links.filter(|link| link.number == number);
+        found.map(|link| link.address.into()).collect()
     }
 
     fn end_session(&self, number: u64, purge: bool) -> bool {

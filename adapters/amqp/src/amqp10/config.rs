@@ -7,8 +7,8 @@ use std::time::Duration;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
+use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::RouteSpec;
-use weida_bridge::auth::AclRule;
 use weida_bridge::config::{
     Count, GIB, HOUR, KIB, Limits, ListenerConfig, MIB, SECOND, Size, Time,
 };
@@ -170,8 +170,6 @@ pub struct ListenerSettings {
     pub options: ListenerOptions,
     /// The limits of the process.
     pub limits: Limits,
-    /// The maximum number of connections that have not logged in yet.
-    pub max_handshakes: usize,
 }
 
 impl ListenerSettings {
@@ -183,7 +181,6 @@ impl ListenerSettings {
             common: ListenerConfig::default(),
             options: ListenerOptions::default(),
             limits: Limits::default(),
-            max_handshakes: 64,
         }
     }
 

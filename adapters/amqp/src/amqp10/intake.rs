@@ -24,8 +24,8 @@ pub(super) enum Origin {
     Client,
     /// A broker that the operator configured.
     Broker {
-        /// Returns whether a reply to this address would reach a management node.
-        is_management: fn(&str) -> bool,
+        /// Returns the node that a reply address names, or `None` if no reply may go there.
+        reply_node: fn(&str) -> Option<String>,
     },
 }
 
@@ -45,17 +45,16 @@ pub(super) struct Intake<'a> {
 /// A decoded delivery, or the cause and a description of the failure.
 pub(super) type DecodedMessage = Result<Message, (DropCause, String)>;
 
+/// An envelope, with the reply address of a request or the reason why it is incomplete.
+pub(super) type ConvertedMessage = (Envelope, Result<Option<ReplyTo>, (DropCause, String)>);
+
 impl Intake<'_> {
-    /// Pushes a delivery to the route, after `finish` has changed its envelope. Returns the reply
-    /// address if it is a request.
-    pub(super) fn push(
+    /// Converts a delivery. After an error the envelope holds as much as could be read.
+    pub(super) fn read(
         &self,
-        source: &mut SourceHandle,
-        tag: AckTag,
         (delivery, message): (&Delivery, DecodedMessage),
         now: Instant,
-        finish: impl FnOnce(&mut Envelope),
-    ) -> Option<ReplyTo> {
+    ) -> ConvertedMessage {
         let mut envelope = Envelope::new(Topic::new(&AMQP, self.default_topic), Bytes::new(), now);
         envelope.at_most_once = delivery.settled;
         envelope.redeliverable =
@@ -69,6 +68,18 @@ impl Intake<'_> {
                 Err(error.clone())
             }
         };
+        (envelope, converted)
+    }
+
+    /// Pushes a message to the route, after `finish` has changed its envelope. Returns the reply
+    /// address if it is a request.
+    pub(super) fn push(
+        &self,
+        source: &mut SourceHandle,
+        tag: AckTag,
+        (mut envelope, converted): ConvertedMessage,
+        finish: impl FnOnce(&mut Envelope),
+    ) -> Option<ReplyTo> {
         match converted {
             Ok(reply_to) => {
                 finish(&mut envelope);
@@ -133,14 +144,16 @@ impl Intake<'_> {
             .is_request
             .then(|| ReplyTo::from_request(&message.properties))
             .flatten();
-        if let (Origin::Broker { is_management }, Some(reply_to)) = (self.origin, &reply_to)
-            && is_management(&reply_to.address)
-        {
-            let detail = format!(
-                "the reply address {:?} is a management node",
-                reply_to.address
-            );
-            return Err((DropCause::BadName, detail));
+        // A listener sends replies only to the requester's own links.
+        if let (Origin::Broker { reply_node }, Some(reply_to)) = (self.origin, &reply_to) {
+            let address = &reply_to.address;
+            let Some(node) = reply_node(address) else {
+                let detail =
+                    format!("the reply address {address:?} is a management node or a list");
+                return Err((DropCause::BadName, detail));
+            };
+            let checked = self.route.check_reply_address(address, &node);
+            checked.map_err(|error| (DropCause::BadName, format!("{address:?}: {error}")))?;
         }
         Ok(reply_to)
     }

@@ -33,7 +33,7 @@ pub enum CloseReason {
     Violation,
     /// The gateway is shutting down.
     Shutdown,
-    /// An operator disconnected the client.
+    /// An operator disconnected or banned the client, or its credentials became invalid.
     Admin,
 }
 

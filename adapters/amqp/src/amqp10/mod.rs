@@ -33,8 +33,8 @@ mod termini;
 pub use adapter::Amqp10Listener;
 pub use component::ListenerHandle;
 pub use metrics::{CloseReason, ListenerMetrics};
-pub use server::Server;
+pub use server::{AccessHandle, Server};
 pub use termini::{DurableLinkInfo, TerminusRegistry};
 
-pub(crate) use acl::Acl;
+pub(crate) use acl::Permissions;
 pub(crate) use auth::ClientIdentity;

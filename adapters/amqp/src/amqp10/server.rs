@@ -2,19 +2,22 @@
 
 use std::fmt;
 use std::net::TcpListener;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
 use weida_bridge::ComponentContext;
+use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::ComponentError;
+use weida_bridge::auth::Admission;
+use weida_bridge::config::Limits;
 use weida_net::ServerTls;
 
-use super::acl::Acl;
 use super::config::{Config, DurableTerminus, strip_slash};
-use super::io::{ConnectionLimiter, ListenerShared, accept};
+use super::io::{ListenerShared, SessionLimiter, accept};
 use super::metrics::ListenerMetrics;
 use super::termini::TerminusRegistry;
 use crate::amqp10::addresses::{IncomingAddress, OutgoingAddress, PendingRequests};
@@ -26,6 +29,26 @@ pub struct Server {
     tls: Option<ServerTls>,
     termini: Option<Arc<TerminusRegistry>>,
     drain: Duration,
+}
+
+/// A handle that changes the ACL rules and the connection limits of a running listener.
+#[derive(Debug, Clone)]
+pub struct AccessHandle(Weak<ListenerShared>);
+
+impl AccessHandle {
+    /// Applies new rules and limits. Each connection detaches the links that it may no longer use.
+    pub fn reload(&self, acl: Vec<AclRule>, limits: &Limits) {
+        let Some(shared) = self.0.upgrade() else {
+            return;
+        };
+        shared.admission.set_limits(limits);
+        if *shared.acl.borrow() != acl {
+            shared.acl.send_replace(acl);
+            if let Some(termini) = &shared.termini {
+                validate_durable_links(&shared, termini);
+            }
+        }
+    }
 }
 
 impl Server {
@@ -47,9 +70,9 @@ impl Server {
             requests: Arc::new(PendingRequests::new()),
             attachments: Arc::default(),
             termini: config.termini.clone().filter(|_| stores),
-            limiter: ConnectionLimiter::new(&listener),
-            acl: Acl(config.acl),
-
+            admission: Admission::new(&listener.limits),
+            sessions: SessionLimiter::new(&listener),
+            acl: watch::Sender::new(config.acl),
             cx: cx.clone(),
             incoming: incoming.collect::<Result<_, _>>()?,
             outgoing: outgoing.collect::<Result<_, _>>()?,
@@ -68,6 +91,12 @@ impl Server {
     #[must_use]
     pub fn metrics(&self) -> &Arc<ListenerMetrics> {
         &self.shared.metrics
+    }
+
+    /// Returns a handle for reloading the listener's ACL rules and connection limits.
+    #[must_use]
+    pub fn access(&self) -> AccessHandle {
+        AccessHandle(Arc::downgrade(&self.shared))
     }
 
     /// Returns the listener's certificates, for reloading them.
@@ -175,40 +204,30 @@ fn validate_durable_links(shared: &ListenerShared, termini: &TerminusRegistry) {
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::auth::Logins;
-    use weida_bridge::config::Diagnostics;
+    use weida_bridge::MemoryRouteTable;
+    use weida_bridge::auth::testing::Users;
     use weida_bridge::config::testing::section;
-    use weida_bridge::{BoxFuture, MemoryRouteTable};
+    use weida_bridge::config::{AuthMethod, Diagnostics};
 
     use super::*;
     use crate::amqp10::config::ListenerSettings;
 
-    #[derive(Debug)]
-    struct SingleUser;
-
-    impl Logins for SingleUser {
-        fn verify<'a>(&'a self, _user: &'a str, _password: &'a [u8]) -> BoxFuture<'a, bool> {
-            Box::pin(std::future::ready(false))
-        }
-
-        fn contains(&self, user: &str) -> bool {
-            user == "ann"
-        }
-    }
-
     #[test]
     fn may_read_reflects_logins_and_acl() {
         let rule = section("principals = ['user:*']\nsubscribe = ['out']");
+        let mut listener = ListenerSettings::new("amqp");
+        listener.common.auth = vec![AuthMethod::Password];
         let config = Config {
-            listener: ListenerSettings::new("amqp"),
+            listener,
             ingress: Vec::new(),
             egress: Vec::new(),
             acl: Vec::from_iter(rule.parse(&mut Diagnostics::default())),
             drain_timeout: Duration::ZERO,
             termini: None,
         };
-        let mut cx = MemoryRouteTable::new().context();
-        cx.logins = Arc::new(SingleUser);
+        let cx = MemoryRouteTable::new().context();
+        cx.security()
+            .set_authenticator(Arc::new(Users::new(&[("ann", "pw")])));
         let server = Server::new(config, &cx).unwrap();
         for (principal, address, expected) in [
             ("user:ann", "out", true),

@@ -5,28 +5,13 @@ use std::time::Duration;
 use weida_amqp::amqp10::CloseReason;
 use weida_amqp::amqp10::codec::{Attach, Role, SaslCode, Source, Target};
 use weida_amqp::amqp10::config::Config;
-use weida_bridge::auth::Logins;
 use weida_bridge::config::{AuthMethod, Count};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{BoxFuture, MemoryRouteTable, Outcome, Pattern};
+use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
 use weida_testkit::eventually;
 
 use crate::client::Client;
 use crate::harness::{Harness, TIMEOUT, config, rule, time};
-
-/// A credential store with the user `ann` and the password `pw`.
-#[derive(Debug)]
-pub(crate) struct TestLogins;
-
-impl Logins for TestLogins {
-    fn verify<'a>(&'a self, user: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool> {
-        Box::pin(async move { (user, password) == ("ann", b"pw") })
-    }
-
-    fn contains(&self, user: &str) -> bool {
-        user == "ann"
-    }
-}
 
 pub(crate) fn password_config() -> Config {
     let mut config = config(&[("in", Pattern::Push)]);
@@ -142,26 +127,6 @@ async fn silent_connection_times_out() {
     assert!(silent.wait_for_disconnect().await && other.wait_for_disconnect().await);
     let closed = || harness.metrics.closed(CloseReason::Handshake).get() >= 2;
     assert!(eventually(closed, TIMEOUT).await);
-    harness.stop().await;
-}
-
-#[tokio::test]
-async fn silent_connections_do_not_block_new_clients() {
-    let route_table = MemoryRouteTable::new();
-    route_table.add_ingress("in", Outcome::Receipt);
-    let mut config = config(&[("in", Pattern::Push)]);
-    config.listener.common.handshake_timeout = Some(time(Duration::from_secs(600)));
-    config.listener.max_handshakes = 2;
-    let harness = Harness::start(route_table, config).await;
-    let mut silent = Vec::new();
-    for _ in 0..3 {
-        silent.push(Client::dial(harness.addr).await);
-    }
-    let all_accepted = || harness.metrics.accepted.get() == 3;
-    assert!(eventually(all_accepted, TIMEOUT).await);
-    let mut client = Client::connect(harness.addr).await;
-    client.sender(0, "in").await.unwrap();
-    assert!(silent[0].wait_for_disconnect().await);
     harness.stop().await;
 }
 

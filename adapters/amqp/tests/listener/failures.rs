@@ -1,24 +1,20 @@
 //! Tests of the listener's behaviour under failures.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
 use tokio::time::{Instant, timeout};
 use weida_amqp::amqp10::TerminusRegistry;
-use weida_amqp::amqp10::codec::{Condition, DeliveryState, Flow, Performative, SaslCode};
+use weida_amqp::amqp10::codec::{Condition, Flow, Performative};
 use weida_amqp::amqp10::config::DurableTerminus;
-use weida_bridge::auth::Logins;
 use weida_bridge::body::Length;
 use weida_bridge::engine::RouteSettings;
-use weida_bridge::{BoxFuture, MemoryRouteTable, MemoryStore, Outcome, Pattern, RouteTable};
+use weida_bridge::{MemoryRouteTable, MemoryStore, Outcome, Pattern, RouteTable};
 
-use crate::access::password_config;
-use crate::client::{Client, message, payload};
+use crate::client::{Client, payload};
 use crate::harness::{Harness, TIMEOUT, config, time};
-use crate::limits::route_table;
 use crate::receiving::envelope;
 use crate::resuming::{durable_attach, start_listener, store};
 
@@ -81,39 +77,6 @@ async fn shutdown_closes_the_connection_but_not_its_links() {
     };
     assert!(error.is(Condition::ConnectionForced));
     assert_eq!(harness.stop().await, 0);
-}
-
-/// A credential store that accepts only the first login.
-#[derive(Debug, Default)]
-struct SingleUseLogins(AtomicBool);
-
-impl Logins for SingleUseLogins {
-    fn verify<'a>(&'a self, _user: &'a str, _password: &'a [u8]) -> BoxFuture<'a, bool> {
-        Box::pin(async move { !self.0.swap(true, Ordering::Relaxed) })
-    }
-
-    fn contains(&self, _user: &str) -> bool {
-        true
-    }
-}
-
-#[tokio::test]
-async fn password_change_keeps_existing_connections() {
-    let route_table = route_table();
-    let mut cx = route_table.context();
-    cx.logins = Arc::new(SingleUseLogins::default());
-    let harness = Harness::start_on(route_table, cx, password_config()).await;
-    let mut client = Client::connect_as(harness.addr, b"\0ann\0pw")
-        .await
-        .unwrap();
-    assert_eq!(
-        Client::login(harness.addr, b"\0ann\0pw").await.1,
-        Some(SaslCode::Auth)
-    );
-    client.sender(0, "in").await.unwrap();
-    let id = client.send(0, &message("a", "1")).await;
-    assert_eq!(client.outcome(id).await, DeliveryState::Accepted);
-    harness.stop().await;
 }
 
 #[tokio::test]

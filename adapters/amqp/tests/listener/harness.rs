@@ -9,15 +9,15 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use weida_amqp::AMQP;
 use weida_amqp::amqp10::config::{Config, EgressRoute, IngressRoute, ListenerSettings};
-use weida_amqp::amqp10::{ListenerMetrics, Server};
-use weida_bridge::auth::AclRule;
+use weida_amqp::amqp10::{AccessHandle, ListenerMetrics, Server};
+use weida_bridge::acl::AclRule;
+use weida_bridge::auth::Security;
+use weida_bridge::auth::testing::Users;
 use weida_bridge::config::testing::section;
 use weida_bridge::config::{AuthMethod, Diagnostics, Time};
 use weida_bridge::{
     AckOn, ComponentContext, DeliveryClass, MemoryRouteTable, Pattern, Route, RouteId, Template,
 };
-
-use crate::access::TestLogins;
 
 /// The timeout for each step of a test.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,6 +26,10 @@ pub(crate) struct Harness {
     pub(crate) route_table: MemoryRouteTable,
     pub(crate) metrics: Arc<ListenerMetrics>,
     pub(crate) addr: SocketAddr,
+    pub(crate) access: AccessHandle,
+    /// At first only `ann`, with the password `pw`.
+    pub(crate) users: Users,
+    pub(crate) security: Arc<Security>,
     stop: CancellationToken,
     tasks: JoinSet<usize>,
 }
@@ -87,19 +91,20 @@ pub(crate) fn config(routes: &[(&str, Pattern)]) -> Config {
 impl Harness {
     /// Starts a listener. Its routes must already be in the route table.
     pub(crate) async fn start(route_table: MemoryRouteTable, config: Config) -> Self {
-        let mut cx = route_table.context();
-        cx.logins = Arc::new(TestLogins);
+        let cx = route_table.context();
         Self::start_on(route_table, cx, config).await
     }
 
-    /// Starts a listener with the given context, for example one with test logins or one from a
-    /// simulated reload.
+    /// Starts a listener with the given context, for example one from a simulated reload.
     pub(crate) async fn start_on(
         route_table: MemoryRouteTable,
         cx: ComponentContext,
         config: Config,
     ) -> Self {
+        let (users, security) = (Users::new(&[("ann", "pw")]), Arc::clone(cx.security()));
+        security.set_authenticator(Arc::new(users.clone()));
         let server = Server::new(config, &cx).unwrap();
+        let access = server.access();
         let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (addr, socket) = (socket.local_addr().unwrap(), socket.into_std().unwrap());
         let metrics = Arc::clone(server.metrics());
@@ -111,6 +116,9 @@ impl Harness {
             route_table,
             metrics,
             addr,
+            access,
+            users,
+            security,
             stop,
             tasks,
         }

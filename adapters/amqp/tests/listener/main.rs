@@ -13,5 +13,7 @@ mod receiving;
 mod reload;
 mod requests;
 mod resuming;
+mod revocation;
 mod senders;
 mod sending;
+mod topic_rules;

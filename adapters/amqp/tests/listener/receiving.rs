@@ -442,3 +442,21 @@ async fn three_hundred_links_share_one_subscription() {
     assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), expected);
     harness.stop().await;
 }
+
+#[tokio::test]
+async fn client_lists_the_addresses_of_its_links() {
+    let route_table = MemoryRouteTable::new();
+    let _jobs = route_table.add_egress("jobs", 8);
+    let registry = route_table.context().client_registry();
+    let harness = Harness::start(route_table, config(&[("jobs", Pattern::Pull)])).await;
+    let lists = |expected: &[&str]| {
+        let mut clients = registry.clients().into_values();
+        clients.any(|client| client.subscriptions() == expected)
+    };
+    let mut client = Client::connect(harness.addr).await;
+    client.receiver(0, "jobs", 1).await.unwrap();
+    assert!(eventually(|| lists(&["jobs"]), TIMEOUT).await);
+    client.detach(0, true).await;
+    assert!(eventually(|| lists(&[]), TIMEOUT).await);
+    harness.stop().await;
+}

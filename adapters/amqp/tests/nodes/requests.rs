@@ -45,6 +45,22 @@ async fn requester_at_the_broker_gets_its_reply() {
     harness.stop().await;
 }
 
+#[tokio::test]
+async fn request_for_a_reply_outside_the_prefix_is_rejected() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", Outcome::Reply(Box::default()));
+    let mut config = source(Pattern::Request);
+    config.route.replies.prefixes = vec!["back.".into()];
+    let (harness, mut peer, link) = Harness::attach_source(route_table, config).await;
+    let mut request = message("price", "?");
+    request.properties.reply_to = Some("commands".into());
+    let id = peer.send(link, &request).await;
+    assert!(matches!(peer.outcome(id).await, DeliveryState::Rejected(_)));
+    assert_eq!(probe.seen(), 0);
+    drop(peer);
+    harness.stop().await;
+}
+
 /// The request is settled and not repeated.
 #[tokio::test]
 async fn undeliverable_reply_is_counted() {

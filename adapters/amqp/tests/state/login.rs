@@ -73,7 +73,7 @@ async fn unknown_mechanism_fails_the_login() {
     assert_eq!(outcome(&mut client), Some(SaslCode::Auth));
 }
 
-/// A SASL frame over 512 bytes is rejected from its header alone.
+/// An oversized SASL frame is rejected from its header alone.
 #[tokio::test]
 async fn oversized_sasl_frame_fails_the_login() {
     let mut client = Client::new(sasl_limits());

@@ -177,6 +177,8 @@ pub struct SourceCaps {
     pub namespace: Option<Box<str>>,
     /// The header that names the exchange to which a message was published.
     pub namespace_header: Option<&'static str>,
+    /// The default of the route's `reply_prefix`. Empty if the protocol has no convention.
+    pub reply_prefixes: Vec<String>,
     /// The broker or endpoint that the source reads from.
     pub node: GraphNode,
     /// The address to display for a source that is configured by address, without a `[[broker]]` or
@@ -217,6 +219,7 @@ impl SourceCaps {
             buffer: (4096, 16 << 20),
             namespace: None,
             namespace_header: None,
+            reply_prefixes: Vec::new(),
             node: GraphNode::Unknown,
             address: None,
             initial_status: None,
@@ -237,6 +240,8 @@ pub struct SinkCaps {
     pub template: Option<String>,
     /// The key of the `to` table that holds the template.
     pub template_key: &'static str,
+    /// The name that the sink sends to, if that is not the topic. `{subject}` stands for the topic.
+    pub node_template: Option<String>,
     /// Whether all messages go to one destination, regardless of their topic.
     pub fixed_destination: bool,
     /// The destination names that messages must not be mapped to.
@@ -275,6 +280,8 @@ pub struct SinkCaps {
     /// Whether the default `attempt_timeout` also limits each attempt of an idempotent request.
     /// Otherwise such attempts are limited only if the route sets `attempt_timeout` explicitly.
     pub times_out_request_attempts: bool,
+    /// Whether the sink keeps each key's order without an explicit `ordering`.
+    pub keeps_order: bool,
     /// Whether the sink reports its subscribers' topic filters to the route.
     pub reports_interest: bool,
     /// Whether messages sent to this sink keep the loop detection headers, so that the gateway
@@ -311,6 +318,7 @@ impl SinkCaps {
             syntax,
             template: None,
             template_key: "topic",
+            node_template: None,
             fixed_destination: false,
             reserved: ReservedNames::NONE,
             max_topic_bytes: None,
@@ -327,6 +335,7 @@ impl SinkCaps {
             unroutable: Unroutable::Retry,
             attempt_timeout: Duration::from_secs(2),
             times_out_request_attempts: false,
+            keeps_order: true,
             reports_interest: false,
             keeps_loop_headers: Support::Yes,
             rejects_cycles: false,

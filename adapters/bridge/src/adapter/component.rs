@@ -60,6 +60,11 @@ pub trait Component<A: Adapter>: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns the subscriptions of one of [`sessions`](Self::sessions), in the protocol's syntax.
+    fn subscriptions(&self, _number: u64) -> Vec<String> {
+        Vec::new()
+    }
+
     /// Disconnects a session, and with `purge` also deletes it. Returns whether it exists.
     fn end_session(&self, _number: u64, _purge: bool) -> bool {
         false

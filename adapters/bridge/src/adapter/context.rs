@@ -10,7 +10,7 @@ use std::{fmt, io};
 use parking_lot::Mutex;
 use weida_core::Filter;
 
-use crate::auth::Logins;
+use crate::auth::Security;
 use crate::clients::ClientRegistry;
 use crate::metrics::MetricsScope;
 use crate::status::BrokerStatus;
@@ -73,6 +73,8 @@ pub struct Process {
     pub store: Option<Arc<dyn Store>>,
     /// The memory pressure.
     pub pressure: Pressure,
+    /// The logins, bans and revocation of all listeners.
+    pub security: Arc<Security>,
     /// The connected clients of listeners without a session table.
     pub client_registry: ClientRegistry,
     /// The values of [`ComponentContext::shared`].
@@ -109,9 +111,6 @@ pub struct ComponentContext {
     pub process: Arc<Process>,
     /// The listening sockets.
     pub sockets: Arc<dyn SocketPool>,
-    /// The users of the listener's password files, updated on reload. Not available to shared
-    /// adapters.
-    pub logins: Arc<dyn Logins>,
     /// The factory for the component's metrics. It has no labels yet.
     pub metrics: MetricsScope,
     /// The state of the broker connection. It outlives a restart of the component.
@@ -126,7 +125,6 @@ impl ComponentContext {
             routes,
             process: Arc::default(),
             sockets: Arc::new(()),
-            logins: Arc::new(()),
             metrics: MetricsScope::default(),
             status: BrokerStatus::default(),
         }
@@ -171,6 +169,12 @@ impl ComponentContext {
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         self.process.pressure.clone()
+    }
+
+    /// Returns the logins, bans and revocation of all listeners.
+    #[must_use]
+    pub fn security(&self) -> &Arc<Security> {
+        &self.process.security
     }
 
     /// Returns the registry of connected clients, for listeners without a session table.

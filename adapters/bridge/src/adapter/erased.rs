@@ -12,13 +12,14 @@ use std::sync::Arc;
 
 use super::{
     Adapter, ClientSession, Component, ComponentContext, ComponentError, ComponentSpec, EndContext,
-    EndScope, Exchange, GatewaySettings, Incident, Instance, InstanceCaps, PreparedReload,
-    ProbeResult, Reload, ReloadPlan, Role, RoleKind, RouteEndSpec, RouteSpec, SinkCaps, SourceCaps,
-    Subscriptions, Task,
+    EndScope, Exchange, GatewaySettings, Incident, Instance, InstanceCaps, OpenedLog,
+    PreparedReload, ProbeResult, Reload, ReloadPlan, Role, RoleKind, RouteEndSpec, RouteSpec,
+    SinkCaps, SourceCaps, Subscriptions, Task,
 };
-use crate::auth::AclRule;
+use crate::acl::AclRule;
 use crate::config::{Bind, BrokerConfig, Config, Diagnostics, ListenerConfig, Reader, Section};
 use crate::engine::End;
+use crate::store::LogSpec;
 use crate::{BoxFuture, RouteId};
 
 /// The constants of an [`Adapter`].
@@ -394,6 +395,12 @@ impl AnySpec {
         self.typed.probe().await
     }
 
+    /// See [`Adapter::open_log`].
+    #[must_use]
+    pub fn open_log(&self, log: &LogSpec) -> Option<OpenedLog> {
+        self.typed.open_log(log)
+    }
+
     /// See [`Adapter::build`].
     ///
     /// # Errors
@@ -439,6 +446,9 @@ pub trait AnyComponent: Send + Sync {
 
     /// See [`Component::sessions`].
     fn sessions(&self) -> Vec<ClientSession>;
+
+    /// See [`Component::subscriptions`].
+    fn subscriptions(&self, number: u64) -> Vec<String>;
 
     /// See [`Component::end_session`].
     fn end_session(&self, number: u64, purge: bool) -> bool;
@@ -505,6 +515,10 @@ impl<A: Adapter> AnyComponent for Erased<A> {
         self.0.sessions()
     }
 
+    fn subscriptions(&self, number: u64) -> Vec<String> {
+        self.0.subscriptions(number)
+    }
+
     fn end_session(&self, number: u64, purge: bool) -> bool {
         self.0.end_session(number, purge)
     }
@@ -554,6 +568,7 @@ trait DynSpec: Any + fmt::Debug + Send + Sync {
     fn route_ids(&self) -> Vec<RouteId>;
     fn max_memory(&self) -> u64;
     fn probe(&self) -> BoxFuture<'_, Vec<ProbeResult>>;
+    fn open_log(&self, log: &LogSpec) -> Option<OpenedLog>;
     fn build(&self, cx: ComponentContext) -> BoxFuture<'_, Built>;
 }
 
@@ -572,6 +587,10 @@ impl<A: Adapter> DynSpec for ComponentSpec<A> {
 
     fn probe(&self) -> BoxFuture<'_, Vec<ProbeResult>> {
         Box::pin(A::probe(self))
+    }
+
+    fn open_log(&self, log: &LogSpec) -> Option<OpenedLog> {
+        A::open_log(self, log)
     }
 
     fn build(&self, cx: ComponentContext) -> BoxFuture<'_, Built> {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{Adapter, SinkCaps, SourceCaps};
-use crate::auth::{AclRule, CredentialFile};
+use crate::acl::AclRule;
 use crate::config::{
     Bind, BrokerConfig, Config, IdentitySettings, Limits, ListenerConfig, Section,
 };
@@ -66,8 +66,8 @@ pub struct GatewaySettings {
     pub store_is_durable: bool,
     /// Whether the store syncs its writes to disk.
     pub store_syncs: bool,
-    /// The password files.
-    pub credentials: Vec<CredentialFile>,
+    /// The name and `store_bytes` of each tenant that has the key.
+    pub tenant_store_bytes: Vec<(Arc<str>, usize)>,
     /// `[identity]`.
     pub identity: IdentitySettings,
 }

@@ -70,6 +70,19 @@ impl Location {
         self
     }
 
+    /// Narrows the location of a string to the bytes `range` of `text`, which is a part of that
+    /// string. The location stays as it is if the file spells `text` with escape sequences.
+    #[must_use]
+    pub fn narrowed(mut self, text: &str, range: Range<usize>) -> Self {
+        if let Origin::Span(file, span) = &mut self.origin
+            && let Some(offset) = file.text.get(span.clone()).and_then(|raw| raw.find(text))
+        {
+            let start = span.start + offset;
+            *span = start + range.start..start + range.end;
+        }
+        self
+    }
+
     /// Replaces the name of the key with the name that the file uses.
     fn as_written(&self, text: &str) -> String {
         let Some(written) = &self.written else {

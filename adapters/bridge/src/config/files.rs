@@ -11,13 +11,12 @@ use rustix::fs::OFlags;
 use super::{Diagnostics, Location, MIB};
 use crate::report;
 
-/// Reads a regular file of at most `max` bytes. Never blocks on a pipe or device.
+/// Opens a regular file for reading. Never blocks on a pipe or device.
 ///
 /// # Errors
 ///
-/// Fails with [`io::ErrorKind::FileTooLarge`] if the file is longer, and with
-/// [`io::ErrorKind::InvalidInput`] if it is not a regular file.
-pub fn read_small(path: &Path, max: u64) -> io::Result<Vec<u8>> {
+/// Fails with [`io::ErrorKind::InvalidInput`] if it is not a regular file.
+pub fn open_regular(path: &Path) -> io::Result<fs::File> {
     let not_a_file = || io::Error::new(io::ErrorKind::InvalidInput, "not a regular file");
     // Opening a device can have side effects.
     if !fs::metadata(path)?.is_file() {
@@ -30,7 +29,17 @@ pub fn read_small(path: &Path, max: u64) -> io::Result<Vec<u8>> {
     if !file.metadata()?.is_file() {
         return Err(not_a_file());
     }
-    let mut bytes = Vec::new();
+    Ok(file)
+}
+
+/// Reads a regular file of at most `max` bytes. Never blocks on a pipe or device.
+///
+/// # Errors
+///
+/// Fails like [`open_regular`], and with [`io::ErrorKind::FileTooLarge`] if the file is longer.
+pub fn read_small(path: &Path, max: u64) -> io::Result<Vec<u8>> {
+    let file = open_regular(path)?;
+    let mut bytes = Vec::with_capacity(file.metadata()?.len().min(max) as usize);
     file.take(max.saturating_add(1)).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > max {
         return Err(io::ErrorKind::FileTooLarge.into());

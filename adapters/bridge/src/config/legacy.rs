@@ -36,6 +36,8 @@ const ROWS: &[Row] = &[
     row("acl", "rate.on_exceed", Change::Value("false", "throttle")),
     row("broker", "resolve_all", Obsolete("every IP address of a host is tried")),
     row("limits", "max_meta_entries", Obsolete("headers are limited by their total size only")),
+    row("limits", "takeover_ban", Obsolete("frequent takeovers are delayed, not refused")),
+    row("limits", "login_failures_per_ip", Obsolete("logins are throttled by user and address")),
     row("limits", "login_queue", Obsolete(FIXED)),
     row("limits", "max_finishing", Obsolete(FIXED)),
     row("limits", "max_finishing_bytes", Obsolete(FIXED)),

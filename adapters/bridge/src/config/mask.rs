@@ -17,11 +17,14 @@ const SECRET_SUFFIXES: [&str; 7] = [
 /// Returns whether the value of `key` is probably a secret, even if the key is misspelled.
 #[must_use]
 pub fn is_secret(key: &str) -> bool {
-    let key = key.to_ascii_lowercase();
-    matches!(key.as_str(), "pass" | "pwd")
-        || SECRET_SUFFIXES.iter().any(|suffix| {
-            key.ends_with(suffix) || strsim::damerau_levenshtein(&key, suffix) <= suffix.len() / 4
-        })
+    // The key can be the name of a header.
+    let key = key.to_ascii_lowercase().replace('-', "_");
+    matches!(
+        key.as_str(),
+        "pass" | "pwd" | "authorization" | "proxy_authorization" | "cookie"
+    ) || SECRET_SUFFIXES.iter().any(|suffix| {
+        key.ends_with(suffix) || strsim::damerau_levenshtein(&key, suffix) <= suffix.len() / 4
+    })
 }
 
 /// Returns whether `text` matches `[A-Z_][A-Z0-9_]*`, as environment variables usually do.

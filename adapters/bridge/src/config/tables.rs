@@ -111,6 +111,10 @@ pub struct ListenerConfig {
 pub enum AuthMethod {
     /// A user name and password from a `[[credential]]` file.
     Password,
+    /// A JSON Web Token in the password field, checked as a `[[credential]]` with `jwt` says.
+    Jwt,
+    /// A user name and password, checked by the server of a `[[credential]]` with `http`.
+    Http,
     /// A certificate issued by an authority in `tls.client_ca_file`.
     ClientCert,
     /// SCRAM-SHA-256, with a user from a `[[credential]]` file.
@@ -119,6 +123,14 @@ pub enum AuthMethod {
     UnixPeer,
     /// No authentication.
     Anonymous,
+}
+
+impl AuthMethod {
+    /// Returns whether the client sends a secret in the password field.
+    #[must_use]
+    pub const fn uses_password(&self) -> bool {
+        matches!(self, Self::Password | Self::Jwt | Self::Http)
+    }
 }
 
 /// The TLS settings of a listener. The files are read again when they change.
@@ -174,7 +186,7 @@ pub struct Limits {
     /// The most connections from one address, except loopback.
     #[default(Count::new(256))]
     pub max_connections_per_ip: Count<1, 1_000_000>,
-    /// The most connections accepted per second.
+    /// The most clients that log in per second at one listener. Further connections wait.
     #[default(Count::new(1000))]
     pub new_connections_per_second: Count<1, 1_000_000>,
     /// The most subscriptions of one session.
@@ -198,10 +210,11 @@ pub struct Limits {
     /// The longest topic that a route sends to a weida peer, in bytes.
     #[default(Count::new(256))]
     pub max_topic_bytes: Count<1, 256>,
-    /// MQTT: the most connections accepted per second from one address, except loopback.
+    /// The most connections accepted per second from one address, except loopback.
     #[default(Count::new(200))]
     pub new_connections_per_second_per_ip: Count<1, 1_000_000>,
-    /// MQTT: the most connections of one listener that have not logged in yet.
+    /// The most connections of one listener that have not logged in yet. A further one evicts the
+    /// oldest of the address that has the most.
     #[default(Count::new(1024))]
     pub max_handshakes: Count<1, 65_536>,
     /// MQTT: the most sessions of one principal, except `anonymous`.
@@ -210,22 +223,16 @@ pub struct Limits {
     /// MQTT: the most filters in one SUBSCRIBE.
     #[default(Count::new(10_000))]
     pub max_filters_per_packet: Count<1, 100_000>,
-    /// MQTT: failed logins per minute after which an address is banned.
-    #[default(Count::new(10))]
-    pub login_failures_per_ip: Count<1, 1_000_000>,
-    /// MQTT: failed logins per minute after which one user name is banned at one address.
+    /// The number of different wrong passwords per minute after which one user name is locked out
+    /// at one address.
     #[default(Count::new(5))]
     pub login_failures_per_user: Count<1, 1_000_000>,
-    /// MQTT: how long such a ban lasts.
+    /// How long such a lockout lasts.
     #[default(Time::new(60_000))]
     pub login_ban: Time<1000, DAY>,
-    /// MQTT: takeovers of one client ID per minute after which the newest address is banned from
-    /// it.
+    /// MQTT: takeovers of one client ID per minute above which each further one waits for 1 s.
     #[default(Count::new(60))]
     pub takeovers_per_minute: Count<1, 1_000_000>,
-    /// MQTT: how long that ban lasts.
-    #[default(Time::new(30_000))]
-    pub takeover_ban: Time<1000, DAY>,
 }
 
 /// The gateway's key, and the weida peers that it trusts.

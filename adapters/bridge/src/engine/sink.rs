@@ -203,6 +203,12 @@ impl Completer {
         self.ends.edit_sink(|sink| sink.preserves_order = preserves);
     }
 
+    /// Limits each key to one message in flight, for a protocol that cannot pipeline. The later
+    /// messages of a slow key then wait in the route's buffer, where they do not delay other keys.
+    pub fn limit_to_one_per_key(&self) {
+        self.ends.edit_sink(|sink| sink.is_one_per_key = true);
+    }
+
     /// Dead-letters a message that the sink took responsibility for and cannot deliver after all.
     ///
     /// Returns `DeadLettered`, `Dropped` if the route keeps no dead letters, or `Unavailable` if
@@ -217,6 +223,7 @@ impl Completer {
         reason: impl Into<Reason>,
     ) -> Outcome {
         envelope.redeliverable = true;
+        envelope.is_evaluated = true;
         let mut source = self.ends.replay_source();
         source.reject(Some(0), envelope, cause, reason);
         let mut acks = Vec::new();

@@ -12,7 +12,7 @@ use crate::body::Streaming;
 use crate::engine::ack::{Ack, AckTag};
 use crate::engine::request::OpenRequests;
 use crate::engine::state::{PendingMessage, SourceId, SourceOptions};
-use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter};
+use crate::engine::{ConnectionState, End, RouteEnds, RouteFilter, SpanEvent};
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome, Reason};
 use crate::resync::ResyncRequests;
@@ -85,10 +85,21 @@ impl SourceHandle {
         // another route.
         let is_readable = !matches!(cause, DropCause::BadPayload | DropCause::BadName)
             && !partial.payload.is_empty();
+        let original = (!is_readable).then(|| partial.clone());
         let mut message = self.filter(tag, partial);
+        if let Some(original) = original.filter(|_| message.envelope.is_evaluated) {
+            // Undo the transformation, because another route may replay this dead letter.
+            let span = message.span;
+            message = PendingMessage::new(tag, original);
+            message.span = span;
+        }
         let is_filtered = matches!(message.verdict.as_deref(), Some((Outcome::Filtered, _)));
         if !(is_readable && is_filtered) {
-            message.verdict = Some(Box::new((Outcome::Dropped(cause), reason.into())));
+            let reason = reason.into();
+            if let Some(span) = &mut message.span {
+                span.record(SpanEvent::Failed(&reason));
+            }
+            message.verdict = Some(Box::new((Outcome::Dropped(cause), reason)));
         }
         self.enqueue(message);
     }
@@ -256,7 +267,7 @@ impl SourceHandle {
         let filtered = catch_unwind(AssertUnwindSafe(|| {
             let span = filter.start_span(&mut envelope);
             if self.options.replay {
-                return (span, Ok(()));
+                return (span, filter.apply_to_replay(&mut envelope));
             }
             (span, filter.apply(&mut envelope))
         }));
@@ -267,6 +278,12 @@ impl SourceHandle {
         let mut message = PendingMessage::new(tag, envelope);
         message.verdict = verdict.err().map(Box::new);
         message.span = span;
+        if let Some(span) = &mut message.span {
+            span.record(match message.verdict.as_deref() {
+                None => SpanEvent::Passed(&message.envelope),
+                Some((_, reason)) => SpanEvent::Failed(reason),
+            });
+        }
         message
     }
 

@@ -139,6 +139,7 @@ pub(crate) struct SinkState {
     pub(crate) connection: ConnectionState,
     pub(crate) has_consumers: Option<bool>,
     pub(crate) preserves_order: bool,
+    pub(crate) is_one_per_key: bool,
 }
 
 impl Default for SinkState {
@@ -147,6 +148,7 @@ impl Default for SinkState {
             connection: ConnectionState::Connected,
             has_consumers: None,
             preserves_order: true,
+            is_one_per_key: false,
         }
     }
 }
@@ -194,7 +196,10 @@ impl PendingMessage {
     pub(crate) fn shared(tag: Option<AckTag>, envelope: Arc<Envelope>) -> Self {
         Self {
             tag,
-            size: envelope.payload.len() + envelope.topic.as_str().len() + envelope.headers.bytes(),
+            size: envelope.payload.len()
+                + envelope.topic.as_str().len()
+                + envelope.headers.bytes()
+                + envelope.name_values.bytes(),
             envelope,
             verdict: None,
             span: None,

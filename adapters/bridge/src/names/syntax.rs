@@ -48,4 +48,4 @@ pub const STORED: [(&str, &TopicSyntax); 5] = [
 
 /// The values of [`SessionRef::adapter`](crate::SessionRef::adapter) that are restored from the
 /// store.
-pub const STORED_ADAPTERS: [&str; 6] = ["mqtt", "zmq", "nats", "amqp", "amqp091", "amqp10"];
+pub const STORED_ADAPTERS: [&str; 7] = ["mqtt", "zmq", "nats", "amqp", "amqp091", "amqp10", "http"];

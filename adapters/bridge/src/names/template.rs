@@ -6,8 +6,19 @@
 
 use std::fmt;
 
-use super::{NameError, TopicSyntax, WEIDA};
+use super::{NameError, TopicSyntax, WEIDA, push_escaped};
 use crate::headers::Headers;
+
+/// A placeholder is an expression if it contains one of these variables.
+const EXPRESSION_VARIABLES: [&str; 7] = [
+    "json",
+    "cbor",
+    "payload",
+    "segments",
+    "headers",
+    "content_type",
+    "principal",
+];
 
 /// A parsed name template in the destination's syntax.
 ///
@@ -19,6 +30,7 @@ use crate::headers::Headers;
 /// | `{meta.NAME}` | the first header of that name |
 /// | `{user}` | the authenticated user name |
 /// | `{tenant}` | the tenant of the session |
+/// | `{json.id}` … | the value of an expression, which the route computes |
 ///
 /// `{{` and `}}` are literal braces.
 ///
@@ -99,7 +111,11 @@ impl Template {
         self.parts()
             .map(|part| match part {
                 Part::Capture(index) => *index,
-                Part::Literal(_) | Part::Header(_) | Part::User | Part::Tenant => 0,
+                Part::Literal(_)
+                | Part::Header(_)
+                | Part::Expression(_)
+                | Part::User
+                | Part::Tenant => 0,
             })
             .max()
             .unwrap_or(0)
@@ -123,6 +139,14 @@ impl Template {
     #[must_use]
     pub fn uses_headers(&self) -> bool {
         self.parts().any(|part| matches!(part, Part::Header(_)))
+    }
+
+    /// Returns the text of each placeholder that is an expression.
+    pub fn expressions(&self) -> impl Iterator<Item = &str> {
+        self.parts().filter_map(|part| match part {
+            Part::Expression(text) => Some(&**text),
+            _ => None,
+        })
     }
 
     /// Returns whether the template uses `{tenant}`.
@@ -210,7 +234,17 @@ impl Template {
                         part.append(captures, &mut decoded)?;
                     }
                     self.separate(&mut out, &mut segments);
-                    self.syntax.encode(&decoded, &mut out);
+                    match decoded.as_bytes() {
+                        // `encode` keeps a wildcard that is plain text in a name, as in a routing
+                        // key. A payload must not produce even that.
+                        [byte]
+                            if self.syntax.wildcards().contains(&Some(&*decoded))
+                                && parts.iter().any(|part| matches!(part, Part::Expression(_))) =>
+                        {
+                            push_escaped(*byte, &mut out);
+                        }
+                        _ => self.syntax.encode(&decoded, &mut out),
+                    }
                 }
             }
         }
@@ -325,6 +359,7 @@ pub struct Captures<'a> {
     filter: &'a str,
     name: &'a str,
     headers: Option<&'a Headers>,
+    values: Option<&'a Headers>,
     user: Option<&'a str>,
     tenant: Option<&'a str>,
 }
@@ -338,6 +373,7 @@ impl<'a> Captures<'a> {
             filter,
             name,
             headers: None,
+            values: None,
             user: None,
             tenant: None,
         }
@@ -347,6 +383,13 @@ impl<'a> Captures<'a> {
     #[must_use]
     pub const fn headers(mut self, headers: &'a Headers) -> Self {
         self.headers = Some(headers);
+        self
+    }
+
+    /// Adds the values of the template's expressions, by their text.
+    #[must_use]
+    pub const fn values(mut self, values: &'a Headers) -> Self {
+        self.values = Some(values);
         self
     }
 
@@ -496,6 +539,7 @@ enum Part {
     Literal(Box<str>),
     Capture(usize),
     Header(Box<str>),
+    Expression(Box<str>),
     User,
     Tenant,
 }
@@ -510,11 +554,20 @@ impl Part {
                 let value = captures.headers.and_then(|headers| headers.get(name));
                 out.push_str(value.ok_or_else(missing("meta"))?);
             }
+            Self::Expression(text) => {
+                let value = captures.values.and_then(|values| values.get(text));
+                out.push_str(value.ok_or_else(missing("expression"))?);
+            }
             Self::User => out.push_str(captures.user.ok_or_else(missing("user"))?),
             Self::Tenant => out.push_str(captures.tenant.ok_or_else(missing("tenant"))?),
         }
         Ok(())
     }
+}
+
+fn is_expression(placeholder: &str) -> bool {
+    let mut words = placeholder.split(|char: char| !char.is_ascii_alphanumeric() && char != '_');
+    !placeholder.contains('{') && words.any(|word| EXPRESSION_VARIABLES.contains(&word))
 }
 
 /// Splits a template into segments. `parts` and `literal` hold the current segment.
@@ -568,6 +621,7 @@ impl Parser<'_> {
                     RawPart::Value(Part::Header(name.into()))
                 }
                 Some(_) => return Err(unknown()),
+                None if is_expression(word) => RawPart::Value(Part::Expression(word.into())),
                 None => {
                     let plain =
                         word.bytes().all(|byte| byte.is_ascii_digit()) && !word.starts_with('0');

@@ -11,6 +11,7 @@ pub struct Batch {
     writes: Vec<Write>,
     bytes: usize,
     may_use_reserve: bool,
+    ignores_size_limit: bool,
     defers_sync: bool,
 }
 
@@ -31,6 +32,7 @@ impl Batch {
             writes: Vec::new(),
             bytes: 0,
             may_use_reserve: false,
+            ignores_size_limit: false,
             defers_sync: false,
         }
     }
@@ -41,6 +43,14 @@ impl Batch {
     pub const fn with_reserve(mut self) -> Self {
         self.may_use_reserve = true;
         self
+    }
+
+    /// Like [`with_reserve`](Self::with_reserve), but exceeds the size limit by any amount. This is
+    /// for copies of rows that another store has already accepted.
+    #[must_use]
+    pub const fn without_size_limit(mut self) -> Self {
+        self.ignores_size_limit = true;
+        self.with_reserve()
     }
 
     /// Returns whether the batch may use the store's reserve.
@@ -67,6 +77,7 @@ impl Batch {
     #[must_use]
     pub const fn size_limit(&self, max_bytes: u64) -> u64 {
         match self.may_use_reserve {
+            _ if self.ignores_size_limit => u64::MAX,
             true => max_bytes.saturating_add(max_bytes / 16),
             false => max_bytes,
         }

@@ -7,7 +7,10 @@
 //! | --- | --- |
 //! | The machine has not rebooted. | The difference in uptime. |
 //! | The system clock has advanced by up to a year. | That difference. |
-//! | The system clock went back, or jumped further. | The uptime, which is a lower bound. |
+//! | The system clock went back, or jumped further. | None. |
+//!
+//! In the last case, the uptime is not a lower bound: the store may have moved to another machine,
+//! as it does in a cluster.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -84,8 +87,7 @@ impl ClockReading {
             return wall.saturating_sub(self.wall);
         }
         let plausible = wall.checked_sub(self.wall).filter(|ms| *ms <= YEAR_MILLIS);
-        let since_reboot = self.uptime.and(uptime).map_or(0, |uptime| uptime.millis);
-        plausible.unwrap_or(since_reboot)
+        plausible.unwrap_or(0)
     }
 }
 
@@ -186,8 +188,9 @@ mod tests {
             ("set forward", NOW + 24 * HOUR, uptime(1, 5100), 100),
             ("set back", NOW - HOUR, uptime(1, 5100), 100),
             ("rebooted", NOW + HOUR, uptime(2, 30), HOUR),
-            ("rebooted into 1970", 30, uptime(2, 30), 30),
-            ("rebooted decades later", 2 * NOW, uptime(2, 30), 30),
+            ("rebooted into 1970", 30, uptime(2, 30), 0),
+            ("rebooted decades later", 2 * NOW, uptime(2, 30), 0),
+            ("another machine", NOW - 1, uptime(2, YEAR_MILLIS), 0),
             ("container restarted", NOW + HOUR, uptime(1, 30), HOUR),
             ("no uptime", NOW + HOUR, None, HOUR),
             ("no uptime, set back", NOW - HOUR, None, 0),

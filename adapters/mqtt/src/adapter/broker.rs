@@ -13,9 +13,9 @@ use weida_bridge::config::{BrokerConfig, Diagnostics, Section};
 use weida_bridge::{Adapter, Captures, Component, ComponentContext, Route, TopicMapping, report};
 use weida_net::{BrokerUrl, check};
 
-use crate::acl::intersects;
 use crate::client::{self, Broker, BrokerSink, BrokerSource, ClientConfig, MqttClient, URLS};
 use crate::codec::{ClientId, TopicFilter, TopicName, UserName};
+use crate::config::intersects;
 use crate::config::{BrokerOptions, BrokerSourceConfig, SinkConfig, VersionChoice, filter};
 
 const NOT_CONNECTED: &str = "the broker was not reached yet";

@@ -74,7 +74,9 @@ impl Adapter for MqttListener {
         instance.common.bind = Vec::from_iter(bind.iter().map(Bind::to_string)).into();
         validate::listener(instance, settings, out);
         let kinds = instance.common.auth.iter().flat_map(|method| match method {
-            AuthMethod::Password | AuthMethod::Scram => &[PrincipalKind::User][..],
+            AuthMethod::Password | AuthMethod::Jwt | AuthMethod::Http | AuthMethod::Scram => {
+                &[PrincipalKind::User][..]
+            }
             AuthMethod::ClientCert => &[PrincipalKind::Cert, PrincipalKind::CertSubject],
             AuthMethod::UnixPeer => &[PrincipalKind::Uid],
             AuthMethod::Anonymous => &[PrincipalKind::Anonymous],
@@ -215,6 +217,10 @@ impl Component<MqttListener> for MqttServer {
         self.session_table().list()
     }
 
+    fn subscriptions(&self, number: u64) -> Vec<String> {
+        self.session_table().subscriptions(number)
+    }
+
     fn end_session(&self, number: u64, purge: bool) -> bool {
         self.session_table().kill(number, purge)
     }
@@ -274,8 +280,8 @@ fn server_config(spec: &ComponentSpec<MqttListener>) -> Config {
         ingress: ingress.collect(),
         egress: egress.collect(),
         acl: spec.acl.iter().map(ParsedAclRule::from).collect(),
-        credentials: spec.settings.credentials.clone(),
         limits: spec.settings.limits.clone(),
+        tenant_store_bytes: spec.settings.tenant_store_bytes.clone(),
         fixed: FixedLimits::default(),
         drain_timeout: spec.settings.drain_timeout,
     }

@@ -1,7 +1,7 @@
 //! The address of a connected client.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 /// The remote end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,11 +27,11 @@ impl ClientAddr {
         text + digits.format(addr.port())
     }
 
-    /// Returns the IP address used for per-address limits. Unix peers count as localhost.
-    pub(crate) const fn ip(self) -> IpAddr {
+    /// Returns the IP address, or `None` on a Unix socket.
+    pub(crate) const fn ip(self) -> Option<IpAddr> {
         match self {
-            Self::Net(addr) => addr.ip(),
-            Self::Local { .. } => IpAddr::V4(Ipv4Addr::LOCALHOST),
+            Self::Net(addr) => Some(addr.ip()),
+            Self::Local { .. } => None,
         }
     }
 }

@@ -1,25 +1,24 @@
-//! Client authentication.
+//! Chooses the authentication method for a CONNECT. `weida_bridge::auth` checks the credentials.
 //!
 //! A listener's methods are tried in the configured order, and a failed method never falls back to
-//! a weaker one. The resulting [`Principal`] is local to this adapter and is not a weida peer
-//! identity.
+//! a weaker one. The resulting [`Identity`] is not a weida peer identity.
 
-mod argon2_pool;
 mod client_addr;
-mod fair_semaphore;
-mod password;
 #[cfg(feature = "scram")]
 pub(crate) mod scram;
 
 use std::sync::Arc;
 
-use weida_bridge::Principal;
+use weida_bridge::auth::{ClientInfo, Identity, Login, LoginError, Security};
+use weida_bridge::{Principal, SessionRef};
 
 pub(crate) use client_addr::ClientAddr;
-pub(crate) use password::{PasswordFile, PasswordVerifier};
 pub(crate) use weida_net::ClientCertificate;
 
-use crate::config::AuthMethod;
+use crate::config::{AuthMethod, Listener};
+
+/// The longest user name that is checked against a password.
+const MAX_USER_BYTES: usize = 1024;
 
 /// The credentials from a CONNECT and its transport.
 #[derive(Debug, Clone, Copy)]
@@ -27,146 +26,104 @@ pub(crate) struct Credentials<'a> {
     pub(crate) user_name: Option<&'a str>,
     pub(crate) password: Option<&'a [u8]>,
     pub(crate) certificate: Option<&'a ClientCertificate>,
-    /// The client's address. An IP address only affects scheduling; a Unix peer's UID can
-    /// authenticate it.
+    /// A Unix peer's UID can authenticate it.
     pub(crate) from: ClientAddr,
+    pub(crate) client_id: &'a str,
 }
 
-/// An authenticated client.
+/// What the ACL needs to authorize a client again after its connection has ended. Clones are cheap.
 #[derive(Debug, Clone)]
-pub(crate) struct ClientIdentity {
-    pub(crate) principal: Principal,
-    /// Further names that ACL rules can match (`cert-subject:...`).
-    pub(crate) aliases: Vec<Box<str>>,
-    /// The value of `{user}` in ACL rules.
-    pub(crate) user: Option<Box<str>>,
+pub(crate) struct ClientLogin {
+    pub(crate) identity: Identity,
+    /// The listener and the client ID.
+    pub(crate) session_ref: Arc<SessionRef>,
 }
 
-impl ClientIdentity {
-    /// Returns the identity of a user who logged in with a password.
-    pub(crate) fn user(name: &str) -> Self {
-        Self {
-            principal: Principal::user(name),
-            aliases: Vec::new(),
-            user: Some(name.into()),
-        }
+/// Returns the principal that owns a client's session. For a certificate this is its subject,
+/// because a renewed certificate usually has a new key.
+pub(crate) fn session_owner(identity: &Identity) -> Principal {
+    let mut names = identity.names();
+    match names.find_map(|name| name.strip_prefix("cert-subject:")) {
+        Some(subject) => Principal::key("cert-subject", subject),
+        None => identity.principal().clone(),
     }
 }
 
-/// An authentication failure.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AuthError {
-    /// The credentials are wrong or missing (0x86).
-    NotAuthenticated,
-    /// Too many password checks are queued (0x89).
-    Busy,
+/// Describes a client for the bans and the login throttle.
+pub(crate) fn client_info<'a>(
+    listener: &'a Listener,
+    from: ClientAddr,
+    client_id: &'a str,
+) -> ClientInfo<'a> {
+    ClientInfo {
+        listener: &listener.name,
+        address: from.ip(),
+        client_id: Some(client_id),
+    }
+}
+
+/// Describes an attempt to log in at `listener`.
+pub(crate) fn login<'a>(
+    listener: &'a Listener,
+    client: ClientInfo<'a>,
+    user: &'a str,
+    password: &'a [u8],
+) -> Login<'a> {
+    Login {
+        client,
+        tenant: listener.tenant(),
+        methods: &listener.common.auth,
+        user,
+        password,
+    }
 }
 
 /// Authenticates with the first method for which the client has credentials.
 pub(crate) async fn authenticate(
-    methods: &[AuthMethod],
+    security: &Security,
+    listener: &Listener,
     credentials: Credentials<'_>,
-    passwords: Option<&Arc<PasswordVerifier>>,
-) -> Result<ClientIdentity, AuthError> {
-    for method in methods {
+) -> Result<Identity, LoginError> {
+    let mut lacks_password = false;
+    for method in &listener.common.auth {
         match method {
             AuthMethod::UnixPeer => {
                 if let ClientAddr::Local { uid } = credentials.from {
-                    return Ok(ClientIdentity {
-                        principal: Principal::uid(uid),
-                        aliases: Vec::new(),
-                        // A UID must not expand `{user}`, or it could impersonate a user with that
-                        // name.
-                        user: None,
-                    });
+                    // A UID must not expand `{user}`, or it could impersonate a user with that
+                    // name.
+                    return Ok(Identity::new(Principal::uid(uid)));
                 }
             }
             AuthMethod::ClientCert => {
+                // The User Name is ignored. Firmware for cloud hubs sends one that is not a login.
                 if let Some(certificate) = credentials.certificate {
-                    return authenticate_certificate(certificate, credentials.user_name);
+                    return Ok(certificate.identity());
                 }
             }
-            AuthMethod::Password => match (credentials.user_name, credentials.password) {
-                (None, None) => {}
-                (Some(user), Some(password)) if !user.is_empty() => {
-                    let passwords = passwords.ok_or(AuthError::NotAuthenticated)?;
-                    passwords
-                        .verify(user, password, credentials.from.ip())
-                        .await?;
-                    return Ok(ClientIdentity::user(user));
+            AuthMethod::Password | AuthMethod::Jwt | AuthMethod::Http => {
+                let user = credentials.user_name.unwrap_or_default();
+                let is_placeholder =
+                    |password: &[u8]| password.is_empty() && credentials.certificate.is_some();
+                let Some(password) = credentials.password.filter(|text| !is_placeholder(text))
+                else {
+                    lacks_password = credentials.user_name.is_some();
+                    continue;
+                };
+                if user.len() > MAX_USER_BYTES {
+                    return Err(LoginError::Denied("the user name is too long"));
                 }
-                _ => return Err(AuthError::NotAuthenticated),
-            },
+                let client = client_info(listener, credentials.from, credentials.client_id);
+                // Boxed, so that clients without a password do not allocate its state.
+                return Box::pin(security.login(&login(listener, client, user, password))).await;
+            }
             // SCRAM clients name the method in CONNECT and are handled elsewhere.
             AuthMethod::Scram => {}
-            AuthMethod::Anonymous => {
-                return Ok(ClientIdentity {
-                    principal: Principal::anonymous(),
-                    aliases: Vec::new(),
-                    user: None,
-                });
-            }
+            AuthMethod::Anonymous if lacks_password => {}
+            AuthMethod::Anonymous => return Ok(Identity::anonymous()),
         }
     }
-    Err(AuthError::NotAuthenticated)
-}
-
-fn authenticate_certificate(
-    certificate: &ClientCertificate,
-    user_name: Option<&str>,
-) -> Result<ClientIdentity, AuthError> {
-    let subject = certificate.subject();
-    if user_name.is_some_and(|user| !user.is_empty() && Some(user) != subject) {
-        return Err(AuthError::NotAuthenticated);
-    }
-    Ok(ClientIdentity {
-        principal: Principal::certificate(certificate.spki_sha256()),
-        aliases: certificate.aliases(),
-        user: subject.map(Into::into),
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn credentials<'a>(user_name: Option<&'a str>, password: Option<&'a [u8]>) -> Credentials<'a> {
-        Credentials {
-            user_name,
-            password,
-            certificate: None,
-            from: ClientAddr::Net("192.0.2.1:5000".parse().unwrap()),
-        }
-    }
-
-    #[tokio::test]
-    async fn failed_login_does_not_fall_back_to_anonymous() {
-        let methods = [AuthMethod::Password, AuthMethod::Anonymous];
-        let identity = authenticate(&methods, credentials(None, None), None)
-            .await
-            .unwrap();
-        assert!(identity.principal.is_anonymous());
-        for wrong in [
-            credentials(Some("a"), Some(b"x")),
-            credentials(Some("a"), None),
-            credentials(None, Some(b"x")),
-        ] {
-            let error = authenticate(&methods, wrong, None).await.unwrap_err();
-            assert_eq!(error, AuthError::NotAuthenticated);
-        }
-    }
-
-    #[tokio::test]
-    async fn client_without_a_matching_method_is_denied() {
-        let error = authenticate(&[], credentials(None, None), None)
-            .await
-            .unwrap_err();
-        assert_eq!(error, AuthError::NotAuthenticated);
-        let certificate_only = [AuthMethod::ClientCert];
-        assert!(
-            authenticate(&certificate_only, credentials(None, None), None)
-                .await
-                .is_err()
-        );
-    }
+    Err(LoginError::Denied(match lacks_password {
+        true => "the client sent no password",
+        false => "the client sent no credentials that the listener accepts",
+    }))
 }

@@ -6,16 +6,76 @@ use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
 pub(crate) use weida_bridge::auth::scram::Verifier;
 use weida_bridge::auth::scram::{Key, sign};
+use weida_bridge::auth::{ClientInfo, Identity, LoginError, Security};
 
-use super::password::constant_time_eq;
+use crate::config::Listener;
 
 /// The Authentication Method name.
 pub(crate) const METHOD: &str = "SCRAM-SHA-256";
 /// Maximum size of a client message.
 const MAX_TEXT_BYTES: usize = 1024;
 
+/// A login that waits for the client's proof.
+pub(crate) struct ScramLogin {
+    challenge: Challenge,
+    /// The identity that a valid proof gets. `None` for an unknown user.
+    identity: Option<Identity>,
+}
+
+impl ScramLogin {
+    /// Parses the client-first message and returns the server-first message.
+    pub(crate) fn start(
+        security: &Security,
+        listener: &Listener,
+        client_first: &[u8],
+    ) -> Result<(Self, String), LoginError> {
+        let nonce = BASE64.encode(&rand::random::<[u8; 18]>());
+        let mut identity = None;
+        let started = Challenge::start(client_first, &nonce, |user| {
+            let verifier;
+            (verifier, identity) = security.scram(listener.tenant(), user);
+            verifier
+        });
+        let (challenge, server_first) =
+            started.ok_or(LoginError::Denied("malformed SCRAM message"))?;
+        Ok((
+            Self {
+                challenge,
+                identity,
+            },
+            server_first,
+        ))
+    }
+
+    /// Returns the unverified user name.
+    pub(crate) fn user(&self) -> &str {
+        &self.challenge.user
+    }
+
+    /// Verifies the client-final message under the login throttle. Returns the identity and the
+    /// server-final message.
+    pub(crate) fn finish(
+        self,
+        security: &Security,
+        listener: &Listener,
+        client: ClientInfo<'_>,
+        client_final: &[u8],
+    ) -> Result<(Identity, String), LoginError> {
+        let user = self.user().to_owned();
+        let login = super::login(listener, client, &user, client_final);
+        if security.is_throttled(&login) {
+            return Err(LoginError::Throttled);
+        }
+        let verified = self.identity.zip(self.challenge.finish(client_final));
+        verified.ok_or_else(|| {
+            security.record_failure(&login);
+            LoginError::WRONG_PASSWORD
+        })
+    }
+}
+
 /// An exchange that waits for the client's proof.
-pub(crate) struct Challenge {
+struct Challenge {
     user: String,
     verifier: Verifier,
     /// The encoded GS2 header, which the client must repeat.
@@ -25,18 +85,10 @@ pub(crate) struct Challenge {
     auth_message: String,
 }
 
-/// The result of a successful exchange.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct ScramSuccess {
-    pub(crate) user: String,
-    /// The server-final message.
-    pub(crate) server_final: String,
-}
-
 impl Challenge {
     /// Parses the client-first message and returns the server-first message. `find` returns the
     /// user's verifier or a decoy.
-    pub(crate) fn start(
+    fn start(
         first: &[u8],
         server_nonce: &str,
         find: impl FnOnce(&str) -> Verifier,
@@ -71,13 +123,8 @@ impl Challenge {
         Some((challenge, server_first))
     }
 
-    /// Returns the unverified user name.
-    pub(crate) fn user(&self) -> &str {
-        &self.user
-    }
-
-    /// Verifies the client-final message.
-    pub(crate) fn finish(self, last: &[u8]) -> Option<ScramSuccess> {
+    /// Verifies the client-final message, and returns the server-final message.
+    fn finish(self, last: &[u8]) -> Option<String> {
         let (without_proof, proof) = parse_text(last)?.rsplit_once(",p=")?;
         let mut fields = without_proof.split(',');
         let binding = fields.next()?.strip_prefix("c=")?;
@@ -90,12 +137,11 @@ impl Challenge {
             *byte ^= proof;
         }
         let stored_key: Key = Sha256::digest(client_key).into();
-        constant_time_eq(&stored_key, &self.verifier.stored_key).then_some(())?;
+        let pairs = stored_key.iter().zip(self.verifier.stored_key);
+        let difference = pairs.fold(0, |bits, (a, b)| std::hint::black_box(bits | (a ^ b)));
+        (difference == 0).then_some(())?;
         let signature = sign(&self.verifier.server_key, auth_message.as_bytes());
-        Some(ScramSuccess {
-            user: self.user,
-            server_final: format!("v={}", BASE64.encode(&signature)),
-        })
+        Some(format!("v={}", BASE64.encode(&signature)))
     }
 }
 
@@ -146,10 +192,9 @@ mod tests {
             start_challenge("n,,n=user,r=rOprNGfwEbeRWgbNEkqO").unwrap();
         let expected = format!("r=rOprNGfwEbeRWgbNEkqO{SERVER_NONCE},s={SALT},i=4096");
         assert_eq!(server_first, expected);
-        let success = challenge.finish(CLIENT_FINAL.as_bytes()).unwrap();
-        assert_eq!(success.user, "user");
+        assert_eq!(challenge.user, "user");
         assert_eq!(
-            success.server_final,
+            challenge.finish(CLIENT_FINAL.as_bytes()).unwrap(),
             "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4="
         );
     }
@@ -179,7 +224,7 @@ mod tests {
             assert!(start_challenge(first).is_none(), "{first}");
         }
         let (escaped, _) = start_challenge("y,,n=a=2Cb=3D,r=x").unwrap();
-        assert_eq!(escaped.user(), "a,b=");
+        assert_eq!(escaped.user, "a,b=");
     }
 
     #[test]

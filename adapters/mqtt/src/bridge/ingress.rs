@@ -12,17 +12,18 @@ use std::time::Duration;
 
 use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout_at};
-use weida_bridge::{DropCause, Outcome, RetainPolicy, SourceHandle, Topic};
+use weida_bridge::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
 
 use self::route_input::{ClientMessage, RouteInput};
-use super::headers;
 use super::names::MQTT;
-use super::replies::{PendingReplies, Requester};
+use super::replies::{PendingReplies, RequestRoutes, Requester};
 use super::settle::publish_rejection;
+use super::{events, headers};
 use crate::codec::{Publish, ReasonCode};
 use crate::config::IngressRoute;
 use crate::io::{
-    DispatchResult, PublishHandler, PublishHandlerFactory, PublishRejection, PublishVerdict,
+    ClientEvent, DispatchResult, PublishHandler, PublishHandlerFactory, PublishRejection,
+    PublishVerdict,
 };
 use crate::metrics::{ListenerMetrics, Operation, RejectionCause};
 use crate::router::{Router, Trie};
@@ -40,6 +41,8 @@ pub(crate) struct RouteSource {
 #[derive(Debug)]
 pub(crate) struct IngressRoutes {
     routes: Vec<Arc<RouteSource>>,
+    /// Those of `routes` that may receive client events.
+    event_routes: Vec<Arc<RouteSource>>,
     /// Indices into `routes`, by filter.
     filters: Trie<usize>,
     /// Whether a route has several filters, so that a topic can match it more than once.
@@ -64,9 +67,12 @@ impl IngressRoutes {
                 filters.insert(filter.as_bytes(), index as u64, index);
             }
         }
+        let routes = Vec::from_iter(routes.into_iter().map(Arc::new));
+        let event_routes = routes.iter().filter(|route| events::may_receive(route));
         Self {
+            event_routes: event_routes.cloned().collect(),
             has_multi_filter_route: routes.iter().any(|route| route.config.filters.len() > 1),
-            routes: routes.into_iter().map(Arc::new).collect(),
+            routes,
             filters,
             replies,
             router,
@@ -90,6 +96,10 @@ impl PublishHandlerFactory for IngressRoutes {
             client_handle: Arc::clone(client_handle),
             inputs: None,
         }
+    }
+
+    fn publish_event(&self, client: &ConnectionHandle, event: ClientEvent) {
+        events::publish(&self.event_routes, client, event);
     }
 
     fn reload(self: &Arc<Self>, handler: &mut SessionIngress) {
@@ -225,22 +235,31 @@ impl SessionIngress {
 }
 
 /// Validates the Response Topic of a request. The gateway must not publish a reply where the
-/// client itself may not publish.
-fn requester(publish: &Publish, client: &ConnectionHandle) -> Result<Requester, PublishRejection> {
-    let Some(requester) = Requester::new(publish) else {
+/// client itself may not publish, nor where a route writes.
+fn requester(
+    route: &Route,
+    publish: &Publish,
+    client: &ConnectionHandle,
+    routes: &mut RequestRoutes,
+) -> Result<Requester, PublishRejection> {
+    let Some(requester) = Requester::new(publish, routes) else {
         let rejection = publish_rejection(ReasonCode::TopicNameInvalid, RejectionCause::BadName);
         return Err(rejection.with_reason(
             "this topic is a request route: publish with MQTT 5 and a Response Topic, and \
              subscribe to that topic for the reply",
         ));
     };
-    if !client.access().may_reply_to(requester.response_topic()) {
-        return Err(publish_rejection(
-            ReasonCode::NotAuthorized,
-            RejectionCause::NotAuthorized,
-        ));
+    if !client
+        .access()
+        .may_reply_to(route, requester.response_topic())
+    {
+        return Err(not_authorized());
     }
     Ok(requester)
+}
+
+fn not_authorized() -> PublishRejection {
+    publish_rejection(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized)
 }
 
 impl PublishHandler for SessionIngress {
@@ -261,6 +280,7 @@ impl PublishHandler for SessionIngress {
 
     fn dispatch(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> DispatchResult {
         let mut result = DispatchResult::default();
+        let mut request_routes = RequestRoutes::default();
         self.for_each_route(publish, serial, now, |input, message| {
             let (route, bytes) = (input.route(), publish.payload.len());
             if publish.retain && route.retain == RetainPolicy::NeverForward {
@@ -268,11 +288,13 @@ impl PublishHandler for SessionIngress {
                 result.accepted += 1;
                 return Some(PublishVerdict::Accepted);
             }
-            let request = route.is_request.then(|| requester(publish, message.client));
-            match request.transpose() {
-                Ok(requester) => {
+            let request = route
+                .is_request
+                .then(|| requester(route, publish, message.client, &mut request_routes));
+            match (request.transpose()).and_then(|requester| input.push(message, requester)) {
+                Ok(verdict) => {
                     result.accepted += 1;
-                    input.push(message, requester)
+                    verdict
                 }
                 Err(rejection) => {
                     let cause = match rejection.cause {

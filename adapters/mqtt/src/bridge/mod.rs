@@ -7,6 +7,7 @@
 //! | `headers` | conversion between message properties and headers |
 //! | `outgoing` | conversion of routed messages to PUBLISH packets |
 //! | `ingress` | route source for the publishes of a session |
+//! | `events` | route source for client connects and disconnects |
 //! | `egress` | route sink that delivers to sessions |
 //! | `resend` | sends a listener's retained messages through a route again |
 //! | `resync_backoff` | when a broker connection asks for retained messages again |
@@ -19,6 +20,7 @@
 
 mod broker;
 mod egress;
+mod events;
 mod headers;
 mod held;
 mod ingress;

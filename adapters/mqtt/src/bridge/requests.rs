@@ -8,7 +8,8 @@
 //!           <------------------------reply------------------------------'
 //! ```
 //!
-//! The broker's access rules for our login decide which Response Topics a client can use.
+//! The route's `ReplyPolicy` and the broker's access rules for our login decide which Response
+//! Topics a client can use.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 
@@ -66,7 +67,9 @@ impl BrokerRequests {
 
     /// Queues the reply to a client of the broker, or an error reply.
     pub(super) fn reply(&mut self, requester: Requester, outcome: &Outcome) {
-        let mut publish = requester.into_reply(outcome);
+        let Some(mut publish) = requester.into_reply(outcome) else {
+            return;
+        };
         // Add our `weida-via` marker, so that a request route that subscribes to the Response Topic
         // ignores this reply.
         if let Ok(marker) = Utf8Bytes::parse(&self.gateway.to_string()) {

@@ -30,7 +30,7 @@ use self::filters::SourceFilters;
 use self::resync::{Forwarding, SourceResync};
 use super::headers::{HeaderCache, MappedProperties};
 use super::names::{TopicCache, VIA};
-use super::replies::Requester;
+use super::replies::{RequestRoutes, Requester};
 use super::requests::{BrokerRequests, NEEDS_MQTT_5};
 use super::sink::RouteWaker;
 use crate::client::{
@@ -100,6 +100,20 @@ enum Qos0Flow {
     Lagging,
 }
 
+/// How far a source of an earlier configuration has returned its messages to the broker.
+///
+/// ```text
+/// No -- reconnect --> Queued -- next poll --> InFlight
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Recall {
+    No,
+    /// The next poll returns the queued messages, before the broker redelivers them.
+    Queued,
+    /// Only messages in flight remain. One that fails needs another reconnect.
+    InFlight,
+}
+
 /// One route that reads the broker.
 pub(super) struct BrokerRouteSource {
     config: BrokerSource,
@@ -114,9 +128,11 @@ pub(super) struct BrokerRouteSource {
     topics: TopicCache,
     headers: HeaderCache,
     flow: Qos0Flow,
-    /// Whether a message was left unacknowledged because the backlog was full. All later messages
-    /// are then left too, so that the broker redelivers them in order.
+    /// Whether a message was left unacknowledged, because the backlog was full or a recalled
+    /// message failed. All later messages are then left too, so that the broker redelivers them in
+    /// order.
     overflowed: bool,
+    recall: Recall,
     is_active: bool,
     state: Option<ConnectionState>,
     requesters: FxHashMap<AckTag, Requester>,
@@ -136,6 +152,7 @@ impl BrokerRouteSource {
             headers: HeaderCache::default(),
             flow: Qos0Flow::Flowing,
             overflowed: false,
+            recall: Recall::No,
             is_active: false,
             state: None,
             requesters: FxHashMap::default(),
@@ -158,12 +175,22 @@ impl BrokerRouteSource {
         self.handle.backlog() == 0 && self.handle.outstanding() == 0
     }
 
+    /// Returns whether this source's messages must not overtake those of the retired source.
+    fn follows(&self, retired: &Self) -> bool {
+        let route = &self.config.route;
+        retired.recall != Recall::No
+            && route.id == retired.config.route.id
+            && self.defers_acks
+            && !route.is_request
+    }
+
     fn dispatch(
         &mut self,
         incoming: &IncomingPublish<'_>,
         shared: &SourceShared,
         is_orphan: bool,
         routed: &mut RoutingResult,
+        request_routes: &mut RequestRoutes,
     ) {
         let (publish, route) = (incoming.publish, &self.config.route);
         routed.disposition = routed.disposition.max(Disposition::Accepted);
@@ -179,7 +206,8 @@ impl BrokerRouteSource {
             return self.discard(publish, &Outcome::Filtered);
         }
         if route.is_request {
-            routed.disposition = routed.disposition.max(self.request(incoming, shared));
+            let disposition = self.request(incoming, shared, request_routes);
+            routed.disposition = routed.disposition.max(disposition);
             return;
         }
         let tag = incoming.tag.filter(|_| self.defers_acks);
@@ -207,11 +235,20 @@ impl BrokerRouteSource {
     }
 
     /// Starts a request. Its PUBLISH is acknowledged at once, because the reply reports the result.
-    fn request(&mut self, incoming: &IncomingPublish<'_>, shared: &SourceShared) -> Disposition {
+    fn request(
+        &mut self,
+        incoming: &IncomingPublish<'_>,
+        shared: &SourceShared,
+        routes: &mut RequestRoutes,
+    ) -> Disposition {
         let publish = incoming.publish;
         // The gateway does not publish replies to `$` topics, which belong to the broker.
-        let is_allowed = |requester: &Requester| !requester.response_topic().is_reserved();
-        let Some(requester) = Requester::new(publish).filter(is_allowed) else {
+        let is_allowed = |requester: &Requester| {
+            let (topic, route) = (requester.response_topic(), &self.config.route);
+            let address = topic.as_str();
+            !topic.is_reserved() && route.check_reply_address(address, address).is_ok()
+        };
+        let Some(requester) = Requester::new(publish, routes).filter(is_allowed) else {
             let mut properties = publish.properties.message.user_properties.iter();
             if properties.any(|(name, _)| name == VIA) {
                 // This is a gateway's reply on a topic that this route subscribes to, not a
@@ -431,6 +468,7 @@ impl BrokerSources {
             for source in &mut self.retired {
                 if !source.config.route.is_request {
                     source.handle.recall();
+                    source.recall = Recall::Queued;
                 }
             }
         }
@@ -567,9 +605,16 @@ impl BrokerSources {
         if is_orphan {
             self.matches.extend(self.orphan_route());
         }
+        let mut request_routes = RequestRoutes::default();
         for &index in &self.matches {
             let source = &mut self.sources[index];
-            source.dispatch(incoming, &self.shared, is_orphan, &mut routed);
+            source.dispatch(
+                incoming,
+                &self.shared,
+                is_orphan,
+                &mut routed,
+                &mut request_routes,
+            );
             if !std::mem::replace(&mut source.is_active, true) {
                 self.active.push(index);
             }
@@ -593,13 +638,33 @@ impl BrokerSources {
     ) -> bool {
         let mut changed = false;
         self.retired.retain_mut(|source| {
-            changed |= source.poll(cx, &mut self.acks, requests, &mut settle);
+            let mut is_returned = false;
+            changed |= source.poll(cx, &mut self.acks, requests, &mut |tag, disposition| {
+                is_returned |= disposition == Disposition::Requeue;
+                settle(tag, disposition);
+            });
+            match source.recall {
+                Recall::Queued => source.recall = Recall::InFlight,
+                Recall::InFlight if is_returned => {
+                    for next in self.sources.iter_mut().filter(|next| next.follows(source)) {
+                        next.overflowed = true;
+                        next.handle.recall();
+                    }
+                }
+                Recall::No | Recall::InFlight => {}
+            }
             !source.is_idle()
         });
         (self.blocked_until, self.is_full) = (None, false);
         self.active.retain(|&index| {
             let source = &mut self.sources[index];
-            changed |= source.poll(cx, &mut self.acks, requests, &mut settle);
+            let mut unfinished = self
+                .retired
+                .iter()
+                .filter(|old| old.handle.outstanding() > 0);
+            if !unfinished.any(|old| source.follows(old)) {
+                changed |= source.poll(cx, &mut self.acks, requests, &mut settle);
+            }
             match source.flow {
                 _ if source.handle.backlog() == 0 => source.flow = Qos0Flow::Flowing,
                 Qos0Flow::Blocking { until } if until <= now => source.flow = Qos0Flow::Lagging,

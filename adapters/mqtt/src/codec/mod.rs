@@ -59,7 +59,7 @@ pub use self::error::{Violation, ViolationScope};
 pub use self::fixed_header::PacketType;
 pub use self::ids::{ClientId, PacketId, Password, SubscriptionId, UserName};
 pub use self::limits::Limits;
-pub(crate) use self::oversized::{PayloadSkipper, SizeCheck};
+pub(crate) use self::oversized::{PayloadSkipper, SizeCheck, pending_topic};
 pub use self::packet::{Packet, QoS, Role, Version};
 pub use self::properties::{MessageProperties, PropertyId, UserProperties, UserPropertiesIter};
 pub use self::publish::{Publish, PublishProperties, SubscriptionIds};

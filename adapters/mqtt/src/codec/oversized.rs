@@ -6,7 +6,7 @@
 
 use bytes::{Buf, BytesMut};
 
-use super::{PacketType, Version, varint};
+use super::{PacketType, TopicName, Version, varint};
 
 /// Strips the payloads of oversized PUBLISH packets from a byte stream.
 #[derive(Debug, Clone)]
@@ -104,6 +104,16 @@ impl PayloadSkipper {
             Err(_) => Some(end.saturating_add(4)),
         }
     }
+}
+
+/// Returns the topic of the incomplete PUBLISH at the front of `src`, unless it is an alias.
+pub(crate) fn pending_topic(src: &[u8]) -> Option<TopicName> {
+    let (first, rest) = src.split_first()?;
+    (first >> 4 == PacketType::Publish as u8).then_some(())?;
+    let (_, length_bytes) = varint::decode(rest).ok()??;
+    let (length, rest) = rest.get(length_bytes..)?.split_first_chunk()?;
+    let topic = std::str::from_utf8(rest.get(..usize::from(u16::from_be_bytes(*length)))?).ok()?;
+    TopicName::parse(topic).ok().filter(|_| !topic.is_empty())
 }
 
 #[cfg(test)]

@@ -188,9 +188,15 @@ impl ReasonCode {
             Self::Success => Some(0),
             Self::UnsupportedProtocolVersion => Some(1),
             Self::ClientIdentifierNotValid => Some(2),
-            Self::ServerUnavailable | Self::QuotaExceeded | Self::ServerBusy => Some(3),
+            Self::ServerUnavailable
+            | Self::QuotaExceeded
+            | Self::ServerBusy
+            | Self::ConnectionRateExceeded => Some(3),
             Self::BadUserNameOrPassword => Some(4),
-            Self::NotAuthorized | Self::RetainNotSupported | Self::QosNotSupported => Some(5),
+            Self::NotAuthorized
+            | Self::Banned
+            | Self::RetainNotSupported
+            | Self::QosNotSupported => Some(5),
             _ => None,
         }
     }

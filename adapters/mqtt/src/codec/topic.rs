@@ -278,22 +278,27 @@ fn starts_with_wildcard(pattern: &[u8]) -> bool {
     matches!(pattern.first(), Some(b'+' | b'#'))
 }
 
-fn matches(pattern: &[u8], topic: &[u8]) -> bool {
+/// Compares byte by byte, which is twice as fast as by level. In a valid filter, a wildcard is a
+/// whole level.
+fn matches(mut pattern: &[u8], mut topic: &[u8]) -> bool {
     if topic.first() == Some(&b'$') && starts_with_wildcard(pattern) {
         return false;
     }
-    let mut levels = split(topic);
-    for filter_level in split(pattern) {
-        if filter_level == b"#" {
+    loop {
+        (pattern, topic) = match (pattern, topic) {
             // `#` matches even if no level is left: `sport/#` matches `sport`.
-            return true;
-        }
-        match levels.next() {
-            Some(level) if filter_level == b"+" || filter_level == level => {}
-            Some(_) | None => return false,
-        }
+            (b"#", _) | (b"/#" | b"", b"") => return true,
+            ([b'+', rest @ ..], _) => {
+                let end = topic.iter().position(|byte| *byte == b'/');
+                (
+                    rest,
+                    end.and_then(|end| topic.get(end..)).unwrap_or_default(),
+                )
+            }
+            ([a, pattern @ ..], [b, topic @ ..]) if a == b => (pattern, topic),
+            _ => return false,
+        };
     }
-    levels.next().is_none()
 }
 
 fn contains(outer: &[u8], inner: &[u8]) -> bool {

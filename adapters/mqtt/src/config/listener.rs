@@ -117,7 +117,7 @@ pub struct ListenerMqtt {
     pub qos0_refusal: Qos0Refusal,
     /// Where QoS 2 packet IDs are kept for sessions that end with their connection.
     pub qos2_transient_dedup: TransientDedup,
-    /// At startup, deletes the retained messages that their publishers may no longer retain.
+    /// Withholds the retained messages whose publishers were removed or may no longer retain them.
     #[default(true)]
     pub check_retain_source: bool,
     /// Rejects control characters and noncharacters in strings.
@@ -157,7 +157,7 @@ pub(super) use choice;
 choice! {
     /// The scope in which a client ID is unique.
     ClientIdScope {
-        /// While a session exists, other principals cannot use its client ID.
+        /// While an authenticated client has a session, other principals cannot use its client ID.
         Global,
         /// Each principal has its own client IDs.
         Principal,

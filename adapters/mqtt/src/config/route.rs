@@ -14,7 +14,8 @@ use super::listener::choice;
 /// `route.from` at an MQTT listener.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct ListenerSourceConfig {
-    /// A topic filter such as `"plant/#"`, or a list of them.
+    /// A topic filter such as `"plant/#"`, or a list of them. `"$SYS/gateway/clients/#"` selects
+    /// the connect and disconnect events of the listener's clients.
     pub topic: OneOrMany<String>,
     /// The highest QoS. With 0, publishers do not wait for the route.
     #[serde(default = "qos::<2>")]

@@ -1,13 +1,13 @@
 //! Converts an ACL file.
 //!
-//! Mosquitto adds the `pattern` lines to each user's `topic` lines. The gateway applies only the
-//! first rule that matches, so each user's rule repeats the patterns, and a last rule has the
-//! patterns alone.
+//! Mosquitto adds the `pattern` lines to each user's `topic` lines. So each user gets a rule, and
+//! one more rule gives the patterns to all users.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use weida_bridge::acl::fill_variables;
 use weida_bridge::adapter::import::{ImportError, Note, Origin, Table, read_text};
 
 use super::routes::intersection;
@@ -15,7 +15,6 @@ use crate::codec::TopicFilter;
 
 /// The only topics under `$SYS` that Mosquitto lets a client publish to.
 const BRIDGE_STATE: &str = "$SYS/broker/connection/+/state";
-const VARIABLES: [&str; 3] = ["{user}", "{client_id}", "{tenant}"];
 
 /// How the clients of a rule log in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -78,9 +77,9 @@ impl AclFile {
                 ("user", name) if !name.is_empty() => {
                     if let Some(prefix) = name.strip_suffix('*') {
                         notes.push(origin.note(format!(
-                            "a principal cannot end in a literal `*`, so this user is denied \
-                             everything, and so are unlisted users whose names start with \
-                             {prefix:?}; rename the user"
+                            "a principal cannot end in a literal `*`, so this user gets only what `pattern` \
+                             lines allow, and its `deny` lines apply to all users whose names \
+                             start with {prefix:?}; rename the user"
                         )));
                     }
                     user = Some(name.to_owned());
@@ -141,15 +140,16 @@ impl AclFile {
                 return vec![rule("anonymous", self.anonymous.iter().chain(&patterns))];
             }
         };
-        let (mut rules, mut wildcards) = (Vec::new(), Vec::new());
+        let mut rules = Vec::new();
         for (name, entries) in &self.users {
-            let principal = format!("{class}{name}");
-            match name.ends_with('*') {
-                true => wildcards.push(rule(&principal, [].iter())),
-                false => rules.push(rule(&principal, entries.iter().chain(&patterns))),
+            let is_kept = |entry: &&Entry| !name.ends_with('*') || entry.access == Access::Deny;
+            if entries.iter().any(|entry| is_kept(&entry)) {
+                rules.push(rule(
+                    &format!("{class}{name}"),
+                    entries.iter().filter(is_kept),
+                ));
             }
         }
-        rules.append(&mut wildcards);
         rules.push(rule(&format!("{class}*"), patterns.iter()));
         rules
     }
@@ -176,7 +176,7 @@ fn split_word(text: &str) -> (&str, &str) {
 
 /// Replaces each level that has a variable with `+`.
 fn without_variables(filter: &str) -> String {
-    let has_variable = |level: &str| VARIABLES.iter().any(|name| level.contains(name));
+    let has_variable = |level: &str| fill_variables(level, |_| "") != level;
     let levels = filter.split('/');
     let levels = levels.map(|level| if has_variable(level) { "+" } else { level });
     levels.collect::<Vec<_>>().join("/")

@@ -17,7 +17,7 @@ use crate::auth::ClientAddr;
 use crate::config::Bind;
 
 /// Length of the kernel's accept queue.
-const BACKLOG: i32 = 1024;
+const BACKLOG: i32 = 4096;
 
 /// A listening socket.
 #[derive(Debug)]

@@ -5,23 +5,21 @@ use std::num::{NonZeroU16, NonZeroU32};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio_rustls::TlsAcceptor;
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
-use weida_bridge::handshake::HandshakeLimiter;
+use tokio::sync::Semaphore;
+use weida_bridge::auth::{Admission, ClientInfo, Identity};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::{ComponentContext, Principal, SessionKey, SessionRef};
+use weida_net::ServerTls;
 
-use super::handler::{PublishHandler, PublishHandlerFactory};
-use super::limiter::ConnectionLimiter;
+use super::handler::PublishHandlerFactory;
 use super::listener_state::ListenerState;
+use super::tenant::TenantShare;
 use crate::acl::{AccessDenied, Permissions, ResponseTopics};
-use crate::auth::{ClientAddr, ClientIdentity, PasswordVerifier};
+use crate::auth::{self, ClientAddr, ClientLogin};
 use crate::codec::{Connect, QoS, Version};
 use crate::config::{
-    ClientIdScope, DurableSessions, KeepAliveZero, Limits, Listener, ListenerMqtt, ParsedAclRule,
-    QueueFull, QueueLimits, SessionExpiry, TransientDedup,
+    AuthMethod, ClientIdScope, DurableSessions, KeepAliveZero, Limits, Listener, ListenerMqtt,
+    ParsedAclRule, QueueFull, QueueLimits, SessionExpiry, TransientDedup,
 };
 use crate::metrics::ListenerMetrics;
 use crate::router::Router;
@@ -30,10 +28,6 @@ use crate::session::{
     WillPublisher,
 };
 use crate::state::{ServerLimits, ZeroKeepAlive};
-
-/// Maximum number of publishes that may wait for their routes after their clients have
-/// disconnected.
-const MAX_FINISHING: usize = 65_536;
 
 /// One listener under one configuration. A reload replaces the whole value.
 pub(crate) struct ServerContext<I> {
@@ -48,11 +42,12 @@ pub(crate) struct ServerContext<I> {
     pub(crate) scope: Arc<MetricsScope>,
     pub(crate) router: Arc<Router>,
     pub(crate) sessions: Arc<SessionTable>,
-    pub(crate) limiter: Arc<ConnectionLimiter>,
+    pub(crate) tenant: Arc<TenantShare>,
+    pub(crate) admission: Arc<Admission>,
     pub(crate) acl: Arc<[ParsedAclRule]>,
-    pub(crate) passwords: Option<Arc<PasswordVerifier>>,
-    pub(crate) tls: Option<TlsAcceptor>,
-    pub(crate) handshakes: Arc<HandshakeLimiter>,
+    /// The authentication methods of all listeners of the group.
+    pub(crate) group_auth: Vec<AuthMethod>,
+    pub(crate) tls: Option<ServerTls>,
     /// Slots for connections that only get a negative CONNACK.
     pub(crate) rejection_slots: Arc<Semaphore>,
     /// Whether a store is configured.
@@ -60,7 +55,6 @@ pub(crate) struct ServerContext<I> {
     /// Whether a subscriber of this listener can receive anything, from other clients or from a
     /// route.
     pub(crate) can_deliver: bool,
-    pub(crate) finisher: Arc<PublishFinisher>,
     pub(crate) cx: ComponentContext,
     pub(crate) handlers: Arc<I>,
     /// The listener's state, which points to its current context after a reload.
@@ -89,32 +83,72 @@ impl<I> ServerContext<I> {
         }
     }
 
-    /// Returns the permissions of a connected client under this configuration.
+    /// Returns the permissions of a client under this configuration.
     ///
     /// # Errors
     ///
     /// Fails if no ACL rule admits the client.
-    pub(crate) fn permissions_of(
-        &self,
-        client_handle: &ConnectionHandle,
-    ) -> Result<Permissions, AccessDenied> {
-        let key = client_handle.session().key();
+    pub(crate) fn permissions_of(&self, login: &ClientLogin) -> Result<Permissions, AccessDenied> {
+        let (identity, client_id) = (&login.identity, &login.session_ref.client_id);
         let tenant = self.config.tenant();
-        let login = client_handle.identity();
-        let access = Permissions::resolve(&self.acl, &self.name, tenant, login, &key.client_id)?;
+        let access = Permissions::resolve(&self.acl, &self.name, tenant, identity, client_id)?;
         let has_response_info = self.mqtt().response_information;
-        Ok(
-            access
-                .with_response_topics(has_response_info.then(|| ResponseTopics::for_session(key))),
+        Ok(access.with_response_topics(
+            has_response_info.then(|| ResponseTopics::for_session(&self.session_key(login))),
+        ))
+    }
+
+    /// Returns whether one of `methods` can still authenticate the principal of `identity`.
+    pub(super) fn knows(&self, methods: &[AuthMethod], identity: &Identity) -> bool {
+        methods.contains(&match identity.principal().as_str().split_once(':') {
+            Some(("user", user)) => {
+                let tenant = self.config.tenant();
+                return self.cx.security().may_exist(tenant, methods, user);
+            }
+            Some(("uid", _)) => AuthMethod::UnixPeer,
+            Some(_) => AuthMethod::ClientCert,
+            None => AuthMethod::Anonymous,
+        })
+    }
+
+    /// Describes a connection for the bans and the login throttle.
+    pub(super) fn client_info<'a>(&'a self, connection: &'a ConnectionHandle) -> ClientInfo<'a> {
+        let client_id = &connection.session_ref().client_id;
+        auth::client_info(&self.config, connection.peer_addr(), client_id)
+    }
+
+    /// Describes a client of this listener. `remote` is `None` for one restored from the store.
+    pub(super) fn client_login(
+        &self,
+        identity: Identity,
+        client_id: Arc<str>,
+        remote: Option<ClientAddr>,
+    ) -> ClientLogin {
+        let session_ref = Arc::new(SessionRef {
+            adapter: "mqtt",
+            listener: Arc::clone(&self.name),
+            principal: Some(identity.principal().clone()),
+            client_id,
+            address: remote.map(ClientAddr::to_text),
+        });
+        ClientLogin {
+            identity,
+            session_ref,
+        }
+    }
+
+    pub(super) fn session_key(&self, login: &ClientLogin) -> SessionKey {
+        SessionKey::new(
+            Arc::clone(&self.group),
+            auth::session_owner(&login.identity),
+            Arc::clone(&login.session_ref.client_id),
         )
     }
 
-    /// Returns whether the session limit is reached, counting offline sessions too.
-    pub(crate) fn is_full(&self) -> bool {
-        let metrics = &self.metrics;
-        let count = metrics.sessions.get() + metrics.sessions_offline.get();
-        let count = usize::try_from(count).unwrap_or(usize::MAX);
-        count >= self.config.max_sessions() || self.sessions.len() >= self.limits.max_sessions.get()
+    /// Returns whether the listener's own session limit is reached, counting offline sessions too.
+    pub(super) fn is_full(&self) -> bool {
+        let count = self.metrics.sessions.get() + self.metrics.sessions_offline.get();
+        usize::try_from(count).unwrap_or(usize::MAX) >= self.config.max_sessions()
     }
 
     /// Returns the Session Expiry Interval that a CONNECT requests, in seconds. MQTT 3.1.1 has
@@ -154,6 +188,9 @@ impl<I> ServerContext<I> {
     pub(crate) fn session_settings(&self, principal: &Principal) -> SessionSettings {
         SessionSettings {
             queue: self.queue_for(principal),
+            budget: Arc::clone(self.tenant.budget(principal.is_anonymous())),
+            slots: Arc::clone(&self.tenant.slots),
+            store_quota: self.tenant.stored.clone(),
             metrics: Arc::clone(&self.metrics),
             router: Arc::downgrade(&self.router),
             durable: self.persists_sessions(),
@@ -177,42 +214,31 @@ impl<I> ServerContext<I> {
 
 impl<I: PublishHandlerFactory> ServerContext<I> {
     /// Returns the key that identifies a session within this listener's group.
-    pub(crate) fn table_key(&self, principal: &Principal, client_id: &Arc<str>) -> TableKey {
+    pub(crate) fn table_key(&self, key: &SessionKey) -> TableKey {
         let principal = match self.config.options.client_id_scope {
             ClientIdScope::Global => None,
-            ClientIdScope::Principal => Some(principal.clone()),
+            ClientIdScope::Principal => Some(key.principal.clone()),
         };
-        TableKey::new(Arc::clone(&self.group), principal, Arc::clone(client_id))
+        TableKey::new(
+            Arc::clone(&self.group),
+            principal,
+            Arc::clone(&key.client_id),
+        )
     }
 
     /// Describes a connection for its session. `remote` is `None` for a session restored from the
     /// store.
     pub(crate) fn connection_info(
-        self: &Arc<Self>,
-        login: ClientIdentity,
+        &self,
+        login: ClientLogin,
         access: Permissions,
-        client_id: &Arc<str>,
         remote: Option<ClientAddr>,
     ) -> ConnectionInfo {
-        let response_prefix = self.mqtt().response_information.then(|| {
-            let principal = login.principal.clone();
-            ResponseTopics::for_session(&SessionKey::new(
-                Arc::clone(&self.group),
-                principal,
-                Arc::clone(client_id),
-            ))
-        });
-        let session_ref = SessionRef {
-            adapter: "mqtt",
-            listener: Arc::clone(&self.name),
-            principal: Some(login.principal.clone()),
-            client_id: Arc::clone(client_id),
-            address: remote.map(ClientAddr::to_text),
-        };
         ConnectionInfo {
-            identity: Arc::new(login),
-            access: Arc::new(access.with_response_topics(response_prefix)),
-            session_ref: Arc::new(session_ref),
+            identity: login.identity,
+            tls: None,
+            access: Arc::new(access),
+            session_ref: login.session_ref,
             peer_addr: remote.unwrap_or_else(|| ClientAddr::Net((Ipv4Addr::UNSPECIFIED, 0).into())),
             will_publisher: Weak::clone(&self.state) as Weak<dyn WillPublisher>,
         }
@@ -235,61 +261,6 @@ impl<I> std::fmt::Debug for ServerContext<I> {
             .field("name", &self.name)
             .finish_non_exhaustive()
     }
-}
-
-/// Waits for the routes' results of publishes whose client has disconnected.
-///
-/// # Limits
-///
-/// It holds at most [`MAX_FINISHING`] publishes and a configured total size. Beyond that, publishes
-/// that no route has accepted are dropped. For the others, the connection's own task waits, which
-/// keeps its connection slot occupied.
-#[derive(Debug)]
-pub(crate) struct PublishFinisher {
-    pub(crate) tasks: TaskTracker,
-    publishes: Arc<Semaphore>,
-    kib: Arc<Semaphore>,
-    /// Cancelled when the drain times out.
-    pub(crate) abort: CancellationToken,
-}
-
-impl PublishFinisher {
-    pub(crate) fn new(max_bytes: usize) -> Self {
-        Self {
-            tasks: TaskTracker::new(),
-            publishes: semaphore(MAX_FINISHING),
-            kib: semaphore(max_bytes >> 10),
-            abort: CancellationToken::new(),
-        }
-    }
-
-    /// Reserves capacity for the publishes that `handler` has in flight.
-    pub(crate) fn try_reserve(
-        &self,
-        handler: &impl PublishHandler,
-    ) -> Option<[OwnedSemaphorePermit; 2]> {
-        let kib = u32::try_from(handler.backlog_bytes().div_ceil(1 << 10)).ok()?;
-        let publishes = Arc::clone(&self.publishes).try_acquire_many_owned(handler.in_flight());
-        let kib = Arc::clone(&self.kib).try_acquire_many_owned(kib);
-        Some([publishes.ok()?, kib.ok()?])
-    }
-
-    /// Runs `finished` in the background until it completes or the drain times out.
-    pub(crate) fn spawn(
-        &self,
-        permit: [OwnedSemaphorePermit; 2],
-        finished: impl Future<Output = ()> + Send + 'static,
-    ) {
-        let finished = self.abort.clone().run_until_cancelled_owned(finished);
-        self.tasks.spawn(async move {
-            finished.await;
-            drop(permit);
-        });
-    }
-}
-
-fn semaphore(count: usize) -> Arc<Semaphore> {
-    Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS)))
 }
 
 /// Returns the limits that a listener announces in CONNACK and enforces.
@@ -320,8 +291,8 @@ pub(crate) fn server_limits(config: &Listener, limits: &Limits) -> ServerLimits 
         auth_method: config
             .common
             .auth
-            .contains(&crate::config::AuthMethod::Scram)
-            .then_some(crate::auth::scram::METHOD),
+            .contains(&AuthMethod::Scram)
+            .then_some(auth::scram::METHOD),
         #[cfg(not(feature = "scram"))]
         auth_method: None,
     }

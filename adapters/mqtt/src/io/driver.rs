@@ -10,6 +10,7 @@ mod backpressure;
 mod close_reason;
 mod counters;
 mod final_input;
+mod memory;
 mod outgoing;
 mod pacing;
 mod paging;
@@ -38,6 +39,7 @@ use tracing::{debug, info};
 
 use super::context::ServerContext;
 use super::handler::{PublishHandler, PublishHandlerFactory};
+use super::login_watch::LoginWatch;
 use super::rate::RateLimiter;
 use super::read::ReadBuffer;
 use super::stream::Stream;
@@ -54,6 +56,7 @@ use backpressure::BlockedAck;
 pub(crate) use close_reason::CloseReason;
 use counters::LocalCounters;
 use final_input::FinalInput;
+use memory::UnfinishedPacket;
 use outgoing::OutgoingMessages;
 use pacing::Pacing;
 use stall::SubscriberProgress;
@@ -68,10 +71,6 @@ const MAX_CONTROL_BYTES: usize = 64 << 10;
 const MAX_BACKLOG_BYTES: usize = 2 << 20;
 /// Reading pauses while this many acknowledgements are waiting for a store commit.
 const MAX_DEFERRED_ACKS: usize = 1024;
-/// Memory charged for each unacknowledged publish of the client.
-const EXCHANGE_BYTES: usize = 16;
-/// Granularity of the memory accounting for a connection's buffers.
-const ACCOUNTING_STEP_BYTES: usize = 8 << 10;
 /// Polling interval while the shared memory budget blocks this connection.
 const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an acknowledgement may be withheld before the connection is closed. A client resends
@@ -91,6 +90,7 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     write: WriteBuffer,
     connection: Connection,
     client_handle: Arc<ConnectionHandle>,
+    login_watch: LoginWatch,
     session: Arc<Session>,
     outgoing: OutgoingMessages,
     acks: UnackedPublishes,
@@ -137,6 +137,7 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     logged_filters: u8,
     /// This connection's share of the memory budget.
     share: Reservation,
+    unfinished: Option<UnfinishedPacket>,
     /// Whether reading is paused because the memory budget is exceeded and this connection
     /// contributes to it.
     is_over_budget: bool,
@@ -161,6 +162,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         read: ReadBuffer,
         connection: Connection,
         client_handle: Arc<ConnectionHandle>,
+        login_watch: LoginWatch,
     ) -> Self {
         let now = Instant::now();
         let session = Arc::clone(client_handle.session());
@@ -174,7 +176,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 max_packet_bytes: usize::try_from(peer.max_packet_bytes).unwrap_or(usize::MAX),
             });
         }
-        let share = server.sessions.budget().reservation();
+        let is_anonymous = session.key().principal.is_anonymous();
+        let share = server.tenant.budget(is_anonymous).reservation();
         let waiter = CommitWaiter::new(server.sessions.journal());
         Self {
             rate_limiter: RateLimiter::new(client_handle.access().rate(), now),
@@ -187,6 +190,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             write: WriteBuffer::default(),
             connection,
             client_handle,
+            login_watch,
             session,
             pending_duplicates: Vec::new(),
             blocked_acks: VecDeque::new(),
@@ -208,6 +212,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             progress: SubscriberProgress::default(),
             should_yield: false,
             share,
+            unfinished: None,
             logged_causes: 0,
             logged_filters: 0,
             is_over_budget: false,
@@ -259,6 +264,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
+        self.login_watch.poll(&self.client_handle, cx);
         self.session.waker().register(cx.waker());
         let polled = self.poll_passes(cx);
         self.wakes.wake();
@@ -377,6 +383,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 self.has_buffered_input = false;
                 break;
             };
+            self.unfinished = None;
             self.on_event(event)?;
         }
         Ok(true)
@@ -490,35 +497,6 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             || self.pacing.is_paused()
     }
 
-    /// Charges this connection's buffers to the shared memory budget. Connections with small
-    /// buffers are never affected.
-    ///
-    /// A client in the middle of a large packet cannot free memory by waiting, so it is
-    /// disconnected if the budget is exceeded. Memory pressure on the process only pauses it.
-    fn charge_budget(&mut self) -> Result<(), CloseReason> {
-        self.read.shrink();
-        let buffered = self.read.bytes.len()
-            + self.write.copied_bytes()
-            + self.handler.backlog_bytes()
-            + self.connection.unacknowledged() * EXCHANGE_BYTES;
-        // Rounded, so that the shared counter does not change with every packet.
-        self.share
-            .set(buffered.next_multiple_of(ACCOUNTING_STEP_BYTES));
-        let budget = self.server.sessions.budget();
-        self.is_over_budget = self.share.is_charged() && budget.is_exhausted();
-        if self.is_over_budget && budget.is_exceeded() && self.read.bytes.len() > BATCH_BYTES {
-            info!(
-                bytes = self.read.bytes.len(),
-                "closing connection: limits.max_held_bytes exceeded"
-            );
-            return Err(CloseReason::with_code(
-                CloseCause::Limit,
-                ReasonCode::QuotaExceeded,
-            ));
-        }
-        Ok(())
-    }
-
     /// Returns the number of unacknowledged publishes at which reading pauses. This bounds clients
     /// that have no Receive Maximum or ignore it.
     fn max_unacknowledged(&self) -> usize {
@@ -613,6 +591,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             stall,
             self.final_input.as_deref().map(FinalInput::deadline),
             self.progress_deadline(),
+            self.unfinished
+                .as_ref()
+                .map(|packet| packet.deadline(self.now)),
             self.withheld_since
                 .map(|since| since + WITHHELD_ACK_TIMEOUT),
             self.handler.drop_deadline(),

@@ -12,14 +12,24 @@ use tokio::time::Instant;
 
 use super::acks::{PublishRejection, PublishVerdict};
 use crate::codec::Publish;
-use crate::metrics::PublishResult;
+use crate::metrics::{CloseCause, PublishResult};
 use crate::session::ConnectionHandle;
+
+/// A change of a client's connection that routes can receive.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ClientEvent {
+    Connected,
+    Disconnected(CloseCause),
+}
 
 /// Creates one [`PublishHandler`] per connection.
 pub(crate) trait PublishHandlerFactory: Send + Sync + 'static {
     type PublishHandler: PublishHandler;
 
     fn open(self: &Arc<Self>, client_handle: &Arc<ConnectionHandle>) -> Self::PublishHandler;
+
+    /// Passes an event to the routes that ask for it, without waiting for them.
+    fn publish_event(&self, client: &ConnectionHandle, event: ClientEvent);
 
     /// Moves a connection's handler, with its publishes in flight, to this configuration after a
     /// reload.

@@ -10,20 +10,22 @@ mod scram;
 mod teardown;
 mod transport;
 
+use std::future::pending;
 use std::sync::Arc;
 
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, info_span};
+use weida_bridge::auth::{AdmitError, Permit};
+use weida_net::TlsClient;
 
 use self::authorize::AcquiredSession;
 use self::teardown::{AdmittedClient, SessionGaugeGuard, run};
-use self::transport::{HandshakeSlot, Transport};
 use super::close::close;
 use super::context::ServerContext;
 use super::driver::ConnectionDriver;
 use super::handler::PublishHandlerFactory;
-use super::limiter::ConnectionPermit;
+use super::login_watch::LoginWatch;
 use super::read::ReadBuffer;
 use super::rejection::{ConnectRejection, LoggedProperties};
 use super::stream::Stream;
@@ -42,8 +44,28 @@ pub(crate) async fn serve_connection<I: PublishHandlerFactory>(
     stop: CancellationToken,
 ) {
     let deadline = Instant::now() + server.config.handshake_timeout();
+    // A load balancer has no limits of its own. Its PROXY header supplies the client's address.
+    let address = remote.ip().filter(|_| !server.is_proxy(remote));
+    let permit = server.admission.admit(address);
+    let eviction = permit.as_ref().ok().map(Permit::evicted);
     // Boxed, because the handshake needs more memory than an idle session should hold.
-    let handshake = Box::pin(Handshake::new(&server, deadline).run(stream, remote, &stop));
+    let handshake = Box::pin(async {
+        let handshake = Handshake::new(&server, deadline);
+        let evicted = async {
+            match eviction {
+                Some(eviction) => eviction.await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            admitted = handshake.run(stream, remote, permit, &stop) => admitted,
+            () = evicted => {
+                server.count_rejected_connect(RejectionCause::RateLimited);
+                None
+            }
+        }
+    });
     let Some((driver, connected)) = handshake.await else {
         server.metrics.count_closed(CloseCause::Handshake);
         return;
@@ -67,6 +89,9 @@ struct Handshake<'a, I> {
     server_proof: Option<bytes::Bytes>,
     /// The client's address, once any PROXY header has been read.
     remote: Option<ClientAddr>,
+    tls: Option<Box<TlsClient>>,
+    /// The unverified user name of a SCRAM exchange.
+    scram_user: Option<String>,
 }
 
 impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
@@ -80,6 +105,8 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             connection,
             server_proof: None,
             remote: None,
+            tls: None,
+            scram_user: None,
         }
     }
 
@@ -87,20 +114,16 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         mut self,
         stream: Stream,
         remote: ClientAddr,
+        mut permit: Result<Permit, AdmitError>,
         stop: &CancellationToken,
     ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
-        let transport = timeout_at(self.deadline, self.open(stream, remote)).await;
+        let transport = timeout_at(self.deadline, self.open(stream, remote, &mut permit)).await;
         let Ok(transport) = transport else {
             self.server
                 .count_rejected_connect(RejectionCause::Malformed);
             return None;
         };
-        let Transport {
-            mut stream,
-            remote,
-            permit,
-            mut slot,
-        } = transport?;
+        let (mut stream, remote, _rejection_slot) = transport?;
         self.remote = Some(remote);
         let connect = tokio::select! {
             biased;
@@ -109,15 +132,10 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
                 self.server.count_rejected_connect(RejectionCause::Draining);
                 return None;
             }
-            () = slot.evicted() => return self.count_eviction(),
             read = timeout_at(self.deadline, self.read_connect(&mut stream)) => match read {
                 Ok(Ok(connect)) => connect,
                 Ok(Err(rejection)) => {
-                    let cause = rejection.map(|rejection| rejection.cause);
-                    if let (Ok(permit), Some(RejectionCause::Malformed)) = (&permit, cause) {
-                        permit.record_violation();
-                    }
-                    Box::pin(self.refuse(stream, rejection, None, slot)).await;
+                    Box::pin(self.refuse(stream, rejection, None)).await;
                     return None;
                 }
                 Err(_) => {
@@ -126,20 +144,17 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
                 }
             },
         };
-        let admitted = match permit {
-            Ok(permit) => self
-                .admit(&mut stream, remote, &connect, stop, &mut slot)
-                .await
-                .map(|admitted| (admitted, permit)),
-            Err(error) => Err(Some(error.into())),
+        let rejection = match &permit {
+            Ok(slot) => match self.admit(&mut stream, remote, &connect, stop, slot).await {
+                Ok(admitted) => {
+                    return self.start_session(stream, &connect, admitted, permit.ok()?);
+                }
+                Err(rejection) => rejection,
+            },
+            Err(error) => Some((*error).into()),
         };
-        match admitted {
-            Ok((admitted, permit)) => self.start_session(stream, &connect, admitted, permit),
-            Err(rejection) => {
-                Box::pin(self.refuse(stream, rejection, Some(&connect), slot)).await;
-                None
-            }
-        }
+        Box::pin(self.refuse(stream, rejection, Some(&connect))).await;
+        None
     }
 
     fn start_session(
@@ -147,11 +162,12 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         stream: Stream,
         connect: &Connect,
         admitted: AcquiredSession,
-        permit: ConnectionPermit,
+        permit: Permit,
     ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
         let AcquiredSession {
             session_guard,
             assigned_id: assigned,
+            registration,
         } = admitted;
         let access = session_guard.client_handle.access();
         let response_prefix = access.response_topics();
@@ -186,11 +202,11 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             self.read,
             self.connection,
             Arc::clone(&session_guard.client_handle),
+            LoginWatch::new(&session_guard.client_handle, permit, registration),
         ));
         let connected = AdmittedClient {
             session_guard,
             gauge,
-            permit,
         };
         if driver.send_connack(&connack).is_err() {
             // The CONNACK exceeds the client's Maximum Packet Size, so the connection is unusable.
@@ -202,31 +218,31 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
         Some((driver, connected))
     }
 
-    /// Sends a negative CONNACK if the version has one, and closes. Closes immediately if a new
-    /// connection evicts this one.
+    /// Sends a negative CONNACK if the version has one, and closes.
     async fn refuse(
         mut self,
         stream: Stream,
         rejection: impl Into<Option<ConnectRejection>>,
         connect: Option<&Connect>,
-        mut slot: HandshakeSlot,
     ) {
         let Some(rejection) = rejection.into() else {
             return;
         };
         self.server.count_rejected_connect(rejection.cause);
-        rejection.log(connect, stream.certificate().as_ref());
+        let user = connect.and_then(|connect| connect.user_name.as_ref());
+        let user = self
+            .scram_user
+            .as_deref()
+            .or_else(|| user.map(|name| name.as_str()));
+        let certificate = self.tls.as_deref().and_then(TlsClient::certificate);
+        rejection.log(connect, user, certificate.as_ref());
         self.server
-            .record_connect_rejection(rejection, connect, self.remote);
+            .record_connect_rejection(rejection, connect, user, self.remote);
         let mut write = WriteBuffer::default();
         if let Some(connack) = self.connection.close(rejection.reason) {
             // An encoding error leaves the client without a CONNACK.
             let _: Result<usize, _> = self.connection.write(&connack, write.control());
         }
-        tokio::select! {
-            biased;
-            () = close(stream, write) => {}
-            () = slot.evicted() => {}
-        }
+        close(stream, write).await;
     }
 }

@@ -21,6 +21,9 @@ use crate::error::RunError;
 
 /// Delay after `accept` fails for lack of file descriptors or memory, or with an unknown error.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// The number of connections above the limits. A full listener has to accept a connection before it
+/// can evict another for it.
+const MAX_EXCESS: usize = 64;
 /// Interval for reaping finished connection tasks while no new connections arrive.
 const REAP_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -109,8 +112,8 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
             let (max, delay) = {
                 let server = state.current();
                 let max_sessions = server.config.max_sessions();
-                let max = max_sessions.saturating_add(server.limits.max_handshakes.get());
-                (max, server.limiter.accept_delay(Instant::now()))
+                let max = max_sessions + server.limits.max_handshakes.get() + MAX_EXCESS;
+                (max, server.admission.accept_delay())
             };
             if let Some(delay) = delay {
                 tokio::select! {

@@ -4,11 +4,11 @@ use std::fmt;
 
 use data_encoding::HEXLOWER;
 use tracing::info;
+use weida_bridge::auth::{AdmitError, LoginError, Revocation};
 use weida_bridge::metrics::RefusedOp;
 use weida_bridge::{Rejection, Untrusted};
 
 use super::context::ServerContext;
-use super::limiter::LimitError;
 use crate::auth::{ClientAddr, ClientCertificate};
 use crate::codec::{Connect, ReasonCode, UserProperties};
 use crate::metrics::{Operation, RejectionCause};
@@ -19,14 +19,11 @@ use crate::session::ConnectionHandle;
 pub(super) struct ConnectRejection {
     pub(super) reason: ReasonCode,
     pub(super) cause: RejectionCause,
+    /// Why a login failed. It is only logged.
+    pub(super) detail: Option<&'static str>,
 }
 
 impl ConnectRejection {
-    pub(super) const BAD_CREDENTIALS: Self = Self::new(
-        ReasonCode::BadUserNameOrPassword,
-        RejectionCause::NotAuthenticated,
-    );
-    pub(super) const BANNED: Self = Self::new(ReasonCode::Banned, RejectionCause::Banned);
     pub(super) const LIMIT: Self = Self::new(ReasonCode::QuotaExceeded, RejectionCause::Limit);
     pub(super) const NOT_AUTHORIZED: Self =
         Self::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized);
@@ -34,14 +31,22 @@ impl ConnectRejection {
         Self::new(ReasonCode::ServerUnavailable, RejectionCause::Internal);
 
     pub(super) const fn new(reason: ReasonCode, cause: RejectionCause) -> Self {
-        Self { reason, cause }
+        Self {
+            reason,
+            cause,
+            detail: None,
+        }
     }
 
     /// Logs the rejection, marking the values that the client merely claims. The connection's span
     /// has the address.
-    pub(super) fn log(self, connect: Option<&Connect>, certificate: Option<&ClientCertificate>) {
-        let user = connect.and_then(|connect| connect.user_name.as_ref());
-        let user = user.map(|name| Untrusted(name.as_str()));
+    pub(super) fn log(
+        self,
+        connect: Option<&Connect>,
+        user: Option<&str>,
+        certificate: Option<&ClientCertificate>,
+    ) {
+        let user = user.map(Untrusted);
         let id = connect.map(|connect| Untrusted(connect.client_id.as_str()));
         let key = certificate.map(|certificate| HEXLOWER.encode(certificate.spki_sha256()));
         let key = key.map(|hex| format!("sha256:{hex}"));
@@ -51,6 +56,7 @@ impl ConnectRejection {
         info!(
             cause = self.cause.as_str(),
             code = %HexCode(self.reason),
+            reason = self.detail,
             claimed_user = user.as_ref().map(tracing::field::debug),
             claimed_id = id.as_ref().map(tracing::field::debug),
             certificate_key = key.as_ref().map(tracing::field::display),
@@ -71,9 +77,11 @@ impl<I> ServerContext<I> {
         &self,
         rejection: ConnectRejection,
         connect: Option<&Connect>,
+        user: Option<&str>,
         remote: Option<ClientAddr>,
     ) {
         self.cx.record_rejection(&Rejection {
+            user: user.map(str::to_owned),
             client_id: connect.map(|connect| connect.client_id.as_str().to_owned()),
             address: remote.map(|remote| remote.to_string()),
             response: Some(HexCode(rejection.reason).to_string()),
@@ -91,7 +99,7 @@ impl<I> ServerContext<I> {
     ) {
         let key = client.session().key();
         self.cx.record_rejection(&Rejection {
-            principal: Some(key.principal.to_string()),
+            principal: Some(client.identity().principal().to_string()),
             client_id: Some(key.client_id.to_string()),
             address: client.session_ref().address.clone(),
             name: name.map(str::to_owned),
@@ -101,16 +109,44 @@ impl<I> ServerContext<I> {
     }
 }
 
-impl From<LimitError> for ConnectRejection {
-    fn from(error: LimitError) -> Self {
+impl From<AdmitError> for ConnectRejection {
+    fn from(error: AdmitError) -> Self {
         match error {
-            LimitError::Rate => Self::new(
+            AdmitError::TooFast => Self::new(
                 ReasonCode::ConnectionRateExceeded,
                 RejectionCause::RateLimited,
             ),
-            LimitError::PerAddress => Self::LIMIT,
-            LimitError::Banned => Self::BANNED,
+            AdmitError::TooMany => Self::LIMIT,
         }
+    }
+}
+
+impl From<LoginError> for ConnectRejection {
+    fn from(error: LoginError) -> Self {
+        let (reason, cause) = match error {
+            LoginError::Denied(_) => (
+                ReasonCode::BadUserNameOrPassword,
+                RejectionCause::NotAuthenticated,
+            ),
+            LoginError::Throttled | LoginError::Banned => {
+                (ReasonCode::Banned, RejectionCause::Banned)
+            }
+            LoginError::Unavailable(_) => (ReasonCode::ServerUnavailable, RejectionCause::Internal),
+        };
+        Self {
+            reason,
+            cause,
+            detail: Some(error.reason()),
+        }
+    }
+}
+
+impl From<Revocation> for ConnectRejection {
+    fn from(revocation: Revocation) -> Self {
+        Self::from(match revocation {
+            Revocation::Banned | Revocation::Disconnected => LoginError::Banned,
+            Revocation::Revoked | Revocation::Expired => LoginError::Denied(revocation.reason()),
+        })
     }
 }
 

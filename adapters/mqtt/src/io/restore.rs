@@ -1,18 +1,21 @@
 //! Restores stored sessions and retained messages at startup, before connections are accepted.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_bridge::{Principal, SessionKey};
+use weida_bridge::Principal;
+use weida_bridge::auth::Identity;
 
 use super::context::ServerContext;
 use super::handler::PublishHandlerFactory;
-use crate::acl::{Permissions, SubscribeAccess};
-use crate::auth::ClientIdentity;
-use crate::codec::{Publish, SubscriptionId, TopicFilter, TopicName};
+use super::reauthorize::find_listener;
+use crate::acl::SubscribeAccess;
+use crate::auth::ClientLogin;
+use crate::codec::{Publish, SubscriptionId, TopicFilter};
 use crate::router::{Subscription, return_to_groups};
 use crate::session::{
     BacklogEntry, ConnectionHandle, ContentRef, DisconnectPolicy, NEVER_EXPIRES, PendingWill,
@@ -43,10 +46,13 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
     let (mut unmatched, mut revoked) = (0, RevokedCounts::default());
     let mut shared: Vec<Vec<SharedMember>> = servers.iter().map(|_| Vec::new()).collect();
     for session in sessions {
-        let owns_session = |server: &Arc<ServerContext<I>>| {
+        let can_restore = |server: &ServerContext<I>| {
             *server.group == *session.row.group && server.persists_sessions()
         };
-        if let Some(index) = servers.iter().position(owns_session) {
+        let listener = session.row.listener.as_deref();
+        let candidates = (0..servers.len()).filter(|index| can_restore(&servers[*index]));
+        if let Some(index) = candidates.min_by_key(|index| Some(&*servers[*index].name) != listener)
+        {
             shared[index].extend(servers[index].restore(session, clock, &mut revoked));
         } else if let Some(server) = servers.first()
             && is_expired(&session, clock)
@@ -72,19 +78,16 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
             return_to_groups(unsent);
         }
         let retained = retained.remove(&group_hash(&server.group));
-        revoked.retained += server.restore_retained(retained.into_iter().flatten());
+        server.restore_retained(servers, retained.into_iter().flatten());
     }
     if revoked != RevokedCounts::default() {
         let RevokedCounts {
             subscriptions,
             messages,
-            retained,
         } = revoked;
         info!(
             subscriptions,
-            messages,
-            retained,
-            "removed stored subscriptions and messages that the ACL no longer allows"
+            messages, "removed stored subscriptions and messages that the ACL no longer allows"
         );
     }
     // Delete the queues of shared subscriptions that have no member.
@@ -114,7 +117,6 @@ type SharedMember = (Arc<Session>, HashMap<u64, StoredKey>);
 struct RevokedCounts {
     subscriptions: usize,
     messages: usize,
-    retained: usize,
 }
 
 /// Returns whether a stored session has expired.
@@ -134,37 +136,28 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
     ) -> Option<SharedMember> {
         let journal = self.sessions.journal();
         let row = &stored.row;
-        let login = principal(&row.principal).map(|principal| ClientIdentity {
-            principal,
-            aliases: row.also.iter().map(|name| (**name).into()).collect(),
-            user: row.user.as_deref().map(Into::into),
-        });
-        let Some(login) = login else {
+        let Some(identity) = identity(&row.principal, &row.also, row.user.as_deref(), &row.claims)
+        else {
             stored.delete(&**journal);
             return None;
         };
-        let expiry_secs = self.session_expiry(row.expiry_secs, &login.principal);
+        let expiry_secs = self.session_expiry(row.expiry_secs, identity.principal());
         if expiry_secs == 0 {
             // The configuration no longer allows this session to persist.
             stored.delete(&**journal);
             return None;
         }
-        let client_id: Arc<str> = (*row.client_id).into();
-        let tenant = self.config.tenant();
-        let access = Permissions::resolve(&self.acl, &self.name, tenant, &login, &client_id);
-        let key = SessionKey::new(
-            Arc::clone(&self.group),
-            login.principal.clone(),
-            Arc::clone(&client_id),
-        );
+        let login = self.client_login(identity, (*row.client_id).into(), None);
+        let key = self.session_key(&login);
         let session = self.sessions.new_session(
-            &self.table_key(&login.principal, &client_id),
+            &self.table_key(&key),
             &key,
-            &self.session_settings(&login.principal),
+            &self.session_settings(login.identity.principal()),
             Some(QueueId::Session(stored.key)),
         );
         // If no ACL rule admits the client, the session gets no permissions and receives nothing.
-        let info = self.connection_info(login, access.unwrap_or_default(), &client_id, None);
+        let access = self.permissions_of(&login).unwrap_or_default();
+        let info = self.connection_info(login, access, None);
         stored.copies.retain(|(entry, received)| {
             let BacklogEntry::InMemory(copy) = entry else {
                 // Paged-out messages are checked when they are loaded.
@@ -201,25 +194,33 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
             Some((due.max(Instant::now() + WILL_GRACE_PERIOD), will))
         });
         let session = Arc::clone(owner.session());
-        self.sessions.restore(Arc::clone(&session), ends_at, will);
+        self.sessions
+            .restore(Arc::clone(&session), &self.tenant.slots, ends_at, will);
         Some((session, stored.shares))
     }
 
-    /// Restores retained messages. Returns how many were removed because their publisher may no
-    /// longer retain them.
-    fn restore_retained(&self, messages: impl Iterator<Item = StoredRetained>) -> usize {
-        let (mut revoked, mut not_restored) = (0, 0);
+    /// Restores the retained messages of this listener's group.
+    fn restore_retained(
+        &self,
+        servers: &[Arc<Self>],
+        messages: impl Iterator<Item = StoredRetained>,
+    ) {
+        let login = |row: Box<PublisherRow<'_>>| -> Option<ClientLogin> {
+            let identity = identity(&row.principal, &row.also, row.user.as_deref(), &row.claims)?;
+            let server = find_listener(servers, &self.group, &row.listener)?;
+            Some(server.client_login(identity, (*row.client_id).into(), None))
+        };
+        let mut not_restored = 0;
         for (message, publisher) in messages {
-            let checked_publisher =
-                publisher.filter(|_| self.config.options.mqtt.check_retain_source);
-            if checked_publisher
-                .is_some_and(|publisher| !self.may_still_retain(&publisher, message.topic()))
-            {
-                self.router.retained().delete_stored(message.topic());
-                revoked += 1;
-            } else if !self.router.retained().restore(&message) {
-                not_restored += 1;
-            }
+            let is_restored = match publisher.map(login) {
+                // The publisher cannot be authorized.
+                Some(None) => continue,
+                publisher => self
+                    .router
+                    .retained()
+                    .restore(&message, publisher.flatten()),
+            };
+            not_restored += usize::from(!is_restored);
         }
         if not_restored > 0 {
             warn!(
@@ -227,24 +228,6 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
                 "retained message limit reached, some stored messages were not restored"
             );
         }
-        revoked
-    }
-
-    fn may_still_retain(&self, publisher: &PublisherRow<'_>, topic: &TopicName) -> bool {
-        let Some(principal) = principal(&publisher.principal) else {
-            return false;
-        };
-        let login = ClientIdentity {
-            principal,
-            aliases: publisher.also.iter().map(|name| (**name).into()).collect(),
-            user: publisher.user.as_deref().map(Into::into),
-        };
-        let tenant = self.config.tenant();
-        let (listener, client_id) = (&*publisher.listener, &*publisher.client_id);
-        Permissions::resolve(&self.acl, listener, tenant, &login, client_id).is_ok_and(|access| {
-            (access.may_publish(topic) && access.may_retain(topic))
-                || access.may_set_will(topic, true)
-        })
     }
 
     fn restore_filters(&self, owner: &ConnectionHandle, filters: Vec<FilterRow>) -> usize {
@@ -288,6 +271,22 @@ fn will_from_row(row: WillRow<'_>) -> Option<Publish> {
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Rebuilds an identity from the fields of a row.
+fn identity(
+    principal_text: &str,
+    aliases: &[Cow<'_, str>],
+    user: Option<&str>,
+    claims: &[(Cow<'_, str>, Cow<'_, str>)],
+) -> Option<Identity> {
+    let identity = Identity::new(principal(principal_text)?)
+        .with_aliases(aliases.iter().map(|name| (**name).into()).collect())
+        .with_claims(claims.iter().map(|(name, value)| (&**name, &**value)));
+    Some(match user {
+        Some(user) => identity.with_user_name(user),
+        None => identity,
+    })
 }
 
 /// Parses a principal in the syntax of ACL rules.

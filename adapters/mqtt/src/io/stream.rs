@@ -11,8 +11,6 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
 use weida_net::WebSocket;
 
-use crate::auth::ClientCertificate;
-
 /// A byte stream to a client.
 #[derive(Debug)]
 pub(crate) enum Stream {
@@ -36,18 +34,6 @@ impl Stream {
         if let Self::Plain(socket) = self {
             // On failure, the ACK is only delayed by 40 ms.
             let _: io::Result<()> = socket2::SockRef::from(socket).set_tcp_quickack(true);
-        }
-    }
-
-    /// Returns the client's verified certificate, if it presented one.
-    pub(crate) fn certificate(&self) -> Option<ClientCertificate> {
-        match self {
-            Self::Plain(_) | Self::Unix(_) => None,
-            Self::Tls(tls) => {
-                let (_, connection) = tls.get_ref();
-                ClientCertificate::parse(connection.peer_certificates()?.first()?)
-            }
-            Self::WebSocket(socket) => socket.transport().certificate(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A token bucket for connection and publish rates.
+//! A token bucket for publish rates.
 
 use std::time::Duration;
 
@@ -36,10 +36,6 @@ impl TokenBucket {
     pub(super) fn wait(&self, count: u32, now: Instant) -> Option<Duration> {
         let missing = f64::from(count) - self.tokens_at(now);
         (missing > 0.0).then(|| Duration::from_secs_f64(missing / self.per_second))
-    }
-
-    pub(super) fn is_full(&self, now: Instant) -> bool {
-        self.tokens_at(now) >= self.capacity
     }
 
     fn tokens_at(&self, now: Instant) -> f64 {

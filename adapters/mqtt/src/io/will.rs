@@ -6,6 +6,8 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::info;
 use weida_bridge::Untrusted;
+use weida_bridge::auth::Revocation;
+use weida_net::CertificateRejected;
 
 use super::context::ServerContext;
 use super::handler::{PublishHandler, PublishHandlerFactory};
@@ -28,14 +30,20 @@ impl<I: PublishHandlerFactory> WillPublisher for ListenerState<I> {
     /// Publishes a delayed will through a new handler, because its connection no longer exists.
     fn publish_will(self: Arc<Self>, owner: &Arc<ConnectionHandle>, will: Publish) {
         let server = self.current();
+        let finisher = &server.tenant.finisher;
         let mut handler = server.handlers.open(owner);
-        publish(&server, owner, &mut handler, will, Instant::now());
+        let certificate = owner.tls().map_or(Ok(()), |tls| tls.verify());
+        if matches!(certificate, Ok(()) | Err(CertificateRejected::Expired)) {
+            publish(&server, owner, &mut handler, will, Instant::now());
+        } else {
+            refuse(&server, owner, &will);
+        }
         handler.flush(|_, _| {});
         // If the finisher is full, the route counts the will as dropped.
         if !handler.is_idle()
-            && let Some(permit) = server.finisher.try_reserve(&handler)
+            && let Some(permit) = finisher.try_reserve(&handler)
         {
-            server.finisher.spawn(permit, handler.finish(|_, _| {}));
+            finisher.spawn(permit, handler.finish(|_, _| {}));
         }
     }
 }
@@ -50,26 +58,17 @@ pub(super) fn publish<I: PublishHandlerFactory>(
 ) {
     let qos = will.qos;
     let count_result = |result| server.metrics.published_in(qos, result).add(1);
-    if !owner.access().may_set_will(&will.topic, will.retain) {
-        server
-            .metrics
-            .refused(Operation::Publish, RejectionCause::NotAuthorized)
-            .add(1);
-        let key = owner.session().key();
-        info!(
-            principal = %key.principal,
-            topic = ?Untrusted(will.topic.as_str()),
-            "will message refused"
-        );
-        return count_result(PublishResult::Refused);
+    let successor = server.successor();
+    if !authorize(successor.as_deref().unwrap_or(server), owner, &will) {
+        return refuse(server, owner, &will);
     }
     handler.sanitize(&mut will);
     let message = Arc::new(Message::new(will.clone(), now));
     let retains = will.retain && !server.mqtt().routes_only;
-    let publisher = Some(owner.publisher());
     let retained = server.router.retained();
     if retains
-        && let Err(RetainedQuotaExceeded) = retained.set_with_publisher(&message, publisher, now)
+        && let Err(RetainedQuotaExceeded) =
+            retained.set_with_publisher(&message, Some(&owner.login()), now)
     {
         server
             .metrics
@@ -94,4 +93,35 @@ pub(super) fn publish<I: PublishHandlerFactory>(
         0 => dispatched.result(),
         _ => PublishResult::Ok,
     });
+}
+
+/// Returns whether the configuration of `server` allows a will. An expired login does not prevent
+/// it, because the will reports exactly that kind of disconnect.
+fn authorize<I>(server: &ServerContext<I>, owner: &ConnectionHandle, will: &Publish) -> bool {
+    let (security, identity) = (server.cx.security(), owner.identity());
+    let client = server.client_info(owner);
+    let is_valid = match security.check(identity, client) {
+        Ok(()) => true,
+        Err(Revocation::Expired) => !security.is_banned(Some(identity), client),
+        Err(Revocation::Revoked | Revocation::Banned | Revocation::Disconnected) => false,
+    };
+    owner.set_will_access(server.permissions_of(&owner.login()).unwrap_or_default());
+    is_valid
+        && server.knows(&server.group_auth, identity)
+        && owner.access().may_set_will(&will.topic, will.retain)
+}
+
+fn refuse<I>(server: &ServerContext<I>, owner: &ConnectionHandle, will: &Publish) {
+    let metrics = &server.metrics;
+    metrics
+        .refused(Operation::Publish, RejectionCause::NotAuthorized)
+        .add(1);
+    metrics
+        .published_in(will.qos, PublishResult::Refused)
+        .add(1);
+    info!(
+        principal = %owner.identity().principal(),
+        topic = ?Untrusted(will.topic.as_str()),
+        "will message refused"
+    );
 }

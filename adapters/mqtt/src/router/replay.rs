@@ -66,7 +66,7 @@ impl RetainedReplays {
             subscription,
             cursor,
         } = first.get_mut();
-        let status = retained.walk(filter, cursor, now, |message| subscription.send(message));
+        let status = retained.walk(filter, cursor, now, |message, _| subscription.send(message));
         if status == WalkStatus::End {
             self.positions.remove(&first.remove().filter);
             if self.is_empty() {

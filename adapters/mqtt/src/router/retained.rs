@@ -8,15 +8,16 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Message;
+use crate::auth::ClientLogin;
 use crate::codec::{TopicFilter, TopicName};
 use crate::metrics::ListenerMetrics;
-use crate::session::{Journal, JournalToken, PublisherIdentity, RetainedChange};
+use crate::quota::Quota;
+use crate::session::{Journal, JournalToken, RetainedChange};
 
 /// Maximum number of messages that one [`RetainedMessages::walk`] returns.
 const MAX_BATCH: usize = 100;
@@ -38,7 +39,9 @@ pub(crate) struct RetainedMessages {
 
 #[derive(Debug, Default)]
 struct Index {
-    messages: BTreeMap<TopicName, Arc<Message>>,
+    messages: BTreeMap<TopicName, RetainedEntry>,
+    /// The topics in `messages` that subscribers do not receive.
+    withheld: BTreeSet<TopicName>,
     /// Whether the store has messages that exceeded the quota on restore and are missing here.
     has_unloaded: bool,
     /// Messages with an expiry, earliest first.
@@ -46,6 +49,23 @@ struct Index {
     /// Hashes of the topics whose deletion a route has forwarded, oldest first.
     deletions: VecDeque<u64>,
     hasher: RandomState,
+}
+
+#[derive(Debug, Clone)]
+struct RetainedEntry {
+    message: Arc<Message>,
+    /// `None` unless a client published the message.
+    publisher: Option<ClientLogin>,
+}
+
+impl RetainedEntry {
+    /// Returns the size that counts against the quota. The claims of a token can be large.
+    fn cost(&self) -> usize {
+        let publishers = self.publisher.iter();
+        let claims = publishers.flat_map(|publisher| publisher.identity.claims());
+        let claims = claims.map(|(name, value)| name.len() + value.len());
+        self.message.cost() + claims.sum::<usize>()
+    }
 }
 
 /// The retained message quota is exceeded (0x97).
@@ -89,15 +109,38 @@ impl RetainedMessages {
         }
     }
 
-    /// Deletes a stored message that is not being restored.
-    pub(crate) fn delete_stored(&self, topic: &TopicName) {
-        self.persist(topic, None, None, true);
+    /// Withholds exactly those messages of clients for which `is_revoked` is true, and returns
+    /// their number. `is_revoked` runs without the lock.
+    ///
+    /// A withheld message stays stored until its space is needed, so that a mistake in the
+    /// configuration loses no data.
+    pub(crate) fn withhold(
+        &self,
+        mut is_revoked: impl FnMut(&ClientLogin, &TopicName) -> bool,
+    ) -> usize {
+        let mut entries = Vec::from_iter(self.index.lock().messages.values().cloned());
+        entries.retain(|RetainedEntry { message, publisher }| {
+            let publisher = publisher.as_ref();
+            publisher.is_some_and(|publisher| is_revoked(publisher, message.topic()))
+        });
+        let mut index = self.index.lock();
+        let messages = entries.iter().map(|entry| &entry.message);
+        let unchanged = messages.filter(|message| {
+            let current = index.messages.get(message.topic());
+            current.is_some_and(|current| Arc::ptr_eq(&current.message, message))
+        });
+        index.withheld = unchanged.map(|message| message.topic().clone()).collect();
+        index.withheld.len()
     }
 
     /// Inserts a message from the store. Returns `false` if it exceeds the quota.
-    pub(crate) fn restore(&self, message: &Arc<Message>) -> bool {
+    pub(crate) fn restore(&self, message: &Arc<Message>, publisher: Option<ClientLogin>) -> bool {
         let mut index = self.index.lock();
-        let restored = self.replace(&mut index, message.topic(), Some(message));
+        let entry = RetainedEntry {
+            message: Arc::clone(message),
+            publisher,
+        };
+        let restored = self.replace(&mut index, message.topic(), Some(entry));
         index.has_unloaded |= restored.is_err();
         restored.is_ok()
     }
@@ -107,7 +150,7 @@ impl RetainedMessages {
     ///
     /// # Errors
     ///
-    /// On [`RetainedQuotaExceeded`], nothing has changed and the message must not be delivered.
+    /// On [`RetainedQuotaExceeded`], the message is not retained and must not be delivered.
     pub(crate) fn set(
         &self,
         message: &Arc<Message>,
@@ -117,17 +160,29 @@ impl RetainedMessages {
     }
 
     /// Like [`set`](Self::set), but stores the publisher so that the message can be authorized
-    /// again after a restart.
+    /// again after a reload or restart.
     pub(crate) fn set_with_publisher(
         &self,
         message: &Arc<Message>,
-        publisher: Option<PublisherIdentity<'_>>,
+        publisher: Option<&ClientLogin>,
         now: Instant,
     ) -> Result<JournalToken, RetainedQuotaExceeded> {
         let mut index = self.index.lock();
         self.expire(&mut index, now);
         let new = (!message.publish().payload.is_empty()).then_some(message);
-        let replaces = self.replace(&mut index, message.topic(), new)?;
+        let entry = new.map(|message| RetainedEntry {
+            message: Arc::clone(message),
+            publisher: publisher.cloned(),
+        });
+        let replaces = loop {
+            match self.replace(&mut index, message.topic(), entry.clone()) {
+                Ok(replaces) => break replaces,
+                Err(exceeded) => {
+                    let withheld = index.withheld.first().cloned().ok_or(exceeded)?;
+                    self.remove(&mut index, &withheld);
+                }
+            }
+        };
         Ok(self.persist(
             message.topic(),
             new,
@@ -158,7 +213,7 @@ impl RetainedMessages {
         self.expire(&mut index, now);
         let hash = index.hasher.hash_one(topic.as_bytes());
         match index.messages.get(topic) {
-            Some(message) => is_current(message),
+            Some(entry) => !index.withheld.contains(topic) && is_current(&entry.message),
             None => index.deletions.contains(&hash),
         }
     }
@@ -169,7 +224,7 @@ impl RetainedMessages {
         &self,
         topic: &TopicName,
         new: Option<&Arc<Message>>,
-        publisher: Option<PublisherIdentity<'_>>,
+        publisher: Option<&ClientLogin>,
         replaces: bool,
     ) -> JournalToken {
         if topic.as_bytes().starts_with(b"$SYS/") {
@@ -184,7 +239,8 @@ impl RetainedMessages {
         })
     }
 
-    /// Passes the messages that match `filter` to `consume` in topic order, starting at `cursor`.
+    /// Passes the messages that match `filter` and their publishers to `consume`, in topic order
+    /// and starting at `cursor`.
     ///
     /// `consume` returns `false` if it has no space. It runs under the lock, so a retained message
     /// is never queued behind a newer one on the same topic.
@@ -193,7 +249,7 @@ impl RetainedMessages {
         filter: &TopicFilter,
         cursor: &mut Cursor,
         now: Instant,
-        mut consume: impl FnMut(&Arc<Message>) -> bool,
+        mut consume: impl FnMut(&Arc<Message>, Option<&ClientLogin>) -> bool,
     ) -> WalkStatus {
         let mut index = self.index.lock();
         self.expire(&mut index, now);
@@ -206,7 +262,7 @@ impl RetainedMessages {
         let topics = index
             .messages
             .range::<TopicName, _>((from, Bound::Unbounded));
-        for (scanned, (topic, message)) in topics.enumerate() {
+        for (scanned, (topic, entry)) in topics.enumerate() {
             if !topic.as_bytes().starts_with(prefix) {
                 break;
             }
@@ -214,8 +270,8 @@ impl RetainedMessages {
                 status = WalkStatus::More;
                 break;
             }
-            if filter.matches(topic) {
-                if !consume(message) {
+            if filter.matches(topic) && !index.withheld.contains(topic) {
+                if !consume(&entry.message, entry.publisher.as_ref()) {
                     status = WalkStatus::Full;
                     break;
                 }
@@ -238,11 +294,15 @@ impl RetainedMessages {
     fn expire(&self, index: &mut Index, now: Instant) {
         while let Some((_, topic)) = index.expiries.first().filter(|(at, _)| *at <= now) {
             let topic = topic.clone();
-            // A removal cannot fail, and it also removes the `expiries` entry.
-            let _: Result<bool, RetainedQuotaExceeded> = self.replace(index, &topic, None);
-            self.persist(&topic, None, None, true);
+            self.remove(index, &topic);
             self.metrics.retained_expired.add(1);
         }
+    }
+
+    fn remove(&self, index: &mut Index, topic: &TopicName) {
+        // A removal cannot fail, and it also removes the `expiries` entry.
+        let _: Result<bool, RetainedQuotaExceeded> = self.replace(index, topic, None);
+        self.persist(topic, None, None, true);
     }
 
     /// Updates the index, quota and metrics. Returns whether the topic had a message.
@@ -250,18 +310,22 @@ impl RetainedMessages {
         &self,
         index: &mut Index,
         topic: &TopicName,
-        new: Option<&Arc<Message>>,
+        entry: Option<RetainedEntry>,
     ) -> Result<bool, RetainedQuotaExceeded> {
-        let old = index.messages.get(topic).map(|message| message.cost());
-        self.quota.resize(old, new.map(|message| message.cost()))?;
-        let old = match new {
-            Some(message) => index.messages.insert(topic.clone(), Arc::clone(message)),
+        let old = index.messages.get(topic).map(RetainedEntry::cost);
+        self.quota
+            .resize(old, entry.as_ref().map(RetainedEntry::cost))?;
+        index.withheld.remove(topic);
+        let new = entry.as_ref().map(|entry| Arc::clone(&entry.message));
+        let old = match entry {
+            Some(entry) => index.messages.insert(topic.clone(), entry),
             None => index.messages.remove(topic),
         };
+        let old = old.map(|entry| entry.message);
         if let Some(at) = old.as_ref().and_then(|message| message.expires_at()) {
             index.expiries.remove(&(at, topic.clone()));
         }
-        if let Some(at) = new.and_then(|message| message.expires_at()) {
+        if let Some(at) = new.as_ref().and_then(|message| message.expires_at()) {
             index.expiries.insert((at, topic.clone()));
         }
         let metrics = &self.metrics;
@@ -301,45 +365,42 @@ impl Cursor {
     }
 }
 
-/// The limits on retained messages, shared by all listener groups.
+/// One tenant's limits on retained messages, shared by its listener groups.
 #[derive(Debug)]
 pub(crate) struct RetainedQuota {
-    max_messages: AtomicUsize,
-    max_bytes: AtomicUsize,
-    /// Current number of messages and bytes.
-    usage: Mutex<(usize, usize)>,
+    pub(crate) messages: Arc<Quota>,
+    pub(crate) bytes: Arc<Quota>,
+    /// The tenant's `store_bytes`.
+    pub(crate) max_stored: usize,
 }
 
 impl RetainedQuota {
+    #[cfg(test)]
     pub(crate) fn new(max_messages: usize, max_bytes: usize) -> Arc<Self> {
         Arc::new(Self {
-            max_messages: max_messages.into(),
-            max_bytes: max_bytes.into(),
-            usage: Mutex::default(),
+            messages: Quota::with_limit(max_messages),
+            bytes: Quota::with_limit(max_bytes),
+            max_stored: usize::MAX,
         })
-    }
-
-    /// Changes the limits. Existing messages are kept.
-    pub(crate) fn set_limits(&self, max_messages: usize, max_bytes: usize) {
-        self.max_messages.store(max_messages, Ordering::Relaxed);
-        self.max_bytes.store(max_bytes, Ordering::Relaxed);
     }
 
     /// Replaces a message of `old` bytes with one of `new` bytes. Always succeeds if usage does not
     /// grow.
     fn resize(&self, old: Option<usize>, new: Option<usize>) -> Result<(), RetainedQuotaExceeded> {
-        let mut usage = self.usage.lock();
-        let (messages, bytes) = *usage;
+        let added = usize::from(old.is_none() && new.is_some());
+        let removed = usize::from(old.is_some() && new.is_none());
         let (old_bytes, new_bytes) = (old.unwrap_or(0), new.unwrap_or(0));
-        let messages = messages - usize::from(old.is_some()) + usize::from(new.is_some());
-        let bytes = bytes - old_bytes + new_bytes;
-        let is_new_topic = old.is_none() && new.is_some();
-        if (is_new_topic && messages > self.max_messages.load(Ordering::Relaxed))
-            || (new_bytes > old_bytes && bytes > self.max_bytes.load(Ordering::Relaxed))
-        {
+        if !self.messages.try_add(added) {
             return Err(RetainedQuotaExceeded);
         }
-        *usage = (messages, bytes);
+        let growth = new_bytes.saturating_sub(old_bytes);
+        let limit = self.bytes.limit().min(self.max_stored);
+        if growth > 0 && !self.bytes.add_if(growth, |used| used + growth <= limit) {
+            self.messages.sub(added);
+            return Err(RetainedQuotaExceeded);
+        }
+        self.messages.sub(removed);
+        self.bytes.sub(old_bytes.saturating_sub(new_bytes));
         Ok(())
     }
 }

@@ -8,12 +8,15 @@ use std::sync::Arc;
 
 use weida_bridge::ComponentContext;
 use weida_bridge::adapter::ComponentError;
+use weida_net::PreparedTls;
 
 use super::MqttServer;
 use super::state::{ListenerHandle, ReloadTasks, ServerState};
 use crate::bridge::{Egress, IngressRoutes};
-use crate::config::{Config, Limits};
-use crate::io::{BoundSocket, ListenerState, ServerContext};
+use crate::config::Config;
+use crate::io::{
+    BoundSocket, ListenerState, ServerContext, reauthorize_retained, reauthorize_sessions,
+};
 
 /// A configuration that can replace the active one. Dropping it changes nothing.
 pub struct PreparedConfig {
@@ -22,7 +25,8 @@ pub struct PreparedConfig {
     /// The newly bound socket of each listener whose address changed.
     sockets: Vec<Option<BoundSocket>>,
     egress: Vec<Egress>,
-    limits: Limits,
+    certificates: Vec<PreparedTls>,
+    config: Config,
 }
 
 impl MqttServer {
@@ -38,7 +42,8 @@ impl MqttServer {
         config: &Config,
         cx: &ComponentContext,
     ) -> Result<PreparedConfig, ComponentError> {
-        let contexts = self.0.contexts(config, cx)?;
+        let mut certificates = Vec::new();
+        let contexts = self.0.contexts(config, cx, &mut certificates)?;
         let egress = self.0.egress(config, cx)?;
         let mut sockets = Vec::new();
         for context in &contexts {
@@ -57,7 +62,8 @@ impl MqttServer {
             contexts,
             sockets,
             egress,
-            limits: config.limits.clone(),
+            certificates,
+            config: config.clone(),
         })
     }
 }
@@ -79,10 +85,9 @@ impl PreparedConfig {
         let Ok(permit) = server.changes.reserve().await else {
             return;
         };
-        server.limiter.set_limits(self.limits.clone());
-        server.sessions.set_limits(&self.limits);
-        let (messages, bytes) = (self.limits.max_retained, self.limits.max_retained_bytes);
-        server.retained.set_limits(messages.get(), bytes.get());
+        server.sessions.set_limits(&self.config.limits);
+        server.tenants.set_limits(&self.config);
+        self.certificates.into_iter().for_each(PreparedTls::commit);
         let mut change = ReloadTasks {
             egress: self.egress,
             ..ReloadTasks::default()
@@ -91,6 +96,7 @@ impl PreparedConfig {
         let mut previous = std::mem::take(&mut *listeners);
         let mut acl_changed = false;
         for (context, socket) in self.contexts.into_iter().zip(self.sockets) {
+            context.admission.set_limits(&self.config.limits);
             let index = previous
                 .iter()
                 .position(|handle| handle.state.current().name == context.name);
@@ -129,7 +135,15 @@ impl PreparedConfig {
                 .close_listener_connections(&removed.state.current().name);
         }
         permit.send(change);
-        server.sessions.notify_reload(acl_changed);
+        let contexts = server.current_contexts();
+        if acl_changed || !previous.is_empty() {
+            reauthorize_sessions(&contexts);
+        }
+        // A password file may have changed even if the ACL has not.
+        reauthorize_retained(&contexts);
+        for session in server.sessions.all() {
+            session.waker().wake();
+        }
     }
 }
 

@@ -4,18 +4,18 @@
 use std::collections::HashMap;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc};
-use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::ComponentError;
+use weida_bridge::auth::Admission;
 use weida_bridge::metrics::label;
 use weida_bridge::{ComponentContext, ConnectionState, GatewayId, RouteTableError};
+use weida_net::{PreparedTls, ServerTls};
 
 use super::ListenerTask;
-use crate::auth::{PasswordFile, PasswordVerifier};
+use super::tenants::Tenants;
 use crate::bridge::{
     Egress, EgressShared, IngressRoutes, PendingReplies, RouteSource, route_error,
 };
@@ -23,17 +23,12 @@ use crate::config::{
     AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
     ShareStrategy,
 };
-use crate::io::{
-    self, BoundSocket, ConnectionLimiter, HandshakeLimiter, ListenerState, PublishFinisher,
-    ServerContext, server_limits,
-};
+use crate::io::{self, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits};
 use crate::metrics::ListenerMetrics;
-use crate::router::{RetainedMessages, RetainedQuota, Router, ShareSettings};
-use crate::session::{Journal, MemoryBudget, SessionTable};
+use crate::router::{RetainedMessages, Router, ShareSettings};
+use crate::session::{Journal, SessionTable};
 use crate::sys::SysTopics;
 
-/// How long a verified password is cached. Changing the password file clears the cache.
-const AUTH_CACHE_TTL: Duration = Duration::from_secs(600);
 /// Capacity of the channel that passes reloads to the server task.
 const RELOAD_CHANNEL_CAPACITY: usize = 8;
 
@@ -42,10 +37,7 @@ const RELOAD_CHANNEL_CAPACITY: usize = 8;
 pub(super) struct ServerState {
     gateway: GatewayId,
     pub(super) sessions: Arc<SessionTable>,
-    /// Holds the publishes that still wait for their routes after their client has disconnected.
-    pub(super) finisher: Arc<PublishFinisher>,
-    pub(super) limiter: Arc<ConnectionLimiter>,
-    pub(super) retained: Arc<RetainedQuota>,
+    pub(super) tenants: Tenants,
     /// Whether there is a store.
     durable: bool,
     groups: Mutex<HashMap<GroupKey, ListenerGroup>>,
@@ -114,22 +106,17 @@ impl ServerState {
         cx: &ComponentContext,
         journal: Arc<dyn Journal>,
     ) -> (Arc<Self>, mpsc::Receiver<ReloadTasks>) {
-        let limits = &config.limits;
         let (changes, receiver) = mpsc::channel(RELOAD_CHANNEL_CAPACITY);
         let server = Self {
             gateway: cx.process.gateway_id,
-            sessions: Arc::new(SessionTable::new(limits, journal).with_pressure(cx.pressure())),
-            finisher: Arc::new(PublishFinisher::new(config.fixed.max_finishing_bytes)),
-            limiter: ConnectionLimiter::new(limits.clone(), config.fixed.exempt_loopback),
-            retained: RetainedQuota::new(
-                limits.max_retained.get(),
-                limits.max_retained_bytes.get(),
-            ),
+            sessions: Arc::new(SessionTable::new(&config.limits, journal)),
+            tenants: Tenants::default(),
             durable: cx.process.store.is_some(),
             groups: Mutex::default(),
             listeners: Mutex::default(),
             changes,
         };
+        server.tenants.set_limits(config);
         (Arc::new(server), receiver)
     }
 
@@ -169,11 +156,13 @@ impl ServerState {
         groups
     }
 
-    /// Builds the state of each listener. An existing listener keeps its metrics and limiters.
+    /// Builds the state of each listener. An existing listener keeps its metrics and limiters, and
+    /// adds its next TLS configuration to `certificates`.
     pub(super) fn contexts(
         &self,
         config: &Config,
         cx: &ComponentContext,
+        certificates: &mut Vec<PreparedTls>,
     ) -> Result<Vec<ServerContext<IngressRoutes>>, ComponentError> {
         let rules: Arc<[ParsedAclRule]> = config.acl.clone().into();
         let mut contexts = Vec::new();
@@ -193,7 +182,8 @@ impl ServerState {
                 }
             };
             let queue = QueueLimits::new(&listener.options.mqtt, &config.fixed);
-            let group = self.group(listener, queue, &metrics);
+            let tenant = self.tenants.share(config, listener, &cx.pressure());
+            let group = self.group(listener, &tenant, queue, &metrics);
             if let Some(key) =
                 previous.and_then(|previous| unreloadable_change(previous, listener, &group))
             {
@@ -215,9 +205,8 @@ impl ServerState {
                     .listener(&route.listener)
                     .is_some_and(|other| group_key(other) == group_key(listener))
             };
-            let max_handshakes = config.limits.max_handshakes;
-            let same_limit =
-                previous.filter(|previous| previous.limits.max_handshakes == max_handshakes);
+            let members = config.listeners.iter();
+            let members = members.filter(|other| group_key(other) == group_key(listener));
             contexts.push(ServerContext {
                 protocol_limits: server_limits(listener, &config.limits),
                 queue,
@@ -227,19 +216,20 @@ impl ServerState {
                 scope,
                 router: Arc::clone(&group.router),
                 sessions: Arc::clone(&self.sessions),
-                limiter: Arc::clone(&self.limiter),
-                acl: Arc::clone(&rules),
-                passwords: passwords(config, listener, previous)?,
-                tls: tls(listener)?,
-                handshakes: same_limit.map_or_else(
-                    || HandshakeLimiter::new(max_handshakes.get()),
-                    |previous| Arc::clone(&previous.handshakes),
+                tenant,
+                admission: previous.map_or_else(
+                    || Admission::new(&config.limits),
+                    |previous| Arc::clone(&previous.admission),
                 ),
+                acl: Arc::clone(&rules),
+                group_auth: members
+                    .flat_map(|member| member.common.auth.clone())
+                    .collect(),
+                tls: tls(listener, previous, certificates)?,
                 rejection_slots: previous.map_or_else(
                     || Arc::new(Semaphore::new(64)),
                     |previous| Arc::clone(&previous.rejection_slots),
                 ),
-                finisher: Arc::clone(&self.finisher),
                 cx: cx.clone(),
                 handlers: Arc::new(routes),
                 durable: self.durable,
@@ -264,6 +254,7 @@ impl ServerState {
     fn group(
         &self,
         listener: &Listener,
+        share: &TenantShare,
         queue: QueueLimits,
         metrics: &Arc<ListenerMetrics>,
     ) -> ListenerGroup {
@@ -276,9 +267,10 @@ impl ServerState {
                     Some(tenant) => format!("{tenant}/{group}").into(),
                     None => (**group).into(),
                 };
-                let (journal, budget) = (self.sessions.journal(), self.sessions.budget());
+                let journal = self.sessions.journal();
+                let budget = share.budget(listener.common.auth == [AuthMethod::Anonymous]);
                 let retained = RetainedMessages::new(
-                    Arc::clone(&self.retained),
+                    Arc::clone(&share.retained),
                     Arc::clone(metrics),
                     Arc::clone(&name),
                     Arc::clone(journal),
@@ -288,7 +280,7 @@ impl ServerState {
                     reassign: listener.options.mqtt.reassign,
                     queue,
                     metrics: Arc::clone(metrics),
-                    budget: Arc::<MemoryBudget>::clone(budget),
+                    budget: Arc::clone(budget),
                     group: Arc::clone(&name),
                     journal: Arc::clone(journal),
                 };
@@ -392,49 +384,32 @@ fn sources(
     sources.collect()
 }
 
-fn passwords(
-    config: &Config,
+/// Loads the listener's TLS configuration. An existing one is kept and replaced on commit, so that
+/// the certificates of connected clients are verified again.
+fn tls(
     listener: &Listener,
     previous: Option<&ServerContext<IngressRoutes>>,
-) -> Result<Option<Arc<PasswordVerifier>>, ComponentError> {
-    let by_password = |method| matches!(method, &AuthMethod::Password | &AuthMethod::Scram);
-    if !listener.common.auth.iter().any(by_password) {
-        return Ok(None);
-    }
-    let mut users = PasswordFile::default();
-    for credential in &config.credentials {
-        if credential.tenant == listener.common.tenant {
-            users.merge(PasswordFile::load(&credential.file).map_err(|error| {
-                let (path, error) = (credential.file.display(), ComponentError::from(error));
-                ComponentError::new(format!("password file {path}: {error}"))
-            })?);
-        }
-    }
-    // If the users are unchanged, keep the verifier and its cache of verified passwords.
-    let unchanged = previous.and_then(|previous| previous.passwords.clone());
-    let unchanged = unchanged.filter(|passwords| passwords.has_same_users(&users));
-    let create = || {
-        Arc::new(PasswordVerifier::new(
-            users,
-            config.fixed.login_queue,
-            AUTH_CACHE_TTL,
-        ))
-    };
-    Ok(Some(unchanged.unwrap_or_else(create)))
-}
-
-fn tls(listener: &Listener) -> Result<Option<TlsAcceptor>, ComponentError> {
+    certificates: &mut Vec<PreparedTls>,
+) -> Result<Option<ServerTls>, ComponentError> {
     let Some(files) = &listener.common.tls else {
         return Ok(None);
     };
-    let is_websocket = listener.options.mqtt.websocket.is_some();
-    let alpn: &[u8] = if is_websocket { b"http/1.1" } else { b"mqtt" };
-    let config = weida_net::tls::server_config(files, &[alpn]).map_err(|error| {
+    let invalid = |error| {
         let name = &listener.name;
         ComponentError::new(format!(
             "listener {name:?}: invalid TLS configuration: {error}"
         ))
         .with_key(format!("listener.{name}.tls"))
-    })?;
-    Ok(Some(TlsAcceptor::from(Arc::new(config))))
+    };
+    let is_websocket = listener.options.mqtt.websocket.is_some();
+    if let Some(previous) = previous
+        && let Some(tls) = &previous.tls
+    {
+        certificates.push(tls.prepare_reload(files).map_err(invalid)?);
+        if previous.mqtt().websocket.is_some() == is_websocket {
+            return Ok(Some(tls.clone()));
+        }
+    }
+    let alpn: &[u8] = if is_websocket { b"http/1.1" } else { b"mqtt" };
+    ServerTls::load(files, &[alpn]).map(Some).map_err(invalid)
 }

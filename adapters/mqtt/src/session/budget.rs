@@ -1,4 +1,4 @@
-//! A global memory budget for all sessions.
+//! A memory budget for many sessions.
 //!
 //! The per-session limits multiplied by the session limit exceed any machine's memory. Therefore
 //! everything a session buffers beyond [`FREE_BYTES`] (queued messages, messages waiting for a full
@@ -18,6 +18,7 @@ use std::sync::{Arc, Weak};
 use parking_lot::Mutex;
 use weida_bridge::pressure::{Pressure, PressureLevel};
 
+use crate::quota::Quota;
 use crate::router::Message;
 
 /// Bytes per [`Reservation`] that are not charged. A session has one for its queue and one for its
@@ -34,36 +35,28 @@ const LARGE_BYTES: usize = 1 << 20;
 /// Per-copy overhead of a larger message.
 const COPY_BYTES: usize = 256;
 
-/// The memory budget shared by all sessions of the adapter.
+/// The memory budget that the anonymous or the authenticated sessions of one tenant share.
 #[derive(Debug)]
 pub(crate) struct MemoryBudget {
-    max: AtomicUsize,
-    used: AtomicUsize,
+    quota: Arc<Quota>,
+    /// The part of the usage that large packets occupy while they are being received.
+    unfinished: AtomicUsize,
     pressure: Pressure,
 }
 
 impl MemoryBudget {
+    #[cfg(test)]
     pub(crate) fn new(max: usize) -> Arc<Self> {
-        Self::with_pressure(max, Pressure::default())
+        Self::with_quota(Quota::with_limit(max), Pressure::default())
     }
 
     /// Creates a budget that shrinks under memory pressure.
-    pub(crate) fn with_pressure(max: usize, pressure: Pressure) -> Arc<Self> {
+    pub(crate) fn with_quota(quota: Arc<Quota>, pressure: Pressure) -> Arc<Self> {
         Arc::new(Self {
-            max: max.into(),
-            used: AtomicUsize::new(0),
+            quota,
+            unfinished: AtomicUsize::new(0),
             pressure,
         })
-    }
-
-    /// Changes the limit. Existing reservations are kept.
-    pub(super) fn set_max(&self, max: usize) {
-        self.max.store(max, Ordering::Relaxed);
-    }
-
-    /// Returns the limit in bytes.
-    pub(super) fn max(&self) -> usize {
-        self.max.load(Ordering::Relaxed)
     }
 
     /// Returns the process's memory pressure.
@@ -76,6 +69,7 @@ impl MemoryBudget {
         Reservation {
             budget: Arc::clone(self),
             bytes: 0,
+            unfinished: 0,
         }
     }
 
@@ -93,26 +87,25 @@ impl MemoryBudget {
     }
 
     /// Returns whether usage is above the limit.
-    pub(crate) fn is_exceeded(&self) -> bool {
-        self.used.load(Ordering::Relaxed) > self.max()
+    fn is_exceeded(&self) -> bool {
+        self.quota.used() > self.quota.limit()
     }
 
     /// Tries to reserve `extra` bytes for a queue that would then reference `referenced` bytes.
     fn reserve(&self, extra: usize, referenced: usize, is_only_message: bool) -> bool {
-        let max = self.max();
+        let max = self.quota.limit();
         let limit = match self.pressure.level() {
             PressureLevel::None => max - max / 4,
             PressureLevel::High => max / 2,
             PressureLevel::Full => 0,
         };
-        let updated = self
-            .used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |used| {
-                let free = limit.saturating_sub(used);
-                let fits = extra <= free && (is_only_message || referenced <= free / 8);
-                fits.then_some(used + extra)
-            });
-        updated.is_ok()
+        // Unfinished packets must not make queues drop messages. If they exceed the rest of the
+        // budget, their connections are paused and then closed.
+        let unfinished = self.unfinished.load(Ordering::Relaxed);
+        self.quota.add_if(extra, |used| {
+            let free = limit.saturating_sub(used.saturating_sub(unfinished));
+            extra <= free && (is_only_message || referenced <= free / 8)
+        })
     }
 }
 
@@ -121,17 +114,39 @@ impl MemoryBudget {
 pub(crate) struct Reservation {
     budget: Arc<MemoryBudget>,
     bytes: usize,
+    /// The part of `bytes` that belongs to a large packet that is being received.
+    unfinished: usize,
 }
 
 impl Reservation {
+    /// Records how many of the bytes in use belong to a large packet that is being received.
+    pub(crate) fn set_unfinished(&mut self, bytes: usize) {
+        let bytes = charge(bytes);
+        if bytes != self.unfinished {
+            let (total, old) = (&self.budget.unfinished, self.unfinished);
+            total.fetch_add(bytes, Ordering::Relaxed);
+            total.fetch_sub(old, Ordering::Relaxed);
+            self.unfinished = bytes;
+        }
+    }
+
+    /// Returns whether this owner's unfinished packet occupies memory that other clients need.
+    pub(crate) fn crowds_out_others(&self) -> bool {
+        let budget = &self.budget;
+        let total = budget.unfinished.load(Ordering::Relaxed);
+        budget.is_exceeded()
+            || total.saturating_sub(self.unfinished) > budget.quota.limit() / 4
+            || (budget.pressure.refuses_sessions() && total > LARGE_BYTES)
+    }
+
     /// Records the bytes in use, even above the limit. Check [`MemoryBudget::is_exhausted`]
     /// afterwards.
     pub(crate) fn set(&mut self, bytes: usize) {
         let (old, new) = (charge(self.bytes), charge(bytes));
         if new > old {
-            self.budget.used.fetch_add(new - old, Ordering::Relaxed);
+            self.budget.quota.add(new - old);
         } else if new < old {
-            self.budget.used.fetch_sub(old - new, Ordering::Relaxed);
+            self.budget.quota.sub(old - new);
         }
         self.bytes = bytes;
     }
@@ -142,7 +157,7 @@ impl Reservation {
     }
 
     /// Returns whether this owner is above its free allowance.
-    pub(crate) fn is_charged(&self) -> bool {
+    fn is_charged(&self) -> bool {
         charge(self.bytes) > 0
     }
 }
@@ -153,6 +168,7 @@ const fn charge(bytes: usize) -> usize {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
+        self.set_unfinished(0);
         self.set(0);
     }
 }
@@ -199,7 +215,7 @@ impl QueueReservation {
         }
         let budget = &self.overhead.budget;
         let reserve = |content| {
-            budget.used.fetch_add(content, Ordering::Relaxed);
+            budget.quota.add(content);
             true
         };
         let payload_reservation = message.charge.acquire(budget, content, reserve);
@@ -278,7 +294,7 @@ impl PayloadCharge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.budget.used.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.quota.sub(self.bytes);
     }
 }
 
@@ -314,10 +330,10 @@ mod tests {
         assert!((350 * KIB..360 * KIB).contains(&first), "{first}");
         let last = slow.iter_mut().map(fill).last().unwrap();
         assert_eq!(last, FREE_BYTES, "the free allowance");
-        let charged = budget.used.load(Ordering::Relaxed);
+        let charged = budget.quota.used();
         assert!(charged <= 3072 * KIB, "{charged}");
         drop(slow);
-        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
+        assert_eq!(budget.quota.used(), 0);
         let largest = message(3071 * KIB);
         let reserved = budget.queue_reservation().try_reserve(&largest);
         assert!(
@@ -341,12 +357,12 @@ mod tests {
         let take = |queue: &mut QueueReservation| queue.try_reserve(&large);
         let mut copies: Vec<_> = queues.iter_mut().filter_map(take).collect();
         assert_eq!(copies.len(), 1000);
-        assert_eq!(budget.used.load(Ordering::Relaxed), KIB * KIB);
+        assert_eq!(budget.quota.used(), KIB * KIB);
         let last = copies.pop();
         drop(copies);
-        assert_eq!(budget.used.load(Ordering::Relaxed), KIB * KIB);
+        assert_eq!(budget.quota.used(), KIB * KIB);
         drop(last);
-        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
+        assert_eq!(budget.quota.used(), 0);
         // A slow queue's fair share includes payloads that other queues also reference.
         let (mut fast, mut slow) = (budget.queue_reservation(), budget.queue_reservation());
         let taken = (0..100).map(|_| {
@@ -375,6 +391,6 @@ mod tests {
         assert!(budget.is_exhausted());
         drop(bodies);
         queue.clear();
-        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
+        assert_eq!(budget.quota.used(), 0);
     }
 }

@@ -7,11 +7,13 @@ use arc_swap::{ArcSwap, Guard};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::SessionRef;
+use weida_bridge::auth::Identity;
 use weida_bridge::clients::Activity;
+use weida_net::TlsClient;
 
-use super::{PublisherIdentity, Session, SessionRecord, WillPublisher};
+use super::{Session, SessionRecord, WillPublisher};
 use crate::acl::Permissions;
-use crate::auth::{ClientAddr, ClientIdentity};
+use crate::auth::{ClientAddr, ClientLogin};
 
 /// The state of one connection that other tasks can access: identity, permissions and a close
 /// signal.
@@ -34,7 +36,8 @@ pub(crate) struct ConnectionHandle {
 #[derive(Debug, Clone)]
 pub(crate) struct ConnectionInfo {
     /// The authenticated identity.
-    pub(crate) identity: Arc<ClientIdentity>,
+    pub(crate) identity: Identity,
+    pub(crate) tls: Option<Box<TlsClient>>,
     pub(crate) access: Arc<Permissions>,
     pub(crate) session_ref: Arc<SessionRef>,
     pub(crate) peer_addr: ClientAddr,
@@ -45,7 +48,7 @@ pub(crate) struct ConnectionInfo {
 /// The reason why another task closes a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DisconnectRequest {
-    /// The same principal connected with the same client ID (0x8E).
+    /// Another connection uses the same client ID (0x8E).
     TakenOver,
     /// An operator disconnected the client (0x98). `purged` also deletes the session.
     Killed { purged: bool },
@@ -53,6 +56,14 @@ pub(crate) enum DisconnectRequest {
     Shutdown,
     /// The queue overflowed under the `EndSession` policy (0x97).
     QueueFull,
+    /// The listener no longer accepts the client's credentials, or no ACL rule admits it (0x87).
+    Revoked,
+    /// The client's token or certificate has expired (0xA0).
+    Expired,
+    /// An operator banned the client (0x98).
+    Banned,
+    /// Another client needs the slot (0x97). The session ends.
+    Evicted,
 }
 
 impl ConnectionHandle {
@@ -92,8 +103,18 @@ impl ConnectionHandle {
         self.session.attach(self);
     }
 
+    /// Replaces the permissions that the will of a closed connection is published with.
+    pub(crate) fn set_will_access(&self, access: Permissions) {
+        self.access.store(Arc::new(access));
+    }
+
+    /// Returns the client's side of the TLS handshake.
+    pub(crate) fn tls(&self) -> Option<&TlsClient> {
+        self.info.tls.as_deref()
+    }
+
     /// Returns the authenticated identity.
-    pub(crate) fn identity(&self) -> &ClientIdentity {
+    pub(crate) fn identity(&self) -> &Identity {
         &self.info.identity
     }
 
@@ -115,19 +136,16 @@ impl ConnectionHandle {
         let key = self.session.key();
         SessionRecord {
             group: &key.listener,
-            client_id: &key.client_id,
-            login: &self.info.identity,
+            login: self.login(),
             expiry_secs,
             disconnected,
         }
     }
 
-    /// Returns the client's identity as a publisher.
-    pub(crate) fn publisher(&self) -> PublisherIdentity<'_> {
-        PublisherIdentity {
-            login: &self.info.identity,
-            client_id: &self.session.key().client_id,
-            listener: &self.info.session_ref.listener,
+    pub(crate) fn login(&self) -> ClientLogin {
+        ClientLogin {
+            identity: self.info.identity.clone(),
+            session_ref: Arc::clone(&self.info.session_ref),
         }
     }
 

@@ -16,7 +16,7 @@ use weida_bridge::BoxFuture;
 
 use super::MessageCopy;
 use super::inbound_qos2::PayloadDigest;
-use crate::auth::ClientIdentity;
+use crate::auth::ClientLogin;
 use crate::codec::{PacketId, TopicFilter, TopicName, Will};
 use crate::router::{ContentLocation, Message, Subscription};
 use crate::store::keys::{QueueId, StoredKey};
@@ -155,18 +155,9 @@ pub(crate) struct RetainedChange<'a> {
     /// The new message, or `None` to delete it.
     pub(crate) message: Option<&'a Message>,
     /// The publisher, if it is a client.
-    pub(crate) publisher: Option<PublisherIdentity<'a>>,
+    pub(crate) publisher: Option<&'a ClientLogin>,
     /// Whether the store may hold a previous message for the topic.
     pub(crate) replaces: bool,
-}
-
-/// The identity of a publishing client, as needed for ACL checks.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct PublisherIdentity<'a> {
-    pub(crate) login: &'a ClientIdentity,
-    pub(crate) client_id: &'a str,
-    /// The listener that received the message.
-    pub(crate) listener: &'a str,
 }
 
 /// The health of a journal's store.
@@ -276,9 +267,7 @@ impl Drop for CommitWaiter {
 #[derive(Debug)]
 pub(crate) struct SessionRecord<'a> {
     pub(crate) group: &'a str,
-    pub(crate) client_id: &'a str,
-    /// The authenticated identity, including its aliases.
-    pub(crate) login: &'a ClientIdentity,
+    pub(crate) login: ClientLogin,
     /// Session Expiry Interval in seconds.
     pub(crate) expiry_secs: u32,
     /// For an offline client: the disconnect time and the first sequence number that was not sent.

@@ -24,6 +24,7 @@ use super::{InFlightCopy, JournalToken, MessageCopy, Persister};
 use crate::codec::{QoS, Version};
 use crate::config::{QueueFull, QueueLimits};
 use crate::metrics::ListenerMetrics;
+use crate::quota::Quota;
 
 /// Number of queued copies after which the gauges are updated even if the client does not read.
 const REPORT_EVERY: usize = 64;
@@ -113,6 +114,8 @@ pub(crate) struct OutboundQueue {
     blocked: VecDeque<(MessageCopy, BlockedCopy)>,
     /// The queue's part of the memory budget.
     reservation: QueueReservation,
+    /// The tenant's quota that `unacked_bytes` counts against, if the queue is in the store.
+    store_quota: Option<Arc<Quota>>,
     receiver: Option<ReceiverLimits>,
     /// Whether the driver was woken and has not pulled yet.
     was_woken: bool,
@@ -165,6 +168,7 @@ impl OutboundQueue {
             unacked_bytes: 0,
             reported: (0, 0),
             blocked: VecDeque::new(),
+            store_quota: None,
             receiver: None,
             was_woken: false,
             was_woken_urgently: false,
@@ -176,6 +180,19 @@ impl OutboundQueue {
             caught_up: None,
             is_lagging: false,
         }
+    }
+
+    /// Counts the copies against a tenant's quota in the store.
+    pub(super) fn with_store_quota(mut self, quota: Option<Arc<Quota>>) -> Self {
+        self.store_quota = quota;
+        self
+    }
+
+    /// Returns whether the tenant's quota forbids another copy. A client that makes progress is
+    /// exempt, because its copies do not stay in the store.
+    fn exceeds_store_quota(&self, bytes: usize) -> bool {
+        let exceeds = |quota: &Arc<Quota>| quota.used() + bytes > quota.limit();
+        self.store_quota.as_ref().is_some_and(exceeds) && !self.is_responsive()
     }
 
     /// Queues a copy or applies the overflow policy. The publisher can only block if it passes a
@@ -303,6 +320,11 @@ impl OutboundQueue {
     ) -> (EnqueueResult, JournalToken) {
         let bytes = copy.message.cost();
         let full = self.limits.full;
+        if self.exceeds_store_quota(bytes) {
+            // The overflow policy does not apply, because other sessions may occupy the space.
+            self.metrics.queue_dropped(full).add(1);
+            return (reject(copy), JournalToken::COMMITTED);
+        }
         loop {
             let within_limits = self.blocked.is_empty() && self.fits(bytes);
             if within_limits
@@ -392,6 +414,9 @@ impl OutboundQueue {
     fn add_usage(&mut self, bytes: usize) {
         self.unacked += 1;
         self.unacked_bytes += bytes;
+        if let Some(quota) = &self.store_quota {
+            quota.add(bytes);
+        }
     }
 
     /// Updates the gauges. They are shared by all sessions, so updates are batched while a client
@@ -539,6 +564,9 @@ impl OutboundQueue {
     fn sub_usage(&mut self, bytes: usize) {
         self.unacked -= 1;
         self.unacked_bytes -= bytes;
+        if let Some(quota) = &self.store_quota {
+            quota.sub(bytes);
+        }
     }
 }
 

@@ -22,6 +22,14 @@ impl Subscriptions {
         self.filters.len()
     }
 
+    /// Returns the filters as text, for the admin API.
+    pub(crate) fn to_strings(&self) -> Vec<String> {
+        let filters = self.filters.iter();
+        filters
+            .map(|filter| String::from_utf8_lossy(filter).into())
+            .collect()
+    }
+
     pub(crate) fn insert(&mut self, filter: &TopicFilter) {
         self.filters.insert(filter.as_bytes().into());
     }

@@ -17,14 +17,13 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tracing::debug;
 use weida_bridge::adapter::ClientSession;
-use weida_bridge::{Pressure, Principal};
 
 use super::deadlines::Deadlines;
 use super::key::{BuildIdentityHasher, TableKey};
 use super::will::{DisconnectPolicy, NEVER_EXPIRES, PendingWill, will_to_publish};
 use super::{
-    AcquireError, ConnectionHandle, DisconnectRequest, Journal, JournalToken, MemoryBudget,
-    OrphanedPacketIds, Session, view,
+    ConnectionHandle, DisconnectRequest, Journal, JournalToken, OrphanedPacketIds, Session,
+    SessionSlot, SessionSlots, view,
 };
 use crate::router::return_to_groups;
 
@@ -33,15 +32,11 @@ const SHARDS: usize = 16;
 /// All sessions of the adapter.
 #[derive(Debug)]
 pub(crate) struct SessionTable {
-    shards: [Mutex<Entries>; SHARDS],
-    count: AtomicUsize,
-    max: AtomicUsize,
-    principals: Mutex<HashMap<Principal, usize>>,
+    pub(super) shards: [Mutex<Entries>; SHARDS],
     pub(super) deadlines: Arc<Deadlines>,
-    budget: Arc<MemoryBudget>,
     journal: Arc<dyn Journal>,
     pub(super) orphaned_ids: Arc<OrphanedPacketIds>,
-    max_per_principal: AtomicUsize,
+    pub(super) max_per_principal: AtomicUsize,
     pub(super) takeovers_per_minute: AtomicU32,
     /// How long a takeover waits for the existing connection to release the session.
     pub(super) takeover_timeout: Duration,
@@ -54,6 +49,7 @@ pub(super) struct SessionEntry {
     pub(super) session: Arc<Session>,
     pub(super) state: SessionState,
     pub(super) takeovers: VecDeque<Instant>,
+    pub(super) slot: SessionSlot,
 }
 
 #[derive(Debug)]
@@ -120,11 +116,7 @@ impl SessionTable {
     pub(crate) fn new(limits: &crate::config::Limits, journal: Arc<dyn Journal>) -> Self {
         Self {
             shards: Default::default(),
-            count: AtomicUsize::new(0),
-            max: limits.max_sessions.get().into(),
-            principals: Mutex::default(),
             deadlines: Arc::default(),
-            budget: MemoryBudget::new(limits.max_held_bytes.get()),
             orphaned_ids: OrphanedPacketIds::new(limits.max_sessions.get(), Arc::clone(&journal)),
             journal,
             max_per_principal: limits.max_sessions_per_principal.get().into(),
@@ -133,47 +125,28 @@ impl SessionTable {
         }
     }
 
-    /// Makes the budget respond to memory pressure. Call it before any session exists.
-    pub(crate) fn with_pressure(mut self, pressure: Pressure) -> Self {
-        self.budget = MemoryBudget::with_pressure(self.budget.max(), pressure);
-        self
-    }
-
     /// Applies new limits. Existing sessions are not affected.
     pub(crate) fn set_limits(&self, limits: &crate::config::Limits) {
-        let (max, per_principal) = (
-            limits.max_sessions.get(),
-            limits.max_sessions_per_principal.get(),
-        );
-        self.max.store(max, Ordering::Relaxed);
+        let per_principal = limits.max_sessions_per_principal.get();
         self.max_per_principal
             .store(per_principal, Ordering::Relaxed);
         self.takeovers_per_minute
             .store(limits.takeovers_per_minute.as_u32(), Ordering::Relaxed);
-        self.budget.set_max(limits.max_held_bytes.get());
     }
 
-    /// Wakes all connections to pick up a new configuration. If `acl_changed`, deliveries are
-    /// authorized again.
-    pub(crate) fn notify_reload(&self, acl_changed: bool) {
+    /// Returns all sessions, online and offline.
+    pub(crate) fn all(&self) -> Vec<Arc<Session>> {
+        let mut all = Vec::new();
         for shard in &self.shards {
-            for entry in shard.lock().values() {
-                if acl_changed {
-                    entry.session.mark_acl_changed();
-                }
-                entry.session.waker().wake();
-            }
+            let shard = shard.lock();
+            all.extend(shard.values().map(|entry| Arc::clone(&entry.session)));
         }
+        all
     }
 
     /// Returns whether a session with this key exists.
     pub(crate) fn contains(&self, key: &TableKey) -> bool {
         self.shard(key).contains_key(key)
-    }
-
-    /// Returns the memory budget of all sessions.
-    pub(crate) fn budget(&self) -> &Arc<MemoryBudget> {
-        &self.budget
     }
 
     /// Returns the journal that persists sessions.
@@ -188,7 +161,7 @@ impl SessionTable {
 
     /// Returns the number of sessions, online and offline.
     pub(crate) fn len(&self) -> usize {
-        self.count.load(Ordering::Relaxed)
+        self.shards.iter().map(|shard| shard.lock().len()).sum()
     }
 
     /// Expires sessions and publishes delayed wills. Never returns.
@@ -247,6 +220,7 @@ impl SessionTable {
     pub(crate) fn restore(
         &self,
         session: Arc<Session>,
+        slots: &Arc<SessionSlots>,
         expires_at: Option<Instant>,
         will: Option<(Instant, PendingWill)>,
     ) {
@@ -255,13 +229,15 @@ impl SessionTable {
         let will = will.map(|(at, will)| (at, will.counted()));
         let offline = OfflineDeadlines { expires_at, will };
         let next = offline.next_deadline();
+        let login = session.login();
+        let slot =
+            login.and_then(|login| slots.acquire(login.identity.principal(), usize::MAX, true));
         let mut shard = self.shard(&key);
-        if shard.contains_key(&key) {
+        let Some(slot) = slot.filter(|_| !shard.contains_key(&key)) else {
             drop(shard);
             session.end();
             return;
-        }
-        self.count_restored(&session.key().principal);
+        };
         if let Some(at) = next {
             self.deadlines.set(at, session.number(), key.clone());
         }
@@ -269,6 +245,7 @@ impl SessionTable {
             session,
             state: SessionState::Offline(offline),
             takeovers: VecDeque::new(),
+            slot,
         };
         shard.insert(key, entry);
     }
@@ -283,7 +260,6 @@ impl SessionTable {
     ) -> Option<EndedSession> {
         let deleted = shard.get(key)?.session.end();
         let SessionEntry { session, state, .. } = shard.remove(key)?;
-        self.decrement_counts(&session.key().principal);
         let will = match state {
             SessionState::Online(_) => None,
             SessionState::Offline(offline) => {
@@ -328,7 +304,6 @@ impl SessionTable {
             {
                 // A connection that is taking over has already copied the takeover history.
                 shard.remove(key);
-                self.decrement_counts(&session.key().principal);
             }
         } else {
             let now = Instant::now();
@@ -474,6 +449,16 @@ impl SessionTable {
         all
     }
 
+    /// Returns the topic filters of the session with this number.
+    pub(crate) fn subscriptions(&self, number: u64) -> Vec<String> {
+        let session = self.shards.iter().find_map(|shard| {
+            let shard = shard.lock();
+            let mut sessions = shard.values().map(|entry| &entry.session);
+            sessions.find(|session| session.number() == number).cloned()
+        });
+        session.map_or_else(Vec::new, |session| session.subscriptions().to_strings())
+    }
+
     /// Disconnects the session with this number, and also deletes it if `purged` is set. Returns
     /// whether that changed anything.
     pub(crate) fn kill(&self, number: u64, purged: bool) -> bool {
@@ -542,47 +527,5 @@ impl SessionTable {
 
     pub(super) fn shard(&self, key: &TableKey) -> MutexGuard<'_, Entries> {
         self.shards[key.shard(SHARDS)].lock()
-    }
-
-    /// Counts a new session, unless that exceeds a limit.
-    pub(super) fn admit(&self, principal: Principal) -> Result<(), AcquireError> {
-        let max = match self.budget.pressure().refuses_sessions() {
-            true => 0,
-            false => self.max.load(Ordering::Relaxed),
-        };
-        if self.count.fetch_add(1, Ordering::Relaxed) >= max {
-            self.count.fetch_sub(1, Ordering::Relaxed);
-            return Err(AcquireError::Limit);
-        }
-        if principal.is_anonymous() {
-            return Ok(());
-        }
-        let mut principals = self.principals.lock();
-        let sessions = principals.entry(principal).or_default();
-        if *sessions >= self.max_per_principal.load(Ordering::Relaxed) {
-            self.count.fetch_sub(1, Ordering::Relaxed);
-            return Err(AcquireError::Limit);
-        }
-        *sessions += 1;
-        Ok(())
-    }
-
-    /// Counts a restored session, ignoring the limits.
-    fn count_restored(&self, principal: &Principal) {
-        self.count.fetch_add(1, Ordering::Relaxed);
-        if !principal.is_anonymous() {
-            *self.principals.lock().entry(principal.clone()).or_default() += 1;
-        }
-    }
-
-    fn decrement_counts(&self, principal: &Principal) {
-        self.count.fetch_sub(1, Ordering::Relaxed);
-        let mut principals = self.principals.lock();
-        if let Some(sessions) = principals.get_mut(principal) {
-            *sessions -= 1;
-            if *sessions == 0 {
-                principals.remove(principal);
-            }
-        }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 use weida_bridge::SessionKey;
 
@@ -16,15 +16,19 @@ use super::connection_handle::ConnectionInfo;
 use super::table::{EndedSession, OfflineDeadlines, SessionEntry, SessionState};
 use super::will::DisconnectPolicy;
 use super::{
-    ConnectionHandle, DisconnectRequest, JournalToken, OutboundQueue, Persister, Session,
-    SessionTable, TableKey,
+    ConnectionHandle, DisconnectRequest, JournalToken, MemoryBudget, OutboundQueue, Persister,
+    Session, SessionSlot, SessionSlots, SessionTable, TableKey,
 };
 use crate::config::QueueLimits;
 use crate::metrics::ListenerMetrics;
+use crate::quota::Quota;
 use crate::router::Router;
 use crate::store::keys::{QueueId, StoredKey};
 
 const TAKEOVER_WINDOW: Duration = Duration::from_secs(60);
+/// The delay of a takeover above `limits.takeovers_per_minute`. It slows down two clients that
+/// share an ID. Refusing them would also hit a device that sleeps without closing its connection.
+const FREQUENT_TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 
 /// An authenticated client's request for a session.
 #[derive(Debug)]
@@ -35,6 +39,8 @@ pub(crate) struct SessionRequest {
     pub(crate) clean_start: bool,
     /// Whether a new session outlives its connection.
     pub(crate) persistent: bool,
+    /// Whether a session was evicted for this one, and may not have freed its slot yet.
+    pub(crate) has_evicted: bool,
     pub(crate) info: ConnectionInfo,
     pub(crate) settings: SessionSettings,
 }
@@ -43,6 +49,10 @@ pub(crate) struct SessionRequest {
 #[derive(Debug)]
 pub(crate) struct SessionSettings {
     pub(crate) queue: QueueLimits,
+    pub(crate) budget: Arc<MemoryBudget>,
+    pub(crate) slots: Arc<SessionSlots>,
+    /// The tenant's limit on the queues in the store.
+    pub(crate) store_quota: Option<Arc<Quota>>,
     pub(crate) metrics: Arc<ListenerMetrics>,
     pub(crate) router: Weak<Router>,
     /// Whether persistent sessions are written to the store.
@@ -56,8 +66,6 @@ pub(crate) struct SessionSettings {
 pub(crate) enum AcquireError {
     /// Another principal owns the client ID (0x85).
     OtherPrincipal,
-    /// Too many takeovers per minute. The newest address is banned (0x8A).
-    Flapping,
     /// The existing connection did not release the session in time (0x89).
     Busy,
     /// A session limit is reached (0x97).
@@ -143,6 +151,7 @@ enum Attempt {
 
 impl SessionTable {
     /// Acquires the requested session, first closing any existing connection of the same principal.
+    /// An authenticated client also ends an anonymous session with its client ID.
     ///
     /// # Cancel safety
     ///
@@ -175,6 +184,9 @@ impl SessionTable {
                     return Ok(guard);
                 }
             };
+            if !took_over && takeovers.len() > self.max_takeovers() {
+                sleep(FREQUENT_TAKEOVER_DELAY).await;
+            }
             existing.close(DisconnectRequest::TakenOver);
             let released = existing.released().cancelled();
             timeout_at(deadline, released)
@@ -214,15 +226,17 @@ impl SessionTable {
                     offline.is_expired(now) || entry.session.has_ended()
                 }
             };
-            if !expired && entry.session.key().principal != request.key.principal {
+            let owner = &entry.session.key().principal;
+            let is_own = *owner == request.key.principal;
+            if !expired && !is_own && !owner.is_anonymous() {
                 return Err(AcquireError::OtherPrincipal);
             }
             match &entry.state {
                 SessionState::Online(existing) => {
-                    *takeovers = self.record_takeover(&entry.takeovers, now)?;
+                    *takeovers = self.record_takeover(&entry.takeovers, now);
                     return Ok(Attempt::Occupied(Arc::clone(existing)));
                 }
-                SessionState::Offline(offline) if !expired && !request.clean_start => {
+                SessionState::Offline(offline) if is_own && !expired && !request.clean_start => {
                     if let Some(at) = offline.next_deadline() {
                         self.deadlines.clear(at, entry.session.number());
                     }
@@ -243,13 +257,13 @@ impl SessionTable {
                 SessionState::Offline(_) => ended = self.remove_session(&mut shard, key),
             }
         }
-        if let Err(full) = self.admit(request.key.principal.clone()) {
+        let Some(slot) = self.admit(request) else {
             drop(shard);
             if let Some(ended) = ended {
                 ended.finish();
             }
-            return Err(full);
-        }
+            return Err(AcquireError::Limit);
+        };
         let first_seq = ended.as_ref().map_or(0, EndedSession::next_seq);
         let session = self.create(request, first_seq);
         let client_handle = ConnectionHandle::new(session, &request.info);
@@ -257,6 +271,7 @@ impl SessionTable {
             session: Arc::clone(client_handle.session()),
             state: SessionState::Online(Arc::clone(&client_handle)),
             takeovers: std::mem::take(takeovers),
+            slot,
         };
         shard.insert(key.clone(), entry);
         drop(shard);
@@ -265,6 +280,16 @@ impl SessionTable {
             previous_deadlines: None,
             deleted: ended.map_or(JournalToken::COMMITTED, EndedSession::finish),
         })
+    }
+
+    /// Counts a new session, unless that exceeds a limit.
+    fn admit(&self, request: &SessionRequest) -> Option<SessionSlot> {
+        let SessionSettings { budget, slots, .. } = &request.settings;
+        if budget.pressure().refuses_sessions() {
+            return None;
+        }
+        let max = self.max_per_principal.load(Ordering::Relaxed);
+        slots.acquire(request.info.identity.principal(), max, request.has_evicted)
     }
 
     /// Creates a session whose sequence numbers start at `first_seq`, so that its rows cannot
@@ -303,30 +328,28 @@ impl SessionTable {
     ) -> Session {
         let persister = Persister::new(Arc::clone(self.journal()), queue_id);
         let metrics = Arc::clone(&settings.metrics);
-        let reservation = self.budget().queue_reservation();
+        let reservation = settings.budget.queue_reservation();
         Session::new(
             key.clone(),
             table_key.clone(),
-            OutboundQueue::new(settings.queue, metrics, reservation, persister.clone()),
+            OutboundQueue::new(settings.queue, metrics, reservation, persister.clone())
+                .with_store_quota(queue_id.and_then(|_| settings.store_quota.clone())),
             Weak::clone(&settings.router),
             Arc::clone(&self.deadlines),
             persister,
-            self.budget().reservation(),
+            settings.budget.reservation(),
         )
     }
 
-    /// Returns the takeover history including `now`, or an error if the rate limit is exceeded.
-    fn record_takeover(
-        &self,
-        past: &VecDeque<Instant>,
-        now: Instant,
-    ) -> Result<VecDeque<Instant>, AcquireError> {
-        let recent = |at: &&Instant| now.saturating_duration_since(**at) < TAKEOVER_WINDOW;
-        let mut takeovers: VecDeque<Instant> = past.iter().filter(recent).copied().collect();
-        if takeovers.len() >= self.takeovers_per_minute.load(Ordering::Relaxed) as usize {
-            return Err(AcquireError::Flapping);
-        }
-        takeovers.push_back(now);
-        Ok(takeovers)
+    fn max_takeovers(&self) -> usize {
+        self.takeovers_per_minute.load(Ordering::Relaxed) as usize
+    }
+
+    /// Returns the recent takeovers including `now`. At most one more than the limit are kept.
+    fn record_takeover(&self, past: &VecDeque<Instant>, now: Instant) -> VecDeque<Instant> {
+        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < TAKEOVER_WINDOW;
+        let excess = past.len().saturating_sub(self.max_takeovers());
+        let kept = past.iter().copied().skip(excess).filter(is_recent);
+        kept.chain([now]).collect()
     }
 }

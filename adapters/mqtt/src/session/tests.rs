@@ -7,10 +7,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
+use weida_bridge::auth::Identity;
 use weida_bridge::{Principal, SessionKey, SessionRef};
 
 use super::*;
-use crate::auth::{ClientAddr, ClientIdentity};
+use crate::auth::ClientAddr;
 use crate::codec::{Publish, QoS, TopicName, Will, WillProperties};
 use crate::config::{Limits, QueueLimits};
 use crate::metrics::ListenerMetrics;
@@ -93,12 +94,10 @@ impl Fixture {
             key: SessionKey::new("g", principal, client_id),
             clean_start,
             persistent: true,
+            has_evicted: false,
             info: ConnectionInfo {
-                identity: Arc::new(ClientIdentity {
-                    principal: Principal::user(user),
-                    aliases: Vec::new(),
-                    user: None,
-                }),
+                identity: Identity::user(user),
+                tls: None,
                 access: Arc::default(),
                 session_ref: Arc::new(SessionRef {
                     adapter: "mqtt",
@@ -112,6 +111,9 @@ impl Fixture {
             },
             settings: SessionSettings {
                 queue: QueueLimits::default(),
+                budget: MemoryBudget::new(1 << 30),
+                store_quota: None,
+                slots: SessionSlots::new(crate::quota::Quota::with_limit(1)),
                 metrics: Arc::clone(&self.metrics),
                 router: Arc::downgrade(&self.router),
                 durable: self.durable,

@@ -19,7 +19,10 @@ pub(super) fn to_client_session(
         number: session.number(),
         listener: session_ref.map(|session_ref| session_ref.listener.to_string()),
         client_id: key.client_id.to_string(),
-        principal: key.principal.to_string(),
+        principal: session.login().map_or_else(
+            || key.principal.to_string(),
+            |login| login.identity.principal().to_string(),
+        ),
         address: session_ref.and_then(|session_ref| session_ref.address.clone()),
         connected: client.is_some(),
         ages: client.map(|client| client.activity.ages(Instant::now())),

@@ -60,6 +60,8 @@ pub struct Connection {
     phase: Phase,
     /// Set while the payload of an oversized message is being discarded.
     skipper: Option<Box<PayloadSkipper>>,
+    /// The size above which the payload of the next packet is discarded.
+    discard_above: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -88,7 +90,8 @@ pub enum Event {
     /// their identifier.
     Publish(Publish),
     /// A message above the packet limit from an MQTT 3.1.1 client, which cannot learn the limit and
-    /// would resend the message after a disconnect.
+    /// would resend the message after a disconnect. Also a message that the caller has refused
+    /// before it was complete.
     TooLarge {
         /// The message without its payload.
         publish: Publish,
@@ -194,6 +197,7 @@ impl Connection {
             decoder: Decoder::server(decoder_limits),
             phase: Phase::AwaitConnect { deadline },
             skipper: None,
+            discard_above: None,
         }
     }
 
@@ -217,7 +221,8 @@ impl Connection {
             Phase::AwaitConnect { .. } | Phase::Challenged(_) | Phase::Connected(_) => {}
         }
         if let Phase::Connected(established) = &mut self.phase
-            && self.decoder.version() == Some(Version::V311)
+            && let Some(version) = self.decoder.version()
+            && (version == Version::V311 || self.skipper.is_some() || self.discard_above.is_some())
         {
             if let Some(skipper) = &mut self.skipper {
                 if !src.is_empty() {
@@ -227,14 +232,16 @@ impl Connection {
                     return Ok(None);
                 }
                 self.skipper = None;
+                return self.receive(src, now);
             }
             let limit = usize::try_from(self.limits.max_packet_bytes.get()).unwrap_or(usize::MAX);
-            let mut skipper = PayloadSkipper::new(Version::V311, limit);
+            let mut skipper = PayloadSkipper::new(version, self.discard_above.unwrap_or(limit));
             match skipper.check_next(src) {
-                SizeCheck::Unchanged => {}
+                SizeCheck::Unchanged => self.discard_above = None,
                 SizeCheck::Incomplete => return Ok(None),
                 SizeCheck::Oversized(mut header, payload_bytes) => {
                     self.skipper = Some(Box::new(skipper));
+                    self.discard_above = None;
                     return Ok(match self.decode(&mut header, now)? {
                         Some(Event::Publish(publish)) => Some(Event::TooLarge {
                             publish,
@@ -246,6 +253,12 @@ impl Connection {
             }
         }
         self.decode(src, now)
+    }
+
+    /// Discards the payload of the PUBLISH that is being received if the packet is larger than
+    /// `max_bytes`. [`receive`](Self::receive) then returns [`Event::TooLarge`].
+    pub(crate) fn discard_payload(&mut self, max_bytes: usize) {
+        self.discard_above = Some(max_bytes);
     }
 
     fn decode(&mut self, src: &mut BytesMut, now: Instant) -> Result<Option<Event>, Violation> {

@@ -93,6 +93,8 @@ impl BrokerRows {
             principal: format!("{BROKER_PRINCIPAL_PREFIX}{broker}").into(),
             also: Vec::new(),
             user: None,
+            claims: Vec::new(),
+            listener: None,
             client_id: client_id.into(),
             // The broker controls the session's expiry. Unsent messages must outlive it.
             expiry_secs: u32::MAX,

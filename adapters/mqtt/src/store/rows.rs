@@ -57,9 +57,15 @@ pub struct SessionRow<'a> {
     /// The value of `{user}` in ACL rules.
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub user: Option<Cow<'a, str>>,
+    /// The values of `{claim.NAME}` in ACL rules.
+    #[serde(rename = "k", default, skip_serializing_if = "Vec::is_empty")]
+    pub claims: Vec<(Cow<'a, str>, Cow<'a, str>)>,
     /// Client ID.
     #[serde(rename = "c")]
     pub client_id: Cow<'a, str>,
+    /// Listener of the last connection.
+    #[serde(rename = "i", default, skip_serializing_if = "Option::is_none")]
+    pub listener: Option<Cow<'a, str>>,
     /// Session Expiry Interval in seconds; `u32::MAX` means no expiry.
     #[serde(rename = "x")]
     pub expiry_secs: u32,
@@ -203,6 +209,9 @@ pub struct PublisherRow<'a> {
     /// The value of `{user}` in ACL rules.
     #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
     pub user: Option<Cow<'a, str>>,
+    /// The values of `{claim.NAME}` in ACL rules.
+    #[serde(rename = "k", default, skip_serializing_if = "Vec::is_empty")]
+    pub claims: Vec<(Cow<'a, str>, Cow<'a, str>)>,
     /// Client ID.
     #[serde(rename = "c")]
     pub client_id: Cow<'a, str>,

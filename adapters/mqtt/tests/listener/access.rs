@@ -2,21 +2,22 @@
 
 use std::time::Duration;
 
-use weida_bridge::MemoryRouteTable;
-use weida_bridge::auth::{OnExceed, PublishRate};
+use weida_bridge::acl::{OnExceed, PublishRate};
 use weida_bridge::config::{Count, Size};
+use weida_bridge::engine::RouteSettings;
+use weida_bridge::{ConnectionState, MemoryRouteTable, RouteTable};
 use weida_mqtt::codec::{QoS, ReasonCode};
-use weida_mqtt::config::{AuthMethod, ClientIdGlob, Qos0Refusal};
+use weida_mqtt::config::{AuthMethod, ClientIdGlob, Config, Qos0Refusal};
 use weida_mqtt::metrics::{Operation, RejectionCause};
 
 use crate::common::{
-    Client, ConnectOptions, TestServer, allow, config, eventually, filters, persistent_config,
-    persistent_options, with_passwords,
+    Client, ConnectOptions, TestServer, allow, config, eventually, filters, password_config,
+    persistent_config, persistent_options,
 };
 
 #[tokio::test]
 async fn wrong_credentials_are_refused() {
-    let (config, _passwords) = with_passwords(&["ann"]);
+    let config = password_config();
     let server = TestServer::with_config(config).await;
     let _valid = Client::connect(server.addr, ConnectOptions::v5("a").login("ann", "ann")).await;
     let wrong = [
@@ -114,7 +115,8 @@ async fn session_resumed_at_another_listener_gets_only_what_that_one_allows() {
     config.listeners.push(public);
     let mut rule = allow("anonymous", &[], &["open/#"]);
     rule.listener = Some("public".into());
-    config.acl.insert(0, rule);
+    config.acl[0].listener = Some("mqtt".into());
+    config.acl.push(rule);
     let server = TestServer::with_config(config).await;
     let mut inside = Client::connect(server.addr, persistent_options("a")).await;
     inside.subscribe("#", QoS::AtLeastOnce).await;
@@ -160,7 +162,7 @@ async fn filter_wider_than_the_acl_gets_only_allowed_messages() {
 /// Guards against bugs like CVE-2017-7650.
 #[tokio::test]
 async fn wildcard_in_a_user_name_grants_nothing() {
-    let (mut config, _passwords) = with_passwords(&["ann", "ann/#", "+"]);
+    let mut config = password_config();
     config.acl = vec![allow("user:*", &["own/{user}/#"], &["own/{user}/#"])];
     let server = TestServer::with_config(config).await;
     let mut ann = Client::connect(server.addr, ConnectOptions::v5("a").login("ann", "ann")).await;
@@ -169,6 +171,7 @@ async fn wildcard_in_a_user_name_grants_nothing() {
         ReasonCode::Success
     );
     for hostile in ["ann/#", "+"] {
+        server.users.set(hostile, hostile);
         let options = ConnectOptions::v5("b").login(hostile, hostile);
         let mut client = Client::connect(server.addr, options).await;
         for filter in ["own/#", "own/+/#", "own/ann/#"] {
@@ -188,7 +191,7 @@ async fn wildcard_in_a_user_name_grants_nothing() {
 
 #[tokio::test]
 async fn acl_rule_can_bind_the_client_id_to_the_user() {
-    let (mut config, _passwords) = with_passwords(&["ann"]);
+    let mut config = password_config();
     config.acl[0].client_id = Some(vec![
         ClientIdGlob::new("{user}"),
         ClientIdGlob::new("{user}-*"),
@@ -210,14 +213,11 @@ async fn acl_rule_can_bind_the_client_id_to_the_user() {
 }
 
 #[tokio::test]
-async fn repeated_failed_logins_ban_the_user_at_that_address() {
-    let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
-    config.fixed.exempt_loopback = false;
-    config.limits.new_connections_per_second_per_ip = Count::new(1000);
-    let server = TestServer::with_config(config).await;
-    for _ in 0..5 {
-        let refused =
-            Client::try_connect(server.addr, ConnectOptions::v5("x").login("ann", "no")).await;
+async fn guessed_passwords_ban_only_that_user_at_that_address() {
+    let server = TestServer::with_config(password_config()).await;
+    for guess in 0..5 {
+        let options = ConnectOptions::v5("x").login("ann", &guess.to_string());
+        let refused = Client::try_connect(server.addr, options).await;
         assert_eq!(
             refused.connack_reason(),
             Some(ReasonCode::BadUserNameOrPassword)
@@ -230,7 +230,7 @@ async fn repeated_failed_logins_ban_the_user_at_that_address() {
 
 #[tokio::test]
 async fn anonymous_is_never_a_fallback() {
-    let (mut config, _passwords) = with_passwords(&["ann"]);
+    let mut config = password_config();
     config.listeners[0].common.auth = vec![AuthMethod::Password, AuthMethod::Anonymous];
     config.acl.push(allow("anonymous", &[], &["#"]));
     let server = TestServer::with_config(config).await;
@@ -239,11 +239,16 @@ async fn anonymous_is_never_a_fallback() {
         anonymous.publish_acked("x", b"").await,
         ReasonCode::NotAuthorized
     );
-    let wrong = Client::try_connect(server.addr, ConnectOptions::v5("w").login("ann", "no")).await;
-    assert_eq!(
-        wrong.connack_reason(),
-        Some(ReasonCode::BadUserNameOrPassword)
-    );
+    let mut attempts = [(); 3].map(|()| ConnectOptions::v5("w").login("ann", "no"));
+    attempts[1].connect.password = None;
+    attempts[2].connect.user_name = None;
+    for options in attempts {
+        let wrong = Client::try_connect(server.addr, options).await;
+        assert_eq!(
+            wrong.connack_reason(),
+            Some(ReasonCode::BadUserNameOrPassword)
+        );
+    }
 }
 
 #[tokio::test]
@@ -271,7 +276,7 @@ async fn publish_rate_limit_throttles_without_loss() {
 
 #[tokio::test]
 async fn login_duration_is_recorded() {
-    let (config, _file) = with_passwords(&["ann"]);
+    let config = password_config();
     let cx = MemoryRouteTable::new().context();
     let server = TestServer::serve(&config, &cx, None).await;
     Client::connect(server.addr, ConnectOptions::v5("a").login("ann", "ann")).await;
@@ -305,4 +310,58 @@ async fn exceeding_the_rate_limit_disconnects_if_configured() {
         let expected = v5.then_some(ReasonCode::MessageRateTooHigh);
         assert_eq!(client.wait_closed().await, expected);
     }
+}
+
+/// Denies `cmd/#`, and has the route `up`, which removes the first level of `up/#`.
+fn renaming_config() -> Config {
+    let mut ingress = crate::common::push_route("up", "up/#");
+    let syntax = &weida_bridge::names::syntax::MQTT;
+    ingress.route.source_syntax = syntax;
+    ingress.route.filters = vec!["up/#".into()];
+    ingress.route.topic = weida_bridge::Template::parse("{rest}", syntax).unwrap();
+    let mut config = config();
+    config.ingress = vec![ingress];
+    config.acl[0].deny_publish = filters(&["cmd/#"]);
+    config
+}
+
+#[tokio::test]
+async fn resent_retained_message_keeps_its_publisher_and_its_deny_rules() {
+    let mut config = renaming_config();
+    let ingress = std::mem::take(&mut config.ingress);
+    let route_table = MemoryRouteTable::new();
+    route_table.add_route("up", RouteSettings::default());
+    let mut sink = route_table.sink(&"up".into()).unwrap();
+    sink.set_state(ConnectionState::Connected);
+    let server = TestServer::start(config.clone(), route_table).await;
+    let mut client = server.client("c").await;
+    for topic in ["up/cmd/open", "up/temp"] {
+        client.retain(topic, b"1").await;
+    }
+    config.ingress = ingress;
+    server.reload(&config).await;
+
+    // Messages are resent in topic order, so the denied one would be the first.
+    sink.request_resync();
+    let mut resent = Vec::new();
+    let received = tokio::time::timeout(Duration::from_secs(10), sink.recv_many(&mut resent, 1));
+    received.await.unwrap();
+    let envelope = &resent[0].envelope;
+    assert_eq!(envelope.topic.as_str(), "up/temp");
+    assert_eq!(&*envelope.session.as_ref().unwrap().client_id, "c");
+}
+
+#[tokio::test]
+async fn publish_is_refused_if_its_route_would_map_it_to_a_denied_topic() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("up", weida_bridge::Outcome::Receipt);
+    let server = TestServer::start(renaming_config(), route_table).await;
+    let mut client = server.client("c").await;
+    let denied = client.publish_acked("up/cmd/open", b"").await;
+    assert_eq!(denied, ReasonCode::NotAuthorized);
+    assert_eq!(
+        client.publish_acked("up/temp", b"").await,
+        ReasonCode::Success
+    );
+    assert_eq!(probe.next().await.topic.as_str(), "up/temp");
 }

@@ -6,7 +6,7 @@ use weida_mqtt::metrics::{Operation, RejectionCause};
 
 use crate::common::client::user_properties;
 use crate::common::log::LogCapture;
-use crate::common::{Client, ConnectOptions, TestServer, config, eventually, with_slow_password};
+use crate::common::{Client, ConnectOptions, TestServer, config, eventually};
 
 /// When the handshake limit is reached, the oldest pending connection is closed.
 #[tokio::test]
@@ -189,25 +189,30 @@ async fn sessions_are_bounded() {
 #[tokio::test]
 async fn connection_count_and_rate_are_limited_per_address() {
     let mut config = config();
-    config.fixed.exempt_loopback = false;
+    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1".parse().unwrap()];
     config.limits.max_connections_per_ip = Count::new(2);
     config.limits.new_connections_per_second_per_ip = Count::new(1000);
     let server = TestServer::with_config(config).await;
-    let (_a, _b) = (server.client("a").await, server.client("b").await);
-    let refused = Client::try_connect(server.addr, ConnectOptions::v5("c")).await;
+    let connect = |id| Client::via_proxy(server.addr, ConnectOptions::v5(id));
+    let _admitted = (connect("a").await, connect("b").await);
+    let refused = Client::via_proxy(server.addr, ConnectOptions::v5("c")).await;
     assert_eq!(refused.connack_reason(), Some(ReasonCode::QuotaExceeded));
     let mut config = crate::common::config();
-    config.fixed.exempt_loopback = false;
+    config.listeners[0].options.proxy_protocol.0 = vec!["127.0.0.1".parse().unwrap()];
     config.limits.new_connections_per_second_per_ip = Count::new(1);
     let server = TestServer::with_config(config).await;
-    let (_a, _b) = (server.client("a").await, server.client("b").await);
-    let refused = Client::try_connect(server.addr, ConnectOptions::v5("c")).await;
+    let connect = |id| Client::via_proxy(server.addr, ConnectOptions::v5(id));
+    let _admitted = (connect("a").await, connect("b").await, connect("d").await);
+    let refused = Client::via_proxy(server.addr, ConnectOptions::v5("c")).await;
     assert_eq!(
         refused.connack_reason(),
         Some(ReasonCode::ConnectionRateExceeded)
     );
-    let silent = Client::try_connect(server.addr, ConnectOptions::v4("c")).await;
-    assert_eq!(silent.connack_reason(), None);
+    let refused = Client::via_proxy(server.addr, ConnectOptions::v4("c")).await;
+    assert_eq!(
+        refused.connack_reason(),
+        Some(ReasonCode::ServerUnavailable)
+    );
     assert_eq!(
         server
             .metrics
@@ -293,27 +298,4 @@ fn connect_user_properties_are_logged() {
             "{line}"
         );
     });
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn full_login_queue_returns_server_busy() {
-    let (mut config, _passwords) = with_slow_password("ann");
-    config.fixed.login_queue = 1;
-    config.limits.max_connections_per_ip = Count::new(1000);
-    let server = TestServer::with_config(config).await;
-    let logins = (0..100).map(|number| {
-        let options = ConnectOptions::v5(&format!("c{number}")).login("ann", "ann");
-        Client::try_connect(server.addr, options)
-    });
-    let reasons: Vec<_> = futures_util::future::join_all(logins)
-        .await
-        .iter()
-        .map(|client| client.connack_reason().unwrap())
-        .collect();
-    let count = |code| reasons.iter().filter(|reason| **reason == code).count();
-    let (busy, accepted) = (count(ReasonCode::ServerBusy), count(ReasonCode::Success));
-    assert!(busy > 0 && accepted > 0, "{busy} busy, {accepted} accepted");
-    assert_eq!(busy + accepted, 100, "{reasons:?}");
-    let again = ConnectOptions::v5("again").login("ann", "ann");
-    Client::connect(server.addr, again).await;
 }

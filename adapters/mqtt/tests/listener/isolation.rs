@@ -152,8 +152,7 @@ async fn control_packets_bypass_a_full_queue() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connection_flood_does_not_affect_other_clients() {
     let mut config = config();
-    config.fixed.exempt_loopback = false;
-    config.limits.new_connections_per_second_per_ip = Count::new(20);
+    config.limits.max_handshakes = Count::new(20);
     config.listeners[0].common.handshake_timeout = Some(Time::new(500));
     let server = TestServer::with_config(config).await;
     let mut probe = probe(&server).await;

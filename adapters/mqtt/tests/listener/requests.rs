@@ -141,6 +141,26 @@ async fn request_needs_an_authorized_response_topic() {
 }
 
 #[tokio::test]
+async fn response_topic_must_have_the_reply_prefix_of_its_route() {
+    let route_table = MemoryRouteTable::new();
+    route_table
+        .add_ingress("ask", Outcome::Indeterminate)
+        .hold();
+    let mut config = config();
+    config.ingress = vec![request_route("ask", "ask/#", AckOn::Sent)];
+    config.ingress[0].route.replies.prefixes = vec!["back/".into()];
+    let server = TestServer::start(config, route_table).await;
+    let mut client = server.client("c").await;
+    for (topic, code) in [
+        ("cmd/7", ReasonCode::NotAuthorized),
+        ("back/c", ReasonCode::Success),
+    ] {
+        client.publish_with(request("ask/x", topic)).await;
+        assert_eq!(client.puback().await.1, code);
+    }
+}
+
+#[tokio::test]
 async fn route_gets_the_first_valid_reply_of_an_mqtt_responder() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_egress("rpc", 4);
@@ -302,4 +322,33 @@ async fn response_information(
     let text = properties.response_information.as_ref();
     let text = text.map(|text| text.as_str().to_owned());
     (client, text)
+}
+
+#[tokio::test]
+async fn filtered_request_fails_only_if_no_route_takes_it() {
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("a", Outcome::Filtered);
+    let probe = route_table.add_ingress("b", Outcome::Filtered);
+    probe.then(Outcome::Reply(Box::new(Reply {
+        payload: Bytes::from_static(b"42"),
+        ..Reply::default()
+    })));
+    let mut config = config();
+    config.ingress = vec![
+        request_route("a", "ask/#", AckOn::Reply),
+        request_route("b", "ask/#", AckOn::Reply),
+    ];
+    let server = TestServer::start(config, route_table).await;
+    let mut client = server.client("c").await;
+    let mut observer = server.client("watch").await;
+    observer.subscribe("back/#", QoS::AtMostOnce).await;
+    for (response_topic, payload) in [("back/1", "42"), ("back/2", "")] {
+        client.publish_with(request("ask/x", response_topic)).await;
+        client.puback().await;
+        let Some(weida_mqtt::codec::Packet::Publish(reply)) = observer.next().await else {
+            panic!("expected a reply")
+        };
+        assert_eq!(reply.topic.as_str(), response_topic);
+        assert_eq!(reply.payload, payload);
+    }
 }

@@ -3,8 +3,6 @@
 use bytes::Bytes;
 use data_encoding::BASE64;
 use ring::{digest, hmac, pbkdf2};
-use weida_bridge::auth::CredentialFile;
-use weida_bridge::auth::scram::hash as scram_hash;
 use weida_mqtt::codec::{
     Auth, AuthProperties, Connack, Packet, PacketId, ReasonCode, Utf8Bytes, Version,
 };
@@ -15,26 +13,14 @@ use crate::common::{Client, ConnectOptions, TestServer, allow, config};
 
 const METHOD: &str = "SCRAM-SHA-256";
 
-/// Returns a configuration whose users have their name as their password.
-fn with_users(users: &[&str]) -> (Config, tempfile::TempDir) {
-    use std::os::unix::fs::PermissionsExt;
-    let line = |user: &&str| format!("{user}:{}\n", scram_hash(user).unwrap());
-    let lines: String = users.iter().map(line).collect();
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("passwd");
-    std::fs::write(&path, lines).unwrap();
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+fn scram_config() -> Config {
     let mut config = config();
     config.listeners[0].common.auth = vec![AuthMethod::Scram, AuthMethod::Password];
-    config.credentials = vec![CredentialFile {
-        file: path.into(),
-        tenant: None,
-    }];
     config.acl = vec![
         allow("user:ann", &["ann"], &[]),
         allow("user:bob", &["bob"], &[]),
     ];
-    (config, dir)
+    config
 }
 
 /// The client side of SCRAM.
@@ -137,7 +123,7 @@ async fn connect(server: &TestServer, scram: &mut ScramClient) -> (Client, Conna
 /// An unknown user gets a challenge like any other.
 #[tokio::test]
 async fn scram_authenticates_client_and_server() {
-    let (config, _dir) = with_users(&["ann"]);
+    let config = scram_config();
     let server = TestServer::with_config(config).await;
     let mut ann = ScramClient::new("ann", "ann");
     let (mut client, connack) = connect(&server, &mut ann).await;
@@ -154,7 +140,7 @@ async fn scram_authenticates_client_and_server() {
     assert_eq!(denied, ReasonCode::NotAuthorized);
     for mut wrong in [
         ScramClient::new("ann", "bob"),
-        ScramClient::new("bob", "bob"),
+        ScramClient::new("cid", "cid"),
     ] {
         let (_, connack) = connect(&server, &mut wrong).await;
         assert_eq!(connack.reason, ReasonCode::BadUserNameOrPassword);
@@ -166,7 +152,7 @@ async fn scram_authenticates_client_and_server() {
 
 #[tokio::test]
 async fn reauthentication_must_keep_the_principal() {
-    let (config, _dir) = with_users(&["ann", "bob"]);
+    let config = scram_config();
     let server = TestServer::with_config(config).await;
     let mut ann = ScramClient::new("ann", "ann");
     let (mut client, _) = connect(&server, &mut ann).await;
@@ -200,7 +186,7 @@ async fn reauthentication_must_keep_the_principal() {
 
 #[tokio::test]
 async fn unexpected_auth_is_a_protocol_error() {
-    let (config, _dir) = with_users(&["ann"]);
+    let config = scram_config();
     let server = TestServer::with_config(config).await;
     let reauth = auth(ReasonCode::ReAuthenticate, "n,,n=ann,r=abc".into());
     let step = auth(ReasonCode::ContinueAuthentication, Bytes::new());
@@ -227,4 +213,16 @@ async fn unexpected_auth_is_a_protocol_error() {
         )))
         .await;
     assert_eq!(eager.wait_closed().await, Some(ReasonCode::ProtocolError));
+}
+
+#[tokio::test]
+async fn wrong_proofs_count_towards_the_login_throttle() {
+    let server = TestServer::with_config(scram_config()).await;
+    for _ in 0..5 {
+        connect(&server, &mut ScramClient::new("ann", "guess")).await;
+    }
+    for (user, code) in [("ann", ReasonCode::Banned), ("bob", ReasonCode::Success)] {
+        let (_, connack) = connect(&server, &mut ScramClient::new(user, user)).await;
+        assert_eq!(connack.reason, code);
+    }
 }

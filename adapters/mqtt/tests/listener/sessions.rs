@@ -10,8 +10,8 @@ use weida_mqtt::config::{QueueFull, SessionExpiry};
 
 use crate::common::client::message;
 use crate::common::{
-    Client, ConnectOptions, HOUR, TestServer, eventually, persistent_config, persistent_options,
-    push_route, with_passwords,
+    Client, ConnectOptions, HOUR, TestServer, eventually, password_config, persistent_config,
+    persistent_options, push_route,
 };
 
 /// Drops the connection and waits until the session is offline.
@@ -414,7 +414,7 @@ async fn unsuback_bypasses_a_full_queue() {
 
 #[tokio::test]
 async fn other_principal_cannot_use_the_client_id_of_an_offline_session() {
-    let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
+    let mut config = password_config();
     config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
     let server = TestServer::with_config(config).await;
     let mut owner =

@@ -337,7 +337,7 @@ async fn will_delay_restarts_after_a_crash() {
 }
 
 #[tokio::test]
-async fn revoked_acl_rule_drops_queued_and_retained_messages() {
+async fn revoked_acl_rule_drops_queued_messages_and_keeps_retained_ones() {
     let disk = Disk::new();
     let mut config = persistent_config();
     let server = TestServer::with_disk(config.clone(), &disk).await;
@@ -361,13 +361,12 @@ async fn revoked_acl_rule_drops_queued_and_retained_messages() {
     let received = reader.next_message().await;
     assert_eq!(received.topic.as_str(), "open/1");
     reader.assert_silent_for(QUIET_PERIOD).await;
-    assert_eq!(server.metrics.retained_messages.get(), 1);
     drop(reader);
     server.stop().await;
-    // The retained message was deleted permanently.
+    // The retained message was only withheld.
     config.acl = vec![allow("anonymous", &["#"], &["#"])];
     let server = TestServer::with_disk(config, &disk).await;
-    assert_eq!(server.metrics.retained_messages.get(), 1);
+    assert_eq!(server.metrics.retained_messages.get(), 2);
 }
 
 #[tokio::test]

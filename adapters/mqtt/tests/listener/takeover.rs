@@ -9,7 +9,7 @@ use weida_mqtt::codec::{QoS, ReasonCode, Version};
 use weida_mqtt::metrics::{CloseCause, Operation, RejectionCause};
 
 use crate::common::log::LogCapture;
-use crate::common::{Client, ConnectOptions, TestServer, config, with_passwords};
+use crate::common::{Client, ConnectOptions, TestServer, config, password_config};
 
 #[tokio::test]
 async fn takeover_disconnects_the_old_client_with_0x8e() {
@@ -53,7 +53,7 @@ async fn an_expiry_0_session_is_not_inherited() {
 /// Covers all combinations of versions and Clean Start.
 #[tokio::test]
 async fn other_principal_cannot_take_over_a_session() {
-    let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
+    let mut config = password_config();
     config.limits.takeovers_per_minute = Count::new(100);
     let server = TestServer::with_config(config).await;
     let versions = [Version::V311, Version::V5];
@@ -103,7 +103,7 @@ async fn other_principal_cannot_take_over_a_session() {
 
 #[tokio::test]
 async fn failed_login_does_not_take_over_a_session() {
-    let (config, _passwords) = with_passwords(&["ann"]);
+    let config = password_config();
     let server = TestServer::with_config(config).await;
     let mut owner =
         Client::connect(server.addr, ConnectOptions::v5("id").login("ann", "ann")).await;
@@ -119,7 +119,7 @@ async fn failed_login_does_not_take_over_a_session() {
 
 #[tokio::test]
 async fn principal_scoped_client_ids_do_not_collide() {
-    let (mut config, _passwords) = with_passwords(&["ann", "bob"]);
+    let mut config = password_config();
     config.listeners[0].options.client_id_scope = weida_mqtt::config::ClientIdScope::Principal;
     let server = TestServer::with_config(config).await;
     let mut ann = Client::connect(server.addr, ConnectOptions::v5("id").login("ann", "ann")).await;
@@ -129,27 +129,17 @@ async fn principal_scoped_client_ids_do_not_collide() {
 }
 
 #[tokio::test]
-async fn flapping_takeovers_ban_the_newest_address() {
+async fn frequent_takeovers_are_delayed_but_never_refused() {
     let mut config = config();
-    config.fixed.exempt_loopback = false;
-    config.limits.takeovers_per_minute = Count::new(5);
+    config.limits.takeovers_per_minute = Count::new(2);
     let server = TestServer::with_config(config).await;
-    let mut owner = server.client("flap").await;
-    for _ in 0..5 {
-        owner = server.client("flap").await;
+    let mut left_open = Vec::new();
+    for _ in 0..3 {
+        left_open.push(server.client("sleeper").await);
     }
-    let sixth = Client::try_connect(server.addr, ConnectOptions::v5("flap")).await;
-    assert_eq!(sixth.connack_reason(), Some(ReasonCode::Banned));
-    owner.ping().await;
-    let again = Client::try_connect(server.addr, ConnectOptions::v5("flap")).await;
-    assert_eq!(again.connack_reason(), Some(ReasonCode::Banned));
-    let v4 = Client::try_connect(server.addr, ConnectOptions::v4("flap")).await;
-    assert_eq!(
-        v4.connack_reason(),
-        None,
-        "3.1.1 has no return code for a ban"
-    );
-    let _another_id = server.client("other").await;
+    let started = Instant::now();
+    server.client("sleeper").await.ping().await;
+    assert!(started.elapsed() >= Duration::from_secs(1));
 }
 
 #[tokio::test]
@@ -211,11 +201,10 @@ const PUBLISH: &[u8] = b"\x30\x07\x00\x04datax";
 /// waits in the socket, and a subscriber to all topics.
 async fn server_that_reads_slowly() -> (TestServer, Client) {
     let mut config = config();
-    config.acl[0].rate = Some(weida_bridge::auth::PublishRate {
+    config.acl[0].rate = Some(weida_bridge::acl::PublishRate {
         messages_per_second: Some(Count::new(5000)),
         ..Default::default()
     });
-    config.limits.takeovers_per_minute = Count::new(1);
     let server = TestServer::with_config(config).await;
     let mut reader = server.client("reader").await;
     reader.subscribe("#", QoS::AtMostOnce).await;

@@ -14,10 +14,12 @@ use weida_bridge::config::{ClientAuth, ServerTlsConfig};
 use weida_mqtt::codec::{
     ClientId, Connect, Decoded, Decoder, Encoder, Limits, Packet, ReasonCode, UserName, Version,
 };
-use weida_mqtt::config::{AuthMethod, Config, WebSocket};
+use weida_mqtt::config::{AuthMethod, Config, SessionExpiry, WebSocket};
 use weida_mqtt::metrics::Operation;
 
-use crate::common::{ConnectOptions, TestServer, allow, config, eventually};
+use crate::common::{
+    Client, ConnectOptions, Disk, TestServer, allow, config, eventually, persistent_options,
+};
 
 struct Pki {
     ca: CertifiedIssuer<'static, KeyPair>,
@@ -212,7 +214,7 @@ async fn tls_without_client_certificates() {
             Some(ReasonCode::NoMatchingSubscribers)
         )
     );
-    let mut plain = crate::common::Client::open(server.addr, Version::V5).await;
+    let mut plain = Client::open(server.addr, Version::V5).await;
     plain
         .send_hex("10 0e 0004 4d515454 05 02 003c 00 0001 61")
         .await;
@@ -252,7 +254,7 @@ async fn websocket_over_tls_with_a_client_certificate() {
 }
 
 /// The certificate's public key identifies the principal, and ACL rules match the certificate's
-/// subject. A user name, if present, must equal the subject.
+/// subject. A user name is ignored.
 #[tokio::test]
 async fn client_certificate_authenticates_the_client() {
     let (pki, dir) = (Pki::new(), tempfile::tempdir().unwrap());
@@ -283,8 +285,16 @@ async fn client_certificate_authenticates_the_client() {
         codes,
         (Some(ReasonCode::Success), Some(ReasonCode::NotAuthorized))
     );
-    let codes = connect_and_publish(dial(&press).await.unwrap(), Some("press-8"), "x").await;
-    assert_eq!(codes.0, Some(ReasonCode::BadUserNameOrPassword));
+    let codes = connect_and_publish(
+        dial(&press).await.unwrap(),
+        Some("press-8"),
+        "sensors/press-8/x",
+    )
+    .await;
+    assert_eq!(
+        codes,
+        (Some(ReasonCode::Success), Some(ReasonCode::NotAuthorized))
+    );
     let visitor = pki.issue("visitor", &[]);
     let codes = connect_and_publish(dial(&visitor).await.unwrap(), None, "x").await;
     assert_eq!(
@@ -327,7 +337,7 @@ async fn tls_1_2_and_1_3_resume_sessions_without_alpn() {
 }
 
 #[tokio::test]
-async fn a_revoked_certificate_is_refused() {
+async fn revoked_certificate_is_disconnected_and_refused() {
     use rcgen::{
         CertificateRevocationListParams, KeyIdMethod, RevocationReason, RevokedCertParams,
         SerialNumber, date_time_ymd,
@@ -357,7 +367,19 @@ async fn a_revoked_certificate_is_refused() {
     let list = list.signed_by(&pki.ca).unwrap().pem().unwrap();
     let (required, auth) = (ClientAuth::Required, AuthMethod::ClientCert);
     let config = tls_config(&pki, dir.path(), required, auth, None, Some(list));
-    let server = TestServer::with_config(config).await;
+    let mut before = config.clone();
+    before.listeners[0]
+        .common
+        .tls
+        .as_mut()
+        .unwrap()
+        .client_crl_file = None;
+    let server = TestServer::with_config(before).await;
+    let mut valid = log_in(&server, &pki, &issue(6), ConnectOptions::v5("valid")).await;
+    let mut stolen = log_in(&server, &pki, &issue(7), ConnectOptions::v5("stolen")).await;
+    server.reload(&config).await;
+    assert_eq!(stolen.wait_closed().await, Some(ReasonCode::NotAuthorized));
+    valid.ping().await;
     let mut codes = Vec::new();
     for serial in [6, 7] {
         codes.push(
@@ -368,4 +390,43 @@ async fn a_revoked_certificate_is_refused() {
         );
     }
     assert_eq!(codes, [Some(ReasonCode::Success), None]);
+}
+
+async fn log_in(
+    server: &TestServer,
+    pki: &Pki,
+    identity: &Identity,
+    options: ConnectOptions,
+) -> Client<TlsStream<TcpStream>> {
+    let tls = connect_tls(server, pki, Some(identity)).await.unwrap();
+    let mut client = Client::from_stream(tls, Version::V5);
+    client.handshake(options).await;
+    client
+}
+
+#[tokio::test]
+async fn renewed_certificate_keeps_its_session_across_a_restart() {
+    let (pki, dir, disk) = (Pki::new(), tempfile::tempdir().unwrap(), Disk::new());
+    let (required, auth) = (ClientAuth::Required, AuthMethod::ClientCert);
+    let mut config = tls_config(&pki, dir.path(), required, auth, None, None);
+    config.listeners[0].options.session_expiry_max = Some(SessionExpiry::Never);
+    for is_restored in [false, true] {
+        let server = TestServer::with_disk(config.clone(), &disk).await;
+        let connect = async |name| {
+            log_in(
+                &server,
+                &pki,
+                &pki.issue(name, &[]),
+                persistent_options("id"),
+            )
+            .await
+        };
+        let old = connect("press-7").await;
+        assert_eq!(old.session_present(), is_restored);
+        assert!(connect("press-7").await.session_present());
+        let refused = Some(ReasonCode::ClientIdentifierNotValid);
+        assert_eq!(connect("press-8").await.connack_reason(), refused);
+        drop(old);
+        server.stop().await;
+    }
 }

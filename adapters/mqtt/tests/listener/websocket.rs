@@ -15,7 +15,7 @@ use weida_mqtt::config::{Config, WebSocket};
 use weida_mqtt::metrics::{CloseCause, Operation};
 
 use crate::common::client::message;
-use crate::common::{ConnectOptions, TestServer, config, eventually, with_passwords};
+use crate::common::{ConnectOptions, TestServer, config, eventually, password_config};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CONTINUATION: u8 = 0;
@@ -263,7 +263,7 @@ async fn packets_are_independent_of_frame_boundaries() {
 
 #[tokio::test]
 async fn refused_connect_gets_a_connack_before_close() {
-    let (config, _dir) = with_passwords(&["ann"]);
+    let config = password_config();
     let server = TestServer::with_config(with_websocket(config)).await;
     let mut wrong = WebSocketClient::open(server.addr).await;
     let options = ConnectOptions::v5("ann").login("ann", "bob");

@@ -133,7 +133,13 @@ fn refusal_is_encoded_in_the_clients_version() {
             ReasonCode::QuotaExceeded,
             Some(b"\x20\x02\x00\x03"),
         ),
-        (Version::V311, ReasonCode::Banned, None),
+        (
+            Version::V311,
+            ReasonCode::ConnectionRateExceeded,
+            Some(b"\x20\x02\x00\x03"),
+        ),
+        (Version::V311, ReasonCode::Banned, Some(b"\x20\x02\x00\x05")),
+        (Version::V311, ReasonCode::PacketTooLarge, None),
         (
             Version::V5,
             ReasonCode::Banned,

@@ -56,6 +56,8 @@ fn session_row_encoding_is_stable() {
         principal: "user:ann".into(),
         also: Vec::new(),
         user: Some("ann".into()),
+        claims: Vec::new(),
+        listener: None,
         client_id: "sensor-7".into(),
         expiry_secs: 3600,
         left_at: Some(1_767_225_600_000),
@@ -222,6 +224,7 @@ fn will_retained_and_packet_id_row_encodings_are_stable() {
             principal: "user:ann".into(),
             also: Vec::new(),
             user: Some("ann".into()),
+            claims: Vec::new(),
             client_id: "sensor-7".into(),
         })),
         ..message("plant/7/temp", b"21.5", 3)

@@ -22,7 +22,7 @@ use weida_bridge::ConnectionState;
 use weida_net::Disconnect;
 
 pub use self::names::NATS;
-pub(crate) use self::names::reserved_subjects;
+pub(crate) use self::names::{inbox_prefixes, reserved_subjects};
 
 pub(crate) use self::sink::sink;
 

@@ -27,12 +27,20 @@ pub const NATS: TopicSyntax = weida_bridge::names::syntax::NATS;
 pub(crate) fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> ReservedNames {
     match target {
         Target::Subject | Target::Request(_) | Target::Stream { .. } => {
-            ReservedNames::new(&['.'], &["$*", "_INBOX*", "_R_", "_GR_"])
+            // Writing `$JS` or `$SYS` alone would open all APIs of the server to publishers.
+            ReservedNames::new(&['.'], &["$*", "$JS.*", "$SYS.*", "_INBOX*", "_R_", "_GR_"])
                 .with_configured(inbox_prefix.as_str())
         }
         // Keys are prefixed with the bucket's subject, so they cannot address a reserved subject.
         Target::Put { .. } | Target::Get { .. } => ReservedNames::NONE,
     }
+}
+
+/// Returns the starts of the reply subjects that clients and servers use by default, and of the
+/// gateway's own.
+pub(crate) fn inbox_prefixes(own: &Subject) -> Vec<String> {
+    let standard = ["_INBOX", "_R_.", "_GR_.", "$SYS._INBOX."].map(String::from);
+    [&standard[..], &[format!("{own}.")]].concat()
 }
 
 /// The loop-prevention marker, which is read from every incoming message.
@@ -121,7 +129,9 @@ mod tests {
         let inbox = Subject::parse("gw.in").unwrap();
         let subjects = reserved_subjects(&Target::Subject, &inbox);
         let keys = reserved_subjects(&Target::Put { bucket: "b".into() }, &inbox);
-        for namespace in ["$JS", "$O", "_INBOX", "_INBOX_a", "_R_", "_GR_", "gw.in"] {
+        for namespace in [
+            "$JS.API", "$SYS.REQ", "$O", "_INBOX", "_INBOX_a", "_R_", "_GR_", "gw.in",
+        ] {
             let name = format!("{namespace}.x");
             assert_eq!(subjects.namespace_of(&name), Some(namespace));
             assert_eq!(keys.namespace_of(&name), None);

@@ -14,9 +14,11 @@
 //! | `notice` | parses the errors that a server reports |
 //! | `reason` | the reasons for a disconnect |
 //! | `jetstream` | streams, consumers and stored messages |
+//! | `cluster_log` | the stream that holds the store of a cluster of gateways |
 //! | `probe` | `check --connect` |
 
 mod broker;
+mod cluster_log;
 mod connection;
 mod connector;
 mod handler;
@@ -28,6 +30,7 @@ mod probe;
 pub(crate) mod reason;
 
 pub(crate) use broker::Broker;
+pub(crate) use cluster_log::ClusterLog;
 pub(crate) use connection::{Connection, Event};
 pub(crate) use connector::{RouteConnector, RouteHandler};
 pub(crate) use handler::{ConnectionContext, ConnectionHandler, subscribe_denied};

@@ -183,20 +183,22 @@ async fn sole_server_in_lame_duck_mode_is_used_until_it_closes() {
 
 /// A reply to a JetStream acknowledgement subject would acknowledge another client's message.
 #[tokio::test]
-async fn system_reply_subjects_get_no_reply() {
+async fn system_and_excluded_reply_subjects_get_no_reply() {
+    let mut source = subject_source("in", Pattern::Request);
+    source.spec.route.replies.prefixes = vec!["_INBOX.".into(), "$".into()];
     let server = ScriptedServer::bind().await;
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_ingress("in", Outcome::Refused(weida_bridge::Refusal::Rejected));
-    let fixture = start(
-        &server,
-        &route_table,
-        vec![subject_source("in", Pattern::Request)],
-        Vec::new(),
-    );
+    let fixture = start(&server, &route_table, vec![source], Vec::new());
     let mut peer = server.accept(INFO).await;
     let sid = peer.wait_for_subscription("a.>").await;
     let reply_subject = "$JS.ACK.ORDERS.other.1.1.1.1700000000000000000.0";
-    for reply_subject in [reply_subject, "$KV.cfg.key", "$SYS.REQ.SERVER.PING"] {
+    for reply_subject in [
+        reply_subject,
+        "$KV.cfg.key",
+        "$SYS.REQ.SERVER.PING",
+        "cmd.7",
+    ] {
         peer.write(&server::message(
             "a.b",
             &sid,
@@ -215,7 +217,7 @@ async fn system_reply_subjects_get_no_reply() {
         "_INBOX.x",
         "the first publish is the reply to the valid request"
     );
-    assert_eq!((probe.seen(), fixture.count(&NO_REPLY_SUBJECT)), (1, 3));
+    assert_eq!((probe.seen(), fixture.count(&NO_REPLY_SUBJECT)), (1, 4));
     fixture.stop().await;
 }
 

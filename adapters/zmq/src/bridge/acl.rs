@@ -1,37 +1,112 @@
 //! Applies ACL rules to ZeroMQ peers. A rule's patterns are byte prefixes.
 
-use weida_bridge::Principal;
-use weida_bridge::auth::AclRule;
+use std::convert::Infallible;
 
-/// Returns the index of the first rule that matches `principal`. Only that rule applies.
-pub(super) fn find_rule(rules: &[AclRule], principal: &Principal) -> Option<usize> {
-    rules.iter().position(|rule| {
-        let mut patterns = rule.principals.iter();
-        patterns.any(|pattern| pattern.matches(principal.as_str()))
-    })
+use weida_bridge::acl::{self, AclClient, AclRule, Coverage, Pattern, UNKNOWN};
+use weida_bridge::auth::Identity;
+use weida_bridge::{Envelope, Route};
+
+/// The start of some topics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Prefix(Box<str>);
+
+impl Pattern for Prefix {
+    type Name<'a> = &'a [u8];
+    type Subscription<'a> = &'a [u8];
+    type Error = Infallible;
+
+    fn parse(text: &str) -> Result<Self, Infallible> {
+        Ok(Self(text.into()))
+    }
+
+    /// ZeroMQ has no fixed separator, so the punctuation after the variable counts as one too.
+    fn is_literal(value: &str, _before: &str, after: &str) -> bool {
+        let separator = after.chars().next().filter(|next| !next.is_alphanumeric());
+        !value.contains(['.', '/', separator.unwrap_or('.')])
+    }
+
+    fn widen(text: &str) -> String {
+        text.split(UNKNOWN).next().unwrap_or_default().to_owned()
+    }
+
+    fn matches(&self, topic: &[u8]) -> bool {
+        topic.starts_with(self.0.as_bytes())
+    }
+
+    fn covers(&self, prefix: &[u8]) -> Coverage {
+        if self.matches(prefix) {
+            Coverage::All
+        } else if self.0.as_bytes().starts_with(prefix) {
+            Coverage::Some
+        } else {
+            Coverage::None
+        }
+    }
+
+    fn topic_prefix(&self) -> &str {
+        &self.0
+    }
 }
 
-/// Returns whether `rule` allows sending a message with this topic.
-pub(super) fn may_publish(rule: &AclRule, topic: &[u8]) -> bool {
-    has_prefix(topic, &rule.publish) && !has_prefix(topic, &rule.deny_publish)
-}
+/// The permissions of one peer. The default allows nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Permissions(acl::Permissions<Prefix>);
 
-/// Returns whether `rule` allows sending any message, which PULL and ROUTER sockets require.
-pub(super) fn may_publish_all(rule: &AclRule) -> bool {
-    has_prefix(b"", &rule.publish) && rule.deny_publish.is_empty()
-}
+impl Permissions {
+    /// Adds up the rules that match the peer of a listener.
+    pub(super) fn resolve(
+        rules: &[AclRule],
+        listener: &str,
+        tenant: Option<&str>,
+        identity: &Identity,
+    ) -> Self {
+        let client = AclClient {
+            listener,
+            tenant,
+            identity,
+            client_id: None,
+        };
+        Self(acl::Permissions::from_rules(rules, &client))
+    }
 
-/// Returns whether `rule` allows a subscription. Messages are not checked again, so a prefix that
-/// could match a denied topic is rejected.
-pub(super) fn may_subscribe(rule: &AclRule, prefix: &[u8]) -> bool {
-    let mut denied = rule.deny_subscribe.iter().map(String::as_bytes);
-    has_prefix(prefix, &rule.subscribe)
-        && !denied.any(|denied| prefix.starts_with(denied) || denied.starts_with(prefix))
-}
+    /// Returns the permissions of a broker's peer, which the operator configured.
+    pub(super) fn all() -> Self {
+        let mut all = Self::default();
+        all.0.publish.allow = vec![Prefix("".into())];
+        all.0.subscribe = all.0.publish.clone();
+        all
+    }
 
-fn has_prefix(bytes: &[u8], prefixes: &[String]) -> bool {
-    let mut prefixes = prefixes.iter();
-    prefixes.any(|prefix| bytes.starts_with(prefix.as_bytes()))
+    /// Returns whether the peer may send a message with this topic.
+    pub(super) fn may_publish(&self, topic: &[u8]) -> bool {
+        self.0.publish.allows(topic)
+    }
+
+    /// Returns whether the peer may send some topic.
+    pub(super) fn may_publish_any(&self) -> bool {
+        self.0.publish.coverage(b"") != Coverage::None
+    }
+
+    /// Returns whether the peer may send any message, which PULL and ROUTER sockets require.
+    pub(super) fn may_publish_all(&self) -> bool {
+        self.0.publish.coverage(b"") == Coverage::All
+    }
+
+    /// Returns whether the name that `route` gives the peer's message is not denied either.
+    pub(super) fn may_route(&self, route: &Route, envelope: &Envelope) -> bool {
+        let matches = |prefix: &Prefix, name: &str| prefix.matches(name.as_bytes());
+        self.0.may_route(route, envelope, matches)
+    }
+
+    /// Returns how many of the topics that start with `prefix` the peer may receive.
+    pub(super) fn may_subscribe(&self, prefix: &[u8]) -> Coverage {
+        self.0.subscribe.coverage(prefix)
+    }
+
+    /// Returns whether the peer may receive a message with this topic.
+    pub(super) fn may_receive(&self, topic: &[u8]) -> bool {
+        self.0.subscribe.allows(topic)
+    }
 }
 
 #[cfg(test)]
@@ -40,29 +115,35 @@ mod tests {
 
     use super::*;
 
-    fn rule(toml: &str) -> AclRule {
-        let rule = testing::section(toml).parse(&mut Diagnostics::default());
-        rule.unwrap()
+    fn permissions(user: &str, keys: &str) -> Permissions {
+        let table = testing::section(&format!("principals = ['user:*']\n{keys}"));
+        let rule = table.parse(&mut Diagnostics::default()).unwrap();
+        Permissions::resolve(&[rule], "zmq", None, &Identity::user(user))
     }
 
     #[test]
-    fn subscription_must_start_with_an_allowed_prefix_and_exclude_denied_ones() {
-        let rule = rule("principals = []\nsubscribe = ['eu.']\ndeny_subscribe = ['eu.secret.']");
-        assert!(may_subscribe(&rule, b"eu.de.") && may_subscribe(&rule, b"eu.secrets"));
-        for denied_prefix in ["", "e", "eu", "us.", "eu.", "eu.secret.", "eu.secret.x"] {
-            assert!(
-                !may_subscribe(&rule, denied_prefix.as_bytes()),
-                "{denied_prefix}"
-            );
+    fn subscription_is_allowed_in_whole_in_part_or_not_at_all() {
+        let ann = permissions(
+            "ann",
+            "subscribe = ['eu.']\ndeny_subscribe = ['eu.secret.']",
+        );
+        for (prefixes, expected) in [
+            (["eu.de.", "eu.secrets", "eu.x"], Coverage::All),
+            (["", "e", "eu."], Coverage::Some),
+            (["us.", "eu.secret.", "eu.secret.x"], Coverage::None),
+        ] {
+            let coverage = prefixes.map(|prefix| ann.may_subscribe(prefix.as_bytes()));
+            assert_eq!(coverage, [expected; 3]);
         }
-        assert!(!may_publish(&rule, b"eu.x"));
+        assert!(!ann.may_publish_any());
     }
 
     #[test]
-    fn first_matching_rule_applies() {
-        let rules = ["principals = ['user:ann']", "principals = ['user:*']"].map(rule);
-        assert_eq!(find_rule(&rules, &Principal::user("ann")), Some(0));
-        assert_eq!(find_rule(&rules, &Principal::user("bob")), Some(1));
-        assert_eq!(find_rule(&rules, &Principal::anonymous()), None);
+    fn value_with_a_separator_allows_nothing_and_denies_every_value() {
+        let keys = "publish = ['up:{user}:']\nsubscribe = ['']\ndeny_subscribe = ['log:{user}:']";
+        assert!(permissions("press-7", keys).may_publish(b"up:press-7:temp"));
+        let hostile = permissions("press-7:a", keys);
+        assert!(!hostile.may_publish_any());
+        assert!(!hostile.may_receive(b"log:ann:1") && hostile.may_receive(b"up"));
     }
 }

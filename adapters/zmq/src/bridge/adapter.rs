@@ -10,7 +10,7 @@ use weida_bridge::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, Role, SinkCaps, SourceCaps, Task, WatchedCounter,
 };
-use weida_bridge::config::{BrokerConfig, Diagnostics, ListenerConfig};
+use weida_bridge::config::{AuthMethod, BrokerConfig, Diagnostics, ListenerConfig};
 use weida_bridge::engine::{Ordering, Unroutable};
 use zeroize::Zeroizing;
 
@@ -104,7 +104,6 @@ impl SocketRole for ListenerConfig {
     ) -> Result<Side, ComponentError> {
         let (common, options) = (&spec.instance().common, &spec.instance().options);
         socket.max_peers = common.max_sessions.map_or(MAX_PEERS, |max| max.get());
-        socket.max_accepts_per_second = spec.settings.limits.new_connections_per_second.as_u32();
         socket.refuse_hold_down = options.zmq.refuse_hold_down.map(|time| time.get());
         if let Some(timeout) = common.handshake_timeout {
             socket.handshake_ivl = timeout.get();
@@ -114,7 +113,10 @@ impl SocketRole for ListenerConfig {
                 secret: secret_key(curve)?,
                 allowed: options.allowed_keys.clone(),
             },
-            None if options.plain => ListenerAuth::Plain,
+            None if options.plain && common.auth.is_empty() => {
+                ListenerAuth::Plain(vec![AuthMethod::Password])
+            }
+            None if options.plain => ListenerAuth::Plain(common.auth.clone()),
             None => ListenerAuth::Anonymous,
         }))
     }
@@ -230,8 +232,6 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
         let (old, new) = (&current.limits, &next.limits);
         current.drain_timeout == next.drain_timeout
             && old.max_message_bytes == new.max_message_bytes
-            && old.max_connections_per_ip == new.max_connections_per_ip
-            && old.new_connections_per_second == new.new_connections_per_second
             && old.max_filters_per_session == new.max_filters_per_session
             && old.max_filters_total == new.max_filters_total
     }
@@ -313,6 +313,7 @@ fn socket_settings<R: SocketRole>(
             Some(_) | None => 0,
         },
         acl: spec.acl.clone(),
+        tenant: instance.section.text("tenant").map(Into::into),
         limits: spec.settings.limits.clone(),
         drain_timeout: spec.settings.drain_timeout,
     })

@@ -1,142 +1,291 @@
-//! Authenticates the peers of a listener during the handshake.
-//!
-//! | Socket | What the peer's ACL rule must allow |
-//! | --- | --- |
-//! | SUB | Some `publish` prefix. Each message is then checked by its topic. |
-//! | PULL, ROUTER | `publish = [""]` |
-//! | PUSH, DEALER | `subscribe = [""]` |
-//! | PAIR | Both |
-//! | PUB | Nothing. Each subscription is checked later. |
+//! Authenticates one peer during its handshake, and ends its connection when the login is revoked.
 
-use std::net::IpAddr;
-use std::sync::{Arc, Weak};
+use std::any::Any;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
-use tracing::{info, warn};
-use weida_bridge::auth::Logins;
+use data_encoding::HEXLOWER;
+use tokio::time::timeout;
+use tracing::info;
+use weida_bridge::auth::{
+    ClientInfo, Identity, Login, LoginError, Permit, Registration, Revocation,
+};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
-use weida_bridge::{Pressure, Principal, Untrusted};
+use weida_bridge::{BoxFuture, Principal, Rejection, Untrusted};
 
-use super::metrics::SocketMetrics;
-use super::settings::{ListenerAuth, Side, SocketSettings};
-use super::socket_context::CURVE_KEY;
-use super::{SocketPattern, acl};
-use crate::engine::SharedSocket;
+use super::SocketPattern;
+use super::acl::Permissions;
+use super::gate::{EndSignal, PeerLogin, SocketGate};
+use super::settings::{ListenerAuth, Side};
+use crate::engine::gate::GatedConnection;
 use crate::z85;
 use crate::zap::{ZapFuture, ZapHandler, ZapReply, ZapRequest};
 use crate::zmtp::Credentials;
 
-/// Minimum interval between two warnings about peers without an ACL rule.
-const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+/// How long a peer waits for the slot of the peer that was evicted for it.
+const EVICTION_TIMEOUT: Duration = Duration::from_millis(500);
+/// The largest message of a subscriber without permissions. It has room for any subscription.
+const UNPERMITTED_MESSAGE_BYTES: u64 = 8 << 10;
 
-/// The ZAP handler of a listener.
-pub(super) struct Authenticator {
-    pub(super) settings: Arc<SocketSettings>,
-    pub(super) logins: Arc<dyn Logins>,
-    pub(super) pressure: Pressure,
-    pub(super) metrics: Arc<SocketMetrics>,
-    pub(super) socket: Weak<SharedSocket>,
-    pub(super) last_warning: Mutex<Option<Instant>>,
+/// The gate's state for one connection.
+#[derive(Debug)]
+pub(super) struct PeerAuthenticator {
+    gate: Arc<SocketGate>,
+    pub(super) number: u64,
+    remote: Option<SocketAddr>,
+    pub(super) permit: Arc<Permit>,
+    pub(super) end: Arc<EndSignal>,
+    login: OnceLock<Arc<PeerLogin>>,
+    registration: OnceLock<Registration>,
 }
 
-impl ZapHandler for Authenticator {
-    fn authenticate(&self, request: ZapRequest) -> ZapFuture<'_> {
-        Box::pin(self.check_request(request))
+/// The reason for rejecting a peer in the handshake.
+struct Denial {
+    cause: RefusedCause,
+    reason: &'static str,
+    principal: Option<Principal>,
+}
+
+impl Denial {
+    const fn new(cause: RefusedCause, reason: &'static str) -> Self {
+        Self {
+            cause,
+            reason,
+            principal: None,
+        }
     }
 }
 
-impl Authenticator {
-    async fn check_request(&self, request: ZapRequest) -> ZapReply {
-        use SocketPattern::{Dealer, Pair, Pub, Pull, Push, Rep, Req, Router, Sub, XPub, XSub};
-        let address = request.address.parse();
-        if self.pressure.refuses_sessions() || address.is_ok_and(|ip| self.is_at_limit(ip)) {
-            self.record_rejection(&request, None, RefusedCause::Limit);
-            return ZapReply::TryLater;
-        }
-        let Some(principal) = self.principal(&request.credentials).await else {
-            self.record_rejection(&request, None, RefusedCause::NotAuthenticated);
-            return ZapReply::Deny;
+impl From<LoginError> for Denial {
+    fn from(error: LoginError) -> Self {
+        let cause = match error {
+            LoginError::Denied(_) => RefusedCause::NotAuthenticated,
+            LoginError::Banned => RefusedCause::Banned,
+            LoginError::Throttled | LoginError::Unavailable(_) => RefusedCause::Limit,
         };
-        let rules = &self.settings.acl;
-        let rule = acl::find_rule(rules, &principal).map(|index| &rules[index]);
-        let is_allowed = match self.settings.pattern {
-            Pub | XPub => true,
-            Sub | XSub => rule.is_some_and(|rule| !rule.publish.is_empty()),
-            Pull | Router | Rep => rule.is_some_and(acl::may_publish_all),
-            Push | Dealer | Req => rule.is_some_and(|rule| acl::may_subscribe(rule, b"")),
-            Pair => {
-                rule.is_some_and(|rule| acl::may_publish_all(rule) && acl::may_subscribe(rule, b""))
-            }
+        Self::new(cause, error.reason())
+    }
+}
+
+impl From<Revocation> for Denial {
+    fn from(revocation: Revocation) -> Self {
+        let cause = match revocation {
+            Revocation::Revoked | Revocation::Expired => RefusedCause::NotAuthenticated,
+            Revocation::Banned | Revocation::Disconnected => RefusedCause::Banned,
         };
-        if !is_allowed {
-            self.record_rejection(&request, Some(&principal), RefusedCause::NotAuthorized);
-            return ZapReply::Deny;
+        Self::new(cause, revocation.reason())
+    }
+}
+
+impl PeerAuthenticator {
+    pub(super) fn new(
+        gate: Arc<SocketGate>,
+        number: u64,
+        remote: Option<SocketAddr>,
+        permit: Permit,
+    ) -> Self {
+        Self {
+            gate,
+            number,
+            remote,
+            permit: Arc::new(permit),
+            end: Arc::default(),
+            login: OnceLock::new(),
+            registration: OnceLock::new(),
         }
-        if rule.is_none() {
-            self.warn_without_rule(&principal);
-        }
-        // Anonymous peers get no user ID, so that two of them never count as the same user.
-        ZapReply::accept(match principal.is_anonymous() {
-            true => "",
-            false => principal.as_str(),
-        })
     }
 
-    async fn principal(&self, credentials: &Credentials) -> Option<Principal> {
-        let Side::Listener(auth) = &self.settings.side else {
-            return None;
+    fn client<'a>(&'a self, client_id: Option<&'a str>) -> ClientInfo<'a> {
+        ClientInfo {
+            listener: &self.gate.settings.name,
+            address: self.remote.map(|remote| remote.ip()),
+            client_id,
+        }
+    }
+
+    fn has_permission(&self) -> bool {
+        let login = self.login.get();
+        login.is_some_and(|login| self.gate.may_use(&login.permissions.read()))
+    }
+
+    async fn log_in(&self, request: &ZapRequest) -> Result<Principal, Denial> {
+        let gate = &self.gate;
+        if gate.pressure.refuses_sessions() {
+            return Err(Denial::new(
+                RefusedCause::Limit,
+                "the gateway is low on memory",
+            ));
+        }
+        let identity = self.identify(&request.credentials).await?;
+        let client_id = client_id(&request.identity);
+        gate.security
+            .check(&identity, self.client(client_id.as_deref()))?;
+        self.login
+            .get_or_init(|| gate.enter(self, identity.clone()));
+        let principal = identity.principal().clone();
+        if self.has_permission() {
+            self.make_room().await;
+        } else if matches!(
+            gate.settings.pattern,
+            SocketPattern::Pub | SocketPattern::XPub
+        ) {
+            gate.warn_without_rule(&identity);
+        } else {
+            let reason = "the ACL does not allow this socket type";
+            return Err(Denial {
+                principal: Some(principal),
+                ..Denial::new(RefusedCause::NotAuthorized, reason)
+            });
+        }
+        Ok(principal)
+    }
+
+    async fn identify(&self, credentials: &Credentials) -> Result<Identity, LoginError> {
+        let settings = &self.gate.settings;
+        match (&settings.side, credentials) {
+            (Side::Listener(ListenerAuth::Anonymous), Credentials::Null) => {
+                Ok(Identity::anonymous())
+            }
+            (
+                Side::Listener(ListenerAuth::Plain(methods)),
+                Credentials::Plain { user, password },
+            ) => {
+                let login = Login {
+                    client: self.client(None),
+                    tenant: settings.tenant.as_deref(),
+                    methods,
+                    user: str::from_utf8(user).or(Err(LoginError::WRONG_PASSWORD))?,
+                    password,
+                };
+                self.gate.security.login(&login).await
+            }
+            (Side::Listener(ListenerAuth::Curve { .. }), Credentials::Curve(key)) => {
+                let (key, allowed) = (*key, Arc::clone(&self.gate.allowed_keys));
+                let is_listed = move || {
+                    allowed
+                        .read()
+                        .as_ref()
+                        .is_none_or(|keys| keys.contains(&key))
+                };
+                let text = z85::encode(&key.0).ok().filter(|_| is_listed());
+                let text =
+                    text.ok_or(LoginError::Denied("the key is not in `allowed_keys_file`"))?;
+                Ok(Identity::new(Principal::key("curve-key", &text)).with_check(is_listed))
+            }
+            _ => Err(LoginError::Denied("wrong security mechanism")),
+        }
+    }
+
+    /// Evicts peers without permissions while the socket is full.
+    async fn make_room(&self) {
+        let Some(socket) = self.gate.socket.upgrade() else {
+            return;
         };
-        match (auth, credentials) {
-            (ListenerAuth::Anonymous, Credentials::Null) => Some(Principal::anonymous()),
-            (ListenerAuth::Plain, Credentials::Plain { user, password }) => {
-                let user = str::from_utf8(user).ok()?;
-                let is_valid = self.logins.verify(user, password).await;
-                is_valid.then(|| Principal::user(user))
+        loop {
+            let changed = socket.writable.notified();
+            if socket.core.lock().can_accept_peer()
+                || !self.gate.admission.evict_one()
+                || timeout(EVICTION_TIMEOUT, changed).await.is_err()
+            {
+                return;
             }
-            (ListenerAuth::Curve { allowed, .. }, Credentials::Curve(key)) => {
-                let is_listed = allowed.as_ref().is_none_or(|keys| keys.contains(key));
-                let text = z85::encode(&key.0).ok()?;
-                is_listed.then(|| Principal::key(CURVE_KEY, &text))
-            }
-            _ => None,
         }
     }
 
-    fn is_at_limit(&self, address: IpAddr) -> bool {
-        let limit = self.settings.limits.max_connections_per_ip.get();
-        let socket = self.socket.upgrade().filter(|_| !address.is_loopback());
-        socket.is_some_and(|socket| socket.core.lock().connected_from(address) >= limit)
-    }
-
-    fn warn_without_rule(&self, principal: &Principal) {
-        let mut last_warning = self.last_warning.lock();
-        if last_warning.is_none_or(|last| last.elapsed() >= WARNING_INTERVAL) {
-            *last_warning = Some(Instant::now());
-            warn!(
-                listener = &*self.settings.name,
-                %principal,
-                "no ACL rule matches this peer, so its subscriptions will be refused"
-            );
-        }
-    }
-
-    fn record_rejection(
-        &self,
-        request: &ZapRequest,
-        principal: Option<&Principal>,
-        cause: RefusedCause,
-    ) {
-        self.metrics.refused(RefusedOp::Connect, cause).inc();
-        let routing_id = request.identity.escape_ascii().to_string();
+    fn reject(&self, request: &ZapRequest, denial: &Denial) {
+        let user = match &request.credentials {
+            Credentials::Plain { user, .. } => Some(String::from_utf8_lossy(user).into_owned()),
+            Credentials::Null | Credentials::Curve(_) => None,
+        };
+        let (listener, cause) = (&*self.gate.settings.name, denial.cause.as_str());
         info!(
-            listener = &*self.settings.name,
-            cause = cause.as_str(),
-            principal = principal.map(tracing::field::display),
-            claimed_id = ?Untrusted(&routing_id),
+            listener,
+            cause,
+            reason = denial.reason,
+            principal = denial.principal.as_ref().map(tracing::field::display),
+            claimed_user = user.as_deref().map(Untrusted).map(tracing::field::debug),
+            claimed_id = ?Untrusted(&request.identity.escape_ascii().to_string()),
             addr = request.address,
             "connect refused"
         );
+        let rejection = Rejection {
+            principal: denial.principal.as_ref().map(ToString::to_string),
+            user,
+            client_id: client_id(&request.identity),
+            address: self.remote.map(|remote| remote.to_string()),
+            ..Rejection::new(listener, RefusedOp::Connect, cause)
+        };
+        self.gate.record_rejection(denial.cause, &rejection);
+    }
+}
+
+/// Returns a routing ID in the form in which the admin API shows it.
+fn client_id(routing_id: &[u8]) -> Option<String> {
+    (!routing_id.is_empty()).then(|| HEXLOWER.encode(routing_id))
+}
+
+impl ZapHandler for PeerAuthenticator {
+    fn authenticate(&self, request: ZapRequest) -> ZapFuture<'_> {
+        Box::pin(async move {
+            match self.log_in(&request).await {
+                // Anonymous peers get no user ID, so that two of them never count as the same user.
+                Ok(principal) if principal.is_anonymous() => ZapReply::accept(""),
+                Ok(principal) => ZapReply::accept(principal.as_str()),
+                Err(denial) => {
+                    self.reject(&request, &denial);
+                    match denial.cause {
+                        RefusedCause::Limit => ZapReply::TryLater,
+                        _ => ZapReply::Deny,
+                    }
+                }
+            }
+        })
+    }
+}
+
+impl GatedConnection for PeerAuthenticator {
+    fn ended(&self) -> BoxFuture<'_, Option<&'static str>> {
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                () = self.permit.evicted() => None,
+                reason = self.end.raised() => reason,
+            }
+        })
+    }
+
+    fn established(&self, routing_id: &[u8]) -> Option<Arc<dyn Any + Send + Sync>> {
+        if matches!(self.gate.settings.side, Side::Broker) {
+            self.login
+                .get_or_init(|| PeerLogin::new(None, Permissions::all(), Arc::clone(&self.end)));
+        }
+        let login = Arc::clone(self.login.get()?);
+        if let Some(identity) = &login.identity {
+            // PLAIN announces the routing ID, which a ban may name, only after the login.
+            let (client_id, end) = (client_id(routing_id), Arc::clone(&self.end));
+            // The peer may still be able to log in, so its next handshake decides.
+            let close = move |_| end.close();
+            match self
+                .gate
+                .security
+                .register(identity, self.client(client_id.as_deref()), close)
+            {
+                Ok(registration) => drop(self.registration.set(registration)),
+                Err(revocation) => self.end.raise(revocation.reason()),
+            }
+        }
+        self.permit.logged_in(self.has_permission());
+        Some(login)
+    }
+
+    fn max_message_bytes(&self) -> Option<u64> {
+        (!self.has_permission()).then_some(UNPERMITTED_MESSAGE_BYTES)
+    }
+}
+
+impl Drop for PeerAuthenticator {
+    fn drop(&mut self) {
+        self.gate.leave(self.number);
     }
 }

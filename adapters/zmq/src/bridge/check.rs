@@ -60,9 +60,19 @@ impl TableChecker<'_> {
                 caps.files.push(path.to_path_buf());
             }
             PrincipalKind::CurveKey
-        } else if options.plain {
-            self.reject(&["auth"], "a socket with `plain`");
-            if is_exposed && !common.allow_plaintext_password {
+        } else if options.plain || common.auth.iter().any(AuthMethod::uses_password) {
+            if let Some(index) = common
+                .auth
+                .iter()
+                .position(|method| !method.uses_password())
+            {
+                report!(self.out, error "E045" at self.section.item("auth", index),
+                    "a ZeroMQ socket that checks passwords cannot also use this method";
+                    help: "keep only \"password\", \"jwt\" and \"http\" in `auth`");
+            }
+            options.plain = true;
+            // With `auth`, the configuration loader reports this as for any other listener.
+            if is_exposed && !common.allow_plaintext_password && common.auth.is_empty() {
                 report!(self.out, error "E023" at self.section.value("plain"),
                     "peers would send their passwords over the network in clear text";
                     help: "use `curve`, bind to 127.0.0.1, or add \
@@ -85,11 +95,11 @@ impl TableChecker<'_> {
     /// opt in separately for a non-loopback address.
     fn check_anonymous(&mut self, auth: &[AuthMethod], is_exposed: bool) {
         const HELP: &str =
-            "write `auth = [\"anonymous\"]`, or remove `auth` and set `curve` or `plain = true`";
+            "write `auth = [\"password\"]` or `[\"anonymous\"]`, or remove `auth` and set `curve`";
         let needs_authentication = |method: &AuthMethod| *method != AuthMethod::Anonymous;
         if let Some(index) = auth.iter().position(needs_authentication) {
             report!(self.out, error "E045" at self.section.item("auth", index),
-                "`anonymous` is the only `auth` method of a ZeroMQ socket"; help: "{HELP}");
+                "a ZeroMQ socket does not offer this `auth` method"; help: "{HELP}");
         } else if auth.is_empty() {
             report!(self.out, error "E022" at self.section.value("auth"),
                 "the listener has no authentication method"; help: "{HELP}");

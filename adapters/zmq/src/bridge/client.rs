@@ -38,6 +38,15 @@ impl Client for PeerClient {
         }
     }
 
+    fn subscriptions(&self) -> Vec<String> {
+        let prefixes = self.socket.core.lock().peer_prefixes(self.key);
+        let to_text = |prefix: &[u8]| match std::str::from_utf8(prefix) {
+            Ok(text) => text.to_owned(),
+            Err(_) => prefix.escape_ascii().to_string(),
+        };
+        prefixes.iter().map(|prefix| to_text(prefix)).collect()
+    }
+
     fn disconnect(&self) {
         let mut core = self.socket.core.lock();
         let _: Result<bool, _> =

@@ -21,8 +21,8 @@ pub struct Options {
     pub pattern: SocketPattern,
     /// Encrypts connections with CURVE, and authenticates peers by their keys.
     pub curve: Option<Curve>,
-    /// Uses the PLAIN mechanism, which sends a password in clear text. A listener checks logins
-    /// against `[[credential]]`; a broker sends `username` and `password`.
+    /// Uses the PLAIN mechanism, which sends a password in clear text. A broker sends `username`
+    /// and `password`. For a listener, this is short for `auth = ["password"]`.
     #[serde(default)]
     pub plain: bool,
     /// Socket options.
@@ -94,7 +94,7 @@ pub struct Tuning {
     #[default(true)]
     pub ipv6: bool,
     /// The length of the kernel's queue of connections to accept.
-    #[default(Count::new(100))]
+    #[default(Count::new(4096))]
     pub backlog: Count<1, 65_535>,
     /// The size of the kernel's send buffer. The default is the system's.
     pub sndbuf: Option<Size<KIB, GIB>>,

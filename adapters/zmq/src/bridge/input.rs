@@ -178,7 +178,9 @@ impl RouteInput {
                 &[]
             };
             // The messages of a DEALER socket's peers are replies, which need no permission.
-            match self.pattern == SocketPattern::Dealer || peer.may_publish(topic) {
+            match self.pattern == SocketPattern::Dealer
+                || peer.login.permissions.read().may_publish(topic)
+            {
                 true => Ok(()),
                 false => Err(ConversionError::new(DropCause::NotAuthorized, "")),
             }
@@ -235,7 +237,15 @@ impl RouteInput {
             }
         }
         envelope.session = Some(Arc::clone(&peer.session));
-        Ok(envelope)
+        match peer
+            .login
+            .permissions
+            .read()
+            .may_route(&self.config.route, &envelope)
+        {
+            true => Ok(envelope),
+            false => Err(ConversionError::new(DropCause::NotAuthorized, "")),
+        }
     }
 
     /// Builds the dead letter of an unconvertible message. If the frames do not match the layout,

@@ -26,6 +26,7 @@ mod duplex;
 mod forwarder;
 mod frame_list;
 mod frames;
+mod gate;
 mod input;
 pub mod metrics;
 mod output;

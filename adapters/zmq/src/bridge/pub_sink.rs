@@ -2,7 +2,8 @@
 //!
 //! Each subscription is checked against the ACL and the limits. An allowed subscription takes
 //! effect immediately, because weida does not confirm subscriptions. A rejected subscriber receives
-//! an ERROR command with the reason and is disconnected.
+//! an ERROR command with the reason and is disconnected. A subscription that is wider than the
+//! permission is accepted, and each message for it is checked.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use weida_bridge::{Delivery, DropCause, Outcome};
 
 use super::BATCH_MESSAGES;
 use super::frames::FEED_HEADER;
+use super::gate::PeerLogin;
 use super::metrics::RejectReason;
 use super::output::RouteOutputs;
 use super::socket_context::SocketContext;
@@ -106,7 +108,12 @@ impl PubSink {
         peer: &Arc<PeerInfo>,
         key: PeerKey,
     ) -> Result<(), RejectReason> {
-        if !self.socket_context.peer_session(peer).may_subscribe(prefix) {
+        if !self
+            .socket_context
+            .peer_session(peer)
+            .login
+            .subscribe(prefix)
+        {
             return Err(RejectReason::NotAllowed);
         }
         let changed = self.subscriptions.add(peer.connection, prefix)?;
@@ -181,9 +188,11 @@ impl PubSink {
         for (delivery, frames) in messages {
             let is_live =
                 !sink.config.feeds_wait && delivery.envelope.headers.get(FEED_HEADER).is_some();
+            let is_allowed = |peer: &PeerInfo| PeerLogin::may_receive(peer, frames.first());
+            let blocks_when_full = sink.config.blocks_when_full && !is_live;
             let published = match waiting_keys.contains(&delivery.key) {
                 true => Err(Error::Again),
-                false => core.publish_counted(&frames, sink.config.blocks_when_full && !is_live),
+                false => core.publish_counted(&frames, blocks_when_full, is_allowed),
             };
             match published {
                 Ok(copies) if is_live && copies.queued == 0 && copies.dropped == 0 => {

@@ -1,8 +1,9 @@
-//! Replaces the routes of a socket without closing it.
+//! Replaces the routes and access rules of a socket without closing it.
 //!
 //! ZeroMQ has no acknowledgements, so closing a socket would lose the messages in its queues and
 //! in its connections.
 
+use std::collections::BTreeSet;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,17 +11,20 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::timeout;
+use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::{
     Component, ComponentContext, ComponentError, PreparedReload, Reload, ReloadPlan,
 };
-use weida_bridge::config::Bind;
+use weida_bridge::config::{Bind, Limits};
 use weida_bridge::{BoxFuture, RouteId, RouteTableError, SinkHandle, SourceHandle};
 
 use super::adapter::{SocketRole, ZmqAdapter, max_message_bytes, socket_routes};
 use super::forwarder::Forwarder;
+use super::gate::SocketGate;
 use super::settings::{Side, SocketRoutes};
 use super::socket_context::{RouteHandles, SocketContext};
 use super::{SocketPattern, ZmqSocket};
+use crate::CurveKey;
 
 /// How long a reload waits for a socket that is still busy with an earlier reload.
 const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -53,8 +57,15 @@ impl NextForwarder {
 
 impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
     fn plan_reload(&self, plan: &mut ReloadPlan<'_, ZmqAdapter<R>>) -> Reload {
+        let mut current = plan.current.clone();
+        current.acl.clone_from(&plan.next.acl);
+        let allowed_keys = &plan.next.instance().options.allowed_keys;
+        current.instances[0]
+            .options
+            .allowed_keys
+            .clone_from(allowed_keys);
         // A socket limit above the routes' limits is harmless, because each route enforces its own.
-        let socket_fits = plan.current.same_apart_from_routes(plan.next)
+        let socket_fits = current.same_apart_from_routes(plan.next)
             && max_message_bytes(plan.next) <= self.settings.max_message_bytes;
         let routes = socket_routes(plan.next);
         if !socket_fits {
@@ -86,16 +97,25 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
             return Ok(None);
         };
         let routes = socket_routes(plan.next);
-        if routes == socket_routes(plan.current) {
-            return Ok(self.reattach(&routes, cx)?);
-        }
-        let (forwarder, route_handles) = Forwarder::new(&socket_context, &routes, &cx)?;
-        Ok(Some(Box::new(ReplaceRoutes {
-            socket_context,
-            next_forwarder,
-            forwarder,
-            route_handles,
-            cx,
+        let gate = Arc::clone(&socket_context.gate);
+        let routes: Box<dyn PreparedReload> = if routes == socket_routes(plan.current) {
+            Box::new(Reattach::new(socket_context, &routes, cx)?)
+        } else {
+            let (forwarder, route_handles) = Forwarder::new(&socket_context, &routes, &cx)?;
+            Box::new(ReplaceRoutes {
+                socket_context,
+                next_forwarder,
+                forwarder,
+                route_handles,
+                cx,
+            })
+        };
+        Ok(Some(Box::new(ReplaceAccess {
+            gate,
+            acl: plan.next.acl.clone(),
+            allowed_keys: plan.next.instance().options.allowed_keys.clone(),
+            limits: plan.next.settings.limits.clone(),
+            routes,
         })))
     }
 
@@ -117,6 +137,15 @@ impl<R: SocketRole> Component<ZmqAdapter<R>> for ZmqSocket {
 }
 
 impl ZmqSocket {
+    /// Replaces the ACL rules and the allowed CURVE keys of a listener.
+    pub fn set_access(&self, acl: Vec<AclRule>, allowed_keys: Option<BTreeSet<CurveKey>>) {
+        if let Some(socket_context) = self.socket_context.upgrade() {
+            socket_context
+                .gate
+                .reload(acl, allowed_keys, &self.settings.limits);
+        }
+    }
+
     /// Prepares to attach the socket to the handles that its unchanged `routes` have in `cx`.
     /// Returns `None` if the socket is closed.
     ///
@@ -132,6 +161,26 @@ impl ZmqSocket {
             Some(socket_context) => Ok(Some(Box::new(Reattach::new(socket_context, routes, cx)?))),
             None => Ok(None),
         }
+    }
+}
+
+/// Replaces the access rules of a socket together with its routes.
+struct ReplaceAccess {
+    gate: Arc<SocketGate>,
+    acl: Vec<AclRule>,
+    allowed_keys: Option<BTreeSet<CurveKey>>,
+    limits: Limits,
+    routes: Box<dyn PreparedReload>,
+}
+
+impl PreparedReload for ReplaceAccess {
+    fn before_routes(&mut self) -> BoxFuture<'_, ()> {
+        self.routes.before_routes()
+    }
+
+    fn commit(self: Box<Self>) -> BoxFuture<'static, ()> {
+        self.gate.reload(self.acl, self.allowed_keys, &self.limits);
+        self.routes.commit()
     }
 }
 

@@ -287,7 +287,11 @@ pub(super) fn check_routes<R: SocketRole>(
                 "`{name}` is {socket}, and no route carries its messages in the other direction";
                 help: "add a route with `{name}` in `{other_end}`, or connect a `router` source or \
                        a `dealer` destination to an end that uses requests");
-        } else if let Some(found) = other.text("pattern").filter(|found| *found != expected) {
+        } else if let Some(found) = other.text("pattern")
+            && found != expected
+            // Like the queue of a broker, a weida queue goes with every one-way socket.
+            && !matches!(found, "queue" | "subscriptions")
+        {
             report!(out, error "E048" at name_location(section),
                 "`{name}` is {socket}, which needs the weida pattern {expected:?}, not {found:?}";
                 help: "pair a `sub` socket with `publish`, `pub` with `subscribe`, `pull` with \

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weida_bridge::Route;
-use weida_bridge::auth::AclRule;
-use weida_bridge::config::{Bind, Limits};
+use weida_bridge::acl::AclRule;
+use weida_bridge::config::{AuthMethod, Bind, Limits};
 
 use super::cbor::MAX_FRAMES;
 use super::config::OnError;
@@ -15,7 +15,8 @@ use super::{FrameLayout, SocketPattern, TopicEncoding, TopicSeparator};
 use crate::options::{CurveAuth, DuplicatePolicy, PlainAuth, Security};
 use crate::{CurveKey, CurveSecret, SocketOptions};
 
-/// The settings of a socket that a reload cannot change without closing it.
+/// The settings with which a socket starts. A reload can change only its ACL rules, allowed keys
+/// and connection limits without closing it.
 #[derive(Debug, Clone)]
 pub struct SocketSettings {
     /// The name of the listener or broker.
@@ -34,8 +35,10 @@ pub struct SocketSettings {
     pub max_message_bytes: usize,
     /// PUB and ROUTER: the bytes that all peers together may queue beyond `queue_bytes`.
     pub burst_bytes: usize,
-    /// The ACL rules of a listener. The first rule that matches a peer applies.
+    /// The ACL rules of a listener.
     pub acl: Vec<AclRule>,
+    /// The tenant of a listener.
+    pub tenant: Option<String>,
     /// The limits of the process.
     pub limits: Limits,
     /// How long a shutdown may wait for messages in flight.
@@ -56,8 +59,8 @@ pub enum Side {
 pub enum ListenerAuth {
     /// Every peer is `anonymous`.
     Anonymous,
-    /// Peers authenticate with a user name and password.
-    Plain,
+    /// Peers authenticate with a user name and a password or token, which these methods check.
+    Plain(Vec<AuthMethod>),
     /// Peers authenticate with a CURVE key.
     Curve {
         /// The listener's long-term secret key.
@@ -78,7 +81,7 @@ impl SocketSettings {
         if let Side::Listener(auth) = &self.side {
             options.security = match auth {
                 ListenerAuth::Anonymous => Security::Null,
-                ListenerAuth::Plain => Security::PlainServer(PlainAuth::Zap),
+                ListenerAuth::Plain(_) => Security::PlainServer(PlainAuth::Zap),
                 ListenerAuth::Curve { secret, .. } => Security::CurveServer {
                     secret: secret.clone(),
                     auth: CurveAuth::Zap,

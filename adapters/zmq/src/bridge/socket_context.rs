@@ -12,21 +12,23 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use weida_bridge::adapter::ComponentContext;
+use weida_bridge::auth::Identity;
 use weida_bridge::clients::{Activity, ClientRegistration};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::status::{BrokerState, ConnectionStatus};
 use weida_bridge::{
-    Completer, ConnectionState, Delivery, DropCause, Outcome, Principal, Rejection, RouteId,
-    SessionRef, SourceHandle, Untrusted,
+    Completer, ConnectionState, Delivery, DropCause, Outcome, Rejection, RouteId, SessionRef,
+    SourceHandle, Untrusted,
 };
 
-use super::auth::Authenticator;
+use super::acl::Permissions;
 use super::client::PeerClient;
+use super::gate::{PeerLogin, SocketGate};
 use super::metrics::{DisconnectReason, RejectReason, SocketMetrics};
 use super::output::{ReplacementSinks, RouteOutputs};
 use super::routing_id::{RoutingId, RoutingIdOwners};
 use super::settings::{Side, SocketSettings};
-use super::{BATCH_MESSAGES, SocketPattern, acl};
+use super::{BATCH_MESSAGES, SocketPattern};
 use crate::context::{Context, ContextOptions};
 use crate::core::{PeerKey, Received, SocketCore};
 use crate::engine::EndpointState;
@@ -51,7 +53,8 @@ pub(super) struct SocketContext {
     pub(super) socket: SocketHandle,
     pub(super) metrics: Arc<SocketMetrics>,
     /// The gateway's context for the active configuration. A reload replaces it.
-    pub(super) component_context: Mutex<ComponentContext>,
+    pub(super) component_context: Arc<Mutex<ComponentContext>>,
+    pub(super) gate: Arc<SocketGate>,
     /// The socket's routes, and the state that was last reported to them.
     pub(super) routes: Mutex<(RouteHandles, Option<ConnectionState>)>,
     pub(super) next_sinks: ReplacementSinks,
@@ -96,35 +99,7 @@ pub(super) struct PeerSession {
     /// Cancelled when the connection ends.
     pub(super) disconnected: CancellationToken,
     pub(super) activity: Activity,
-    permissions: Permissions,
-}
-
-#[derive(Debug)]
-enum Permissions {
-    /// The peer of a broker. It is trusted because the operator configured it.
-    All,
-    /// The ACL rule with this index applies.
-    Rule(Arc<SocketSettings>, usize),
-    /// No ACL rule matches.
-    None,
-}
-
-impl PeerSession {
-    pub(super) fn may_publish(&self, topic: &[u8]) -> bool {
-        match &self.permissions {
-            Permissions::All => true,
-            Permissions::Rule(socket, index) => acl::may_publish(&socket.acl[*index], topic),
-            Permissions::None => false,
-        }
-    }
-
-    pub(super) fn may_subscribe(&self, prefix: &[u8]) -> bool {
-        match &self.permissions {
-            Permissions::All => true,
-            Permissions::Rule(socket, index) => acl::may_subscribe(&socket.acl[*index], prefix),
-            Permissions::None => false,
-        }
-    }
+    pub(super) login: Arc<PeerLogin>,
 }
 
 impl SocketContext {
@@ -143,22 +118,19 @@ impl SocketContext {
         core.truncate_oversized = !matches!(kind, SocketType::XPub | SocketType::Push);
         core.burst.max_bytes = config.burst_bytes;
         drop(core);
-        if matches!(config.side, Side::Listener(_)) {
-            context.set_zap_handler(Authenticator {
-                settings: Arc::clone(&config),
-                logins: Arc::clone(&cx.logins),
-                pressure: cx.pressure(),
-                metrics: Arc::clone(&metrics),
-                socket: Arc::downgrade(&socket.shared),
-                last_warning: Mutex::default(),
-            });
-        }
+        let cx = Arc::new(Mutex::new(cx));
+        let gate = SocketGate::new(&config, &cx, &metrics, &socket.shared);
+        socket
+            .shared
+            .gate
+            .get_or_init(|| Arc::<SocketGate>::clone(&gate));
         Ok(Self {
             config,
             early_events: Mutex::new(Some(socket.monitor(EventKind::all()))),
             socket,
             metrics,
-            component_context: Mutex::new(cx),
+            component_context: cx,
+            gate,
             routes: Mutex::default(),
             next_sinks: Arc::default(),
             zmq_context: context,
@@ -298,16 +270,9 @@ impl SocketContext {
 
     fn new_session(&self, peer: &PeerInfo) -> PeerSession {
         let routing_id = RoutingId::from_peer(peer);
-        let principal = match self.config.side {
-            Side::Listener(_) => Some(principal(peer)),
-            Side::Broker => None,
-        };
-        let permissions = principal.as_ref().map_or(Permissions::All, |principal| {
-            let rule = acl::find_rule(&self.config.acl, principal);
-            rule.map_or(Permissions::None, |index| {
-                Permissions::Rule(Arc::clone(&self.config), index)
-            })
-        });
+        let unknown = || PeerLogin::new(None, Permissions::default(), Arc::default());
+        let login = PeerLogin::of(peer).unwrap_or_else(unknown);
+        let principal = login.identity.as_ref().map(Identity::principal).cloned();
         let client_id = routing_id
             .as_ref()
             .map_or_else(String::new, RoutingId::to_hex);
@@ -322,7 +287,7 @@ impl SocketContext {
             routing_id,
             activity: Activity::new(Instant::now()),
             disconnected: CancellationToken::new(),
-            permissions,
+            login,
         }
     }
 
@@ -632,19 +597,6 @@ fn update_last_error(last_error: &mut Option<String>, event: &MonitorEvent) {
     }
 }
 
-/// Returns the principal encoded in the ZAP user ID that the listener's authenticator assigned.
-fn principal(peer: &PeerInfo) -> Principal {
-    let accepted = peer.user_id.as_deref().and_then(|id| id.split_once(':'));
-    match accepted {
-        Some(("user", name)) => Principal::user(name),
-        Some((_, key)) => Principal::key(CURVE_KEY, key),
-        None => Principal::anonymous(),
-    }
-}
-
-/// The principal kind of a CURVE key in ACL rules.
-pub(super) const CURVE_KEY: &str = "curve-key";
-
 /// Maps the detail of a disconnect event to a metric label.
 fn disconnect_reason(detail: &str) -> DisconnectReason {
     match detail {
@@ -679,6 +631,7 @@ mod tests {
             max_message_bytes: 1024,
             burst_bytes: 0,
             acl: Vec::new(),
+            tenant: None,
             limits: Limits::default(),
             drain_timeout: Duration::ZERO,
         };

@@ -104,7 +104,7 @@ impl SubSource {
         let (socket_context, inputs) = (&self.socket_context, &mut self.inputs);
         socket_context.read_batch(first, |peer, frames, now| {
             let topic = frames.first().map_or(&[][..], |topic| topic);
-            if !peer.may_publish(topic) {
+            if !peer.login.permissions.read().may_publish(topic) {
                 let cause = RefusedCause::NotAuthorized;
                 socket_context
                     .metrics

@@ -2,7 +2,6 @@
 //! bound to a connection, and pausing a single peer.
 
 use std::collections::HashSet;
-use std::net::IpAddr;
 use std::time::Duration;
 
 use super::pipe::{Pipe, PipeConnection};
@@ -30,6 +29,7 @@ impl SocketCore {
         &mut self,
         frames: &Frames,
         blocks_when_full: bool,
+        is_allowed: impl Fn(&PeerInfo) -> bool,
     ) -> Result<PublishCounts, Error> {
         if self.terminated {
             return Err(Error::Terminated);
@@ -40,9 +40,9 @@ impl SocketCore {
         targets.sort_unstable();
         targets.dedup();
         targets.retain(|id| {
-            self.pipes
-                .get(id)
-                .is_some_and(|pipe| pipe.accepts_messages(true))
+            self.pipes.get(id).is_some_and(|pipe| {
+                pipe.accepts_messages(true) && pipe.info.as_deref().is_some_and(&is_allowed)
+            })
         });
         let is_full = |id| self.pipes.get(id).is_some_and(|pipe| pipe.out_full);
         let counts = if blocks_when_full && !targets.is_empty() && targets.iter().all(is_full) {
@@ -176,19 +176,16 @@ impl SocketCore {
         ))
     }
 
+    /// Returns the topic prefixes that a connected peer has subscribed to.
+    pub(crate) fn peer_prefixes(&mut self, key: PeerKey) -> Vec<bytes::Bytes> {
+        let pipe = self.connected_pipe(key);
+        pipe.map_or_else(Vec::new, |pipe| pipe.prefixes.iter().cloned().collect())
+    }
+
     /// Returns the IDs of all open connections.
     pub(crate) fn connections(&self) -> HashSet<u64> {
         let connections = self.pipes.values().filter_map(|pipe| pipe.conn.as_ref());
         connections.map(PipeConnection::connection).collect()
-    }
-
-    /// Returns the number of connections from `address`.
-    pub(crate) fn connected_from(&self, address: IpAddr) -> usize {
-        let connections = self.pipes.values().filter_map(|pipe| pipe.conn.as_ref());
-        connections
-            .filter_map(|conn| conn.info.remote_address)
-            .filter(|remote| remote.ip().to_canonical() == address)
-            .count()
     }
 
     /// Returns the number of received messages that have not been read.

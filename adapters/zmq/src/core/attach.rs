@@ -483,6 +483,7 @@ impl NewPeer {
                 metadata: crate::zmtp::Metadata::new(),
                 endpoint: String::new(),
                 is_zmtp_3_1: true,
+                login: None,
             },
             random_id: [0; 16],
         }

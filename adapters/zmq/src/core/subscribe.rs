@@ -340,6 +340,7 @@ mod tests {
             metadata: Metadata::new(),
             endpoint: String::new(),
             is_zmtp_3_1: true,
+            login: None,
         };
         let new = NewPeer {
             pipe: None,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use super::gate::GatedConnection;
 use super::stream::Stream;
 use super::{SharedSocket, inproc};
 use crate::context::Context;
@@ -13,7 +14,7 @@ use crate::core::PeerOrigin;
 use crate::message::Message;
 use crate::options::{CurveAuth, PlainAuth, Security};
 use crate::socket::DealerSocket;
-use crate::zap::{ZAP_ENDPOINT, ZapReply, ZapRequest, decode_reply};
+use crate::zap::{ZAP_ENDPOINT, ZapHandler, ZapReply, ZapRequest, decode_reply};
 use crate::zmtp::{Credentials, Metadata, ProtocolCode};
 
 /// The result of authenticating a peer.
@@ -41,10 +42,11 @@ pub(crate) fn null_requires_auth(shared: &SharedSocket) -> bool {
 pub(crate) async fn authenticate(
     shared: &SharedSocket,
     stream: &Stream,
-    remote: Option<SocketAddr>,
+    gated: Option<&dyn GatedConnection>,
     identity: Bytes,
     credentials: Credentials,
 ) -> AuthResult {
+    let remote = stream.remote_address();
     let key = match &credentials {
         Credentials::Curve(key) => Some(key.0),
         _ => None,
@@ -70,12 +72,12 @@ pub(crate) async fn authenticate(
             CurveAuth::Any => accepted(None),
             CurveAuth::Keys(keys) if keys.contains(key) => accepted(None),
             CurveAuth::Keys(_) => AuthResult::Refused(400),
-            CurveAuth::Zap => call_zap_handler(shared, stream, identity, credentials).await,
+            CurveAuth::Zap => call_zap_handler(shared, stream, gated, identity, credentials).await,
         },
         (Security::Null, Credentials::Null) if shared.options.zap_domain.is_empty() => {
             accepted(None)
         }
-        _ => call_zap_handler(shared, stream, identity, credentials).await,
+        _ => call_zap_handler(shared, stream, gated, identity, credentials).await,
     };
     if let AuthResult::Accepted {
         user_id: Some(user),
@@ -91,6 +93,7 @@ pub(crate) async fn authenticate(
 async fn call_zap_handler(
     shared: &SharedSocket,
     stream: &Stream,
+    gated: Option<&dyn GatedConnection>,
     identity: Bytes,
     credentials: Credentials,
 ) -> AuthResult {
@@ -100,7 +103,11 @@ async fn call_zap_handler(
         identity,
         credentials,
     };
-    let reply = match shared.context.zap_handler() {
+    let handler = shared.context.zap_handler();
+    let reply = match gated
+        .map(|gated| gated as &dyn ZapHandler)
+        .or(handler.as_deref())
+    {
         Some(handler) => handler.authenticate(request).await,
         None if inproc::is_bound(&shared.context, ZAP_ENDPOINT) => {
             match call_zap_socket(shared, &request).await {

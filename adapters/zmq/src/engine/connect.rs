@@ -53,12 +53,18 @@ pub(crate) async fn run(
             Ok(stream) => {
                 shared.set_state(pipe, EndpointState::Active);
                 shared.emit(EventKind::CONNECTED, &name, 0, "");
+                // The limits and bans of an address apply only to accepted connections.
+                let gated = shared
+                    .gate
+                    .get()
+                    .and_then(|gate| Arc::clone(gate).admit(None));
                 let connection = Connection {
                     shared: Arc::clone(&shared),
                     stream: Arc::new(stream),
                     endpoint: name.clone(),
                     pipe: Some(pipe),
                     phase: phase.clone(),
+                    gated,
                 };
                 let (fatal, stop) = match Box::pin(connection.run(|| {})).await {
                     ConnectionOutcome::Stopped => break,

@@ -2,7 +2,7 @@
 //! heartbeat loops concurrently.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use bytes::BytesMut;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::gate::{self, GatedConnection};
 use super::handshake::{self, HandshakeFailure, HandshakeSuccess};
 use super::heartbeat::HeartbeatMonitor;
 use super::stream::Stream;
@@ -45,6 +46,7 @@ pub(crate) struct Connection {
     pub(crate) endpoint: String,
     pub(crate) pipe: Option<u64>,
     pub(crate) phase: watch::Receiver<EndpointPhase>,
+    pub(crate) gated: Option<Box<dyn GatedConnection>>,
 }
 
 /// The way a connection ended, which determines whether to reconnect.
@@ -71,6 +73,7 @@ enum StopReason {
     Drained,
     Close(CloseAction),
     Stale,
+    Evicted,
     LingerExpired,
 }
 
@@ -79,13 +82,14 @@ impl Connection {
     /// succeeds or fails.
     pub(crate) async fn run(self, on_handshake_done: impl FnOnce()) -> ConnectionOutcome {
         let (shared, remote) = (&self.shared, self.stream.remote_address());
-        let accepted = self.pipe.is_none();
+        let (accepted, gated) = (self.pipe.is_none(), self.gated.as_deref());
         let result = tokio::select! {
             biased;
             () = wait_for_stop(shared, self.pipe, self.phase.clone()) => {
                 return ConnectionOutcome::Stopped;
             }
-            result = handshake::run(shared, &self.stream, &self.endpoint, remote, accepted) => {
+            _ = gate::ended(gated) => Err(HandshakeFailure { fatal: None }),
+            result = handshake::run(shared, &self.stream, &self.endpoint, gated, accepted) => {
                 result
             }
         };
@@ -120,6 +124,7 @@ impl Connection {
             metadata,
             rest,
         } = handshake;
+        let gated = self.gated.as_deref();
         let mut properties = established.metadata.clone();
         for (name, value) in metadata.iter() {
             // Properties from the ZAP handler that exceed the limit are omitted.
@@ -136,6 +141,7 @@ impl Connection {
             metadata: properties,
             endpoint: self.endpoint.clone(),
             is_zmtp_3_1: established.is_zmtp_3_1,
+            login: gated.and_then(|gated| gated.established(&established.identity)),
         };
         let announced_id = info.routing_id.clone();
         let new = NewPeer {
@@ -177,6 +183,9 @@ impl Connection {
             stream: &self.stream,
             key,
             signals: &signals,
+            max_message_bytes: gated
+                .and_then(GatedConnection::max_message_bytes)
+                .unwrap_or(self.shared.options.max_message_bytes),
             heartbeat: &heartbeat,
             received_any: AtomicBool::new(false),
             pinged: Notify::new(),
@@ -190,8 +199,16 @@ impl Connection {
         };
         let (shared, phase) = (&self.shared, &self.phase);
         let mut reading = Box::pin(reader.run(established.decryptor, rest));
+        let evicted = async {
+            if let Some(reason) = gate::ended(gated).await {
+                // The write loop then ends. This fails only if it is already about to.
+                let _: Result<bool, _> = shared.core.lock().refuse(key, reason, Duration::ZERO);
+                pending::<()>().await;
+            }
+        };
         let stop_reason = tokio::select! {
             biased;
+            () = evicted => StopReason::Evicted,
             () = linger_expired(phase.clone()) => StopReason::LingerExpired,
             reason = write_loop(shared, key, &signals, &mut writer, phase.clone()) => reason,
             reason = &mut reading => reason,
@@ -241,6 +258,7 @@ impl Connection {
             StopReason::Eof => CloseReason::Closed("closed by the peer".to_owned()),
             StopReason::Io => CloseReason::Closed("connection lost".to_owned()),
             StopReason::HeartbeatExpired(reason) => CloseReason::Closed(reason.to_owned()),
+            StopReason::Evicted => CloseReason::Closed("refused: evicted".to_owned()),
             StopReason::Stale => CloseReason::Closed(String::new()),
             StopReason::LingerExpired => CloseReason::Stopped,
             StopReason::Violation(Violation::PeerError { reason }) => {
@@ -392,6 +410,7 @@ struct Reader<'a> {
     stream: &'a Stream,
     key: PeerKey,
     signals: &'a PipeSignals,
+    max_message_bytes: u64,
     heartbeat: &'a HeartbeatMonitor,
     received_any: AtomicBool,
     /// Notified of each PING, which the core does not answer for a detached connection.
@@ -402,7 +421,7 @@ struct Reader<'a> {
 impl Reader<'_> {
     async fn run(&self, decryptor: Option<CurveDecryptor>, mut buffer: BytesMut) -> StopReason {
         let limits = MessageLimits {
-            max_message_bytes: self.shared.options.max_message_bytes,
+            max_message_bytes: self.max_message_bytes,
             max_frames: self.shared.options.max_frames,
         };
         let mut decoder = TrafficDecoder::new(limits, decryptor);

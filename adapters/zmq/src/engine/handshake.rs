@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::SharedSocket;
 use super::auth::{self, AuthResult};
+use super::gate::GatedConnection;
 use super::stream::Stream;
 use crate::core::AttachError;
 use crate::monitor::EventKind;
@@ -77,12 +78,12 @@ pub(crate) async fn run(
     shared: &Arc<SharedSocket>,
     stream: &Stream,
     endpoint: &str,
-    remote: Option<SocketAddr>,
+    gated: Option<&dyn GatedConnection>,
     accepted: bool,
 ) -> Result<HandshakeSuccess, HandshakeFailure> {
-    let limit = shared.options.handshake_ivl;
+    let (limit, remote) = (shared.options.handshake_ivl, stream.remote_address());
     let mut handshake = Handshake::new(local_peer(shared, accepted), mechanism(shared));
-    let result = timeout(limit, drive(shared, stream, remote, &mut handshake)).await;
+    let result = timeout(limit, drive(shared, stream, gated, &mut handshake)).await;
     let emit = |kind, value, detail: &str| shared.emit(kind, endpoint, value, detail);
     let mut fatal = None;
     match result {
@@ -162,7 +163,7 @@ async fn flush(stream: &Stream, handshake: &mut Handshake) -> Result<(), Handsha
 async fn drive(
     shared: &SharedSocket,
     stream: &Stream,
-    remote: Option<SocketAddr>,
+    gated: Option<&dyn GatedConnection>,
     handshake: &mut Handshake,
 ) -> Result<HandshakeSuccess, HandshakeError> {
     let mut buffer = BytesMut::with_capacity(512);
@@ -204,7 +205,7 @@ async fn drive(
                     Credentials::Curve(key) => Some(key.0),
                     _ => None,
                 };
-                match auth::authenticate(shared, stream, remote, identity, credentials).await {
+                match auth::authenticate(shared, stream, gated, identity, credentials).await {
                     AuthResult::Accepted {
                         user_id: user,
                         metadata: zap_metadata,

@@ -269,6 +269,7 @@ fn new_peer(pipe: Option<u64>, socket: &SharedSocket, endpoint: &str) -> NewPeer
         metadata: socket.options.metadata.clone(),
         endpoint: endpoint.to_owned(),
         is_zmtp_3_1: true,
+        login: None,
     };
     NewPeer {
         pipe,

@@ -247,9 +247,11 @@ pub(crate) async fn run(
     // The theoretical arrival time of the next connection (generic cell rate algorithm).
     let mut next_accept_at = Instant::now();
     loop {
-        if let Some(rate_limit_delay) =
-            next_accept_at.checked_duration_since(Instant::now() + ACCEPT_BURST)
-        {
+        let delay = match shared.gate.get() {
+            Some(gate) => gate.accept_delay(),
+            None => next_accept_at.checked_duration_since(Instant::now() + ACCEPT_BURST),
+        };
+        if let Some(rate_limit_delay) = delay {
             tokio::select! {
                 () = wait_until_not_open(&mut closing) => break,
                 () = sleep(rate_limit_delay) => {}
@@ -275,17 +277,23 @@ pub(crate) async fn run(
                 continue;
             }
         };
-        if !shared.core.lock().can_accept_peer() {
-            shared.emit(EventKind::ACCEPT_FAILED, &name, 0, "too many peers");
-            continue;
-        }
-        let address = stream
-            .remote_address()
-            .map(|address| address.ip().to_canonical());
-        let Some(permit) = limiter.try_acquire(address, &shared.options) else {
+        let remote = stream.remote_address();
+        // A gate can make room for the peer once it knows who the peer is.
+        let (gated, permit) = match shared.gate.get() {
+            Some(gate) => (Arc::clone(gate).admit(remote), None),
+            None if !shared.core.lock().can_accept_peer() => {
+                shared.emit(EventKind::ACCEPT_FAILED, &name, 0, "too many peers");
+                continue;
+            }
+            None => {
+                let address = remote.map(|remote| remote.ip().to_canonical());
+                (None, limiter.try_acquire(address, &shared.options))
+            }
+        };
+        if gated.is_none() && permit.is_none() {
             shared.emit(EventKind::ACCEPT_FAILED, &name, 0, "too many handshakes");
             continue;
-        };
+        }
         if let Transport::Tcp(tcp) = &stream.transport
             && let Err(error) = apply_tcp_options(tcp, &shared.options)
         {
@@ -300,6 +308,7 @@ pub(crate) async fn run(
             endpoint: name.clone(),
             pipe: None,
             phase: phase.clone(),
+            gated,
         };
         let task = async move {
             Box::pin(connection.run(move || drop(permit))).await;

@@ -4,6 +4,7 @@ pub(crate) mod auth;
 pub(crate) mod connect;
 pub(crate) mod driver;
 mod exit;
+pub(crate) mod gate;
 pub(crate) mod handshake;
 mod heartbeat;
 pub(crate) mod inproc;
@@ -13,8 +14,8 @@ pub(crate) mod stream;
 mod write;
 
 use std::io;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
@@ -89,6 +90,8 @@ pub(crate) struct SharedSocket {
     pub(crate) endpoints: Mutex<Vec<EndpointEntry>>,
     pub(crate) monitors: MonitorHub,
     pub(crate) context: Arc<ContextInner>,
+    /// Set before the socket binds or connects.
+    pub(crate) gate: OnceLock<Arc<dyn gate::Gate>>,
 }
 
 impl Drop for SharedSocket {
@@ -117,6 +120,7 @@ impl SharedSocket {
             endpoints: Mutex::default(),
             monitors: MonitorHub::default(),
             context,
+            gate: OnceLock::new(),
         }
     }
 

@@ -294,4 +294,10 @@ pub struct PeerInfo {
     pub endpoint: String,
     /// Whether the peer uses ZMTP 3.1 or later, and so accepts commands after the handshake.
     pub is_zmtp_3_1: bool,
+    /// The result of the gateway's authentication.
+    #[cfg_attr(
+        not(feature = "bridge"),
+        expect(dead_code, reason = "only the gateway reads it")
+    )]
+    pub(crate) login: Option<Arc<dyn std::any::Any + Send + Sync>>,
 }

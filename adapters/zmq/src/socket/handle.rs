@@ -191,6 +191,7 @@ impl SocketHandle {
     fn check_can_bind(&self) -> Result<(), Error> {
         drop(self.core_if_open()?);
         if self.shared.options.security.needs_handler()
+            && self.shared.gate.get().is_none()
             && self.shared.context.zap_handler().is_none()
             && !inproc::is_bound(&self.shared.context, ZAP_ENDPOINT)
         {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use weida_bridge::auth::AclRule;
+use futures_util::FutureExt;
+use weida_bridge::acl::AclRule;
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{MemoryRouteTable, Outcome, Pattern};
 use weida_zmq::bridge::settings::{ListenerAuth, Side};
@@ -14,7 +15,7 @@ use weida_zmq::{
 
 use crate::raw::wait_for_event;
 use crate::support::{
-    TestAdapter, TestConfig, eventually, prefixes, principal, source_listener, with_timeout,
+    TestAdapter, TestConfig, eventually, plain, prefixes, principal, source_listener, with_timeout,
 };
 
 const SENT: Outcome = Outcome::Published {
@@ -116,7 +117,7 @@ async fn curve_key_becomes_the_principal() {
 async fn plain_user_becomes_the_principal() {
     let route_table = MemoryRouteTable::new();
     let _probe = route_table.add_ingress("in", SENT);
-    let auth = ListenerAuth::Plain;
+    let auth = plain();
     let adapter = TestAdapter::start(pull_listener(auth, "user:a*"), &route_table).await;
     let login = |user: &'static str, password: &str| Security::PlainClient {
         user: user.into(),
@@ -140,4 +141,43 @@ async fn unauthorized_pusher_is_rejected_in_the_handshake() {
         .metrics
         .refused(RefusedOp::Connect, RefusedCause::NotAuthorized);
     eventually("counted", || refused.get() == 1).await;
+}
+
+#[tokio::test]
+async fn removed_key_or_permission_disconnects_only_its_peer() {
+    let (secret, server) = curve_keypair();
+    let keys = [(); 3].map(|()| curve_keypair());
+    let allowed = |count| Some(keys.iter().take(count).map(|(_, key)| *key).collect());
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_ingress("in", SENT);
+    let config = pull_listener(
+        ListenerAuth::Curve {
+            secret,
+            allowed: allowed(3),
+        },
+        "curve-key:*",
+    );
+    let mut acl = config.socket.acl.clone();
+    let adapter = TestAdapter::start(config, &route_table).await;
+    let mut clients = Vec::new();
+    for (secret, _) in keys.clone() {
+        let push = push_client(Security::CurveClient { secret, server });
+        let monitor = push.monitor(EventKind::all());
+        push.connect(&adapter.endpoint).unwrap();
+        push.send("hello").await.unwrap();
+        with_timeout(probe.next()).await;
+        clients.push((push, monitor));
+    }
+    adapter.socket.set_access(acl.clone(), allowed(2));
+    adapter.security.sweep();
+    wait_for_event(&mut clients[2].1, EventKind::DISCONNECTED).await;
+    let first = format!("curve-key:{}", z85::encode(&keys[0].1.0).unwrap());
+    acl[0].principals = vec![principal(&first)];
+    adapter.socket.set_access(acl, allowed(2));
+    wait_for_event(&mut clients[1].1, EventKind::DISCONNECTED).await;
+    clients[0].0.send("still here").await.unwrap();
+    with_timeout(probe.next()).await;
+    while let Some(event) = clients[0].1.next().now_or_never().flatten() {
+        assert_ne!(event.kind, EventKind::DISCONNECTED);
+    }
 }

@@ -9,13 +9,13 @@ use weida_bridge::{
     SinkHandle, SourceHandle, Topic,
 };
 use weida_zmq::bridge::metrics::RejectReason;
-use weida_zmq::bridge::settings::{ListenerAuth, Side};
+use weida_zmq::bridge::settings::Side;
 use weida_zmq::bridge::{FrameLayout, SocketPattern, ZEROMQ};
 use weida_zmq::{Context, Error, Security, SocketOptions, SubSocket};
 
 use crate::raw::RawPeer;
 use crate::support::{
-    TIMEOUT, TestAdapter, TestConfig, envelope, eventually, listener, prefixes, principal,
+    TIMEOUT, TestAdapter, TestConfig, envelope, eventually, listener, plain, prefixes, principal,
     sink_route, with_timeout,
 };
 
@@ -120,6 +120,40 @@ async fn unauthorized_subscription_gets_error_with_reason() {
     assert_eq!(metrics.refused_peers(RejectReason::NotAllowed).get(), 1);
     let refused = metrics.refused(RefusedOp::Subscribe, RefusedCause::NotAuthorized);
     assert_eq!(refused.get(), 1);
+}
+
+#[tokio::test]
+async fn subscription_to_everything_gets_what_the_peer_may_read() {
+    let route_table = MemoryRouteTable::new();
+    let source = route_table.add_egress("out", 16);
+    let mut config = publisher();
+    config.socket.acl[0].subscribe = prefixes(&["eu."]);
+    config.socket.acl[0].deny_subscribe = prefixes(&["eu.secret"]);
+    let adapter = TestAdapter::start(config, &route_table).await;
+    let subscriber = SubSocket::new(&Context::new()).unwrap();
+    subscriber.subscribe("").unwrap();
+    subscriber.connect(&adapter.endpoint).unwrap();
+    eventually("applied", || adapter.metrics.subscriptions.get() == 1).await;
+    for topic in ["us.x", "eu.secret.x", "eu.x"] {
+        with_timeout(source.push(envelope(topic, b"1"))).await;
+    }
+    let received = with_timeout(subscriber.recv()).await.unwrap();
+    assert_eq!(received.frames(), ["eu.x", "1"]);
+}
+
+#[tokio::test]
+async fn client_lists_its_subscriptions() {
+    let route_table = MemoryRouteTable::new();
+    let _source = route_table.add_egress("out", 16);
+    let adapter = TestAdapter::start(publisher(), &route_table).await;
+    let subscriber = SubSocket::new(&Context::new()).unwrap();
+    subscriber.subscribe("eu.").unwrap();
+    subscriber.connect(&adapter.endpoint).unwrap();
+    eventually("listed", || {
+        let mut clients = adapter.clients.clients().into_values();
+        clients.any(|client| client.subscriptions() == ["eu."])
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -382,8 +416,11 @@ async fn unauthorized_subscriber_cannot_share_an_active_prefix() {
     let route_table = MemoryRouteTable::new();
     let source = route_table.add_egress("out", 16);
     let mut config = publisher();
-    config.socket.side = Side::Listener(ListenerAuth::Plain);
+    config.socket.side = Side::Listener(plain());
+    config.socket.acl.push(config.socket.acl[0].clone());
     config.socket.acl[0].principals = vec![principal("user:ann")];
+    config.socket.acl[1].principals = vec![principal("user:eve")];
+    config.socket.acl[1].subscribe = prefixes(&["us."]);
     let adapter = TestAdapter::start(config, &route_table).await;
     let subscriber = |user: &'static str| {
         let mut options = SocketOptions::default();
@@ -433,4 +470,51 @@ async fn long_topic_reaches_a_subscriber_with_a_long_prefix() {
         with_timeout(subscriber.recv()).await.unwrap().frames(),
         [&topic, "1"]
     );
+}
+
+#[tokio::test]
+async fn withdrawn_permission_stops_part_of_a_subscription() {
+    let route_table = MemoryRouteTable::new();
+    let source = route_table.add_egress("out", 16);
+    let config = publisher();
+    let mut acl = config.socket.acl.clone();
+    let adapter = TestAdapter::start(config, &route_table).await;
+    let subscriber = SubSocket::new(&Context::new()).unwrap();
+    subscriber.subscribe("eu.").unwrap();
+    subscriber.connect(&adapter.endpoint).unwrap();
+    let is_subscribed = || route_table.demanded_filters("out") == Some(vec!["eu.#".to_owned()]);
+    eventually("subscribed", is_subscribed).await;
+    acl[0].subscribe = prefixes(&["eu.de"]);
+    adapter.socket.set_access(acl, None);
+    for topic in ["eu.fr", "eu.de"] {
+        with_timeout(source.push(envelope(topic, b""))).await;
+    }
+    assert_eq!(with_timeout(subscriber.recv()).await.unwrap()[0], "eu.de");
+}
+
+#[tokio::test]
+async fn subscriber_without_permissions_yields_its_slot() {
+    let route_table = MemoryRouteTable::new();
+    let _source = route_table.add_egress("out", 16);
+    let mut config = publisher();
+    config.socket.side = Side::Listener(plain());
+    config.socket.acl[0].principals = vec![principal("user:ann")];
+    config.socket.options.max_peers = 1;
+    let adapter = TestAdapter::start(config, &route_table).await;
+    let connect = |user: &'static str| {
+        let mut options = SocketOptions::default();
+        options.security = Security::PlainClient {
+            user: user.into(),
+            password: b"secret".to_vec().into(),
+        };
+        let subscriber = SubSocket::with_options(&Context::new(), options).unwrap();
+        subscriber.connect(&adapter.endpoint).unwrap();
+        subscriber
+    };
+    let _bob = connect("bob");
+    eventually("bob is connected", || adapter.clients.clients().len() == 1).await;
+    let ann = connect("ann");
+    ann.subscribe("eu.").unwrap();
+    let is_subscribed = || route_table.demanded_filters("out") == Some(vec!["eu.#".to_owned()]);
+    eventually("ann is subscribed", is_subscribed).await;
 }

@@ -7,12 +7,13 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::acl::AclRule;
 use weida_bridge::adapter::ComponentError;
-use weida_bridge::auth::{AclRule, Logins, PrincipalPattern};
-use weida_bridge::config::{Bind, Limits, Parsed};
+use weida_bridge::auth::testing::Users;
+use weida_bridge::auth::{PrincipalPattern, Security};
+use weida_bridge::config::{AuthMethod, Bind, Limits, Parsed};
 use weida_bridge::{
-    AckOn, BoxFuture, DeliveryClass, Envelope, MemoryRouteTable, Pattern, Route, Template, Topic,
-    WEIDA,
+    AckOn, DeliveryClass, Envelope, MemoryRouteTable, Pattern, Route, Template, Topic, WEIDA,
 };
 use weida_zmq::SocketOptions;
 use weida_zmq::bridge::config::OnError;
@@ -46,34 +47,23 @@ pub(crate) struct TestConfig {
     pub(crate) routes: SocketRoutes,
 }
 
-/// Accepts the password `secret` for every user.
-#[derive(Debug)]
-struct SharedPassword;
-
-impl Logins for SharedPassword {
-    fn verify<'a>(&'a self, _: &'a str, password: &'a [u8]) -> BoxFuture<'a, bool> {
-        Box::pin(async move { password == b"secret" })
-    }
-
-    fn contains(&self, _: &str) -> bool {
-        true
-    }
-}
-
 /// A running socket. Dropping it stops the socket's task.
 pub(crate) struct TestAdapter {
     pub(crate) endpoint: String,
     pub(crate) metrics: Arc<SocketMetrics>,
     pub(crate) socket: ZmqSocket,
     pub(crate) status: weida_bridge::status::BrokerStatus,
+    pub(crate) clients: weida_bridge::clients::ClientRegistry,
+    pub(crate) security: Arc<Security>,
     stop: CancellationToken,
     tasks: JoinSet<Result<(), ComponentError>>,
 }
 
 impl TestAdapter {
     pub(crate) async fn start(config: TestConfig, route_table: &MemoryRouteTable) -> Self {
-        let mut cx = route_table.context();
-        cx.logins = Arc::new(SharedPassword);
+        let cx = route_table.context();
+        let users = Users::new(&["ann", "bob", "eve"].map(|user| (user, "secret")));
+        cx.security().set_authenticator(Arc::new(users));
         let (socket, task) = ZmqSocket::build(config.socket, &config.routes, &cx).unwrap();
         let address = socket.addresses().first();
         let stop = CancellationToken::new();
@@ -83,6 +73,8 @@ impl TestAdapter {
             endpoint: address.map_or_else(String::new, |address| format!("tcp://{address}")),
             metrics: Arc::clone(socket.metrics()),
             socket,
+            clients: cx.client_registry(),
+            security: Arc::clone(cx.security()),
             status: cx.status,
             stop,
             tasks,
@@ -153,11 +145,16 @@ pub(crate) fn broker(pattern: SocketPattern, endpoint: &str) -> TestConfig {
             max_message_bytes: 1024 * 1024,
             burst_bytes: 0,
             acl: Vec::new(),
+            tenant: None,
             limits: Limits::default(),
             drain_timeout: Duration::from_secs(2),
         },
         routes: SocketRoutes::default(),
     }
+}
+
+pub(crate) fn plain() -> ListenerAuth {
+    ListenerAuth::Plain(vec![AuthMethod::Password])
 }
 
 pub(crate) fn principal(pattern: &str) -> Parsed<PrincipalPattern> {

@@ -37,21 +37,53 @@ async function requestToken(reason) {
   return entered;
 }
 
-/** Sends a request and returns its JSON body. Throws an `ApiError` for an error status. */
-export async function request(path, method = "GET", signal = undefined) {
+/** Sends a request and returns its response. Throws an `ApiError` for an error status. */
+export async function openStream(path, { headers: extra, ...options } = {}) {
   for (;;) {
     const sent = sessionStorage.getItem(TOKEN_KEY);
     // With the page's `no-referrer` policy, some browsers send `Origin: null`, which the gateway
     // rejects as cross-site.
-    const response = await fetch(path, { method, headers: headers(), signal, cache: "no-store", referrerPolicy: "same-origin" });
+    const response = await fetch(path, {
+      ...options,
+      headers: headers(extra),
+      cache: "no-store",
+      referrerPolicy: "same-origin",
+    });
     if (response.status === 401) {
       // Another request may have obtained a token in the meantime.
       if (sent !== sessionStorage.getItem(TOKEN_KEY)) continue;
       forgetToken();
-      if (await requestToken(sent ? "The gateway rejected that token." : "This gateway requires an admin token.")) continue;
+      if (
+        await requestToken(
+          sent ? "The gateway rejected that token." : "This gateway requires an admin token.",
+        )
+      )
+        continue;
     }
-    if (response.ok) return response.json();
+    if (response.ok) return response;
     throw new ApiError(response.status, await response.json().catch(() => null));
+  }
+}
+
+/** Sends a request with an optional JSON body, and returns the JSON body of the response. */
+export async function request(path, method = "GET", body = undefined) {
+  const content = body && {
+    body: JSON.stringify(body),
+    headers: { "content-type": "application/json" },
+  };
+  return (await openStream(path, { method, ...content })).json();
+}
+
+/** Yields the parts of a streamed response that end with `separator`. */
+export async function* readLines(response, separator = "\n") {
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let buffered = "";
+  for (;;) {
+    const { done, value } = await reader.read();
+    if (done) return;
+    const parts = (buffered + value).split(separator);
+    buffered = parts.pop();
+    yield* parts;
   }
 }
 
@@ -66,25 +98,22 @@ export async function streamEvents(onEvent, onConnectionChange) {
   let delay = 500;
   for (;;) {
     try {
-      const response = await fetch("/api/v1/events", { headers: headers(lastEventId ? { "last-event-id": lastEventId } : {}), cache: "no-store" });
+      const response = await fetch("/api/v1/events", {
+        headers: headers(lastEventId ? { "last-event-id": lastEventId } : {}),
+        cache: "no-store",
+      });
       if (!response.ok) throw new ApiError(response.status, null);
       onConnectionChange(true);
       delay = 500;
-      const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-      let buffered = "";
-      for (;;) {
-        const { done, value } = await reader.read();
-        if (done) break;
-        const parts = (buffered + value).split("\n\n");
-        buffered = parts.pop();
-        for (const part of parts) {
-          const fields = Object.fromEntries(part.split("\n").map((line) => {
+      for await (const part of readLines(response, "\n\n")) {
+        const fields = Object.fromEntries(
+          part.split("\n").map((line) => {
             const colon = line.indexOf(":");
             return [line.slice(0, colon), line.slice(colon + 1).trimStart()];
-          }));
-          if (fields.id) lastEventId = fields.id;
-          if (fields.data) onEvent(fields.event, JSON.parse(fields.data));
-        }
+          }),
+        );
+        if (fields.id) lastEventId = fields.id;
+        if (fields.data) onEvent(fields.event, JSON.parse(fields.data));
       }
     } catch {
       onConnectionChange(false);

@@ -2,24 +2,64 @@
 
 import { request, forgetToken, hasToken, onTokenRequired } from "./api.js";
 import { patchChildren, h, time } from "./dom.js";
-import { connections, deadLetters, filter, routeDetail, rejections, routeList, sessions } from "./views.js";
 import { chartOptions, overview } from "./overview.js";
-import { toggleGroup } from "./topology.js";
-import { start, store, loadDay, refresh, setActiveLists } from "./store.js";
+import { problemCount } from "./problems.js";
+import { routeDetail, routeList } from "./routes.js";
+import { clearLists, loadDay, loadPart, refresh, setActiveLists, start, store } from "./store.js";
+import { publish, resetTap, startTap, stopTap } from "./tap.js";
+import { connections, deadLetters, queues, rejections, sessionDetail, sessions } from "./views.js";
+import { details, resetSelection, selection, visible } from "./widgets.js";
 
+const encode = encodeURIComponent;
+
+/** The views. `name` is the part of the URL after the ID, and `lists` returns API paths by list. */
 const VIEWS = [
-  { id: "", title: "Overview", lists: [], draw: overview },
-  { id: "routes", title: "Routes", lists: [], draw: routeList },
-  { id: "connections", title: "Connections", lists: ["listeners", "peers"], draw: connections },
-  { id: "sessions", title: "Sessions", lists: ["sessions"], draw: sessions },
-  { id: "refusals", title: "Rejections", lists: ["refusals"], draw: rejections },
-  { id: "deadletters", title: "Dead letters", lists: ["deadletters"], draw: deadLetters },
+  { id: "", title: "Overview", draw: (_name, width, unit) => overview(width, unit) },
+  {
+    id: "routes",
+    title: "Routes",
+    draw: (name, width, unit) => (name ? routeDetail(name, width, unit) : routeList()),
+  },
+  {
+    id: "connections",
+    title: "Connections",
+    lists: () => ({ listeners: "listeners", peers: "peers" }),
+    draw: connections,
+  },
+  {
+    id: "sessions",
+    title: "Sessions",
+    lists: (name) =>
+      name
+        ? {
+            session: `sessions/${encode(name)}`,
+            subscriptions: `sessions/${encode(name)}/subscriptions`,
+          }
+        : { sessions: `sessions?search=${encode(selection.text.trim())}` },
+    draw: (name) => (name ? sessionDetail() : sessions()),
+  },
+  {
+    id: "refusals",
+    title: "Rejections",
+    lists: () => ({ refusals: "refusals" }),
+    draw: rejections,
+  },
+  {
+    id: "deadletters",
+    title: "Dead letters",
+    lists: (name) => ({ deadletters: name ? `deadletters?route=${encode(name)}` : "deadletters" }),
+    draw: deadLetters,
+  },
+  { id: "queues", title: "Queues", lists: () => ({ queues: "queues" }), draw: queues },
 ];
 
 const $ = (id) => document.getElementById(id);
 const currentView = () => {
   const [id, ...rest] = location.hash.slice(1).split("/");
-  return { view: VIEWS.find((view) => view.id === id) ?? VIEWS[0], name: rest.length > 0 ? decodeURIComponent(rest.join("/")) : null };
+  return {
+    view: VIEWS.find((view) => view.id === id) ?? VIEWS[0],
+    name: rest.length > 0 ? decodeURIComponent(rest.join("/")) : null,
+  };
 };
 
 // --- Rendering ---
@@ -28,12 +68,74 @@ function header() {
   const status = store.status;
   const fingerprint = status.fingerprint.replace("sha256:", "");
   return [
-    h("a", { class: "brand", href: "#" }, h("img", { src: "/dashboard/icon.svg", alt: "", width: 32, height: 32 }), h("h1", {}, status.name)),
+    h(
+      "a",
+      { class: "brand", href: "#" },
+      h("img", { src: "/dashboard/icon.svg", alt: "", width: 32, height: 32 }),
+      h("h1", {}, status.name),
+    ),
     h("span", { class: `ready ${status.state}`, "data-key": "state" }, status.state),
-    h("dl", {}, [["Uptime", time(status.uptime_seconds)], ["Version", status.version], ["Config generation", String(status.generation)]].map(([title, value]) => h("div", { "data-key": title }, h("dt", {}, title), h("dd", {}, value))),
-      h("div", { "data-key": "key" }, h("dt", {}, "Fingerprint"), h("dd", {}, h("button", { type: "button", class: "quiet", "data-action": "key", "data-name": status.fingerprint, title: "Show the full fingerprint" }, `${fingerprint.slice(0, 8)}…`)))),
-    h("div", { class: "tools" }, hasToken() && h("button", { type: "button", class: "quiet", "data-action": "forget" }, "Sign out"),
-      h("button", { type: "button", class: "quiet", "data-action": "theme", "aria-label": "Toggle dark mode" }, "◐"), h("button", { type: "button", class: "quiet", "data-action": "help", "aria-label": "Keyboard shortcuts" }, "?")),
+    h(
+      "dl",
+      {},
+      [
+        ["Uptime", time(status.uptime_seconds)],
+        ["Version", status.version],
+        ["Config generation", String(status.generation)],
+        ...(status.cluster ? [["Cluster", status.cluster.name]] : []),
+        ...(status.state === "standby"
+          ? [["Active gateway", status.cluster.active ?? "none"]]
+          : []),
+      ].map(([title, value]) =>
+        h("div", { "data-key": title }, h("dt", {}, title), h("dd", {}, value)),
+      ),
+      h(
+        "div",
+        { "data-key": "key" },
+        h("dt", {}, "Fingerprint"),
+        h(
+          "dd",
+          {},
+          h(
+            "button",
+            {
+              type: "button",
+              class: "quiet",
+              "data-action": "key",
+              "data-name": status.fingerprint,
+              title: "Show the full fingerprint",
+            },
+            `${fingerprint.slice(0, 8)}…`,
+          ),
+        ),
+      ),
+    ),
+    h(
+      "div",
+      { class: "tools" },
+      hasToken() &&
+        h("button", { type: "button", class: "quiet", "data-action": "forget" }, "Sign out"),
+      h(
+        "button",
+        {
+          type: "button",
+          class: "quiet",
+          "data-action": "theme",
+          "aria-label": "Toggle dark mode",
+        },
+        "◐",
+      ),
+      h(
+        "button",
+        {
+          type: "button",
+          class: "quiet",
+          "data-action": "help",
+          "aria-label": "Keyboard shortcuts",
+        },
+        "?",
+      ),
+    ),
   ];
 }
 
@@ -42,25 +144,53 @@ let frameRequest = 0;
 function draw() {
   cancelAnimationFrame(frameRequest);
   frameRequest = requestAnimationFrame(() => {
-    const notice = store.online ? "" : "Cannot reach the gateway. Showing the last known state while reconnecting.";
+    const notice = store.online
+      ? ""
+      : "Cannot reach the gateway. Showing the last known state while reconnecting.";
     $("offline").hidden = notice === "";
     if ($("offline").textContent !== notice) $("offline").textContent = notice;
     if (!store.status) return;
     const { view, name } = currentView();
-    document.title = `${store.status.alarms.length > 0 ? `(${store.status.alarms.length}) ` : ""}${store.status.name} · weida gateway`;
+    const problems = problemCount();
+    document.title = `${problems > 0 ? `(${problems}) ` : ""}${store.status.name} · weida gateway`;
     patchChildren($("header"), header());
-    patchChildren($("tabs"), VIEWS.map((tab) => h("a", { href: `#${tab.id}`, "data-key": tab.title, "aria-current": tab === view ? "page" : null }, tab.title)));
+    patchChildren(
+      $("tabs"),
+      VIEWS.map((tab) =>
+        h(
+          "a",
+          {
+            href: `#${tab.id}`,
+            "data-key": tab.title,
+            "aria-current": tab === view ? "page" : null,
+          },
+          tab.title,
+          tab.id === "" &&
+            problems > 0 &&
+            h("span", { class: "drop-badge", title: "Problems" }, String(problems)),
+        ),
+      ),
+    );
     const main = $("main");
     const unit = parseFloat(getComputedStyle(document.documentElement).fontSize);
     const width = main.clientWidth - 2 * parseFloat(getComputedStyle(main).paddingLeft);
     // A hidden page has no width. The resize observer redraws it once it is shown.
     if (width < 10 * unit) return;
-    patchChildren(main, [name && view.id === "routes" ? routeDetail(name, width, unit) : view.draw(width, unit)].flat(2).filter(Boolean));
+    patchChildren(main, [view.draw(name, width, unit)]);
   });
 }
 
+function loadLists() {
+  const { view, name } = currentView();
+  setActiveLists(view.lists?.(name) ?? {});
+}
+
 function navigate() {
-  setActiveLists(currentView().view.lists);
+  resetSelection();
+  resetTap();
+  clearLists();
+  if ($("filter")) $("filter").value = "";
+  loadLists();
   draw();
   scrollTo(0, 0);
 }
@@ -70,15 +200,40 @@ function navigate() {
 /** Shows a modal dialog, and resolves to the value of the button that closed it. */
 function dialog(title, content, buttons) {
   const element = $("dialog");
-  element.replaceChildren(h("form", { method: "dialog" }, h("h2", { id: "dialog-title" }, title), content, h("p", { class: "actions" }, buttons.map(([value, text, kind]) => h("button", { value, class: kind }, text)))));
+  element.replaceChildren(
+    h(
+      "form",
+      { method: "dialog" },
+      h("h2", { id: "dialog-title" }, title),
+      content,
+      h(
+        "p",
+        { class: "actions" },
+        buttons.map(([value, text, kind]) => h("button", { value, class: kind }, text)),
+      ),
+    ),
+  );
   element.returnValue = "";
   element.showModal();
-  return new Promise((resolve) => element.addEventListener("close", () => resolve(element.returnValue), { once: true }));
+  return new Promise((resolve) =>
+    element.addEventListener("close", () => resolve(element.returnValue), { once: true }),
+  );
 }
 
 onTokenRequired(async (reason) => {
   const input = h("input", { type: "password", id: "token", autocomplete: "off", autofocus: true });
-  const answer = await dialog("Authentication required", [h("p", {}, `${reason} The token is stored only in this browser tab.`), h("label", { for: "token" }, "Admin token"), input], [["ok", "Sign in", "main"], ["", "Cancel", ""]]);
+  const answer = await dialog(
+    "Authentication required",
+    [
+      h("p", {}, `${reason} The token is stored only in this browser tab.`),
+      h("label", { for: "token" }, "Admin token"),
+      input,
+    ],
+    [
+      ["ok", "Sign in", "main"],
+      ["", "Cancel", ""],
+    ],
+  );
   return answer === "ok" && input.value !== "" ? input.value : null;
 });
 
@@ -88,46 +243,126 @@ function toast(text, isError = false) {
   setTimeout(() => line.remove(), 8000);
 }
 
-const encode = encodeURIComponent;
-const confirmAction = async (title, text, confirmLabel) => (await dialog(title, h("p", {}, text), [["yes", confirmLabel, "danger"], ["", "Cancel", ""]])) === "yes";
+const confirmAction = async (title, text, confirmLabel) =>
+  (await dialog(title, h("p", {}, text), [
+    ["yes", confirmLabel, "danger"],
+    ["", "Cancel", ""],
+  ])) === "yes";
 
+/** The handlers of `data-action` and `data-submit`. One that returns text has changed the gateway. */
 const ACTIONS = {
-  pause: (name) => request(`/api/v1/routes/${encode(name)}:pause`, "POST").then(() => `Paused route ${name}.`),
-  resume: (name) => request(`/api/v1/routes/${encode(name)}:resume`, "POST").then(() => `Resumed route ${name}.`),
-  reconnect: (name) => request(`/api/v1/brokers/${encode(name)}:reconnect`, "POST").then(() => `Reconnecting to ${name}.`),
-  end: async (name) => (await confirmAction("Disconnect this client?", "The client can reconnect immediately. A persistent session is kept.", "Disconnect")) && request(`/api/v1/sessions/${encode(name)}`, "DELETE").then((result) => (result.ended > 0 ? "Client disconnected." : "The client was already disconnected.")),
-  replay: (id) => request(`/api/v1/deadletters/${encode(id)}:replay`, "POST").then(() => "Message queued for replay."),
-  "replay-all": (name) => request(`/api/v1/deadletters:replay?route=${encode(name)}`, "POST").then((result) => `Messages queued for replay: ${result.messages}.`),
-  discard: async (id) => (await confirmAction("Discard this message?", "This cannot be undone.", "Discard")) && request(`/api/v1/deadletters/${encode(id)}`, "DELETE").then(() => "Message discarded."),
+  async pause(name) {
+    await request(`/api/v1/routes/${encode(name)}:pause`, "POST");
+    return `Paused route ${name}.`;
+  },
+  async resume(name) {
+    await request(`/api/v1/routes/${encode(name)}:resume`, "POST");
+    return `Resumed route ${name}.`;
+  },
+  async reconnect(name) {
+    await request(`/api/v1/brokers/${encode(name)}:reconnect`, "POST");
+    return `Reconnecting to ${name}.`;
+  },
+  async end(number) {
+    const text = "The client can reconnect immediately. A persistent session is kept.";
+    if (!(await confirmAction("Disconnect this client?", text, "Disconnect"))) return null;
+    const { ended } = await request(`/api/v1/sessions/${encode(number)}`, "DELETE");
+    return ended > 0 ? "Client disconnected." : "The client was already disconnected.";
+  },
+  async replay(id) {
+    await request(`/api/v1/deadletters/${encode(id)}:replay`, "POST");
+    return "Message queued for replay.";
+  },
+  async "replay-all"(name) {
+    const { messages } = await request(`/api/v1/deadletters:replay?route=${encode(name)}`, "POST");
+    return `Messages queued for replay: ${messages}.`;
+  },
+  async discard(id) {
+    if (!(await confirmAction("Discard this message?", "This cannot be undone.", "Discard")))
+      return null;
+    await request(`/api/v1/deadletters/${encode(id)}`, "DELETE");
+    return "Message discarded.";
+  },
+  async purge(path) {
+    const text = "This deletes the messages that wait for a consumer, and cannot be undone.";
+    if (!(await confirmAction("Purge this queue?", text, "Purge"))) return null;
+    const { messages } = await request(`/api/v1/queues:purge?path=${encode(path)}`, "POST");
+    return `Messages purged: ${messages}.`;
+  },
+  async "delete-queue"(path) {
+    const text = "This also deletes its messages, and cannot be undone.";
+    if (!(await confirmAction("Delete this subscription?", text, "Delete"))) return null;
+    await request(`/api/v1/queues:delete?path=${encode(path)}`, "POST");
+    return "Subscription deleted.";
+  },
+  tap: (name) => startTap(name, draw),
+  "stop-tap": stopTap,
+  publish: (name) => publish(name, draw),
   payload: async (id) => {
     const deadLetter = await request(`/api/v1/deadletters/${encode(id)}?payload=1`);
     const text = deadLetter.payload ?? deadLetter.payload_hex ?? "";
-    await dialog(deadLetter.topic, [h("pre", { tabindex: "0" }, text.slice(0, 65_536)), deadLetter.meta.length > 0 && h("dl", { class: "details" }, deadLetter.meta.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value))))], [["", "Close", "main"]]);
+    await dialog(
+      visible(deadLetter.topic),
+      [
+        h("pre", { tabindex: "0" }, visible(text.slice(0, 65_536))),
+        deadLetter.meta.length > 0 && details(deadLetter.meta.map((pair) => pair.map(visible))),
+      ],
+      [["", "Close", "main"]],
+    );
   },
-  key: (key) => dialog("Gateway fingerprint", [h("p", {}, "weida peers identify this gateway by the fingerprint of its public key. Add it to their trust list."), h("pre", { tabindex: "0" }, key)], [["", "Close", "main"]]),
-  help: () => dialog("Keyboard shortcuts", h("dl", { class: "details" }, [...VIEWS.map((view, index) => [String(index + 1), view.title]), ["/", "Filter the list"], ["t", "Toggle dark mode"], ["?", "Show keyboard shortcuts"], ["Esc", "Close the dialog"]].map(([key, description]) => h("div", {}, h("dt", {}, h("kbd", {}, key)), h("dd", {}, description)))), [["", "Close", "main"]]),
+  key: (key) =>
+    dialog(
+      "Gateway fingerprint",
+      [
+        h(
+          "p",
+          {},
+          "weida peers identify this gateway by the fingerprint of its public key. Add it to their trust list.",
+        ),
+        h("pre", { tabindex: "0" }, key),
+      ],
+      [["", "Close", "main"]],
+    ).then(() => null),
+  help: () => {
+    const keys = [
+      ...VIEWS.map((view, index) => [String(index + 1), view.title]),
+      ["/", "Search"],
+      ["t", "Toggle dark mode"],
+      ["?", "Show keyboard shortcuts"],
+      ["Esc", "Close the dialog"],
+    ];
+    return dialog(
+      "Keyboard shortcuts",
+      details(keys.map(([key, text]) => [h("kbd", {}, key), text])),
+      [["", "Close", "main"]],
+    ).then(() => null);
+  },
   theme: () => setTheme(isDark() ? "light" : "dark"),
   forget: forgetToken,
-  group: toggleGroup,
-  sort: (name) => void (filter.sort = name),
+  select: (name, value) => void Object.assign(selection, { [name]: value, pages: {} }),
+  page: (label, page) => void (selection.pages[label] = Number(page)),
+  async part(name, step) {
+    await loadPart(name, step > 0);
+    selection.pages = {};
+  },
   choose: (name, value) => {
     chartOptions[name] = value;
     if (chartOptions.past === "day") loadDay().catch((error) => toast(error.message, true));
   },
 };
 
-const isDark = () => (document.documentElement.dataset.theme ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light")) === "dark";
+const isDark = () =>
+  (document.documentElement.dataset.theme ??
+    (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light")) === "dark";
 
 function setTheme(theme) {
   document.documentElement.dataset.theme = theme;
   localStorage.setItem("weida-gateway-theme", theme);
 }
 
-document.addEventListener("click", async (event) => {
-  const button = event.target.closest("[data-action]");
-  if (!button) return;
+async function run(action, { name, value }) {
   try {
-    const message = await ACTIONS[button.dataset.action](button.dataset.name, button.dataset.value);
+    const message = await ACTIONS[action](name, value);
     if (typeof message === "string") {
       toast(message);
       await refresh();
@@ -136,16 +371,36 @@ document.addEventListener("click", async (event) => {
     toast(error.message, true);
   }
   draw();
+}
+
+document.addEventListener("click", (event) => {
+  const data = event.target.closest("[data-action]")?.dataset;
+  if (data) run(data.action, data);
+});
+
+document.addEventListener("submit", (event) => {
+  const data = event.target.dataset;
+  if (!data.submit) return;
+  event.preventDefault();
+  run(data.submit, data);
 });
 
 document.addEventListener("input", (event) => {
   if (event.target.id !== "filter") return;
-  filter.text = event.target.value;
+  Object.assign(selection, { text: event.target.value, pages: {} });
+  loadLists();
   draw();
 });
 
 document.addEventListener("keydown", (event) => {
-  if (event.ctrlKey || event.metaKey || event.altKey || $("dialog").open || event.target.matches("input, textarea")) return;
+  if (
+    event.ctrlKey ||
+    event.metaKey ||
+    event.altKey ||
+    $("dialog").open ||
+    event.target.matches("input, textarea")
+  )
+    return;
   const view = VIEWS[Number(event.key) - 1];
   if (view) location.hash = view.id;
   else if (event.key === "/") $("filter")?.focus();
@@ -157,12 +412,8 @@ document.addEventListener("keydown", (event) => {
 
 const theme = localStorage.getItem("weida-gateway-theme");
 if (theme) setTheme(theme);
-addEventListener("hashchange", () => {
-  filter.text = "";
-  const input = $("filter");
-  if (input) input.value = "";
-  navigate();
-});
+resetSelection();
+addEventListener("hashchange", navigate);
 new ResizeObserver(draw).observe($("main"));
 setInterval(() => chartOptions.past === "day" && loadDay().catch(() => {}), 60_000);
 start(draw).then(navigate);

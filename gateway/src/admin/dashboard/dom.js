@@ -7,18 +7,25 @@ function build(node, attributes, children) {
   for (const [name, value] of Object.entries(attributes ?? {})) {
     if (value === null || value === undefined || value === false) continue;
     // The content security policy forbids style attributes, but allows the CSSOM.
-    if (name === "style") for (const [property, setting] of Object.entries(value)) node.style.setProperty(property, setting);
+    if (name === "style")
+      for (const [property, setting] of Object.entries(value))
+        node.style.setProperty(property, setting);
     else node.setAttribute(name, value === true ? "" : String(value));
   }
-  node.append(...children.flat(3).filter((child) => child !== null && child !== undefined && child !== false));
+  node.append(
+    ...children.flat(3).filter((child) => child !== null && child !== undefined && child !== false),
+  );
   return node;
 }
 
 /** `h` creates an HTML element, and `s` an SVG element. */
-export const h = (tag, attributes, ...children) => build(document.createElement(tag), attributes, children);
-export const s = (tag, attributes, ...children) => build(document.createElementNS(SVG, tag), attributes, children);
+export const h = (tag, attributes, ...children) =>
+  build(document.createElement(tag), attributes, children);
+export const s = (tag, attributes, ...children) =>
+  build(document.createElementNS(SVG, tag), attributes, children);
 
-const keyOf = (node) => node.nodeType === Node.ELEMENT_NODE ? node.getAttribute("data-key") : null;
+const keyOf = (node) =>
+  node.nodeType === Node.ELEMENT_NODE ? node.getAttribute("data-key") : null;
 const isSameElement = (old, next) => old.nodeName === next.nodeName && keyOf(old) === keyOf(next);
 
 function morph(old, next) {
@@ -26,21 +33,29 @@ function morph(old, next) {
     if (old.data !== next.data) old.data = next.data;
     return;
   }
+  // The user opens and closes a `details` element.
+  const isManaged = (name) => name !== "style" && name !== "open";
   for (const { name } of [...old.attributes]) {
-    if (name !== "style" && !next.hasAttribute(name)) old.removeAttribute(name);
+    if (isManaged(name) && !next.hasAttribute(name)) old.removeAttribute(name);
   }
   for (const { name, value } of next.attributes) {
-    if (name !== "style" && old.getAttribute(name) !== value) old.setAttribute(name, value);
+    if (isManaged(name) && old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
   if (old.style.cssText !== next.style.cssText) old.style.cssText = next.style.cssText;
   // Do not overwrite user input.
-  if (old.nodeName !== "INPUT" && old.nodeName !== "TEXTAREA") patchChildren(old, [...next.childNodes]);
+  if (old.nodeName !== "INPUT" && old.nodeName !== "TEXTAREA")
+    patchChildren(old, [...next.childNodes]);
 }
 
 /** Updates the children of `parent` to match `next`, reusing elements by `data-key`. */
 export function patchChildren(parent, next) {
-  const nodes = next.flat(3).filter(Boolean).map((child) => (child instanceof Node ? child : document.createTextNode(child)));
-  const keyed = new Map([...parent.childNodes].map((node) => [keyOf(node), node]).filter(([key]) => key));
+  const nodes = next
+    .flat(3)
+    .filter(Boolean)
+    .map((child) => (child instanceof Node ? child : document.createTextNode(child)));
+  const keyed = new Map(
+    [...parent.childNodes].map((node) => [keyOf(node), node]).filter(([key]) => key),
+  );
   let cursor = parent.firstChild;
   for (const node of nodes) {
     const key = keyOf(node);
@@ -63,10 +78,15 @@ export function patchChildren(parent, next) {
 // --- Number formatting ---
 
 const integerFormat = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
-const compactFormat = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 });
+const compactFormat = new Intl.NumberFormat("en", {
+  notation: "compact",
+  maximumFractionDigits: 1,
+});
 
 export const count = (value) => integerFormat.format(value ?? 0);
-export const compact = (value) => (Math.abs(value) < 10_000 ? integerFormat.format(value ?? 0) : compactFormat.format(value));
+export const plural = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
+export const compact = (value) =>
+  Math.abs(value) < 10_000 ? integerFormat.format(value ?? 0) : compactFormat.format(value);
 
 /** Formats a rate, with one decimal below 10 so that a low rate does not show as 0. */
 export function rate(value) {

@@ -1,9 +1,13 @@
-// The overview: alarms, throughput, topology, drops and message totals.
+// The overview: problems, totals, routes, throughput and drops.
 
-import { h, compact, bytes, count, rate, time, humanize } from "./dom.js";
+import { h, compact, bytes, count, rate, time } from "./dom.js";
 import { bar, legend, mirroredChart, chartPoints, sparkline } from "./chart.js";
-import { topologyDiagram, stateIcon } from "./topology.js";
+import { routesPanel } from "./flow.js";
+import { problemsPanel } from "./problems.js";
+import { paged, routeLink } from "./widgets.js";
 import { ratesByProtocol, store, droppedTotal, protocolName, routes, sum } from "./store.js";
+
+const DROPS_PER_PAGE = 7;
 
 /** The selected time range and unit of the charts. */
 export const chartOptions = { past: "recent", unit: "messages" };
@@ -11,98 +15,196 @@ export const chartOptions = { past: "recent", unit: "messages" };
 const total = (name) => {
   const all = [...store.histories.values()].map((track) => track[name]);
   const length = Math.max(0, ...all.map((values) => values.length));
-  return Array.from({ length }, (_, index) => sum(all.map((values) => values[index - length + values.length] ?? 0)));
+  return Array.from({ length }, (_, index) =>
+    sum(all.map((values) => values[index - length + values.length] ?? 0)),
+  );
 };
 
 const card = (name, value, unit, detail, line) =>
-  h("div", { class: "card", "data-key": name }, h("dt", {}, name), h("dd", {}, h("b", {}, value), unit && h("span", {}, ` ${unit}`), detail && h("small", {}, detail), line));
+  h(
+    "div",
+    { class: "card", "data-key": name },
+    h("dt", {}, name),
+    h(
+      "dd",
+      {},
+      h("b", {}, value),
+      unit && h("span", {}, ` ${unit}`),
+      detail && h("small", {}, detail),
+      line,
+    ),
+  );
 
 function cards() {
   const all = routes();
   const [received, delivered, dropped] = ["received", "delivered", "dropped"].map(total);
-  const minute = [...store.histories.values()].flatMap((track) => track.lost).filter((lost) => lost.ago < 60);
+  const minute = [...store.histories.values()]
+    .flatMap((track) => track.lost)
+    .filter((lost) => lost.ago < 60);
   const lost = sum(minute.map((drop) => drop.messages));
   const pending = sum(all.map((route) => route.queued + route.in_flight));
   const oldest = Math.max(0, ...all.map((route) => route.oldest_age_seconds));
   const deadLetters = sum(all.map((route) => route.dead_letters));
   const now = (name) => bytes(total(name).at(-1) ?? 0);
-  return h("dl", { class: "cards" },
-    card("Received", rate(received.at(-1)), "msg/s", `${now("received_bytes")}/s`, sparkline(received, store.sampleCount)),
-    card("Delivered", rate(delivered.at(-1)), "msg/s", `${now("delivered_bytes")}/s`, sparkline(delivered, store.sampleCount)),
-    card("Dropped in the last minute", compact(lost), "", `${compact(sum(all.map(droppedTotal)))} since startup`, dropped.some(Boolean) && sparkline(dropped, store.sampleCount, "bad")),
+  return h(
+    "dl",
+    { class: "cards" },
+    card(
+      "Received",
+      rate(received.at(-1)),
+      "msg/s",
+      `${now("received_bytes")}/s`,
+      sparkline(received, store.sampleCount),
+    ),
+    card(
+      "Delivered",
+      rate(delivered.at(-1)),
+      "msg/s",
+      `${now("delivered_bytes")}/s`,
+      sparkline(delivered, store.sampleCount),
+    ),
+    card(
+      "Dropped in the last minute",
+      compact(lost),
+      "",
+      `${compact(sum(all.map(droppedTotal)))} since startup`,
+      dropped.some(Boolean) && sparkline(dropped, store.sampleCount, "bad"),
+    ),
     card("Pending", compact(pending), "", pending > 0 ? `oldest: ${time(oldest)}` : "no backlog"),
-    card("Dead letters", compact(deadLetters), "", deadLetters > 0 ? h("a", { href: "#deadletters" }, "View dead letters") : "none"));
-}
-
-function alarms() {
-  const all = store.status.alarms;
-  if (all.length === 0) return null;
-  return h("section", { class: "alarms", "data-key": "alarms", "aria-label": "Alarms" }, h("ul", {},
-    all.map((alarm) => h("li", { "data-key": `${alarm.code} ${alarm.subject}` }, stateIcon("blocked"), h("b", {}, alarm.subject), ` ${alarm.message}`, h("small", {}, humanize(alarm.code))))));
+    card(
+      "Dead letters",
+      compact(deadLetters),
+      "",
+      deadLetters > 0 ? h("a", { href: "#deadletters" }, "View dead letters") : "none",
+    ),
+  );
 }
 
 const choice = (name, value, text) =>
-  h("button", { type: "button", "data-action": "choose", "data-name": name, "data-value": value, "aria-pressed": String(chartOptions[name] === value) }, text);
+  h(
+    "button",
+    {
+      type: "button",
+      "data-action": "choose",
+      "data-name": name,
+      "data-value": value,
+      "aria-pressed": String(chartOptions[name] === value),
+    },
+    text,
+  );
 
 function rates(width, unit) {
   const isDay = chartOptions.past === "day";
   const isBytes = chartOptions.unit === "bytes";
-  const histories = isDay ? store.day ?? new Map() : store.histories;
+  const histories = isDay ? (store.day ?? new Map()) : store.histories;
   const suffix = isBytes ? "_bytes" : "";
-  const [up, down] = [ratesByProtocol(histories, `received${suffix}`), ratesByProtocol(histories, `delivered${suffix}`)];
-  const now = (series) => series.map(({ name, values }) => `${protocolName(name)} ${isBytes ? bytes(values.at(-1)) : rate(values.at(-1))}`).join(", ") || "none";
+  const [up, down] = [
+    ratesByProtocol(histories, `received${suffix}`),
+    ratesByProtocol(histories, `delivered${suffix}`),
+  ];
+  const now = (series) =>
+    series
+      .map(
+        ({ name, values }) =>
+          `${protocolName(name)} ${isBytes ? bytes(values.at(-1)) : rate(values.at(-1))}`,
+      )
+      .join(", ") || "none";
   const label = `${isBytes ? "Bytes" : "Messages"} per second by protocol. Received: ${now(up)}. Delivered: ${now(down)}.`;
   const names = [...new Set([...up, ...down].map(({ name }) => name))];
-  return h("section", { class: "panel", "data-key": "rates" },
-    h("header", {}, h("h2", {}, "Throughput by protocol"), h("div", { class: "choices", role: "group", "aria-label": "Chart options" },
-      choice("unit", "messages", "msg/s"), choice("unit", "bytes", "bytes/s"), choice("past", "recent", "15 min"), choice("past", "day", "24 h"))),
-    mirroredChart({ up, down, width, height: 13 * unit, sampleCount: isDay ? 0 : store.sampleCount, unit, isBytes, step: isDay ? 60 : 1, points: chartPoints([...up, ...down], isDay), label }),
-    legend(names, protocolName));
+  return h(
+    "section",
+    { class: "panel", "data-key": "rates" },
+    h(
+      "header",
+      {},
+      h("h2", {}, "Throughput by protocol"),
+      h(
+        "div",
+        { class: "choices", role: "group", "aria-label": "Chart options" },
+        choice("unit", "messages", "msg/s"),
+        choice("unit", "bytes", "bytes/s"),
+        choice("past", "recent", "15 min"),
+        choice("past", "day", "24 h"),
+      ),
+    ),
+    mirroredChart({
+      up,
+      down,
+      width,
+      height: 13 * unit,
+      sampleCount: isDay ? 0 : store.sampleCount,
+      unit,
+      isBytes,
+      step: isDay ? 60 : 1,
+      points: chartPoints([...up, ...down], isDay),
+      label,
+    }),
+    legend(names, protocolName),
+  );
 }
 
 function drops() {
-  const histories = chartOptions.past === "day" ? store.day ?? new Map() : store.histories;
-  const rows = routes().map((route) => {
-    const causes = new Map();
-    for (const { cause, messages } of histories.get(route.name)?.lost ?? []) causes.set(cause, (causes.get(cause) ?? 0) + messages);
-    return { name: route.name, causes: [...causes].sort((a, b) => b[1] - a[1]) };
-  }).filter((row) => row.causes.length > 0);
+  const histories = chartOptions.past === "day" ? (store.day ?? new Map()) : store.histories;
+  const rows = routes()
+    .map((route) => {
+      const causes = new Map();
+      for (const { cause, messages } of histories.get(route.name)?.lost ?? [])
+        causes.set(cause, (causes.get(cause) ?? 0) + messages);
+      return { name: route.name, causes: [...causes].sort((a, b) => b[1] - a[1]) };
+    })
+    .filter((row) => row.causes.length > 0);
   if (rows.length === 0) return null;
   const rowTotal = (row) => sum(row.causes.map(([, messages]) => messages));
   const longest = Math.max(...rows.map(rowTotal));
   const causes = [...new Set(rows.flatMap((row) => row.causes.map(([cause]) => cause)))];
-  return h("section", { class: "panel", "data-key": "drops" },
-    h("header", {}, h("h2", {}, "Dropped messages by cause"), h("small", {}, chartOptions.past === "day" ? "last 24 hours" : "last 15 minutes")),
-    h("ul", { class: "bars" }, rows.sort((a, b) => rowTotal(b) - rowTotal(a)).map((row) => h("li", { "data-key": row.name, "data-drops": row.name },
-      h("a", { href: `#routes/${encodeURIComponent(row.name)}` }, row.name), bar(row.causes, longest), h("span", { class: "number" }, count(rowTotal(row)))))), legend(causes));
-}
-
-const COLUMNS = [["received", "Received"], ["delivered", "Delivered"], ["filtered", "Filtered"], ["dropped", "Dropped"], ["dead_lettered", "Dead-lettered"], ["expired", "Expired"], ["requeued", "Requeued"], ["waiting", "Pending"]];
-
-/** Shows each route's message totals since startup. Unaccounted should be 0. */
-export function totalsTable(all) {
-  const value = (route, name) => (name === "dropped" ? droppedTotal(route) : name === "waiting" ? route.in_flight + route.queued : route[name]);
-  return h("div", { class: "scroll", tabindex: "0", role: "region", "aria-label": "Message totals by route" }, h("table", { class: "totals" },
-    h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Route"), COLUMNS.map(([, title]) => h("th", { scope: "col", class: "number" }, title)), h("th", { scope: "col", class: "number" }, "Unaccounted"))),
-    h("tbody", {}, all.map((route) => h("tr", { "data-key": route.name },
-      h("th", { scope: "row" }, h("a", { href: `#routes/${encodeURIComponent(route.name)}` }, route.name)),
-      COLUMNS.map(([name, title]) => h("td", { "data-label": title, class: name === "dropped" && value(route, name) > 0 ? "number bad" : "number" }, count(value(route, name)))),
-      h("td", { "data-label": "Unaccounted", class: route.difference === 0 ? "number good" : "number bad" }, count(route.difference)))))));
+  const [shown, pager] = paged(
+    "drops",
+    rows.sort((a, b) => rowTotal(b) - rowTotal(a)),
+    DROPS_PER_PAGE,
+  );
+  return h(
+    "section",
+    { class: "panel", "data-key": "drops" },
+    h(
+      "header",
+      {},
+      h("h2", {}, "Dropped messages by cause"),
+      h("small", {}, chartOptions.past === "day" ? "last 24 hours" : "last 15 minutes"),
+    ),
+    h(
+      "ul",
+      { class: "bars" },
+      shown.map((row) =>
+        h(
+          "li",
+          { "data-key": row.name, "data-drops": row.name },
+          routeLink(row.name),
+          bar(row.causes, longest),
+          h("span", { class: "number" }, count(rowTotal(row))),
+        ),
+      ),
+    ),
+    legend(causes),
+    pager,
+  );
 }
 
 export function overview(width, unit) {
-  // One column on a phone. On a desktop the charts are below the diagram, and on a very wide
-  // screen beside it.
+  // On a very wide screen, the charts are beside the routes instead of below them.
   const isWide = width > 120 * unit;
-  const inner = (isWide ? width * 0.58 : width) - 2 * unit;
   const dropped = drops();
-  const half = isWide ? width * 0.42 - 3 * unit : dropped && width > 70 * unit ? (width - unit) / 2 - 2 * unit : inner;
-  const topologyPanel = h("section", { class: "panel", "data-key": "topology" }, h("header", {}, h("h2", {}, "Topology"), h("small", {}, "source → route → destination; line width shows the message rate")), topologyDiagram(inner, unit));
-  const pair = h("div", { class: "pair", "data-key": "pair" }, rates(half, unit), dropped);
+  const share = isWide ? 0.42 : dropped && width > 69 * unit ? 0.5 : 1;
+  const charts = h(
+    "div",
+    { class: "pair", "data-key": "pair" },
+    rates(width * share - (share < 1 ? 3 : 2) * unit, unit),
+    dropped,
+  );
   return [
-    alarms(),
+    problemsPanel(),
     cards(),
-    isWide ? h("div", { class: "wide", "data-key": "wide" }, topologyPanel, pair) : [topologyPanel, pair],
-    h("section", { class: "panel", "data-key": "totals" }, h("header", {}, h("h2", {}, "Message totals"), h("small", {}, "since startup; Unaccounted should be 0")), totalsTable(routes())),
+    isWide
+      ? h("div", { class: "wide", "data-key": "wide" }, routesPanel(), charts)
+      : [routesPanel(), charts],
   ];
 }

@@ -6,6 +6,8 @@ import { request, streamEvents } from "./api.js";
 const SERIES = ["received", "delivered", "dropped", "received_bytes", "delivered_bytes"];
 const MAX_POINTS = 900;
 const POLL_INTERVAL_MS = 2000;
+/** A longer list is loaded in parts of this size. */
+const PART_SIZE = 500;
 
 export const store = {
   status: null,
@@ -15,13 +17,15 @@ export const store = {
   /** Number of samples received. Anchors the downsampling groups, so that charts scroll smoothly. */
   sampleCount: 0,
   day: null,
-  lists: { sessions: null, refusals: null, deadletters: null, listeners: null, peers: null },
+  /** The lists of the current view: `{items, next, cursors}`, where `cursors` led to this part. */
+  lists: {},
   online: true,
 };
 
 let notify = () => {};
-/** The lists that the current view needs. */
-let activeLists = [];
+/** The API path of each list that the current view needs, and the cursors of its selected part. */
+let activeLists = {};
+let nodesById = new Map();
 
 const emptyHistory = () => ({ ...Object.fromEntries(SERIES.map((name) => [name, []])), lost: [] });
 
@@ -35,10 +39,17 @@ function addRates(rates) {
     if (!store.histories.has(sample.route)) store.histories.set(sample.route, emptyHistory());
     const track = store.histories.get(sample.route);
     for (const name of SERIES) {
-      track[name].push(sample[name.replace("_bytes", "_bytes_per_second").replace(/^(received|delivered|dropped)$/, "$1_per_second")] ?? 0);
+      track[name].push(
+        sample[
+          name
+            .replace("_bytes", "_bytes_per_second")
+            .replace(/^(received|delivered|dropped)$/, "$1_per_second")
+        ] ?? 0,
+      );
       if (track[name].length > MAX_POINTS) track[name].shift();
     }
-    for (const [cause, messages] of Object.entries(sample.lost ?? {})) track.lost.push({ ago: 0, cause, messages });
+    for (const [cause, messages] of Object.entries(sample.lost ?? {}))
+      track.lost.push({ ago: 0, cause, messages });
   }
 }
 
@@ -54,11 +65,34 @@ export async function loadDay() {
   notify();
 }
 
-export async function refresh() {
-  const lists = activeLists.map(async (name) => {
-    store.lists[name] = (await request(`/api/v1/${name}?limit=500`)).items;
+async function loadList(name) {
+  const source = activeLists[name];
+  const { path, cursors } = source;
+  const query = new URLSearchParams({
+    limit: PART_SIZE,
+    ...(cursors.length > 0 && { cursor: cursors.at(-1) }),
   });
-  const [status, topology] = await Promise.all([request("/api/v1/status"), request("/api/v1/topology"), ...lists]);
+  const page = await request(`/api/v1/${path}${path.includes("?") ? "&" : "?"}${query}`).catch(
+    (error) => {
+      if (error.status === 404) return { items: [] };
+      throw error;
+    },
+  );
+  // The view may have changed in the meantime. A single resource becomes a list of one.
+  if (activeLists[name] === source)
+    store.lists[name] = { items: page.items ?? [page], next: page.cursor, cursors };
+}
+
+export async function refresh() {
+  const lists = Object.keys(activeLists).map(loadList);
+  const [status, topology] = await Promise.all([
+    request("/api/v1/status"),
+    request("/api/v1/topology"),
+    ...lists,
+  ]);
+  const edges = new Map(topology.edges.map((edge) => [edge.route, edge]));
+  for (const route of status.routes) route.edge = edges.get(route.name);
+  nodesById = new Map(topology.nodes.map((node) => [node.id, node]));
   store.status = status;
   store.topology = topology;
   notify();
@@ -84,10 +118,29 @@ function refreshThrottled() {
   }, 1000);
 }
 
-/** Sets the lists that the current view needs, and loads them. */
-export function setActiveLists(lists) {
-  activeLists = lists;
-  refresh().catch(() => {});
+/** Sets the API paths of the lists that the current view needs, and loads those that changed. */
+export function setActiveLists(paths) {
+  const before = activeLists;
+  activeLists = {};
+  for (const [name, path] of Object.entries(paths)) {
+    activeLists[name] = before[name]?.path === path ? before[name] : { path, cursors: [] };
+    if (activeLists[name] !== before[name]) loadList(name).then(notify, () => {});
+  }
+}
+
+export function clearLists() {
+  activeLists = {};
+  store.lists = {};
+}
+
+/** Loads the next part of a list, or the previous one. */
+export function loadPart(name, isNext) {
+  const { cursors, next } = store.lists[name];
+  activeLists[name] = {
+    ...activeLists[name],
+    cursors: isNext ? [...cursors, next] : cursors.slice(0, -1),
+  };
+  return loadList(name);
 }
 
 export async function start(onChange) {
@@ -127,16 +180,27 @@ export async function start(onChange) {
 const protocols = () => store.topology?.protocols ?? [];
 export const protocolName = (id) => protocols().find((protocol) => protocol.id === id)?.title ?? id;
 
-/** The CSS classes of a series. A protocol other than weida gets one of five hues by its position. */
+/** The CSS classes of a series. A protocol other than weida gets one of six hues by its position. */
 export function protocolClass(id) {
   const position = protocols().findIndex((protocol) => protocol.id === id);
-  return position < 0 || id === "weida" ? id : `${id} hue-${position % 5}`;
+  return position < 0 || id === "weida" ? id : `${id} hue-${position % 6}`;
 }
 
 export const routes = () => store.status?.routes ?? [];
-export const findNode = (id) => store.topology.nodes.find((node) => node.id === id);
+export const findNode = (id) => nodesById.get(id);
 export const sum = (numbers) => numbers.reduce((all, number) => all + number, 0);
 export const droppedTotal = (route) => sum(Object.values(route.dropped));
+
+/** Ranks the conditions that are problems. */
+export const SEVERITY = { broken: 5, failing: 4, blocked: 3, retrying: 2, dropping: 1 };
+
+/** Returns a route's state, or `dropping` if it is running but has recently dropped messages. */
+export const condition = (route) =>
+  route.edge?.lost_lately > 0 && ["flowing", "idle"].includes(route.state)
+    ? "dropping"
+    : route.state;
+export const severity = (route) => SEVERITY[condition(route)] ?? 0;
+export const isProblem = (route) => severity(route) > 0;
 
 /** Sums a series by protocol: the source's for received, the destination's for delivered. */
 export function ratesByProtocol(histories, name) {
@@ -148,7 +212,15 @@ export function ratesByProtocol(histories, name) {
     const totals = all.get(protocol) ?? [];
     // Series can differ in length, so align them at their newest point.
     const length = Math.max(totals.length, points.length);
-    all.set(protocol, Array.from({ length }, (_, index) => (totals[index - length + totals.length] ?? 0) + (points[index - length + points.length] ?? 0)));
+    all.set(
+      protocol,
+      Array.from(
+        { length },
+        (_, index) =>
+          (totals[index - length + totals.length] ?? 0) +
+          (points[index - length + points.length] ?? 0),
+      ),
+    );
   }
   return [...all].sort().map(([protocol, values]) => ({ name: protocol, values }));
 }

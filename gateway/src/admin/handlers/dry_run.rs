@@ -3,13 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use data_encoding::HEXLOWER_PERMISSIVE as HEX;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use utoipa::ToSchema;
 use weida_bridge::adapter::SourceCaps;
 use weida_bridge::{Envelope, GatewayId, Outcome, Principal, SessionRef, Topic};
+use weida_expr::{Pipeline, Step};
 
+use crate::admin::MAX_BODY;
 use crate::admin::problem::Problem;
+use crate::config::{DeadLetterTo, RouteConfig};
 use crate::topology::route::RouteHandle;
 use crate::topology::route::rules::RouteRules;
 
@@ -22,41 +26,119 @@ const MAX_PAYLOAD: usize = 256 << 20;
 pub(crate) struct TestMessage {
     /// Topic, in the syntax of the source protocol.
     topic: String,
-    /// Payload size in bytes.
+    /// Payload as text.
+    payload: Option<String>,
+    /// Payload in hexadecimal, instead of `payload`.
+    payload_hex: Option<String>,
+    /// Size of a payload of zero bytes, instead of `payload`.
     #[serde(default)]
     payload_bytes: usize,
     /// Content type.
     content_type: Option<String>,
     /// Headers.
-    #[serde(default)]
+    #[serde(default, alias = "headers")]
     meta: Vec<(String, String)>,
     /// Name of the publishing user, for routes whose template uses it.
     user: Option<String>,
 }
 
 /// How the route would handle the test message.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
 pub(crate) struct TestResult {
-    /// `sent`, `no-match`, `filtered`, `refused`, `dropped`.
+    /// `sent`, `no-match`, `filtered`, `refused`, `dead-lettered`, `dropped`.
     result: String,
     /// Why the message would not be sent.
     reason: Option<String>,
+    /// The route's expressions in the order of their evaluation, up to the first that stops the
+    /// message.
+    steps: Vec<TestStep>,
     /// Topic at the destination.
     name: Option<String>,
     /// Content type at the destination.
     content_type: Option<String>,
     /// Headers at the destination.
     meta: Vec<(String, String)>,
+    /// Ordering key, if the route sets one.
+    ordering_key: Option<String>,
+    /// Payload at the destination, if the route transforms it and the result is UTF-8.
+    payload: Option<String>,
+    /// Payload at the destination in hexadecimal, if the route transforms it to other bytes.
+    payload_hex: Option<String>,
+}
+
+/// One evaluated expression.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub(crate) struct TestStep {
+    /// Route key that holds the expression, such as `when`.
+    key: String,
+    /// Text of the expression.
+    expression: String,
+    /// Value of the expression, as JSON text.
+    value: Option<String>,
+    /// Why the expression failed.
+    error: Option<String>,
+}
+
+impl From<Step> for TestStep {
+    fn from(step: Step) -> Self {
+        Self {
+            key: step.key,
+            expression: step.expression,
+            error: step.result.as_ref().err().map(ToString::to_string),
+            value: step.result.ok(),
+        }
+    }
 }
 
 impl TestResult {
-    fn not_sent(result: &str, reason: impl Into<Option<String>>) -> Self {
+    fn not_sent(result: &str, reason: String) -> Self {
         Self {
             result: result.to_owned(),
-            reason: reason.into(),
-            name: None,
-            content_type: None,
-            meta: Vec::new(),
+            reason: Some(reason),
+            ..Self::default()
+        }
+    }
+
+    fn stopped(config: &RouteConfig, outcome: &Outcome, reason: &str) -> Self {
+        let keeps_dead_letters =
+            config.dead_letter_to != DeadLetterTo::Discard && !config.route.is_request;
+        let (result, reason) = match outcome {
+            Outcome::Filtered => ("filtered", reason),
+            Outcome::Refused(refusal) => ("refused", refusal.cause().as_str()),
+            Outcome::Dropped(_) if keeps_dead_letters => ("dead-lettered", reason),
+            _ => ("dropped", reason),
+        };
+        Self::not_sent(result, reason.to_owned())
+    }
+
+    fn sent(config: &RouteConfig, envelope: &Envelope) -> Self {
+        let name = match config
+            .route
+            .destination_name(envelope, &config.sink.reserved)
+        {
+            Ok(name) => name,
+            Err(rejected) => return Self::not_sent("refused", rejected.reason),
+        };
+        let headers = envelope.headers.iter();
+        let ordering_key = envelope
+            .ordering_key
+            .as_deref()
+            .map(String::from_utf8_lossy);
+        let payload = config.options.transform.as_ref().map(|_| &envelope.payload);
+        let text = payload.and_then(|payload| std::str::from_utf8(payload).ok());
+        Self {
+            result: "sent".to_owned(),
+            name: Some(name),
+            content_type: envelope.content_type.as_deref().map(str::to_owned),
+            meta: headers
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .collect(),
+            ordering_key: ordering_key.map(Into::into),
+            payload: text.map(str::to_owned),
+            payload_hex: payload
+                .filter(|_| text.is_none())
+                .map(|payload| HEX.encode(payload)),
+            ..Self::default()
         }
     }
 }
@@ -75,19 +157,39 @@ fn subscriptions(source: &SourceCaps) -> String {
 }
 
 impl TestMessage {
-    pub(super) fn run(self, route: &RouteHandle) -> Result<TestResult, Problem> {
-        if self.payload_bytes > MAX_PAYLOAD {
-            return Err(Problem::malformed("`payload_bytes` exceeds 256 MiB"));
+    fn take_payload(&mut self, config: &RouteConfig) -> Result<Bytes, Problem> {
+        let is_read = config
+            .pipeline
+            .as_deref()
+            .is_some_and(Pipeline::needs_payload);
+        let limit = if is_read { MAX_BODY } else { MAX_PAYLOAD };
+        match (self.payload.take(), &self.payload_hex, self.payload_bytes) {
+            (Some(text), None, 0) => Ok(text.into()),
+            (None, Some(hex), 0) => HEX
+                .decode(hex.as_bytes())
+                .map(Bytes::from)
+                .map_err(|error| Problem::malformed(format!("invalid `payload_hex`: {error}"))),
+            // Zeroed pages that are never touched take no memory.
+            (None, None, size) if size <= limit => Ok(vec![0; size].into()),
+            (None, None, _) => Err(Problem::malformed(format!(
+                "`payload_bytes` exceeds {} MiB",
+                limit >> 20
+            ))),
+            _ => Err(Problem::malformed(
+                "set only one of `payload`, `payload_hex` and `payload_bytes`",
+            )),
         }
+    }
+
+    pub(super) fn run(mut self, route: &RouteHandle) -> Result<TestResult, Problem> {
         let config = route.config();
+        let payload = self.take_payload(config)?;
         let syntax = config.route.source_syntax;
         if !config.subscribes_to(&self.topic) {
             let reason = format!("the route reads {}", subscriptions(&config.source));
             return Ok(TestResult::not_sent("no-match", reason));
         }
         let now = Instant::now();
-        // Zeroed pages that are never touched take no memory.
-        let payload = Bytes::from(vec![0; self.payload_bytes]);
         let mut envelope = Envelope::new(Topic::new(syntax, self.topic), payload, now);
         envelope.content_type = self.content_type.map(Into::into);
         for (name, value) in &self.meta {
@@ -105,33 +207,12 @@ impl TestMessage {
         });
         // A test message has no loop-detection headers, so the list of other routes can be empty.
         let rules = RouteRules::new(config, &[], GatewayId([0; 8]), Arc::default());
-        if let Err((outcome, reason)) = rules.apply(&mut envelope, now) {
-            let (result, reason) = match outcome {
-                Outcome::Filtered => ("filtered", &*reason),
-                Outcome::Refused(refusal) => ("refused", refusal.cause().as_str()),
-                Outcome::Dropped(cause) => ("dropped", cause.as_str()),
-                _ => ("dropped", &*reason),
-            };
-            return Ok(TestResult::not_sent(result, reason.to_owned()));
-        }
-        Ok(
-            match config
-                .route
-                .destination_name(&envelope, &config.sink.reserved)
-            {
-                Ok(name) => TestResult {
-                    result: "sent".to_owned(),
-                    reason: None,
-                    name: Some(name),
-                    content_type: envelope.content_type.as_ref().map(ToString::to_string),
-                    meta: envelope
-                        .headers
-                        .iter()
-                        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                        .collect(),
-                },
-                Err(rejected) => TestResult::not_sent("refused", rejected.reason),
-            },
-        )
+        let mut steps = Vec::new();
+        let result = match rules.apply_recorded(&mut envelope, now, Some(&mut steps)) {
+            Ok(()) => TestResult::sent(config, &envelope),
+            Err((outcome, reason)) => TestResult::stopped(config, &outcome, &reason),
+        };
+        let steps = steps.into_iter().map(Into::into).collect();
+        Ok(TestResult { steps, ..result })
     }
 }

@@ -1,5 +1,6 @@
 //! The request handlers, by resource. Their doc comments become the OpenAPI description.
 
+pub(super) mod bans;
 pub(super) mod brokers;
 pub(super) mod dead_letter;
 pub(super) mod dry_run;
@@ -9,7 +10,10 @@ pub(super) mod listeners;
 pub(super) mod peers;
 pub(super) mod probes;
 pub(super) mod process;
+pub(super) mod publish;
+pub(super) mod queues;
 pub(super) mod routes;
 pub(super) mod sessions;
 pub(super) mod spools;
+pub(super) mod tap;
 pub(super) mod topology;

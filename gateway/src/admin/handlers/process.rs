@@ -26,7 +26,8 @@ use crate::config::{DefaultKey, defaults, load_text, needs_restart};
 use crate::telemetry::logging;
 use crate::telemetry::process_metrics::resident_bytes;
 use crate::topology::state::{
-    Alarm, Command, CommandError, DiagnosticSchema, GatewayState, RaisedAlarm, ReloadResult,
+    Alarm, ClusterView, Command, CommandError, DiagnosticSchema, GatewayState, RaisedAlarm,
+    ReloadResult,
 };
 
 /// Timeout for a requested reload or configuration check.
@@ -41,7 +42,7 @@ const LOG_TTL: (Duration, Duration) = (Duration::from_hours(24), Duration::from_
 pub(crate) struct Status {
     /// Schema version of this response.
     schema: u32,
-    /// `starting`, `ready`, `degraded` (ready, but a route is failing or broken), `unready` (see
+    /// `starting`, `standby`, `ready`, `degraded` (ready, but a route is failing or broken), `unready` (see
     /// `/readyz` for the reason) or `draining`.
     state: String,
     /// `gateway.name`.
@@ -63,6 +64,9 @@ pub(crate) struct Status {
     memory_bytes: Option<u64>,
     /// 0 normally, 1 above `memory_high`, 2 above `memory_max`.
     memory_pressure: u8,
+    /// The gateway's place in its cluster, if it is in one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<ClusterView>,
     listeners: Vec<BoundView>,
     brokers: Vec<BrokerInfo>,
     routes: Vec<RouteView>,
@@ -79,6 +83,8 @@ impl Status {
             "draining"
         } else if state.is_ready() {
             if is_degraded { "degraded" } else { "ready" }
+        } else if state.is_standby() {
+            "standby"
         } else if state.is_started() {
             "unready"
         } else {
@@ -97,6 +103,7 @@ impl Status {
             recent_alarms: state.monitor().recent_alarms(),
             memory_bytes: resident_bytes(),
             memory_pressure: state.pressure() as u8,
+            cluster: state.cluster(),
             listeners: state.bound_addresses().iter().map(BoundView::new).collect(),
             brokers: state
                 .brokers()

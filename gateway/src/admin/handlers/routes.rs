@@ -51,7 +51,7 @@ pub(crate) struct RouteView {
     received: u64,
     /// Messages delivered to the destination.
     delivered: u64,
-    /// Messages excluded by a `where` condition, as an echo or duplicate, or for lack of a
+    /// Messages excluded by `when`, as an echo or duplicate, or for lack of a
     /// subscriber.
     filtered: u64,
     /// Messages that expired before delivery.

@@ -24,6 +24,9 @@ pub(crate) struct SessionQuery {
     listener: Option<String>,
     /// Returns only sessions with this client ID.
     unproved_id: Option<String>,
+    /// Returns only sessions whose client ID, principal, listener or address contains this text,
+    /// ignoring case.
+    search: Option<String>,
 }
 
 /// Lists client sessions, including those of disconnected clients.
@@ -43,6 +46,13 @@ pub(in crate::admin) async fn list(
             && matches(&query.unproved_id, Some(&session.unproved_id))
             && matches(&query.listener, session.listener.as_ref())
     });
+    if let Some(text) = query.search.as_deref().map(str::to_lowercase) {
+        sessions.retain(|session| {
+            let fields = [&session.unproved_id, &session.principal].into_iter();
+            let mut fields = fields.chain(&session.listener).chain(&session.address);
+            fields.any(|field| field.to_lowercase().contains(&text))
+        });
+    }
     Json(paging.page(sessions, |session| session.number))
 }
 
@@ -55,6 +65,34 @@ pub(in crate::admin) async fn get(
     Path(id): Path<String>,
 ) -> Result<Json<SessionInfo>, Problem> {
     find(&state, &id).map(Json)
+}
+
+/// Lists the subscriptions of a session in alphabetical order: topic filters, topic prefixes or
+/// source addresses, depending on the protocol.
+#[utoipa::path(get, path = "/api/v1/sessions/{id}/subscriptions", tag = "sessions",
+    operation_id = "list_subscriptions",
+    params(("id" = u64, Path, description = "the session's `number`"), Paging),
+    responses((status = 200, body = Page<Subscription>), (status = 404)))]
+pub(in crate::admin) async fn subscriptions(
+    State(state): State<Arc<GatewayState>>,
+    Path(id): Path<String>,
+    ApiQuery(paging): ApiQuery<Paging>,
+) -> Result<Json<Page<Subscription>>, Problem> {
+    let mut filters = state.subscriptions(find(&state, &id)?.number);
+    filters.sort_unstable();
+    let numbered = filters.into_iter().zip(1..);
+    let all = numbered.map(|(filter, position)| Subscription { filter, position });
+    Ok(Json(paging.page(all.collect(), |item| item.position)))
+}
+
+/// A subscription of a session.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Subscription {
+    /// Topic filter, topic prefix or source address, as the client sent it.
+    filter: String,
+    /// The cursor. A filter can be too long for a URL, and need not be unique.
+    #[serde(skip)]
+    position: u64,
 }
 
 /// Finds a session by its number. Client IDs are not unique across principals.

@@ -114,6 +114,10 @@ impl<R: Role> Component<FakeAdapter<R>> for FakeComponent {
         self.listener.iter().map(session).collect()
     }
 
+    fn subscriptions(&self, _number: u64) -> Vec<String> {
+        vec!["plant/#".to_owned()]
+    }
+
     fn end_session(&self, number: u64, purge: bool) -> bool {
         self.fake.ended.lock().unwrap().push((number, purge));
         true

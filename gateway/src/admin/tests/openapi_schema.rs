@@ -16,7 +16,7 @@ use crate::config::{AuditDestination, AuditSettings};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::logging;
 use crate::topology::state::{Command, ReloadResult};
-use crate::topology::{PeerConnection, Topology, TopologyContext};
+use crate::topology::{PeerConnection, QueueControl, QueueInfo, Topology, TopologyContext};
 
 /// Validates `value` against `schema`. The error names the path of the first mismatch.
 fn validate(
@@ -103,6 +103,8 @@ async fn populated_state(folder: &Path) -> Arc<GatewayState> {
     let (_, broker) = open_components(&state);
     broker.set_rtt(Duration::from_millis(1));
     state.set_started();
+    let clients = "user:eve".parse().unwrap();
+    state.bans().add(clients, None, None).await.unwrap();
     state.reloads().record_file_check(false);
     state.peers().set(|| vec![PeerConnection::default()]);
     let audit = AuditSettings {
@@ -137,6 +139,22 @@ async fn add_orphaned_spool(state: &Arc<GatewayState>) -> Topology {
     Topology::new(&config(), cx)
 }
 
+struct EmptyQueue;
+
+impl QueueControl for EmptyQueue {
+    fn describe(&self) -> Vec<QueueInfo> {
+        vec![QueueInfo::default()]
+    }
+
+    fn purge(&self, path: &str) -> Option<usize> {
+        (path == "/jobs").then_some(0)
+    }
+
+    fn delete(&self, path: &str) -> Option<usize> {
+        self.purge(path)
+    }
+}
+
 /// Returns the path and body of a successful request to an endpoint.
 fn valid_request(path: &str) -> (String, &'static str) {
     let name = match path.split('/').nth(3).unwrap_or_default() {
@@ -149,10 +167,13 @@ fn valid_request(path: &str) -> (String, &'static str) {
     };
     let (query, body) = match path.trim_start_matches("/api/v1/") {
         "routes/{name}:test" => ("", r#"{"topic":"plant/a"}"#),
+        "routes/{name}/publish" => ("", r#"{"topic":"plant/a","wait_seconds":0}"#),
         "routes/{name}:replay" => ("?since=5m", ""),
         "deadletters:replay" | "deadletters:discard" => ("?route=up", ""),
         "deadletters/{id}" => ("?payload=1", ""),
         "spools/{name}:move" => ("?to=up", ""),
+        "bans" | "sessions:disconnect" => ("?clients=user:eve", r#"{"clients":"user:eve"}"#),
+        "queues:purge" | "queues:delete" => ("?path=/jobs", ""),
         "loglevel" => ("", r#"{"filter":"off"}"#),
         "config:check" => ("", "nonsense = 1"),
         _ => ("", ""),
@@ -177,8 +198,9 @@ async fn responses_match_the_openapi_description() {
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1"));
     let (mut ids, mut main_loops) = (HashSet::new(), tokio::task::JoinSet::new());
     let paths = document["paths"].as_object().unwrap().iter();
-    // The event stream never ends by itself.
-    for (path, methods) in paths.filter(|(path, _)| *path != "/api/v1/events") {
+    // These streams never end by themselves.
+    let streams = ["/api/v1/events", "/api/v1/routes/{name}/tap"];
+    for (path, methods) in paths.filter(|(path, _)| !streams.contains(&path.as_str())) {
         for (method, operation) in methods.as_object().unwrap() {
             // Use a new state for each operation, because some delete what others list.
             let folder = tempfile::tempdir().unwrap();
@@ -187,6 +209,8 @@ async fn responses_match_the_openapi_description() {
                 true => Some(add_orphaned_spool(&state).await),
                 false => None,
             };
+            let queue: Arc<dyn QueueControl> = Arc::new(EmptyQueue);
+            state.queues().set(vec![Arc::downgrade(&queue)]);
             let mut commands = state.commands().take_receiver().unwrap();
             main_loops.spawn(async move {
                 if let Some(Command::Reload(reply)) = commands.recv().await {

@@ -55,6 +55,7 @@ fn ordering(config: &RouteConfig) -> String {
     let spec = &config.spec;
     let scope = match spec.ordering {
         _ if spec.route.is_request => return "requests are not ordered".to_owned(),
+        Ordering::None if !spec.sink.keeps_order => return "not ordered".to_owned(),
         Ordering::Total => "ordered across all topics",
         _ if config.ordering_key.is_some() => "ordered per key",
         Ordering::None | Ordering::PerKey => "ordered per topic",

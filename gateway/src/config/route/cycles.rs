@@ -191,7 +191,12 @@ fn parse_filter(filter: &str, syntax: &TopicSyntax) -> TopicPattern {
 /// `read`.
 fn render(template: &str, read: &[Level], syntax: &TopicSyntax) -> TopicPattern {
     let mut levels = Vec::new();
-    for segment in template.split(syntax.separator()) {
+    let mut in_placeholder = false;
+    let is_separator = |symbol: char| {
+        in_placeholder = symbol == '{' || in_placeholder && symbol != '}';
+        symbol == syntax.separator() && !in_placeholder
+    };
+    for segment in template.split(is_separator) {
         match segment {
             "{topic}" => levels.extend(read.iter().cloned()),
             "{rest}" => levels.push(Level::Rest),

@@ -9,12 +9,14 @@ use weida_bridge::adapter::{
 use weida_bridge::config::{Count, Diagnostics, Location, MIB, Section, Size, legacy};
 use weida_bridge::engine::{DeadLetterTarget, End, Ordering, Unroutable};
 use weida_bridge::reserved::{HeaderDirection, is_reserved};
-use weida_bridge::{Level, Route, RouteId, Template, TopicMapping, TopicSyntax, WEIDA, report};
+use weida_bridge::{
+    Level, NameEvaluator, Route, RouteId, Template, TopicMapping, TopicSyntax, WEIDA, report,
+};
 
 use super::guarantee::RouteDraft;
 use super::{
-    Buffer, Condition, DEAD_LETTER_SUFFIX, DeadLetterBounds, DeadLetterOptions, DeadLetterTo,
-    RouteConfig, RouteOptions, RouteScope, ends,
+    Buffer, DEAD_LETTER_SUFFIX, DeadLetterBounds, DeadLetterOptions, DeadLetterTo, RouteConfig,
+    RouteOptions, RouteScope, ends, expressions,
 };
 use crate::config::names::unique_name;
 
@@ -66,7 +68,9 @@ impl<'a> RouteLoader<'a> {
         let name = unique_name(&section, "route", &mut self.names, out);
         let mut reader = section.reader();
         reader.skip(&["name", "from", "to"]);
-        let options: RouteOptions = reader.read(out).unwrap_or_default();
+        let mut options: RouteOptions = reader.read(out).unwrap_or_default();
+        let legacy_filter = expressions::read_legacy_filter(&section, &mut reader, out);
+        options.when = options.when.or(legacy_filter);
         reader.finish(out);
         check_options(&options, &section, out);
         let mut from = ends::read(self.scope, &section, "from", End::Source, out);
@@ -105,7 +109,11 @@ impl<'a> RouteLoader<'a> {
         let mut to = to?;
         let sink = to.sink_caps(instances, scope, out);
         let (from, source) = from.zip(source)?;
+        // A queue at either end decouples the peers, so such a route is not redundant.
+        let has_queue =
+            sink.confirms == Level::Stored || source.is_queue && source.can_retain_undeliverable;
         if from.adapter == to.adapter
+            && !has_queue
             && let Some(key) = to.adapter.end_key
         {
             report!(out, error "E031" at section.key("to"),
@@ -235,6 +243,18 @@ impl<'a> RouteLoader<'a> {
             ordering_key.and_then(|text| template(text, &WEIDA, section.value("ordering_key")));
         let text = sink.template.as_deref().unwrap_or("{topic}");
         let topic = template(text, sink.syntax, to.section.value(sink.template_key))?;
+        let max_message_bytes = options
+            .max_message_bytes
+            .map_or_else(|| settings.limits.max_message_bytes.get(), Size::get);
+        let pipeline = expressions::compile_route(
+            &draft,
+            &topic,
+            ordering_key.as_ref(),
+            max_message_bytes,
+            out,
+        )
+        .map(Arc::new);
+        let name_evaluator = topic.expressions().next().and_then(|_| pipeline.clone());
 
         let target = to.section.without(&["broker", "listener", "socket"]);
         let dead_letter_to = draft.dead_letter_to();
@@ -247,14 +267,14 @@ impl<'a> RouteLoader<'a> {
                 source_syntax: source.syntax,
                 filters: source.filters.clone(),
                 topic,
+                name_evaluator: name_evaluator.map(|pipeline| pipeline as Arc<dyn NameEvaluator>),
                 tenant,
                 topic_mapping: options.topic_mapping,
                 add_client_headers: options.add_client_headers,
                 retain: options.retain,
-                max_message_bytes: options
-                    .max_message_bytes
-                    .map_or_else(|| settings.limits.max_message_bytes.get(), Size::get),
+                max_message_bytes,
                 timeout: draft.timeout(),
+                replies: weida_bridge::route::ReplyPolicy::default(),
                 losses: draft.losses(),
             },
             destination: format!("{} {}", to.instance, target.to_json()),
@@ -296,6 +316,7 @@ impl<'a> RouteLoader<'a> {
             options: draft.options,
             dead_letter_to,
             ordering_key,
+            pipeline,
         })
     }
 
@@ -343,15 +364,11 @@ fn check_options(options: &RouteOptions, section: &Section, out: &mut Diagnostic
             "`ordering_key` has no effect with `ordering = \"total\"`";
             help: "remove it, or write `ordering = \"per-key\"`");
     }
-    for (condition, table) in options.conditions.iter().zip(section.sections("where")) {
-        if *condition == Condition::default() && table.keys().next().is_none() {
-            report!(out, error "E009" at table.location(), "this condition is empty";
-                help: "add `content_type` or `max_payload`, or remove the condition");
-        }
-    }
-    let headers = options.headers.set.keys();
-    for name in headers.filter(|name| is_reserved(name, HeaderDirection::Weida)) {
-        report!(out, error "E011" at section.key("headers.set"),
+    let (set, compute) = (&options.headers.set, &options.headers.compute);
+    let headers = set.keys().map(|name| ("headers.set", name));
+    let headers = headers.chain(compute.keys().map(|name| ("headers.compute", name)));
+    for (key, name) in headers.filter(|(_, name)| is_reserved(name, HeaderDirection::Weida)) {
+        report!(out, error "E011" at section.key(key),
             "the header name {name:?} is reserved for the gateway or a protocol";
             help: "choose another name, such as \"app-{name}\"");
     }
@@ -411,8 +428,8 @@ fn parse_template(
         Err(error) => (
             error.to_string(),
             correction.as_deref().unwrap_or(
-                "use only the placeholders `{topic}`, `{1}`, `{rest}`, `{user}`, `{tenant}` and \
-                 `{meta.NAME}`",
+                "use only the placeholders `{topic}`, `{1}`, `{rest}`, `{user}`, `{tenant}`, \
+                 `{meta.NAME}` and expressions such as `{json.id}`",
             ),
         ),
         Ok(template) if template.uses_tenant() => (

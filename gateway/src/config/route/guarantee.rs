@@ -138,6 +138,8 @@ impl RouteDraft {
         let source_deletes_on_ack =
             !self.accepts_loss() && (self.source.acks.is_yes() || self.source.is_queue);
         let is_configured = self.options.on_unroutable == Some(Unroutable::DeadLetter);
+        // A queue in the gateway's store hands back the messages that its consumers reject.
+        let is_configured = is_configured || self.sink.confirms == Level::Stored;
         match self.options.dead_letter.to {
             Some(configured) => configured.0,
             None if self.is_reliable()
@@ -350,7 +352,10 @@ impl RouteDraft {
         }
         if !self.is_request {
             let reason = "the route carries no requests";
-            warn_unused_keys(&["idempotent", "max_pending_replies"], reason);
+            warn_unused_keys(
+                &["idempotent", "max_pending_replies", "reply_prefix"],
+                reason,
+            );
         }
         let to = self.dead_letter_to();
         if matches!(to, DeadLetterTo::Discard | DeadLetterTo::Stop) {

@@ -8,7 +8,9 @@ mod cycles;
 mod derive;
 mod duplex;
 mod ends;
+mod expressions;
 mod guarantee;
+mod replies;
 mod table;
 
 use std::ops::Deref;
@@ -23,11 +25,11 @@ use weida_bridge::engine::{
     BreakerSettings, DedupSettings, Ordering, Overflow, Rate, RequestSettings, RouteSettings,
 };
 use weida_bridge::{DeliveryClass, Pattern, RouteId, Template};
+use weida_expr::Pipeline;
 
 pub use self::table::{
-    Buffer, CircuitBreaker, Condition, DeadLetterDestination, DeadLetterFullPolicy,
-    DeadLetterOptions, DeadLetterTo, Dedup, EndTarget, HeaderChanges, RateLimit, Retry,
-    RouteOptions,
+    Buffer, CircuitBreaker, DeadLetterDestination, DeadLetterFullPolicy, DeadLetterOptions,
+    DeadLetterTo, Dedup, EndTarget, HeaderChanges, RateLimit, Retry, RouteOptions,
 };
 
 /// Suffix that is appended to a route's name to name the route that carries its dead letters.
@@ -68,6 +70,7 @@ pub(super) fn load(
         loader.dead_letter_route(route, out);
     }
     cycles::mark_two_way(&mut routes);
+    replies::confine(&mut routes);
     cycles::check(&routes, out);
     (routes, disabled)
 }
@@ -94,6 +97,8 @@ pub struct RouteConfig {
     pub dead_letter_bounds: DeadLetterBounds,
     /// The template of the ordering key.
     pub ordering_key: Option<Template>,
+    /// The route's expressions, if it has any.
+    pub pipeline: Option<Arc<Pipeline>>,
 }
 
 /// The limits of one route's dead-letter queue.
@@ -314,12 +319,14 @@ impl RouteConfig {
         let processes_in_sequence = self.ordering != Ordering::None
             || options.dedup.is_some()
             || options.circuit_breaker.is_some();
-        let mut conditions = options.conditions.iter();
-        let needs_payload_size = conditions.any(|condition| condition.max_payload.is_some());
+        let needs_payload = self
+            .pipeline
+            .as_deref()
+            .is_some_and(Pipeline::needs_payload);
         let is_one_to_one = !(self.route.is_request || self.source.fan_out || self.sink.fan_out);
         let can_stream = is_one_to_one
             && threshold < self.route.max_message_bytes
-            && !(uses_store || processes_in_sequence || needs_payload_size);
+            && !(uses_store || processes_in_sequence || needs_payload);
         // Leave half of `max_in_flight` for messages that are not streamed.
         can_stream.then_some((threshold, MAX_STREAMED_BODIES.min(self.max_in_flight / 2)))
     }

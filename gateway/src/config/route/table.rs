@@ -9,7 +9,7 @@ use serde::de::value::StrDeserializer;
 use serde::de::{self, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use smart_default::SmartDefault;
-use weida_bridge::config::{Count, GIB, HOUR, KIB, MIB, Size, Time, YEAR};
+use weida_bridge::config::{Count, GIB, HOUR, KIB, MIB, OneOrMany, Size, Time, YEAR};
 use weida_bridge::engine::{Ordering, Overflow, Unroutable};
 use weida_bridge::{AckOn, DeliveryClass, RetainPolicy, TopicMapping};
 
@@ -34,9 +34,13 @@ pub struct RouteOptions {
     pub buffer: Buffer,
     /// Where undeliverable messages go.
     pub dead_letter: DeadLetterOptions,
-    /// Conditions that a message must meet. Other messages count as filtered.
-    #[serde(rename = "where")]
-    pub conditions: Vec<Condition>,
+    /// A CEL expression, such as `json.temp > 30`. The route forwards a message only if it is true.
+    /// Other messages are acknowledged and count as filtered.
+    pub when: Option<String>,
+    /// A CEL expression whose value replaces the payload. A string is written as text, bytes as
+    /// they are, and other values as JSON. Set `headers.content_type` to `application/cbor` for
+    /// CBOR.
+    pub transform: Option<String>,
     /// Changes to a message's headers.
     pub headers: HeaderChanges,
     /// The policy for a message that has no subscriber, queue or endpoint at the destination. By
@@ -46,7 +50,7 @@ pub struct RouteOptions {
     /// The scope within which messages stay in order, even if the destination does not preserve
     /// order.
     pub ordering: Ordering,
-    /// A template for the ordering key, such as `"{1}"` or `"{meta.NAME}"`. Messages with the same
+    /// A template for the ordering key, such as `"{1}"` or `"{json.id}"`. Messages with the same
     /// key stay in order. The default is the topic.
     pub ordering_key: Option<String>,
     /// Limits the rate at which the route delivers messages.
@@ -75,6 +79,10 @@ pub struct RouteOptions {
     /// Maximum number of requests that wait for a reply.
     #[default(Count::new(4096))]
     pub max_pending_replies: Count<1, 1_000_000>,
+    /// The reply addresses that requesters may choose, by how they start. The default is the
+    /// standard inboxes for NATS, and any address otherwise. Names that routes write to are always
+    /// excluded, unless a prefix sets a part of them aside.
+    pub reply_prefix: OneOrMany<String>,
     /// The timeout of one attempt of an idempotent request. Also the time after which the route's
     /// status reports a destination that does not respond. The default is 2 s, or 30 s for a broker
     /// that syncs to disk before it confirms.
@@ -107,22 +115,15 @@ pub struct Buffer {
     pub bytes: Option<Size<KIB, { 64 * GIB }>>,
 }
 
-/// One entry of `where`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
-#[serde(default)]
-pub struct Condition {
-    /// The content type that the message must have.
-    pub content_type: Option<String>,
-    /// The maximum payload size that the message may have.
-    pub max_payload: Option<Size<0, GIB>>,
-}
-
 /// Changes to a message's headers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HeaderChanges {
     /// Headers to add or replace.
     pub set: BTreeMap<String, String>,
+    /// Headers to add or replace, each with a CEL expression for its value. If the value is `null`,
+    /// the message gets no such header.
+    pub compute: BTreeMap<String, String>,
     /// Names of headers to remove. A trailing `*` is a wildcard.
     pub remove: Vec<String>,
     /// Replaces the content type.

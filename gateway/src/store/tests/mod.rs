@@ -144,6 +144,9 @@ async fn full_store_rejects_only_growth() {
     );
     store.batch(replacement(200)).await.unwrap().await.unwrap();
     assert_eq!(store.stats().await.unwrap().bytes, 1200);
+    // Such a store is above every limit, and a standby must still be able to copy it.
+    let copy = Batch::new().without_size_limit().put("e", vec![7; 5000]);
+    store.batch(copy).await.unwrap().await.unwrap();
 }
 
 #[tokio::test]

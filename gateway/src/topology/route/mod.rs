@@ -9,6 +9,7 @@ mod peer;
 mod replay;
 pub mod rules;
 pub mod stats;
+pub(crate) mod tap;
 #[cfg(test)]
 mod tests;
 
@@ -27,7 +28,7 @@ use weida_bridge::engine::{End, Overflow, RateLimiter, RouteEnds, RouteFilter, R
 use weida_bridge::metrics::RouteState;
 use weida_bridge::pressure::PressureLevel;
 use weida_bridge::{
-    ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, RouteId,
+    ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Route, RouteId,
 };
 
 pub(crate) use self::orphan::{Orphan, OrphanError};
@@ -35,6 +36,7 @@ pub use self::peer::{DeliveryReports, FanOut, TopicDrops, Upstream};
 use self::replay::Replay;
 use self::rules::RouteRules;
 use self::stats::RouteStats;
+use self::tap::{RouteTaps, Selector, Tap};
 use crate::config::RouteConfig;
 use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings};
 use crate::telemetry::traces::{RouteTracer, Tracer};
@@ -48,6 +50,7 @@ pub struct RouteShared {
     engine: Engine,
     storage: Option<Arc<RouteStorage>>,
     stats: Arc<RouteStats>,
+    taps: Arc<RouteTaps>,
     reports: DeliveryReports,
     ends: ArcSwapOption<RouteEnds>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
@@ -70,6 +73,7 @@ impl RouteShared {
             engine: Engine::new(id.clone(), store),
             storage,
             stats: Arc::default(),
+            taps: Arc::default(),
             reports: DeliveryReports::default(),
             ends: ArcSwapOption::empty(),
             replays: (replays, Mutex::new(replay_rx)),
@@ -130,6 +134,8 @@ pub struct RouteHandle {
 struct RuleFilter {
     rules: RouteRules,
     route_tracer: RouteTracer,
+    route: Arc<Route>,
+    taps: Arc<RouteTaps>,
 }
 
 impl RouteFilter for RuleFilter {
@@ -138,8 +144,13 @@ impl RouteFilter for RuleFilter {
         self.rules.apply(envelope, now)
     }
 
+    fn apply_to_replay(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
+        self.rules.apply_to_replay(envelope)
+    }
+
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {
-        self.route_tracer.start_spans(envelope)
+        let span = self.route_tracer.start_spans(envelope);
+        self.taps.observe(&self.route, envelope, span)
     }
 }
 
@@ -204,6 +215,8 @@ impl RouteHandle {
         shared.engine.set_filter(Arc::new(RuleFilter {
             rules,
             route_tracer,
+            route: Arc::new(config.route.clone()),
+            taps: Arc::clone(&shared.taps),
         }));
         if let Some(storage) = &shared.storage {
             storage.configure(StorageSettings {
@@ -265,6 +278,11 @@ impl RouteHandle {
         &self.shared.reports
     }
 
+    /// Opens a tap that samples up to `budget` of the selected messages.
+    pub(crate) fn tap(&self, selector: Selector, budget: u32) -> Tap {
+        self.shared.taps.open(selector, budget)
+    }
+
     /// Returns the route's storage, unless the process has no store.
     pub(crate) fn storage(&self) -> Option<&RouteStorage> {
         self.shared.storage.as_deref()
@@ -316,7 +334,11 @@ impl RouteHandle {
             let targets = readers.iter().map(|&index| all[index].ends.clone());
             self.start_replay(
                 numbers.len(),
-                Replay::DeadLetters(numbers, targets.collect()),
+                Replay::DeadLetters {
+                    numbers,
+                    routes: targets.collect(),
+                    applies_when: readers.is_empty() && self.config.options.when.is_some(),
+                },
             )
         };
         by_readers.into_iter().map(start).sum()

@@ -17,9 +17,14 @@ const MAX_IN_FLIGHT: usize = 64;
 /// The stored messages to send again, by number.
 #[derive(Debug)]
 pub(super) enum Replay {
-    /// Dead letters. If the list of routes is not empty, the messages are sent through each of
-    /// those routes instead of their own.
-    DeadLetters(Vec<u64>, Vec<RouteEnds>),
+    DeadLetters {
+        numbers: Vec<u64>,
+        /// If this is not empty, the messages are sent through each of these routes instead of
+        /// their own.
+        routes: Vec<RouteEnds>,
+        /// Whether the route's `when` decides on the messages whose expressions had failed.
+        applies_when: bool,
+    },
     History(Vec<u64>),
     /// The messages of another route, which is not running.
     Orphan(Orphan),
@@ -29,21 +34,21 @@ impl Replay {
     /// Sends the messages in order, and returns when all of them have an outcome.
     ///
     /// A dead letter is removed once every route that does not filter it out has delivered it or
-    /// dead-lettered it again.
+    /// dead-lettered it again, or if its own route's `when` now excludes it.
     pub(super) async fn run(self, storage: &RouteStorage, ends: &RouteEnds) {
         let numbers = match self {
-            Self::DeadLetters(ref numbers, _) | Self::History(ref numbers) => numbers,
+            Self::DeadLetters { ref numbers, .. } | Self::History(ref numbers) => numbers,
             Self::Orphan(orphan) => return orphan.move_to(storage, ends).await,
         };
         let sources = match &self {
-            Self::DeadLetters(_, routes) if !routes.is_empty() => {
+            Self::DeadLetters { routes, .. } if !routes.is_empty() => {
                 let source = |route: &RouteEnds| match route.engine().id() == ends.engine().id() {
                     true => route.replay_source(),
                     false => route.source(),
                 };
                 routes.iter().map(source).collect()
             }
-            Self::DeadLetters(..) | Self::History(_) | Self::Orphan(_) => {
+            Self::DeadLetters { .. } | Self::History(_) | Self::Orphan(_) => {
                 vec![ends.replay_source()]
             }
         };
@@ -54,7 +59,11 @@ impl Replay {
         };
         for &number in numbers {
             let envelope = match &self {
-                Self::DeadLetters(..) => window.take_dead_letter(storage, number).await,
+                Self::DeadLetters { applies_when, .. } => {
+                    window
+                        .take_dead_letter(storage, number, *applies_when)
+                        .await
+                }
                 // Assign a new ID, because a destination that deduplicates by ID would drop the
                 // message otherwise.
                 Self::History(_) | Self::Orphan(_) => {
@@ -97,16 +106,24 @@ struct ReplayedDeadLetter {
     is_handled: bool,
     /// Whether any route reported an outcome other than delivered, dead-lettered or filtered.
     has_failed: bool,
+    /// Whether the replay evaluates the route's `when` for this message.
+    awaits_when: bool,
 }
 
 impl ReplayWindow<'_> {
-    async fn take_dead_letter(&mut self, storage: &RouteStorage, number: u64) -> Option<Envelope> {
+    async fn take_dead_letter(
+        &mut self,
+        storage: &RouteStorage,
+        number: u64,
+        applies_when: bool,
+    ) -> Option<Envelope> {
         let envelope = storage.read_dead_letter(number).await?;
         let dead_letter = ReplayedDeadLetter {
             usage: self.dead_letters.unindex(number)?,
             pending: self.sources.len(),
             is_handled: false,
             has_failed: false,
+            awaits_when: applies_when && !envelope.is_evaluated,
         };
         self.in_flight.insert(number, dead_letter);
         Some(envelope)
@@ -133,7 +150,9 @@ impl ReplayWindow<'_> {
                 };
                 let dead_letter = entry.get_mut();
                 let is_dead_lettered = matches!(ack.outcome, Outcome::DeadLettered(_));
-                let is_handled = ack.outcome.reached().is_some() || is_dead_lettered;
+                let is_handled = ack.outcome.reached().is_some()
+                    || is_dead_lettered
+                    || dead_letter.awaits_when && ack.outcome == Outcome::Filtered;
                 let is_filtered =
                     ack.outcome == Outcome::Filtered || ack.outcome.had_no_subscribers();
                 dead_letter.is_handled |= is_handled;

@@ -12,17 +12,18 @@ use weida_bridge::{
     DropCause, Envelope, GatewayId, HeaderNames, Outcome, Reason, Refusal, ReservedNames, Route,
     Template, WEIDA,
 };
+use weida_expr::{Changes, Pipeline, Step, Verdict};
 
 use self::loops::LoopGuard;
 use super::stats::RouteStats;
-use crate::config::{Condition, HeaderChanges, RouteConfig};
+use crate::config::{HeaderChanges, RouteConfig};
 
-/// The loop detection, `where` conditions, limits and header changes of one route.
+/// The loop detection, expressions, limits and header changes of one route.
 #[derive(Debug)]
 pub struct RouteRules {
     route: Route,
     loops: LoopGuard,
-    conditions: Vec<Condition>,
+    pipeline: Option<Arc<Pipeline>>,
     headers: HeaderChanges,
     removed_headers: HeaderNames,
     ordering_key: Option<Template>,
@@ -45,7 +46,11 @@ impl RouteRules {
         Self {
             route: config.route.clone(),
             loops: LoopGuard::new(config, all, gateway_id, stats),
-            conditions: config.options.conditions.clone(),
+            // A dead letter keeps the name values of the route that it comes from.
+            pipeline: config
+                .pipeline
+                .clone()
+                .filter(|_| !config.carries_dead_letters),
             headers: headers.clone(),
             removed_headers: headers.remove.iter().map(String::as_str).collect(),
             ordering_key: config.ordering_key.clone(),
@@ -56,26 +61,73 @@ impl RouteRules {
         }
     }
 
-    /// Checks a message, marks it as having passed this route, and changes its headers.
+    /// Checks a message, marks it as having passed this route, and changes its headers and payload.
     ///
     /// # Errors
     /// If the route must not deliver the message, returns its outcome and the reason.
     pub fn apply(&self, envelope: &mut Envelope, now: Instant) -> Result<(), (Outcome, Reason)> {
+        self.apply_recorded(envelope, now, None)
+    }
+
+    /// Like [`apply`](Self::apply), and appends each expression that it evaluates to `steps`.
+    pub(crate) fn apply_recorded(
+        &self,
+        envelope: &mut Envelope,
+        now: Instant,
+        steps: Option<&mut Vec<Step>>,
+    ) -> Result<(), (Outcome, Reason)> {
         // Filter first, so that an excluded message cannot become a dead letter.
-        let matches_condition = |condition| matches_condition(condition, envelope);
-        if !self.conditions.iter().all(matches_condition) {
-            let reason = "a `where` condition does not match";
-            return Err((Outcome::Filtered, reason.into()));
-        }
+        let evaluated = match &self.pipeline {
+            Some(pipeline) => match evaluate(pipeline, envelope, steps) {
+                Err(filtered @ (Outcome::Filtered, _)) => return Err(filtered),
+                evaluated => Some(evaluated),
+            },
+            None => None,
+        };
+        // An echo is filtered even if an expression fails on it.
         let loop_check = self.loops.check_and_mark(&self.route, envelope);
         if matches!(loop_check, Err((Outcome::Filtered, _))) {
             return loop_check;
         }
-        // Change the headers before returning any error. A replay skips these rules, so a dead
-        // letter must already have its final headers.
-        let key_result = self.set_ordering_key(envelope);
+        // Change the message before returning any other error. A replay repeats only expressions
+        // that failed, so other dead letters must already have their final form.
+        let changed = match evaluated {
+            Some(changes) => self.apply_changes(changes?, envelope),
+            None => {
+                let key_result = self.set_ordering_key(envelope);
+                self.change_headers(envelope).and(key_result)
+            }
+        };
+        loop_check.and(changed)?;
+        self.check_limits(envelope, now)
+    }
+
+    /// Applies the route's expressions to a replayed message, unless that was done before.
+    pub(crate) fn apply_to_replay(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
+        let Some(pipeline) = self.pipeline.as_ref().filter(|_| !envelope.is_evaluated) else {
+            return Ok(());
+        };
+        self.apply_changes(evaluate(pipeline, envelope, None)?, envelope)
+    }
+
+    fn apply_changes(
+        &self,
+        changes: Changes<'_>,
+        envelope: &mut Envelope,
+    ) -> Result<(), (Outcome, Reason)> {
+        let key_result = match changes.lacks_ordering_key {
+            true => Ok(()),
+            false => self.set_ordering_key(envelope),
+        };
         self.change_headers(envelope)?;
-        loop_check.and(key_result)?;
+        changes.apply(envelope).map_err(|error| {
+            let reason = format!("cannot set the headers of `headers.compute`: {error}");
+            (Outcome::Dropped(DropCause::HeadersTooLarge), reason.into())
+        })?;
+        key_result
+    }
+
+    fn check_limits(&self, envelope: &Envelope, now: Instant) -> Result<(), (Outcome, Reason)> {
         let (size, limit) = (envelope.payload.len(), self.route.max_message_bytes);
         if size > limit {
             let reason = format!("the payload has {size} bytes; `max_message_bytes` is {limit}");
@@ -104,6 +156,7 @@ impl RouteRules {
             set,
             remove,
             content_type,
+            compute: _,
         } = &self.headers;
         if let Some(content_type) = content_type {
             envelope.content_type = Some(content_type.as_str().into());
@@ -138,10 +191,25 @@ impl RouteRules {
     }
 }
 
-fn matches_condition(condition: &Condition, envelope: &Envelope) -> bool {
-    let has_type = |expected| envelope.content_type.as_deref() == Some(expected);
-    condition.content_type.as_deref().is_none_or(has_type)
-        && condition
-            .max_payload
-            .is_none_or(|max| envelope.payload.len() <= max.get())
+/// Evaluates a route's expressions. Changes only the message's name values, which loop detection
+/// needs.
+fn evaluate<'a>(
+    pipeline: &'a Pipeline,
+    envelope: &mut Envelope,
+    steps: Option<&mut Vec<Step>>,
+) -> Result<Changes<'a>, (Outcome, Reason)> {
+    // A message may carry the state of another route that dead-lettered it.
+    (envelope.is_evaluated, envelope.name_values) = Default::default();
+    if envelope.body.is_some() && pipeline.needs_payload() {
+        let reason = "the payload was being streamed when a reload added expressions that read it";
+        return Err((Outcome::Dropped(DropCause::BadPayload), reason.into()));
+    }
+    match pipeline.evaluate(envelope, steps) {
+        Ok(Verdict::Forward(mut changes)) => {
+            envelope.name_values = std::mem::take(&mut changes.name_values);
+            Ok(changes)
+        }
+        Ok(Verdict::Filter(reason)) => Err((Outcome::Filtered, reason.into())),
+        Err(error) => Err((Outcome::Dropped(error.cause()), error.to_string().into())),
+    }
 }

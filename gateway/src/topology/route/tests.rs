@@ -1,5 +1,7 @@
 //! Tests of spools, dead letters and histories, through a route's handles.
 
+mod expressions;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +38,11 @@ pub(super) struct TestSource {
     topic: String,
 }
 
+#[derive(Debug, Clone, PartialEq, serde::Deserialize, schemars::JsonSchema)]
+pub(super) struct TestSink {
+    topic: Option<String>,
+}
+
 impl Adapter for TestBroker {
     const PROTOCOL: &'static str = "test";
     const TITLE: &'static str = "test";
@@ -44,7 +51,7 @@ impl Adapter for TestBroker {
     type Role = BrokerConfig;
     type Options = Empty;
     type Source = TestSource;
-    type Sink = Empty;
+    type Sink = TestSink;
     type Component = ();
 
     fn check_instance(
@@ -68,8 +75,9 @@ impl Adapter for TestBroker {
         }
     }
 
-    fn sink_caps(_: &mut Empty, _: &EndContext<'_, Self>, _: &mut Diagnostics) -> SinkCaps {
+    fn sink_caps(sink: &mut TestSink, _: &EndContext<'_, Self>, _: &mut Diagnostics) -> SinkCaps {
         SinkCaps {
+            template: sink.topic.clone(),
             initial_status: Some("not connected"),
             ..SinkCaps::new(&WEIDA)
         }
@@ -109,7 +117,7 @@ impl TestRoute {
             [[route]]
             name = "{name}"
             from = {{ broker = "a", topic = "{filter}" }}
-            to = {{ broker = "b" }}
+            to.broker = "b"
             {keys}
             "#
         );

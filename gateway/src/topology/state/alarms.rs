@@ -283,8 +283,7 @@ fn current_alarms(
         .rejection_log()
         .recent_listeners(RefusedCause::Banned.as_str(), now)
     {
-        let message = "clients are temporarily banned after repeated failed logins, protocol \
-            violations or client ID takeovers";
+        let message = "clients are rejected after repeated failed logins, or by a ban";
         current.push(alarm("clients_banned", &listener, message.to_owned()));
     }
     if let Some(limit) = near_file_limit() {

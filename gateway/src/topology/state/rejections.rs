@@ -1,6 +1,8 @@
 //! A log of recently rejected client operations. Repeats share one entry with a count.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
@@ -31,6 +33,8 @@ pub struct RejectionEntry {
     pub cause: String,
     /// Authenticated principal. Absent if the client did not authenticate.
     pub principal: Option<String>,
+    /// User name with which the client tried to log in. Not authenticated.
+    pub claimed_user: Option<String>,
     /// Client ID as sent by the client. Not authenticated.
     pub unproved_id: Option<String>,
     /// Remote address of the client.
@@ -52,38 +56,39 @@ fn truncate(text: &str) -> String {
     text.chars().take(MAX_TEXT_CHARS).collect()
 }
 
-/// A ring buffer of recent rejections.
+/// The recent rejections. When the log is full, the listener with the most entries loses its oldest
+/// one, so that a flood at one listener does not hide the rejections of another.
 #[derive(Debug, Default)]
 pub struct RejectionLog(Mutex<Ring>);
 
 #[derive(Debug, Default)]
 struct Ring {
     last_id: u64,
-    entries: VecDeque<RejectionEntry>,
+    by_listener: BTreeMap<Arc<str>, VecDeque<RejectionEntry>>,
 }
 
 impl RejectionLog {
     /// Records a rejection. Returns the entry if it is new, and `None` for a repeat.
     pub fn record(&self, rejection: &Rejection, now: Instant) -> Option<RejectionEntry> {
         let client_id = rejection.client_id.as_deref().map(truncate);
+        let user = rejection.user.as_deref().map(truncate);
         let name = rejection.name.as_deref().map(truncate);
         let mut ring = self.0.lock();
         let same = |entry: &&mut RejectionEntry| {
             entry.since.is_some_and(|since| now < since + MERGE_WINDOW)
-                && *entry.listener == *rejection.listener
                 && entry.op == rejection.op.as_str()
                 && entry.cause == rejection.cause
                 && entry.principal == rejection.principal
                 && entry.unproved_id == client_id
+                && entry.claimed_user == user
                 && entry.name == name
         };
-        if let Some(entry) = ring
-            .entries
-            .iter_mut()
-            .rev()
-            .take(MERGE_LOOKBACK)
-            .find(same)
-        {
+        let entries = ring
+            .by_listener
+            .get_mut(&rejection.listener)
+            .into_iter()
+            .flatten();
+        if let Some(entry) = entries.rev().take(MERGE_LOOKBACK).find(same) {
             entry.count += 1;
             return None;
         }
@@ -95,6 +100,7 @@ impl RejectionLog {
             op: rejection.op.as_str().to_owned(),
             cause: rejection.cause.to_owned(),
             principal: rejection.principal.clone(),
+            claimed_user: user,
             unproved_id: client_id,
             address: rejection.address.clone(),
             name,
@@ -102,10 +108,16 @@ impl RejectionLog {
             count: 1,
             since: Some(now),
         };
-        if ring.entries.len() == MAX_ENTRIES {
-            ring.entries.pop_front();
+        if ring.by_listener.values().map(VecDeque::len).sum::<usize>() == MAX_ENTRIES
+            && let Some(most) = ring
+                .by_listener
+                .values_mut()
+                .max_by_key(|entries| entries.len())
+        {
+            most.pop_front();
         }
-        ring.entries.push_back(entry.clone());
+        let entries = ring.by_listener.entry(Arc::clone(&rejection.listener));
+        entries.or_default().push_back(entry.clone());
         Some(entry)
     }
 
@@ -115,22 +127,24 @@ impl RejectionLog {
         let ring = self.0.lock();
         let is_new =
             |entry: &&RejectionEntry| entry.since.is_some_and(|since| now < since + MERGE_WINDOW);
-        let entries = ring.entries.iter().rev().take_while(is_new);
-        let mut listeners: Vec<_> = entries
-            .filter(|entry| entry.cause == cause)
-            .map(|entry| entry.listener.clone())
-            .collect();
-        listeners.sort_unstable();
-        listeners.dedup();
-        listeners
+        let listeners = ring.by_listener.iter().filter(|(_, entries)| {
+            let mut recent = entries.iter().rev().take_while(is_new);
+            recent.any(|entry| entry.cause == cause)
+        });
+        listeners.map(|(name, _)| name.to_string()).collect()
     }
 
     /// Returns up to `limit` entries with IDs below `id`, newest first.
     #[must_use]
     pub fn before(&self, id: u64, limit: usize) -> Vec<RejectionEntry> {
         let ring = self.0.lock();
-        let entries = ring.entries.iter().rev().filter(|entry| entry.id < id);
-        entries.take(limit).cloned().collect()
+        let newest = ring.by_listener.values().flat_map(|entries| {
+            let older = entries.iter().rev().filter(|entry| entry.id < id);
+            older.take(limit)
+        });
+        let mut entries: Vec<_> = newest.collect();
+        entries.sort_unstable_by_key(|entry| Reverse(entry.id));
+        entries.into_iter().take(limit).cloned().collect()
     }
 }
 
@@ -167,11 +181,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn rejection_log_is_bounded() {
+    async fn failed_logins_of_different_users_have_their_own_entries() {
         let (log, now) = (RejectionLog::default(), Instant::now());
+        for user in ["ann", "bob"] {
+            let user = Some(user.to_owned());
+            let failed = Rejection {
+                user: user.clone(),
+                ..rejection("")
+            };
+            assert_eq!(log.record(&failed, now).unwrap().claimed_user, user);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn flood_displaces_only_the_entries_of_its_own_listener() {
+        let (log, now) = (RejectionLog::default(), Instant::now());
+        log.record(&Rejection::new("quiet", RefusedOp::Connect, "limit"), now);
         for number in 0..MAX_ENTRIES + 5 {
             log.record(&rejection(&number.to_string()), now);
         }
-        assert_eq!(log.before(u64::MAX, usize::MAX).len(), MAX_ENTRIES);
+        let entries = log.before(u64::MAX, usize::MAX);
+        assert_eq!(entries.len(), MAX_ENTRIES);
+        assert_eq!(entries.last().unwrap().listener, "quiet");
     }
 }

@@ -3,12 +3,13 @@
 use weida_bridge::metrics::{ADMIN_REQUESTS, Counter, MetricsScope};
 
 /// The values of the label `handler`. The last one is used for all other paths.
-const HANDLERS: [&str; 23] = [
+const HANDLERS: [&str; 25] = [
     "livez",
     "readyz",
     "metrics",
     "status",
     "sessions",
+    "bans",
     "config",
     "reload",
     "drain",
@@ -17,6 +18,7 @@ const HANDLERS: [&str; 23] = [
     "routes",
     "deadletters",
     "spools",
+    "queues",
     "peers",
     "refusals",
     "topology",
@@ -28,8 +30,6 @@ const HANDLERS: [&str; 23] = [
     "identity",
     "unknown",
 ];
-/// The `handler` of connections that were rejected before their request was read.
-const REJECTED: &str = "rejected";
 /// The values of the label `code`. The last one is used for all other codes.
 const CODES: [&str; 11] = [
     "200", "202", "400", "401", "403", "404", "405", "409", "429", "503", "other",
@@ -41,7 +41,6 @@ type ByCode = [Counter; CODES.len()];
 #[derive(Debug)]
 pub struct RequestMetrics {
     handled: [ByCode; HANDLERS.len()],
-    rejected: ByCode,
 }
 
 impl RequestMetrics {
@@ -52,18 +51,12 @@ impl RequestMetrics {
         };
         Self {
             handled: HANDLERS.map(counters),
-            rejected: counters(REJECTED),
         }
     }
 
     /// Counts a response. `handler` is the first segment of the path after `/api/v1/`.
     pub fn count(&self, handler: &str, status: u16) {
         self.handled[index(&HANDLERS, handler)][index(&CODES, &status.to_string())].inc();
-    }
-
-    /// Counts a connection that exceeded the connection limit.
-    pub fn count_rejected_connection(&self) {
-        self.rejected[index(&CODES, "503")].inc();
     }
 }
 

@@ -143,6 +143,25 @@ impl GatewayState {
         sessions
     }
 
+    /// Returns the subscriptions of a session, in no particular order.
+    #[must_use]
+    pub fn subscriptions(&self, number: u64) -> Vec<String> {
+        if let Some((registry, base)) = self.client_registry.get()
+            && let Some(number) = number.checked_sub(*base)
+        {
+            let client = registry.clients().remove(&number);
+            return client.map_or_else(Vec::new, |client| client.subscriptions());
+        }
+        let local_number = number % (1 << SESSION_BITS);
+        let components = self.components();
+        components
+            .iter()
+            .filter(|component| self.session_base(&component.adapter) == number - local_number)
+            .map(|component| component.handle.subscriptions(local_number))
+            .find(|filters| !filters.is_empty())
+            .unwrap_or_default()
+    }
+
     /// Disconnects a session, and with `purge` also deletes it. Returns whether that had an effect.
     #[must_use]
     pub fn end_session(&self, number: u64, purge: bool) -> bool {

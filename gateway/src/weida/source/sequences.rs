@@ -16,14 +16,14 @@ const GENERATION_SIZE: usize = 8192;
 /// The next expected number of each recently used sequence, or `None` if the sequence is
 /// interrupted.
 #[derive(Debug, SmartDefault)]
-pub(super) struct Sequences<K> {
+pub(in crate::weida) struct Sequences<K> {
     current: HashMap<K, Option<u64>>,
     previous: HashMap<K, Option<u64>>,
 }
 
 impl<K: Copy + Eq + Hash> Sequences<K> {
     /// Returns whether `number` starts or continues a sequence. Any other number interrupts it.
-    pub(super) fn advance(&mut self, id: K, number: u64) -> bool {
+    pub(in crate::weida) fn advance(&mut self, id: K, number: u64) -> bool {
         if number != 0 && self.get(id) != Some(Some(number)) {
             self.interrupt(id);
             return false;
@@ -33,19 +33,19 @@ impl<K: Copy + Eq + Hash> Sequences<K> {
     }
 
     /// Makes a known sequence reject all numbers until it restarts.
-    pub(super) fn interrupt(&mut self, id: K) {
+    pub(in crate::weida) fn interrupt(&mut self, id: K) {
         if self.get(id).is_some() {
             self.set(id, None);
         }
     }
 
-    pub(super) fn interrupt_all(&mut self) {
+    pub(in crate::weida) fn interrupt_all(&mut self) {
         for next in self.current.values_mut().chain(self.previous.values_mut()) {
             *next = None;
         }
     }
 
-    pub(super) fn is_interrupted(&self, id: K) -> bool {
+    pub(in crate::weida) fn is_interrupted(&self, id: K) -> bool {
         self.get(id) == Some(None)
     }
 

@@ -35,6 +35,7 @@ use tokio::time::Instant;
 use weida_core::{Error, Limits, PeerIdentity, Result};
 use weida_protocol::Agreed;
 
+use crate::access::AcceptedConnection;
 use crate::exec::Exec;
 use crate::link::{Link, OpenError, RecvHalf, SendError, SendHalf};
 use crate::shared::RuntimeShared;
@@ -178,6 +179,19 @@ impl Connection {
     /// Returns the certificate chain of [`Connection::peer`].
     pub(crate) fn chain(&self) -> Option<PeerChain> {
         self.0.auth.chain.clone()
+    }
+
+    /// Returns the access policy's handle, if a policy controls this connection.
+    pub(crate) fn access(&self) -> Option<&AcceptedConnection> {
+        self.0.auth.access.as_ref()
+    }
+
+    /// Returns whether the current trust still accepts the peer.
+    pub(crate) fn is_trusted(&self) -> bool {
+        match (&self.0.auth.trust, &self.0.link) {
+            (Some(trust), Link::Quic(quic)) => trust.is_trusted(quic),
+            _ => true,
+        }
     }
 
     pub(crate) fn shared(&self) -> &Arc<RuntimeShared> {

@@ -3,7 +3,8 @@
 use weida_core::identity::TransportProof;
 use weida_core::{LocalPrincipal, PeerIdentity};
 
-use crate::tls::PeerChain;
+use crate::access::AcceptedConnection;
+use crate::tls::{PeerChain, TrustCheck};
 
 /// The peer's identity as established by the transport handshake.
 #[derive(Debug)]
@@ -12,6 +13,10 @@ pub(crate) struct PeerAuth {
     pub(crate) peer: Option<PeerIdentity>,
     /// The peer's certificate chain, unless it exceeds the size limit.
     pub(crate) chain: Option<PeerChain>,
+    /// Set if the peer was accepted because of a trust that can change or expire.
+    pub(crate) trust: Option<Box<TrustCheck>>,
+    /// Set if an access policy controls the connection.
+    pub(crate) access: Option<AcceptedConnection>,
 }
 
 impl PeerAuth {
@@ -19,6 +24,8 @@ impl PeerAuth {
     pub(crate) const ANONYMOUS: Self = Self {
         peer: None,
         chain: None,
+        trust: None,
+        access: None,
     };
 
     /// Creates the identity of a Unix socket peer from its kernel-provided credentials.
@@ -30,7 +37,7 @@ impl PeerAuth {
         let proof = TransportProof::KernelPrincipal(principal);
         Self {
             peer: Some(PeerIdentity::__from_proof_verified_by_the_transport(proof)),
-            chain: None,
+            ..Self::ANONYMOUS
         }
     }
 }

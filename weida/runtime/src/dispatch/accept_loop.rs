@@ -186,7 +186,10 @@ async fn accept(
         };
         opened = opened.saturating_add(1);
         if opened == quic_config::FULL_LIMIT_THRESHOLD {
-            quic_config::grant_all_streams(quic, connection.limits());
+            match connection.access() {
+                Some(access) => access.grant_all_streams(),
+                None => quic_config::grant_all_streams(quic, connection.limits()),
+            }
         }
         backlog.add(pending, scope).await;
         if connection.shares_capability() {

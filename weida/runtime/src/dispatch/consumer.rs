@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use weida_core::Result;
+use weida_core::{PeerIdentity, Result};
 
 use crate::connection::{Connection, ConnectionId, start_stream};
 use crate::cursor::RequestedReport;
@@ -10,7 +10,7 @@ use crate::transfer::{OutgoingTransfer, TransferMeta};
 
 /// Identifies a consumer by its [`ConnectionId`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ConsumerId(ConnectionId);
+pub struct ConsumerId(pub(crate) ConnectionId);
 
 impl From<ConnectionId> for ConsumerId {
     fn from(id: ConnectionId) -> Self {
@@ -38,6 +38,22 @@ impl Consumer {
     /// Returns the ID of the subscribing connection.
     pub fn id(&self) -> ConsumerId {
         self.connection.id().into()
+    }
+
+    /// Returns the authenticated peer, or `None` if it is anonymous.
+    pub fn peer(&self) -> Option<PeerIdentity> {
+        self.connection.peer()
+    }
+
+    /// Returns whether the consumer announced this runtime's
+    /// [`private_capability`](crate::RuntimeConfig::private_capability).
+    pub fn has_capability(&self) -> bool {
+        self.connection.shares_capability()
+    }
+
+    /// Returns whether the subscribing connection is closed.
+    pub fn is_connection_lost(&self) -> bool {
+        self.connection.link().is_closed()
     }
 
     /// Returns the subscription's filter.

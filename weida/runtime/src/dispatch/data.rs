@@ -22,7 +22,10 @@ pub(super) fn handle_data(
     rest: Bytes,
 ) -> Result<Option<PendingDelivery>, DecodeError> {
     let path = header.initiating_endpoint()?;
-    let handler = connection.table().get(path);
+    let (handler, denial) = match connection.endpoint(path) {
+        Ok(handler) => (handler, None),
+        Err(code) => (None, connection.shares_capability().then_some(code)),
+    };
     let (is_unix, position) = (stream.is_unix, stream.position);
     let reply = reply_half(stream.reply, is_unix, handler.as_ref());
     let meta = IncomingMeta::from_header(header, connection);
@@ -40,6 +43,17 @@ pub(super) fn handle_data(
             number,
             position,
         });
+    if let Some(code) = denial {
+        if let Some(numbered) = numbered.filter(|_| reply.is_none()) {
+            numbered.skip(connection);
+        }
+        match reply {
+            Some(reply) => IncomingRequest::new(transfer, reply)
+                .refuse_now(codes::REJECTED, ErrorCode::Rejected),
+            None => transfer.refuse_reporting(codes::REJECTED, code),
+        }
+        return Ok(None);
+    }
     if (reply.is_none() || is_unix) && is_stale(connection, header, path, handler.as_ref()) {
         if let Some(numbered) = numbered {
             numbered.skip(connection);

@@ -103,8 +103,13 @@ fn subscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -> 
         SubscribeOutcome::OverLimit { max } => {
             // This close signals overload only. Declining a filter never closes the connection
             // (`docs/decisions/0007-subscription-verdicts.md`).
+            // A subscriber gives up after LIMIT_EXCEEDED, but a restriction may be lifted.
+            let code = match max < connection.limits().max_subscriptions {
+                true => codes::REJECTED,
+                false => codes::LIMIT_EXCEEDED,
+            };
             connection.close(
-                codes::LIMIT_EXCEEDED,
+                code,
                 &format!("more than {max} subscriptions on one connection"),
             );
             return None;
@@ -114,7 +119,10 @@ fn subscribe(connection: &ServedConnection, header: &SubscriptionHeader<'_>) -> 
     if !matches!(
         handler,
         Some(EndpointHandler::Publisher | EndpointHandler::Raw(_))
-    ) {
+    ) && !connection
+        .access()
+        .is_some_and(|access| access.denies(header.endpoint, true))
+    {
         // SUBSCRIBE has no response, so only this side can detect a misspelled path. Log it at info
         // level once per connection, so that the peer cannot flood the log.
         if connection

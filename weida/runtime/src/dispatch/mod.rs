@@ -74,6 +74,18 @@ impl ServedConnection {
         &self.0.table
     }
 
+    /// Returns the endpoint that receives the peer's transfers and flows at `path`.
+    ///
+    /// # Errors
+    ///
+    /// Returns the policy's denial code if the access policy hides the path from the peer.
+    fn endpoint(&self, path: &str) -> Result<Option<EndpointHandler>, u64> {
+        match self.access() {
+            Some(access) if access.denies(path, false) => Err(access.denial_code()),
+            Some(_) | None => Ok(self.table().get(path)),
+        }
+    }
+
     /// Waits until the connection is closed and all its messages are delivered or discarded. The
     /// connection counts against its binding's limits until then.
     pub(crate) async fn wait_until_delivered(&self) {

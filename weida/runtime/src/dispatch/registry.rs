@@ -77,6 +77,12 @@ impl ConnectionRegistry {
         }
     }
 
+    /// Returns a connection if its accept loop is still running.
+    pub(crate) fn get(&self, id: ConnectionId) -> Option<ServedConnection> {
+        let state = self.state.lock();
+        state.open.get(&id)?.upgrade().map(ServedConnection)
+    }
+
     /// Returns all connections whose accept loop is still running.
     pub(crate) fn all(&self) -> Vec<ServedConnection> {
         self.state.lock().open().collect()

@@ -16,6 +16,7 @@ mod pair;
 mod publish;
 mod pull;
 mod push;
+mod queue_client;
 mod radio;
 mod rep;
 mod req;
@@ -24,6 +25,9 @@ mod subscribe;
 mod survey;
 
 pub use bus::BusDrops;
+pub use queue_client::{
+    Acker, ConsumerOptions, QueueConsumer, QueueMessage, QueueProducer, SUBSCRIPTION_CONTENT_TYPE,
+};
 pub use survey::SurveyRun;
 
 /// A typed messaging endpoint.

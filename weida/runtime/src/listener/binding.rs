@@ -1,27 +1,31 @@
-//! The QUIC binding of a listener: accepts connections and enforces connection limits.
+//! The QUIC binding of a listener: its socket and its open connections.
 
 use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use quinn::{Connecting, ConnectionError, Endpoint, Incoming};
+use quinn::Endpoint;
 use tokio_util::sync::CancellationToken;
 use weida_core::{Fingerprint, PeerIdentity, Result, codes};
 
-use super::limiter::{ConnectionLimiter, ConnectionPermit, HandshakePermit};
-use crate::connection::{Connection, ConnectionId, PeerAuth, PendingHello, WeakConnection, hello};
+use super::Listener;
+use super::accept::accept;
+use super::limiter::ConnectionLimiter;
+use crate::access::BindingAccess;
+use crate::connection::{Connection, ConnectionId, WeakConnection};
 use crate::dispatch::{ConnectionRegistry, EndpointTable};
 use crate::drain::HANDSHAKE_GRACE;
 use crate::guard::RuntimeGuard;
-use crate::link::{Link, varint};
+use crate::link::varint;
 use crate::network::NetworkSocket;
 use crate::quic_config;
 use crate::shared::{BindingControl, RuntimeShared};
-use crate::tls::{self, ServerTls};
+use crate::tls::{self, ClientVerifier, ServerTls};
 use crate::totals::BindingStats;
 
 /// A QUIC socket on which a [`Listener`](crate::Listener) accepts connections.
@@ -34,18 +38,36 @@ pub struct Binding {
 }
 
 impl Binding {
-    /// Starts serving `table` on `socket`, which may be inherited from another process.
+    /// Starts serving `listener` on `socket`, which may be inherited from another process.
     pub(super) fn serve(
-        runtime: &Arc<RuntimeGuard>,
-        table: &Arc<EndpointTable>,
+        listener: &Listener,
         socket: NetworkSocket,
         tls: &ServerTls,
         origin: SocketOrigin,
     ) -> Result<Self> {
+        let Listener {
+            runtime,
+            table,
+            policy,
+        } = listener;
         let shared = &runtime.shared;
         shared.check_open()?;
-        let mut config = quinn::ServerConfig::with_crypto(tls::server_crypto(tls)?);
-        config.transport_config(quic_config::server(&shared.config.limits));
+        let crypto = tls::server_crypto(tls)?;
+        let mut config = quinn::ServerConfig::with_crypto(crypto.config);
+        config
+            .max_incoming(MAX_ATTEMPTS)
+            .incoming_buffer_size(ATTEMPT_BUFFER_BYTES)
+            .incoming_buffer_size_total(ATTEMPT_BUFFER_BYTES_TOTAL)
+            .transport_config(match policy {
+                Some(_) => quic_config::restricted_server(&shared.config.limits),
+                None => quic_config::server(&shared.config.limits),
+            });
+        let access = policy.clone().map(|policy| BindingAccess {
+            policy,
+            limits: shared.config.limits.clone(),
+            max_permitted: shared.config.max_connections,
+            permitted: AtomicUsize::new(0),
+        });
         let local_addr = socket.local_addr()?;
         let reset = tls.identity.loaded_identity()?.reset_key(local_addr);
         let suppress_resets = reset.suppression();
@@ -78,7 +100,8 @@ impl Binding {
             taken_over,
             stop: shared.stop.child_token(),
             limiter: Arc::default(),
-            requires_client_auth: tls.client_trust.is_some(),
+            client_verifier: crypto.verifier,
+            access: access.map(Arc::new),
             stats: Mutex::default(),
             shared: Arc::clone(shared),
             connections: Arc::clone(&runtime.connections),
@@ -189,22 +212,30 @@ const RESET_SUPPRESSION: Duration = Duration::from_secs(5);
 /// and a reset together would report the reset and delay its reconnect.
 const RESET_SUPPRESSION_AFTER_TAKEOVER: Duration = Duration::from_secs(1);
 
+/// Maximum number of connection attempts that wait for the accept task.
+const MAX_ATTEMPTS: usize = 2048;
+/// Maximum size of the packets that quinn buffers for one such attempt, and for all of them.
+const ATTEMPT_BUFFER_BYTES: u64 = 32 << 10;
+const ATTEMPT_BUFFER_BYTES_TOTAL: u64 = 4 << 20;
+
 pub(crate) struct BindingInner {
-    endpoint: Endpoint,
+    pub(super) endpoint: Endpoint,
     socket: NetworkSocket,
-    local_addr: SocketAddr,
+    pub(super) local_addr: SocketAddr,
     /// Cancelled when the predecessor's close packets have been sent.
     taken_over: CancellationToken,
-    stop: CancellationToken,
-    limiter: Arc<ConnectionLimiter>,
-    /// Whether clients must present a certificate.
-    requires_client_auth: bool,
-    stats: Mutex<BindingStats>,
-    shared: Arc<RuntimeShared>,
-    connections: Arc<ConnectionRegistry>,
-    table: Arc<EndpointTable>,
+    pub(super) stop: CancellationToken,
+    pub(super) limiter: Arc<ConnectionLimiter>,
+    /// Set if clients are asked for a certificate.
+    pub(super) client_verifier: Option<Arc<ClientVerifier>>,
+    /// Set if the listener has an access policy.
+    pub(super) access: Option<Arc<BindingAccess>>,
+    pub(super) stats: Mutex<BindingStats>,
+    pub(super) shared: Arc<RuntimeShared>,
+    pub(super) connections: Arc<ConnectionRegistry>,
+    pub(super) table: Arc<EndpointTable>,
     /// Open connections, bounded by `max_connections`.
-    live: Mutex<HashMap<ConnectionId, WeakConnection>>,
+    pub(super) live: Mutex<HashMap<ConnectionId, WeakConnection>>,
 }
 
 impl BindingInner {
@@ -255,164 +286,4 @@ impl BindingControl for BindingInner {
     fn release_address(&self) {
         self.socket.close();
     }
-}
-
-/// Accepts connections until the binding stops.
-async fn accept(binding: Arc<BindingInner>) {
-    let mut connections = binding.shared.exec.scope();
-    loop {
-        let incoming = tokio::select! {
-            biased;
-            () = binding.stop.cancelled() => break,
-            incoming = binding.endpoint.accept() => incoming,
-        };
-        let Some(incoming) = incoming else {
-            break;
-        };
-        if let Some((admitted, permit, handshake_permit)) = binding.admit(incoming) {
-            connections.spawn(serve(
-                Arc::clone(&binding),
-                admitted,
-                permit,
-                handshake_permit,
-            ));
-        }
-    }
-    // The endpoint has closed all connections. Give their tasks time to finish.
-    connections
-        .wait_within(binding.shared.config.shutdown_timeout)
-        .await;
-}
-
-impl BindingInner {
-    /// Admits, refuses or retries a connection attempt before any state is allocated for it.
-    fn admit(&self, incoming: Incoming) -> Option<(Incoming, ConnectionPermit, HandshakePermit)> {
-        let config = &self.shared.config;
-        if self.shared.is_draining() {
-            incoming.refuse();
-            return None;
-        }
-        if !incoming.remote_address_validated()
-            && self.limiter.handshakes() >= config.retry_above_handshakes
-        {
-            // `retry` fails only for validated addresses, which were excluded above.
-            drop(incoming.retry());
-            return None;
-        }
-        let permit = self.limiter.admit_connection(config.max_connections);
-        let admitted = permit.and_then(|permit| {
-            let now = self.shared.exec.now();
-            let handshake_permit = self.limiter.admit_handshake(config.max_handshakes, now)?;
-            Some((permit, handshake_permit))
-        });
-        let Some((permit, handshake_permit)) = admitted else {
-            tracing::debug!(
-                binding = %self.local_addr,
-                "connection refused: connection or handshake limit reached"
-            );
-            self.stats.lock().refused_at_limit += 1;
-            incoming.refuse();
-            return None;
-        };
-        Some((incoming, permit, handshake_permit))
-    }
-}
-
-impl BindingInner {
-    /// Completes a handshake.
-    ///
-    /// Without client authentication, HELLO is sent as 0.5-RTT data, which saves the client a round
-    /// trip. With client authentication, HELLO signals that the client's key was accepted, so it
-    /// must wait for the handshake.
-    async fn handshake(
-        &self,
-        connecting: Connecting,
-    ) -> Result<(quinn::Connection, Option<PendingHello>), ConnectionError> {
-        if self.requires_client_auth {
-            return Ok((connecting.await?, None));
-        }
-        // `into_0rtt` always succeeds on the server side.
-        let (quic, complete) = match connecting.into_0rtt() {
-            Ok(early) => early,
-            Err(connecting) => return Ok((connecting.await?, None)),
-        };
-        let pending_hello = hello::start_early(&self.shared.config, &Link::Quic(quic.clone()));
-        // The result indicates whether 0-RTT data was accepted, and we never use any.
-        let _: bool = complete.await;
-        match quic.close_reason() {
-            // The peer may have connected, sent data and closed before this task ran, and that data
-            // must still be delivered. Keying material is available only if the handshake
-            // completed.
-            Some(error) if quic.export_keying_material(&mut [0], b"", b"").is_err() => Err(error),
-            Some(_) | None => Ok((quic, pending_hello)),
-        }
-    }
-}
-
-/// Runs one incoming connection from the handshake until its messages are delivered.
-async fn serve(
-    binding: Arc<BindingInner>,
-    incoming: Incoming,
-    permit: ConnectionPermit,
-    handshake_permit: HandshakePermit,
-) {
-    let start = binding.shared.exec.now();
-    let result = match incoming.accept() {
-        Ok(connecting) => {
-            // quinn's idle timer restarts with every packet, so a client could otherwise hold a
-            // handshake permit forever.
-            let limit = binding.shared.config.limits.hello_timeout();
-            let result = binding.handshake(connecting);
-            let result = binding.shared.exec.timeout(limit, result);
-            tokio::select! {
-                biased;
-                result = result => result.unwrap_or(Err(ConnectionError::TimedOut)),
-                () = handshake_permit.evicted() => Err(ConnectionError::TimedOut),
-            }
-        }
-        Err(error) => Err(error),
-    };
-    drop(handshake_permit);
-    let (quic, hello) = match result {
-        Ok(result) => result,
-        Err(error) => {
-            binding.stats.lock().handshakes_failed += 1;
-            tracing::debug!(binding = %binding.local_addr, %error, "handshake failed");
-            return;
-        }
-    };
-    let (peer, chain) = tls::authenticated_peer(&quic);
-    let shared = &binding.shared;
-    // The per-peer limit does not apply to anonymous clients.
-    let peer_permit = match peer.as_ref().and_then(PeerIdentity::key) {
-        None => None,
-        Some(key) => {
-            let max = shared.config.max_connections_per_peer;
-            let Some(acquired) = binding.limiter.admit_peer(key, max) else {
-                binding.stats.lock().refused_at_limit += 1;
-                let reason = format!("more than {max} connections from one peer");
-                quic.close(varint(codes::LIMIT_EXCEEDED), reason.as_bytes());
-                return;
-            };
-            Some(acquired)
-        }
-    };
-    let table = Arc::clone(&binding.table);
-    let (link, auth) = (Link::Quic(quic), PeerAuth { peer, chain });
-    let connection = binding.connections.start(link, auth, table, hello);
-    binding
-        .live
-        .lock()
-        .insert(connection.id(), connection.downgrade());
-    binding.stats.lock().accepted += 1;
-    if connection.ready().await.is_ok() {
-        let elapsed = shared.exec.now() - start;
-        binding.stats.lock().record_handshake(elapsed);
-    }
-    let cause = connection.closed().await;
-    binding.stats.lock().record_close(&cause);
-    binding.live.lock().remove(&connection.id());
-    // Keep the permits until the connection's messages have been queued.
-    connection.wait_until_delivered().await;
-    drop((permit, peer_permit));
 }

@@ -1,6 +1,7 @@
 //! Limits on the connections, handshakes and per-peer connections of a binding.
 
 use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -11,9 +12,29 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_core::Fingerprint;
 
+use crate::access::try_increment;
+
 /// Minimum age at which a handshake can be evicted for a new one. Legitimate handshakes finish
 /// sooner. With a shorter time, clients that reconnect all at once would evict each other.
 const MIN_EVICTION_AGE: Duration = Duration::from_secs(1);
+
+/// Number of handshakes above which an address loses them after half that time.
+const HANDSHAKES_PER_SOURCE: usize = 32;
+/// Number of connections per second and address that [`ConnectionLimiter::admit_slowly`] admits.
+const SLOW_RATE: u32 = 8;
+
+/// The address that a limit applies to: an IPv4 address, or the /64 prefix of an IPv6 address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Source(IpAddr);
+
+impl Source {
+    pub(super) fn of(address: IpAddr) -> Self {
+        Self(match address.to_canonical() {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+            address @ IpAddr::V4(_) => address,
+        })
+    }
+}
 
 /// Connection and handshake counts of one binding.
 #[derive(Debug, Default)]
@@ -23,13 +44,51 @@ pub(super) struct ConnectionLimiter {
     /// Notified when the last handshake in progress ends.
     idle: Notify,
     per_peer: Mutex<HashMap<Fingerprint, usize>>,
+    /// The start of the current second, and the connections admitted slowly in it.
+    slow: Mutex<Option<(Instant, HashMap<Source, u32>)>>,
 }
 
 /// The handshakes in progress, oldest first.
 #[derive(Debug, Default)]
 struct Handshakes {
     next: u64,
-    running: BTreeMap<u64, (Instant, CancellationToken)>,
+    running: BTreeMap<u64, Handshake>,
+    per_source: HashMap<Source, usize>,
+}
+
+#[derive(Debug)]
+struct Handshake {
+    source: Source,
+    since: Instant,
+    evicted: CancellationToken,
+}
+
+impl Handshakes {
+    /// Returns the handshake that may be evicted for a new one from `source`.
+    fn victim(&self, source: Source, now: Instant) -> Option<u64> {
+        let count = |source| self.per_source.get(&source).copied().unwrap_or(0);
+        let most = self.per_source.values().copied().max()?;
+        let mut running = self.running.iter();
+        let (id, oldest) = running.find(|(_, handshake)| count(handshake.source) == most)?;
+        let min_age = if count(source) + 1 < most {
+            Duration::ZERO
+        } else if most > HANDSHAKES_PER_SOURCE {
+            MIN_EVICTION_AGE / 2
+        } else {
+            MIN_EVICTION_AGE
+        };
+        (now.saturating_duration_since(oldest.since) >= min_age).then_some(*id)
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Handshake> {
+        let handshake = self.running.remove(&id)?;
+        let count = self.per_source.get_mut(&handshake.source)?;
+        *count -= 1;
+        if *count == 0 {
+            self.per_source.remove(&handshake.source);
+        }
+        Some(handshake)
+    }
 }
 
 /// A permit for one connection, released on drop.
@@ -63,26 +122,44 @@ impl ConnectionLimiter {
         try_increment(&self.connections, max).then(|| ConnectionPermit(Arc::clone(self)))
     }
 
-    /// Acquires a handshake permit. At the limit, evicts the oldest handshake if it is old enough,
-    /// so that stalled handshakes cannot lock out other clients.
+    pub(super) fn connections(&self) -> usize {
+        self.connections.load(Ordering::Acquire)
+    }
+
+    /// Counts a connection against the small rate that each address gets during an overload.
+    pub(super) fn admit_slowly(&self, source: Source, now: Instant) -> bool {
+        let mut slow = self.slow.lock();
+        slow.take_if(|(since, _)| now.saturating_duration_since(*since) >= Duration::from_secs(1));
+        let (_, counts) = slow.get_or_insert_with(|| (now, HashMap::new()));
+        let count = counts.entry(source).or_default();
+        *count = count.saturating_add(1);
+        *count <= SLOW_RATE
+    }
+
+    /// Acquires a handshake permit. At the limit, evicts the oldest handshake of the address that
+    /// has the most: at once for an address that has fewer, and otherwise if it is old enough. So
+    /// stalled handshakes cannot lock out other clients.
     pub(super) fn admit_handshake(
         self: &Arc<Self>,
         max: usize,
+        source: Source,
         now: Instant,
     ) -> Option<HandshakePermit> {
         let mut handshakes = self.handshakes.lock();
         if handshakes.running.len() >= max {
-            let oldest = handshakes.running.first_entry()?;
-            if now.saturating_duration_since(oldest.get().0) < MIN_EVICTION_AGE {
-                return None;
-            }
-            oldest.remove().1.cancel();
+            let victim = handshakes.victim(source, now)?;
+            handshakes.remove(victim)?.evicted.cancel();
         }
         let id = handshakes.next;
         handshakes.next += 1;
         let evicted = CancellationToken::new();
-        let entry = (now, evicted.clone());
-        handshakes.running.insert(id, entry);
+        let handshake = Handshake {
+            source,
+            since: now,
+            evicted: evicted.clone(),
+        };
+        handshakes.running.insert(id, handshake);
+        *handshakes.per_source.entry(source).or_default() += 1;
         Some(HandshakePermit {
             limiter: Arc::clone(self),
             id,
@@ -125,14 +202,6 @@ impl ConnectionLimiter {
     }
 }
 
-fn try_increment(count: &AtomicUsize, max: usize) -> bool {
-    count
-        .fetch_update(Ordering::AcqRel, Ordering::Acquire, |current| {
-            (current < max).then_some(current + 1)
-        })
-        .is_ok()
-}
-
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.connections.fetch_sub(1, Ordering::AcqRel);
@@ -142,7 +211,7 @@ impl Drop for ConnectionPermit {
 impl Drop for HandshakePermit {
     fn drop(&mut self) {
         let mut handshakes = self.limiter.handshakes.lock();
-        handshakes.running.remove(&self.id);
+        handshakes.remove(self.id);
         let is_last = handshakes.running.is_empty();
         drop(handshakes);
         if is_last {
@@ -167,6 +236,30 @@ impl Drop for PeerPermit {
 mod tests {
     use super::*;
 
+    fn source(address: &str) -> Source {
+        Source::of(address.parse().unwrap())
+    }
+
+    #[test]
+    fn flooding_address_loses_its_handshakes_to_another_at_once() {
+        let (limiter, now) = (Arc::<ConnectionLimiter>::default(), Instant::now());
+        let admit = |address| limiter.admit_handshake(4, source(address), now);
+        let bystander = admit("192.0.2.1").unwrap();
+        let flood = ["2001:db8::1", "2001:db8::2", "2001:db8::3"].map(|from| admit(from).unwrap());
+        assert!(admit("2001:db8::4").is_none());
+        let _newcomer = admit("::ffff:192.0.2.2").unwrap();
+        assert!(flood[0].evicted.is_cancelled() && !bystander.evicted.is_cancelled());
+    }
+
+    #[test]
+    fn slow_admission_is_counted_per_address_and_second() {
+        let (limiter, now) = (ConnectionLimiter::default(), Instant::now());
+        let admitted = (0..100).filter(|_| limiter.admit_slowly(source("192.0.2.1"), now));
+        assert_eq!(admitted.count(), SLOW_RATE as usize);
+        assert!(limiter.admit_slowly(source("192.0.2.2"), now));
+        assert!(limiter.admit_slowly(source("192.0.2.1"), now + Duration::from_secs(1)));
+    }
+
     #[test]
     fn rejected_peer_leaves_no_entry() {
         let limiter = Arc::<ConnectionLimiter>::default();
@@ -183,11 +276,11 @@ mod tests {
     fn oldest_handshake_is_evicted_after_the_minimum_age() {
         let (limiter, start) = (Arc::<ConnectionLimiter>::default(), Instant::now());
         let later = start + MIN_EVICTION_AGE / 2;
-        let first = limiter.admit_handshake(2, start).unwrap();
-        let second = limiter.admit_handshake(2, later).unwrap();
-        assert!(limiter.admit_handshake(2, later).is_none());
+        let first = limiter.admit_handshake(2, source("::1"), start).unwrap();
+        let second = limiter.admit_handshake(2, source("::1"), later).unwrap();
+        assert!(limiter.admit_handshake(2, source("::1"), later).is_none());
         let third = limiter
-            .admit_handshake(2, start + MIN_EVICTION_AGE)
+            .admit_handshake(2, source("::1"), start + MIN_EVICTION_AGE)
             .unwrap();
         let cancelled = [&first, &second, &third].map(|permit| permit.evicted.is_cancelled());
         assert_eq!((cancelled, limiter.handshakes()), ([true, false, false], 2));
@@ -199,11 +292,11 @@ mod tests {
         );
         assert!(
             limiter
-                .admit_handshake(2, start + MIN_EVICTION_AGE)
+                .admit_handshake(2, source("::1"), start + MIN_EVICTION_AGE)
                 .is_none()
         );
         drop((second, third));
         assert_eq!(limiter.handshakes(), 0);
-        assert!(limiter.admit_handshake(0, start).is_none());
+        assert!(limiter.admit_handshake(0, source("::1"), start).is_none());
     }
 }

@@ -1,11 +1,13 @@
 //! Listeners, which hold endpoints by path, and the bindings that make them reachable.
 
+use std::fmt;
 use std::net::{SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
 
 use weida_core::Result;
 
+use crate::access::AccessPolicy;
 use crate::dispatch::EndpointTable;
 use crate::endpoint::{BusMember, Paired, Publisher, Puller, Radio, Replier, Respondent};
 use crate::guard::RuntimeGuard;
@@ -15,6 +17,7 @@ use crate::socket::ClosableUdpSocket;
 use crate::stream::Acceptor;
 use crate::tls::{ClientTls, ServerTls};
 
+mod accept;
 mod accept_backoff;
 mod binding;
 mod hand_over;
@@ -31,10 +34,19 @@ pub use unix::UnixBinding;
 ///
 /// A listener has no socket or credentials of its own. Make it reachable with one or more bindings.
 /// Each binding has its own identity and client trust, and all of them serve the same endpoints.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Listener {
     runtime: Arc<RuntimeGuard>,
     table: Arc<EndpointTable>,
+    policy: Option<Arc<dyn AccessPolicy>>,
+}
+
+impl fmt::Debug for Listener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Listener")
+            .field("runtime", &self.runtime)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Listener {
@@ -42,7 +54,15 @@ impl Listener {
         Self {
             runtime,
             table: EndpointTable::for_listener(Arc::new(SubscriptionRegistry::default())),
+            policy: None,
         }
+    }
+
+    /// Applies `policy` to the QUIC bindings that are created from the returned handle.
+    #[must_use]
+    pub fn with_access_policy(mut self, policy: Arc<dyn AccessPolicy>) -> Self {
+        self.policy = Some(policy);
+        self
     }
 
     /// Binds this listener to a UDP address. With port 0, the system picks a port.
@@ -105,7 +125,7 @@ impl Listener {
         tls: &ServerTls,
         origin: SocketOrigin,
     ) -> Result<Binding> {
-        Binding::serve(&self.runtime, &self.table, socket, tls, origin)
+        Binding::serve(self, socket, tls, origin)
     }
 
     /// Binds this listener to an in-process bus, so that `weida+inproc://BUS/PATH` reaches its

@@ -99,6 +99,21 @@ impl SubscriptionRegistry {
             .map_or(0, |subscriptions| subscriptions.filters)
     }
 
+    /// Returns the path and the filter of each subscription of `connection`.
+    pub(crate) fn list(&self, connection: ConnectionId) -> Vec<(String, String)> {
+        let state = self.state.lock();
+        let subscriptions = state.connections.get(&connection);
+        let paths = subscriptions.iter().flat_map(|all| &all.paths);
+        paths.flat_map(|path| path.list(connection)).collect()
+    }
+
+    /// Returns whether `connection` has subscribed to `filter` at `path`.
+    pub(crate) fn has_filter(&self, connection: ConnectionId, path: &str, filter: &str) -> bool {
+        let state = self.state.lock();
+        let path = state.paths.get(path);
+        path.is_some_and(|path| path.has_filter(connection, filter))
+    }
+
     /// Records a filter for a connection, regardless of which endpoint serves the path.
     pub(crate) fn subscribe(
         &self,
@@ -110,7 +125,10 @@ impl SubscriptionRegistry {
             return SubscribeOutcome::Ignored; // unreachable: the decoder validates filters
         };
         let options = FilterOptions::from_header(header);
-        let max = connection.limits().max_subscriptions;
+        let max = match connection.access() {
+            Some(access) => access.max_subscriptions(),
+            None => connection.limits().max_subscriptions,
+        };
         // If the filter is removed while the callback runs, report it as new even after a retry.
         let mut is_new = false;
         loop {

@@ -130,6 +130,17 @@ impl PathSubscriptions {
             .is_some_and(|member| member.filters.contains_key(filter))
     }
 
+    /// Returns the path together with each filter of `connection`.
+    pub(super) fn list(&self, connection: ConnectionId) -> Vec<(String, String)> {
+        let state = self.state.lock();
+        let member = state.by_connection.get(&connection);
+        let member = member.and_then(|index| state.members[*index as usize].as_ref());
+        let filters = member.iter().flat_map(|member| member.filters.keys());
+        filters
+            .map(|filter| (self.name.to_string(), filter.to_string()))
+            .collect()
+    }
+
     /// Returns the admission callback and its epoch, which changes whenever the callback is
     /// replaced.
     pub(super) fn hook(&self) -> (Option<Arc<AdmissionHook>>, u64) {

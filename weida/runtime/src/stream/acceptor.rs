@@ -6,7 +6,8 @@ use std::sync::Arc;
 use weida_core::Result;
 
 use crate::dispatch::{
-    EndpointHandler, EndpointReceiver, EndpointTable, Incoming, PathRegistration,
+    Consumer, ConsumerId, EndpointHandler, EndpointReceiver, EndpointTable, Incoming,
+    PathRegistration,
 };
 use crate::guard::RuntimeGuard;
 
@@ -14,7 +15,8 @@ use crate::guard::RuntimeGuard;
 pub struct Acceptor {
     receiver: EndpointReceiver<Incoming>,
     registration: PathRegistration,
-    _runtime: Arc<RuntimeGuard>,
+    table: Arc<EndpointTable>,
+    runtime: Arc<RuntimeGuard>,
 }
 
 impl Acceptor {
@@ -29,13 +31,25 @@ impl Acceptor {
         Ok(Self {
             registration,
             receiver,
-            _runtime: runtime,
+            table: Arc::clone(table),
+            runtime,
         })
     }
 
     /// Returns the path that this acceptor serves.
     pub fn path(&self) -> &str {
         self.registration.path()
+    }
+
+    /// Returns the subscription that the consumer `id` has at this path with `filter`, if any.
+    ///
+    /// A subscription that arrived before this acceptor was created causes no
+    /// [`Incoming::Subscribed`] event. Use this to find it when its consumer grants credit.
+    pub fn consumer(&self, id: ConsumerId, filter: &str) -> Option<Consumer> {
+        let registry = self.table.registry()?;
+        let connection = self.runtime.connections.get(id.0)?;
+        let is_subscribed = registry.has_filter(id.0, self.path(), filter);
+        is_subscribed.then(|| Consumer::new((*connection).clone(), self.path(), filter))
     }
 
     /// Receives the next stream, flow or subscription event.

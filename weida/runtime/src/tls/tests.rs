@@ -19,7 +19,7 @@ type PeerInfo = (Option<Fingerprint>, Option<PeerChain>);
 
 impl Server {
     fn bind(tls: &ServerTls) -> Result<Self> {
-        let config = quinn::ServerConfig::with_crypto(server_crypto(tls)?);
+        let config = quinn::ServerConfig::with_crypto(server_crypto(tls)?.config);
         let local = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
         let endpoint = quinn::Endpoint::server(config, local)?;
         let addr = endpoint.local_addr()?;

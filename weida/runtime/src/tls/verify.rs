@@ -140,7 +140,7 @@ impl ServerCertVerifier for ServerVerifier {
 
 /// Verifies the client certificates of a binding.
 #[derive(Debug)]
-pub(super) struct ClientVerifier {
+pub(crate) struct ClientVerifier {
     trust: ClientTrust,
     /// The loaded form of the most recently used trust.
     cached: Mutex<Option<Arc<LoadedTrust>>>,
@@ -173,6 +173,14 @@ impl ClientVerifier {
             trust,
             cached: Mutex::new(cached),
         })
+    }
+
+    /// Returns the source of the trusted keys, or `None` if any key is accepted.
+    pub(super) const fn source(&self) -> Option<&TrustSource> {
+        match &self.trust {
+            ClientTrust::Trusted(source) => Some(source),
+            ClientTrust::AnyKey | ClientTrust::AnyKeyOrNone => None,
+        }
     }
 
     /// Returns the source's current trust. If it fails to load, all clients are rejected; falling

@@ -230,7 +230,7 @@ impl QueueConsumer {
     }
 
     /// Converts a message and hands it to the route.
-    fn push(&mut self, tag: Option<AckTag>, message: &ReceivedMessage, now: Instant) {
+    fn push(&mut self, tag: Option<AckTag>, message: &mut ReceivedMessage, now: Instant) {
         if self.last_topic.as_str() != &*message.routing_key {
             self.last_topic = Topic::new(&AMQP, &*message.routing_key);
         }
@@ -238,13 +238,27 @@ impl QueueConsumer {
         envelope.at_most_once = self.is_at_most_once();
         envelope.redeliverable = !envelope.at_most_once;
         envelope.session = Some(Arc::clone(&self.origin));
-        match self.fill_envelope(message, &mut envelope) {
+        let filled = self.fill_envelope(message, &mut envelope);
+        match self.check_reply_to(message).and(filled) {
             Ok(()) => self.handle.push(tag, envelope),
             Err((cause, reason)) => {
                 envelope.expires_at = None;
                 self.handle.reject(tag, envelope, cause, reason);
             }
         }
+    }
+
+    /// Removes the reply address of a request if the route does not accept it, and then fails.
+    fn check_reply_to(&self, message: &mut ReceivedMessage) -> Result<(), (DropCause, String)> {
+        let (route, reply_to) = (&self.config.route, &mut message.properties.reply_to);
+        if let Some(queue) = reply_to.as_deref().filter(|_| route.is_request)
+            && let Err(error) = route.check_reply_address(queue, queue)
+        {
+            let reason = format!("{queue:?}: {error}");
+            *reply_to = None;
+            return Err((DropCause::BadName, reason));
+        }
+        Ok(())
     }
 
     /// Copies the properties and headers. On error, `envelope` has those that could be converted.

@@ -8,6 +8,7 @@ use std::task::{Context, Poll};
 use tokio::sync::mpsc;
 
 use super::unsettled::UnsettledDelivery;
+use crate::amqp10::Permissions;
 use crate::amqp10::config::MAX_BUFFERED_BYTES;
 use crate::names::AMQP;
 
@@ -67,12 +68,19 @@ impl LinkBudget {
     }
 }
 
+/// The subjects that a link receives.
+#[derive(Debug, Default)]
+pub(crate) struct SubjectFilter {
+    /// The filter in the link's source.
+    pub(crate) requested: Option<Box<str>>,
+    pub(crate) permissions: Permissions,
+}
+
 /// The sending half of a link's queue of copies.
 #[derive(Debug)]
 pub(super) struct CopySender {
     sender: mpsc::Sender<Arc<UnsettledDelivery>>,
-    /// The link's subject filter.
-    topics: Option<Box<str>>,
+    topics: SubjectFilter,
     budget: Arc<LinkBudget>,
 }
 
@@ -85,7 +93,7 @@ pub(crate) struct CopyReceiver {
 
 /// Creates the queue of copies for one link of a client.
 pub(super) fn copy_channel(
-    topics: Option<Box<str>>,
+    topics: SubjectFilter,
     client: &Arc<ByteBudget>,
 ) -> (CopySender, CopyReceiver) {
     let budget = Arc::new(LinkBudget {
@@ -107,11 +115,11 @@ impl CopySender {
         self.sender.is_closed()
     }
 
-    /// Returns whether the link's filter matches `subject`.
-    pub(super) fn matches(&self, subject: &str) -> bool {
-        self.topics
-            .as_deref()
-            .is_none_or(|topics| AMQP.matches(topics, subject))
+    /// Returns whether the link's filter matches `subject`, and its client may receive that.
+    pub(super) fn matches(&self, address: &str, subject: &str) -> bool {
+        let requested = self.topics.requested.as_deref();
+        requested.is_none_or(|topics| AMQP.matches(topics, subject))
+            && self.topics.permissions.may_receive(address, subject)
     }
 
     /// Queues a copy. Returns `false` if the queue or the budget is full.
@@ -161,7 +169,9 @@ mod tests {
     #[test]
     fn stalled_link_does_not_exhaust_its_clients_budget() {
         let client = Arc::new(ByteBudget::default());
-        let links: Vec<_> = (0..3).map(|_| copy_channel(None, &client)).collect();
+        let links: Vec<_> = (0..3)
+            .map(|_| copy_channel(SubjectFilter::default(), &client))
+            .collect();
         let fill = |(copy_sender, _): &(CopySender, CopyReceiver)| {
             (0..8)
                 .filter(|_| copy_sender.budget.try_reserve(MAX_BUFFERED_BYTES / 4))

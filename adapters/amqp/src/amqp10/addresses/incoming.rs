@@ -16,16 +16,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
 use weida_bridge::body::Streaming;
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{Ack, AckAction, AckTag, ComponentContext, Envelope, RouteTableError};
-use weida_bridge::{SessionRef, SourceHandle};
+use weida_bridge::{DropCause, Outcome, SessionRef, SourceHandle};
 
 use self::pipes::BodyPipes;
-use crate::amqp10::ListenerMetrics;
 use crate::amqp10::codec::DeliveryState;
 use crate::amqp10::config::{Body, IngressRoute};
 use crate::amqp10::intake::{Intake, Origin, decode};
-use crate::amqp10::mapping::{ReplyTo, disposition};
+use crate::amqp10::mapping::{ReplyTo, disposition, rejected};
 use crate::amqp10::state::{Connection, Delivery, LinkId};
+use crate::amqp10::{ListenerMetrics, Permissions};
 
 /// Backlog of one link above which its credit is withdrawn.
 const MAX_BACKLOG_BYTES: usize = 64 << 10;
@@ -58,6 +59,7 @@ impl IncomingAddress {
 #[derive(Debug, Clone)]
 pub(crate) struct SenderInfo {
     pub(crate) session: Arc<SessionRef>,
+    pub(crate) permissions: Permissions,
     pub(crate) metrics: Arc<ListenerMetrics>,
 }
 
@@ -183,9 +185,22 @@ impl IncomingLinks {
             reserved_headers_removed: &metrics.reserved_headers_removed,
             headers_dropped: &metrics.headers_dropped,
         };
-        let message = (&delivery, decode(&delivery));
-        let reply_to = intake.push(&mut entry.source, self.next_tag, message, now, finish);
+        let converted = intake.read((&delivery, decode(&delivery)), now);
         delivery.message = Bytes::new();
+        let (permissions, envelope) = (&self.sender.permissions, &converted.0);
+        if !permissions.may_send(&config.from.address, &config.route, envelope) {
+            // A dead letter could be replayed, which would bypass the ACL.
+            let outcome = Outcome::Dropped(DropCause::NotAuthorized);
+            entry.source.discard(envelope.payload.len(), &outcome);
+            metrics.count_rejection(RefusedOp::Publish, RefusedCause::NotAuthorized);
+            return self.settled.push_back(Settlement {
+                link: key.0,
+                delivery,
+                state: rejected(DropCause::NotAuthorized),
+                reply: None,
+            });
+        }
+        let reply_to = intake.push(&mut entry.source, self.next_tag, converted, finish);
         entry.unsettled.insert(self.next_tag, (delivery, reply_to));
         self.next_tag += 1;
     }

@@ -12,7 +12,7 @@ mod outgoing;
 mod requests;
 mod unsettled;
 
-pub(crate) use copies::{ByteBudget, CopyReceiver};
+pub(crate) use copies::{ByteBudget, CopyReceiver, SubjectFilter};
 pub(crate) use incoming::{IncomingAddress, IncomingLinks, SenderInfo};
 pub(crate) use outgoing::OutgoingAddress;
 pub(crate) use requests::PendingRequests;

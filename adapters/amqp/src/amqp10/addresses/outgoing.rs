@@ -27,7 +27,7 @@ use weida_bridge::{
     ReservedNames, RouteTableError, SinkHandle,
 };
 
-use super::copies::{ByteBudget, CopyReceiver, CopySender, copy_channel};
+use super::copies::{ByteBudget, CopyReceiver, CopySender, SubjectFilter, copy_channel};
 use super::requests::PendingRequests;
 use super::unsettled::{DeliveryOwner, DeliveryResult, UnsettledDelivery};
 use crate::amqp10::ListenerMetrics;
@@ -210,7 +210,7 @@ impl OutgoingAddress {
     pub(crate) fn attach(
         &self,
         client: u64,
-        topics: Option<Box<str>>,
+        topics: SubjectFilter,
         budget: &Arc<ByteBudget>,
     ) -> Option<CopyReceiver> {
         let copies = self.config.fans_out.then(|| {

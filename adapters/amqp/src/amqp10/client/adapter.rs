@@ -90,6 +90,7 @@ impl Adapter for Amqp10Broker {
         let address = sink.address.as_deref().unwrap_or_default();
         let mut caps = SinkCaps {
             template: sink.topic.clone(),
+            node_template: Some(super::routes::node_name(address, SUBJECT)),
             // RabbitMQ 3 takes the subject as the routing key at an `/exchange/` address.
             fixed_destination: !address.contains(SUBJECT) && !address.starts_with("/exchange/"),
             ack_only: sink.reply == Some(ReplyVia::None),

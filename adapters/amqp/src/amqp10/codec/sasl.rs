@@ -39,8 +39,9 @@ pub enum SaslCode {
 }
 
 impl SaslFrame {
-    /// The maximum size of a SASL frame. [AMQP10 5.3.2]
-    pub const MAX_BYTES: usize = 512;
+    /// The maximum size of a SASL frame. [AMQP10 5.3.2] allows only 512 bytes, but clients exceed
+    /// that when the password is a token.
+    pub const MAX_BYTES: usize = 16 << 10;
 
     /// Decodes a frame body.
     ///

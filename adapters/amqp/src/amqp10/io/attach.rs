@@ -5,14 +5,14 @@ use std::sync::Arc;
 use weida_bridge::metrics::RefusedCause;
 
 use super::shared::ListenerShared;
-use crate::amqp10::ClientIdentity;
-use crate::amqp10::addresses::{IncomingAddress, OutgoingAddress};
+use crate::amqp10::addresses::{IncomingAddress, OutgoingAddress, SubjectFilter};
 use crate::amqp10::codec::{
     Attach, Condition, DeliveryState, ErrorBody, ExpiryPolicy, ReceiverSettleMode, Role,
     SenderSettleMode, Source, Target, Value,
 };
 use crate::amqp10::config::strip_slash;
 use crate::amqp10::state::LinkParams;
+use crate::amqp10::{ClientIdentity, Permissions};
 use crate::text::random_id;
 
 /// The maximum length of a link name.
@@ -71,7 +71,7 @@ pub(super) enum AuthorizedLink {
 pub(super) struct ReceiverSpec {
     pub(super) outgoing: Arc<OutgoingAddress>,
     /// The subject filter, on a fan-out address.
-    pub(super) topics: Option<Box<str>>,
+    pub(super) topics: SubjectFilter,
     /// The lifetime of the terminus, if the link is durable.
     lifetime: Option<Lifetime>,
 }
@@ -80,7 +80,42 @@ pub(super) struct ReceiverSpec {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Lifetime(Option<u32>);
 
+/// The permission that a link needs for as long as it is attached.
+pub(super) enum LinkAccess {
+    Send(Arc<IncomingAddress>),
+    Receive(Arc<OutgoingAddress>),
+    /// Any permission will do, because the link belongs to no single address.
+    Any,
+}
+
+impl LinkAccess {
+    pub(super) fn is_allowed(&self, permissions: &Permissions) -> bool {
+        match self {
+            Self::Send(incoming) => permissions.allows(&incoming.config.from.address, Role::Sender),
+            Self::Receive(outgoing) => may_receive(permissions, outgoing),
+            Self::Any => !permissions.is_empty(),
+        }
+    }
+}
+
+fn may_receive(permissions: &Permissions, outgoing: &OutgoingAddress) -> bool {
+    match outgoing.is_queue() {
+        true => permissions.allows_all(&outgoing.config.address, Role::Receiver),
+        false => permissions.allows(&outgoing.config.address, Role::Receiver),
+    }
+}
+
 impl AuthorizedLink {
+    pub(super) fn access(&self) -> LinkAccess {
+        match self {
+            Self::Incoming(address, _) => LinkAccess::Send(Arc::clone(address)),
+            Self::Outgoing(spec, _) => LinkAccess::Receive(Arc::clone(&spec.outgoing)),
+            Self::IncomingReplies(_) | Self::Relay(_) | Self::OutgoingReplies(..) => {
+                LinkAccess::Any
+            }
+        }
+    }
+
     /// Returns the address and the lifetime in seconds, if the link is durable.
     pub(super) fn durable_address(&self) -> Option<(&str, Option<u32>)> {
         match self {
@@ -102,10 +137,20 @@ pub(super) fn authorize_attach(
     if attach.name.len() > MAX_NAME {
         return Err(AttachRejection::over_limit("link name is too long"));
     }
-    match attach.role {
-        Role::Sender => authorize_sender(shared, identity, attach),
-        Role::Receiver => authorize_receiver(shared, identity, attach),
+    let link = match attach.role {
+        Role::Sender => authorize_sender(shared, identity, attach)?,
+        Role::Receiver => authorize_receiver(shared, identity, attach)?,
+    };
+    // Otherwise a client without permissions could fill the buffers of relay and reply links.
+    if identity.permissions.is_empty() {
+        let (cause, condition) = (RefusedCause::NotAuthorized, Condition::UnauthorizedAccess);
+        return Err(AttachRejection::new(
+            cause,
+            condition,
+            "the client has no permissions",
+        ));
     }
+    Ok(link)
 }
 
 fn unsupported(description: &str) -> Result<AuthorizedLink, AttachRejection> {
@@ -126,7 +171,7 @@ fn authorize_sender(
     // A durable target needs no storage: the route's address outlives every link, and a
     // receiver that settles first has no unsettled deliveries.
     let is_durable = requested_durability > 0
-        && shared.allows_durable_links(identity.principal.as_str())
+        && shared.allows_durable_links(identity.principal().as_str())
         && target_address.is_some_and(|address| *address != *shared.requests.address());
     if is_resuming && !is_durable {
         return Err(AttachRejection::no_terminus());
@@ -165,7 +210,8 @@ fn authorize_sender(
         return Ok(AuthorizedLink::IncomingReplies(params(target)));
     }
     let found = shared.find_incoming(address).map(|(_, incoming)| incoming);
-    let incoming = check_access(shared, identity, address, attach.role, found)?;
+    let is_allowed = identity.permissions.allows(address, attach.role);
+    let incoming = check_access(shared, address, is_allowed, found)?;
     let mut target = Target::node(Some(address));
     if is_durable
         && let Target::Node {
@@ -225,8 +271,8 @@ fn authorize_receiver(
     let mut candidates = shared.outgoing.iter();
     let found =
         candidates.find(|outgoing| strip_slash(&outgoing.config.address) == strip_slash(address));
-
-    let outgoing = check_access(shared, identity, address, attach.role, found)?;
+    let is_allowed = found.is_some_and(|outgoing| may_receive(&identity.permissions, outgoing));
+    let outgoing = check_access(shared, address, is_allowed, found)?;
     let mode = if outgoing.is_queue() { "move" } else { "copy" };
     if source
         .distribution_mode
@@ -245,7 +291,7 @@ fn authorize_receiver(
         return unsupported("a requested filter is not supported on this address");
     }
     let supports_durability =
-        shared.allows_durable_links(identity.principal.as_str()) && outgoing.supports_durable();
+        shared.allows_durable_links(identity.principal().as_str()) && outgoing.supports_durable();
     let lifetime = requested_lifetime(source).filter(|_| supports_durability);
     if is_resuming && lifetime.is_none() {
         return Err(AttachRejection::no_terminus());
@@ -267,7 +313,10 @@ fn authorize_receiver(
     }
     let spec = ReceiverSpec {
         outgoing: Arc::clone(outgoing),
-        topics,
+        topics: SubjectFilter {
+            requested: topics,
+            permissions: identity.permissions.clone(),
+        },
         lifetime,
     };
     Ok(AuthorizedLink::Outgoing(spec, params(response)))
@@ -277,13 +326,11 @@ fn authorize_receiver(
 /// one give the same error, unless `reveal_auth_errors` is set.
 fn check_access<'a, T>(
     shared: &ListenerShared,
-    identity: &ClientIdentity,
     address: &str,
-    role: Role,
+    is_allowed: bool,
     found: Option<&'a T>,
 ) -> Result<&'a T, AttachRejection> {
     let found = found.filter(|_| address.len() <= MAX_ADDRESS);
-    let is_allowed = shared.acl.allows(identity, address, role);
     if let Some(found) = found.filter(|_| is_allowed) {
         return Ok(found);
     }

@@ -10,29 +10,33 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
+use weida_bridge::BoxFuture;
+use weida_bridge::auth::{self, Identity, Permit};
 use weida_bridge::config::AuthMethod;
-use weida_bridge::handshake::HandshakePermit;
 use weida_bridge::metrics::RefusedCause;
-use weida_bridge::{BoxFuture, Principal};
+use weida_net::TlsClient;
 
+use self::admission::Interrupt;
 use self::unrouted::UnroutedLink;
-use super::limiter::ConnectionPermit;
-use super::login;
+use super::attach::LinkAccess;
+use super::login::{self, FailedLogin};
 use super::outgoing::{OutgoingLinks, SendMode};
 use super::pending_attach::AttachTracker;
 use super::read_buffer::ReadBuffer;
 use super::registration::Registration;
+use super::sessions::SessionPermit;
 use super::shared::ListenerShared;
 use super::socket::write_or_flush;
 use crate::amqp10::ClientIdentity;
 use crate::amqp10::addresses::{DeliveryResult, IncomingLinks};
-use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody};
+use crate::amqp10::codec::{Condition, DeliveryState, ErrorBody, SaslFrame};
 use crate::amqp10::config::{CREDIT_PAUSE_BYTES, MAX_BUFFERED_BYTES, MAX_OUTPUT_BYTES};
 use crate::amqp10::metrics::CloseReason;
 use crate::amqp10::state::{Connection, ConnectionLimits, Event, LinkId};
@@ -40,6 +44,8 @@ use crate::metrics::add;
 
 /// The maximum number of unparsed bytes to read ahead, unless a frame is larger.
 const READ_AHEAD_BYTES: usize = 64 << 10;
+/// The size of unwritten output at which a connection without permissions is no longer read.
+const UNPERMITTED_OUTPUT_BYTES: usize = 16 << 10;
 /// How long a closing connection waits for the client to read its output, and for routes to admit
 /// its last messages.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,14 +57,21 @@ pub(super) struct Driver<S> {
     write: WriteHalf<S>,
     input: ReadBuffer,
     connection: Connection,
-    /// The identity from the client's TLS certificate.
-    tls_identity: Option<ClientIdentity>,
+    /// The identity from the client's TLS certificate, if the listener accepts that as a login.
+    tls_identity: Option<Identity>,
     identity: Option<ClientIdentity>,
     /// The container ID, which the client chooses.
     container_id: Option<Box<str>>,
-    /// The connection's permit under the per-principal limit.
-    principal_permit: Option<ConnectionPermit<Principal>>,
-    login: Option<BoxFuture<'static, Option<ClientIdentity>>>,
+    permit: Permit,
+    /// Set while the client has a permission.
+    session: Option<SessionPermit>,
+    /// Keeps the connection subject to revocation.
+    registered: Option<auth::Registration>,
+    /// Only the futures that were woken are polled, so these cost nothing per message.
+    interrupts: FuturesUnordered<BoxFuture<'static, Interrupt>>,
+    /// The permission that each attached link needs.
+    links: BTreeMap<LinkId, LinkAccess>,
+    login: Option<BoxFuture<'static, Result<Identity, FailedLogin>>>,
     peer_addr: SocketAddr,
     /// The deadline for the client's `open`.
     open_deadline: Option<Instant>,
@@ -83,8 +96,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     pub(super) fn new(
         shared: Arc<ListenerShared>,
         stream: S,
-        tls_identity: Option<ClientIdentity>,
-        peer_addr: SocketAddr,
+        tls: Option<TlsClient>,
+        (peer_addr, permit): (SocketAddr, Permit),
         open_deadline: Instant,
     ) -> Self {
         let config = &shared.config;
@@ -92,6 +105,17 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let links =
             u16::try_from(shared.incoming.len() + shared.outgoing.len()).unwrap_or(u16::MAX);
         let anonymous = config.common.auth.contains(&AuthMethod::Anonymous);
+        let certificate = tls.as_ref().and_then(TlsClient::certificate);
+        let certificate =
+            certificate.filter(|_| config.common.auth.contains(&AuthMethod::ClientCert));
+        let tls_identity = certificate.map(|certificate| certificate.identity());
+        let interrupts = FuturesUnordered::new();
+        interrupts.push(permit.evicted().map(|()| Interrupt::Evicted).boxed());
+        if let Some(tls) = tls {
+            interrupts.push(Box::pin(async move {
+                Interrupt::Certificate(tls.rejected().await)
+            }));
+        }
         let container_id = config.options.amqp.container_id.as_deref();
         let limits = ConnectionLimits {
             container_id: container_id.unwrap_or("weida-gateway").into(),
@@ -112,11 +136,14 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             write,
             input: ReadBuffer::new(),
             connection: Connection::new(limits, Instant::now()),
-            // A client that skips SASL is anonymous.
-            identity: anonymous.then(ClientIdentity::anonymous),
+            identity: None,
             tls_identity,
             container_id: None,
-            principal_permit: None,
+            permit,
+            session: None,
+            registered: None,
+            interrupts,
+            links: BTreeMap::new(),
             login: None,
             peer_addr,
             open_deadline: Some(open_deadline),
@@ -136,17 +163,13 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
 
     /// Serves the client until it disconnects or `stop` is cancelled. After `stop`, deliveries in
     /// flight have `drain` to finish.
-    pub(super) async fn run(
-        mut self,
-        handshake_permit: HandshakePermit,
-        (stop, drain): (CancellationToken, Duration),
-    ) -> CloseReason {
-        let mut handshake_permit = Some(handshake_permit);
+    pub(super) async fn run(mut self, (stop, drain): (CancellationToken, Duration)) -> CloseReason {
+        let mut is_counted = false;
         let mut drain_deadline = None;
         // The TLS layer may buffer written bytes.
         let mut unflushed = false;
         let close_reason = loop {
-            if self.open_deadline.is_none() && handshake_permit.take().is_some() {
+            if self.open_deadline.is_none() && !std::mem::replace(&mut is_counted, true) {
                 self.shared.metrics.sessions.inc();
             }
             self.receive();
@@ -184,11 +207,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 _ => self.stalled_since.or_else(|| Some(Instant::now())),
             };
             let deadline = self.next_deadline(drain_deadline);
-            self.is_reading = pending_bytes < MAX_OUTPUT_BYTES
-                && self.input.bytes.len()
-                    < READ_AHEAD_BYTES.max(self.shared.config.options.amqp.max_frame_size.get())
-                && self.buffered_bytes() < MAX_BUFFERED_BYTES
-                && !self.connection.is_closed();
+            self.is_reading = self.can_read(pending_bytes);
             let mode = match drain_deadline {
                 _ if pending_bytes >= MAX_OUTPUT_BYTES => SendMode::Blocked,
                 Some(_) => SendMode::StreamsOnly,
@@ -197,6 +216,9 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             let can_write = pending_bytes > 0 || unflushed;
             self.input.reserve();
             self.registration.set_load(self.outgoing.load());
+            if let Some(addresses) = self.outgoing.changed_addresses() {
+                self.registration.set_addresses(addresses);
+            }
             tokio::select! {
                 biased;
                 () = stop.cancelled(), if drain_deadline.is_none() => {
@@ -206,9 +228,10 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 () = self.registration.disconnect_requested() => {
                     self.close_forced("connection closed by an administrator", CloseReason::Admin);
                 }
-                () = evicted(&mut handshake_permit), if handshake_permit.is_some() => {
-                    self.record_rejection(RefusedCause::Limit);
-                    break CloseReason::Handshake;
+                Some(interrupt) = self.interrupts.next() => {
+                    if let Some(close_reason) = self.on_interrupt(interrupt) {
+                        break close_reason;
+                    }
                 }
                 identity = poll_login(&mut self.login), if self.login.is_some() => {
                     self.login = None;
@@ -256,7 +279,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 }
             }
         };
-        if handshake_permit.is_none() {
+        if is_counted {
             self.shared.metrics.sessions.dec();
         }
         // Only a connection that failed suggests that one of its unsettled messages is a poison
@@ -285,6 +308,20 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let _: (Result<std::io::Result<()>, _>, (), ()) = tokio::join!(shutdown, admitted, stored);
         debug!(closed = close_reason.as_str(), "connection closed");
         close_reason
+    }
+
+    /// Returns whether the buffers have room. A client without permissions gets small ones.
+    fn can_read(&self, pending_bytes: usize) -> bool {
+        let max_frame_bytes = self.shared.config.options.amqp.max_frame_size.get();
+        let (max_input, max_output) = match (&self.session, self.open_deadline) {
+            (Some(_), _) => (READ_AHEAD_BYTES.max(max_frame_bytes), MAX_OUTPUT_BYTES),
+            (None, None) => (max_frame_bytes, UNPERMITTED_OUTPUT_BYTES),
+            (None, Some(_)) => (SaslFrame::MAX_BYTES, UNPERMITTED_OUTPUT_BYTES),
+        };
+        pending_bytes < max_output
+            && self.input.bytes.len() < max_input
+            && self.buffered_bytes() < MAX_BUFFERED_BYTES
+            && !self.connection.is_closed()
     }
 
     fn buffered_bytes(&self) -> usize {
@@ -380,9 +417,6 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 Ok(None) => return,
                 Err(violation) => {
                     info!(%violation, from = %self.peer_addr, "client violated the AMQP protocol");
-                    self.shared
-                        .limiter
-                        .record_violation(self.peer_addr.ip(), now);
                     self.record_rejection(RefusedCause::Malformed);
                     self.close_reason.get_or_insert(CloseReason::Violation);
                     return;
@@ -396,7 +430,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Event::Login {
                 mechanism,
                 response,
-            } => self.on_login(mechanism, response, now),
+            } => self.on_login(mechanism, response),
             Event::Opened(open) => self.on_open(&open),
             Event::Attached(link, attach) => self.on_attach(link, attach),
             Event::Delivered(link, delivery) => {
@@ -432,6 +466,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 let is_closed = self.connection.is_link_closed(link);
                 self.attaches.release(link, is_closed);
                 self.unrouted.remove(&link);
+                self.links.remove(&link);
                 if self.outgoing.contains(link) {
                     self.outgoing
                         .detach(link, is_closed, &DeliveryResult::Detached, &self.shared);
@@ -465,21 +500,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
     }
 }
 
-/// Waits until a newer connection evicts this one from the handshake limiter.
-///
-/// # Cancel safety
-///
-/// This function is cancel safe.
-async fn evicted(handshake_permit: &mut Option<HandshakePermit>) {
-    match handshake_permit {
-        Some(handshake_permit) => handshake_permit.evicted().await,
-        None => pending().await,
-    }
-}
-
-async fn poll_login(
-    login: &mut Option<BoxFuture<'static, Option<ClientIdentity>>>,
-) -> Option<ClientIdentity> {
+async fn poll_login<T>(login: &mut Option<BoxFuture<'static, T>>) -> T {
     match login {
         Some(login) => login.await,
         None => pending().await,

@@ -1,5 +1,6 @@
 //! The listener's accept loop.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,19 +8,15 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument, debug, error, info, info_span, warn};
-use weida_bridge::handshake::HandshakePermit;
-use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::auth::Permit;
+use weida_bridge::metrics::RefusedCause;
 use weida_net::ServerTls;
 
 use super::driver::Driver;
-use super::limiter::accept_delay;
 use super::shared::ListenerShared;
-use super::socket::{Socket, without_delays};
-use crate::amqp10::ClientIdentity;
+use super::socket::without_delays;
 use crate::amqp10::metrics::CloseReason;
 use crate::error::RunError;
 
@@ -36,13 +33,18 @@ pub(crate) async fn accept(
     drain: Duration,
 ) -> Result<usize, RunError> {
     socket.set_nonblocking(true).map_err(RunError::Accept)?;
+    weida_net::extend_backlog(&socket).map_err(RunError::Accept)?;
     let local_addr = socket.local_addr().map_err(RunError::Accept)?;
     let socket = TcpListener::from_std(socket).map_err(RunError::Accept)?;
     info!(listener = %shared.config.name, addr = %local_addr, "listening");
     let mut connections = JoinSet::new();
-    let mut due = Instant::now();
     let result = loop {
-        let has_capacity = connections.len() < shared.config.max_sessions();
+        let next = async {
+            if let Some(delay) = shared.admission.accept_delay() {
+                sleep(delay).await;
+            }
+            socket.accept().await
+        };
         let accepted = tokio::select! {
             biased;
             () = stop.cancelled() => break Ok(()),
@@ -50,45 +52,24 @@ pub(crate) async fn accept(
                 log_panic(&joined);
                 continue;
             }
-            accepted = socket.accept(), if has_capacity => accepted,
+            accepted = next => accepted,
         };
         match accepted {
             Ok((socket, peer_addr)) => {
                 shared.metrics.accepted.inc();
-                let now = Instant::now();
-                if shared.limiter.is_banned(peer_addr.ip(), now) {
-                    shared.reject_connection(peer_addr, RefusedCause::Banned);
-                    continue;
-                }
-                let Some(permit) = shared.limiter.acquire_for_address(peer_addr.ip()) else {
-                    shared
-                        .metrics
-                        .count_rejection(RefusedOp::Connect, RefusedCause::Limit);
+                let Ok(permit) = shared.admission.admit(Some(peer_addr.ip())) else {
+                    shared.reject_connection(peer_addr, RefusedCause::Limit, None);
                     continue;
                 };
                 let connection = run_connection(
                     Arc::clone(&shared),
-                    tls.as_ref().map(ServerTls::acceptor),
-                    socket,
-                    peer_addr,
+                    tls.clone(),
+                    (socket, peer_addr, permit),
                     (stop.child_token(), drain),
                 );
                 let span =
                     info_span!("connection", listener = %shared.config.name, addr = %peer_addr);
-                connections.spawn(
-                    async move {
-                        connection.await;
-                        drop(permit);
-                    }
-                    .instrument(span),
-                );
-                if let Some(pause) = accept_delay(
-                    &mut due,
-                    shared.config.limits.new_connections_per_second.as_u32(),
-                    now,
-                ) {
-                    stop.run_until_cancelled(sleep(pause)).await;
-                }
+                connections.spawn(connection.instrument(span));
             }
             Err(error) if is_temporary(&error) => {
                 debug!(at = %local_addr, %error, "accept failed, retrying");
@@ -117,62 +98,53 @@ pub(crate) async fn accept(
 /// Runs one connection, from the TLS handshake until it closes.
 async fn run_connection(
     shared: Arc<ListenerShared>,
-    tls: Option<TlsAcceptor>,
-    socket: TcpStream,
-    peer_addr: SocketAddr,
+    tls: Option<ServerTls>,
+    (socket, peer_addr, permit): (TcpStream, SocketAddr, Permit),
     stop: (CancellationToken, Duration),
 ) {
-    let acquired = stop
-        .0
-        .run_until_cancelled(shared.limiter.acquire_handshake())
-        .await;
-    let Some(Some(mut handshake_permit)) = acquired else {
-        return;
-    };
     let deadline = Instant::now() + shared.config.handshake_timeout();
+    // At `max_sessions`, the connection waits among those that have not logged in.
+    let has_room = tokio::select! {
+        biased;
+        () = stop.0.cancelled() => return,
+        () = permit.evicted() => false,
+        waited = timeout_at(deadline, shared.sessions.has_room()) => waited.is_ok(),
+    };
+    if !has_room {
+        shared.reject_connection(peer_addr, RefusedCause::Limit, None);
+        shared.metrics.closed(CloseReason::Handshake).inc();
+        return;
+    }
     let socket = without_delays(socket);
     let metrics = Arc::clone(&shared.metrics);
     let reason = match tls {
         None => {
-            let driver = Driver::new(shared, socket, None, peer_addr, deadline);
-            driver.run(handshake_permit, stop).await
+            Driver::new(shared, socket, None, (peer_addr, permit), deadline)
+                .run(stop)
+                .await
         }
-        Some(tls) => match accept_tls(&tls, socket, deadline, &mut handshake_permit).await {
-            Some(stream) => {
-                let chain = stream.get_ref().1.peer_certificates();
-                let identity = chain
-                    .and_then(|chain| chain.first())
-                    .and_then(|certificate| ClientIdentity::certificate(certificate));
-                let driver = Driver::new(shared, stream, identity, peer_addr, deadline);
-                driver.run(handshake_permit, stop).await
+        Some(tls) => {
+            let accepted = tokio::select! {
+                biased;
+                () = permit.evicted() => Err(io::Error::other("evicted by a newer connection")),
+                accepted = timeout_at(deadline, tls.accept(socket)) => {
+                    accepted.map_err(io::Error::from).flatten()
+                }
+            };
+            match accepted {
+                Ok((stream, client)) => {
+                    let driver =
+                        Driver::new(shared, stream, Some(client), (peer_addr, permit), deadline);
+                    driver.run(stop).await
+                }
+                Err(error) => {
+                    debug!(%error, "TLS handshake failed");
+                    CloseReason::Handshake
+                }
             }
-            None => CloseReason::Handshake,
-        },
+        }
     };
     metrics.closed(reason).inc();
-}
-
-/// Performs the TLS handshake, unless it times out or a newer connection evicts this one.
-async fn accept_tls(
-    tls: &TlsAcceptor,
-    socket: Socket,
-    deadline: Instant,
-    handshake_permit: &mut HandshakePermit,
-) -> Option<TlsStream<Socket>> {
-    tokio::select! {
-        biased;
-        accepted = timeout_at(deadline, tls.accept(socket)) => match accepted {
-            Ok(Ok(stream)) => Some(stream),
-            failed => {
-                debug!(?failed, "TLS handshake failed");
-                None
-            }
-        },
-        () = handshake_permit.evicted() => {
-            debug!("TLS handshake aborted to make room for a new connection");
-            None
-        }
-    }
 }
 
 fn log_panic(joined: &Result<(), tokio::task::JoinError>) {
@@ -184,15 +156,15 @@ fn log_panic(joined: &Result<(), tokio::task::JoinError>) {
 }
 
 /// Returns whether an accept error is transient.
-fn is_temporary(error: &std::io::Error) -> bool {
+fn is_temporary(error: &io::Error) -> bool {
     // EMFILE, ENFILE, ENOMEM and ENOBUFS have no `ErrorKind`.
     matches!(error.raw_os_error(), Some(23 | 24 | 12 | 105))
         || matches!(
             error.kind(),
-            std::io::ErrorKind::ConnectionAborted
-                | std::io::ErrorKind::ConnectionReset
-                | std::io::ErrorKind::Interrupted
-                | std::io::ErrorKind::WouldBlock
-                | std::io::ErrorKind::TimedOut
+            io::ErrorKind::ConnectionAborted
+                | io::ErrorKind::ConnectionReset
+                | io::ErrorKind::Interrupted
+                | io::ErrorKind::WouldBlock
+                | io::ErrorKind::TimedOut
         )
 }

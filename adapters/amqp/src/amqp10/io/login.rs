@@ -1,59 +1,98 @@
 //! The listener's SASL mechanisms and credential checks.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use weida_bridge::auth::{ClientInfo, Identity, Login, LoginError};
 use weida_bridge::config::AuthMethod;
-use zeroize::Zeroizing;
 
 use super::shared::ListenerShared;
-use crate::amqp10::ClientIdentity;
 
 const EXTERNAL: &str = "EXTERNAL";
 const PLAIN: &str = "PLAIN";
 const ANONYMOUS: &str = "ANONYMOUS";
 
-/// Returns the mechanisms to offer, in configuration order. `EXTERNAL` requires a client
-/// certificate.
-pub(super) fn mechanisms(auth: &[AuthMethod], has_certificate: bool) -> Vec<Box<str>> {
-    let names = auth.iter().filter_map(|method| match method {
-        AuthMethod::ClientCert => has_certificate.then_some(EXTERNAL),
-        AuthMethod::Password => Some(PLAIN),
-        AuthMethod::Anonymous => Some(ANONYMOUS),
-        AuthMethod::Scram | AuthMethod::UnixPeer => None,
-    });
-    names.map(Box::from).collect()
+/// A rejected login.
+#[derive(Debug)]
+pub(super) struct FailedLogin {
+    /// The user name that the client tried.
+    pub(super) user: Option<String>,
+    pub(super) error: LoginError,
 }
 
-/// Authenticates a client. An unknown user and a wrong password both return `None`.
+/// Returns the mechanisms to offer, in configuration order. A client with a certificate gets
+/// `EXTERNAL`, and also `PLAIN` because some clients always send a user name.
+pub(super) fn mechanisms(auth: &[AuthMethod], has_certificate: bool) -> Vec<Box<str>> {
+    let mut names = Vec::new();
+    for method in auth {
+        names.push(match method {
+            AuthMethod::ClientCert if has_certificate => EXTERNAL,
+            AuthMethod::Password | AuthMethod::Jwt | AuthMethod::Http
+                if !names.contains(&PLAIN) =>
+            {
+                PLAIN
+            }
+            AuthMethod::Anonymous => ANONYMOUS,
+            _ => continue,
+        });
+    }
+    if names.contains(&EXTERNAL) && !names.contains(&PLAIN) {
+        names.push(PLAIN);
+    }
+    names.into_iter().map(Box::from).collect()
+}
+
+/// Authenticates a client. `certificate` is set only if the listener accepts it as a login.
 pub(super) async fn authenticate(
     shared: Arc<ListenerShared>,
-    tls_identity: Option<ClientIdentity>,
+    (address, certificate): (IpAddr, Option<Identity>),
     mechanism: Box<str>,
     response: Bytes,
-) -> Option<ClientIdentity> {
-    match &*mechanism {
-        EXTERNAL => tls_identity,
-        ANONYMOUS => Some(ClientIdentity::anonymous()),
-        PLAIN => {
-            let (name, password) = credentials(&response)?;
-            let is_valid = shared.cx.logins.verify(name, &password).await;
-            is_valid.then(|| ClientIdentity::user(name))
+) -> Result<Identity, FailedLogin> {
+    let (user, password) = match (&*mechanism, &certificate, credentials(&response)) {
+        (ANONYMOUS, ..) => return Ok(Identity::anonymous()),
+        (EXTERNAL, Some(certificate), _) => return Ok(certificate.clone()),
+        (PLAIN, _, Some(credentials)) => credentials,
+        _ => {
+            let error = LoginError::Denied("malformed SASL response");
+            return Err(FailedLogin { user: None, error });
         }
-        _ => None,
+    };
+    let common = &shared.config.common;
+    // Without a password to check, the certificate names the client and the user name is ignored.
+    if let Some(certificate) = certificate
+        && (password.is_empty() || !common.auth.iter().any(AuthMethod::uses_password))
+    {
+        return Ok(certificate);
     }
+    let login = Login {
+        client: ClientInfo {
+            listener: &shared.config.name,
+            address: Some(address),
+            client_id: None,
+        },
+        tenant: common.tenant.as_deref(),
+        methods: &common.auth,
+        user,
+        password,
+    };
+    let result = shared.cx.security().login(&login).await;
+    result.map_err(|error| FailedLogin {
+        user: Some(user.to_owned()),
+        error,
+    })
 }
 
 /// Parses a `PLAIN` response: `[authzid] NUL authcid NUL password`. An `authzid` that differs from
-/// the user is rejected. RFC 4616 §2
-fn credentials(response: &Bytes) -> Option<(&str, Zeroizing<Vec<u8>>)> {
+/// the user is rejected (RFC 4616 §2). The user may be empty, because a token names its own.
+fn credentials(response: &[u8]) -> Option<(&str, &[u8])> {
     let mut parts = response.splitn(3, |byte| *byte == 0);
     let (authzid, name) = (parts.next()?, parts.next()?);
     let password = parts.next()?;
     let name = std::str::from_utf8(name).ok()?;
     let is_same_user = authzid.is_empty() || authzid == name.as_bytes();
-    let usable = is_same_user && !name.is_empty() && name.len() <= 255 && !password.contains(&0);
-    usable.then(|| (name, Zeroizing::new(password.to_vec())))
+    (is_same_user && name.len() <= 255 && !password.contains(&0)).then_some((name, password))
 }
 
 #[cfg(test)]
@@ -62,18 +101,13 @@ mod tests {
 
     #[test]
     fn malformed_plain_response_is_rejected() {
-        let read = |bytes: &'static [u8]| {
-            let response = Bytes::from_static(bytes);
-            credentials(&response).map(|(name, password)| (name.to_owned(), password.to_vec()))
-        };
-        let ann = Some(("ann".to_owned(), b"pw".to_vec()));
+        let (read, ann) = (credentials, Some(("ann", &b"pw"[..])));
         assert_eq!(read(b"\0ann\0pw"), ann);
         assert_eq!(read(b"ann\0ann\0pw"), ann);
         for bad in [
             &b""[..],
             b"ann",
             b"\0ann",
-            b"\0\0pw",
             b"root\0ann\0pw",
             b"\0\xff\0pw",
             b"\0a\0b\0c",
@@ -88,5 +122,11 @@ mod tests {
         let offered = |has_certificate| mechanisms(&auth, has_certificate).join(" ");
         assert_eq!(offered(true), "EXTERNAL PLAIN");
         assert_eq!(offered(false), "PLAIN");
+        assert_eq!(mechanisms(&auth[..1], true).join(" "), "EXTERNAL PLAIN");
+        assert!(mechanisms(&auth[..1], false).is_empty());
+        assert_eq!(
+            mechanisms(&[AuthMethod::Jwt, AuthMethod::Http], false).join(" "),
+            "PLAIN"
+        );
     }
 }

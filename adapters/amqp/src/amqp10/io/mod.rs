@@ -7,7 +7,7 @@
 //!
 //! | Module | Purpose |
 //! | --- | --- |
-//! | `listener`, `socket`, `limiter` | the accept loop and its connection limits |
+//! | `listener`, `socket`, `sessions` | the accept loop and its connection limits |
 //! | `shared` | the state that all connections of a listener share |
 //! | `driver`, `read_buffer` | the event loop of one connection |
 //! | `login`, `registration` | SASL, and the client's entry in the admin API |
@@ -19,18 +19,18 @@
 mod attach;
 mod driver;
 mod durable_link;
-mod limiter;
 mod listener;
 mod login;
 mod outgoing;
 mod pending_attach;
 mod read_buffer;
 mod registration;
+mod sessions;
 mod shared;
 mod socket;
 
-pub(crate) use limiter::ConnectionLimiter;
 pub(crate) use listener::accept;
 pub(crate) use read_buffer::ReadBuffer;
+pub(crate) use sessions::SessionLimiter;
 pub(crate) use shared::ListenerShared;
 pub(crate) use socket::write_or_flush;

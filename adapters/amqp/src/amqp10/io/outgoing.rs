@@ -24,7 +24,7 @@ use super::durable_link::{
 use super::pending_attach::AcquiredLink;
 use super::shared::ListenerShared;
 use crate::amqp10::addresses::{
-    ByteBudget, CopyReceiver, DeliveryResult, OutgoingAddress, UnsettledDelivery,
+    ByteBudget, CopyReceiver, DeliveryResult, OutgoingAddress, SubjectFilter, UnsettledDelivery,
 };
 use crate::amqp10::config::MAX_BUFFERED_BYTES;
 use crate::amqp10::state::{Connection, LinkId};
@@ -69,6 +69,8 @@ pub(super) struct OutgoingLinks {
     /// The ID by which addresses identify this connection.
     client: u64,
     links: BTreeMap<LinkId, OutgoingLink>,
+    /// Whether a link was attached or detached since [`Self::changed_addresses`] was called.
+    have_links_changed: bool,
     /// The links of the dynamic reply addresses.
     replies: HashMap<Box<str>, LinkId>,
     /// The messages that the client has not settled.
@@ -200,6 +202,7 @@ impl OutgoingLinks {
             replies: VecDeque::new(),
         };
         self.links.insert(link, state);
+        self.have_links_changed = true;
     }
 
     /// Adds a link that receives replies at a dynamic address.
@@ -212,7 +215,7 @@ impl OutgoingLinks {
     pub(super) fn attach(
         &mut self,
         link: LinkId,
-        (source, topics): (Arc<OutgoingAddress>, Option<Box<str>>),
+        (source, topics): (Arc<OutgoingAddress>, SubjectFilter),
         acquired: AcquiredLink,
         remote: RemoteUnsettled<'_>,
     ) -> LocalUnsettled {
@@ -268,6 +271,7 @@ impl OutgoingLinks {
         let Some(state) = self.links.remove(&link) else {
             return;
         };
+        self.have_links_changed = true;
         self.streams.detach(link);
         let is_retained = matches!(state.feed, LinkFeed::Durable(_)) && !is_closed;
         let keys = self.in_flight.range((link, 0)..=(link, u32::MAX));
@@ -516,6 +520,19 @@ impl OutgoingLinks {
             queued: unsettled,
             queued_bytes: self.stored_bytes + unstored_bytes,
         }
+    }
+
+    /// Returns the source address of each link, if the links have changed since the last call.
+    pub(super) fn changed_addresses(&mut self) -> Option<Vec<String>> {
+        let address = |link: &OutgoingLink| match &link.feed {
+            LinkFeed::Queue(source) | LinkFeed::FanOut(source, _) => {
+                source.config.address.to_string()
+            }
+            LinkFeed::Durable(durable) => durable.address.config.address.to_string(),
+            LinkFeed::Replies(address) => address.to_string(),
+        };
+        let has_changed = std::mem::take(&mut self.have_links_changed);
+        has_changed.then(|| self.links.values().map(address).collect())
     }
 
     /// Returns whether a link has a drain request to complete. Pending writes are sent first.

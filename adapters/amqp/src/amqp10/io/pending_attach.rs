@@ -16,6 +16,7 @@ use weida_bridge::{BoxFuture, Principal};
 use super::attach::{AttachRejection, AuthorizedLink};
 use super::durable_link::LocalUnsettled;
 use super::shared::ListenerShared;
+use crate::amqp10::ClientIdentity;
 use crate::amqp10::codec::{Attach, Condition, Role};
 use crate::amqp10::config::strip_slash;
 use crate::amqp10::state::LinkId;
@@ -84,12 +85,12 @@ impl AttachTracker {
         &mut self,
         (link, attach, authorized): (LinkId, Box<Attach>, AuthorizedLink),
         shared: &Arc<ListenerShared>,
-        (principal, container_id): (&Principal, &str),
+        (client, container_id): (&ClientIdentity, &str),
         peer_addr: SocketAddr,
     ) -> Option<CompletedAttach> {
-        let request = AcquireRequest {
+        let mut request = AcquireRequest {
             shared: Arc::clone(shared),
-            principal: principal.clone(),
+            principal: client.principal().clone(),
             container_id: container_id.into(),
             name: attach.name.clone(),
             role: attach.role,
@@ -103,6 +104,16 @@ impl AttachTracker {
             takeover: Arc::clone(&self.takeover),
             peer_addr,
         };
+        // A certificate's subject owns its links, so that they survive a renewal. Earlier versions
+        // stored them under the certificate's key.
+        if let Some(subject) = client.certificate_subject()
+            && !shared
+                .termini
+                .iter()
+                .any(|termini| termini.contains(&request.key()))
+        {
+            request.principal = subject;
+        }
         let terminus = request.terminus();
         let mut acquiring = Box::pin(async move {
             let acquired = timeout(ACQUIRE_TIMEOUT, request.acquire()).await;

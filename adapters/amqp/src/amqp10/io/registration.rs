@@ -18,6 +18,8 @@ struct ClientEntry {
     session: SessionRef,
     activity: Activity,
     load: Mutex<ClientLoad>,
+    /// The source addresses of the links on which the client receives.
+    addresses: Mutex<Vec<String>>,
     disconnect: Notify,
 }
 
@@ -27,6 +29,7 @@ impl Registration {
             session,
             activity: Activity::new(Instant::now()),
             load: Mutex::default(),
+            addresses: Mutex::default(),
             disconnect: Notify::new(),
         });
         Self(Some((Arc::clone(&entry), registry.register(entry))))
@@ -41,6 +44,12 @@ impl Registration {
     pub(super) fn set_load(&self, load: ClientLoad) {
         if let Some((entry, _)) = &self.0 {
             *entry.load.lock() = load;
+        }
+    }
+
+    pub(super) fn set_addresses(&self, addresses: Vec<String>) {
+        if let Some((entry, _)) = &self.0 {
+            *entry.addresses.lock() = addresses;
         }
     }
 
@@ -64,6 +73,10 @@ impl Client for ClientEntry {
 
     fn load(&self) -> ClientLoad {
         *self.load.lock()
+    }
+
+    fn subscriptions(&self) -> Vec<String> {
+        self.addresses.lock().clone()
     }
 
     fn disconnect(&self) {

@@ -3,16 +3,19 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use tokio::sync::watch;
+use weida_bridge::acl::AclRule;
+use weida_bridge::auth::{Admission, Identity};
 use weida_bridge::metrics::{RefusedCause, RefusedOp};
 use weida_bridge::{ComponentContext, Rejection};
 
-use super::limiter::ConnectionLimiter;
+use super::sessions::SessionLimiter;
+use crate::amqp10::Permissions;
 use crate::amqp10::addresses::{IncomingAddress, OutgoingAddress, PendingRequests};
 use crate::amqp10::codec::Role;
 use crate::amqp10::config::{ListenerSettings, strip_slash};
 use crate::amqp10::metrics::ListenerMetrics;
 use crate::amqp10::termini::{Attachments, TerminusRegistry};
-use crate::amqp10::{Acl, ClientIdentity};
 
 /// The principal of an unauthenticated client.
 const ANONYMOUS: &str = "anonymous";
@@ -23,8 +26,9 @@ pub(crate) struct ListenerShared {
     pub(crate) config: ListenerSettings,
     pub(crate) metrics: Arc<ListenerMetrics>,
     pub(crate) cx: ComponentContext,
-    pub(crate) acl: Acl,
-    pub(crate) limiter: ConnectionLimiter,
+    pub(crate) acl: watch::Sender<Vec<AclRule>>,
+    pub(crate) admission: Arc<Admission>,
+    pub(crate) sessions: SessionLimiter,
     pub(crate) incoming: Vec<Arc<IncomingAddress>>,
     pub(crate) outgoing: Vec<Arc<OutgoingAddress>>,
     /// The requests that wait for a reply from a client.
@@ -37,9 +41,15 @@ pub(crate) struct ListenerShared {
 
 impl ListenerShared {
     /// Records a rejected connection in the metrics and the admin API.
-    pub(super) fn reject_connection(&self, peer_addr: SocketAddr, cause: RefusedCause) {
+    pub(super) fn reject_connection(
+        &self,
+        peer_addr: SocketAddr,
+        cause: RefusedCause,
+        user: Option<String>,
+    ) {
         self.metrics.count_rejection(RefusedOp::Connect, cause);
         self.cx.record_rejection(&Rejection {
+            user,
             address: Some(peer_addr.to_string()),
             ..Rejection::new(&self.config.name, RefusedOp::Connect, cause.as_str())
         });
@@ -61,16 +71,28 @@ impl ListenerShared {
     pub(crate) fn may_read(&self, principal: &str, address: &str) -> bool {
         let identity = match principal.strip_prefix("user:") {
             Some(user) => {
-                if !self.cx.logins.contains(user) {
+                let common = &self.config.common;
+                if !self
+                    .cx
+                    .security()
+                    .may_exist(common.tenant.as_deref(), &common.auth, user)
+                {
                     return false;
                 }
-                ClientIdentity::user(user)
+                Identity::user(user)
             }
-            None if principal == ANONYMOUS => ClientIdentity::anonymous(),
+            None if principal == ANONYMOUS => Identity::anonymous(),
             // An ACL rule may match a certificate by its subject, which is not stored.
             None => return true,
         };
-        self.acl.allows(&identity, address, Role::Receiver)
+        self.permissions(&identity)
+            .allows_all(address, Role::Receiver)
+    }
+
+    /// Adds up the ACL rules that match a client.
+    pub(crate) fn permissions(&self, identity: &Identity) -> Permissions {
+        let tenant = self.config.common.tenant.as_deref();
+        Permissions::resolve(&self.acl.borrow(), &self.config.name, tenant, identity)
     }
 
     /// Returns whether `principal` may have durable links.

@@ -366,6 +366,8 @@ impl Connection {
             Phase::AwaitingSaslInit | Phase::AwaitingMechanisms | Phase::AwaitingSaslOutcome => {
                 SaslFrame::MAX_BYTES
             }
+            // The client cannot know the listener's limit yet. [AMQP10 2.4.1]
+            Phase::AwaitingOpen => SaslFrame::MAX_BYTES.min(self.limits.max_frame_bytes as usize),
             _ => self.limits.max_frame_bytes as usize,
         };
         let frame = match decode_frame(input, max_bytes) {

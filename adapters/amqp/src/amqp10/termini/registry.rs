@@ -219,6 +219,11 @@ impl TerminusRegistry {
         }
     }
 
+    /// Returns whether a durable link with this key exists.
+    pub(crate) fn contains(&self, key: &LinkKey) -> bool {
+        self.state.lock().links.contains_key(key)
+    }
+
     fn quarantine(&self, key: Bytes, value: Bytes) {
         warn!(row = ?key, "quarantined unreadable durable link record");
         self.storage

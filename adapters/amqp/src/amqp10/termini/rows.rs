@@ -202,6 +202,7 @@ impl MessageRow {
     ) -> Self {
         let trace = envelope.trace.as_ref();
         let headers = envelope.headers.iter();
+        let state = envelope.expression_state();
         let types = envelope.headers.iter_typed();
         let topic = envelope.topic.to_syntax(&WEIDA.unbounded());
         Self {
@@ -218,6 +219,7 @@ impl MessageRow {
             }),
             meta: headers
                 .map(|(name, value)| (name.into(), value.into()))
+                .chain(state.map(|(name, value)| (name.into(), value.into())))
                 .collect(),
             meta_types: types.map(|(.., value_type)| value_type.code()).collect(),
             via: envelope.via.as_slice().iter().map(|id| id.0).collect(),
@@ -233,11 +235,14 @@ impl MessageRow {
         let now = Instant::now();
         let mut headers = Headers::new();
         let mut types = self.meta_types.into_iter().map(HeaderType::from_code);
-        for (name, value) in self.meta {
+        let stored = || self.meta.iter().map(|(name, value)| (&**name, &**value));
+        for (name, value) in stored().filter(|(name, _)| !Envelope::is_expression_state(name)) {
             headers
                 .push_typed(name, value, types.next().unwrap_or_default())
                 .ok()?;
         }
+        let mut envelope = Envelope::new(Topic::new(&WEIDA, self.topic), self.payload, now);
+        envelope.restore_expression_state(stored());
         let trace = self.trace;
         Some(Envelope {
             content_type: self.content_type,
@@ -252,7 +257,7 @@ impl MessageRow {
             stored_peer_id: self.peer,
             id: MessageId::from_parts(self.id.0, self.id.1),
             redeliverable: true,
-            ..Envelope::new(Topic::new(&WEIDA, self.topic), self.payload, now)
+            ..envelope
         })
     }
 }

@@ -8,6 +8,7 @@ use tracing::{error, warn};
 
 use super::keys::{KeyState, Keys, Queue, RetryWait, WaitCause};
 use super::{DeadLetterStep, Entry, PendingDeadLetter, Phase, RouteCore, Row, State};
+use crate::engine::SpanEvent;
 use crate::engine::ack::{Ack, AckAction};
 use crate::engine::settings::{DeadLetterTarget, Unroutable};
 use crate::engine::sink::DeliveryId;
@@ -282,6 +283,7 @@ impl RouteCore {
         was_alone: bool,
         now: Instant,
     ) {
+        self.record_event(index, SpanEvent::Failed(&reason));
         let class = classify(&outcome);
         let entry = &self.entries[index];
         // A fan-out never waits for one slow subscriber if the message may be lost.
@@ -422,6 +424,7 @@ impl RouteCore {
         reason: Reason,
         now: Instant,
     ) {
+        self.record_event(index, SpanEvent::Failed(&reason));
         self.note_failure(reason.clone(), now);
         let entry = &self.entries[index];
         let timed_out = self.settings.requests.is_some() && cause == DropCause::Expired;
@@ -476,6 +479,12 @@ impl RouteCore {
             step,
         };
         self.dead_letters.insert(entry.seq, pending);
+    }
+
+    pub(super) fn record_event(&mut self, index: usize, event: SpanEvent<'_>) {
+        if let Some(span) = &mut self.entries[index].span {
+            span.record(event);
+        }
     }
 
     fn note_failure(&mut self, reason: Reason, now: Instant) {

@@ -126,7 +126,8 @@ impl RouteCore {
     /// Returns whether each key may have only one message in flight.
     pub(super) fn is_one_in_flight_per_key(&self) -> bool {
         let stops = self.settings.dead_letter == crate::engine::DeadLetterTarget::Stop;
-        self.settings.ordering != Ordering::None && (!self.sink.preserves_order || stops)
+        self.sink.is_one_per_key
+            || self.settings.ordering != Ordering::None && (!self.sink.preserves_order || stops)
     }
 
     /// Returns the state of a key, creating it if necessary. Call `refresh_key` after changing it.

@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::keys::{Queue, RetryWait, WaitCause};
 use super::{DeadLetterStep, ENTRY_OVERHEAD, Entry, PendingMessage, Phase, RouteCore, Row, State};
+use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
 use crate::engine::settings::{DeadLetterTarget, Overflow};
 use crate::engine::store::{
@@ -392,6 +393,7 @@ impl RouteCore {
             if self.entries.get(index).is_none_or(|entry| entry.seq != seq) {
                 continue;
             }
+            self.record_event(index, SpanEvent::Spooled);
             self.acknowledge(index, AckAction::Acknowledge, Outcome::Stored, now);
             self.entries[index].row = Row::Written;
             let entry = &self.entries[index];

@@ -18,7 +18,7 @@ use weida_bridge::{
 use super::super::headers::{HeaderCache, MappedProperties};
 use super::super::replies::Requester;
 use super::super::settle;
-use super::{IngressRoutes, RouteSource};
+use super::{IngressRoutes, PublishRejection, RouteSource, not_authorized};
 use crate::codec::{Publish, QoS};
 use crate::io::PublishVerdict;
 use crate::metrics::{Operation, RejectionCause};
@@ -109,14 +109,17 @@ impl RouteInput {
     }
 
     /// Adds a message to the backlog. Returns the result for the publisher if it is known without
-    /// waiting for the route.
+    /// waiting for the route. Fails if the route would map the topic to a denied one.
     pub(super) fn push(
         &mut self,
         message: ClientMessage<'_>,
         requester: Option<Requester>,
-    ) -> Option<PublishVerdict> {
-        let serial = message.serial;
+    ) -> Result<Option<PublishVerdict>, PublishRejection> {
+        let (serial, client) = (message.serial, message.client);
         let (envelope, result) = self.envelope(message);
+        if !self.route().keeps_names() && !client.access().may_route(self.route(), &envelope) {
+            return Err(not_authorized());
+        }
         let (mut tag, mut verdict) = (serial, None);
         if let Some(requester) = requester {
             verdict = (self.route().ack_on == AckOn::Sent).then_some(PublishVerdict::Accepted);
@@ -132,7 +135,7 @@ impl RouteInput {
                 self.handle.reject(tag, envelope, cause, error.to_string());
             }
         }
-        verdict
+        Ok(verdict)
     }
 
     /// Makes the route dead-letter a message that exceeds the listener's limit.
@@ -167,7 +170,7 @@ impl RouteInput {
         self.waiting_qos0 += usize::from(envelope.at_most_once && serial.is_none());
         let key = client.session().key();
         let client_headers = [
-            ("gateway.principal", key.principal.as_str()),
+            ("gateway.principal", client.identity().principal().as_str()),
             ("mqtt.client-id", &key.client_id),
         ];
         let mapped = MappedProperties {
@@ -230,12 +233,13 @@ impl RouteInput {
             if ack.tag >= FIRST_REQUEST_TAG
                 && let Some((requester, unacknowledged)) = self.requests.remove(&ack.tag)
             {
-                let reply = requester.into_reply(&ack.outcome);
-                let topic = reply.topic.clone();
-                let message = move || Arc::new(Message::new(reply, now));
-                routes
-                    .router
-                    .publish(topic.as_bytes(), PublishContext::default(), message);
+                if let Some(reply) = requester.into_reply(&ack.outcome) {
+                    let topic = reply.topic.clone();
+                    let message = move || Arc::new(Message::new(reply, now));
+                    routes
+                        .router
+                        .publish(topic.as_bytes(), PublishContext::default(), message);
+                }
                 serial = unacknowledged;
             }
             if let Some(serial) = serial {

@@ -71,6 +71,52 @@ async fn reload_changes_routes_and_keeps_the_session() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn message_in_flight_during_a_reload_is_not_overtaken() {
+    for outcome in [Outcome::Receipt, Outcome::Unavailable] {
+        let route_table = MemoryRouteTable::new();
+        let old = route_table.add_ingress("one", outcome.clone());
+        old.hold();
+        let sources = || vec![source("one", "a/#", 1)];
+        let mut fixture = Fixture::start(broker(), route_table.clone(), sources(), Vec::new());
+        let mut peer = fixture.accept_connection(false).await;
+        peer.expect_idle().await;
+        peer.publish("a/1", "first", QoS::AtLeastOnce, 1).await;
+        peer.expect_idle().await;
+        assert_eq!(old.held(), 1);
+
+        let new = route_table.add_ingress("one", Outcome::Receipt);
+        fixture.reload(sources(), Vec::new(), &[]);
+        assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
+        let mut peer = fixture.accept_connection(true).await;
+        peer.expect_idle().await;
+        let mut redelivery = peer::publish("a/1", "first", QoS::AtLeastOnce, 1);
+        redelivery.dup = true;
+        peer.write(&Packet::Publish(redelivery)).await;
+        peer.publish("a/1", "second", QoS::AtLeastOnce, 2).await;
+        peer.expect_idle().await;
+        assert_eq!(new.seen(), 0);
+
+        old.release_all();
+        if outcome == Outcome::Unavailable {
+            assert!(matches!(peer.next().await, Some(Packet::Disconnect(_))));
+            peer = fixture.accept_connection(true).await;
+            peer.expect_idle().await;
+            for (payload, packet_id) in [("first", 1), ("second", 2)] {
+                peer.publish("a/1", payload, QoS::AtLeastOnce, packet_id)
+                    .await;
+            }
+            assert_eq!(new.next().await.payload, "first");
+        }
+        assert_eq!(new.next().await.payload, "second");
+        for packet_id in [1, 2] {
+            let puback = Packet::PubAck(Ack::new(id(packet_id), ReasonCode::Success));
+            assert_eq!(peer.next().await, Some(puback));
+        }
+        fixture.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn changing_the_client_id_needs_a_restart() {
     let route_table = MemoryRouteTable::new();
     let mut fixture = Fixture::start(broker(), route_table.clone(), Vec::new(), Vec::new());

@@ -47,6 +47,27 @@ async fn next_publish(peer: &mut ScriptedBroker) -> Publish {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn filtered_request_fails_only_if_no_route_takes_it() {
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("a", Outcome::Filtered);
+    let probe = route_table.add_ingress("b", Outcome::Filtered);
+    probe.then(Outcome::Reply(Box::new(Reply {
+        payload: Bytes::from_static(b"yes"),
+        ..Reply::default()
+    })));
+    let sources = vec![request_source("a"), request_source("b")];
+    let mut fixture = Fixture::start(broker(), route_table, sources, Vec::new());
+    let mut peer = fixture.accept_connection(false).await;
+    for (packet_id, payload) in [(1, "yes"), (2, "")] {
+        peer.write(&request(Some("back/7"), packet_id)).await;
+        assert_eq!(next_publish(&mut peer).await.payload, payload);
+        let second = timeout(Duration::from_secs(1), next_publish(&mut peer));
+        assert!(second.await.is_err());
+    }
+    fixture.stop().await;
+}
+
 /// The reply, or the error, carries the request's Correlation Data.
 #[tokio::test(start_paused = true)]
 async fn broker_client_gets_the_reply_of_a_weida_peer() {
@@ -211,4 +232,17 @@ async fn request_routes_fail_on_a_v311_broker() {
     }
     assert_eq!(probe.seen(), 0);
     fixture.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_for_a_reply_outside_the_prefix_is_not_forwarded() {
+    let route_table = MemoryRouteTable::new();
+    route_table.add_ingress("ask", Outcome::Reply(Box::default()));
+    let mut source = request_source("ask");
+    source.route.replies.prefixes = vec!["back/".into()];
+    let mut fixture = Fixture::start(broker(), route_table, vec![source], Vec::new());
+    let mut peer = fixture.accept_connection(false).await;
+    peer.write(&request(Some("cmd/7/open"), 1)).await;
+    peer.write(&request(Some("back/7"), 2)).await;
+    assert_eq!(next_publish(&mut peer).await.topic.as_str(), "back/7");
 }

@@ -97,6 +97,22 @@ impl From<DisconnectRequest> for CloseReason {
                 expiry_secs: purged.then_some(0),
                 ..Self::with_code(CloseCause::Admin, ReasonCode::AdministrativeAction)
             },
+            // Stolen credentials must not get a last message through.
+            DisconnectRequest::Revoked => Self {
+                publish_will: false,
+                ..Self::with_code(CloseCause::NotAuthorized, ReasonCode::NotAuthorized)
+            },
+            DisconnectRequest::Banned => Self {
+                publish_will: false,
+                ..Self::with_code(CloseCause::Admin, ReasonCode::AdministrativeAction)
+            },
+            DisconnectRequest::Expired => {
+                Self::with_code(CloseCause::LoginExpired, ReasonCode::MaximumConnectTime)
+            }
+            DisconnectRequest::Evicted => Self {
+                expiry_secs: Some(0),
+                ..Self::with_code(CloseCause::Evicted, ReasonCode::QuotaExceeded)
+            },
             DisconnectRequest::Shutdown => {
                 Self::with_code(CloseCause::Shutdown, ReasonCode::ServerShuttingDown)
             }

@@ -209,9 +209,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         if retains {
             // Retain first, so that a message that cannot be retained is not delivered either.
             let message = Arc::new(Message::new(detached(publish.clone()), self.now));
-            let publisher = Some(self.client_handle.publisher());
+            let publisher = self.client_handle.login();
             let store = self.server.router.retained();
-            match store.set_with_publisher(&message, publisher, self.now) {
+            match store.set_with_publisher(&message, Some(&publisher), self.now) {
                 Ok(token) => commit = token,
                 Err(RetainedQuotaExceeded) => {
                     let rejection =
@@ -444,7 +444,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         let (code, cause) = (HexCode(code), cause.as_str());
         let topic = topic.map(|topic| tracing::field::debug(Untrusted(topic.as_str())));
         if self.logged_causes & bit == 0 {
-            let principal = &self.session.key().principal;
+            let principal = self.client_handle.identity().principal();
             info!(
                 %principal,
                 topic,

@@ -6,18 +6,17 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{CloseReason, ConnectionDriver};
-use crate::auth::scram::Challenge;
+use crate::auth::scram::ScramLogin;
 use crate::codec::{Auth, ReasonCode};
 use crate::io::PublishHandlerFactory;
 use crate::metrics::CloseCause;
-use weida_bridge::Principal;
 
 /// Timeout for the client's response to a challenge.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A challenge that awaits the client's response.
 pub(super) struct PendingChallenge {
-    challenge: Challenge,
+    challenge: ScramLogin,
     deadline: Instant,
 }
 
@@ -28,12 +27,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             ReasonCode::NotAuthorized,
         ));
         let data = auth.properties.data.unwrap_or_default();
-        let Some(passwords) = self.server.passwords.clone() else {
-            return refused;
-        };
+        let (security, listener) = (self.server.cx.security(), &self.server.config);
         let (reason, auth_data) = match (auth.reason, self.reauth.take()) {
             (ReasonCode::ReAuthenticate, None) => {
-                let Some((challenge, server_first)) = passwords.challenge(&data) else {
+                let Ok((challenge, server_first)) = ScramLogin::start(security, listener, &data)
+                else {
                     return refused;
                 };
                 let deadline = self.now + RESPONSE_TIMEOUT;
@@ -44,11 +42,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 (ReasonCode::ContinueAuthentication, server_first)
             }
             (ReasonCode::ContinueAuthentication, Some(pending)) if self.now <= pending.deadline => {
-                let verified = pending.challenge.finish(&data);
-                let principal = &self.session.key().principal;
-                match verified.filter(|verified| Principal::user(&verified.user) == *principal) {
-                    Some(verified) => (ReasonCode::Success, verified.server_final),
-                    None => return refused,
+                let client = self.server.client_info(&self.client_handle);
+                let principal = self.client_handle.identity().principal();
+                match pending.challenge.finish(security, listener, client, &data) {
+                    Ok((identity, server_final)) if identity.principal() == principal => {
+                        (ReasonCode::Success, server_final)
+                    }
+                    Ok(_) | Err(_) => return refused,
                 }
             }
             _ => {

@@ -151,6 +151,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 Err(_) => Ok(Some(entry)),
             };
         }
+        if !self.session.may_deliver(false, entry.copy.message.topic()) {
+            self.discard(entry.copy, false);
+            return Ok(None);
+        }
         match self.write_copy(&entry.copy, entry.packet_id, true)? {
             WriteResult::Written => {
                 self.server.metrics.retransmitted.add(1);

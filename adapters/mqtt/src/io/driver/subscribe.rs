@@ -86,7 +86,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         }
         let filter = filter.map(|filter| tracing::field::debug(Untrusted(filter.as_str())));
         let (code, cause) = (HexCode(code), cause.as_str());
-        let principal = &self.session.key().principal;
+        let principal = self.client_handle.identity().principal();
         if self.logged_filters < MAX_LOGGED_FILTERS {
             info!(%principal, filter, cause, %code, "filter refused");
         } else {

@@ -8,20 +8,21 @@ use rand::Rng;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
-use weida_bridge::{SessionKey, Untrusted};
+use weida_bridge::Untrusted;
+use weida_bridge::auth::{Identity, Permit, Registration};
+use weida_net::TlsClient;
 
 use super::super::handler::PublishHandlerFactory;
 use super::super::rejection::ConnectRejection;
 use super::super::stream::Stream;
 use super::Handshake;
-use super::transport::HandshakeSlot;
-use crate::acl::{AccessDenied, Permissions};
-use crate::auth::{self, AuthError, ClientAddr, ClientIdentity, Credentials};
+use crate::acl::AccessDenied;
+use crate::auth::{self, ClientAddr, Credentials};
 use crate::codec::{Connect, ReasonCode, Will};
 use crate::metrics::RejectionCause;
 use crate::session::{
-    AcquireError, CommitWaiter, DisconnectPolicy, JournalToken, SessionGuard, SessionRequest,
-    StoreHealth,
+    AcquireError, CommitWaiter, DisconnectPolicy, JournalToken, Session, SessionGuard,
+    SessionRequest, StoreHealth,
 };
 
 /// How long CONNACK waits for the store to commit the session.
@@ -31,6 +32,7 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct AcquiredSession {
     pub(super) session_guard: SessionGuard,
     pub(super) assigned_id: Option<String>,
+    pub(super) registration: Registration,
 }
 
 impl<I: PublishHandlerFactory> Handshake<'_, I> {
@@ -42,37 +44,21 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         remote: ClientAddr,
         connect: &Connect,
         stop: &CancellationToken,
-        slot: &mut HandshakeSlot,
+        permit: &Permit,
     ) -> Result<AcquiredSession, Option<ConnectRejection>> {
         let server = self.server;
-        let reject = |reason, cause| Some(ConnectRejection { reason, cause });
+        let reject = |reason, cause| Some(ConnectRejection::new(reason, cause));
         if stop.is_cancelled() {
             return Err(reject(
                 ReasonCode::ServerUnavailable,
                 RejectionCause::Draining,
             ));
         }
-        let user = connect.user_name.as_ref().map(|name| name.as_str());
-        if user.is_some_and(|user| user.len() > 128)
-            || connect
-                .password
-                .as_ref()
-                .is_some_and(|password| password.expose().len() > 512)
-        {
-            return Err(Some(ConnectRejection::BAD_CREDENTIALS));
-        }
         let requested_id = connect.client_id.as_str();
-        let now = Instant::now();
-        if !server.limiter.may_log_in(remote.ip(), user, now)
-            || server
-                .limiter
-                .is_client_id_banned(remote.ip(), requested_id, now)
-        {
-            return Err(Some(ConnectRejection::BANNED));
-        }
-        let identity = self
-            .authenticate(stream, remote, connect, user, slot)
-            .await?;
+        let identity = self.authenticate(stream, remote, connect).await?;
+        let client = auth::client_info(&server.config, remote, requested_id);
+        let checked = server.cx.security().check(&identity, client);
+        checked.map_err(|revocation| Some(revocation.into()))?;
         if requested_id.len() > server.mqtt().max_client_id_bytes.get() {
             return Err(reject(
                 ReasonCode::ClientIdentifierNotValid,
@@ -81,8 +67,10 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         }
         let assigned_id = requested_id.is_empty().then(assigned_client_id);
         let client_id: Arc<str> = assigned_id.as_deref().unwrap_or(requested_id).into();
-        let tenant = server.config.tenant();
-        let access = Permissions::resolve(&server.acl, &server.name, tenant, &identity, &client_id)
+        let login = server.client_login(identity, client_id, Some(remote));
+        let principal = login.identity.principal();
+        let access = server
+            .permissions_of(&login)
             .map_err(|denied| match denied {
                 AccessDenied::NoRule => Some(ConnectRejection::NOT_AUTHORIZED),
                 AccessDenied::ClientId => reject(
@@ -97,17 +85,23 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 return Err(Some(ConnectRejection::NOT_AUTHORIZED));
             }
             info!(
-                principal = %identity.principal,
+                %principal,
                 topic = ?Untrusted(denied.topic.as_str()),
                 "will ignored: the ACL does not allow its topic"
             );
         }
-        let key = server.table_key(&identity.principal, &client_id);
-        if !server.sessions.contains(&key) && server.is_full() {
+        let key = server.session_key(&login);
+        let table_key = server.table_key(&key);
+        let (is_new, has_permission) = (!server.sessions.contains(&table_key), !access.is_empty());
+        let is_full = is_new && (server.is_full() || server.tenant.slots.is_full());
+        if is_full && !(has_permission && self.evict_for(&login.identity)) {
             return Err(Some(ConnectRejection::LIMIT));
         }
-        let expiry_secs =
-            server.session_expiry(server.requested_expiry(connect), &identity.principal);
+        let expiry_secs = match is_new && !has_permission {
+            // An offline session could not be evicted.
+            true => 0,
+            false => server.session_expiry(server.requested_expiry(connect), principal),
+        };
         if expiry_secs > 0 && server.persists_sessions() {
             // Do not start a session that cannot be persisted. With a full store, existing sessions
             // may still resume and drain their messages.
@@ -115,27 +109,29 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 StoreHealth::Failing => {
                     return Err(Some(ConnectRejection::STORE_UNAVAILABLE));
                 }
-                StoreHealth::Full if !server.sessions.contains(&key) => {
+                StoreHealth::Full if is_new => {
                     return Err(Some(ConnectRejection::LIMIT));
                 }
                 StoreHealth::Full | StoreHealth::Healthy => {}
             }
         }
-        let request = SessionRequest {
+        let mut request = SessionRequest {
             clean_start: connect.clean_start,
             persistent: expiry_secs > 0,
-            settings: server.session_settings(&identity.principal),
-            key: SessionKey::new(
-                Arc::clone(&server.group),
-                identity.principal.clone(),
-                client_id,
-            ),
-            info: server.connection_info(identity, access, &key.client_id, Some(remote)),
-            table_key: key,
+            has_evicted: is_full,
+            settings: server.session_settings(principal),
+            key,
+            info: server.connection_info(login, access, Some(remote)),
+            table_key,
         };
-        let session_guard = server.sessions.acquire(&request).await;
-        let mut session_guard = session_guard
-            .map_err(|error| Some(self.acquire_rejection(error, remote, requested_id)))?;
+        request.info.tls.clone_from(&self.tls);
+        let mut session_guard = self.acquire(&request).await.map_err(Some)?;
+        let registration = server.register(&session_guard.client_handle);
+        let registration = registration.map_err(|revocation| Some(revocation.into()))?;
+        permit.logged_in(has_permission);
+        if permit.is_evicted() {
+            return Err(Some(ConnectRejection::LIMIT));
+        }
         if session_guard.took_over {
             server.metrics.takeovers_same.add(1);
         }
@@ -155,7 +151,27 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         Ok(AcquiredSession {
             session_guard,
             assigned_id,
+            registration,
         })
+    }
+
+    /// Frees a session for a client with permissions. Clients without any are evicted first, then
+    /// anonymous ones. Returns whether there was such a client.
+    fn evict_for(&self, identity: &Identity) -> bool {
+        let server = self.server;
+        if server.admission.evict_one() {
+            return true;
+        }
+        let is_listener_full = server.is_full();
+        let frees_a_slot = |session: &Session| {
+            let login = session.login();
+            !is_listener_full
+                || login.is_some_and(|login| login.session_ref.listener == server.name)
+        };
+        !identity.principal().is_anonymous()
+            && server
+                .sessions
+                .evict_anonymous(&server.tenant.slots, frees_a_slot)
     }
 
     #[cfg_attr(
@@ -171,71 +187,57 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         stream: &mut Stream,
         remote: ClientAddr,
         connect: &Connect,
-        user: Option<&str>,
-        slot: &mut HandshakeSlot,
-    ) -> Result<ClientIdentity, Option<ConnectRejection>> {
+    ) -> Result<Identity, Option<ConnectRejection>> {
         #[cfg(feature = "scram")]
         if connect.properties.authentication_method.is_some() {
-            return Box::pin(self.authenticate_scram(stream, remote, connect, slot)).await;
+            return Box::pin(self.authenticate_scram(stream, remote, connect)).await;
         }
-        let certificate = stream.certificate();
-        let login = Credentials {
-            user_name: user,
+        let server = self.server;
+        let certificate = self.tls.as_deref().and_then(TlsClient::certificate);
+        let credentials = Credentials {
+            user_name: connect.user_name.as_ref().map(|name| name.as_str()),
             password: connect.password.as_ref().map(|password| password.expose()),
             certificate: certificate.as_ref(),
             from: remote,
+            client_id: connect.client_id.as_str(),
         };
-        let check = auth::authenticate(
-            &self.server.config.common.auth,
-            login,
-            self.server.passwords.as_ref(),
-        );
         let started_at = Instant::now();
-        let identity = check.await;
-        self.server
+        let identity = auth::authenticate(server.cx.security(), &server.config, credentials).await;
+        server
             .metrics
             .logins
             .observe(started_at.elapsed().as_secs_f64());
-        identity.map_err(|denied| match denied {
-            AuthError::Busy => Some(ConnectRejection {
-                reason: ReasonCode::ServerBusy,
-                cause: RejectionCause::RateLimited,
-            }),
-            AuthError::NotAuthenticated => {
-                self.server
-                    .limiter
-                    .login_failed(remote.ip(), user, Instant::now());
-                Some(ConnectRejection::BAD_CREDENTIALS)
-            }
-        })
+        identity.map_err(|error| Some(error.into()))
     }
 
-    fn acquire_rejection(
-        &self,
-        error: AcquireError,
-        remote: ClientAddr,
-        requested_id: &str,
-    ) -> ConnectRejection {
-        match error {
-            AcquireError::OtherPrincipal => {
-                self.server.metrics.takeovers_other.add(1);
-                ConnectRejection {
-                    reason: ReasonCode::ClientIdentifierNotValid,
-                    cause: RejectionCause::ClientIdInUse,
-                }
-            }
-            AcquireError::Flapping => {
-                self.server
-                    .limiter
-                    .ban_client_id(remote.ip(), requested_id, Instant::now());
-                ConnectRejection::BANNED
-            }
-            AcquireError::Busy => ConnectRejection {
-                reason: ReasonCode::ServerBusy,
-                cause: RejectionCause::Internal,
-            },
-            AcquireError::Limit => ConnectRejection::LIMIT,
+    async fn acquire(&self, request: &SessionRequest) -> Result<SessionGuard, ConnectRejection> {
+        let (server, sessions) = (self.server, &self.server.sessions);
+        // A removed user must not keep its replacement from using the client ID.
+        let is_abandoned = |session: &Session| {
+            let is_known = |identity| server.knows(&server.group_auth, &identity);
+            session.access().is_empty()
+                || session
+                    .login()
+                    .is_some_and(|login| !is_known(login.identity))
+        };
+        let mut acquired = sessions.acquire(request).await;
+        if matches!(acquired, Err(AcquireError::OtherPrincipal))
+            && !request.key.principal.is_anonymous()
+            && sessions.end_offline_if(&request.table_key, is_abandoned)
+        {
+            acquired = sessions.acquire(request).await;
         }
+        acquired.map_err(|error| match error {
+            AcquireError::OtherPrincipal => {
+                server.metrics.takeovers_other.add(1);
+                let reason = ReasonCode::ClientIdentifierNotValid;
+                ConnectRejection::new(reason, RejectionCause::ClientIdInUse)
+            }
+            AcquireError::Busy => {
+                ConnectRejection::new(ReasonCode::ServerBusy, RejectionCause::Internal)
+            }
+            AcquireError::Limit => ConnectRejection::LIMIT,
+        })
     }
 }
 

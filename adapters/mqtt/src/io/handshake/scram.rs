@@ -5,15 +5,16 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use tokio::io::AsyncWrite;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::timeout_at;
+use weida_bridge::auth::{Identity, LoginError};
 
 use super::super::handler::PublishHandlerFactory;
 use super::super::rejection::ConnectRejection;
 use super::super::stream::Stream;
 use super::super::write::WriteBuffer;
 use super::Handshake;
-use super::transport::HandshakeSlot;
-use crate::auth::{ClientAddr, ClientIdentity};
+use crate::auth::scram::ScramLogin;
+use crate::auth::{self, ClientAddr};
 use crate::codec::{Connect, Packet, ReasonCode};
 use crate::metrics::RejectionCause;
 use crate::state::Event;
@@ -25,58 +26,33 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         stream: &mut Stream,
         remote: ClientAddr,
         connect: &Connect,
-        slot: &mut HandshakeSlot,
-    ) -> Result<ClientIdentity, Option<ConnectRejection>> {
+    ) -> Result<Identity, Option<ConnectRejection>> {
         let server = self.server;
-        let bad_credentials = Some(ConnectRejection::BAD_CREDENTIALS);
+        let (security, listener) = (server.cx.security(), &server.config);
+        let reject = |error: LoginError| Some(ConnectRejection::from(error));
         let client_first = connect.properties.authentication_data.as_deref();
-        let passwords = server.passwords.as_ref();
-        let started =
-            passwords.and_then(|passwords| passwords.challenge(client_first.unwrap_or_default()));
-        let Some((challenge, server_first)) = started else {
-            server
-                .limiter
-                .login_failed(remote.ip(), None, Instant::now());
-            return Err(bad_credentials);
-        };
-        let user = challenge.user().to_owned();
-        if !server
-            .limiter
-            .may_log_in(remote.ip(), Some(&user), Instant::now())
-        {
-            return Err(Some(ConnectRejection::BANNED));
-        }
+        let started = ScramLogin::start(security, listener, client_first.unwrap_or_default());
+        let (login, server_first) = started.map_err(reject)?;
+        self.scram_user = Some(login.user().to_owned());
         let auth = self
             .connection
             .auth(ReasonCode::ContinueAuthentication, server_first.into());
-        let response = tokio::select! {
-            biased;
-            // A client that stalls here holds a handshake slot like one that sends no CONNECT.
-            () = slot.evicted() => return Err(self.count_eviction()),
-            response = timeout_at(self.deadline, self.exchange_auth(stream, &auth)) => response,
-        };
+        let response = timeout_at(self.deadline, self.exchange_auth(stream, &auth)).await;
         let Ok(client_final) = response else {
             // Counted like any other handshake timeout.
             server.count_rejected_connect(RejectionCause::Malformed);
             return Err(None);
         };
-        let verified = challenge.finish(&client_final?);
-        // As with certificates, a User Name in CONNECT must match the authenticated one.
+        let client = auth::client_info(listener, remote, connect.client_id.as_str());
+        let verified = login.finish(security, listener, client, &client_final?);
+        let (identity, server_final) = verified.map_err(reject)?;
         let claimed = connect.user_name.as_ref().map(|name| name.as_str());
-        match verified
-            .filter(|_| claimed.is_none_or(|claimed| claimed.is_empty() || claimed == user))
-        {
-            Some(verified) => {
-                self.server_proof = Some(verified.server_final.into());
-                Ok(ClientIdentity::user(&verified.user))
-            }
-            None => {
-                server
-                    .limiter
-                    .login_failed(remote.ip(), Some(&user), Instant::now());
-                Err(bad_credentials)
-            }
+        if claimed.is_some_and(|name| !name.is_empty() && Some(name) != identity.user_name()) {
+            let error = LoginError::Denied("the User Name differs from the SCRAM user");
+            return Err(reject(error));
         }
+        self.server_proof = Some(server_final.into());
+        Ok(identity)
     }
 
     /// Sends AUTH and returns the Authentication Data of the client's response.

@@ -3,15 +3,16 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::super::close::close;
-use super::super::context::{PublishFinisher, ServerContext};
+use super::super::context::ServerContext;
 use super::super::driver::{CloseReason, ConnectionDriver, ReleasedConnection, UnackedPublishes};
-use super::super::handler::{PublishHandler, PublishHandlerFactory};
-use super::super::limiter::ConnectionPermit;
+use super::super::handler::{ClientEvent, PublishHandler, PublishHandlerFactory};
 use super::super::stream::Stream;
+use super::super::tenant::PublishFinisher;
 use super::super::write::WriteBuffer;
 use crate::config::WillOnShutdown;
 use crate::metrics::{CloseCause, ListenerMetrics};
@@ -22,7 +23,6 @@ use crate::state::Connection;
 pub(super) struct AdmittedClient {
     pub(super) session_guard: SessionGuard,
     pub(super) gauge: SessionGaugeGuard,
-    pub(super) permit: ConnectionPermit,
 }
 
 /// Counts one session in the connected gauge. If it is dropped without a close reason, its task has
@@ -72,9 +72,24 @@ pub(super) async fn run<I: PublishHandlerFactory>(
             .client_handle
             .close(DisconnectRequest::Shutdown);
     }
+    publish_event(&server, &connected, &stop, ClientEvent::Connected);
     let close_reason = driver.serve().await;
     // Boxed, because the cleanup needs more memory than an idle session should hold.
     Box::pin(clean_up(server, connected, driver, stop, close_reason)).await;
+}
+
+/// Passes an event to the current routes, unless a shutdown has closed them.
+fn publish_event<I: PublishHandlerFactory>(
+    server: &ServerContext<I>,
+    connected: &AdmittedClient,
+    stop: &CancellationToken,
+    event: ClientEvent,
+) {
+    if !stop.is_cancelled() {
+        let (successor, client) = (server.successor(), &connected.session_guard.client_handle);
+        let current = successor.as_deref().unwrap_or(server);
+        current.handlers.publish_event(client, event);
+    }
 }
 
 async fn clean_up<I: PublishHandlerFactory>(
@@ -85,19 +100,13 @@ async fn clean_up<I: PublishHandlerFactory>(
     close_reason: CloseReason,
 ) {
     connected.gauge.record_close(close_reason.cause);
-    if matches!(
-        close_reason.cause,
-        CloseCause::Malformed | CloseCause::ProtocolError
-    ) {
-        connected.permit.record_violation();
-    }
     debug!(reason = close_reason.cause.as_str(), "connection ended");
     let session = Arc::clone(connected.session_guard.client_handle.session());
     let policy = &mut connected.session_guard.on_disconnect;
     if !close_reason.publish_will {
         policy.will = None;
     }
-    if let Some(secs) = close_reason.expiry_secs {
+    if let Some(secs) = close_reason.expiry_secs.filter(|_| policy.expiry_secs > 0) {
         policy.expiry_secs = server.session_expiry(secs, &session.key().principal);
     }
     if close_reason.cause == CloseCause::QueueFull {
@@ -120,9 +129,12 @@ async fn clean_up<I: PublishHandlerFactory>(
     // If no route results are outstanding, drop `acks` now. That records the state of the QoS 2
     // exchanges for a client that has already reconnected.
     let acks = (!handler.is_idle()).then_some(acks);
+    // A takeover waits for the session guard, so this event precedes that of the next connection.
+    let event = ClientEvent::Disconnected(close_reason.cause);
+    publish_event(&server, &connected, &stop, event);
     drop((connected.session_guard, connected.gauge));
     if let Some(acks) = acks {
-        Box::pin(finish(&server.finisher, handler, acks)).await;
+        Box::pin(finish(&server.tenant.finisher, handler, acks)).await;
     }
     send_disconnect(stream, write, connection, close_reason).await;
 }
@@ -176,5 +188,11 @@ async fn send_disconnect(
         // The client has disconnected and nothing is left to write, so lingering is unnecessary.
         return;
     }
-    Box::pin(close(stream, write)).await;
+    let closed = Box::pin(close(stream, write));
+    if close_reason.cause == CloseCause::Evicted {
+        // Another client needs the slot, so do not wait for this one.
+        closed.now_or_never();
+    } else {
+        closed.await;
+    }
 }

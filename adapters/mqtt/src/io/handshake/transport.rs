@@ -1,17 +1,16 @@
 //! The steps before CONNECT is decoded: PROXY header, connection limits, TLS and WebSocket upgrade.
 
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
-use tokio_rustls::TlsAcceptor;
 use tracing::{Span, field, info};
-use weida_bridge::handshake::HandshakePermit;
+use weida_bridge::auth::{AdmitError, Permit};
+use weida_net::ServerTls;
 
 use super::super::handler::PublishHandlerFactory;
-use super::super::limiter::{ConnectionPermit, LimitError};
 use super::super::proxy;
 use super::super::rejection::ConnectRejection;
 use super::super::stream::{Stream, with_prefix};
@@ -22,90 +21,46 @@ use crate::codec::{Connect, ReasonCode};
 use crate::metrics::RejectionCause;
 use crate::state::Event;
 
-/// An established transport that is waiting for CONNECT.
-pub(super) struct Transport {
-    pub(super) stream: Stream,
-    pub(super) remote: ClientAddr,
-    pub(super) permit: Result<ConnectionPermit, LimitError>,
-    pub(super) slot: HandshakeSlot,
-}
-
-/// The concurrency slot that a connection occupies during its handshake.
-pub(super) enum HandshakeSlot {
-    Admitted(HandshakePermit),
-    /// One of the few slots for connections that only get a negative CONNACK.
-    Rejected {
-        _permit: OwnedSemaphorePermit,
-    },
-}
-
-impl HandshakeSlot {
-    /// Waits until a newer connection evicts this one.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe.
-    pub(super) async fn evicted(&mut self) {
-        match self {
-            Self::Admitted(permit) => permit.evicted().await,
-            Self::Rejected { .. } => pending().await,
-        }
-    }
-}
-
 impl<I: PublishHandlerFactory> Handshake<'_, I> {
     /// Reads the PROXY header, applies the connection limits, and performs the TLS and WebSocket
-    /// handshakes, as configured.
+    /// handshakes, as configured. Returns the client's address, and for a connection without a
+    /// permit one of the few slots in which it can get a negative CONNACK.
     pub(super) async fn open(
         &mut self,
         mut stream: Stream,
         mut remote: ClientAddr,
-    ) -> Option<Transport> {
+        permit: &mut Result<Permit, AdmitError>,
+    ) -> Option<(Stream, ClientAddr, Option<OwnedSemaphorePermit>)> {
         let server = self.server;
         if let ClientAddr::Net(balancer) = remote
             && server.is_proxy(remote)
         {
             stream.enable_quickack();
-            remote = ClientAddr::Net(self.read_proxy_header(&mut stream, balancer).await?);
+            let client = self.read_proxy_header(&mut stream, balancer).await?;
+            remote = ClientAddr::Net(client);
             Span::current().record("addr", field::display(remote));
-        }
-        let permit = server.limiter.admit(remote.ip(), Instant::now());
-        let mut slot = match &permit {
-            Ok(_) => HandshakeSlot::Admitted(server.handshakes.acquire().await?),
-            Err(error) => {
-                // Without TLS, a few rejected connections get a reason code. The rest are closed.
-                let rejection_slot = Arc::clone(&server.rejection_slots).try_acquire_owned();
-                match rejection_slot {
-                    Ok(_permit) if server.tls.is_none() => HandshakeSlot::Rejected { _permit },
-                    _ => {
-                        server.count_rejected_connect(ConnectRejection::from(*error).cause);
-                        return None;
-                    }
-                }
+            if let Ok(Err(error)) = permit
+                .as_ref()
+                .map(|permit| permit.set_address(client.ip()))
+            {
+                *permit = Err(error);
             }
-        };
+        }
+        let mut rejection_slot = None;
+        if let Err(error) = permit {
+            // Without TLS, a few rejected connections get a reason code. The rest are closed.
+            rejection_slot = Arc::clone(&server.rejection_slots).try_acquire_owned().ok();
+            if rejection_slot.is_none() || server.tls.is_some() {
+                server.count_rejected_connect(ConnectRejection::from(*error).cause);
+                return None;
+            }
+        }
         if server.tls.is_some() || server.mqtt().websocket.is_some() {
             stream.enable_quickack();
-            stream = tokio::select! {
-                biased;
-                // Boxed, because these handshakes need more memory than all other steps.
-                stream = Box::pin(self.upgrade_transport(stream)) => stream?,
-                () = slot.evicted() => return self.count_eviction(),
-            };
+            // Boxed, because these handshakes need more memory than all other steps.
+            stream = Box::pin(self.upgrade_transport(stream)).await?;
         }
-        Some(Transport {
-            stream,
-            remote,
-            permit,
-            slot,
-        })
-    }
-
-    /// Counts a connection that was evicted because its handshake was the oldest.
-    pub(super) fn count_eviction<T>(&self) -> Option<T> {
-        self.server
-            .count_rejected_connect(RejectionCause::RateLimited);
-        None
+        Some((stream, remote, rejection_slot))
     }
 
     /// Performs the TLS and WebSocket handshakes, if configured.
@@ -151,14 +106,17 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         }
     }
 
-    async fn accept_tls(&mut self, tls: &TlsAcceptor, stream: Stream) -> Option<Stream> {
+    async fn accept_tls(&mut self, tls: &ServerTls, stream: Stream) -> Option<Stream> {
         let Stream::Plain(socket) = stream else {
             return None;
         };
         // Buffered bytes after the PROXY header are the start of the TLS handshake.
         let early = self.read.bytes.split().freeze();
         match tls.accept(with_prefix(early, socket)).await {
-            Ok(tls) => Some(Stream::Tls(Box::new(tls))),
+            Ok((tls, client)) => {
+                self.tls = Some(Box::new(client));
+                Some(Stream::Tls(Box::new(tls)))
+            }
             Err(error) => {
                 info!(%error, "TLS handshake failed");
                 self.server
@@ -204,15 +162,15 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                         ReasonCode::ClientIdentifierNotValid => RejectionCause::BadName,
                         _ => RejectionCause::Malformed,
                     };
-                    return Err(Some(ConnectRejection { reason, cause }));
+                    return Err(Some(ConnectRejection::new(reason, cause)));
                 }
             }
             match poll_fn(|cx| self.read.poll_fill(stream, cx)).await {
                 Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
-                    return Err(Some(ConnectRejection {
-                        reason: ReasonCode::MalformedPacket,
-                        cause: RejectionCause::Malformed,
-                    }));
+                    return Err(Some(ConnectRejection::new(
+                        ReasonCode::MalformedPacket,
+                        RejectionCause::Malformed,
+                    )));
                 }
                 Ok(0) | Err(_) => {
                     self.server

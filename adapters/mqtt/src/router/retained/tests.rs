@@ -42,7 +42,7 @@ fn matching_topics(
     let mut found = Vec::new();
     loop {
         let mut remaining = batch;
-        let status = retained.walk(&filter, &mut cursor, now, |message| {
+        let status = retained.walk(&filter, &mut cursor, now, |message, _| {
             let taken = remaining > 0;
             if taken {
                 remaining -= 1;

@@ -226,6 +226,9 @@ impl OutboundQueue {
         }
         self.client = ClientState::Ended;
         self.receiver = None;
+        if let Some(quota) = self.store_quota.take() {
+            quota.sub(self.unacked_bytes);
+        }
         (self.unacked, self.unacked_bytes, self.qos0_bytes) = (0, 0, 0);
         self.update_gauges();
         self.reservation.clear();

@@ -43,7 +43,9 @@ impl OutboundQueue {
             let admitted = if qos0 {
                 may_exceed_limits || !congested || self.fits_qos0(cost)
             } else {
-                self.blocked.is_empty() && (may_exceed_limits || self.fits(cost))
+                self.blocked.is_empty()
+                    && !self.exceeds_store_quota(cost)
+                    && (may_exceed_limits || self.fits(cost))
             };
             if admitted
                 && let Some(payload_reservation) = self.reservation.try_reserve(&copy.message)

@@ -10,7 +10,7 @@ use std::time::Duration;
 use weida_bridge::BoxFuture;
 
 use super::{AwaitedBy, StoreWriter};
-use crate::auth::ClientIdentity;
+use crate::auth::ClientLogin;
 use crate::codec::{PacketId, QoS, TopicFilter, Will};
 use crate::router::{Message, Subscription};
 use crate::session::{
@@ -31,13 +31,15 @@ impl Journal for StoreWriter {
 
     fn save_session(&self, session: StoredKey, record: &SessionRecord<'_>) -> JournalToken {
         let key = keys::session(session);
-        let login = record.login;
+        let login = login_row(&record.login);
         let row = SessionRow {
             group: record.group.into(),
-            principal: login.principal.as_str().into(),
-            also: aliases(login),
-            user: login.user.as_deref().map(Cow::from),
-            client_id: record.client_id.into(),
+            principal: login.principal,
+            also: login.also,
+            user: login.user,
+            claims: login.claims,
+            client_id: login.client_id,
+            listener: Some(login.listener),
             expiry_secs: record.expiry_secs,
             left_at: record.disconnected.map(|(at, _)| self.clock.millis(at)),
             sent: record.disconnected.map(|(_, sent)| sent),
@@ -154,15 +156,7 @@ impl Journal for StoreWriter {
         let key = keys::retained(change.group, change.topic.as_bytes());
         let value = change.message.map(|message| {
             let mut row = message_row(message, &self.clock);
-            row.publisher = change.publisher.map(|publisher| {
-                Box::new(PublisherRow {
-                    listener: publisher.listener.into(),
-                    principal: publisher.login.principal.as_str().into(),
-                    also: aliases(publisher.login),
-                    user: publisher.login.user.as_deref().map(Cow::from),
-                    client_id: publisher.client_id.into(),
-                })
-            });
+            row.publisher = change.publisher.map(login_row).map(Box::new);
             encode_row(&key, &row)
         });
         let qos = change.message.map(|message| message.publish().qos);
@@ -231,7 +225,17 @@ impl Journal for StoreWriter {
     }
 }
 
-fn aliases(identity: &ClientIdentity) -> Vec<Cow<'_, str>> {
-    let aliases = identity.aliases.iter();
-    aliases.map(|alias| Cow::from(&**alias)).collect()
+fn login_row(login: &ClientLogin) -> PublisherRow<'_> {
+    let (identity, session_ref) = (&login.identity, &login.session_ref);
+    let claims = identity.claims();
+    PublisherRow {
+        listener: Cow::Borrowed(&session_ref.listener),
+        principal: identity.principal().as_str().into(),
+        also: identity.names().skip(1).map(Cow::from).collect(),
+        user: identity.user_name().map(Cow::from),
+        claims: claims
+            .map(|(name, value)| (name.into(), value.into()))
+            .collect(),
+        client_id: Cow::Borrowed(&session_ref.client_id),
+    }
 }

@@ -117,6 +117,15 @@ impl Client {
         client
     }
 
+    /// Like `try_connect`, with a PROXY header for the address 192.0.2.7.
+    pub(crate) async fn via_proxy(addr: SocketAddr, options: ConnectOptions) -> Self {
+        let mut client = Self::open(addr, options.connect.version).await;
+        let header = b"PROXY TCP4 192.0.2.7 192.0.2.1 5000 1883\r\n";
+        client.send_raw(header).await;
+        client.handshake(options).await;
+        client
+    }
+
     /// Opens a TCP connection without sending CONNECT.
     pub(crate) async fn open(addr: SocketAddr, version: Version) -> Self {
         let stream = TcpStream::connect(addr).await.unwrap();
@@ -322,6 +331,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Client<S> {
         let (acked, reason) = self.puback().await;
         assert_eq!(acked, id);
         reason
+    }
+
+    /// Publishes a retained message at QoS 1, and returns the code of its PUBACK.
+    pub(crate) async fn retain(&mut self, topic: &str, payload: &[u8]) -> ReasonCode {
+        let mut publish = message(topic, payload, QoS::AtLeastOnce);
+        publish.retain = true;
+        self.publish_with(publish).await;
+        self.puback().await.1
     }
 
     pub(crate) async fn puback(&mut self) -> (PacketId, ReasonCode) {

@@ -13,7 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::Process;
-use weida_bridge::auth::CredentialFile;
+use weida_bridge::auth::Security;
+use weida_bridge::auth::testing::Users;
 use weida_bridge::{
     AckOn, Component as _, ComponentContext, DeliveryClass, Envelope, GatewayId, MemoryRouteTable,
     Route, RouteId, RouteTable, Store, Template, Topic, WEIDA,
@@ -36,6 +37,10 @@ pub(crate) struct TestServer {
     pub(crate) addrs: Vec<SocketAddr>,
     pub(crate) metrics: Arc<ListenerMetrics>,
     pub(crate) handle: MqttServer,
+    /// Initially `ann` and `bob`, whose passwords equal their names.
+    pub(crate) users: Users,
+    pub(crate) security: Arc<Security>,
+    cx: ComponentContext,
     stop: CancellationToken,
     tasks: JoinSet<Result<DrainReport, RunError>>,
     store: Option<Arc<disk::DiskHandle>>,
@@ -200,6 +205,8 @@ impl TestServer {
         cx: &ComponentContext,
         store: Option<Arc<disk::DiskHandle>>,
     ) -> Self {
+        let users = Users::new(&[("ann", "ann"), ("bob", "bob")]);
+        cx.security().set_authenticator(Arc::new(users.clone()));
         let (handle, task) = MqttServer::new(config, cx).await.unwrap();
         let addrs: Vec<_> = handle
             .addresses()
@@ -215,10 +222,18 @@ impl TestServer {
             addrs,
             metrics,
             handle,
+            users,
+            security: Arc::clone(cx.security()),
+            cx: cx.clone(),
             stop,
             tasks,
             store,
         }
+    }
+
+    /// Applies a new configuration with the same routes.
+    pub(crate) async fn reload(&self, config: &Config) {
+        self.handle.prepare(config, &self.cx).unwrap().apply().await;
     }
 
     /// Disconnects the session with this client ID. If `purge` is set, also deletes it.
@@ -289,41 +304,10 @@ pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() ->
     }
 }
 
-/// Returns a configuration with password authentication, where each password equals the user name.
-/// The returned directory contains the password file.
-pub(crate) fn with_passwords(users: &[&str]) -> (Config, tempfile::TempDir) {
-    with_hashes(users, argon2::Params::new(8, 1, 1, None).unwrap())
-}
-
-/// Like `with_passwords`, with one user whose hash has realistic cost parameters.
-pub(crate) fn with_slow_password(user: &str) -> (Config, tempfile::TempDir) {
-    with_hashes(&[user], argon2::Params::new(19_456, 4, 1, None).unwrap())
-}
-
-fn with_hashes(users: &[&str], params: argon2::Params) -> (Config, tempfile::TempDir) {
-    use argon2::password_hash::{PasswordHasher, SaltString};
-    use argon2::{Algorithm, Argon2, Version};
-    let argon = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-    let salt = SaltString::encode_b64(&[7; 16]).unwrap();
-    let mut lines = String::new();
-    for user in users {
-        let hash = argon.hash_password(user.as_bytes(), &salt).unwrap();
-        lines.push_str(&format!("{user}:{hash}\n"));
-    }
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("passwd");
-    std::fs::write(&path, lines).unwrap();
-    #[cfg(unix)]
-    {
-        use std::os::unix::fs::PermissionsExt;
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-    }
+/// Like [`config`], with password authentication.
+pub(crate) fn password_config() -> Config {
     let mut config = config();
     config.listeners[0].common.auth = vec![AuthMethod::Password];
-    config.credentials = vec![CredentialFile {
-        file: path.into(),
-        tenant: None,
-    }];
     config.acl = vec![allow("user:*", &["#"], &["#"])];
-    (config, dir)
+    config
 }

@@ -109,7 +109,12 @@ impl MessageEncoder {
             return None;
         }
         let original = envelope.headers.get(SOURCE_SUBJECT);
-        let original = original.filter(|subject| subject.starts_with("$SRV."))?;
+        let original = original.filter(|subject| {
+            let verb = subject
+                .strip_prefix("$SRV.")
+                .and_then(|rest| rest.split('.').next());
+            matches!(verb, Some("PING" | "INFO" | "STATS"))
+        })?;
         let name = self.route.destination_name(envelope, &ReservedNames::NONE);
         Subject::parse(&name.ok().filter(|name| name == original)?).ok()
     }
@@ -220,6 +225,7 @@ mod tests {
         for (to, topic, original, is_allowed) in [
             (request(), "$SRV.PING", Some("$SRV.PING"), true),
             (request(), "$SRV.PING", None, false),
+            (request(), "$SRV.RESET", Some("$SRV.RESET"), false),
             (request(), "$JS.API.INFO", Some("$SRV.PING"), false),
             (request(), "$JS.API.INFO", Some("$JS.API.INFO"), false),
             (Target::Subject, "$SRV.PING", Some("$SRV.PING"), false),

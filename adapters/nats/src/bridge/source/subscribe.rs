@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 use weida_bridge::adapter::RouteEndSpec;
 use weida_bridge::{
-    Ack, AckTag, ConnectionState, DropCause, Outcome, Refusal, SourceHandle, Untrusted,
+    Ack, AckTag, ConnectionState, DropCause, Outcome, Refusal, Route, SourceHandle, Untrusted,
 };
 use weida_net::{Disconnect, DisconnectKind};
 
@@ -44,7 +44,7 @@ pub(crate) struct SubjectSource {
     /// Maximum number of messages in the backlog. `max_bytes` limits their total size.
     max_messages: usize,
     max_bytes: usize,
-    is_request: bool,
+    route: Route,
     converter: Converter,
     source: SourceHandle,
     /// Whether the backlog was still full after the route was last polled.
@@ -73,7 +73,7 @@ impl SubjectSource {
             queue: endpoint.config.queue.clone(),
             max_messages: endpoint.spec.buffer.0,
             max_bytes: endpoint.spec.buffer.1,
-            is_request: endpoint.spec.route.is_request,
+            route: endpoint.spec.route.clone(),
             converter,
             source,
             is_full: false,
@@ -214,8 +214,12 @@ impl SubjectSource {
         if self.is_duplicate(message) {
             return;
         }
-        let reply_subject = self.is_request.then(|| reply_subject(message)).flatten();
-        if self.is_request && reply_subject.is_none() {
+        let reply_subject = self
+            .route
+            .is_request
+            .then(|| reply_subject(&self.route, message))
+            .flatten();
+        if self.route.is_request && reply_subject.is_none() {
             metrics.no_reply_subject.inc();
             return;
         }
@@ -233,8 +237,8 @@ impl SubjectSource {
             return;
         };
         // A request may be retried if the route allows it.
-        converted.envelope.at_most_once = !self.is_request;
-        converted.envelope.accepts_several_replies = self.is_request;
+        converted.envelope.at_most_once = !self.route.is_request;
+        converted.envelope.accepts_several_replies = self.route.is_request;
         let tag = reply_subject.map(|subject| {
             self.next_tag += 1;
             self.reply_subjects.insert(self.next_tag, subject);
@@ -333,11 +337,11 @@ async fn poll_previous(
     }
 }
 
-/// Returns the subject for the reply, unless it is a system subject.
+/// Returns the subject for the reply, unless it is a system subject or the route rejects it.
 ///
 /// The requester chooses this subject, so it could have the gateway call a system API or write to a
 /// bucket. Requests that the server itself sends get their replies below `$SYS._INBOX`.
-fn reply_subject(message: MessageRef<'_>) -> Option<Subject> {
+fn reply_subject(route: &Route, message: MessageRef<'_>) -> Option<Subject> {
     let reply = std::str::from_utf8(message.reply?).ok()?;
     if reply.starts_with('$') && !reply.starts_with("$SYS._INBOX.") {
         // Every message from a stream has such a subject, and a reply would acknowledge it.
@@ -349,6 +353,7 @@ fn reply_subject(message: MessageRef<'_>) -> Option<Subject> {
         }
         return None;
     }
+    route.check_reply_address(reply, reply).ok()?;
     Subject::parse(reply).ok()
 }
 

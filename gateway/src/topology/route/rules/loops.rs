@@ -396,13 +396,16 @@ fn mesh_feeders(
         other.source.node != config.source.node
             && other.to == config.to
             && keeps_topics(&other.route)
-            && other.options.conditions.is_empty()
+            && other.pipeline.is_none()
             && other.options.headers == config.options.headers
     };
     let shortcuts: Vec<&RouteConfig> = all.iter().filter(is_shortcut).collect();
     let has_shortcut = |feeder: &&RouteConfig| {
         let detour_is_reliable = is_reliable(feeder) && is_reliable(config);
-        feeder.sink.node.is_same_node(&config.source.node)
+        let keeps_payloads =
+            feeder.options.transform.is_none() && config.options.transform.is_none();
+        keeps_payloads
+            && feeder.sink.node.is_same_node(&config.source.node)
             && shortcuts.iter().any(|shortcut| {
                 feeder
                     .from

@@ -64,6 +64,12 @@ pub(crate) enum Command {
     /// Payloads go to stdout and topics to stderr.
     #[command(after_help = AFTER_HELP)]
     Sub(SubArgs),
+    /// Take messages from a queue and print them.
+    ///
+    /// Payloads go to stdout and topics to stderr. A message is acknowledged, which removes it from
+    /// the queue, once it is written. To put a message into a queue, use `weida request`.
+    #[command(after_help = AFTER_HELP)]
+    Consume(ConsumeArgs),
     /// Receive the latest message of each topic from a radio (lossy publisher).
     ///
     /// Payloads go to stdout; topics and segment numbers go to stderr.
@@ -108,7 +114,8 @@ pub(crate) struct DialArgs {
     /// Connection timeout in seconds.
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = up_to(3600))]
     pub(crate) connect_timeout: u64,
-    /// Print results as JSON lines: to stdout for `sub`, `ping` and `bench`, otherwise to stderr.
+    /// Print results as JSON lines: to stdout for `sub`, `consume`, `ping` and `bench`, otherwise
+    /// to stderr.
     #[arg(long)]
     pub(crate) json: bool,
 }
@@ -170,6 +177,30 @@ pub(crate) struct SubArgs {
     #[arg(long, value_name = "N", default_value_t = 64 * 1024 * 1024)]
     pub(crate) max_bytes: usize,
     /// Address of the publisher.
+    pub(crate) url: String,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ConsumeArgs {
+    #[command(flatten)]
+    pub(crate) dial: DialArgs,
+    /// Register or resume the durable subscription with this name. It belongs to the key in
+    /// `--identity`.
+    #[arg(long, requires = "identity")]
+    pub(crate) name: Option<String>,
+    /// Topic filter, such as `plant.*.temp`. Matches all topics by default.
+    #[arg(long, default_value = "")]
+    pub(crate) filter: String,
+    /// Exit after this many messages.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    pub(crate) count: Option<u64>,
+    /// How payloads are delimited on stdout.
+    #[arg(long, value_enum, default_value_t = Framing::Line)]
+    pub(crate) framing: Framing,
+    /// Maximum payload size. Larger messages are rejected with a warning.
+    #[arg(long, value_name = "N", default_value_t = 64 * 1024 * 1024)]
+    pub(crate) max_bytes: usize,
+    /// Address of the queue. With `--name`, the address that registers subscriptions.
     pub(crate) url: String,
 }
 

@@ -5,6 +5,7 @@ mod args;
 mod bench;
 mod body;
 mod client;
+mod consume;
 mod dish;
 mod exit;
 mod framing;
@@ -62,6 +63,7 @@ fn run(command: &Command) -> Result<(), CliError> {
             Command::Send(args) => send::run(args).await,
             Command::Request(args) => request::run(args).await,
             Command::Sub(args) => sub::run(args).await,
+            Command::Consume(args) => consume::run(args).await,
             Command::Dish(args) => dish::run(args).await,
             Command::Pair(args) => pair::run(args).await,
             Command::Survey(args) => survey::run(args).await,

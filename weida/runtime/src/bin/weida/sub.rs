@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout_at};
-use weida::{IncomingTransfer, PeerIdentity, Subscriber};
+use weida::{IncomingMeta, IncomingTransfer, PeerIdentity, Subscriber};
 
 use crate::args::SubArgs;
 use crate::body::read_bounded;
@@ -129,24 +129,12 @@ async fn print(
         }
     };
     if args.dial.json {
-        let meta = transfer.meta().clone();
         let payload = match read_bounded(&mut transfer, args.max_bytes).await {
             Ok(Some(payload)) => payload,
             Ok(None) => return Ok(report_too_long(&topic, args.max_bytes)),
             Err(error) => return lost(error),
         };
-        let mut line = serde_json::json!({
-            "schema": 1,
-            "topic": topic,
-            "bytes": payload.len(),
-            "content_type": meta.content_type,
-            "peer": meta.peer.as_ref().map(peer_text),
-        });
-        match String::from_utf8(payload) {
-            Ok(text) => line["payload"] = text.into(),
-            Err(error) => line["payload_hex"] = hex(error.as_bytes()).into(),
-        }
-        let line = format!("{line}\n");
+        let line = json_line(transfer.meta(), payload);
         out.write_all(line.as_bytes())
             .await
             .map_err(CliError::stdout)?;
@@ -159,6 +147,22 @@ async fn print(
         Ok(PrintOutcome::TooLong) => Ok(report_too_long(&topic, args.max_bytes)),
         Err(error) => lost(error),
     }
+}
+
+/// Formats a message for `--json`, with a final newline.
+pub(crate) fn json_line(meta: &IncomingMeta, payload: Vec<u8>) -> String {
+    let mut line = serde_json::json!({
+        "schema": 1,
+        "topic": meta.topic.as_deref().unwrap_or_default(),
+        "bytes": payload.len(),
+        "content_type": meta.content_type,
+        "peer": meta.peer.as_ref().map(peer_text),
+    });
+    match String::from_utf8(payload) {
+        Ok(text) => line["payload"] = text.into(),
+        Err(error) => line["payload_hex"] = hex(error.as_bytes()).into(),
+    }
+    format!("{line}\n")
 }
 
 /// Reports a skipped message and returns `false` ("not printed").

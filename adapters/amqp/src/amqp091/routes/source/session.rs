@@ -262,7 +262,7 @@ impl<'a> ConsumeSession<'a> {
         let is_at_most_once = source.is_at_most_once();
         source.push(
             (is_request || !is_at_most_once).then_some(tag),
-            &message,
+            &mut message,
             now,
         );
         if is_at_most_once {

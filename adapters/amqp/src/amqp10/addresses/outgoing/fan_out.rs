@@ -26,7 +26,7 @@ impl OutgoingAddress {
                 let message = Arc::new(message);
                 let (mut copies, mut dropped) = (0, 0);
                 self.copies.lock().retain(|receiver| {
-                    if receiver.matches(&message.subject) {
+                    if receiver.matches(&self.config.address, &message.subject) {
                         match receiver.try_send(&message) {
                             true => copies += 1,
                             false => dropped += usize::from(!receiver.is_closed()),

@@ -23,6 +23,7 @@ use crate::amqp10::codec::Condition;
 use crate::metrics::BrokerMetrics;
 
 pub(crate) use reader::NodeReader;
+pub(super) use reserved::node_name;
 pub(crate) use writer::{NodeWriter, rabbitmq_queue_address};
 
 /// How a route stopped using a connection without an error.

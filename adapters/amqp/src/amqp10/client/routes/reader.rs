@@ -12,7 +12,7 @@ use weida_bridge::{
 };
 
 use super::receiving_link::ReceivingLink;
-use super::reserved::is_management;
+use super::reserved::reply_node;
 use super::{ServeEnd, link_ended};
 use crate::amqp10::client::{BrokerConnection, ClientError, NodeSource, SourceConfig};
 use crate::amqp10::codec::{
@@ -185,7 +185,7 @@ impl NodeReader {
             text_body: self.config.from.body == Body::Text,
             removed_headers: &self.config.removed_headers,
             session: &self.session,
-            origin: Origin::Broker { is_management },
+            origin: Origin::Broker { reply_node },
             reserved_headers_removed: &self.metrics.reserved_headers_removed,
             headers_dropped: &self.metrics.headers_dropped,
         }

@@ -250,10 +250,9 @@ impl<'a> ReceivingLink<'a> {
                     .settle(self.link, &delivery, DeliveryState::Released);
                 return verdict;
             }
-            let reply_to =
-                reader
-                    .intake()
-                    .push(&mut self.source, tag, (&delivery, message), now, |_| {});
+            let intake = reader.intake();
+            let converted = intake.read((&delivery, message), now);
+            let reply_to = intake.push(&mut self.source, tag, converted, |_| {});
             self.requests
                 .extend(reply_to.map(|reply_to| (tag, reply_to)));
         }

@@ -54,8 +54,50 @@ pub(super) fn subject_selects_node(address: &str) -> bool {
     fixed.is_some_and(|fixed| !is_followed_by_routing_key(fixed))
 }
 
-/// Returns whether a requester's `reply-to` address names a management node.
-pub(super) fn is_management(address: &str) -> bool {
+/// Returns the node that a requester's `reply-to` address names. Returns `None` for a management
+/// node, and for a list of nodes, which ActiveMQ accepts.
+pub(super) fn reply_node(address: &str) -> Option<String> {
+    let node = node_name(address, "");
+    (!is_management(address) && !is_management(&node) && !node.contains(',')).then_some(node)
+}
+
+/// Returns one name for the different addresses that brokers accept for a node. `subject` is the
+/// routing key where the address has none.
+pub(in crate::amqp10::client) fn node_name(address: &str, subject: &str) -> String {
+    // Drops ActiveMQ's options and the queue of an Artemis address.
+    let address = address.split('?').next().unwrap_or_default();
+    let address = address.split("::").next().unwrap_or_default();
+    let elements = Vec::from_iter(address.splitn(4, '/'));
+    let name = match elements[..] {
+        ["", "queue"] | ["", "exchange" | "exchanges", "" | "amq.default"] => subject.to_owned(),
+        ["", "exchange" | "exchanges", "" | "amq.default", queue] | ["", "amq", "queue", queue] => {
+            queue.to_owned()
+        }
+        ["", "exchange" | "exchanges", name] => format!("exchanges/{name}/{subject}"),
+        ["", "exchange" | "exchanges", name, key] => format!("exchanges/{name}/{key}"),
+        ["", "topic", ref key @ ..] => format!("exchanges/amq.topic/{}", key.join("/")),
+        ["", "queue" | "queues", ref name @ ..] | ["queue:" | "topic:", "", ref name @ ..] => {
+            name.join("/")
+        }
+        _ => address.trim_start_matches('/').to_owned(),
+    };
+    percent_decode(&name)
+}
+
+fn percent_decode(text: &str) -> String {
+    let mut parts = text.split('%');
+    let mut bytes = Vec::from(parts.next().unwrap_or_default());
+    for part in parts {
+        let code = part.split_at_checked(2);
+        match code.and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest))) {
+            Some((byte, rest)) => bytes.extend([byte].iter().chain(rest.as_bytes())),
+            None => bytes.extend(b"%".iter().chain(part.as_bytes())),
+        }
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn is_management(address: &str) -> bool {
     let address = address.replace("%24", "$");
     element_starts(&address).any(|start| MANAGEMENT.namespace_of(&address[start..]).is_some())
 }
@@ -118,6 +160,27 @@ mod tests {
             let checked = check_destination(address, subject, || literal_prefix.to_owned());
             assert_eq!(checked, Ok(()), "{address} {subject}");
         }
+    }
+
+    #[test]
+    fn all_addresses_of_a_node_have_the_same_name() {
+        for address in [
+            "cmd",
+            "/queues/%63md",
+            "/queue/cmd",
+            "/amq/queue/cmd",
+            "/exchange//cmd",
+            "/exchanges/amq.default/cmd",
+            "queue://cmd?x=1",
+            "cmd::q",
+        ] {
+            assert_eq!(reply_node(address).as_deref(), Some("cmd"), "{address}");
+        }
+        assert_eq!(
+            node_name("/topic/a", ""),
+            node_name("/exchanges/amq.topic", "a")
+        );
+        assert_eq!(reply_node("replies,cmd"), None);
     }
 
     #[test]

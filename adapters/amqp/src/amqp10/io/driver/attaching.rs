@@ -29,7 +29,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 let completed = self.attaches.acquire(
                     (link, attach, authorized),
                     &self.shared,
-                    (&identity.principal, container_id),
+                    (identity, container_id),
                     self.peer_addr,
                 );
                 if let Some(completed) = completed {
@@ -51,6 +51,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
             Ok(acquired) => acquired,
             Err(rejection) => return self.reject_attach(link, &attach, rejection),
         };
+        self.links.insert(link, authorized.access());
         match authorized {
             AuthorizedLink::Incoming(address, params) => {
                 if let Some(incoming) = &mut self.incoming {
@@ -93,6 +94,8 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 );
             }
         }
+        // A reload may have happened while the link was being acquired.
+        self.detach_if_denied(link);
     }
 
     /// Detaches the links that another connection is taking over.
@@ -125,7 +128,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         self.shared.metrics.count_rejection(op, rejection.cause);
         let identity = self.identity.as_ref();
         self.shared.cx.record_rejection(&Rejection {
-            principal: identity.map(|identity| identity.principal.to_string()),
+            principal: identity.map(|identity| identity.principal().to_string()),
             client_id: self.container_id.as_deref().map(str::to_owned),
             address: Some(self.peer_addr.to_string()),
             name: address.map(str::to_owned),

@@ -49,7 +49,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
         let (shared, identity) = (&self.shared, self.identity.as_ref());
         let is_allowed = |to: &str| {
             shared.config.options.amqp.anonymous_relay
-                && identity.is_some_and(|identity| shared.acl.allows(identity, to, Role::Sender))
+                && identity.is_some_and(|identity| identity.permissions.allows(to, Role::Sender))
         };
         let found = shared.find_incoming(&to);
         match (found.filter(|_| is_allowed(&to)), &mut self.incoming) {
@@ -60,7 +60,7 @@ impl<S: AsyncRead + AsyncWrite + Send + 'static> Driver<S> {
                 let (op, cause) = (RefusedOp::Publish, RefusedCause::NotAuthorized);
                 shared.metrics.count_rejection(op, cause);
                 shared.cx.record_rejection(&Rejection {
-                    principal: identity.map(|identity| identity.principal.to_string()),
+                    principal: identity.map(|identity| identity.principal().to_string()),
                     address: Some(self.peer_addr.to_string()),
                     name: Some(to.into()),
                     response: Some(Condition::NotFound.as_str().to_owned()),

@@ -627,7 +627,7 @@ impl Simulation {
                 false => ConnectionState::Reconnecting("down".into()),
             },
             has_consumers: Some(any && self.fault != Some(Fault::WaitingKeyIsNeverSpooled)),
-            preserves_order: true,
+            ..SinkState::default()
         }
     }
 

@@ -1,0 +1,122 @@
+//! Login attempts, and the interface to the code that checks them.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::Identity;
+use super::scram::Verifier;
+use crate::BoxFuture;
+use crate::config::AuthMethod;
+
+/// The facts about a connection that are known without authentication.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct ClientInfo<'a> {
+    /// The name of the listener.
+    pub listener: &'a str,
+    /// The client's IP address, or `None` on a Unix socket.
+    pub address: Option<IpAddr>,
+    /// The ID that the client sent.
+    pub client_id: Option<&'a str>,
+}
+
+/// A client's attempt to log in with a password or token.
+#[derive(Clone, Copy, Default)]
+pub struct Login<'a> {
+    /// The connection.
+    pub client: ClientInfo<'a>,
+    /// The listener's tenant.
+    pub tenant: Option<&'a str>,
+    /// The listener's authentication methods.
+    pub methods: &'a [AuthMethod],
+    /// The user name that the client sent. It is empty if the client sent none.
+    pub user: &'a str,
+    /// The password or token.
+    pub password: &'a [u8],
+}
+
+impl fmt::Debug for Login<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Login")
+            .field("client", &self.client)
+            .field("user", &self.user)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The reason for rejecting a login. Its text is for the operator, and must not reach the client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{}", self.reason())]
+pub enum LoginError {
+    /// The credentials are wrong.
+    Denied(&'static str),
+    /// This address has tried too many passwords for this user.
+    Throttled,
+    /// An operator has banned the client.
+    Banned,
+    /// The credentials cannot be checked now. The client may try again.
+    Unavailable(&'static str),
+}
+
+impl LoginError {
+    /// The error for an unknown user or a wrong password.
+    pub const WRONG_PASSWORD: Self = Self::Denied("unknown user or wrong password");
+
+    /// Returns a description for logs.
+    #[must_use]
+    pub const fn reason(self) -> &'static str {
+        match self {
+            Self::Denied(reason) | Self::Unavailable(reason) => reason,
+            Self::Throttled => "too many wrong passwords for this user from this address",
+            Self::Banned => "banned",
+        }
+    }
+}
+
+/// The checker of passwords and tokens. Listeners reach it through [`Security`](super::Security).
+pub trait Authenticator: Send + Sync + fmt::Debug {
+    /// Checks a password or token. An unknown user takes as long as a wrong password.
+    ///
+    /// The future must be cancel safe, and complete in bounded time.
+    fn verify<'a>(&'a self, login: &'a Login<'a>) -> BoxFuture<'a, Result<Identity, LoginError>>;
+
+    /// Returns whether the login's secret is one that can be guessed, and so must be throttled.
+    /// A signed token cannot.
+    fn is_guessable(&self, _login: &Login<'_>) -> bool {
+        true
+    }
+
+    /// Returns a user's SCRAM verifier, and the identity that a valid proof gets. For an unknown
+    /// user, returns a decoy and `None`.
+    fn scram(&self, tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>);
+
+    /// Returns whether the user is in one of the tenant's password files.
+    fn contains(&self, tenant: Option<&str>, user: &str) -> bool;
+}
+
+/// No users.
+impl Authenticator for () {
+    fn verify<'a>(&'a self, _login: &'a Login<'a>) -> BoxFuture<'a, Result<Identity, LoginError>> {
+        Box::pin(std::future::ready(Err(LoginError::WRONG_PASSWORD)))
+    }
+
+    fn scram(&self, _tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>) {
+        (Verifier::decoy(&[0; 32], user, None), None)
+    }
+
+    fn contains(&self, _tenant: Option<&str>, _user: &str) -> bool {
+        false
+    }
+}
+
+/// Returns the address under which limits count a client: its IPv4 address, or its IPv6 /64
+/// prefix. Loopback addresses stay as they are, and a Unix socket counts as `127.0.0.1`.
+#[must_use]
+pub fn address_group(address: Option<IpAddr>) -> IpAddr {
+    match address.map(|address| address.to_canonical()) {
+        None => Ipv4Addr::LOCALHOST.into(),
+        Some(IpAddr::V6(v6)) if !v6.is_loopback() => {
+            Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into()
+        }
+        Some(address) => address,
+    }
+}

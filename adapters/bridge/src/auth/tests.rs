@@ -1,0 +1,134 @@
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+
+use super::testing::Users;
+use super::*;
+
+fn security() -> (Arc<Security>, Users) {
+    let (security, users) = (
+        Security::default(),
+        Users::new(&[("ann", "a"), ("bob", "b")]),
+    );
+    security.set_authenticator(Arc::new(users.clone()));
+    (Arc::new(security), users)
+}
+
+fn client(host: u8) -> ClientInfo<'static> {
+    ClientInfo {
+        listener: "devices",
+        address: Some([192, 0, 2, host].into()),
+        client_id: Some("press"),
+    }
+}
+
+async fn log_in(
+    security: &Security,
+    host: u8,
+    user: &str,
+    password: &str,
+) -> Result<Identity, LoginError> {
+    let login = Login {
+        client: client(host),
+        user,
+        password: password.as_bytes(),
+        ..Login::default()
+    };
+    security.login(&login).await
+}
+
+/// Registers a connection, and returns the reasons with which it was closed.
+fn connect(
+    security: &Arc<Security>,
+    identity: &Identity,
+) -> (Registration, Arc<Mutex<Vec<Revocation>>>) {
+    let reasons = Arc::new(Mutex::new(Vec::new()));
+    let seen = Arc::clone(&reasons);
+    let registration = security.register(identity, client(1), move |why| seen.lock().push(why));
+    (registration.unwrap(), reasons)
+}
+
+#[tokio::test(start_paused = true)]
+async fn guessing_locks_one_user_at_one_address_for_a_minute() {
+    let (security, _) = security();
+    for guess in ["1", "2", "3", "4", "5"] {
+        let error = log_in(&security, 1, "ann", guess).await.unwrap_err();
+        assert_eq!(error, LoginError::WRONG_PASSWORD);
+    }
+    let error = log_in(&security, 1, "ann", "a").await.unwrap_err();
+    assert_eq!(error, LoginError::Throttled);
+    log_in(&security, 1, "bob", "b").await.unwrap();
+    log_in(&security, 2, "ann", "a").await.unwrap();
+    tokio::time::advance(Duration::from_secs(60)).await;
+    log_in(&security, 1, "ann", "a").await.unwrap();
+}
+
+#[tokio::test]
+async fn repeated_outdated_password_locks_no_client_out() {
+    let (security, _) = security();
+    for _ in 0..100 {
+        log_in(&security, 1, "ann", "old").await.unwrap_err();
+    }
+    log_in(&security, 1, "ann", "a").await.unwrap();
+}
+
+#[tokio::test]
+async fn changed_password_closes_only_that_users_connections_once() {
+    let (security, users) = security();
+    let identity = log_in(&security, 1, "ann", "a").await.unwrap();
+    let (_ann, ann) = connect(&security, &identity);
+    let (_bob, bob) = connect(&security, &log_in(&security, 1, "bob", "b").await.unwrap());
+    users.set("ann", "new");
+    security.sweep();
+    security.sweep();
+    assert_eq!(*ann.lock(), [Revocation::Revoked]);
+    assert_eq!(*bob.lock(), []);
+    // The login raced with the change.
+    let late = security.register(&identity, client(1), |_| {});
+    assert_eq!(late.unwrap_err(), Revocation::Revoked);
+}
+
+#[tokio::test]
+async fn connection_is_closed_when_its_identity_expires() {
+    let (security, _) = security();
+    let expiry = SystemTime::now() + Duration::from_secs(1);
+    let (sender, mut closed) = tokio::sync::mpsc::channel(1);
+    let close = move |why| sender.try_send((why, SystemTime::now())).unwrap();
+    let identity = Identity::user("ann").with_expiry(expiry);
+    let _guard = security.register(&identity, client(1), close).unwrap();
+    let (why, at) = tokio::select! {
+        closed = closed.recv() => closed.unwrap(),
+        never = security.run() => match never {},
+    };
+    assert!(why == Revocation::Expired && at >= expiry);
+}
+
+#[tokio::test]
+async fn ban_closes_and_rejects_until_it_ends() {
+    for selector in ["user:an*", "address:192.0.2.0/24", "client-id:press"] {
+        let (security, _) = security();
+        let (_guard, reasons) = connect(&security, &Identity::user("ann"));
+        let ban = |until| Ban {
+            clients: selector.parse().unwrap(),
+            until,
+        };
+        security.set_bans([ban(None)]);
+        security.sweep();
+        assert_eq!(*reasons.lock(), [Revocation::Banned]);
+        let error = log_in(&security, 1, "ann", "a").await.unwrap_err();
+        assert_eq!(error, LoginError::Banned);
+        security.set_bans([ban(Some(SystemTime::now()))]);
+        log_in(&security, 1, "ann", "a").await.unwrap();
+    }
+}
+
+#[test]
+fn disconnect_skips_closed_connections_and_other_clients() {
+    let (security, _) = security();
+    drop(connect(&security, &Identity::user("ann")));
+    let (_ann, reasons) = connect(&security, &Identity::user("ann"));
+    let _bob = connect(&security, &Identity::user("bob"));
+    assert_eq!(security.disconnect(&"user:ann".parse().unwrap()), 1);
+    assert_eq!(*reasons.lock(), [Revocation::Disconnected]);
+}

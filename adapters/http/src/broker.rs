@@ -1,0 +1,186 @@
+//! The [`Adapter`] for HTTP servers, which are destinations only.
+//!
+//! ```text
+//! route -> sink -> outbox -> sender -> client -> server
+//! ```
+//!
+//! Each route has its own task and connections, so a slow endpoint does not hold up other routes.
+
+mod client;
+mod config;
+mod outbox;
+pub(crate) mod request;
+pub(crate) mod response;
+mod sender;
+mod sink;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::StatusCode;
+use tracing::{Instrument, error_span, field};
+use weida_bridge::adapter::{
+    Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
+    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Task,
+};
+use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
+use weida_bridge::status::NOT_CONNECTED;
+use weida_bridge::{Level, TaskScope, report};
+use weida_net::{ServerPool, keep_connected};
+
+use self::client::{Client, ClientMetrics};
+use self::config::Server;
+pub(crate) use self::config::URLS;
+pub use self::config::{
+    BatchConfig, BatchFormat, BrokerOptions, HttpOptions, Method, SecretHeader, SinkConfig,
+};
+use self::request::{PATHS, RequestEncoder};
+use self::sink::{RouteConnector, RouteSink};
+
+/// How long a route waits for a response before its status says so.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
+
+/// The adapter for a `[[broker]]` with an `http://` or `https://` URL.
+#[derive(Debug)]
+pub struct HttpBroker;
+
+impl Adapter for HttpBroker {
+    const PROTOCOL: &'static str = "http";
+    const TITLE: &'static str = "HTTP";
+    const SCHEMES: &'static [&'static str] = &["http", "https"];
+
+    type Role = BrokerConfig;
+    type Options = BrokerOptions;
+    type Source = Empty;
+    type Sink = SinkConfig;
+    type Component = ();
+
+    fn check_instance(
+        broker: &mut Instance<Self>,
+        _: &GatewaySettings,
+        out: &mut Diagnostics,
+    ) -> InstanceCaps {
+        broker.options.check(&broker.common, &broker.section, out);
+        InstanceCaps::default()
+    }
+
+    fn sink_exchange(sink: &SinkConfig, _: &EndContext<'_, Self>) -> Exchange {
+        match (sink.reply, &sink.batch) {
+            (true, _) => Exchange::Request,
+            (false, Some(_)) => Exchange::OneWay,
+            (false, None) => Exchange::Either,
+        }
+    }
+
+    fn source_caps(_: &mut Empty, cx: &EndContext<'_, Self>, out: &mut Diagnostics) -> SourceCaps {
+        report!(out, error "E031" at cx.section.location(),
+            "the gateway does not read from an HTTP server";
+            help: "to receive requests, add a `[[listener]]` with `protocol = \"http\"`");
+        SourceCaps::new(&crate::listener::TOPICS)
+    }
+
+    fn sink_caps(
+        sink: &mut SinkConfig,
+        cx: &EndContext<'_, Self>,
+        out: &mut Diagnostics,
+    ) -> SinkCaps {
+        sink.check(cx.section, out);
+        let template = sink.path_and_query().map_or("/", |(path, _)| path);
+        SinkCaps {
+            template: Some(template.to_owned()),
+            template_key: "path",
+            fixed_destination: !template.contains('{'),
+            keeps_order: sink.ordered,
+            confirms: Level::Accepted,
+            max_ack: (
+                Level::Accepted,
+                "a status code does not say what the server has done with a message",
+            ),
+            attempt_timeout: UNRESPONSIVE_AFTER,
+            initial_status: Some("the server was not reached yet"),
+            ..SinkCaps::new(&PATHS)
+        }
+    }
+
+    fn same_settings(current: &GatewaySettings, next: &GatewaySettings) -> bool {
+        current.drain_timeout == next.drain_timeout
+    }
+
+    async fn build(
+        spec: &ComponentSpec<Self>,
+        cx: ComponentContext,
+    ) -> Result<((), Task), ComponentError> {
+        let broker = spec.instance();
+        let server = Arc::new(Server::new(&broker.common, &broker.options)?);
+        let scope = cx.metrics.with_label("broker", &*broker.name);
+        let metrics = Arc::new(ClientMetrics::new(&scope));
+        let mut routes = Vec::new();
+        for end in &spec.sinks {
+            let route = end.spec.sink_route();
+            let handle = cx.sink(&route.id)?;
+            let encoder = RequestEncoder::new(&server, &end.config, route);
+            let sink = RouteSink::new(handle, encoder, &end.config, end.spec.ordering);
+            routes.push((Some(end.spec.route.id.clone()), Some(sink)));
+        }
+        if routes.is_empty() {
+            // A broker without routes still reports whether it can be reached.
+            routes.push((None, None));
+        }
+        let pool = ServerPool::new(server.urls.clone(), broker.common.reconnect.into());
+        let (name, drain) = (Arc::clone(&broker.name), spec.settings.drain_timeout);
+        let task = Task::new(move |shutdown| async move {
+            let mut tasks = TaskScope::new(&shutdown, drain);
+            for (route, sink) in routes {
+                let span = error_span!("broker", broker = %name, route = route.map(field::display));
+                let (server, metrics) = (Arc::clone(&server), Arc::clone(&metrics));
+                let mut connector = RouteConnector::new(server, metrics, sink);
+                let (pool, status) = (pool.clone(), cx.status.connection());
+                let stop = tasks.token().clone();
+                let run = async move { keep_connected(&mut connector, &pool, status, &stop).await };
+                tasks.spawn(run.instrument(span));
+            }
+            // A task also ends when a reload closes its route, which is not a failure.
+            loop {
+                tokio::select! {
+                    () = shutdown.cancelled() => break,
+                    Some(result) = tasks.join_next() => result?,
+                }
+            }
+            match tasks.finish().await.panicked {
+                0 => Ok(()),
+                _ => Err(ComponentError::new("the task of an HTTP route panicked")),
+            }
+        });
+        Ok(((), task))
+    }
+
+    async fn probe(spec: &ComponentSpec<Self>) -> Vec<ProbeResult> {
+        let result = Box::pin(probe(spec.instance())).await;
+        vec![ProbeResult {
+            route: None,
+            result,
+        }]
+    }
+}
+
+/// Sends `OPTIONS` to each URL until one responds. Servers differ in whether they implement the
+/// method, so only a rejected login counts as an error.
+async fn probe(broker: &Instance<HttpBroker>) -> Result<String, ComponentError> {
+    let server = Arc::new(Server::new(&broker.common, &broker.options)?);
+    let mut failure = ComponentError::new(NOT_CONNECTED);
+    for url in &server.urls {
+        let status = match Client::new(Arc::clone(&server), url, Arc::default()) {
+            Ok(client) => client.probe().await,
+            Err(error) => Err(error),
+        };
+        match status {
+            Ok(status @ StatusCode::UNAUTHORIZED) => {
+                let help = "check `token`, or `username` and `password`";
+                return Err(ComponentError::new(format!("{url} answered {status}")).with_help(help));
+            }
+            Ok(_) => return Ok(format!("{url} answers HTTP requests")),
+            Err(error) => failure = ComponentError::new(format!("{error} ({url})")),
+        }
+    }
+    Err(failure)
+}

@@ -1,0 +1,301 @@
+//! The HTTP keys of a `[[broker]]` table and of `route.to`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use data_encoding::BASE64;
+use http::header::{AUTHORIZATION, USER_AGENT};
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
+use weida_bridge::adapter::ComponentError;
+use weida_bridge::config::{
+    BrokerConfig, ClientTlsConfig, Count, Diagnostics, HOUR, KIB, MIB, MINUTE, SECOND, Secret,
+    Section, Size, Time, is_secret,
+};
+use weida_bridge::report;
+use weida_net::{BrokerUrl, UrlSyntax, check};
+
+use crate::headers::is_framing;
+
+pub(crate) const URLS: UrlSyntax = UrlSyntax {
+    plain_scheme: "http",
+    plain_port: 80,
+    tls_scheme: "https",
+    tls_port: 443,
+    has_path: false,
+    websocket: None,
+};
+
+/// The keys that an HTTP server has in addition to those of all brokers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct BrokerOptions {
+    /// A token for the login.
+    pub token: Option<Secret>,
+    /// Settings of the HTTP requests.
+    pub http: HttpOptions,
+}
+
+/// Settings of the HTTP requests.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct HttpOptions {
+    /// Headers for every request, such as `{ X-Site = "7" }`. They replace those of a message.
+    pub headers: BTreeMap<String, String>,
+    /// Headers with a secret value, such as `{ X-Api-Key = { secret_env = "API_KEY" } }`.
+    pub secret_headers: BTreeMap<String, SecretHeader>,
+    /// How long the server may take to respond. The request is then sent again.
+    #[default(Time::new(30 * SECOND))]
+    pub request_timeout: Time<100, HOUR>,
+    /// The most connections, and therefore concurrent requests, of each route.
+    #[default(Count::new(32))]
+    pub max_connections: Count<1, 1024>,
+}
+
+/// The value of a secret header.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
+pub struct SecretHeader {
+    /// The value.
+    pub secret: Secret,
+}
+
+/// `route.to` at an HTTP server.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct SinkConfig {
+    /// The template for the path, such as `"/ingest/{topic}"`, with an optional fixed query. It is
+    /// appended to the path of the broker's `url`.
+    pub path: Option<String>,
+    /// The request method.
+    pub method: Method,
+    /// Sends a message only after the server has answered the previous one of its topic or
+    /// ordering key. Disable it to send messages of one topic concurrently.
+    #[default(true)]
+    pub ordered: bool,
+    /// Sends several messages in one request. `{}` selects the defaults.
+    pub batch: Option<BatchConfig>,
+    /// The message header that identifies a message of a topic, such as `"message-id"`. The
+    /// idempotency key is derived from it. The default is an ID that the gateway assigns.
+    pub id_header: Option<String>,
+    /// Makes the route carry requests, and returns the server's response as the reply.
+    pub reply: bool,
+}
+
+/// A request method.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum Method {
+    /// `POST`.
+    #[default]
+    Post,
+    /// `PUT`.
+    Put,
+    /// `PATCH`.
+    Patch,
+}
+
+/// The limits and the format of a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, JsonSchema, SmartDefault)]
+#[serde(default)]
+pub struct BatchConfig {
+    /// How the payloads are joined.
+    pub format: BatchFormat,
+    /// The most messages in a request.
+    // The idempotency keys of 200 messages fit into the 8 KiB that servers allow for headers.
+    #[default(Count::new(100))]
+    pub max_messages: Count<1, 200>,
+    /// The largest body. A larger message is sent alone.
+    #[default(Size::new(MIB))]
+    pub max_bytes: Size<KIB, { 256 * MIB }>,
+    /// How long a message waits for its batch to fill.
+    #[default(Time::new(10))]
+    pub max_delay: Time<0, MINUTE>,
+}
+
+/// How the payloads of a batch are joined.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum BatchFormat {
+    /// A JSON array. Each payload must be JSON.
+    #[default]
+    JsonArray,
+    /// One payload per line. Each payload must be JSON or a single line.
+    Lines,
+}
+
+/// Splits a URL into its origin, and its path with the query.
+pub(super) fn split_url(url: &str) -> (&str, &str) {
+    let start = url.find("://").map_or(0, |at| at + 3);
+    let end = url[start..].find(['/', '?']).map(|at| start + at);
+    url.split_at(end.unwrap_or(url.len()))
+}
+
+/// Returns whether `text` can be sent as a path or query without further encoding.
+fn is_encoded(text: &str) -> bool {
+    text.bytes()
+        .all(|byte| byte.is_ascii_graphic() && !b"#{}".contains(&byte))
+        && PathAndQuery::try_from(format!("/{text}")).is_ok()
+}
+
+impl BrokerOptions {
+    /// Validates the broker. `section` is its table.
+    pub(super) fn check(&self, common: &BrokerConfig, section: &Section, out: &mut Diagnostics) {
+        let (origins, paths): (Vec<_>, Vec<_>) =
+            common.url.iter().map(|url| split_url(url)).unzip();
+        let without_paths = BrokerConfig {
+            url: Vec::from_iter(origins.into_iter().map(str::to_owned)).into(),
+            ..common.clone()
+        };
+        let has_login = common.password.is_some() || self.token.is_some();
+        let has_secret = has_login || !self.http.secret_headers.is_empty();
+        check::broker(&URLS, &without_paths, has_secret, section, out);
+        let url = section.key("url").without_excerpt();
+        if !paths.iter().all(|path| is_encoded(path)) {
+            report!(out, error "E044" at url, "the path or query of `url` has an invalid character";
+                help: "percent-encode it, and put placeholders in the route's `path`");
+        } else if paths.iter().any(|path| *path != paths[0]) {
+            report!(out, error "E044" at url, "the addresses in `url` have different paths";
+                help: "give them the same path and query");
+        }
+        if section.has("token") && section.has("username") {
+            report!(out, error "E012" at section.key("token").without_excerpt(),
+                "the broker has two logins, `username` and `token`";
+                help: "keep the login that the server expects, and remove the keys of the other");
+        } else if section.has("password") && !section.has("username") {
+            report!(out, error "E009" at section.location(), "a password is set without `username`";
+                help: "add `username`, or use `token_env` or `token_file` for a bearer token");
+        }
+        let http = section.section("http");
+        for name in self.http.headers.keys() {
+            if name.eq_ignore_ascii_case("authorization") || is_secret(&name.replace('-', "_")) {
+                report!(out, error "E012" at http.key("headers").without_excerpt(),
+                    "the header `{name}` is a secret, but is written in the configuration";
+                    help: "write `secret_headers = {{ {name} = {{ secret_env = \"VARIABLE\" }} }}` \
+                           in the broker's `http` table");
+            }
+        }
+        if let Err(error) = self.header_fields(common) {
+            report!(out, error "E011" at http.location().without_excerpt(), "{error}";
+                help: "remove or correct it");
+        }
+    }
+
+    /// Returns the fields that every request has.
+    fn header_fields(&self, common: &BrokerConfig) -> Result<HeaderMap, InvalidHeader> {
+        let basic = common.username.as_ref().map(|user| {
+            let password = common.password.as_ref().map_or("", Secret::expose);
+            format!(
+                "Basic {}",
+                BASE64.encode(format!("{user}:{password}").as_bytes())
+            )
+        });
+        let bearer = self
+            .token
+            .as_ref()
+            .map(|token| format!("Bearer {}", token.expose()));
+        let login = basic.or(bearer);
+        let agent = concat!("weida-gateway/", env!("CARGO_PKG_VERSION"));
+        let mut fields = HeaderMap::from_iter([(USER_AGENT, HeaderValue::from_static(agent))]);
+        let mut insert = |name: &str, text: &str, is_sensitive| {
+            let field = HeaderName::try_from(name).map_err(|_| InvalidHeader::Name(name.into()))?;
+            if is_framing(field.as_str()) && field != http::header::HOST {
+                return Err(InvalidHeader::Framing(name.into()));
+            }
+            let value = HeaderValue::from_bytes(text.as_bytes());
+            let mut value = value.map_err(|_| InvalidHeader::Value(name.into()))?;
+            value.set_sensitive(is_sensitive);
+            fields.insert(field, value);
+            Ok(())
+        };
+        if let Some(login) = login {
+            insert(AUTHORIZATION.as_str(), &login, true)?;
+        }
+        for (name, value) in &self.http.headers {
+            insert(name, value, false)?;
+        }
+        for (name, value) in &self.http.secret_headers {
+            insert(name, value.secret.expose(), true)?;
+        }
+        Ok(fields)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+enum InvalidHeader {
+    #[error("{0:?} is not a valid header name")]
+    Name(String),
+    #[error("the value of the header `{0}` contains a line break or another control character")]
+    Value(String),
+    #[error("the header `{0}` is managed by the gateway")]
+    Framing(String),
+}
+
+impl SinkConfig {
+    /// Splits `path` at the first `?` outside a placeholder. The query may be empty.
+    pub(super) fn path_and_query(&self) -> Option<(&str, &str)> {
+        let (path, mut depth) = (self.path.as_deref()?, 0);
+        let query = path.bytes().position(|byte| {
+            depth += i32::from(byte == b'{') - i32::from(byte == b'}');
+            byte == b'?' && depth == 0
+        });
+        Some(query.map_or((path, ""), |at| (&path[..at], &path[at + 1..])))
+    }
+
+    /// Validates the keys. `section` is the `to` table.
+    pub(super) fn check(&self, section: &Section, out: &mut Diagnostics) {
+        if self.reply {
+            section.reject(&["batch", "ordered"], "a route with `reply`", out);
+        }
+        let Some((path, query)) = self.path_and_query() else {
+            return;
+        };
+        if !path.starts_with('/') {
+            report!(out, error "E035" at section.value("path"), "the path must start with `/`";
+                help: "write `path = \"/{path}\"`");
+        } else if !is_encoded(query) {
+            report!(out, error "E035" at section.value("path"),
+                "the query has a placeholder or an invalid character";
+                help: "put placeholders before the `?`, and percent-encode other characters");
+        }
+    }
+}
+
+/// The validated settings of a broker.
+#[derive(Debug)]
+pub(super) struct Server {
+    pub(super) urls: Vec<BrokerUrl>,
+    /// The path of the URLs. It may contain a secret, so it is never displayed.
+    pub(super) path: String,
+    /// The query of the URLs, without `?`. It may contain a secret too.
+    pub(super) query: String,
+    pub(super) fields: HeaderMap,
+    pub(super) tls: Option<ClientTlsConfig>,
+    pub(super) connect_timeout: Duration,
+    pub(super) request_timeout: Duration,
+    pub(super) max_connections: usize,
+}
+
+impl Server {
+    pub(super) fn new(
+        common: &BrokerConfig,
+        options: &BrokerOptions,
+    ) -> Result<Self, ComponentError> {
+        let urls = common.url.iter().map(|url| URLS.parse(split_url(url).0));
+        let resource = common.url.first().map_or("", |url| split_url(url).1);
+        let (path, query) = resource.split_once('?').unwrap_or((resource, ""));
+        let connect_timeout = common.connect_timeout.map(Time::get);
+        Ok(Self {
+            urls: urls.collect::<Result<_, _>>()?,
+            path: if path.is_empty() { "/" } else { path }.to_owned(),
+            query: query.to_owned(),
+            fields: options.header_fields(common)?,
+            tls: common.tls.clone(),
+            connect_timeout: connect_timeout.unwrap_or(Duration::from_secs(10)),
+            request_timeout: options.http.request_timeout.get(),
+            max_connections: options.http.max_connections.get(),
+        })
+    }
+}

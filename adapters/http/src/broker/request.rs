@@ -1,0 +1,302 @@
+//! Builds the request for a message or a batch.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use data_encoding::HEXLOWER;
+use http::header::CONTENT_TYPE;
+use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
+use http_body_util::Full;
+use serde::de::IgnoredAny;
+use sha2::{Digest, Sha256};
+use weida_bridge::{
+    Delivery, DropCause, Envelope, NameRejected, ReservedNames, Route, TopicSyntax,
+};
+
+use super::config::{BatchFormat, Method, Server, SinkConfig};
+use crate::headers::{self, TRACEPARENT, TRACESTATE, TooManyHeaders};
+use crate::percent;
+
+/// The syntax of `to.path`. A template writes the reserved characters percent-encoded.
+pub(crate) const PATHS: TopicSyntax = TopicSyntax::new('/')
+    .reserve(" \"#;<>?[\\]^`|")
+    .max_bytes(8 << 10);
+
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+const MESSAGE_KEYS: HeaderName = HeaderName::from_static("weida-idempotency-keys");
+const TOPIC: HeaderName = HeaderName::from_static("weida-topic");
+const PEER: HeaderName = HeaderName::from_static("weida-peer");
+const VIA: HeaderName = HeaderName::from_static("weida-via");
+
+/// The reason why a message cannot be sent.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EncodeError {
+    #[error(transparent)]
+    Name(#[from] NameRejected),
+    #[error("the path would contain a `.` or `..` segment, which addresses another resource")]
+    DotSegment,
+    #[error("the URL is longer than 64 KiB")]
+    TooLong,
+    #[error(transparent)]
+    Headers(#[from] TooManyHeaders),
+    #[error("the payload is not JSON, so it cannot be part of a JSON array")]
+    NotJson,
+    #[error("the payload has several lines, so it cannot be part of a batch of lines")]
+    SeveralLines,
+}
+
+impl EncodeError {
+    pub(super) const fn cause(&self) -> DropCause {
+        match self {
+            Self::Name(rejected) => rejected.cause,
+            Self::DotSegment => DropCause::BadName,
+            Self::TooLong => DropCause::NameTooLong,
+            Self::Headers(_) => DropCause::HeadersTooLarge,
+            Self::NotJson | Self::SeveralLines => DropCause::BadPayload,
+        }
+    }
+}
+
+/// Appends a name in the syntax [`PATHS`] to `out` as a URL path.
+pub(crate) fn encode_path(name: &str, out: &mut String) -> Result<(), EncodeError> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~!$&'()*+,=:@".contains(&byte);
+    let mut text = String::new();
+    for (index, segment) in PATHS.split(name).enumerate() {
+        text.clear();
+        PATHS.decode(segment, &mut text);
+        // Some servers decode a path before they resolve its dot segments.
+        if text
+            .split(['/', '\\', ';'])
+            .any(|part| matches!(part, "." | ".."))
+        {
+            return Err(EncodeError::DotSegment);
+        }
+        out.extend((index > 0).then_some('/'));
+        percent::encode(&text, is_plain, out);
+    }
+    Ok(())
+}
+
+fn is_json(payload: &[u8]) -> bool {
+    str::from_utf8(payload).is_ok_and(|text| serde_json::from_str::<IgnoredAny>(text).is_ok())
+}
+
+const fn is_line_break(byte: &u8) -> bool {
+    matches!(byte, b'\r' | b'\n')
+}
+
+fn without_final_line_break(payload: &[u8]) -> &[u8] {
+    let end = payload.iter().rposition(|byte| !is_line_break(byte));
+    &payload[..end.map_or(0, |last| last + 1)]
+}
+
+/// Builds the requests of one route.
+#[derive(Debug)]
+pub(super) struct RequestEncoder {
+    pub(super) route: Route,
+    pub(super) method: http::Method,
+    server: Arc<Server>,
+    /// The query with its `?`, or an empty string.
+    query: String,
+    /// The target of all messages, if the path has no placeholder.
+    fixed_target: Option<Uri>,
+    format: Option<BatchFormat>,
+    id_header: Option<String>,
+}
+
+impl RequestEncoder {
+    pub(super) fn new(server: &Arc<Server>, config: &SinkConfig, route: Route) -> Self {
+        let path = config.path_and_query();
+        let mut query = String::new();
+        for part in [&server.query, path.unwrap_or_default().1] {
+            if !part.is_empty() {
+                query.push(if query.is_empty() { '?' } else { '&' });
+                query.push_str(part);
+            }
+        }
+        let mut encoder = Self {
+            method: match config.method {
+                Method::Post => http::Method::POST,
+                Method::Put => http::Method::PUT,
+                Method::Patch => http::Method::PATCH,
+            },
+            server: Arc::clone(server),
+            fixed_target: None,
+            format: config.batch.map(|batch| batch.format),
+            id_header: config.id_header.clone(),
+            query,
+            route,
+        };
+        encoder.fixed_target = match path {
+            None => format!("{}{}", server.path, encoder.query).try_into().ok(),
+            Some((path, _)) if !path.contains(['{', '}']) => encoder.target_for(path).ok(),
+            Some(_) => None,
+        };
+        encoder
+    }
+
+    /// Validates a message, and returns its path and query.
+    pub(super) fn target(&self, envelope: &Envelope) -> Result<Uri, EncodeError> {
+        let payload = without_final_line_break(&envelope.payload);
+        match self.format {
+            Some(BatchFormat::JsonArray) if !is_json(payload) => return Err(EncodeError::NotJson),
+            Some(BatchFormat::Lines) if payload.iter().any(is_line_break) && !is_json(payload) => {
+                return Err(EncodeError::SeveralLines);
+            }
+            Some(BatchFormat::JsonArray | BatchFormat::Lines) | None => {}
+        }
+        match &self.fixed_target {
+            Some(target) => Ok(target.clone()),
+            None => self.target_for(
+                &self
+                    .route
+                    .destination_name(envelope, &ReservedNames::NONE)?,
+            ),
+        }
+    }
+
+    fn target_for(&self, name: &str) -> Result<Uri, EncodeError> {
+        let base = self.server.path.trim_end_matches('/');
+        let mut target = String::with_capacity(base.len() + name.len() + self.query.len());
+        target.push_str(base);
+        encode_path(name, &mut target)?;
+        target.push_str(&self.query);
+        target.try_into().map_err(|_| EncodeError::TooLong)
+    }
+
+    /// Returns the part of `target` that may be displayed.
+    pub(super) fn display_path<'a>(&self, target: &'a Uri) -> &'a str {
+        let base = self.server.path.trim_end_matches('/');
+        let rest = target
+            .path()
+            .strip_prefix(base)
+            .filter(|rest| !rest.is_empty());
+        rest.unwrap_or("the broker's URL")
+    }
+
+    /// Builds the request for `messages`: one, or several if the route sends batches.
+    pub(super) fn encode(
+        &self,
+        target: &Uri,
+        messages: &[Delivery],
+    ) -> Result<Request<Full<Bytes>>, EncodeError> {
+        let mut fields = HeaderMap::with_capacity(self.server.fields.len() + 5);
+        let body = match self.format {
+            Some(format) => self.encode_batch(format, messages, &mut fields),
+            None => self.encode_message(&messages[0].envelope, &mut fields)?,
+        };
+        for (name, value) in &self.server.fields {
+            fields.insert(name, value.clone());
+        }
+        let mut request = Request::new(Full::new(body));
+        *request.method_mut() = self.method.clone();
+        *request.uri_mut() = target.clone();
+        *request.headers_mut() = fields;
+        Ok(request)
+    }
+
+    fn encode_message(
+        &self,
+        envelope: &Envelope,
+        fields: &mut HeaderMap,
+    ) -> Result<Bytes, EncodeError> {
+        headers::write(&envelope.headers, fields)?;
+        let declared = envelope.content_type.as_deref();
+        let content_type = headers::content_type_for(declared, &envelope.payload);
+        fields.insert(CONTENT_TYPE, content_type);
+        fields.insert(IDEMPOTENCY_KEY, ascii(&self.idempotency_key(envelope)));
+        fields.insert(TOPIC, headers::value(envelope.topic.as_str()));
+        if let Some(trace) = &envelope.trace {
+            fields.insert(TRACEPARENT, headers::value(&trace.parent));
+            if let Some(state) = &trace.state {
+                fields.insert(TRACESTATE, headers::value(state));
+            }
+        }
+        if let Some(peer) = envelope.peer_text() {
+            fields.insert(PEER, headers::value(&peer));
+        }
+        if !envelope.via.is_empty() {
+            fields.insert(VIA, headers::value(&envelope.via.to_string()));
+        }
+        for (name, value) in envelope
+            .dead_letter
+            .iter()
+            .flat_map(|info| info.headers("weida-"))
+        {
+            if let Ok(name) = HeaderName::try_from(name) {
+                fields.insert(name, headers::value(&value));
+            }
+        }
+        Ok(envelope.payload.clone())
+    }
+
+    fn encode_batch(
+        &self,
+        format: BatchFormat,
+        messages: &[Delivery],
+        fields: &mut HeaderMap,
+    ) -> Bytes {
+        let (mut body, mut keys) = (Vec::new(), Vec::new());
+        for Delivery { envelope, .. } in messages {
+            let is_first = keys.is_empty();
+            keys.extend((!is_first).then_some(b','));
+            keys.extend(self.idempotency_key(envelope));
+            let payload = without_final_line_break(&envelope.payload);
+            match format {
+                BatchFormat::JsonArray => {
+                    body.push(if is_first { b'[' } else { b',' });
+                    body.extend_from_slice(payload);
+                }
+                BatchFormat::Lines => {
+                    // Only JSON has line breaks here, and they are white space in it.
+                    body.extend(payload.iter().filter(|byte| !is_line_break(byte)));
+                    body.push(b'\n');
+                }
+            }
+        }
+        body.extend((format == BatchFormat::JsonArray).then_some(b']'));
+        let content_type = match format {
+            BatchFormat::JsonArray => "application/json",
+            BatchFormat::Lines => "application/x-ndjson",
+        };
+        fields.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+        fields.insert(IDEMPOTENCY_KEY, ascii(&hex(Sha256::new_with_prefix(&keys))));
+        fields.insert(MESSAGE_KEYS, ascii(&keys));
+        body.into()
+    }
+
+    /// Returns a key that is the same for every attempt to send a message on this route. It is a
+    /// hash, so that one key does not reveal the next.
+    fn idempotency_key(&self, envelope: &Envelope) -> [u8; 32] {
+        let mut hash = Sha256::new();
+        let mut add = |text: &str| {
+            hash.update((text.len() as u64).to_be_bytes());
+            hash.update(text);
+        };
+        add(self.route.id.as_str());
+        let name = self.id_header.as_ref().filter(|_| !envelope.id.is_replay());
+        let mut headers = envelope.headers.iter();
+        match name.and_then(|name| headers.find(|(other, _)| other.eq_ignore_ascii_case(name))) {
+            Some((_, id)) => {
+                add(envelope.topic.as_str());
+                add(id);
+            }
+            None => {
+                let (process, number) = envelope.id.into_parts();
+                hash.update(process.to_be_bytes());
+                hash.update(number.to_be_bytes());
+            }
+        }
+        hex(hash)
+    }
+}
+
+fn hex(hash: Sha256) -> [u8; 32] {
+    let mut digits = [0; 32];
+    HEXLOWER.encode_mut(&hash.finalize()[..16], &mut digits);
+    digits
+}
+
+fn ascii(digits: &[u8]) -> HeaderValue {
+    HeaderValue::from_bytes(digits).expect("hex digits and commas are a valid field value")
+}

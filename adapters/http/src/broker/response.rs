@@ -1,0 +1,82 @@
+//! Interprets a server's response.
+
+use std::fmt::Write;
+use std::time::{Duration, SystemTime};
+
+use http::header::{DATE, LOCATION, RETRY_AFTER};
+use http::{HeaderMap, StatusCode, Uri};
+use weida_bridge::{DropCause, Outcome, Refusal, Untrusted};
+use weida_net::BrokerUrl;
+
+use super::config::{URLS, split_url};
+
+/// The longest `Retry-After` that is obeyed.
+pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(3600);
+/// The pause after a 429 response without `Retry-After`.
+const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
+
+/// Returns the outcome of a one-way message.
+pub(super) const fn outcome(status: StatusCode) -> Outcome {
+    match status.as_u16() {
+        200..=299 => Outcome::Accepted,
+        401 | 403 | 408 | 429 => Outcome::Unavailable,
+        413 => Outcome::Refused(Refusal::TooLarge),
+        414 => Outcome::Dropped(DropCause::NameTooLong),
+        431 => Outcome::Dropped(DropCause::HeadersTooLarge),
+        400..=499 => Outcome::Refused(Refusal::Rejected),
+        _ => Outcome::Unavailable,
+    }
+}
+
+/// Returns how long the route must send nothing after an unsuccessful response (RFC 9110 §10.2.3).
+pub(crate) fn pause(status: StatusCode, fields: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let text = |name| fields.get(name)?.to_str().ok();
+    let date = |text| httpdate::parse_http_date(text).ok();
+    let requested = text(RETRY_AFTER).and_then(|value| {
+        value.parse().map(Duration::from_secs).ok().or_else(|| {
+            // The server's clock may differ from ours.
+            let now = text(DATE).and_then(date).unwrap_or(now);
+            date(value)?.duration_since(now).ok()
+        })
+    });
+    let default = (status == StatusCode::TOO_MANY_REQUESTS).then_some(DEFAULT_PAUSE);
+    requested.or(default).map(|pause| pause.min(MAX_PAUSE))
+}
+
+/// Returns the target of a redirect that is safe to follow.
+///
+/// Only 307 and 308 keep the method and the body. Another origin must not receive the credentials.
+pub(crate) fn redirect(status: StatusCode, fields: &HeaderMap, origin: &BrokerUrl) -> Option<Uri> {
+    if !matches!(status.as_u16(), 307 | 308) {
+        return None;
+    }
+    let location = fields.get(LOCATION)?.to_str().ok()?;
+    let target = match location.starts_with('/') {
+        true => location,
+        false => {
+            let (other, target) = split_url(location);
+            (URLS.parse(other).ok()? == *origin).then_some(target)?
+        }
+    };
+    let is_absolute_path = target.starts_with('/') && !target.starts_with("//");
+    target.try_into().ok().filter(|_| is_absolute_path)
+}
+
+/// Describes an unsuccessful response with its status and the start of its body.
+pub(crate) fn describe(status: StatusCode, fields: &HeaderMap, body: &[u8]) -> String {
+    let mut text = status.to_string();
+    let location = fields.get(LOCATION).and_then(|value| value.to_str().ok());
+    let body = String::from_utf8_lossy(body.trim_ascii());
+    // Writing to a string cannot fail.
+    let _: std::fmt::Result = match location.filter(|_| status.is_redirection()) {
+        Some(location) => {
+            let without_query = location.split('?').next().unwrap_or_default();
+            let location = Untrusted(without_query);
+            write!(text, " to {location:?}; correct `url` or `path`")
+        }
+        // An HTML page only repeats the status.
+        None if body.is_empty() || body.starts_with('<') => Ok(()),
+        None => write!(text, ": {:?}", Untrusted(&body)),
+    };
+    text
+}

@@ -1,0 +1,254 @@
+//! Sends the messages of one request, and reports their outcomes to the route.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use http::Uri;
+use tokio::time::{Instant, timeout_at};
+use weida_bridge::metrics::Gauge;
+use weida_bridge::{
+    Completer, Delivery, DeliveryClass, DropCause, Outcome, Reason, Refusal, Reply, RequestFailure,
+};
+use weida_net::Disconnect;
+
+use super::client::{BodyLimit, Client, Response, SendError};
+use super::outbox::Batch;
+use super::request::RequestEncoder;
+use super::response;
+use crate::body::BodyError;
+use crate::headers;
+
+/// The most redirects that one request follows.
+const MAX_REDIRECTS: usize = 5;
+
+/// The reason why a request did not deliver its messages.
+#[derive(Debug)]
+pub(super) struct Failure {
+    outcome: Outcome,
+    pub(super) reason: Reason,
+    /// Whether the server may have the messages although `outcome` is `Unavailable`.
+    may_have_arrived: bool,
+    /// How long the server wants no requests.
+    pub(super) pause: Option<Duration>,
+    /// Set if the server cannot be reached.
+    pub(super) disconnect: Option<Disconnect>,
+}
+
+impl Failure {
+    fn new(outcome: Outcome, reason: impl ToString) -> Box<Self> {
+        Box::new(Self {
+            outcome,
+            reason: reason.to_string().into(),
+            may_have_arrived: false,
+            pause: None,
+            disconnect: None,
+        })
+    }
+
+    const fn is_retried(&self) -> bool {
+        matches!(self.outcome, Outcome::Unavailable | Outcome::Indeterminate)
+    }
+}
+
+/// A batch whose outcomes have all been reported.
+#[derive(Debug)]
+pub(super) struct SentBatch {
+    pub(super) messages: Vec<Delivery>,
+    /// The position from which the route sends the messages again, and the reason.
+    pub(super) retry: Option<(usize, Box<Failure>)>,
+}
+
+/// Counts messages in the broker's `in_flight` gauge until it is dropped.
+struct InFlight<'a>(&'a Gauge, i64);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.dec_by(self.1);
+    }
+}
+
+/// The state that the concurrent requests of a route share.
+pub(super) struct Sender {
+    pub(super) client: Client,
+    pub(super) encoder: Arc<RequestEncoder>,
+    pub(super) completer: Completer,
+    pub(super) in_flight: Gauge,
+}
+
+impl Sender {
+    /// Sends a batch. If the server rejects it, sends its halves in turn, so that only the messages
+    /// at fault become dead letters.
+    pub(super) async fn send(&self, batch: Batch) -> SentBatch {
+        let Batch { target, messages } = batch;
+        let count = i64::try_from(messages.len()).unwrap_or(i64::MAX);
+        self.in_flight.inc_by(count);
+        let _in_flight = InFlight(&self.in_flight, count);
+        let (mut next, mut later) = (Some(0..messages.len()), Vec::new());
+        while let Some(Range { start, end }) = next.take().or_else(|| later.pop()) {
+            let part = &messages[start..end];
+            match self.attempt(&target, part).await {
+                Ok(outcome) => {
+                    let outcomes = std::iter::repeat_n(outcome, part.len());
+                    self.completer
+                        .complete(part.iter().map(|sent| sent.id).zip(outcomes));
+                }
+                Err(failure) if failure.is_retried() => {
+                    self.fail(part, &failure);
+                    let unsent = Failure::new(Outcome::Unavailable, &failure.reason);
+                    self.fail(&messages[end..], &unsent);
+                    let retry = Some((start, failure));
+                    return SentBatch { messages, retry };
+                }
+                Err(failure) if part.len() == 1 => self.fail(part, &failure),
+                Err(_) => {
+                    let middle = start.midpoint(end);
+                    next = Some(start..middle);
+                    later.push(middle..end);
+                }
+            }
+        }
+        let retry = None;
+        SentBatch { messages, retry }
+    }
+
+    fn fail(&self, messages: &[Delivery], failure: &Failure) {
+        let route = &self.encoder.route;
+        let may_resend = route.delivery == DeliveryClass::AtLeastOnce && !route.is_request;
+        for message in messages {
+            let mut outcome = failure.outcome.clone();
+            if failure.may_have_arrived && may_resend && !message.envelope.at_most_once {
+                self.completer.count_attempt(message.id);
+            } else if failure.may_have_arrived {
+                outcome = Outcome::Indeterminate;
+            }
+            self.completer
+                .fail(message.id, outcome, failure.reason.clone());
+        }
+    }
+
+    /// Sends one request, and returns the outcome of its messages.
+    async fn attempt(&self, target: &Uri, messages: &[Delivery]) -> Result<Outcome, Box<Failure>> {
+        let (route, first) = (&self.encoder.route, &messages[0]);
+        if route.is_request {
+            let limit = BodyLimit {
+                bytes: route.max_message_bytes,
+                time: self.client.server.request_timeout,
+            };
+            let deadline = first
+                .deadline
+                .unwrap_or_else(|| Instant::now() + limit.time);
+            if !self.completer.is_pending(first.id) {
+                return Ok(Outcome::Expired);
+            }
+            let exchange = Box::pin(self.exchange(target, messages, limit));
+            return match timeout_at(deadline, exchange).await {
+                Ok(response) => reply(response?),
+                Err(_) => Err(Failure::new(
+                    Outcome::Indeterminate,
+                    "the request timed out",
+                )),
+            };
+        }
+        let Response { head, body, .. } =
+            self.exchange(target, messages, BodyLimit::IGNORED).await?;
+        if head.status.is_success() {
+            return Ok(response::outcome(head.status));
+        }
+        let reason = format!(
+            "the server answered the {} to {} with {}",
+            self.encoder.method,
+            self.encoder.display_path(target),
+            response::describe(head.status, &head.headers, &body)
+        );
+        let mut failure = Failure::new(response::outcome(head.status), reason);
+        failure.pause = response::pause(head.status, &head.headers, SystemTime::now());
+        Err(failure)
+    }
+
+    /// Sends one request and follows its redirects.
+    async fn exchange(
+        &self,
+        target: &Uri,
+        messages: &[Delivery],
+        limit: BodyLimit,
+    ) -> Result<Response, Box<Failure>> {
+        let (mut redirected, mut redirects) = (None, 0);
+        loop {
+            let request = self
+                .encoder
+                .encode(redirected.as_ref().unwrap_or(target), messages);
+            let request =
+                request.map_err(|error| Failure::new(Outcome::Dropped(error.cause()), error))?;
+            let response = match self.client.send(request, limit).await {
+                Ok(response) => response,
+                Err(error) => return Err(Box::pin(self.classify(error)).await),
+            };
+            let head = &response.head;
+            redirected = response::redirect(head.status, &head.headers, &self.client.url);
+            if redirected.is_none() || redirects == MAX_REDIRECTS {
+                return Ok(response);
+            }
+            redirects += 1;
+        }
+    }
+
+    /// Decides whether the server or the message is the cause of a missing response.
+    ///
+    /// The route dead-letters a message that is `Indeterminate` several times in a row. That must
+    /// not happen while the server is slow, or down behind a proxy that still accepts connections.
+    async fn classify(&self, error: SendError) -> Box<Failure> {
+        let mut failure = Failure::new(Outcome::Unavailable, &error);
+        match error {
+            SendError::Connect(disconnect) => failure.disconnect = Some(disconnect),
+            SendError::TimedOut(_) => failure.may_have_arrived = true,
+            SendError::Lost { was_reused, .. } => {
+                if !was_reused {
+                    failure.disconnect = self.client.probe().await.err();
+                }
+                match failure.disconnect {
+                    Some(_) => failure.may_have_arrived = true,
+                    None => failure.outcome = Outcome::Indeterminate,
+                }
+            }
+        }
+        failure
+    }
+}
+
+/// Converts the response to a request. Every status is a reply, because the server may have
+/// executed the request.
+fn reply(response: Response) -> Result<Outcome, Box<Failure>> {
+    match response.body_result {
+        Some(Ok(())) => {}
+        Some(Err(error @ BodyError::TooLarge(_))) => {
+            return Err(Failure::new(Outcome::Refused(Refusal::TooLarge), error));
+        }
+        Some(Err(error)) => return Err(Failure::new(Outcome::Indeterminate, error)),
+        None => {
+            return Err(Failure::new(
+                Outcome::Indeterminate,
+                "the response timed out",
+            ));
+        }
+    }
+    let (status, fields) = (response.head.status, &response.head.headers);
+    let too_large = |error| Failure::new(Outcome::Dropped(DropCause::HeadersTooLarge), error);
+    let mut headers = headers::read(fields).map_err(too_large)?;
+    headers.retain(|name, _| name != headers::STATUS);
+    headers
+        .push(headers::STATUS, status.as_str())
+        .map_err(too_large)?;
+    Ok(Outcome::Reply(Box::new(Reply {
+        payload: response.body.into(),
+        content_type: headers::content_type(fields),
+        failure: match status.as_u16() {
+            200..=299 => None,
+            404 => Some(RequestFailure::UnknownEndpoint),
+            413 => Some(RequestFailure::TooLarge),
+            _ => Some(RequestFailure::Rejected),
+        },
+        headers,
+        ..Reply::default()
+    })))
+}

@@ -1,0 +1,221 @@
+//! The task of a route: takes its messages and keeps up to `max_connections` requests in flight.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use tokio::time::{Instant, interval, sleep_until};
+use weida_bridge::engine::Ordering;
+use weida_bridge::{ConnectionState, Delivery, Outcome, Reason, SinkHandle};
+use weida_net::{BrokerUrl, Connector, Disconnect, OpenConnection};
+
+use super::client::{Client, ClientMetrics};
+use super::config::{Server, SinkConfig};
+use super::outbox::{NextRequest, Outbox};
+use super::request::RequestEncoder;
+use super::sender::{Sender, SentBatch};
+
+/// The interval at which idle connections are checked.
+const IDLE_CHECK: Duration = Duration::from_secs(5);
+
+/// Runs a route while its server can be reached.
+///
+/// HTTP has no session. A server counts as connected from a successful dial until a request cannot
+/// reach it.
+pub(super) struct RouteConnector {
+    server: Arc<Server>,
+    metrics: Arc<ClientMetrics>,
+    /// `None` for a broker without routes.
+    sink: Option<RouteSink>,
+}
+
+impl RouteConnector {
+    pub(super) const fn new(
+        server: Arc<Server>,
+        metrics: Arc<ClientMetrics>,
+        sink: Option<RouteSink>,
+    ) -> Self {
+        Self {
+            server,
+            metrics,
+            sink,
+        }
+    }
+}
+
+impl Connector for RouteConnector {
+    type Connection = Client;
+
+    async fn connect(&mut self, url: &BrokerUrl) -> Result<Client, Disconnect> {
+        let client = Client::new(Arc::clone(&self.server), url, Arc::clone(&self.metrics))?;
+        // A connection without a request would occupy a worker of a simple server.
+        drop(client.dial().await?);
+        Ok(client)
+    }
+
+    async fn serve(&mut self, client: Client, link: OpenConnection<'_>) -> Disconnect {
+        match &mut self.sink {
+            Some(sink) => sink.serve(client, link).await,
+            None => stop_requested(link).await,
+        }
+    }
+
+    fn disconnected(&mut self, url: &BrokerUrl, disconnect: &Disconnect) {
+        if let Some(sink) = &self.sink {
+            sink.handle.set_state(disconnect.route_state(url));
+        }
+    }
+
+    fn version(&self, _: &Client) -> Option<String> {
+        Some("1.1".to_owned())
+    }
+}
+
+async fn stop_requested(link: OpenConnection<'_>) -> Disconnect {
+    tokio::select! {
+        () = link.shutdown.cancelled() => Disconnect::SHUTDOWN,
+        () = link.status.reconnect_requested() => Disconnect::REQUESTED,
+    }
+}
+
+/// The destination side of a route.
+pub(super) struct RouteSink {
+    handle: SinkHandle,
+    encoder: Arc<RequestEncoder>,
+    outbox: Outbox,
+    /// The end of the pause that the server has asked for.
+    paused_until: Option<Instant>,
+    /// Why the sink stops. It then only waits for the requests in flight.
+    stopping: Option<Disconnect>,
+}
+
+impl RouteSink {
+    pub(super) fn new(
+        handle: SinkHandle,
+        encoder: RequestEncoder,
+        config: &SinkConfig,
+        ordering: Ordering,
+    ) -> Self {
+        let is_ordered =
+            (config.ordered || ordering != Ordering::None) && !encoder.route.is_request;
+        if is_ordered && config.batch.is_none() {
+            handle.limit_to_one_per_key();
+        }
+        Self {
+            handle,
+            encoder: Arc::new(encoder),
+            outbox: Outbox::new(is_ordered, config.batch),
+            paused_until: None,
+            stopping: None,
+        }
+    }
+
+    async fn serve(&mut self, client: Client, link: OpenConnection<'_>) -> Disconnect {
+        let max_requests = client.server.max_connections;
+        let sender = Sender {
+            client,
+            encoder: Arc::clone(&self.encoder),
+            completer: self.handle.completer(),
+            in_flight: link.status.broker().in_flight().clone(),
+        };
+        self.handle.set_state(ConnectionState::Connected);
+        let (mut requests, mut received) = (FuturesUnordered::new(), Vec::new());
+        let (mut stop, mut idle_check) = (pin!(stop_requested(link)), interval(IDLE_CHECK));
+        loop {
+            if requests.is_empty()
+                && let Some(disconnect) = self.stopping.take()
+            {
+                return disconnect;
+            }
+            let now = Instant::now();
+            self.paused_until.take_if(|until| *until <= now);
+            let is_sending = self.stopping.is_none() && self.paused_until.is_none();
+            let mut wake_at = self.paused_until;
+            while is_sending && requests.len() < max_requests {
+                match self.outbox.pop(now) {
+                    NextRequest::Ready(batch) => {
+                        requests.push(sender.send(batch));
+                        continue;
+                    }
+                    NextRequest::At(due) => wake_at = Some(due),
+                    NextRequest::None => {}
+                }
+                break;
+            }
+            let room = match is_sending {
+                true => self.outbox.room(max_requests - requests.len()),
+                false => 0,
+            };
+            tokio::select! {
+                biased;
+                Some(sent) = requests.next() => {
+                    self.finish(&sent, link.url);
+                    while let Some(Some(sent)) = requests.next().now_or_never() {
+                        self.finish(&sent, link.url);
+                    }
+                }
+                disconnect = &mut stop, if self.stopping.is_none() => {
+                    self.paused_until = None;
+                    self.stop(disconnect);
+                }
+                count = self.handle.recv_many(&mut received, room), if self.stopping.is_none() => {
+                    received.drain(..).for_each(|delivery| self.enqueue(delivery));
+                    if count.is_none() {
+                        self.stop(Disconnect::SHUTDOWN);
+                    }
+                }
+                () = async { sleep_until(wake_at.unwrap_or(now)).await }, if wake_at.is_some() => {}
+                now = idle_check.tick() => sender.client.close_idle(now),
+            }
+        }
+    }
+
+    fn enqueue(&mut self, delivery: Delivery) {
+        match self.encoder.target(&delivery.envelope) {
+            Ok(target) => self.outbox.push(delivery, target),
+            Err(error) => {
+                let outcome = Outcome::Dropped(error.cause());
+                self.handle.fail(delivery.id, outcome, error.to_string());
+            }
+        }
+    }
+
+    fn finish(&mut self, sent: &SentBatch, url: &BrokerUrl) {
+        let Some((first_failed, failure)) = &sent.retry else {
+            self.outbox.finish(&sent.messages, &[]);
+            return;
+        };
+        for id in self
+            .outbox
+            .finish(&sent.messages, &sent.messages[*first_failed..])
+        {
+            self.handle
+                .fail(id, Outcome::Unavailable, failure.reason.clone());
+        }
+        if let Some(pause) = failure.pause {
+            self.paused_until = self.paused_until.max(Some(Instant::now() + pause));
+            self.return_unsent(&failure.reason);
+        }
+        if let Some(disconnect) = failure
+            .disconnect
+            .as_ref()
+            .filter(|_| self.stopping.is_none())
+        {
+            self.handle.set_state(disconnect.route_state(url));
+            self.stop(disconnect.clone());
+        }
+    }
+
+    fn stop(&mut self, disconnect: Disconnect) {
+        self.return_unsent(&disconnect.reason.into());
+        self.stopping = Some(disconnect);
+    }
+
+    fn return_unsent(&mut self, reason: &Reason) {
+        for id in self.outbox.drain() {
+            self.handle.fail(id, Outcome::Unavailable, reason.clone());
+        }
+    }
+}

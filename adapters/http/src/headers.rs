@@ -1,0 +1,150 @@
+//! Converts between HTTP header fields and message headers.
+
+use http::header::{CONNECTION, CONTENT_TYPE};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use weida_bridge::limits::MAX_CONTENT_TYPE_BYTES;
+use weida_bridge::reserved::{HeaderDirection, is_reserved};
+use weida_bridge::{Headers, HeadersError};
+
+use crate::percent;
+
+pub(crate) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+pub(crate) const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
+/// The message header that holds the status code of a reply from an HTTP server.
+pub(crate) const STATUS: &str = "http-status";
+
+/// Returns whether the lower-case `name` describes the connection or the framing of a body.
+pub(crate) fn is_framing(name: &str) -> bool {
+    matches!(
+        name,
+        "connection"
+            | "content-length"
+            | "expect"
+            | "host"
+            | "http2-settings"
+            | "keep-alive"
+            | "te"
+            | "trailer"
+            | "transfer-encoding"
+            | "upgrade"
+    )
+}
+
+/// Returns whether the lower-case `name` stays on its HTTP hop. Besides framing, these are
+/// credentials, and the fields that servers and proxies trust or take as commands.
+fn is_local(name: &str) -> bool {
+    const PREFIXES: [&str; 8] = [
+        "access-control-",
+        "proxy-",
+        "x-accel-",
+        "x-forwarded-",
+        "x-http-method",
+        "x-method-",
+        "x-original-",
+        "x-rewrite-",
+    ];
+    // CGI and its descendants do not distinguish `_` from `-`.
+    if name.contains('_') {
+        return is_local(&name.replace('_', "-"));
+    }
+    is_framing(name)
+        || is_reserved(name, HeaderDirection::Weida)
+        || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || matches!(
+            name,
+            "accept"
+                | "accept-encoding"
+                | "authorization"
+                | "content-type"
+                | "cookie"
+                | "forwarded"
+                | "proxy"
+                | "set-cookie"
+                | "user-agent"
+                | "x-real-ip"
+        )
+}
+
+/// Returns `text` as a field value, with its control characters percent-encoded.
+pub(crate) fn value(text: &str) -> HeaderValue {
+    HeaderValue::from_bytes(text.as_bytes()).unwrap_or_else(|_| {
+        let mut encoded = String::new();
+        percent::encode(text, |byte| !byte.is_ascii_control(), &mut encoded);
+        HeaderValue::try_from(encoded).expect("printable ASCII is a valid field value")
+    })
+}
+
+/// Returns `text` as a field name, with the characters that a name cannot have percent-encoded.
+/// Returns `None` if it is empty or longer than 64 KiB.
+fn name(text: &str) -> Option<HeaderName> {
+    HeaderName::try_from(text).ok().or_else(|| {
+        let mut encoded = String::new();
+        let keep = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+        percent::encode(text, keep, &mut encoded);
+        HeaderName::try_from(encoded).ok()
+    })
+}
+
+/// The error for message headers that do not fit into an HTTP message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the message has more headers than HTTP can carry; remove some with `headers.remove`")]
+pub(crate) struct TooManyHeaders;
+
+/// Appends the headers of a message to `fields`. The gateway's own `gateway.NAME` becomes
+/// `Weida-NAME`.
+pub(crate) fn write(headers: &Headers, fields: &mut HeaderMap) -> Result<(), TooManyHeaders> {
+    /// Leaves room in a [`HeaderMap`] for the fields that the caller adds.
+    const MAX_FIELDS: usize = 4096;
+    if headers.len() > MAX_FIELDS {
+        return Err(TooManyHeaders);
+    }
+    for (text, content) in headers.iter() {
+        let field = match text.strip_prefix("gateway.") {
+            Some(rest) => name(&format!("weida-{rest}")),
+            None => name(text).filter(|name| !is_local(name.as_str())),
+        };
+        if let Some(field) = field {
+            let appended = fields.try_append(field, value(content));
+            appended.map_err(|_| TooManyHeaders)?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the end-to-end fields as message headers. Bytes that are not UTF-8 are read as
+/// ISO 8859-1.
+pub(crate) fn read(fields: &HeaderMap) -> Result<Headers, HeadersError> {
+    let is_hop_by_hop = |name: &str| {
+        let lists = fields.get_all(CONNECTION).into_iter();
+        let mut options = lists.flat_map(|list| list.to_str().unwrap_or_default().split(','));
+        options.any(|option| option.trim().eq_ignore_ascii_case(name))
+    };
+    let mut headers = Headers::new();
+    for (name, value) in fields {
+        if is_local(name.as_str()) || is_hop_by_hop(name.as_str()) {
+            continue;
+        }
+        let latin1 = || String::from_iter(value.as_bytes().iter().copied().map(char::from));
+        match str::from_utf8(value.as_bytes()) {
+            Ok(text) => headers.push(name, text)?,
+            Err(_) => headers.push(name, latin1())?,
+        }
+    }
+    Ok(headers)
+}
+
+/// Returns `Content-Type` if a message can carry it.
+pub(crate) fn content_type(fields: &HeaderMap) -> Option<Box<str>> {
+    let text = fields.get(CONTENT_TYPE)?.to_str().ok()?;
+    (text.len() <= MAX_CONTENT_TYPE_BYTES).then(|| text.into())
+}
+
+/// Returns the `Content-Type` for a payload. Many protocols have no content type, while most
+/// servers parse JSON only if it is labelled.
+pub(crate) fn content_type_for(declared: Option<&str>, payload: &[u8]) -> HeaderValue {
+    match (declared, payload.trim_ascii()) {
+        (Some(declared), _) => value(declared),
+        (None, [b'{', .., b'}'] | [b'[', .., b']']) => HeaderValue::from_static("application/json"),
+        (None, _) => HeaderValue::from_static("application/octet-stream"),
+    }
+}

@@ -1,0 +1,221 @@
+//! Turns a request into a message.
+//!
+//! The checks run in this order: login, method, topic, ACL, route, size. The body is read last, so
+//! only a client that may publish can make the listener buffer one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http::header::ORIGIN;
+use http::request::Parts;
+use http::{HeaderMap, Method, Request, StatusCode};
+use hyper::body::{Body, Incoming};
+use tokio::sync::SemaphorePermit;
+use tokio::time::{Instant, timeout_at};
+use weida_bridge::acl::Pattern;
+use weida_bridge::metrics::{RefusedCause, RefusedOp};
+use weida_bridge::{Envelope, HeadersError, Principal, Rejection, Topic, Trace};
+use weida_core::TraceContext;
+use weida_core::trace::fit_tracestate;
+
+use super::connection::{Connection, IDLE_TIMEOUT};
+use super::login::Session;
+use super::publish::{RouteSource, publish};
+use super::response::{self, Response};
+use super::server::{FREE_BODY_BYTES, Settings};
+use super::topic::{self, InvalidPath, TOPICS};
+use crate::body::{self, BodyError};
+use crate::headers::{self, TRACEPARENT, TRACESTATE};
+
+/// The time that each byte adds to the deadline of its body. The slowest upload is 1 kB/s.
+const TIME_PER_BYTE: Duration = Duration::from_millis(1);
+
+/// The reason why a request does not reach a route.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("send messages with POST")]
+    Method,
+    #[error("pages of other sites may not send messages")]
+    CrossSite,
+    #[error(transparent)]
+    Path(#[from] InvalidPath),
+    #[error("this client may not publish to this topic")]
+    NotAuthorized,
+    #[error("the login is no longer valid")]
+    Revoked,
+    #[error("no route takes messages with this topic")]
+    NoRoute,
+    #[error(transparent)]
+    Headers(#[from] HeadersError),
+    #[error(transparent)]
+    Body(#[from] BodyError),
+    #[error("the body did not arrive in time")]
+    TooSlow,
+    #[error("the gateway has no memory for this message now; send it again")]
+    NoMemory,
+}
+
+impl RequestError {
+    const fn status_and_cause(&self) -> (StatusCode, RefusedCause) {
+        use RefusedCause as Cause;
+        match self {
+            Self::Method => (StatusCode::METHOD_NOT_ALLOWED, Cause::Unsupported),
+            Self::CrossSite | Self::NotAuthorized => (StatusCode::FORBIDDEN, Cause::NotAuthorized),
+            Self::Revoked => (StatusCode::FORBIDDEN, Cause::NotAuthenticated),
+            Self::Path(_) => (StatusCode::BAD_REQUEST, Cause::BadName),
+            Self::NoRoute => (StatusCode::NOT_FOUND, Cause::BadName),
+            Self::Headers(_) => (
+                StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+                Cause::HeadersTooLarge,
+            ),
+            Self::Body(BodyError::TooLarge(_)) => (StatusCode::PAYLOAD_TOO_LARGE, Cause::TooLarge),
+            Self::Body(BodyError::Incomplete(_)) => (StatusCode::BAD_REQUEST, Cause::Malformed),
+            Self::TooSlow => (StatusCode::REQUEST_TIMEOUT, Cause::Limit),
+            Self::NoMemory => (StatusCode::SERVICE_UNAVAILABLE, Cause::Limit),
+        }
+    }
+}
+
+pub(super) async fn handle(connection: Arc<Connection>, request: Request<Incoming>) -> Response {
+    let (head, body) = request.into_parts();
+    let settings = connection.listener.settings();
+    let response = match connection.log_in(&settings, &head.headers).await {
+        Err(response) => *response,
+        Ok(session) => {
+            *connection.deadline.lock() = None;
+            let result = connection.receive(&settings, &session, &head, body).await;
+            *connection.deadline.lock() = Some(Instant::now() + IDLE_TIMEOUT);
+            result.unwrap_or_else(|error| connection.reject_request(&session, &head, &error))
+        }
+    };
+    connection.listener.count_response(response.status());
+    response
+}
+
+/// Returns whether a browser sends the request for a page of another site. Such a page could
+/// otherwise use the browser's credentials, or reach a listener on the loopback interface.
+fn is_cross_site(fields: &HeaderMap) -> bool {
+    let is_page = |origin: &[u8]| origin.starts_with(b"http") || origin == b"null";
+    fields
+        .get(ORIGIN)
+        .is_some_and(|origin| is_page(origin.as_bytes()))
+        && fields
+            .get("sec-fetch-site")
+            .is_none_or(|site| site != "same-origin")
+}
+
+fn trace(fields: &HeaderMap) -> Option<Box<Trace>> {
+    let parent = fields.get(TRACEPARENT)?.to_str().ok()?;
+    TraceContext::parse_traceparent(parent).ok()?;
+    let state = fields.get(TRACESTATE).and_then(|state| state.to_str().ok());
+    Some(Box::new(Trace {
+        parent: parent.to_owned(),
+        state: state.and_then(fit_tracestate).map(str::to_owned),
+    }))
+}
+
+impl Connection {
+    async fn receive(
+        &self,
+        settings: &Settings,
+        session: &Session,
+        head: &Parts,
+        body: Incoming,
+    ) -> Result<Response, RequestError> {
+        if head.method != Method::POST {
+            return Err(RequestError::Method);
+        }
+        if is_cross_site(&head.headers) {
+            return Err(RequestError::CrossSite);
+        }
+        let (name, permissions) = (topic::from_path(head.uri.path())?, &session.permissions);
+        if !permissions.publish.allows(&name) {
+            return Err(RequestError::NotAuthorized);
+        }
+        let matches = |source: &&RouteSource| source.filters.iter().any(|f| f.matches(&name));
+        let routes = Vec::from_iter(settings.routes.iter().filter(matches));
+        if routes.is_empty() {
+            return Err(RequestError::NoRoute);
+        }
+        let (payload, _memory) = self.read_body(settings, body).await?;
+        let mut envelope = Envelope::new(Topic::new(&TOPICS, name), payload, Instant::now());
+        envelope.session = Some(Arc::clone(&session.client.reference));
+        envelope.content_type = headers::content_type(&head.headers);
+        envelope.headers = headers::read(&head.headers)?;
+        envelope.trace = trace(&head.headers);
+        if envelope.trace.is_some() {
+            envelope
+                .headers
+                .retain(|name, _| TRACEPARENT != name && TRACESTATE != name);
+        }
+        let may_route = |source: &&RouteSource| {
+            permissions.may_route(&source.route, &envelope, |filter, name| {
+                filter.matches(name)
+            })
+        };
+        if !routes.iter().all(may_route) {
+            return Err(RequestError::NotAuthorized);
+        }
+        if self.revoked.is_cancelled() {
+            return Err(RequestError::Revoked);
+        }
+        publish(&routes, &envelope)
+            .await
+            .ok_or(RequestError::NoRoute)
+    }
+
+    /// Reads a body, and returns it with its share of the listener's memory.
+    async fn read_body(
+        &self,
+        settings: &Settings,
+        mut body: Incoming,
+    ) -> Result<(Bytes, Option<SemaphorePermit<'_>>), RequestError> {
+        let (listener, limit) = (&self.listener, settings.max_body_bytes());
+        if body.size_hint().lower() > limit as u64 {
+            return Err(BodyError::TooLarge(limit).into());
+        }
+        if listener.process.pressure.stops_reading() {
+            return Err(RequestError::NoMemory);
+        }
+        let (mut payload, mut memory) = (Vec::new(), None::<SemaphorePermit<'_>>);
+        let mut deadline = Instant::now() + settings.handshake_timeout();
+        loop {
+            let chunk = timeout_at(deadline, body::next_chunk(&mut body)).await;
+            let chunk = chunk.map_err(|_| RequestError::TooSlow)?;
+            let Some(chunk) = chunk.map_err(BodyError::from)? else {
+                // The route counts only the length toward its buffer.
+                return Ok((payload.into_boxed_slice().into(), memory));
+            };
+            let size = payload.len() + chunk.len();
+            if size > limit {
+                return Err(BodyError::TooLarge(limit).into());
+            }
+            let bytes = u32::try_from(chunk.len()).unwrap_or(u32::MAX);
+            if size > FREE_BODY_BYTES {
+                let permit = listener.body_memory.try_acquire_many(bytes);
+                let permit = permit.map_err(|_| RequestError::NoMemory)?;
+                match &mut memory {
+                    Some(memory) => memory.merge(permit),
+                    None => memory = Some(permit),
+                }
+            }
+            payload.extend_from_slice(&chunk);
+            deadline = (deadline + TIME_PER_BYTE * bytes).min(Instant::now() + IDLE_TIMEOUT);
+        }
+    }
+
+    fn reject_request(&self, session: &Session, head: &Parts, error: &RequestError) -> Response {
+        let (status, cause) = error.status_and_cause();
+        let client = &session.client.reference;
+        self.listener.record_rejection(&Rejection {
+            principal: client.principal.as_ref().map(Principal::to_string),
+            address: client.address.clone(),
+            name: Some(head.uri.path().to_owned()),
+            response: Some(status.to_string()),
+            ..Rejection::new(&self.listener.name, RefusedOp::Publish, cause.as_str())
+        });
+        // The body may be unread.
+        response::closing(response::text(status, error))
+    }
+}

@@ -1,0 +1,92 @@
+//! Passes a message to its routes, and waits until they have taken responsibility for it.
+
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::join_all;
+use tokio::time::timeout;
+use weida_bridge::{Ack, Envelope, Outcome, Route, SourceHandle};
+
+use super::response::{self, Response};
+use super::topic::Filter;
+
+/// How long a route may take to accept a message. It is shorter than the timeout of most clients,
+/// so that they get a definite response.
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// A route that starts at the listener.
+#[derive(Debug)]
+pub(super) struct RouteSource {
+    pub(super) route: Route,
+    pub(super) filters: Vec<Filter>,
+    /// Forked for each message.
+    pub(super) handle: SourceHandle,
+}
+
+/// Sends a message through all of `routes`. Returns the response with the highest status class,
+/// and among successes a reply. A route that filters the message counts only if all routes do.
+pub(super) async fn publish(routes: &[&RouteSource], envelope: &Envelope) -> Option<Response> {
+    let results = join_all(routes.iter().map(|source| source.publish(envelope))).await;
+    let rank = |(response, is_filtered): &(Response, bool)| {
+        let status = response.status();
+        (
+            !*is_filtered,
+            status.as_u16() / 100,
+            status != http::StatusCode::ACCEPTED,
+        )
+    };
+    results
+        .into_iter()
+        .max_by_key(rank)
+        .map(|(response, _)| response)
+}
+
+impl RouteSource {
+    /// Returns the response, and whether the route filtered the message.
+    async fn publish(&self, envelope: &Envelope) -> (Response, bool) {
+        let mut envelope = envelope.clone();
+        envelope.redeliverable = !self.route.is_request;
+        let mut handle = self.handle.fork();
+        let session = envelope.session.as_ref();
+        let principal = session.and_then(|session| session.principal.clone());
+        if let Some(principal) = principal.filter(|_| self.route.add_client_headers)
+            && let Err(error) = envelope
+                .headers
+                .push("gateway.principal", principal.as_str())
+        {
+            let status = http::StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+            return (response::text(status, error), false);
+        }
+        handle.push(Some(0), envelope);
+        let limit = self.route.timeout.filter(|_| self.route.is_request);
+        let limit = ROUTE_TIMEOUT + limit.unwrap_or_default();
+        let ack = timeout(limit, next_ack(&mut handle))
+            .await
+            .ok()
+            .or_else(|| {
+                // The client sends the message again, so the route must not keep this copy.
+                handle.recall();
+                next_ack(&mut handle).now_or_never()
+            });
+        let is_filtered = ack
+            .as_ref()
+            .is_some_and(|ack| ack.outcome == Outcome::Filtered);
+        match self.route.is_request {
+            true => (response::for_request(ack), is_filtered),
+            false => (response::for_message(ack), is_filtered),
+        }
+    }
+}
+
+async fn next_ack(handle: &mut SourceHandle) -> Ack {
+    let mut acks = Vec::new();
+    loop {
+        handle.acks(&mut acks).await;
+        if let Some(ack) = acks.pop() {
+            return ack;
+        }
+        if handle.is_suspended() {
+            handle.recall();
+        }
+    }
+}

@@ -1,0 +1,249 @@
+//! The state of a listener, and its accept loop.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::{Mutex, RwLock};
+use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+use weida_bridge::acl::ParsedAclRule;
+use weida_bridge::adapter::{ComponentError, ComponentSpec, Process};
+use weida_bridge::auth::Admission;
+use weida_bridge::config::{Count, Limits, ListenerConfig, Size, Time};
+use weida_bridge::metrics::{self, Counter, Gauge, MetricsScope, RefusedCause, RefusedOp};
+use weida_bridge::{ComponentContext, Principal, Rejection, RouteTable, TaskScope};
+use weida_net::ServerTls;
+
+use super::publish::RouteSource;
+use super::topic::Filter;
+use super::{HttpListener, connection};
+
+pub(super) const DEFAULT_MAX_SESSIONS: usize = 4096;
+/// The largest request head, which is also the size of a connection's read buffer.
+pub(super) const MAX_HEAD_BYTES: usize = 32 << 10;
+/// The part of each body that does not count toward [`ListenerState::body_memory`], so that large
+/// uploads cannot block small messages.
+pub(super) const FREE_BODY_BYTES: usize = 16 << 10;
+/// The least memory for the remainders of all bodies.
+const BODY_MEMORY: usize = 64 << 20;
+/// The delay after a failed accept, which usually means that no file descriptor is left.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+fn max_body_bytes(config: &ListenerConfig) -> usize {
+    config.max_message_bytes.map_or(1 << 20, Size::get)
+}
+
+fn body_memory(config: &ListenerConfig) -> usize {
+    BODY_MEMORY.max(2 * max_body_bytes(config))
+}
+
+fn max_sessions(config: &ListenerConfig) -> usize {
+    config.max_sessions.map_or(DEFAULT_MAX_SESSIONS, Count::get)
+}
+
+/// Returns the most memory that clients can make a listener hold.
+pub(super) fn max_memory(config: &ListenerConfig) -> u64 {
+    (max_sessions(config) * (MAX_HEAD_BYTES + FREE_BODY_BYTES) + body_memory(config)) as u64
+}
+
+/// The part of a listener that a reload replaces.
+#[derive(Debug)]
+pub(super) struct Settings {
+    pub(super) config: ListenerConfig,
+    pub(super) acl: Vec<ParsedAclRule<Filter>>,
+    pub(super) routes: Vec<RouteSource>,
+    limits: Limits,
+    table: Arc<dyn RouteTable>,
+}
+
+impl Settings {
+    pub(super) fn new(
+        spec: &ComponentSpec<HttpListener>,
+        cx: &ComponentContext,
+    ) -> Result<Self, ComponentError> {
+        let mut routes = Vec::new();
+        for source in &spec.sources {
+            let filters = source.config.topic.iter().map(|text| text.parse());
+            routes.push(RouteSource {
+                route: source.spec.route.clone(),
+                filters: filters.collect::<Result<_, _>>()?,
+                handle: cx.source(&source.spec.route.id)?,
+            });
+        }
+        Ok(Self {
+            config: spec.instance().common.clone(),
+            acl: spec.acl.iter().map(ParsedAclRule::from).collect(),
+            limits: spec.settings.limits.clone(),
+            table: Arc::clone(&cx.routes),
+            routes,
+        })
+    }
+
+    pub(super) fn max_body_bytes(&self) -> usize {
+        max_body_bytes(&self.config)
+    }
+
+    pub(super) fn handshake_timeout(&self) -> Duration {
+        let configured = self.config.handshake_timeout.map(Time::get);
+        configured.unwrap_or(Duration::from_secs(10))
+    }
+}
+
+/// The state that all connections of a listener share.
+#[derive(Debug)]
+pub(super) struct ListenerState {
+    pub(super) name: Arc<str>,
+    pub(super) tls: Option<ServerTls>,
+    pub(super) process: Arc<Process>,
+    /// One permit for each byte of the bodies in memory.
+    pub(super) body_memory: Semaphore,
+    /// By the first digit of the status code: up to 3, 4 and 5.
+    responses: [Counter; 3],
+    settings: RwLock<Arc<Settings>>,
+    admission: Arc<Admission>,
+    /// The number of connections that have logged in, in total and for each principal.
+    sessions: Mutex<(usize, HashMap<Principal, usize>)>,
+    session_gauge: Gauge,
+    scope: MetricsScope,
+}
+
+/// A guard that counts a connection toward the session limits.
+#[derive(Debug)]
+pub(super) struct SessionSlot(Arc<ListenerState>, Principal);
+
+impl Drop for SessionSlot {
+    fn drop(&mut self) {
+        let (total, by_principal) = &mut *self.0.sessions.lock();
+        *total -= 1;
+        self.0.session_gauge.dec();
+        match by_principal.get_mut(&self.1) {
+            Some(count @ 2..) => *count -= 1,
+            _ => drop(by_principal.remove(&self.1)),
+        }
+    }
+}
+
+impl ListenerState {
+    pub(super) fn new(
+        spec: &ComponentSpec<HttpListener>,
+        cx: &ComponentContext,
+    ) -> Result<Self, ComponentError> {
+        let (name, settings) = (&spec.instance().name, Settings::new(spec, cx)?);
+        let files = settings.config.tls.as_ref();
+        let tls = files.map(|files| ServerTls::load(files, &[b"http/1.1"]));
+        let scope = cx.metrics.with_label(metrics::label::LISTENER, &**name);
+        let responses = |result: &str| {
+            let scope = scope.with_label("result", result);
+            scope.counter(&crate::metrics::RESPONSES)
+        };
+        Ok(Self {
+            name: Arc::clone(name),
+            tls: tls.transpose()?,
+            process: Arc::clone(&cx.process),
+            body_memory: Semaphore::new(body_memory(&settings.config)),
+            responses: ["2xx", "4xx", "5xx"].map(responses),
+            admission: Admission::new(&settings.limits),
+            settings: RwLock::new(Arc::new(settings)),
+            sessions: Mutex::default(),
+            session_gauge: scope.gauge(&metrics::LISTENER_SESSIONS),
+            scope,
+        })
+    }
+
+    pub(super) fn settings(&self) -> Arc<Settings> {
+        Arc::clone(&self.settings.read())
+    }
+
+    pub(super) fn reconfigure(&self, settings: Settings) {
+        self.admission.set_limits(&settings.limits);
+        *self.settings.write() = Arc::new(settings);
+    }
+
+    /// Counts a session, unless the listener or the principal is at its limit.
+    pub(super) fn open_session(self: &Arc<Self>, principal: &Principal) -> Option<SessionSlot> {
+        let settings = self.settings();
+        let (total, by_principal) = &mut *self.sessions.lock();
+        let own = by_principal
+            .get(principal)
+            .filter(|_| !principal.is_anonymous());
+        if *total >= max_sessions(&settings.config)
+            || own.is_some_and(|own| *own >= settings.limits.max_sessions_per_principal.get())
+            || self.process.pressure.refuses_sessions()
+        {
+            return None;
+        }
+        *total += 1;
+        *by_principal.entry(principal.clone()).or_default() += 1;
+        self.session_gauge.inc();
+        Some(SessionSlot(Arc::clone(self), principal.clone()))
+    }
+
+    pub(super) fn count_response(&self, status: http::StatusCode) {
+        self.responses[usize::from(status.as_u16() / 100).clamp(3, 5) - 3].inc();
+    }
+
+    pub(super) fn count_rejection(&self, op: RefusedOp, cause: &str) {
+        let scope = self
+            .scope
+            .with_labels(&[("op", op.as_str()), ("cause", cause)]);
+        scope.counter(&metrics::LISTENER_REFUSED).inc();
+    }
+
+    /// Counts a rejection, and shows it in the admin API.
+    pub(super) fn record_rejection(&self, rejection: &Rejection) {
+        self.count_rejection(rejection.op, rejection.cause);
+        self.settings().table.record_rejection(rejection);
+    }
+}
+
+/// Serves connections until `shutdown`, and then lets their current requests finish.
+pub(super) async fn run(
+    state: Arc<ListenerState>,
+    socket: std::net::TcpListener,
+    drain: Duration,
+    shutdown: CancellationToken,
+) -> Result<(), ComponentError> {
+    let socket = TcpListener::from_std(socket)?;
+    let accepted = state.scope.counter(&metrics::LISTENER_ACCEPTED);
+    let mut tasks = TaskScope::new(&shutdown, drain);
+    let mut is_failing = false;
+    loop {
+        let accept = async {
+            let retry = is_failing.then_some(ACCEPT_RETRY);
+            if let Some(delay) = retry.or_else(|| state.admission.accept_delay()) {
+                sleep(delay).await;
+            }
+            socket.accept().await
+        };
+        let result = tokio::select! {
+            biased;
+            () = shutdown.cancelled() => break,
+            Some(_) = tasks.join_next() => continue,
+            result = accept => result,
+        };
+        let was_failing = std::mem::replace(&mut is_failing, result.is_err());
+        match result {
+            Ok((stream, address)) => match state.admission.admit(Some(address.ip())) {
+                Ok(permit) => {
+                    accepted.inc();
+                    let (state, stop) = (Arc::clone(&state), tasks.token().clone());
+                    tasks.spawn(connection::serve(state, stream, address, permit, stop));
+                }
+                Err(error) => {
+                    debug!(listener = %state.name, %address, %error, "connection refused");
+                    state.count_rejection(RefusedOp::Connect, RefusedCause::Limit.as_str());
+                }
+            },
+            Err(_) if was_failing => {}
+            Err(error) => warn!(listener = %state.name, %error, "failed to accept a connection"),
+        }
+    }
+    drop(socket);
+    let summary = tasks.finish().await;
+    debug!(listener = %state.name, ?summary, "HTTP listener stopped");
+    Ok(())
+}

@@ -1,0 +1,91 @@
+use std::time::Duration;
+
+use weida_bridge::DropCause;
+
+use super::server::{Webhook, message};
+use super::skip;
+
+#[tokio::test]
+async fn batch_is_sent_when_it_is_full_or_due() {
+    let mut hook = Webhook::start("batch = { max_messages = 2, max_delay = '1m' }").await;
+    hook.send("t", &["1", "not JSON", "{\"a\":2}", "3"]).await;
+    let request = hook.expect("[1,{\"a\":2}]").await;
+    assert_eq!(request.get("content-type"), Some("application/json"));
+    request.respond("200");
+    hook.assert_silent().await;
+    skip(Duration::from_secs(60)).await;
+    hook.expect("[3]").await;
+    assert_eq!(
+        hook.dead_letters(1).await,
+        [("not JSON".into(), DropCause::BadPayload)]
+    );
+}
+
+#[tokio::test]
+async fn lines_respect_the_size_limit_and_cannot_be_injected() {
+    let mut hook = Webhook::start("batch = { format = 'lines', max_bytes = '1KiB' }").await;
+    let large = "x".repeat(2000);
+    hook.send("t", &["a\n", "{\n}", "b\nc", &large, "d"]).await;
+    for body in ["a\n{}\n", &format!("{large}\n"), "d\n"] {
+        hook.expect(body).await.respond("200");
+    }
+    assert_eq!(
+        hook.dead_letters(1).await,
+        [("b\nc".into(), DropCause::BadPayload)]
+    );
+}
+
+#[tokio::test]
+async fn rejected_batch_is_split_until_the_message_at_fault_is_found() {
+    let mut hook = Webhook::start("batch = {}").await;
+    hook.send("t", &["1", "2", "3", "4"]).await;
+    for body in ["[1,2,3,4]", "[1,2]", "[3,4]", "[3]", "[4]"] {
+        hook.expect(body)
+            .await
+            .respond(if body.contains('3') { "400" } else { "200" });
+    }
+    assert_eq!(
+        hook.dead_letters(1).await,
+        [("3".into(), DropCause::RefusedByDestination)]
+    );
+}
+
+#[tokio::test]
+async fn failed_batch_keeps_its_order_and_message_keys() {
+    let mut hook = Webhook::start("batch = { max_messages = 2 }").await;
+    hook.send("t", &["1", "2", "3", "4"]).await;
+    let failed = hook.expect("[1,2]").await;
+    let first_keys = failed.get("weida-idempotency-keys").unwrap().to_owned();
+    failed.respond("503");
+    let (mut numbers, mut keys) = (Vec::new(), Vec::new());
+    while numbers.len() < 4 {
+        let request = hook.next().await;
+        numbers.extend(serde_json::from_str::<Vec<u8>>(&request.body).unwrap());
+        keys.push(request.get("weida-idempotency-keys").unwrap().to_owned());
+        request.respond("200");
+    }
+    assert_eq!(numbers, [1, 2, 3, 4]);
+    assert!(first_keys.len() == 65 && keys.join(",").starts_with(&first_keys));
+}
+
+#[tokio::test]
+async fn batch_has_one_path_and_does_not_overtake_an_earlier_message_of_its_key() {
+    let mut hook = Webhook::start("path = '/{meta.to}'\nbatch = {}").await;
+    let messages = [
+        ("a", "x", "1"),
+        ("a", "y", "2"),
+        ("a", "x", "3"),
+        ("b", "x", "4"),
+    ];
+    hook.send_all(messages.map(|(topic, path, payload)| {
+        let mut message = message(topic, payload);
+        message.headers.push("to", path).unwrap();
+        message
+    }))
+    .await;
+    for (path, body) in [("x", "[1,4]"), ("y", "[2]"), ("x", "[3]")] {
+        let request = hook.expect(body).await;
+        assert_eq!(request.line, format!("POST /{path} HTTP/1.1"));
+        request.respond("200");
+    }
+}

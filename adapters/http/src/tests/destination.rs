@@ -1,0 +1,368 @@
+use std::time::{Duration, UNIX_EPOCH};
+
+use http::{HeaderMap, StatusCode};
+use weida_bridge::{Adapter, DropCause, Outcome, RequestFailure};
+use weida_testkit::{eventually, free_address};
+
+use super::server::{Webhook, message};
+use super::{TIMEOUT, check, component, sink_caps, skip};
+use crate::HttpBroker;
+use crate::broker::response::pause;
+
+#[tokio::test]
+async fn request_has_the_configured_target_and_headers_and_no_commands_of_the_sender() {
+    let broker = "url = 'http://ADDRESS/base/?k=1'\ntoken = 't0k'\n\
+                  http.headers.X-Site = '7'\nhttp.secret_headers.X-Api-Key.secret = 's3'";
+    let mut hook =
+        Webhook::with_broker(broker, "path = '/in%20x/{topic}?v=2'\nmethod = 'PUT'").await;
+    let mut sent = message("a b/ü?%23%2F", "{}");
+    for (name, value) in [
+        ("unit", "°C\r\nhost: x"),
+        ("odd name", "1"),
+        ("gateway.principal", "user:ann"),
+        ("x-site", "forged"),
+        ("Authorization", "forged"),
+        ("X_Forwarded_For", "forged"),
+        ("Weida-Peer", "forged"),
+        ("Content-Length", "99"),
+        ("mqtt.retain", "1"),
+    ] {
+        sent.headers.push(name, value).unwrap();
+    }
+    hook.send_all([sent]).await;
+    let request = hook.expect("{}").await;
+    assert_eq!(
+        request.line,
+        "PUT /base/in%20x/a%20b/%C3%BC%3F%23%2F?k=1&v=2 HTTP/1.1"
+    );
+    for (name, value) in [
+        ("host", Some(&*hook.address.to_string())),
+        ("authorization", Some("Bearer t0k")),
+        ("x-site", Some("7")),
+        ("x-api-key", Some("s3")),
+        ("content-type", Some("application/json")),
+        ("weida-topic", Some("a b/ü?%23%2F")),
+        ("weida-principal", Some("user:ann")),
+        ("unit", Some("%C2%B0C%0D%0Ahost: x")),
+        ("odd%20name", Some("1")),
+        ("x_forwarded_for", None),
+        ("weida-peer", None),
+        ("mqtt.retain", None),
+    ] {
+        assert_eq!(request.get(name), value, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn topic_cannot_leave_the_configured_path() {
+    let mut hook = Webhook::start("path = '/in/{topic}'").await;
+    for topic in ["../admin", "a/.", "..%2Fadmin", "..\\admin", "..;/admin"] {
+        hook.send(topic, &["x"]).await;
+    }
+    assert_eq!(
+        hook.dead_letters(5).await,
+        vec![("x".to_owned(), DropCause::BadName); 5]
+    );
+    hook.assert_silent().await;
+}
+
+#[tokio::test]
+async fn unavailable_server_gets_the_same_key_again_in_order_on_one_connection() {
+    let mut hook = Webhook::start("").await;
+    hook.send("t", &["1", "2"]).await;
+    let first = hook.expect("1").await;
+    let (key, peer) = (first.get("idempotency-key").unwrap().to_owned(), first.peer);
+    first.respond("500");
+    // These are more attempts than a poison message gets.
+    for status in ["401", "403", "408", "502", "503", "301", "302"].repeat(3) {
+        let request = hook.expect("1").await;
+        assert_eq!(
+            (request.get("idempotency-key"), request.peer),
+            (Some(&*key), peer)
+        );
+        request.respond(status);
+    }
+    hook.expect("1").await.respond("204");
+    assert_ne!(hook.expect("2").await.get("idempotency-key"), Some(&*key));
+    assert_eq!(hook.dead_letters(0).await, []);
+}
+
+#[tokio::test]
+async fn id_header_decides_the_key_within_a_topic() {
+    let mut hook = Webhook::start("id_header = 'Message-Id'").await;
+    let mut keys = Vec::new();
+    for (topic, id) in [("a", "1"), ("a", "1"), ("a", "2"), ("b", "1")] {
+        let mut sent = message(topic, "");
+        sent.headers.push("message-id", id).unwrap();
+        hook.send_all([sent]).await;
+        let request = hook.next().await;
+        keys.push(request.get("idempotency-key").unwrap().to_owned());
+        request.respond("200");
+    }
+    assert!(
+        keys[0] == keys[1] && keys[0] != keys[2] && keys[0] != keys[3],
+        "{keys:?}"
+    );
+}
+
+#[tokio::test]
+async fn client_errors_are_dead_lettered_with_the_servers_words() {
+    let mut hook = Webhook::with_broker("url = 'http://ADDRESS/secret'", "path = '/in'").await;
+    hook.send("t", &["1", "2", "3"]).await;
+    hook.expect("1").await.respond("413");
+    hook.expect("2")
+        .await
+        .write("HTTP/1.1 422 X\r\ncontent-length: 6\r\n\r\nno id\n");
+    hook.expect("3").await.respond("200");
+    let causes = [
+        ("1".into(), DropCause::TooLarge),
+        ("2".into(), DropCause::RefusedByDestination),
+    ];
+    assert_eq!(hook.dead_letters(2).await, causes);
+    let reason = "the server answered the POST to /in with 422 Unprocessable Entity: \"no id\"";
+    assert_eq!(hook.status(), reason);
+}
+
+#[tokio::test]
+async fn retry_after_pauses_every_topic() {
+    let mut hook = Webhook::start("").await;
+    hook.send("a", &["1"]).await;
+    hook.next().await.respond("429\r\nretry-after: 120");
+    assert!(eventually(|| hook.status().contains("429"), TIMEOUT).await);
+    hook.send("b", &["2"]).await;
+    skip(Duration::from_secs(90)).await;
+    hook.assert_silent().await;
+    skip(Duration::from_secs(30)).await;
+    let (first, second) = (hook.next().await, hook.next().await);
+    assert_ne!(first.body, second.body);
+}
+
+#[test]
+fn retry_after_may_be_a_date_on_the_servers_clock() {
+    let field = |name: &str, value: &str| (name.parse().unwrap(), value.parse().unwrap());
+    let date = field("date", "Sun, 06 Nov 1994 08:49:00 GMT");
+    for (value, seconds) in [
+        ("Sun, 06 Nov 1994 08:49:37 GMT", 37),
+        ("99999999", 3600),
+        ("x", 1),
+    ] {
+        let fields = HeaderMap::from_iter([date.clone(), field("retry-after", value)]);
+        let pause = pause(StatusCode::TOO_MANY_REQUESTS, &fields, UNIX_EPOCH);
+        assert_eq!(pause, Some(Duration::from_secs(seconds)));
+    }
+}
+
+#[tokio::test]
+async fn only_redirects_that_keep_the_method_and_origin_are_followed() {
+    let mut hook = Webhook::start("path = '/old'").await;
+    hook.send("t", &["1"]).await;
+    let own = format!("307\r\nlocation: http://{}/newer", hook.address);
+    let mut script = vec![
+        ("/old", "308\r\nlocation: /new"),
+        ("/new", &own),
+        ("/newer", "307\r\nlocation: http://127.0.0.1:1/x"),
+        ("/old", "307\r\nlocation: //127.0.0.1:1/x"),
+        ("/old", "302\r\nlocation: /login"),
+        ("/old", "307\r\nlocation: /loop"),
+    ];
+    script.extend([("/loop", "307\r\nlocation: /loop"); 5]);
+    script.push(("/old", "200"));
+    for (path, response) in script {
+        let request = hook.expect("1").await;
+        assert_eq!(request.line, format!("POST {path} HTTP/1.1"));
+        request.respond(response);
+    }
+}
+
+#[tokio::test]
+async fn slow_topic_does_not_hold_up_others() {
+    let mut hook = Webhook::start("").await;
+    hook.send("slow", &["1"; 1000]).await;
+    let _unanswered = hook.expect("1").await;
+    hook.send("fast", &["2"]).await;
+    hook.expect("2").await.respond("200");
+    hook.assert_silent().await;
+}
+
+#[tokio::test]
+async fn unordered_route_uses_all_connections_for_one_topic() {
+    let broker = "url = 'http://ADDRESS'\nhttp.max_connections = 3";
+    let mut hook = Webhook::with_broker(broker, "ordered = false").await;
+    hook.send("t", &["1"; 10]).await;
+    let _unanswered = [hook.next().await, hook.next().await, hook.next().await];
+    hook.assert_silent().await;
+}
+
+#[tokio::test]
+async fn hanging_server_causes_retries_and_no_dead_letter() {
+    let mut hook = Webhook::start("").await;
+    hook.send("t", &["1"]).await;
+    let mut unanswered = Vec::new();
+    for _ in 0..10 {
+        unanswered.push(hook.expect("1").await);
+        skip(Duration::from_secs(30)).await;
+    }
+    hook.expect("1").await.respond("200");
+    assert_eq!(hook.dead_letters(0).await, []);
+}
+
+#[tokio::test]
+async fn at_most_once_message_is_not_sent_again_after_a_timeout() {
+    let mut hook = Webhook::start("").await;
+    let mut first = message("t", "1");
+    first.at_most_once = true;
+    hook.send_all([first, message("t", "2")]).await;
+    let _unanswered = hook.expect("1").await;
+    skip(Duration::from_secs(30)).await;
+    hook.expect("2").await;
+}
+
+#[tokio::test]
+async fn success_counts_even_if_the_body_is_missing_or_huge_or_the_connection_closes() {
+    let mut hook = Webhook::start("").await;
+    let endless = format!("HTTP/1.1 200 OK\r\n\r\n{}", "x".repeat(100_000));
+    for response in [
+        "HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nx",
+        "HTTP/1.1 200 OK\r\ncontent-length: 99999999999\r\n\r\n",
+        &endless,
+        "HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 OK\r\nx-hang-up: 1\r\n\r\n",
+        "HTTP/1.1 204 OK\r\n\r\n",
+    ] {
+        assert_eq!(
+            hook.exchange(message("t", ""), response).await,
+            Outcome::Accepted
+        );
+    }
+}
+
+#[tokio::test]
+async fn message_that_keeps_ending_the_connection_of_a_healthy_server_is_poison() {
+    let mut hook = Webhook::start("").await;
+    hook.send("t", &["poison", "good"]).await;
+    loop {
+        let request = hook.next().await;
+        match &*request.body {
+            "poison" => drop(request),
+            "good" => break,
+            _ => request.respond("405"),
+        }
+    }
+    assert_eq!(
+        hook.dead_letters(1).await,
+        [("poison".into(), DropCause::AttemptsExhausted)]
+    );
+}
+
+#[tokio::test]
+async fn server_that_answers_nothing_is_an_outage() {
+    let broker = "url = 'http://ADDRESS'\nreconnect = { min = '1ms', max = '2ms' }";
+    let mut hook = Webhook::with_broker(broker, "").await;
+    hook.send("t", &["1"]).await;
+    for _ in 0..10 {
+        // The message, and then the request that checks the server.
+        drop(hook.expect("1").await);
+        drop(hook.expect("").await);
+        hook.expect("1").await.write("SSH-2.0\r\n\r\n");
+        hook.expect("").await.write("SSH-2.0\r\n\r\n");
+    }
+    hook.expect("1").await.respond("200");
+    assert_eq!(hook.dead_letters(0).await, []);
+}
+
+#[tokio::test]
+async fn unreachable_address_fails_over_to_the_next() {
+    let broker = format!("url = ['http://{}', 'http://ADDRESS']", free_address());
+    let mut hook = Webhook::with_broker(&broker, "").await;
+    hook.send("t", &["1"]).await;
+    hook.expect("1").await;
+}
+
+#[tokio::test]
+async fn every_response_to_a_request_is_a_reply() {
+    let mut hook = Webhook::start("reply = true").await;
+    for (status, failure) in [("201", None), ("503", Some(RequestFailure::Rejected))] {
+        let response = format!(
+            "HTTP/1.1 {status} X\r\ncontent-type: a/b\r\nx-a: 1\r\nset-cookie: s\r\n\
+             content-length: 2\r\n\r\nhi"
+        );
+        let Outcome::Reply(reply) = hook.exchange(message("t", ""), &response).await else {
+            panic!("no reply");
+        };
+        assert_eq!((&*reply.payload, reply.failure), (&b"hi"[..], failure));
+        assert_eq!(reply.content_type.as_deref(), Some("a/b"));
+        assert!(
+            reply
+                .headers
+                .iter()
+                .eq([("x-a", "1"), ("http-status", status)])
+        );
+    }
+    let truncated = "HTTP/1.1 200 X\r\nx-hang-up: 1\r\ncontent-length: 9\r\n\r\nhi";
+    assert_eq!(
+        hook.exchange(message("t", ""), truncated).await,
+        Outcome::Indeterminate
+    );
+}
+
+#[tokio::test]
+async fn probe_reports_a_rejected_login_and_a_closed_port() {
+    let mut hook = Webhook::start("").await;
+    let spec = component(&format!(
+        "url = 'http://{}'\nusername = 'a'\npassword = 'b'",
+        hook.address
+    ));
+    for (status, is_ok) in [("501", true), ("401", false)] {
+        let respond = async {
+            let request = hook.next().await;
+            assert_eq!(request.line, "OPTIONS / HTTP/1.1");
+            assert_eq!(request.get("authorization"), Some("Basic YTpi"));
+            request.respond(status);
+        };
+        let (results, ()) = tokio::join!(HttpBroker::probe(&spec), respond);
+        assert_eq!(results[0].result.is_ok(), is_ok);
+    }
+    let closed = component(&format!("url = 'http://{}'", free_address()));
+    let error = HttpBroker::probe(&closed)
+        .await
+        .remove(0)
+        .result
+        .unwrap_err();
+    assert!(error.message.contains("connection refused"), "{error}");
+}
+
+#[test]
+fn mistakes_in_the_configuration_are_reported() {
+    for (keys, text) in [
+        ("url = 'http://h'\ntoken = 't'", "clear text"),
+        ("url = 'http://h/{topic}'", "invalid character"),
+        ("url = ['http://a/1', 'http://b/2']", "different paths"),
+        (
+            "url = 'http://h'\nhttp.headers.X-Api-Key = 'k'",
+            "is a secret",
+        ),
+        (
+            "url = 'http://h'\nhttp.headers.'a b' = 'k'",
+            "not a valid header name",
+        ),
+        (
+            "url = 'http://h'\nhttp.headers.Content-Length = '1'",
+            "managed by the gateway",
+        ),
+        (
+            "url = 'https://h'\ntoken = 't'\nusername = 'u'",
+            "two logins",
+        ),
+    ] {
+        let report = check::<HttpBroker>(keys).1.to_text(false);
+        assert!(report.contains(text), "{keys}: {report}");
+    }
+    let spec = component::<HttpBroker>("url = 'http://h'");
+    for (path, is_valid) in [
+        ("in", false),
+        ("/in?a={topic}", false),
+        ("/{a ? b : c}?a=1", true),
+    ] {
+        let (_, out) = sink_caps(&spec, &format!("path = '{path}'"));
+        assert_eq!(!out.has_errors(), is_valid, "{path}");
+    }
+}

@@ -1,0 +1,392 @@
+use std::collections::HashSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use weida_bridge::adapter::{ComponentSpec, Reload, ReloadPlan, SinkCaps};
+use weida_bridge::auth::testing::Users;
+use weida_bridge::memory::IngressProbe;
+use weida_bridge::{
+    Component, DropCause, Headers, MemoryRouteTable, Outcome, Refusal, Reply, RequestFailure,
+};
+use weida_testkit::eventually;
+
+use super::server::HttpMessage;
+use super::{TIMEOUT, TOPICS, component, parse, route_end, skip, start};
+use crate::{HttpListener, ListenerHandle};
+
+/// The login `ann:secret`.
+const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==\r\n";
+const ANONYMOUS: &str = "auth = ['anonymous']";
+
+/// A listener with the route `r` for `in/#`, and two request routes for `ask`, of which one filters
+/// every request.
+struct TestListener {
+    table: MemoryRouteTable,
+    route: IngressProbe,
+    requests: IngressProbe,
+    users: Arc<Users>,
+    spec: ComponentSpec<HttpListener>,
+    handle: ListenerHandle,
+    address: SocketAddr,
+    _tasks: JoinSet<()>,
+}
+
+impl TestListener {
+    async fn start(keys: &str) -> Self {
+        let mut spec = component::<HttpListener>(&format!("bind = '127.0.0.1:0'\n{keys}"));
+        spec.sources = vec![
+            route_end("r", "topic = 'in/#'", SinkCaps::new(&TOPICS), false),
+            route_end("ask", "topic = 'ask'", SinkCaps::new(&TOPICS), true),
+            route_end("none", "topic = 'ask'", SinkCaps::new(&TOPICS), true),
+        ];
+        spec.acl = vec![
+            parse("principals = ['anonymous']\npublish = ['#']\ndeny_publish = ['in/secret/#']"),
+            parse("principals = ['user:ann']\npublish = ['in/{user}/#']"),
+        ];
+        let table = MemoryRouteTable::new();
+        let route = table.add_ingress("r", Outcome::Accepted);
+        let requests = table.add_ingress("ask", Outcome::Accepted);
+        table.add_ingress("none", Outcome::Filtered);
+        let (cx, users) = (
+            table.context(),
+            Arc::new(Users::new(&[("ann", "secret"), ("b", "b")])),
+        );
+        cx.security().set_authenticator(Arc::<Users>::clone(&users));
+        let (handle, tasks) = start(&spec, cx).await;
+        let address = handle.local_addresses()[0].1.ip().unwrap();
+        Self {
+            table,
+            route,
+            requests,
+            users,
+            spec,
+            handle,
+            address,
+            _tasks: tasks,
+        }
+    }
+
+    async fn connect(&self) -> Client {
+        Client(BufReader::new(
+            TcpStream::connect(self.address).await.unwrap(),
+        ))
+    }
+
+    /// Sends a request on a new connection, and returns the status code.
+    async fn post(&self, path: &str, fields: &str) -> u16 {
+        self.connect().await.post(path, fields).await
+    }
+}
+
+struct Client(BufReader<TcpStream>);
+
+impl Client {
+    async fn write(&mut self, text: &str) {
+        self.0.write_all(text.as_bytes()).await.unwrap();
+    }
+
+    async fn send(&mut self, path: &str, fields: &str) {
+        let head = format!("POST {path} HTTP/1.1\r\nhost: x\r\n{fields}content-length: 2\r\n\r\n");
+        self.write(&(head + "hi")).await;
+    }
+
+    async fn response(&mut self) -> Option<HttpMessage> {
+        timeout(TIMEOUT, HttpMessage::read(&mut self.0))
+            .await
+            .unwrap()
+    }
+
+    async fn status(&mut self) -> u16 {
+        self.response().await.unwrap().line[9..12].parse().unwrap()
+    }
+
+    async fn post(&mut self, path: &str, fields: &str) -> u16 {
+        self.send(path, fields).await;
+        self.status().await
+    }
+
+    async fn assert_silent(&mut self) {
+        assert!(
+            timeout(Duration::from_millis(100), self.response())
+                .await
+                .is_err()
+        );
+    }
+}
+
+#[tokio::test]
+async fn post_is_answered_only_after_the_route_has_the_message() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    listener.route.hold();
+    let mut client = listener.connect().await;
+    let fields = "content-type: a/b\r\nunit: C\r\nauthorization: x\r\ncookie: x\r\n\
+                  gateway.principal: x\r\nmqtt.retain: 1\r\nconnection: hop\r\nhop: 1\r\n\
+                  traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\n";
+    client.send("/in/a%20b/c%2F+?query", fields).await;
+    let message = listener.route.next().await;
+    assert_eq!(
+        (message.topic.as_str(), &*message.payload),
+        ("in/a b/c%2F%2B", &b"hi"[..])
+    );
+    assert_eq!(message.content_type.as_deref(), Some("a/b"));
+    assert!(message.headers.iter().eq([("unit", "C")]) && message.trace.is_some());
+    client.assert_silent().await;
+    listener.route.release_all();
+    assert_eq!(client.status().await, 202);
+}
+
+#[tokio::test]
+async fn outcome_decides_the_status() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    let mut client = listener.connect().await;
+    for (outcome, status) in [
+        (Outcome::Filtered, 202),
+        (Outcome::DeadLettered(DropCause::BadPayload), 202),
+        (Outcome::Refused(Refusal::Rejected), 422),
+        (Outcome::Refused(Refusal::TooLarge), 413),
+        (Outcome::Refused(Refusal::QueueFull), 503),
+        (Outcome::Unavailable, 503),
+        (Outcome::Indeterminate, 504),
+    ] {
+        listener.route.then(outcome.clone());
+        assert_eq!(client.post("/in/a", "").await, status, "{outcome:?}");
+    }
+}
+
+#[tokio::test]
+async fn message_that_gets_503_is_not_delivered_later() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    let mut client = listener.connect().await;
+    listener.route.pause(true);
+    assert_eq!(client.post("/in/paused", "").await, 503);
+    listener.route.pause(false);
+    listener.route.stall();
+    client.send("/in/full", "").await;
+    client.assert_silent().await;
+    skip(Duration::from_secs(25)).await;
+    assert_eq!(
+        client.response().await.unwrap().get("retry-after"),
+        Some("1")
+    );
+    listener.route.resume();
+    assert_eq!(client.post("/in/next", "").await, 202);
+    assert_eq!(listener.route.next().await.topic.as_str(), "in/next");
+}
+
+#[tokio::test]
+async fn invalid_requests_reach_no_route() {
+    let listener = TestListener::start("auth = ['anonymous']\nmax_message_bytes = '1KiB'").await;
+    for (path, status) in [
+        ("/", 400),
+        ("/in/%zz", 400),
+        ("/in/%00", 400),
+        ("/in/a/../secret", 400),
+        ("/in/%73ecret/a", 403),
+        ("/$SYS/a", 403),
+        ("/other", 404),
+    ] {
+        assert_eq!(listener.post(path, "").await, status, "{path}");
+    }
+    assert_eq!(
+        listener
+            .post("/in/a", "origin: https://other.example\r\n")
+            .await,
+        403
+    );
+    let (post, large) = ("POST /in/a HTTP/1.1\r\n", "x".repeat(4 << 20));
+    for (request, status) in [
+        ("GET /in/a HTTP/1.1\r\n\r\n".to_owned(), 405),
+        ("\x16\x03\x01 nonsense\r\n\r\n".to_owned(), 400),
+        (format!("{post}a: {large}\r\n\r\n"), 431),
+        (
+            format!("{post}content-length: 1\r\ncontent-length: 2\r\n\r\nab"),
+            400,
+        ),
+        (format!("{post}content-length: 4194304\r\n\r\n{large}"), 413),
+        (
+            format!("{post}transfer-encoding: chunked\r\n\r\n400000\r\n{large}\r\n0\r\n\r\n"),
+            413,
+        ),
+        (
+            format!("{post}transfer-encoding: chunked\r\n\r\n1\r\na\r\nzz\r\n"),
+            400,
+        ),
+    ] {
+        let mut client = listener.connect().await;
+        client.write(&request).await;
+        assert_eq!(client.status().await, status, "{request:.60}");
+    }
+    assert_eq!(listener.route.seen(), 0);
+}
+
+#[tokio::test]
+async fn each_request_needs_a_login_and_a_permission() {
+    let listener = TestListener::start("auth = ['password']").await;
+    let mut client = listener.connect().await;
+    assert_eq!(client.post("/in/ann/a", ANN).await, 202);
+    assert_eq!(listener.route.next().await.login(), Some("ann"));
+    client.send("/in/ann/a", "").await;
+    let response = client.response().await.unwrap();
+    assert!(
+        response
+            .get("www-authenticate")
+            .unwrap()
+            .starts_with("Basic ")
+    );
+    assert!(client.response().await.is_none());
+    for (login, status) in [
+        ("Basic YW5uOng=", 401),
+        ("Basic !", 401),
+        ("Basic Yjpi", 403),
+    ] {
+        let fields = format!("authorization: {login}\r\n");
+        assert_eq!(listener.post("/in/ann/a", &fields).await, status, "{login}");
+    }
+    assert_eq!(listener.post("/in/bob/a", ANN).await, 403);
+    assert_eq!(listener.route.seen(), 1);
+}
+
+#[tokio::test]
+async fn bearer_token_is_a_password_without_a_user() {
+    let listener = TestListener::start("auth = ['jwt', 'anonymous']").await;
+    listener.users.set("", "token");
+    // The login succeeds, and no ACL rule names this user.
+    assert_eq!(
+        listener
+            .post("/in/a", "authorization: Bearer token\r\n")
+            .await,
+        403
+    );
+    assert_eq!(
+        listener
+            .post("/in/a", "authorization: Bearer wrong\r\n")
+            .await,
+        401
+    );
+    assert_eq!(listener.post("/in/a", "").await, 202);
+}
+
+#[tokio::test]
+async fn revoked_login_cannot_finish_its_request() {
+    let listener = TestListener::start("auth = ['password']").await;
+    let mut client = listener.connect().await;
+    client
+        .write(&format!(
+            "POST /in/ann/a HTTP/1.1\r\n{ANN}content-length: 2\r\n\r\nh"
+        ))
+        .await;
+    let cx = listener.table.context();
+    assert!(eventually(|| !cx.client_registry().clients().is_empty(), TIMEOUT).await);
+    listener.users.remove("ann");
+    cx.security().sweep();
+    client.write("i").await;
+    assert_eq!(client.status().await, 403);
+    assert!(client.response().await.is_none());
+    assert_eq!(listener.route.seen(), 0);
+}
+
+#[tokio::test]
+async fn reload_applies_the_acl_to_open_connections() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    let mut client = listener.connect().await;
+    assert_eq!(client.post("/in/a", "").await, 202);
+    let mut next = listener.spec.clone();
+    next.acl = vec![parse("principals = ['anonymous']\npublish = ['in/b']")];
+    let mut plan = ReloadPlan {
+        current: &listener.spec,
+        next: &next,
+        recreated_routes: &mut HashSet::new(),
+    };
+    assert_eq!(listener.handle.plan_reload(&mut plan), Reload::InPlace);
+    let prepared = listener
+        .handle
+        .prepare_reload(&plan, listener.table.context());
+    prepared.await.unwrap().unwrap().commit().await;
+    assert_eq!(client.post("/in/b", "").await, 202);
+    assert_eq!(client.post("/in/a", "").await, 403);
+}
+
+#[tokio::test]
+async fn slow_clients_are_disconnected() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    let (mut head, mut body) = (listener.connect().await, listener.connect().await);
+    let mut idle = listener.connect().await;
+    head.write("POST /in/a HTTP/1.1\r\n").await;
+    body.write("POST /in/a HTTP/1.1\r\ncontent-length: 9\r\n\r\nx")
+        .await;
+    assert_eq!(idle.post("/in/a", "").await, 202);
+    body.assert_silent().await;
+    skip(Duration::from_secs(10)).await;
+    assert!(head.response().await.is_none());
+    assert_eq!(body.status().await, 408);
+    assert_eq!(idle.post("/in/a", "").await, 202);
+    skip(Duration::from_secs(75)).await;
+    assert!(idle.response().await.is_none());
+}
+
+#[tokio::test]
+async fn session_limit_counts_only_connections_that_have_logged_in() {
+    let listener = TestListener::start("auth = ['password']\nmax_sessions = 1").await;
+    let (_silent, mut first) = (listener.connect().await, listener.connect().await);
+    assert_eq!(first.post("/in/ann/a", ANN).await, 202);
+    assert_eq!(listener.post("/in/ann/a", ANN).await, 503);
+    drop(first);
+    let registry = listener.table.context().client_registry();
+    assert!(eventually(|| registry.clients().is_empty(), TIMEOUT).await);
+    assert_eq!(listener.post("/in/ann/a", ANN).await, 202);
+}
+
+#[tokio::test]
+async fn large_bodies_share_a_memory_limit_that_small_ones_bypass() {
+    let listener = TestListener::start("auth = ['anonymous']\nmax_message_bytes = '30MiB'").await;
+    listener.route.hold();
+    let request = "POST /in/a HTTP/1.1\r\ncontent-length: 31457280\r\n\r\n".to_owned();
+    let (request, mut clients) = (request + &"x".repeat(30 << 20), Vec::new());
+    for _ in 0..3 {
+        clients.push(listener.connect().await);
+        clients.last_mut().unwrap().write(&request).await;
+    }
+    assert_eq!(clients[2].status().await, 503);
+    assert_eq!(listener.post("/ask", "").await, 202);
+}
+
+#[tokio::test]
+async fn reply_becomes_the_response() {
+    let listener = TestListener::start(ANONYMOUS).await;
+    let mut headers = Headers::new();
+    for (name, value) in [
+        ("http-status", "201"),
+        ("x-a", "1"),
+        ("content-length", "0"),
+    ] {
+        headers.push(name, value).unwrap();
+    }
+    let reply = |reply| Outcome::Reply(Box::new(reply));
+    listener.requests.then(reply(Reply {
+        payload: "{}".into(),
+        headers,
+        ..Reply::default()
+    }));
+    let mut client = listener.connect().await;
+    client.send("/ask", "").await;
+    let response = client.response().await.unwrap();
+    assert_eq!(
+        (&*response.line, &*response.body),
+        ("HTTP/1.1 201 Created", "{}")
+    );
+    assert_eq!(
+        (response.get("x-a"), response.get("http-status")),
+        (Some("1"), None)
+    );
+    let failure = Some(RequestFailure::NoReply);
+    listener.requests.then(reply(Reply {
+        failure,
+        ..Reply::default()
+    }));
+    assert_eq!(client.post("/ask", "").await, 504);
+}

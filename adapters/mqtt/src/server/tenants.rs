@@ -1,0 +1,108 @@
+//! Gives each tenant its share of the limits that all MQTT listeners have in common. The listeners
+//! without a tenant count as one tenant.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use weida_bridge::Pressure;
+
+use crate::config::{AuthMethod, Config, Listener};
+use crate::io::{PublishFinisher, TenantShare};
+use crate::quota::{Quota, QuotaPool};
+use crate::router::RetainedQuota;
+use crate::session::{MemoryBudget, SessionSlots};
+
+/// Maximum number of publishes that may wait for their routes after their clients have
+/// disconnected.
+const MAX_FINISHING: usize = 65_536;
+
+/// The shared limits, and each tenant's share of them.
+#[derive(Debug, Default)]
+pub(super) struct Tenants {
+    sessions: Arc<QuotaPool>,
+    held_bytes: Arc<QuotaPool>,
+    retained: Arc<QuotaPool>,
+    retained_bytes: Arc<QuotaPool>,
+    finishing: Arc<QuotaPool>,
+    finishing_bytes: Arc<QuotaPool>,
+    /// The tasks that wait for the publishes of disconnected clients.
+    pub(super) finishing_tasks: TaskTracker,
+    /// Aborts those tasks when the drain times out.
+    pub(super) abort_finishing: CancellationToken,
+    shares: Mutex<HashMap<Option<String>, Arc<TenantShare>>>,
+    quotas: Mutex<Vec<Arc<Quota>>>,
+}
+
+impl Tenants {
+    /// Divides the limits of `config` among its tenants.
+    pub(super) fn set_limits(&self, config: &Config) {
+        let (limits, listeners) = (&config.limits, &config.listeners);
+        let tenants = HashSet::<_>::from_iter(listeners.iter().map(Listener::tenant)).len();
+        // The listeners' own limits keep the tenants apart if they fit into the total.
+        let sessions: usize = listeners.iter().map(Listener::max_sessions).sum();
+        let max_sessions = limits.max_sessions.get();
+        let competing = if sessions > max_sessions { tenants } else { 1 };
+        self.sessions.set_limit(max_sessions, competing);
+        // A tenant's anonymous and authenticated clients have separate budgets.
+        let budgets = listeners.iter().flat_map(|listener| {
+            let methods = listener.common.auth.iter();
+            methods.map(|method| (listener.tenant(), *method == AuthMethod::Anonymous))
+        });
+        let budgets = HashSet::<_>::from_iter(budgets).len();
+        self.held_bytes
+            .set_limit(limits.max_held_bytes.get(), budgets);
+        for (pool, max) in [
+            (&self.retained, limits.max_retained.get()),
+            (&self.retained_bytes, limits.max_retained_bytes.get()),
+            (&self.finishing, MAX_FINISHING),
+            (&self.finishing_bytes, config.fixed.max_finishing_bytes),
+        ] {
+            pool.set_limit(max, tenants);
+        }
+        for quota in &*self.quotas.lock() {
+            quota.update_borrowed();
+        }
+    }
+
+    /// Returns the share of the listener's tenant.
+    pub(super) fn share(
+        &self,
+        config: &Config,
+        listener: &Listener,
+        pressure: &Pressure,
+    ) -> Arc<TenantShare> {
+        let quota = |pool: &Arc<QuotaPool>| {
+            let quota = pool.quota();
+            self.quotas.lock().push(Arc::clone(&quota));
+            quota
+        };
+        let budget = || MemoryBudget::with_quota(quota(&self.held_bytes), pressure.clone());
+        let mut limits = config.tenant_store_bytes.iter();
+        let store_bytes = limits.find(|(name, _)| Some(&**name) == listener.tenant());
+        let store_bytes = store_bytes.map(|(_, bytes)| *bytes);
+        let mut shares = self.shares.lock();
+        let share = shares.entry(listener.common.tenant.clone());
+        Arc::clone(share.or_insert_with(|| {
+            Arc::new(TenantShare {
+                slots: SessionSlots::new(quota(&self.sessions)),
+                authenticated_budget: budget(),
+                anonymous_budget: budget(),
+                stored: store_bytes.map(Quota::with_limit),
+                retained: Arc::new(RetainedQuota {
+                    messages: quota(&self.retained),
+                    bytes: quota(&self.retained_bytes),
+                    max_stored: store_bytes.unwrap_or(usize::MAX),
+                }),
+                finisher: PublishFinisher {
+                    tasks: self.finishing_tasks.clone(),
+                    publishes: quota(&self.finishing),
+                    bytes: quota(&self.finishing_bytes),
+                    abort: self.abort_finishing.clone(),
+                },
+            })
+        }))
+    }
+}

@@ -1,0 +1,286 @@
+//! The log of a cluster of gateways, as a JetStream stream.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use weida_bridge::BoxFuture;
+use weida_bridge::adapter::{ComponentError, ComponentSpec};
+use weida_bridge::metrics::MetricsScope;
+use weida_bridge::status::BrokerStatus;
+use weida_bridge::store::{LogError, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
+use weida_net::BrokerUrl;
+
+use super::library::{ConnectionEvent, LibraryConnection, RequestError};
+use super::{ApiError, Broker, JetStreamApi, ServerNotice, code, parse_response};
+use crate::NatsAdapter;
+use crate::config::URLS;
+use crate::metrics::BrokerMetrics;
+
+/// The time limit of one operation. After it, the next server is tried.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time limit for connecting and creating the stream.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The most records, and about the most bytes, that one read returns.
+const READ_LIMITS: (usize, usize) = (1000, 1 << 20);
+
+/// The most servers that are remembered.
+const MAX_SERVERS: usize = 64;
+
+/// A stream that holds the records of one cluster.
+pub(crate) struct ClusterLog {
+    broker: Broker,
+    spec: LogSpec,
+    stream: String,
+    subject: String,
+    metrics: Arc<BrokerMetrics>,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The configured and the discovered servers. The first is tried next.
+    servers: Vec<BrokerUrl>,
+    connection: Option<LibraryConnection>,
+}
+
+impl ClusterLog {
+    pub(crate) fn new(
+        component: &ComponentSpec<NatsAdapter>,
+        spec: &LogSpec,
+    ) -> Result<Self, ComponentError> {
+        let broker = Broker::new(component)?;
+        let metrics = BrokerMetrics::new(&MetricsScope::default(), BrokerStatus::default());
+        Ok(Self {
+            stream: format!("WEIDA_CLUSTER_{}", spec.name),
+            subject: format!("$WEIDA.cluster.{}.log", spec.name),
+            spec: spec.clone(),
+            metrics: Arc::new(metrics),
+            state: Mutex::new(State {
+                servers: broker.urls.clone(),
+                connection: None,
+            }),
+            broker,
+        })
+    }
+
+    /// Runs one operation. A failed one closes the connection, because its server may be cut off
+    /// from the others.
+    async fn run<T, F: Future<Output = Result<T, ApiError>>>(
+        &self,
+        operation: impl FnOnce(JetStreamApi) -> F,
+    ) -> Result<T, LogError> {
+        let mut state = self.state.lock().await;
+        let mut connection = match state.connection.take() {
+            Some(connection) => connection,
+            None => Box::pin(self.connect(&mut state.servers)).await?,
+        };
+        let api = self.api(&connection);
+        let result = drive(&mut connection, TIMEOUT, operation(api)).await?;
+        state.connection = Some(connection);
+        Ok(result)
+    }
+
+    fn api(&self, connection: &LibraryConnection) -> JetStreamApi {
+        JetStreamApi::new(connection.client.clone(), &self.broker.nats.api_prefix())
+    }
+
+    async fn connect(&self, servers: &mut Vec<BrokerUrl>) -> Result<LibraryConnection, LogError> {
+        let url = servers[0].clone();
+        servers.rotate_left(1);
+        let connected = timeout(TIMEOUT, self.broker.connect(&url, &self.metrics)).await;
+        let connected = connected.unwrap_or(Err(weida_net::Disconnect::TIMED_OUT));
+        let mut connection: LibraryConnection =
+            connected.map_err(|error| LogError::Unavailable(error.to_string()))?;
+        let server = &connection.server_info;
+        if self.broker.nats.discover && url.websocket.is_none() {
+            let announced = server.cluster_urls.iter();
+            for url in announced.filter_map(|text| URLS.parse_authority(text, url.tls).ok()) {
+                if servers.len() < MAX_SERVERS && !servers.contains(&url) {
+                    servers.insert(0, url);
+                }
+            }
+        }
+        if !server.is_at_least(2, 11) || server.max_payload < 2 * MAX_RECORD_BYTES {
+            return Err(LogError::Incompatible(format!(
+                "a cluster needs nats-server 2.11 or later with a `max_payload` of at least \
+                 512 KiB, but {url} is version {} with {} bytes",
+                server.version, server.max_payload
+            )));
+        }
+        let api = self.api(&connection);
+        let info = drive(&mut connection, CONNECT_TIMEOUT, self.ensure_stream(&api)).await?;
+        self.check_stream(&info["config"])?;
+        Ok(connection)
+    }
+
+    /// Returns the settings of the stream on which safety depends.
+    fn required_settings(&self) -> Value {
+        json!({
+            "subjects": [self.subject],
+            "num_replicas": self.spec.replicas,
+            "storage": "file",
+            "retention": "limits",
+            "discard": "new",
+            "max_age": 0,
+            "max_msgs_per_subject": -1,
+            "allow_direct": true,
+        })
+    }
+
+    async fn ensure_stream(&self, api: &JetStreamApi) -> Result<Value, ApiError> {
+        match self.info(api).await {
+            Err(error) if error.is(code::NO_STREAM) => {
+                let mut config = self.required_settings();
+                config["name"] = self.stream.as_str().into();
+                config["deny_delete"] = true.into();
+                let endpoint = format!("STREAM.CREATE.{}", self.stream);
+                api.request(&endpoint, &config).await
+            }
+            result => result,
+        }
+    }
+
+    fn check_stream(&self, config: &Value) -> Result<(), LogError> {
+        let required = self.required_settings();
+        let mut required = required.as_object().into_iter().flatten();
+        match required.find(|(key, value)| config[key] != **value) {
+            None => Ok(()),
+            Some((key, value)) => Err(LogError::Incompatible(format!(
+                "`{key}` of the stream {} is {}, but this gateway needs {value}; edit the stream \
+                 or `[cluster]`",
+                self.stream, config[key]
+            ))),
+        }
+    }
+
+    async fn info(&self, api: &JetStreamApi) -> Result<Value, ApiError> {
+        let endpoint = format!("STREAM.INFO.{}", self.stream);
+        api.request(&endpoint, &json!({})).await
+    }
+
+    /// Reads a batch with a direct get, which any replica may answer.
+    async fn read_batch(
+        &self,
+        api: &JetStreamApi,
+        from: u64,
+    ) -> Result<Vec<(u64, Bytes)>, ApiError> {
+        let subject = api.subject(&format!("DIRECT.GET.{}", self.stream))?;
+        let request = json!({ "seq": from, "batch": READ_LIMITS.0, "max_bytes": READ_LIMITS.1 });
+        let (client, inbox) = (&api.client, api.client.new_inbox());
+        let mut replies = client.subscribe(&inbox, None).await?;
+        let sent = client.publish_plain(&subject, request.to_string().into(), Some(inbox));
+        sent.await?;
+        let mut records = Vec::new();
+        while records.len() <= READ_LIMITS.0 {
+            let reply = replies.next().await.ok_or(RequestError::Closed)?;
+            match reply.status {
+                // The end of the batch, or no such message.
+                Some((204 | 404, _)) => return Ok(records),
+                Some((503, _)) => return Err(RequestError::NoResponders.into()),
+                Some(_) => break,
+                None => {}
+            }
+            let sequence = reply.headers.get("Nats-Sequence");
+            let sequence = sequence.and_then(|text| text.parse().ok());
+            records.push((sequence.ok_or(ApiError::Malformed)?, reply.payload));
+        }
+        Err(ApiError::Malformed)
+    }
+}
+
+/// Runs an operation until it completes or times out, or the server rejects it.
+async fn drive<T>(
+    connection: &mut LibraryConnection,
+    limit: Duration,
+    operation: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, LogError> {
+    let interruption = async {
+        loop {
+            match connection.events.next().await {
+                ConnectionEvent::Closed => return "the connection to NATS was lost".to_owned(),
+                ConnectionEvent::Notice(ServerNotice::PublishDenied(subject)) => {
+                    return format!("no permission to publish to {subject}");
+                }
+                _ => {}
+            }
+        }
+    };
+    Err(LogError::Unavailable(tokio::select! {
+        result = timeout(limit, operation) => match result {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(ApiError::Request(RequestError::NoResponders))) | Err(_) => {
+                // A server that runs out of space shuts JetStream down.
+                "JetStream does not respond; check that it is enabled, has a quorum and is not full"
+                    .to_owned()
+            }
+            Ok(Err(error)) => format!("JetStream failed: {error}"),
+        },
+        problem = interruption => problem,
+    }))
+}
+
+impl ReplicatedLog for ClusterLog {
+    fn append(&self, sequence: u64, record: Bytes) -> BoxFuture<'_, Result<bool, LogError>> {
+        Box::pin(self.run(move |api| async move {
+            let ack = api
+                .client
+                .append(&self.subject, sequence - 1, record)
+                .await?;
+            match parse_response(&ack) {
+                Ok(ack) => Ok(ack["seq"] == sequence && ack["stream"] == *self.stream),
+                Err(error) if error.is(code::WRONG_REVISION) => Ok(false),
+                Err(error) if error.is(code::REVISION_IN_FLIGHT) => Ok(false),
+                Err(error) => Err(error),
+            }
+        }))
+    }
+
+    fn read(&self, from: u64) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
+        Box::pin(self.run(move |api| async move { self.read_batch(&api, from).await }))
+    }
+
+    fn bounds(&self) -> BoxFuture<'_, Result<Range<u64>, LogError>> {
+        Box::pin(self.run(move |api| async move {
+            let info = self.info(&api).await?;
+            // Without a leader, a replica that is behind may respond.
+            if self.spec.replicas > 1
+                && info["cluster"]["leader"].as_str().is_none_or(str::is_empty)
+            {
+                return Err(RequestError::NoResponders.into());
+            }
+            let number = |key: &str| info["state"][key].as_u64().ok_or(ApiError::Malformed);
+            Ok(number("first_seq")?.max(1)..number("last_seq")?.saturating_add(1))
+        }))
+    }
+
+    fn purge(&self, before: u64) -> BoxFuture<'_, Result<(), LogError>> {
+        Box::pin(self.run(move |api| async move {
+            // The server reads a sequence of 0 or 1 as a request to purge everything.
+            if before > 1 {
+                let endpoint = format!("STREAM.PURGE.{}", self.stream);
+                api.request(&endpoint, &json!({ "seq": before })).await?;
+            }
+            Ok(())
+        }))
+    }
+
+    fn check_syncs(&self) -> Result<(), &'static str> {
+        self.broker.nats.sync_always.then_some(()).ok_or(
+            "set `sync_interval: always` in the `jetstream` block of the servers, and \
+             `nats.sync_always = true` in their `[[broker]]`",
+        )
+    }
+}
+
+impl fmt::Debug for ClusterLog {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ClusterLog").field(&self.stream).finish()
+    }
+}

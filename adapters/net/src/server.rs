@@ -1,0 +1,270 @@
+//! Accepts TLS connections, and keeps verifying their client certificates while they are open.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use std::{fmt, io};
+
+use rustls::crypto::ring;
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
+use rustls::{CertificateError, HandshakeKind, RootCertStore, ServerConfig};
+use rustls_pki_types::{CertificateDer, UnixTime};
+use sha2::{Digest, Sha256};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::watch;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use weida_bridge::config::{ClientAuth, ServerTlsConfig};
+
+use crate::expiry::not_after;
+use crate::tls::{provider, read_certificates, read_identity, read_revocation_lists};
+use crate::{ClientCertificate, TlsError};
+
+/// How often the system time is compared with a certificate's expiry. The system time can jump,
+/// for example when a device without a real-time clock first reaches its time server.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The TLS configuration of a listener, which a reload can replace. Clones share it.
+#[derive(Clone)]
+pub struct ServerTls {
+    active: Arc<watch::Sender<ActiveTls>>,
+}
+
+/// New certificates for a [`ServerTls`]. Dropping this value changes nothing.
+#[derive(Debug)]
+#[must_use = "the listener serves the old certificates until this is committed"]
+pub struct PreparedTls {
+    target: ServerTls,
+    next: ActiveTls,
+}
+
+/// The content of a listener's TLS files.
+#[derive(Debug, Clone)]
+struct ActiveTls {
+    config: Arc<ServerConfig>,
+    verifier: Arc<dyn ClientCertVerifier>,
+    /// A digest of the client CAs, the revocation lists and `client_auth`. Open connections are
+    /// verified again only if it changes.
+    trust: [u8; 32],
+}
+
+impl ActiveTls {
+    fn load(config: &ServerTlsConfig, alpn: Vec<Vec<u8>>) -> Result<Self, TlsError> {
+        let mut trust = Sha256::new();
+        let verifier = match (config.client_auth(), &config.client_ca_file) {
+            (ClientAuth::None, _) | (_, None) => WebPkiClientVerifier::no_client_auth(),
+            (client_auth, Some(path)) => {
+                let mut roots = RootCertStore::empty();
+                for certificate in read_certificates(path)? {
+                    trust.update(&certificate);
+                    roots.add(certificate)?;
+                }
+                let mut verifier =
+                    WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
+                if let Some(path) = &config.client_crl_file {
+                    let lists = read_revocation_lists(path)?;
+                    lists.iter().for_each(|list| trust.update(list));
+                    verifier = verifier.with_crls(lists);
+                }
+                if client_auth == ClientAuth::Optional {
+                    trust.update("optional");
+                    verifier = verifier.allow_unauthenticated();
+                }
+                verifier.build()?
+            }
+        };
+        let mut server = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(Arc::clone(&verifier))
+            .with_cert_resolver(read_identity(&config.cert_file, &config.key_file)?);
+        server.alpn_protocols = alpn;
+        server.ticketer = ring::Ticketer::new()?;
+        Ok(Self {
+            config: Arc::new(server),
+            verifier,
+            trust: trust.finalize().into(),
+        })
+    }
+}
+
+impl ServerTls {
+    /// Reads the files of `config`. A client that offers no ALPN is accepted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or invalid.
+    pub fn load(config: &ServerTlsConfig, alpn: &[&[u8]]) -> Result<Self, TlsError> {
+        let alpn = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+        let active = Arc::new(watch::Sender::new(ActiveTls::load(config, alpn)?));
+        Ok(Self { active })
+    }
+
+    /// Reads the files of `config` for a reload. The ALPN protocols stay the same.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or invalid. The active certificates stay in use.
+    pub fn prepare_reload(&self, config: &ServerTlsConfig) -> Result<PreparedTls, TlsError> {
+        let alpn = self.active.borrow().config.alpn_protocols.clone();
+        Ok(PreparedTls {
+            target: self.clone(),
+            next: ActiveTls::load(config, alpn)?,
+        })
+    }
+
+    /// Performs the handshake with the active certificates. The caller sets the timeout.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the handshake fails, or if it resumes a session whose client certificate is no
+    /// longer valid.
+    pub async fn accept<S>(&self, stream: S) -> io::Result<(TlsStream<S>, TlsClient)>
+    where
+        S: AsyncRead + AsyncWrite + Unpin,
+    {
+        let active = self.active.borrow().clone();
+        let stream = TlsAcceptor::from(active.config).accept(stream).await?;
+        let (_, connection) = stream.get_ref();
+        let chain: Arc<[_]> = connection.peer_certificates().unwrap_or_default().into();
+        let client = TlsClient {
+            listener: self.clone(),
+            trust: active.trust,
+            verified_at: SystemTime::now(),
+            chain,
+        };
+        // rustls takes the chain of a resumed session from the ticket, without verifying it.
+        let is_resumed = connection.handshake_kind() == Some(HandshakeKind::Resumed);
+        if is_resumed || self.active.borrow().trust != client.trust {
+            let denied = |error| io::Error::new(io::ErrorKind::PermissionDenied, error);
+            client.verify().map_err(denied)?;
+        }
+        Ok((stream, client))
+    }
+}
+
+impl PreparedTls {
+    /// Activates the certificates. If the client CAs or revocation lists have changed, each
+    /// [`TlsClient::rejected`] verifies its client again.
+    pub fn commit(self) {
+        self.target.active.send_if_modified(|active| {
+            let is_trust_changed = active.trust != self.next.trust;
+            *active = self.next;
+            is_trust_changed
+        });
+    }
+}
+
+impl fmt::Debug for ServerTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServerTls").finish_non_exhaustive()
+    }
+}
+
+/// The reason why a listener no longer accepts the client of an established TLS connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum CertificateRejected {
+    /// A certificate of the chain has expired.
+    #[error("the client certificate has expired")]
+    Expired,
+    /// A certificate of the chain is on a revocation list.
+    #[error("the client certificate has been revoked")]
+    Revoked,
+    /// The chain does not lead to a client CA.
+    #[error("the client certificate is no longer trusted")]
+    Untrusted,
+    /// The client has presented no certificate.
+    #[error("the listener now requires a client certificate")]
+    Missing,
+}
+
+/// The client of an established TLS connection, with or without a certificate. Clones are cheap.
+#[derive(Debug, Clone)]
+pub struct TlsClient {
+    listener: ServerTls,
+    /// The [`ActiveTls::trust`] of the handshake.
+    trust: [u8; 32],
+    verified_at: SystemTime,
+    chain: Arc<[CertificateDer<'static>]>,
+}
+
+impl TlsClient {
+    /// Parses the client's certificate, if it has presented one.
+    #[must_use]
+    pub fn certificate(&self) -> Option<ClientCertificate> {
+        ClientCertificate::parse(self.chain.first()?)
+    }
+
+    /// Returns the SHA-256 of the client's certificate, if it has presented one.
+    #[must_use]
+    pub fn digest(&self) -> Option<[u8; 32]> {
+        Some(Sha256::digest(self.chain.first()?).into())
+    }
+
+    /// Verifies the client against the listener's current CAs and revocation lists, at the current
+    /// time. This costs a signature check for each certificate and revocation list.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a new handshake with the same certificates would fail.
+    pub fn verify(&self) -> Result<(), CertificateRejected> {
+        let verifier = Arc::clone(&self.listener.active.borrow().verifier);
+        let Some((leaf, intermediates)) = self.chain.split_first() else {
+            return match verifier.client_auth_mandatory() {
+                true => Err(CertificateRejected::Missing),
+                false => Ok(()),
+            };
+        };
+        if !verifier.offer_client_auth() {
+            return Err(CertificateRejected::Untrusted);
+        }
+        match verifier.verify_client_cert(leaf, intermediates, UnixTime::now()) {
+            Ok(_) => Ok(()),
+            Err(rustls::Error::InvalidCertificate(
+                CertificateError::Expired | CertificateError::ExpiredContext { .. },
+            )) => Err(CertificateRejected::Expired),
+            Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)) => {
+                Err(CertificateRejected::Revoked)
+            }
+            Err(_) => Err(CertificateRejected::Untrusted),
+        }
+    }
+
+    /// Waits until the chain expires, or a reload withdraws the trust in it.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe, but a new call repeats the verification that an earlier reload
+    /// caused. Create the future once per connection.
+    pub async fn rejected(&self) -> CertificateRejected {
+        let mut reloads = self.listener.active.subscribe();
+        let (mut trust, mut expiry) = (self.trust, self.next_expiry(self.verified_at));
+        loop {
+            let (now, current) = (SystemTime::now(), reloads.borrow_and_update().trust);
+            if current != trust || expiry.is_some_and(|expiry| expiry <= now) {
+                if let Err(reason) = self.verify() {
+                    return reason;
+                }
+                (trust, expiry) = (current, self.next_expiry(now));
+            }
+            let remaining = expiry.and_then(|expiry| expiry.duration_since(now).ok());
+            let pause = remaining.unwrap_or_default().min(CLOCK_CHECK_INTERVAL);
+            tokio::select! {
+                // `self` owns the sender, so the channel stays open.
+                _ = reloads.changed() => {}
+                () = tokio::time::sleep(pause), if expiry.is_some() => {}
+            }
+        }
+    }
+
+    /// Returns the first time after `now` at which a certificate of the chain becomes invalid. A
+    /// client may send certificates that the path does not need, so this only triggers a check.
+    fn next_expiry(&self, now: SystemTime) -> Option<SystemTime> {
+        let last_seconds = self.chain.iter().filter_map(|der| not_after(der));
+        // The validity period includes `notAfter` (RFC 5280 §4.1.2.5).
+        let ends = last_seconds.map(|second| second + Duration::from_secs(1));
+        ends.filter(|end| *end > now).min()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,43 @@
+//! The hooks through which the gateway admits, authenticates and ends the connections of a socket.
+//!
+//! Unlike a ZAP handler, a gate sees a connection from its first byte to its last. It replaces the
+//! socket's own handshake limits and accept rate.
+
+use std::any::Any;
+use std::fmt::Debug;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::zap::ZapHandler;
+
+/// The admission control of one socket.
+pub(crate) trait Gate: Debug + Send + Sync {
+    /// Returns how long to pause before the next accept.
+    fn accept_delay(&self) -> Option<Duration>;
+
+    /// Admits a connection before its handshake. `None` closes it.
+    fn admit(self: Arc<Self>, remote: Option<SocketAddr>) -> Option<Box<dyn GatedConnection>>;
+}
+
+/// A gate's view of one connection. It is dropped when the connection closes.
+pub(crate) trait GatedConnection: ZapHandler + Debug {
+    /// Waits until the connection must end. With a reason, the peer receives it in an ERROR
+    /// command. Without one, the connection closes at once. Cancel safe.
+    fn ended(&self) -> Pin<Box<dyn Future<Output = Option<&'static str>> + Send + '_>>;
+
+    /// Records that the handshake has succeeded. The result stays attached to the peer's messages.
+    fn established(&self, routing_id: &[u8]) -> Option<Arc<dyn Any + Send + Sync>>;
+
+    /// Returns the size of the largest message that the peer may send, if it is below the socket's.
+    fn max_message_bytes(&self) -> Option<u64>;
+}
+
+/// Like [`GatedConnection::ended`], but never completes without a gate.
+pub(super) async fn ended(connection: Option<&dyn GatedConnection>) -> Option<&'static str> {
+    match connection {
+        Some(connection) => connection.ended().await,
+        None => std::future::pending().await,
+    }
+}

@@ -1,0 +1,266 @@
+//! The same attacks against every listener and the admin API.
+//!
+//! `ann` is the user who loses her access, `bob` a bystander who must not notice, and `eve` a user
+//! who can log in but holds no permission. To add a protocol, add it to [`Listener`].
+
+mod amqp;
+mod client;
+mod fixture;
+mod listener;
+mod user;
+mod wire;
+
+use std::panic::AssertUnwindSafe;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use tokio::time::Instant;
+use weida_testkit::{bin, eventually_some};
+
+use self::fixture::{Fixture, MEMORY_MAX_MIB};
+use self::listener::{Direction, Listener, Login};
+use crate::harness::{TIMEOUT, is_long, report, run_command};
+use crate::many_clients::allow_open_files;
+
+/// Runs `attack` against the listeners that `applies` selects, and names all that fail.
+async fn against(applies: impl Fn(Listener) -> bool, attack: impl AsyncFn(Listener)) {
+    let run = async |listener| {
+        let result = AssertUnwindSafe(attack(listener)).catch_unwind().await;
+        result.err().map(|_| listener)
+    };
+    let listeners = Listener::ALL
+        .into_iter()
+        .filter(|listener| applies(*listener));
+    let failed = Vec::from_iter(join_all(listeners.map(run)).await.into_iter().flatten());
+    assert!(failed.is_empty(), "the attack succeeds against {failed:?}");
+}
+
+#[tokio::test]
+async fn every_listener_protocol_is_attacked() {
+    let gateway = bin("weida-gateway").unwrap();
+    let (_, schema, _) = run_command(gateway, &["check", "--schema"], b"").await;
+    let schema: serde_json::Value = serde_json::from_str(&schema).unwrap();
+    let protocols = &schema["properties"]["listener"]["items"]["properties"]["protocol"]["enum"];
+    for protocol in protocols.as_array().unwrap() {
+        let is_attacked = Listener::ALL
+            .iter()
+            .any(|listener| protocol == listener.name());
+        assert!(is_attacked, "add {protocol} to `Listener`");
+    }
+}
+
+/// Removes ann's password, token or key, or the CA of her certificate.
+async fn remove_credential(listener: Listener, login: Login) {
+    let mut fixture = Fixture::start(listener, login, Direction::Publish).await;
+    let [mut ann, mut bob] = fixture.connect_both().await;
+    fixture.ann.is_known = false;
+    fixture.reload().await;
+    fixture.assert_disconnected(&mut ann).await;
+    fixture.assert_locked_out(&fixture.ann.credential()).await;
+    fixture.assert_served(&mut bob).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_user_is_disconnected() {
+    against(
+        |_| true,
+        async |listener| remove_credential(listener, Login::Secret).await,
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificate_of_a_removed_authority_is_disconnected() {
+    let attack = async |listener| remove_credential(listener, Login::Certificate).await;
+    against(|listener| listener.supports(Login::Certificate), attack).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn old_password_is_disconnected() {
+    let attack = async |listener| {
+        let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
+        let [mut ann, mut bob] = fixture.connect_both().await;
+        let old = fixture.ann.credential();
+        fixture.ann.change_secret();
+        fixture.reload().await;
+        fixture.assert_disconnected(&mut ann).await;
+        fixture.assert_locked_out(&old).await;
+        fixture.assert_served(&mut bob).await;
+        fixture.connect(&fixture.ann.credential()).await;
+    };
+    against(|_| true, attack).await;
+}
+
+async fn expire(login: Login) {
+    let attack = async |listener| {
+        let mut fixture = Fixture::start(listener, login, Direction::Publish).await;
+        let mut bob = fixture.connect(&fixture.bob.credential()).await;
+        let lifetime = Duration::from_secs(3);
+        // On a busy machine, a credential may expire before it is used.
+        let deadline = Instant::now() + TIMEOUT;
+        let (expiring, mut ann) = loop {
+            let expiring = fixture.ann.credential_for(lifetime);
+            if let Some(client) = fixture.try_connect(&expiring).await {
+                break (expiring, client);
+            }
+            assert!(Instant::now() < deadline, "{listener:?} refuses ann");
+        };
+        tokio::time::sleep(lifetime).await;
+        fixture.assert_disconnected(&mut ann).await;
+        fixture.assert_locked_out(&expiring).await;
+        fixture.assert_served(&mut bob).await;
+    };
+    against(|listener| listener.supports(login), attack).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn expired_certificate_or_token_is_disconnected() {
+    tokio::join!(expire(Login::Certificate), expire(Login::Token));
+}
+
+/// Bans do not apply to the admin API, so that operators cannot lock themselves out.
+#[tokio::test(flavor = "multi_thread")]
+async fn disconnected_user_may_return_and_a_banned_one_may_not() {
+    let attack = async |listener: Listener| {
+        let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
+        let [mut ann, mut bob] = fixture.connect_both().await;
+        let principal = fixture.principal(&fixture.ann);
+        if !listener.is_http() {
+            fixture
+                .command(&["sessions", "disconnect", &principal])
+                .await;
+            fixture.assert_disconnected(&mut ann).await;
+            ann = fixture.connect(&fixture.ann.credential()).await;
+        }
+        fixture.command(&["bans", "add", &principal]).await;
+        fixture.assert_disconnected(&mut ann).await;
+        fixture.assert_locked_out(&fixture.ann.credential()).await;
+        fixture.assert_served(&mut bob).await;
+    };
+    against(|listener| listener != Listener::Admin, attack).await;
+}
+
+async fn withdraw_permission(listener: Listener, direction: Direction) {
+    let mut fixture = Fixture::start(listener, Login::Secret, direction).await;
+    let [mut ann, mut bob] = fixture.connect_both().await;
+    fixture.ann.has_permission = false;
+    fixture.reload().await;
+    fixture.assert_only_served(&mut bob, &mut ann).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn withdrawn_permission_stops_a_publisher() {
+    let attack = async |listener| withdraw_permission(listener, Direction::Publish).await;
+    against(|_| true, attack).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn withdrawn_permission_stops_a_subscriber() {
+    let attack = async |listener| withdraw_permission(listener, Direction::Subscribe).await;
+    against(|listener| !listener.is_http(), attack).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_passwords_do_not_lock_out_another_user_at_the_same_address() {
+    let attack = async |listener| {
+        let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
+        let guesses = (0..12).map(|number| fixture.ann.guess(number));
+        let guesses = guesses.map(async |guess| fixture.assert_locked_out(&guess).await);
+        join_all(guesses).await;
+        fixture.connect(&fixture.bob.credential()).await;
+    };
+    against(|_| true, attack).await;
+}
+
+/// The number of hostile connections: in CI just more than any budget for them.
+fn flood_size() -> usize {
+    if is_long() { 5000 } else { 400 }
+}
+
+/// Runs a flood against each listener. In the long tier, which measures, one runs at a time.
+async fn flood_each(flood: impl AsyncFn(Listener)) {
+    allow_open_files(8192);
+    let turn = tokio::sync::Semaphore::new(if is_long() { 1 } else { Listener::ALL.len() });
+    let in_turn = async |listener| {
+        let _turn = turn.acquire().await;
+        flood(listener).await;
+    };
+    against(|_| true, in_turn).await;
+}
+
+/// Asserts that the flood has neither kept a new client out nor used up the memory.
+async fn assert_withstands(fixture: &mut Fixture, flood: &str) {
+    let (listener, credential) = (fixture.listener, fixture.ann.credential());
+    let start = Instant::now();
+    let login = eventually_some(|| fixture.try_connect(&credential), TIMEOUT).await;
+    let elapsed = start.elapsed();
+    let mut ann = login.unwrap_or_else(|| panic!("{listener:?} refuses ann"));
+    fixture.assert_served(&mut ann).await;
+    let peak_mib = fixture.peak_memory_mib();
+    report(
+        &format!(
+            "{} {flood} at the {} listener",
+            flood_size(),
+            listener.name()
+        ),
+        &format!(
+            "a client connects in {} ms; at most {peak_mib} MiB",
+            elapsed.as_millis()
+        ),
+    );
+    // CI shares its machine. Its limit is still shorter than the handshake timeouts.
+    let limit = Duration::from_secs(if is_long() { 1 } else { 4 });
+    assert!(elapsed < limit, "{listener:?}: {elapsed:?}");
+    assert!(peak_mib < MEMORY_MAX_MIB, "{listener:?}: {peak_mib} MiB");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn silent_connections_do_not_crowd_out_clients() {
+    flood_each(async |listener| {
+        let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
+        let mut bob = fixture.connect(&fixture.bob.credential()).await;
+        let _flood = client::silent_flood(listener, fixture.address, flood_size()).await;
+        assert_withstands(&mut fixture, "silent connections").await;
+        fixture.assert_served(&mut bob).await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connections_without_permission_do_not_crowd_out_clients() {
+    flood_each(async |listener| {
+        let mut fixture = Fixture::start(listener, Login::Secret, Direction::Publish).await;
+        let mut bob = fixture.connect(&fixture.bob.credential()).await;
+        let mut flood = Vec::new();
+        for _ in 0..flood_size() / 50 {
+            let log_in = async |_| {
+                fixture
+                    .try_connect(&fixture.eve.credential_with_new_key())
+                    .await
+            };
+            let batch: Vec<_> = stream::iter(0..50)
+                .map(log_in)
+                .buffer_unordered(8)
+                .collect()
+                .await;
+            flood.extend(batch.into_iter().flatten());
+            fixture.assert_served(&mut bob).await;
+        }
+        assert_withstands(&mut fixture, "connections without permission").await;
+        fixture.assert_served(&mut bob).await;
+        let closed = flood
+            .iter_mut()
+            .map(|eve| eve.is_closed(Duration::from_millis(500)));
+        let open = join_all(closed)
+            .await
+            .into_iter()
+            .filter(|is_closed| !is_closed)
+            .count();
+        assert!(
+            open <= 256,
+            "{listener:?} keeps {open} connections without permission"
+        );
+    })
+    .await;
+}

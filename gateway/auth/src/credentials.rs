@@ -1,0 +1,329 @@
+//! The active sources of logins, and the choice between them.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::Notify;
+use weida_bridge::BoxFuture;
+use weida_bridge::auth::scram::{Key, Verifier, sign};
+use weida_bridge::auth::{Authenticator, Identity, Login, LoginError, Security, address_group};
+use weida_bridge::config::AuthMethod;
+use weida_net::UrlError;
+
+use crate::CredentialConfig;
+use crate::cache::Cache;
+use crate::callout::Callout;
+use crate::jwt::{self, Issuer};
+use crate::passwd::{PasswordChecker, PasswordFile};
+
+/// The most verified tokens that are remembered for one tenant.
+const MAX_CACHED_TOKENS: usize = 32_768;
+
+/// How long a verified token is remembered. Its expiry and its key are checked at each login.
+const TOKEN_CACHE_TTL: Duration = Duration::from_hours(1);
+
+/// The `[[credential]]` tables of the active configuration.
+#[derive(Default)]
+pub struct Credentials {
+    /// Identities refer to this, to check themselves against later configurations.
+    tenants: Arc<ArcSwap<Tenants>>,
+    passwords: PasswordChecker,
+    changed: Notify,
+}
+
+/// The sources of each tenant. Listeners without a tenant use the empty name.
+type Tenants = HashMap<String, Sources>;
+
+struct Sources {
+    files: Vec<PasswordFile>,
+    issuers: Vec<Issuer>,
+    tokens: Cache<Identity>,
+    callout: Option<Arc<Callout>>,
+}
+
+/// Credentials that have been read but are not active yet. Dropping this changes nothing.
+pub struct PreparedCredentials(Tenants);
+
+/// The reason why a `[[credential]]` cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadError {
+    /// A password file or key file is unreadable or invalid.
+    #[error("{}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The problem with it.
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+    /// A URL is invalid.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+}
+
+impl LoadError {
+    pub(crate) fn file(path: &Path, error: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self::File {
+            path: path.to_owned(),
+            source: Box::new(error),
+        }
+    }
+}
+
+impl Credentials {
+    /// Reads the files of the next configuration. This blocks.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid.
+    pub fn prepare(&self, configs: &[CredentialConfig]) -> Result<PreparedCredentials, LoadError> {
+        let (active, none) = (self.tenants.load_full(), Sources::default());
+        let mut tenants = Tenants::new();
+        for config in configs {
+            let tenant = config.tenant.clone().unwrap_or_default();
+            let previous = active.get(&tenant).unwrap_or(&none);
+            let sources = tenants.entry(tenant).or_default();
+            if let Some(path) = &config.file {
+                let file =
+                    PasswordFile::read(path).map_err(|error| LoadError::file(path, error))?;
+                sources.files.push(file);
+            }
+            if let Some(jwt) = &config.jwt {
+                sources.issuers.push(Issuer::load(jwt, &previous.issuers)?);
+            }
+            if let Some(http) = &config.http {
+                let kept = previous.callout.clone().filter(|old| old.config == *http);
+                sources.callout = Some(kept.map_or_else(|| Callout::new(http).map(Arc::new), Ok)?);
+            }
+        }
+        Ok(PreparedCredentials(tenants))
+    }
+
+    /// Activates prepared credentials. Call [`Security::recheck`] afterwards.
+    pub fn commit(&self, prepared: PreparedCredentials) {
+        self.tenants.store(Arc::new(prepared.0));
+        self.changed.notify_one();
+    }
+
+    /// Makes [`run`](Self::run) fetch the keys of all token issuers again.
+    pub fn refresh_keys(&self) {
+        let tenants = self.tenants.load();
+        let issuers = tenants.values().flat_map(|sources| &sources.issuers);
+        issuers
+            .filter_map(Issuer::jwks)
+            .for_each(|jwks| jwks.mark_stale());
+    }
+
+    /// Fetches the keys of token issuers. Tokens of an issuer with a URL are rejected unless this
+    /// runs. When an issuer withdraws a key, `security` closes the connections that relied on it.
+    pub async fn run(&self, security: &Security) -> Infallible {
+        loop {
+            let tenants = self.tenants.load_full();
+            let issuers = tenants.values().flat_map(|sources| &sources.issuers);
+            let fetchers = issuers
+                .filter_map(Issuer::jwks)
+                .map(|jwks| jwks.run(security));
+            let mut fetchers = FuturesUnordered::from_iter(fetchers);
+            tokio::select! {
+                Some(never) = fetchers.next() => return never,
+                () = self.changed.notified() => {}
+            }
+        }
+    }
+
+    /// Makes an identity valid for as long as the tenant's sources satisfy `is_accepted`.
+    fn bind(
+        &self,
+        identity: Identity,
+        tenant: Option<&str>,
+        is_accepted: impl Fn(&Sources) -> bool + Send + Sync + 'static,
+    ) -> Identity {
+        let tenants = Arc::downgrade(&self.tenants);
+        let tenant = Box::<str>::from(tenant.unwrap_or_default());
+        identity.with_check(move || {
+            let tenants = tenants.upgrade();
+            tenants.is_some_and(|tenants| tenants.load().get(&*tenant).is_some_and(&is_accepted))
+        })
+    }
+
+    fn password_identity(&self, tenant: Option<&str>, user: &str, hash: &str) -> Identity {
+        let (name, hash) = (Box::<str>::from(user), Box::<str>::from(hash));
+        self.bind(Identity::user(user), tenant, move |sources| {
+            sources.hash(&name) == Some(&hash)
+        })
+    }
+
+    async fn verify_login(&self, login: &Login<'_>) -> Result<Identity, LoginError> {
+        let tenants = self.tenants.load_full();
+        let sources = tenants.get(login.tenant.unwrap_or_default());
+        let sources = sources.ok_or(LoginError::WRONG_PASSWORD)?;
+        if is_for_issuer(login) {
+            return self.verify_token(sources, login).await;
+        }
+        let has = |method| login.methods.contains(&method);
+        let hash = sources
+            .hash(login.user)
+            .filter(|_| has(AuthMethod::Password));
+        if let Some(callout) = &sources.callout
+            && has(AuthMethod::Http)
+            && hash.is_none()
+        {
+            let (identity, url) = (callout.verify(login).await?, callout.config.url.clone());
+            return Ok(self.bind(identity, login.tenant, move |sources| {
+                let callout = sources.callout.as_ref();
+                callout.is_some_and(|callout| callout.config.url == url)
+            }));
+        }
+        let checked = hash.or_else(|| sources.decoy(login.user));
+        let checked = checked.ok_or(LoginError::WRONG_PASSWORD)?;
+        let from = address_group(login.client.address);
+        let matches = (self.passwords).matches(login.user, checked, login.password, from);
+        match (matches.await?, hash) {
+            (true, Some(hash)) => Ok(self.password_identity(login.tenant, login.user, hash)),
+            _ => Err(LoginError::WRONG_PASSWORD),
+        }
+    }
+
+    async fn verify_token(
+        &self,
+        sources: &Sources,
+        login: &Login<'_>,
+    ) -> Result<Identity, LoginError> {
+        let key = sources.tokens.key(&[login.password]);
+        let cached = sources.tokens.get(key).filter(Identity::is_accepted);
+        let now = Some(std::time::SystemTime::now());
+        if let Some(identity) = cached.filter(|identity| now < identity.expiry()) {
+            return Ok(identity);
+        }
+        let (identity, issuance) = Box::pin(jwt::verify(&sources.issuers, login.password)).await?;
+        let identity = self.bind(identity, login.tenant, move |sources| {
+            let mut issuers = sources.issuers.iter();
+            issuers.any(|issuer| issuer.accepts(&issuance))
+        });
+        (sources.tokens).insert(key, identity.clone(), TOKEN_CACHE_TTL);
+        Ok(identity)
+    }
+}
+
+/// Returns whether the password is to be checked as a token.
+fn is_for_issuer(login: &Login<'_>) -> bool {
+    let has = |method| login.methods.contains(&method);
+    let has_other = has(AuthMethod::Password) || has(AuthMethod::Http);
+    has(AuthMethod::Jwt) && (!has_other || jwt::is_token(login.password))
+}
+
+impl Authenticator for Credentials {
+    fn verify<'a>(&'a self, login: &'a Login<'a>) -> BoxFuture<'a, Result<Identity, LoginError>> {
+        Box::pin(self.verify_login(login))
+    }
+
+    fn is_guessable(&self, login: &Login<'_>) -> bool {
+        !is_for_issuer(login)
+    }
+
+    fn scram(&self, tenant: Option<&str>, user: &str) -> (Verifier, Option<Identity>) {
+        let tenants = self.tenants.load();
+        let Some(sources) = tenants.get(tenant.unwrap_or_default()) else {
+            return ().scram(tenant, user);
+        };
+        if let Some(hash) = sources.hash(user)
+            && let Some(verifier) = Verifier::parse(hash)
+        {
+            return (verifier, Some(self.password_identity(tenant, user, hash)));
+        }
+        let like = sources.decoy(user).and_then(Verifier::parse);
+        let decoy = Verifier::decoy(&sources.decoy_key(), user, like.as_ref());
+        (decoy, None)
+    }
+
+    fn contains(&self, tenant: Option<&str>, user: &str) -> bool {
+        let tenants = self.tenants.load();
+        let sources = tenants.get(tenant.unwrap_or_default());
+        sources.is_some_and(|sources| sources.hash(user).is_some())
+    }
+}
+
+impl Default for Sources {
+    fn default() -> Self {
+        Self {
+            files: Vec::new(),
+            issuers: Vec::new(),
+            tokens: Cache::new(MAX_CACHED_TOKENS),
+            callout: None,
+        }
+    }
+}
+
+impl Sources {
+    /// Returns the user's hash from the first file that has the user.
+    fn hash(&self, user: &str) -> Option<&str> {
+        self.files.iter().find_map(|file| file.hash(user))
+    }
+
+    /// Returns the hash at an index into all files.
+    fn hash_at(&self, mut index: usize) -> Option<&str> {
+        self.files.iter().find_map(|file| {
+            let hash = file.hash_at(index);
+            index = index.saturating_sub(file.user_count());
+            hash
+        })
+    }
+
+    /// Returns a secret that stays the same across restarts and most edits of the files.
+    fn decoy_key(&self) -> Key {
+        sign(
+            &Key::default(),
+            self.hash_at(0).unwrap_or_default().as_bytes(),
+        )
+    }
+
+    /// Returns the hash that is checked in place of an unknown user's.
+    ///
+    /// An Argon2 hash takes hundreds of times as long as a SHA-512 hash. With a fixed hash, the
+    /// time of a rejection would therefore show which users exist.
+    fn decoy(&self, user: &str) -> Option<&str> {
+        let [.., a, b, c, d] = sign(&self.decoy_key(), user.as_bytes());
+        let count = self.files.iter().map(PasswordFile::user_count).sum();
+        self.hash_at((u32::from_be_bytes([a, b, c, d]) as usize).checked_rem(count)?)
+    }
+}
+
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for PreparedCredentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PreparedCredentials")
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::passwd::HashScheme;
+
+    #[test]
+    fn unknown_users_are_checked_against_the_hashes_of_all_files() {
+        let mut sources = Sources::default();
+        assert_eq!(sources.decoy("eve"), None);
+        for name in ["ann", "bob"] {
+            let mut file = PasswordFile::default();
+            file.set(name, "secret", HashScheme::Scram).unwrap();
+            sources.files.push(file);
+        }
+        let decoys = || (0..100).map(|number| sources.decoy(&number.to_string()).unwrap());
+        assert!(decoys().eq(decoys()), "a name keeps its decoy");
+        assert_eq!(decoys().collect::<BTreeSet<_>>().len(), 2);
+    }
+}

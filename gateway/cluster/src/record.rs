@@ -1,0 +1,100 @@
+//! The format of the log's records. Integers are big-endian.
+//!
+//! ```text
+//! record = version u8, kind u8, sequence u64, owner u64, base u64, payload
+//! change = one or more writes, split over `Part` records and a final `Commit`
+//! write  = key length u32, key, value length u32 (all ones for a removal), value
+//! ```
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use weida_bridge::store::{Batch, MAX_RECORD_BYTES, Write};
+
+const VERSION: u8 = 1;
+const HEADER_BYTES: usize = 26;
+const REMOVAL: u32 = u32::MAX;
+
+/// The largest payload of a record.
+pub(crate) const MAX_PAYLOAD_BYTES: usize = MAX_RECORD_BYTES - HEADER_BYTES;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Kind {
+    /// Makes its writer the owner. The payload is its profile as JSON.
+    Claim,
+    /// Shows that the owner is alive. The payload is its profile as JSON.
+    Heartbeat,
+    /// The beginning or the middle of a change.
+    Part,
+    /// The end of a change.
+    Commit,
+    /// Lets a standby take over at once.
+    Release,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Record {
+    pub(crate) kind: Kind,
+    /// The position for which the record was written. At any other position, it is ignored.
+    pub(crate) sequence: u64,
+    /// A random number that identifies the writer's process.
+    pub(crate) owner: u64,
+    /// The position from which the log is enough to rebuild the store.
+    pub(crate) base: u64,
+    pub(crate) payload: Bytes,
+}
+
+impl Record {
+    pub(crate) fn encode(&self) -> Bytes {
+        let mut bytes = BytesMut::with_capacity(HEADER_BYTES + self.payload.len());
+        bytes.put_slice(&[VERSION, self.kind as u8]);
+        for number in [self.sequence, self.owner, self.base] {
+            bytes.put_u64(number);
+        }
+        bytes.put_slice(&self.payload);
+        bytes.freeze()
+    }
+
+    pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {
+        use Kind::{Claim, Commit, Heartbeat, Part, Release};
+        (bytes.len() >= HEADER_BYTES && bytes.get_u8() == VERSION).then_some(())?;
+        Some(Self {
+            kind: *[Claim, Heartbeat, Part, Commit, Release].get(usize::from(bytes.get_u8()))?,
+            sequence: bytes.get_u64(),
+            owner: bytes.get_u64(),
+            base: bytes.get_u64(),
+            payload: bytes,
+        })
+    }
+}
+
+/// Appends writes to a change. Keys and values are far smaller than 4 GiB.
+pub(crate) fn encode_writes(writes: &[Write], change: &mut BytesMut) {
+    for write in writes {
+        let (Write::Put(key, _) | Write::Delete(key)) = write;
+        change.put_u32(key.len() as u32);
+        change.put_slice(key);
+        match write {
+            Write::Put(_, value) => {
+                change.put_u32(value.len() as u32);
+                change.put_slice(value);
+            }
+            Write::Delete(_) => change.put_u32(REMOVAL),
+        }
+    }
+}
+
+/// Appends the writes of a change to a batch.
+pub(crate) fn decode_writes(mut change: Bytes, batch: &mut Batch) -> Option<()> {
+    let take = |bytes: &mut Bytes, len: u32| {
+        (len as usize <= bytes.len()).then(|| bytes.split_to(len as usize))
+    };
+    while !change.is_empty() {
+        let len = change.try_get_u32().ok()?;
+        let key = take(&mut change, len)?;
+        batch.push(match change.try_get_u32().ok()? {
+            REMOVAL => Write::Delete(key),
+            len => Write::Put(key, take(&mut change, len)?),
+        });
+    }
+    Some(())
+}

@@ -1,0 +1,249 @@
+//! Applies the log to the local copy, and claims the log when it has no owner.
+
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use tokio::time::{Instant, sleep};
+use weida_bridge::store::{Batch, KeyRange, LogError};
+
+use crate::owner::Tail;
+use crate::record::{Kind, Record, decode_writes};
+use crate::{ClusterError, Member, Owner, PAUSE, Profile, clear};
+
+/// The state of the log, as far as it has been read.
+struct Standby {
+    /// The number of the first record that was read.
+    start: Option<u64>,
+    /// The end of the log when this gateway first saw it.
+    joined_at: Option<u64>,
+    tail: Tail,
+    /// The writer of the last valid record.
+    owner: Option<u64>,
+    /// Whether the log is empty, or its last valid record is a release.
+    is_free: bool,
+    /// The parts of a change whose end has not been read yet.
+    parts: BytesMut,
+    /// When the last valid record was read, which is after it was sent.
+    last_seen: Instant,
+}
+
+/// The reason why a step of a standby failed.
+enum Failure {
+    Retry(String),
+    Fatal(ClusterError),
+}
+
+impl Member {
+    /// Follows the log as a standby until this gateway has become the owner.
+    ///
+    /// # Errors
+    /// Fails if a setting differs from the owner's, or if the log or the local copy is unusable.
+    /// While the log is unavailable, this waits and reports the problem in the status.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped just after its claim, the other gateways wait for the lease.
+    pub async fn take_over(self) -> Result<Owner, ClusterError> {
+        let id = rand::random();
+        let mut standby = Standby::new();
+        clear(&*self.copy, KeyRange::all()).await?;
+        let mut compared_at = None;
+        while standby.owner != Some(id) {
+            let step = async {
+                let now = Instant::now();
+                if compared_at.is_none_or(|at| now >= at + self.lease / 10) {
+                    standby.compare(&self).await?;
+                    compared_at = Some(now);
+                }
+                standby.step(&self, id).await
+            };
+            match step.await {
+                Ok(true) => self.status.report(None),
+                Ok(false) => sleep(PAUSE).await,
+                Err(Failure::Retry(problem)) => {
+                    self.status.report(Some(problem));
+                    sleep(PAUSE).await;
+                }
+                Err(Failure::Fatal(error)) => return Err(error),
+            }
+        }
+        Owner::start(self, id, standby.tail).await
+    }
+}
+
+impl Standby {
+    fn new() -> Self {
+        Self {
+            start: None,
+            joined_at: None,
+            tail: Tail {
+                next: 1,
+                base: 1,
+                bytes: 0,
+            },
+            owner: None,
+            is_free: true,
+            parts: BytesMut::new(),
+            last_seen: Instant::now(),
+        }
+    }
+
+    /// Measures the lag, and detects a log that has become shorter.
+    async fn compare(&mut self, member: &Member) -> Result<(), Failure> {
+        let mut bounds = member.log.bounds().await?;
+        if bounds.end < self.tail.next {
+            // A replica may serve a record before the leader has applied it.
+            sleep(member.lease / 10).await;
+            bounds = member.log.bounds().await?;
+        }
+        let Range { start, end } = bounds;
+        if start >= end && end > 1 {
+            return Err(Failure::Retry("all records were deleted".into()));
+        }
+        self.joined_at.get_or_insert(end);
+        let lag = end.checked_sub(self.tail.next);
+        let lag = lag.ok_or(ClusterError::Replaced)?;
+        member.status.update(|status| status.lag = lag);
+        Ok(())
+    }
+
+    /// Applies the next records and returns true, or claims the log if that is due.
+    async fn step(&mut self, member: &Member, id: u64) -> Result<bool, Failure> {
+        let records = member.log.read(self.tail.next).await?;
+        if records.is_empty() {
+            if self.is_free || self.last_seen.elapsed() >= member.lease {
+                self.claim(member, id).await?;
+            }
+            return Ok(false);
+        }
+        // The owner has accepted these writes, so they must not fail for lack of space here.
+        let mut batch = Batch::new().without_size_limit().with_deferred_sync();
+        let (mut gap, mut profile) = (None, None);
+        for (sequence, bytes) in records {
+            if self.start.is_some() && sequence != self.tail.next {
+                gap = Some(self.tail.next);
+                break;
+            }
+            self.apply(sequence, bytes, &mut batch, &mut profile)?;
+        }
+        if !batch.is_empty() {
+            let token = member.copy.batch(batch).await.map_err(ClusterError::Copy)?;
+            token.await.map_err(ClusterError::Copy)?;
+        }
+        member.status.update(|status| {
+            let position = self.tail.next - 1;
+            let applied = position.saturating_sub(status.position);
+            (status.position, status.lag) = (position, status.lag.saturating_sub(applied));
+            let name = profile.as_ref().map(|(_, profile)| profile.name.clone());
+            status.owner = name
+                .or_else(|| status.owner.take())
+                .filter(|_| !self.is_free);
+        });
+        if let Some((sequence, owner)) = profile.filter(|_| !self.is_free) {
+            self.check_settings(member, sequence, owner)?;
+        }
+        if let Some(missing) = gap {
+            if member.log.bounds().await?.start <= missing {
+                return Err(Failure::Retry(format!("record {missing} is missing")));
+            }
+            // The owner has compacted the log past this gateway's position.
+            *self = Self::new();
+            let cleared = clear(&*member.copy, KeyRange::all()).await;
+            cleared.map_err(ClusterError::Copy)?;
+        }
+        Ok(true)
+    }
+
+    fn apply(
+        &mut self,
+        sequence: u64,
+        bytes: Bytes,
+        batch: &mut Batch,
+        profile: &mut Option<(u64, Profile)>,
+    ) -> Result<(), ClusterError> {
+        let unreadable = || ClusterError::Unreadable(sequence);
+        self.start.get_or_insert(sequence);
+        self.tail.advance(sequence, &bytes);
+        let record = Record::decode(bytes).ok_or_else(unreadable)?;
+        if record.sequence != sequence {
+            return Ok(());
+        }
+        if record.kind != Kind::Claim && self.owner.is_some_and(|owner| owner != record.owner) {
+            return Err(ClusterError::Replaced);
+        }
+        (self.owner, self.is_free) = (Some(record.owner), record.kind == Kind::Release);
+        (self.tail.base, self.last_seen) = (record.base, Instant::now());
+        match record.kind {
+            Kind::Claim | Kind::Heartbeat | Kind::Release => {
+                // A change that the previous owner did not finish was never acknowledged.
+                self.parts.clear();
+                let announced = serde_json::from_slice(&record.payload);
+                *profile = Some((sequence, announced.map_err(|_| unreadable())?));
+            }
+            Kind::Part => self.parts.extend_from_slice(&record.payload),
+            Kind::Commit => {
+                self.parts.extend_from_slice(&record.payload);
+                decode_writes(self.parts.split().freeze(), batch).ok_or_else(unreadable)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the settings with those of a running owner. Older records do not count, so that the
+    /// settings can change while all gateways are stopped.
+    fn check_settings(
+        &self,
+        member: &Member,
+        sequence: u64,
+        owner: Profile,
+    ) -> Result<(), ClusterError> {
+        let mut settings = member.profile.settings.iter();
+        let difference = settings.find_map(|(key, ours)| {
+            let theirs = owner.settings.get(key).filter(|theirs| *theirs != ours)?;
+            Some((key.clone(), ours.clone(), theirs.clone()))
+        });
+        match difference.filter(|_| self.joined_at.is_some_and(|end| sequence >= end)) {
+            None => Ok(()),
+            Some((key, ours, theirs)) => Err(ClusterError::Mismatch {
+                key,
+                ours,
+                theirs,
+                owner: owner.name,
+            }),
+        }
+    }
+
+    /// Tries to append a claim. The next read shows whether it counts.
+    async fn claim(&self, member: &Member, id: u64) -> Result<(), Failure> {
+        if let Some(start) = self.start.filter(|start| *start > self.tail.base) {
+            let (first, last) = (self.tail.base, start - 1);
+            let problem = format!("records {first} to {last} were deleted, but are still needed");
+            return Err(Failure::Retry(problem));
+        }
+        let claim = self.tail.record(Kind::Claim, id, member.profile.encode());
+        member.log.append(claim.sequence, claim.encode()).await?;
+        Ok(())
+    }
+}
+
+impl Profile {
+    pub(crate) fn encode(&self) -> Bytes {
+        serde_json::to_vec(self)
+            .expect("the keys are strings")
+            .into()
+    }
+}
+
+impl From<ClusterError> for Failure {
+    fn from(error: ClusterError) -> Self {
+        Self::Fatal(error)
+    }
+}
+
+impl From<LogError> for Failure {
+    fn from(error: LogError) -> Self {
+        match error {
+            LogError::Unavailable(problem) => Self::Retry(problem),
+            LogError::Incompatible(_) => Self::Fatal(ClusterError::Log(error)),
+        }
+    }
+}

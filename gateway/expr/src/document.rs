@@ -1,0 +1,300 @@
+//! Decodes JSON and CBOR payloads to CEL values.
+//!
+//! Building a CEL value costs several times as much as parsing it. So the JSON decoder validates
+//! the whole payload, but builds only the fields that the route's expressions read.
+
+use std::cell::Cell;
+use std::collections::HashMap;
+use std::fmt;
+
+use cel::common::types::{
+    CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt,
+};
+use cel::common::value::Val;
+use serde::de::{
+    self, DeserializeSeed, EnumAccess, IgnoredAny, MapAccess, SeqAccess, VariantAccess, Visitor,
+};
+use serde::{Deserialize, Deserializer};
+
+use crate::error::{EvalProblem, shorten};
+use crate::{MAX_DOCUMENT_DEPTH, MAX_VALUES};
+
+pub(crate) type Document = Result<Box<dyn Val>, EvalProblem>;
+
+/// The parts of a value that are read.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Projection {
+    Whole,
+    Fields(Vec<(Box<str>, Self)>),
+}
+
+impl Default for Projection {
+    fn default() -> Self {
+        Self::Fields(Vec::new())
+    }
+}
+
+impl Projection {
+    /// Adds the value at `path`. Fields deeper than a payload may nest are ignored.
+    pub(crate) fn insert(&mut self, path: &[&str]) {
+        let path = path.iter().take(MAX_DOCUMENT_DEPTH).rev();
+        self.merge(&path.fold(Self::Whole, |inner, name| {
+            Self::Fields(vec![((*name).into(), inner)])
+        }));
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) {
+        let (Self::Fields(fields), Self::Fields(others)) = (&mut *self, other) else {
+            *self = Self::Whole;
+            return;
+        };
+        for (name, other) in others {
+            match fields.iter_mut().find(|(field, _)| field == name) {
+                Some((_, field)) => field.merge(other),
+                None => fields.push((name.clone(), other.clone())),
+            }
+        }
+    }
+
+    /// Returns the parts of a field that are read, or `None` if it is not read.
+    pub(crate) fn field(&self, name: &str) -> Option<&Self> {
+        match self {
+            Self::Whole => Some(self),
+            Self::Fields(fields) => {
+                let found = fields.iter().find(|(field, _)| **field == *name);
+                found.map(|(_, projection)| projection)
+            }
+        }
+    }
+}
+
+/// Decodes the parts of a JSON payload that `projection` names.
+pub(crate) fn json(payload: &[u8], projection: &Projection) -> Document {
+    // Windows programs often write a byte order mark, which a parser may ignore (RFC 8259 §8.1).
+    let text = payload.strip_prefix(b"\xef\xbb\xbf").unwrap_or(payload);
+    let text =
+        std::str::from_utf8(text).map_err(|_| invalid("JSON", payload, "it is not UTF-8"))?;
+    let mut parser = serde_json::Deserializer::from_str(text);
+    let value = decode(&mut parser, projection).and_then(|value| parser.end().map(|()| value));
+    value.map_err(|error| invalid("JSON", payload, &error.to_string()))
+}
+
+/// Decodes a CBOR payload. A tag is replaced by its content.
+pub(crate) fn cbor(payload: &[u8]) -> Document {
+    use ciborium::de::Error;
+
+    // `ciborium` does not accept a `DeserializeSeed`, so it cannot be given a projection.
+    struct Whole(Box<dyn Val>);
+
+    impl<'de> Deserialize<'de> for Whole {
+        fn deserialize<D: Deserializer<'de>>(parser: D) -> Result<Self, D::Error> {
+            decode(parser, &Projection::Whole).map(Self)
+        }
+    }
+
+    let mut rest = payload;
+    let reason = match ciborium::from_reader::<Whole, _>(&mut rest) {
+        Ok(Whole(value)) if rest.is_empty() => return Ok(value),
+        Ok(_) => "it has more than one value".to_owned(),
+        Err(Error::Io(_)) => "it ends inside a value".to_owned(),
+        Err(Error::Syntax(offset)) => format!("syntax error at byte {offset}"),
+        Err(Error::Semantic(_, message)) => message,
+        Err(Error::RecursionLimitExceeded) => "it nests too deeply".to_owned(),
+    };
+    Err(invalid("CBOR", payload, &reason))
+}
+
+fn invalid(format: &'static str, payload: &[u8], reason: &str) -> EvalProblem {
+    let reason = shorten(if payload.is_empty() {
+        "it is empty"
+    } else {
+        reason
+    });
+    EvalProblem::Payload { format, reason }
+}
+
+fn decode<'de, D: Deserializer<'de>>(
+    parser: D,
+    projection: &Projection,
+) -> Result<Box<dyn Val>, D::Error> {
+    let decoder = Decoder {
+        projection: Some(projection),
+        depth: 0,
+        values: &Cell::new(0),
+    };
+    Ok(decoder
+        .deserialize(parser)?
+        .unwrap_or_else(|| Box::new(CelNull)))
+}
+
+/// Decodes one value, or only validates it if `projection` is `None`.
+#[derive(Clone, Copy)]
+struct Decoder<'a> {
+    projection: Option<&'a Projection>,
+    depth: usize,
+    /// The number of values that were built from this payload.
+    values: &'a Cell<usize>,
+}
+
+type Decoded<E> = Result<Option<Box<dyn Val>>, E>;
+
+impl<'a> Decoder<'a> {
+    fn build<T: Val + 'static, E: de::Error>(self, value: impl FnOnce() -> T) -> Decoded<E> {
+        if self.projection.is_none() {
+            return Ok(None);
+        }
+        if self.values.replace(self.values.get() + 1) >= MAX_VALUES {
+            return Err(E::custom(format_args!(
+                "it has more than {MAX_VALUES} values"
+            )));
+        }
+        Ok(Some(Box::new(value())))
+    }
+
+    fn nested<E: de::Error>(self, projection: Option<&'a Projection>) -> Result<Self, E> {
+        if self.depth >= MAX_DOCUMENT_DEPTH {
+            return Err(E::custom(format_args!(
+                "it nests more than {MAX_DOCUMENT_DEPTH} levels deep"
+            )));
+        }
+        Ok(Self {
+            projection,
+            depth: self.depth + 1,
+            ..self
+        })
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Decoder<'_> {
+    type Value = Option<Box<dyn Val>>;
+
+    fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Decoded<D::Error> {
+        parser.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Decoder<'_> {
+    type Value = Option<Box<dyn Val>>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a value")
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Decoded<E> {
+        self.build(|| CelNull)
+    }
+
+    fn visit_none<E: de::Error>(self) -> Decoded<E> {
+        self.build(|| CelNull)
+    }
+
+    fn visit_bool<E: de::Error>(self, value: bool) -> Decoded<E> {
+        self.build(|| CelBool::from(value))
+    }
+
+    fn visit_i64<E: de::Error>(self, value: i64) -> Decoded<E> {
+        self.build(|| CelInt::from(value))
+    }
+
+    fn visit_u64<E: de::Error>(self, value: u64) -> Decoded<E> {
+        match i64::try_from(value) {
+            Ok(value) => self.visit_i64(value),
+            Err(_) => self.build(|| CelUInt::from(value)),
+        }
+    }
+
+    fn visit_i128<E: de::Error>(self, value: i128) -> Decoded<E> {
+        self.visit_f64(value as f64)
+    }
+
+    fn visit_u128<E: de::Error>(self, value: u128) -> Decoded<E> {
+        self.visit_f64(value as f64)
+    }
+
+    fn visit_f64<E: de::Error>(self, value: f64) -> Decoded<E> {
+        self.build(|| CelDouble::from(value))
+    }
+
+    fn visit_str<E: de::Error>(self, value: &str) -> Decoded<E> {
+        self.build(|| CelString::<'static>::from(value.to_owned()))
+    }
+
+    fn visit_bytes<E: de::Error>(self, value: &[u8]) -> Decoded<E> {
+        self.build(|| CelBytes::<'static>::from(value.to_vec()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut array: A) -> Decoded<A::Error> {
+        let decoder = self.nested(self.projection.and(Some(&Projection::Whole)))?;
+        let mut elements = Vec::new();
+        while let Some(element) = array.next_element_seed(decoder)? {
+            elements.extend(element);
+        }
+        self.build(|| CelList::from(elements))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Decoded<A::Error> {
+        let mut decoder = self.nested(None)?;
+        let mut fields = HashMap::new();
+        while let Some(field) = object.next_key_seed(KeyDecoder(self.projection))? {
+            decoder.projection = field.as_ref().map(|(_, projection)| *projection);
+            if let (Some(value), Some((key, _))) = (object.next_value_seed(decoder)?, field) {
+                fields.insert(key, value);
+            }
+        }
+        self.build(|| CelMap::from(fields))
+    }
+
+    /// `ciborium` presents a tag as a variant with the fields (number, content).
+    fn visit_enum<A: EnumAccess<'de>>(self, tag: A) -> Decoded<A::Error> {
+        let (IgnoredAny, fields) = tag.variant()?;
+        fields.tuple_variant(2, TagContent(self.nested(self.projection)?))
+    }
+}
+
+struct TagContent<'a>(Decoder<'a>);
+
+impl<'de> Visitor<'de> for TagContent<'_> {
+    type Value = Option<Box<dyn Val>>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a tag")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut fields: A) -> Decoded<A::Error> {
+        fields.next_element::<u64>()?;
+        Ok(fields.next_element_seed(self.0)?.flatten())
+    }
+}
+
+/// Decodes the key of a field, unless the projection of its object omits the field.
+struct KeyDecoder<'a>(Option<&'a Projection>);
+
+impl<'de, 'a> DeserializeSeed<'de> for KeyDecoder<'a> {
+    type Value = Option<(CelMapKey<'static>, &'a Projection)>;
+
+    fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<Self::Value, D::Error> {
+        parser.deserialize_any(self)
+    }
+}
+
+impl<'a> Visitor<'_> for KeyDecoder<'a> {
+    type Value = Option<(CelMapKey<'static>, &'a Projection)>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("text or an integer as a key")
+    }
+
+    fn visit_str<E: de::Error>(self, key: &str) -> Result<Self::Value, E> {
+        let field = self.0.and_then(|projection| projection.field(key));
+        Ok(field.map(|projection| (key.to_owned().into(), projection)))
+    }
+
+    fn visit_i64<E: de::Error>(self, key: i64) -> Result<Self::Value, E> {
+        Ok(self.0.map(|projection| (key.into(), projection)))
+    }
+
+    fn visit_u64<E: de::Error>(self, key: u64) -> Result<Self::Value, E> {
+        let key = i64::try_from(key).map_or_else(|_| CelMapKey::from(key), CelMapKey::from);
+        Ok(self.0.map(|projection| (key, projection)))
+    }
+}

@@ -1,0 +1,208 @@
+//! The errors of compiling and evaluating expressions.
+
+use std::ops::Range;
+
+use cel::ExecutionError;
+use weida_bridge::{DropCause, HeadersError};
+
+use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH, MAX_STEPS};
+
+/// The error for an expression that cannot be compiled.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{problem}")]
+pub struct CompileError {
+    /// The bytes of the expression that the error refers to. Both ends are character boundaries.
+    pub span: Range<usize>,
+    /// What is wrong.
+    pub problem: CompileProblem,
+}
+
+/// The reason why an expression cannot be compiled.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CompileProblem {
+    /// The text is not CEL. Contains the parser's message.
+    #[error("{0}")]
+    Syntax(String),
+    /// The parser could not be started, or panicked.
+    #[error("the parser failed")]
+    ParserFailed,
+    /// The text is too long.
+    #[error("it is longer than {MAX_EXPRESSION_BYTES} bytes")]
+    TooLong,
+    /// The syntax tree is too deep.
+    #[error("it nests more than {MAX_EXPRESSION_DEPTH} operations")]
+    TooDeep,
+    /// The name is not a variable.
+    #[error("unknown variable `{0}`")]
+    UnknownVariable(String),
+    /// No function has this name and number of arguments.
+    #[error("unknown function `{name}` with {arguments} argument(s)")]
+    UnknownFunction {
+        /// The function's name.
+        name: String,
+        /// The number of arguments, without the receiver.
+        arguments: usize,
+    },
+    /// A loop variable has the name of a message variable.
+    #[error("the loop variable hides the variable `{0}`")]
+    HiddenVariable(String),
+    /// `payload` is used like a string.
+    #[error("`payload` holds bytes, not text")]
+    PayloadIsBytes,
+    /// The pattern of `matches` is invalid.
+    #[error("invalid regular expression: {0}")]
+    Pattern(String),
+    /// A loop over the message is inside another one.
+    #[error("its cost is unbounded: a loop over the message is inside another one")]
+    NestedLoop,
+    /// The sender of a message could choose an argument that multiplies a function's cost.
+    #[error("its cost is unbounded: this argument of `{0}` is not a string literal")]
+    VariableArgument(String),
+    /// The loops over literals alone exceed the step limit.
+    #[error("its cost is too high: it needs more than {MAX_STEPS} steps")]
+    TooExpensive,
+}
+
+impl CompileProblem {
+    /// Returns advice on how to fix the expression.
+    #[must_use]
+    pub fn help(&self) -> String {
+        let help = match self {
+            Self::UnknownVariable(name) => {
+                return format!(
+                    "write `json.{name}` for a field of the payload, or \"{name}\" for text; the \
+                     variables are `{}`",
+                    crate::scope::VARIABLES.join("`, `")
+                );
+            }
+            Self::Syntax(_) | Self::ParserFailed => {
+                "expressions are written in CEL, as in `json.temp > 30 && json.unit == \"C\"`"
+            }
+            Self::TooLong | Self::TooDeep | Self::TooExpensive => "simplify the expression",
+            Self::UnknownFunction { .. } => {
+                "the guide \"Filter and reshape messages\" lists the functions"
+            }
+            Self::HiddenVariable(_) => "rename the loop variable",
+            Self::PayloadIsBytes => "write `string(payload)`",
+            Self::Pattern(_) => "use a raw string for backslashes, as in r\"^\\d+$\"",
+            Self::NestedLoop => {
+                "an inner loop may only visit a list literal, or a part of the outer loop's element"
+            }
+            Self::VariableArgument(_) => "write the argument as text in quotes",
+        };
+        help.to_owned()
+    }
+}
+
+/// The error for a message on which an expression fails.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("cannot evaluate `{expression}` in `{key}`: {problem}")]
+pub struct EvalError {
+    /// The route key that holds the expression, such as `when`.
+    pub key: String,
+    /// The text of the expression, shortened if it is long.
+    pub expression: String,
+    /// Why it failed.
+    pub problem: EvalProblem,
+}
+
+impl EvalError {
+    /// Returns the cause under which the message is counted.
+    #[must_use]
+    pub const fn cause(&self) -> DropCause {
+        match self.problem {
+            EvalProblem::TooLarge { .. } => DropCause::TooLarge,
+            EvalProblem::Headers(_) => DropCause::HeadersTooLarge,
+            _ => DropCause::BadPayload,
+        }
+    }
+}
+
+/// The reason why an expression fails. It is logged, so it names types instead of values.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EvalProblem {
+    /// The payload cannot be decoded.
+    #[error("cannot read the payload as {format}: {reason}")]
+    Payload {
+        /// `JSON` or `CBOR`.
+        format: &'static str,
+        /// The decoder's message.
+        reason: String,
+    },
+    /// A field, key or header does not exist.
+    #[error("the message has no field {0:?}")]
+    MissingField(String),
+    /// An operator or a function failed.
+    #[error("{0}")]
+    Operation(String),
+    /// The result has the wrong type for the expression's key.
+    #[error("the result has the type {got}; expected {expected}")]
+    ResultType {
+        /// The CEL type of the result.
+        got: String,
+        /// The types that the key accepts.
+        expected: &'static str,
+    },
+    /// The result cannot be encoded.
+    #[error("cannot encode the result: {0}")]
+    Encode(String),
+    /// The transformed payload exceeds the route's limit.
+    #[error("the result has {got_bytes} bytes; `max_message_bytes` is {max_bytes}")]
+    TooLarge {
+        /// The size of the result.
+        got_bytes: usize,
+        /// The limit.
+        max_bytes: usize,
+    },
+    /// The computed headers or name values exceed the limit for headers.
+    #[error(transparent)]
+    Headers(#[from] HeadersError),
+    /// The step limit was reached.
+    #[error("it needs more than {MAX_STEPS} steps for this message")]
+    TooExpensive,
+}
+
+impl From<ExecutionError> for EvalProblem {
+    fn from(error: ExecutionError) -> Self {
+        use ExecutionError as E;
+
+        Self::Operation(match error {
+            E::NoSuchKey(key) => return Self::MissingField(shorten(&key)),
+            E::NoSuchOverload(error) => {
+                let name = error.function().trim_matches(['_', '@']);
+                format!(
+                    "`{name}` does not apply to {}",
+                    error.argument_types().join(" and ")
+                )
+            }
+            E::ValuesNotComparable(left, right) => {
+                format!("cannot compare {} with {}", left.type_of(), right.type_of())
+            }
+            E::UnsupportedBinaryOperator(name, left, right) => {
+                format!(
+                    "`{name}` does not apply to {} and {}",
+                    left.type_of(),
+                    right.type_of()
+                )
+            }
+            E::UnexpectedType { got, want } => format!("expected {want}, found {got}"),
+            E::FunctionError { function, message } => {
+                format!("`{function}` failed: {}", shorten(&message))
+            }
+            E::DivisionByZero(_) | E::RemainderByZero(_) => "division by zero".to_owned(),
+            E::Overflow(..) => "integer overflow".to_owned(),
+            E::IndexOutOfBounds(_) => "the index is out of bounds".to_owned(),
+            E::DuplicateKey(_) => "a map has the same key twice".to_owned(),
+            _ => "an operand has an unsupported type".to_owned(),
+        })
+    }
+}
+
+/// Returns the start of `text` on one line.
+pub(crate) fn shorten(text: &str) -> String {
+    const MAX_BYTES: usize = 200;
+
+    let start = &text[..text.floor_char_boundary(MAX_BYTES)];
+    let line = start.split_whitespace().collect::<Vec<_>>().join(" ");
+    line + if start.len() < text.len() { "…" } else { "" }
+}

@@ -1,0 +1,174 @@
+//! Compiles one expression.
+
+use std::fmt;
+use std::sync::Arc;
+
+use cel::common::ast::{Expr, LiteralValue, operators};
+use cel::{IdedExpr, ParseError};
+
+use crate::document::Projection;
+use crate::error::{CompileError, CompileProblem};
+use crate::functions::{ENV, Pattern};
+use crate::rewrite::{Rewriter, children};
+use crate::{MAX_EXPRESSION_BYTES, MAX_EXPRESSION_DEPTH};
+
+/// The stack size of the parser's thread. The parser recurses once per operator of a chain.
+const PARSER_STACK_BYTES: usize = 64 << 20;
+
+/// A compiled CEL expression. Cloning is cheap.
+#[derive(Clone)]
+pub struct Expression(pub(crate) Arc<Compiled>);
+
+pub(crate) struct Compiled {
+    text: Box<str>,
+    pub(crate) tree: IdedExpr,
+    /// The patterns of `matches`, which the tree refers to as `@0`, `@1` and so on.
+    pub(crate) patterns: Vec<Pattern>,
+    /// The variables that the expression reads, and their fields.
+    pub(crate) reads: Projection,
+}
+
+impl Expression {
+    /// Parses and validates an expression. This blocks while a helper thread runs the parser.
+    ///
+    /// # Errors
+    /// Fails if `text` is not CEL, uses an unknown variable or function, or has a cost that grows
+    /// faster than the size of the message.
+    pub fn compile(text: &str) -> Result<Self, CompileError> {
+        let error = |problem| CompileError {
+            span: 0..text.len(),
+            problem,
+        };
+        if text.len() > MAX_EXPRESSION_BYTES {
+            return Err(error(CompileProblem::TooLong));
+        }
+        let compiled = std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().stack_size(PARSER_STACK_BYTES);
+            thread
+                .spawn_scoped(scope, || compile(text))
+                .ok()?
+                .join()
+                .ok()
+        });
+        let compiled = compiled.ok_or_else(|| error(CompileProblem::ParserFailed))??;
+        Ok(Self(Arc::new(compiled)))
+    }
+
+    /// Returns the expression as it was written.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0.text
+    }
+}
+
+impl PartialEq for Expression {
+    fn eq(&self, other: &Self) -> bool {
+        self.as_str() == other.as_str()
+    }
+}
+
+impl fmt::Debug for Expression {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.as_str().fmt(f)
+    }
+}
+
+fn compile(text: &str) -> Result<Compiled, CompileError> {
+    let parser = ENV
+        .parser()
+        .max_recursion_depth(MAX_EXPRESSION_DEPTH as u16);
+    let parsed = parser.parse_with_source_info(text);
+    let (mut tree, source) = parsed.map_err(|found| syntax_error(text, found.errors.first()))?;
+    let mut reads = Projection::default();
+    collect_reads(&mut tree, &mut reads);
+    let patterns = Rewriter::run(&mut tree, &source)?;
+    Ok(Compiled {
+        text: text.into(),
+        tree,
+        patterns,
+        reads,
+    })
+}
+
+fn syntax_error(text: &str, error: Option<&ParseError>) -> CompileError {
+    // The parser has no typed error for its depth limit, and prints a nested one with `Debug`.
+    if error.is_some_and(|error| error.msg.contains("Recursion limit of ")) {
+        return CompileError {
+            span: 0..text.len(),
+            problem: CompileProblem::TooDeep,
+        };
+    }
+    let Some(error) = error.filter(|error| error.pos.0 > 0) else {
+        let problem = CompileProblem::Syntax("it is incomplete or nests too deeply".to_owned());
+        return CompileError {
+            span: 0..text.len(),
+            problem,
+        };
+    };
+    let [line, column] = [error.pos.0, error.pos.1].map(|n| n.unsigned_abs().saturating_sub(1));
+    let line_start: usize = text.split_inclusive('\n').take(line).map(str::len).sum();
+    let character = text[line_start..].char_indices().nth(column);
+    let span = character.map_or(text.len()..text.len(), |(at, character)| {
+        line_start + at..line_start + at + character.len_utf8()
+    });
+    // The parser lists every token that could follow, by the names of its grammar.
+    let message = error.msg.trim_start_matches("Syntax error: ");
+    let message = message.split(" expecting {").next().unwrap_or(message);
+    let message = message
+        .replace("mismatched input", "unexpected")
+        .replace("extraneous input", "unexpected")
+        .replace("token recognition error at:", "unexpected")
+        .replace("no viable alternative at input", "unexpected")
+        .replace(" expecting <EOF>", "")
+        .replace("'<EOF>'", "end of the expression");
+    CompileError {
+        span,
+        problem: CompileProblem::Syntax(crate::error::shorten(&message)),
+    }
+}
+
+fn collect_reads(tree: &mut IdedExpr, reads: &mut Projection) {
+    match field_path(&tree.expr) {
+        Some(path) => reads.insert(&path),
+        None => {
+            for child in children(&mut tree.expr) {
+                collect_reads(child, reads);
+            }
+        }
+    }
+}
+
+/// Returns the variable and the field names of an expression such as `json.a["b"].?c`.
+fn field_path(mut expr: &Expr) -> Option<Vec<&str>> {
+    const SELECTORS: [&str; 3] = [
+        operators::INDEX,
+        operators::OPT_INDEX,
+        operators::OPT_SELECT,
+    ];
+
+    let mut path = Vec::new();
+    loop {
+        match expr {
+            Expr::Ident(name) => {
+                path.push(name.as_str());
+                path.reverse();
+                return Some(path);
+            }
+            Expr::Select(select) => {
+                path.push(&select.field);
+                expr = &select.operand.expr;
+            }
+            Expr::Call(call) if SELECTORS.contains(&call.func_name.as_str()) => {
+                let [operand, index] = call.args.as_slice() else {
+                    return None;
+                };
+                let Expr::Literal(LiteralValue::String(field)) = &index.expr else {
+                    return None;
+                };
+                path.push(field.inner());
+                expr = &operand.expr;
+            }
+            _ => return None,
+        }
+    }
+}

@@ -1,0 +1,292 @@
+//! The functions that expressions can call, and those that [`crate::rewrite`] inserts.
+
+use std::any::Any;
+use std::cell::Cell;
+use std::sync::{Arc, LazyLock};
+
+use cel::common::ast::operators;
+use cel::common::functions::Function;
+use cel::common::types::{
+    CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelOptional, CelString, CelUInt,
+    DYN_TYPE, INT_TYPE, Type, UNKNOWN_TYPE,
+};
+use cel::common::value::{CowVal, StaticVal, Val};
+use cel::{DeclarationError, Env, ExecutionError, Value, extensions};
+use regex::{Regex, RegexBuilder};
+
+use crate::error::{CompileProblem, shorten};
+use crate::{BYTES_PER_STEP, MAX_STEPS, MAX_VALUE_DEPTH};
+
+/// `@charge(value, factor)` spends `factor` steps per part of `value`, and returns `value`.
+pub(crate) const CHARGE: &str = "@charge";
+/// `@repeat(range, steps)` spends `steps` per element of `range`, and returns `range`.
+pub(crate) const REPEAT: &str = "@repeat";
+/// `@matches(text, pattern)` is `matches` with a compiled [`Pattern`].
+pub(crate) const MATCHES: &str = "@matches";
+
+/// Maximum size of a compiled regular expression.
+const MAX_PATTERN_BYTES: usize = 1 << 20;
+
+/// The operators of CEL, and the functions that replace them to accept mixed numbers.
+const ARITHMETIC: [(&str, &str, Function); 5] = [
+    (operators::ADD, "@+", arithmetic::<'+'>),
+    (operators::SUBSTRACT, "@-", arithmetic::<'-'>),
+    (operators::MULTIPLY, "@*", arithmetic::<'*'>),
+    (operators::DIVIDE, "@/", arithmetic::<'/'>),
+    (operators::MODULO, "@%", arithmetic::<'%'>),
+];
+
+type CallResult<'b, 'v> = Result<CowVal<'b, 'v>, ExecutionError>;
+
+pub(crate) static ENV: LazyLock<Arc<Env>> =
+    LazyLock::new(|| Arc::new(environment().expect("every overload is declared once")));
+
+thread_local! {
+    /// The steps that the running expression has left, or `None` if it has exceeded the limit. The
+    /// interpreter passes no state to functions.
+    static STEPS_LEFT: Cell<Option<u64>> = const { Cell::new(None) };
+}
+
+fn environment() -> Result<Env, DeclarationError> {
+    let mut env = Env::stdlib();
+    env.add_extension(extensions::strings)?;
+    env.add_extension(extensions::math)?;
+    let inserted: [(&str, Function); 3] = [(CHARGE, charge), (REPEAT, repeat), (MATCHES, matches)];
+    let arithmetic = ARITHMETIC.map(|(_, name, function)| (name, function));
+    for (name, function) in inserted.into_iter().chain(arithmetic) {
+        env.add_overload(name, name, vec![DYN_TYPE, DYN_TYPE], function)?;
+    }
+    // A sensor that reports `21.5` also reports `22`.
+    for name in ["math.ceil", "math.floor", "math.round", "math.trunc"] {
+        env.add_overload(name, "whole_number", vec![INT_TYPE], |mut args| {
+            Ok(args.swap_remove(0))
+        })?;
+    }
+    Ok(env)
+}
+
+/// Returns whether expressions may call this function or method with that many arguments.
+pub(crate) fn exists(name: &str, is_method: bool, arguments: usize) -> bool {
+    matches!(
+        (is_method, name, arguments),
+        (
+            false,
+            "size" | "type" | "dyn" | "bool" | "bytes" | "double" | "int" | "string" | "uint",
+            1
+        ) | (
+            false,
+            "math.abs" | "math.ceil" | "math.floor" | "math.round" | "math.trunc",
+            1
+        ) | (false, "math.sign" | "math.sqrt" | "math.bitNot", 1)
+            | (false, "math.bitAnd" | "math.bitOr" | "math.bitXor", 2)
+            | (
+                false,
+                "math.bitShiftLeft" | "math.bitShiftRight" | "matches",
+                2
+            )
+            | (false, "optional.of" | "optional.ofNonZeroValue", 1)
+            | (false, "optional.none", 0)
+            | (
+                true,
+                "size" | "lowerAscii" | "upperAscii" | "trim" | "hasValue" | "value",
+                0
+            )
+            | (
+                true,
+                "contains" | "startsWith" | "endsWith" | "matches" | "charAt" | "format",
+                1
+            )
+            | (true, "or" | "orValue", 1)
+            | (true, "join", 0..=1)
+            | (
+                true,
+                "indexOf" | "lastIndexOf" | "split" | "substring",
+                1..=2
+            )
+            | (true, "replace", 2..=3)
+    )
+}
+
+/// Returns the function that replaces an arithmetic operator.
+pub(crate) fn mixed_arithmetic(operator: &str) -> Option<&'static str> {
+    let found = ARITHMETIC
+        .iter()
+        .find(|(standard, ..)| *standard == operator);
+    found.map(|(_, name, _)| *name)
+}
+
+fn integer(value: &dyn Val) -> Option<i128> {
+    let signed = value
+        .downcast_ref::<CelInt>()
+        .map(|n| i128::from(*n.inner()));
+    signed.or_else(|| {
+        value
+            .downcast_ref::<CelUInt>()
+            .map(|n| i128::from(*n.inner()))
+    })
+}
+
+fn double(value: &dyn Val) -> Option<f64> {
+    let double = value.downcast_ref::<CelDouble>().map(|n| *n.inner());
+    double.or_else(|| integer(value).map(|n| n as f64))
+}
+
+/// Applies an operator to any two numbers. The result is an integer if both are integers, except
+/// for a division with a remainder: `21 / 2` must not differ from `21.0 / 2`.
+fn arithmetic<'b, 'v, const OPERATOR: char>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let (left, right) = (args[0].as_ref(), args[1].as_ref());
+    if matches!(OPERATOR, '/' | '%') && double(right) == Some(0.0) {
+        return Err(ExecutionError::DivisionByZero(Value::Null));
+    }
+    if let (Some(left), Some(right)) = (integer(left), integer(right))
+        && (OPERATOR != '/' || left % right == 0)
+    {
+        let result = match OPERATOR {
+            '+' => left + right,
+            '-' => left - right,
+            '*' => left.saturating_mul(right),
+            '/' => left / right,
+            _ => left % right,
+        };
+        return match (i64::try_from(result), u64::try_from(result)) {
+            (Ok(result), _) => Ok(CowVal::owned(CelInt::from(result))),
+            (_, Ok(result)) => Ok(CowVal::owned(CelUInt::from(result))),
+            _ => Err(ExecutionError::Overflow(
+                "arithmetic",
+                Value::Null,
+                Value::Null,
+            )),
+        };
+    }
+    if let (Some(left), Some(right)) = (double(left), double(right)) {
+        return Ok(CowVal::owned(CelDouble::from(match OPERATOR {
+            '+' => left + right,
+            '-' => left - right,
+            '*' => left * right,
+            '/' => left / right,
+            _ => left % right,
+        })));
+    }
+    match left.as_adder() {
+        Some(adder) if OPERATOR == '+' && left.get_type().kind() == right.get_type().kind() => {
+            Ok(CowVal::Owned(adder.add(right)?.into_owned()))
+        }
+        _ => Err(wrong_types(&OPERATOR.to_string(), &args)),
+    }
+}
+
+fn wrong_types(function: &str, args: &[CowVal<'_, '_>]) -> ExecutionError {
+    let types = args.iter().map(|arg| arg.get_type().name().to_owned());
+    ExecutionError::no_such_overload(function, types.collect())
+}
+
+/// A regular expression as a CEL value. The interpreter's own `matches` compiles its pattern on
+/// every call.
+#[derive(Debug, Clone)]
+pub(crate) struct Pattern(Regex);
+
+impl Pattern {
+    pub(crate) fn new(text: &str) -> Result<Self, CompileProblem> {
+        let regex = RegexBuilder::new(text)
+            .size_limit(MAX_PATTERN_BYTES)
+            .build();
+        regex.map(Self).map_err(|error| {
+            let message = error.to_string();
+            let cause = message.rsplit("error: ").next().unwrap_or_default();
+            CompileProblem::Pattern(shorten(cause))
+        })
+    }
+}
+
+impl Val for Pattern {
+    fn get_type(&self) -> &Type {
+        Self::cel_type()
+    }
+
+    fn cel_type() -> &'static Type {
+        static TYPE: Type = UNKNOWN_TYPE;
+        &TYPE
+    }
+
+    fn clone_as_boxed<'v>(&self) -> Box<dyn Val + 'v> {
+        Box::new(self.clone())
+    }
+
+    fn as_any(&self) -> Option<&dyn Any> {
+        Some(self)
+    }
+}
+
+impl StaticVal for Pattern {}
+
+fn matches<'b, 'v>(args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    match (
+        args[0].downcast_ref::<CelString<'_>>(),
+        args[1].downcast_ref::<Pattern>(),
+    ) {
+        (Some(text), Some(pattern)) => Ok(CowVal::owned(CelBool::from(pattern.0.is_match(text)))),
+        _ => Err(wrong_types("matches", &args[..1])),
+    }
+}
+
+/// Runs `evaluate` with a new step limit. Returns `None` if it exceeded the limit.
+pub(crate) fn with_step_limit<T>(evaluate: impl FnOnce() -> T) -> Option<T> {
+    STEPS_LEFT.set(Some(MAX_STEPS));
+    let result = evaluate();
+    STEPS_LEFT.get().map(|_| result)
+}
+
+fn spend(steps: u64) -> Result<(), ExecutionError> {
+    let left = STEPS_LEFT.get().and_then(|left| left.checked_sub(steps));
+    STEPS_LEFT.set(left);
+    left.map(drop)
+        .ok_or_else(|| ExecutionError::InternalError("out of steps".to_owned()))
+}
+
+fn factor(args: &[CowVal<'_, '_>]) -> u64 {
+    args[1]
+        .downcast_ref::<CelUInt>()
+        .map_or(1, |factor| *factor.inner())
+}
+
+fn repeat<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    let length = args[0]
+        .as_sizer()
+        .map_or(0, |range| range.size().inner().unsigned_abs());
+    spend(length.saturating_mul(factor(&args)))?;
+    Ok(args.swap_remove(0))
+}
+
+fn charge<'b, 'v>(mut args: Vec<CowVal<'b, 'v>>) -> CallResult<'b, 'v> {
+    charge_parts(args[0].as_ref(), factor(&args), 0)?;
+    Ok(args.swap_remove(0))
+}
+
+fn charge_parts(value: &dyn Val, factor: u64, depth: usize) -> Result<(), ExecutionError> {
+    if depth > MAX_VALUE_DEPTH {
+        return spend(u64::MAX);
+    }
+    let text = value.downcast_ref::<CelString<'_>>().map(|text| text.len());
+    let bytes = text.or_else(|| {
+        value
+            .downcast_ref::<CelBytes<'_>>()
+            .map(|bytes| bytes.len())
+    });
+    spend(factor.saturating_mul(1 + (bytes.unwrap_or(0) / BYTES_PER_STEP) as u64))?;
+    if let Some(list) = value.downcast_ref::<CelList<'_>>() {
+        for element in list.inner() {
+            charge_parts(element.as_ref(), factor, depth + 1)?;
+        }
+    } else if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
+        for (key, element) in map.inner() {
+            charge_parts(key.inner(), factor, depth + 1)?;
+            charge_parts(element.as_ref(), factor, depth + 1)?;
+        }
+    } else if let Some(inner) = value
+        .downcast_ref::<CelOptional<'_>>()
+        .and_then(CelOptional::option)
+    {
+        charge_parts(inner, factor, depth + 1)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,158 @@
+//! Converts the result of an expression to a condition, to text or to a payload.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use cel::common::types::{
+    CelBool, CelBytes, CelDouble, CelInt, CelList, CelMap, CelNull, CelOptional, CelString, CelUInt,
+};
+use cel::common::value::Val;
+use serde::ser::{Error as _, Serialize, Serializer};
+
+use crate::MAX_VALUE_DEPTH;
+use crate::error::EvalProblem;
+
+fn wrong_type(value: &dyn Val, expected: &'static str) -> EvalProblem {
+    EvalProblem::ResultType {
+        got: value.get_type().name().to_owned(),
+        expected,
+    }
+}
+
+/// Returns the content of an optional value, or `null` if it has none.
+fn unwrap_optional<'a, 'v>(value: &'a (dyn Val + 'v)) -> &'a (dyn Val + 'v) {
+    match value.downcast_ref::<CelOptional<'_>>() {
+        Some(optional) => optional.option().unwrap_or(&CelNull),
+        None => value,
+    }
+}
+
+pub(crate) fn condition(value: &dyn Val) -> Result<bool, EvalProblem> {
+    let condition = value.downcast_ref::<CelBool>().map(|value| *value.inner());
+    condition.ok_or_else(|| wrong_type(value, "true or false"))
+}
+
+/// Returns the text of a string, number or boolean.
+pub(crate) fn text(value: &dyn Val) -> Result<String, EvalProblem> {
+    let value = unwrap_optional(value);
+    let text = value
+        .downcast_ref::<CelString<'_>>()
+        .map(|text| text.inner().to_owned());
+    text.or_else(|| {
+        value
+            .downcast_ref::<CelInt>()
+            .map(|n| n.inner().to_string())
+    })
+    .or_else(|| {
+        value
+            .downcast_ref::<CelUInt>()
+            .map(|n| n.inner().to_string())
+    })
+    .or_else(|| {
+        value
+            .downcast_ref::<CelDouble>()
+            .map(|n| n.inner().to_string())
+    })
+    .or_else(|| {
+        value
+            .downcast_ref::<CelBool>()
+            .map(|flag| flag.inner().to_string())
+    })
+    .ok_or_else(|| wrong_type(value, "text, a number or a boolean"))
+}
+
+/// Like [`text`], but returns `None` for `null`.
+pub(crate) fn optional_text(value: &dyn Val) -> Result<Option<String>, EvalProblem> {
+    match unwrap_optional(value).downcast_ref::<CelNull>() {
+        Some(_) => Ok(None),
+        None => text(value).map(Some),
+    }
+}
+
+/// Encodes a payload, and returns it with its media type. Bytes are written as they are. Any other
+/// value becomes CBOR if `as_cbor` is set. Otherwise a string becomes text, and the rest JSON.
+pub(crate) fn payload(
+    value: &dyn Val,
+    as_cbor: bool,
+) -> Result<(Vec<u8>, &'static str), EvalProblem> {
+    let value = unwrap_optional(value);
+    let (encoder, mut out) = (Encoder { value, depth: 0 }, Vec::with_capacity(128));
+    if let Some(bytes) = value.downcast_ref::<CelBytes<'_>>() {
+        Ok((bytes.inner().to_vec(), "application/octet-stream"))
+    } else if as_cbor {
+        let written = ciborium::into_writer(&encoder, &mut out);
+        written.map_err(|error| EvalProblem::Encode(error.to_string()))?;
+        Ok((out, "application/cbor"))
+    } else if let Some(text) = value.downcast_ref::<CelString<'_>>() {
+        Ok((text.as_bytes().to_vec(), "text/plain; charset=utf-8"))
+    } else {
+        let written = serde_json::to_writer(&mut out, &encoder);
+        written.map_err(|error| EvalProblem::Encode(error.to_string()))?;
+        Ok((out, "application/json"))
+    }
+}
+
+/// Returns a value as JSON, for display.
+pub(crate) fn display(value: &dyn Val) -> String {
+    serde_json::to_string(&Encoder { value, depth: 0 }).unwrap_or_else(|error| error.to_string())
+}
+
+struct Encoder<'a, 'v> {
+    value: &'a (dyn Val + 'v),
+    depth: usize,
+}
+
+impl Serialize for Encoder<'_, '_> {
+    fn serialize<S: Serializer>(&self, out: S) -> Result<S::Ok, S::Error> {
+        let (value, depth) = (unwrap_optional(self.value), self.depth + 1);
+        if self.depth > MAX_VALUE_DEPTH {
+            Err(S::Error::custom("it nests too deeply"))
+        } else if let Some(text) = value.downcast_ref::<CelString<'_>>() {
+            out.serialize_str(text)
+        } else if let Some(number) = value.downcast_ref::<CelInt>() {
+            out.serialize_i64(*number.inner())
+        } else if let Some(number) = value.downcast_ref::<CelUInt>() {
+            out.serialize_u64(*number.inner())
+        } else if let Some(number) = value.downcast_ref::<CelDouble>() {
+            match number.is_finite() || !out.is_human_readable() {
+                true => out.serialize_f64(*number.inner()),
+                false => Err(S::Error::custom("JSON has no infinity or NaN")),
+            }
+        } else if let Some(flag) = value.downcast_ref::<CelBool>() {
+            out.serialize_bool(*flag.inner())
+        } else if let Some(bytes) = value.downcast_ref::<CelBytes<'_>>() {
+            match out.is_human_readable() {
+                true => out.serialize_str(&STANDARD.encode(bytes.inner())),
+                false => out.serialize_bytes(bytes.inner()),
+            }
+        } else if let Some(list) = value.downcast_ref::<CelList<'_>>() {
+            let elements = list.inner().iter();
+            out.collect_seq(elements.map(|element| Encoder {
+                value: element.as_ref(),
+                depth,
+            }))
+        } else if let Some(map) = value.downcast_ref::<CelMap<'_>>() {
+            // CEL maps have no order. Sorting gives equal messages equal payloads.
+            let mut fields: Vec<_> = map.inner().iter().collect();
+            fields.sort_unstable_by_key(|(key, _)| *key);
+            out.collect_map(fields.into_iter().map(|(key, field)| {
+                (
+                    Encoder {
+                        value: key.inner(),
+                        depth,
+                    },
+                    Encoder {
+                        value: field.as_ref(),
+                        depth,
+                    },
+                )
+            }))
+        } else if value.downcast_ref::<CelNull>().is_some() {
+            out.serialize_unit()
+        } else {
+            let name = value.get_type().name();
+            Err(S::Error::custom(format_args!(
+                "it contains a value of the type {name}"
+            )))
+        }
+    }
+}

@@ -1,0 +1,312 @@
+//! Evaluates the expressions of one route for a message.
+
+use std::fmt;
+
+use cel::common::value::Val;
+use weida_bridge::{Envelope, Headers, HeadersError, NameEvaluator, NameRejected};
+
+use crate::document::Projection;
+use crate::error::{EvalError, EvalProblem, shorten};
+use crate::scope::Scope;
+use crate::{Expression, output};
+
+/// The headers that describe how a payload is encoded. They are wrong after a transform.
+const ENCODING_HEADERS: [&str; 6] = [
+    "content-encoding",
+    "mqtt.pfi",
+    "mqtt.content-type",
+    "amqp.body",
+    "amqp.content-type",
+    "zmq.frames",
+];
+
+/// The expressions of a route, in the order of their evaluation. All read the original message.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Expressions {
+    /// The condition for forwarding a message.
+    pub when: Option<Expression>,
+    /// The expressions in the template of the destination name.
+    pub destination: Vec<Expression>,
+    /// The expressions in the template of the ordering key.
+    pub ordering_key: Vec<Expression>,
+    /// The headers to compute, by name.
+    pub headers: Vec<(String, Expression)>,
+    /// The new payload.
+    pub transform: Option<Expression>,
+}
+
+/// The expressions of a route, prepared so that they decode a payload at most once.
+#[derive(Debug, PartialEq)]
+pub struct Pipeline {
+    expressions: Expressions,
+    content_type: Option<Box<str>>,
+    writes_cbor: bool,
+    max_payload_bytes: usize,
+    reads: Projection,
+}
+
+/// The result of a route's expressions.
+#[derive(Debug)]
+pub enum Verdict<'a> {
+    /// The route forwards the message with these changes.
+    Forward(Changes<'a>),
+    /// The route does not forward the message, for this reason.
+    Filter(&'static str),
+}
+
+/// The changes to a message.
+#[derive(Debug, Default)]
+pub struct Changes<'a> {
+    /// The value for [`Envelope::name_values`].
+    pub name_values: Headers,
+    /// Whether the ordering key cannot be built, because the message is a deletion.
+    pub lacks_ordering_key: bool,
+    headers: Vec<(&'a str, Option<String>)>,
+    /// The new payload and its media type.
+    payload: Option<(Vec<u8>, &'a str)>,
+}
+
+/// One evaluated expression.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Step {
+    /// The route key that holds the expression.
+    pub key: String,
+    /// The text of the expression.
+    pub expression: String,
+    /// The value as JSON, or the reason why there is none.
+    pub result: Result<String, EvalProblem>,
+}
+
+impl Pipeline {
+    /// Prepares the expressions of a route, or returns `None` if it has none.
+    ///
+    /// `content_type` is the media type that the route sets; a CBOR type makes the transform write
+    /// CBOR. A transform fails if its result is longer than `max_payload_bytes`.
+    #[must_use]
+    pub fn new(
+        expressions: Expressions,
+        content_type: Option<&str>,
+        max_payload_bytes: usize,
+    ) -> Option<Self> {
+        let Expressions {
+            when,
+            destination,
+            ordering_key,
+            headers,
+            transform,
+        } = &expressions;
+        let all = when
+            .iter()
+            .chain(destination)
+            .chain(ordering_key)
+            .chain(transform);
+        let mut all = all.chain(headers.iter().map(|(_, expression)| expression));
+        let mut reads = all.next()?.0.reads.clone();
+        all.for_each(|expression| reads.merge(&expression.0.reads));
+        let essence = content_type.and_then(|text| text.split(';').next());
+        let essence = essence.unwrap_or_default().trim().to_ascii_lowercase();
+        Some(Self {
+            expressions,
+            content_type: content_type.map(Into::into),
+            writes_cbor: essence.ends_with("/cbor") || essence.ends_with("+cbor"),
+            max_payload_bytes,
+            reads,
+        })
+    }
+
+    /// Returns whether an expression reads or replaces the payload, which then cannot be streamed.
+    #[must_use]
+    pub fn needs_payload(&self) -> bool {
+        let is_read = |variable| self.reads.field(variable).is_some();
+        self.expressions.transform.is_some() || ["json", "cbor", "payload"].into_iter().any(is_read)
+    }
+
+    /// Evaluates the expressions for a message, and appends each to `steps` if that is given.
+    ///
+    /// The deletion of a retained message or of a key has no payload. It is not transformed, and
+    /// skips the expressions that would decode its payload.
+    ///
+    /// # Errors
+    /// Returns the first expression that fails.
+    pub fn evaluate(
+        &self,
+        envelope: &Envelope,
+        steps: Option<&mut Vec<Step>>,
+    ) -> Result<Verdict<'_>, EvalError> {
+        let Expressions {
+            when,
+            destination,
+            ordering_key,
+            headers,
+            transform,
+        } = &self.expressions;
+        let is_deletion = is_deletion(envelope);
+        let mut run = Run {
+            scope: Scope::new(envelope, &self.reads),
+            is_deletion,
+            steps,
+        };
+        if let Some(when) = when
+            && run.step(&"when", when, output::condition)? == Some(false)
+        {
+            return Ok(Verdict::Filter("`when` is false"));
+        }
+        let mut changes = Changes::default();
+        if !run.name_values("to", destination, &mut changes.name_values)? {
+            return Ok(Verdict::Filter(
+                "a deletion has no payload to build the destination name from",
+            ));
+        }
+        changes.lacks_ordering_key =
+            !run.name_values("ordering_key", ordering_key, &mut changes.name_values)?;
+        let mut computed = Headers::new();
+        for (name, expression) in headers {
+            let value = run.step(
+                &format_args!("headers.compute.{name}"),
+                expression,
+                |value| {
+                    let text = output::optional_text(value)?;
+                    // Fail here if the header is too long, so that the dead letter is unchanged.
+                    text.iter().try_for_each(|text| computed.push(name, text))?;
+                    Ok(text)
+                },
+            )?;
+            changes.headers.push((name, value.flatten()));
+        }
+        if let Some(transform) = transform.as_ref().filter(|_| !is_deletion) {
+            changes.payload = run.step(&"transform", transform, |value| self.encode(value))?;
+        }
+        Ok(Verdict::Forward(changes))
+    }
+
+    fn encode(&self, value: &dyn Val) -> Result<(Vec<u8>, &str), EvalProblem> {
+        let (payload, content_type) = output::payload(value, self.writes_cbor)?;
+        let (got_bytes, max_bytes) = (payload.len(), self.max_payload_bytes);
+        if got_bytes > max_bytes {
+            return Err(EvalProblem::TooLarge {
+                got_bytes,
+                max_bytes,
+            });
+        }
+        Ok((
+            payload,
+            self.content_type.as_deref().unwrap_or(content_type),
+        ))
+    }
+}
+
+impl NameEvaluator for Pipeline {
+    fn evaluate(&self, envelope: &Envelope) -> Result<Headers, NameRejected> {
+        let mut run = Run {
+            scope: Scope::new(envelope, &self.reads),
+            is_deletion: false,
+            steps: None,
+        };
+        let mut values = envelope.name_values.clone();
+        match run.name_values("to", &self.expressions.destination, &mut values) {
+            Ok(_) => Ok(values),
+            Err(error) => Err(NameRejected {
+                cause: error.cause(),
+                reason: error.to_string(),
+            }),
+        }
+    }
+}
+
+impl Changes<'_> {
+    /// Replaces the payload, sets the computed headers, and marks the message as evaluated.
+    ///
+    /// # Errors
+    /// Fails if the headers would exceed their limit. The payload is then unchanged.
+    pub fn apply(self, envelope: &mut Envelope) -> Result<(), HeadersError> {
+        let is_replaced = |name: &str| {
+            self.headers.iter().any(|(computed, _)| *computed == name)
+                || self.payload.is_some()
+                    && ENCODING_HEADERS
+                        .iter()
+                        .any(|stale| stale.eq_ignore_ascii_case(name))
+        };
+        if !self.headers.is_empty() || envelope.headers.iter().any(|(name, _)| is_replaced(name)) {
+            let mut headers = envelope.headers.clone();
+            headers.retain(|name, _| !is_replaced(name));
+            for (name, value) in &self.headers {
+                value
+                    .iter()
+                    .try_for_each(|value| headers.push(name, value))?;
+            }
+            envelope.headers = headers;
+        }
+        if let Some((payload, content_type)) = self.payload {
+            envelope.payload = payload.into();
+            envelope.content_type = Some(content_type.into());
+        }
+        envelope.is_evaluated = true;
+        Ok(())
+    }
+}
+
+fn is_deletion(envelope: &Envelope) -> bool {
+    let marks_state = |header| matches!(header, ("mqtt.retain", "1") | ("nats.kv-op", _));
+    envelope.payload.is_empty() && envelope.headers.iter().any(marks_state)
+}
+
+/// The evaluation of one message.
+struct Run<'a, 's> {
+    scope: Scope<'a>,
+    is_deletion: bool,
+    steps: Option<&'s mut Vec<Step>>,
+}
+
+impl Run<'_, '_> {
+    /// Evaluates one expression. Returns `None` if it needs the payload of a deletion.
+    fn step<T>(
+        &mut self,
+        key: &dyn fmt::Display,
+        expression: &Expression,
+        convert: impl FnOnce(&dyn Val) -> Result<T, EvalProblem>,
+    ) -> Result<Option<T>, EvalError> {
+        let mut shown = None;
+        let result = self.scope.evaluate(expression, |value| {
+            shown = self.steps.is_some().then(|| output::display(value));
+            convert(value)
+        });
+        let is_skipped = self.is_deletion && matches!(result, Err(EvalProblem::Payload { .. }));
+        if let Some(steps) = self.steps.as_mut().filter(|_| !is_skipped) {
+            let result = result.as_ref().map(|_| shown.unwrap_or_default());
+            steps.push(Step {
+                key: key.to_string(),
+                expression: expression.as_str().to_owned(),
+                result: result.map_err(Clone::clone),
+            });
+        }
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(_) if is_skipped => Ok(None),
+            Err(problem) => Err(EvalError {
+                key: key.to_string(),
+                expression: shorten(expression.as_str()),
+                problem,
+            }),
+        }
+    }
+
+    /// Adds the values that `values` lacks. Returns `false` if one needs the payload of a deletion.
+    fn name_values(
+        &mut self,
+        key: &str,
+        expressions: &[Expression],
+        values: &mut Headers,
+    ) -> Result<bool, EvalError> {
+        for expression in expressions {
+            let text = expression.as_str();
+            if values.get(text).is_some() {
+                continue;
+            }
+            let add = |value: &dyn Val| Ok(values.push(text, output::text(value)?)?);
+            if self.step(&key, expression, add)?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

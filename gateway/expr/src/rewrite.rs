@@ -1,0 +1,377 @@
+//! Validates a syntax tree, and rewrites it to call the functions of [`crate::functions`].
+//!
+//! Cost is bounded in two ways. Constructs whose cost grows faster than the message are rejected
+//! here. What remains can still multiply two sizes that the sender chooses, as in
+//! `json.items.map(item, json.name)`. So every loop, and every value that a loop reads, is charged
+//! against the step limit when the expression runs.
+
+use cel::IdedExpr;
+use cel::common::ast::{
+    CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue, SourceInfo, operators,
+};
+
+use crate::error::{CompileError, CompileProblem};
+use crate::functions::{self, Pattern};
+use crate::scope::VARIABLES;
+use crate::{BYTES_PER_STEP, MAX_EXPRESSION_DEPTH, MAX_STEPS};
+
+/// The variable in which the macros of CEL collect their result.
+const ACCUMULATOR: &str = "@result";
+const TYPES: [&str; 10] = [
+    "bool",
+    "bytes",
+    "double",
+    "int",
+    "list",
+    "map",
+    "null_type",
+    "string",
+    "type",
+    "uint",
+];
+
+/// The outermost data that a value depends on. Outer data sorts first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Origin {
+    Message,
+    /// An element of the loop at this nesting level.
+    Element(usize),
+    Constant,
+}
+
+/// The cost and origin of a subtree.
+#[derive(Debug, Clone, Copy)]
+struct Summary {
+    /// The steps for visiting every node once.
+    size: u64,
+    /// The steps including repetitions over list literals.
+    steps: u64,
+    origin: Origin,
+}
+
+impl Summary {
+    const fn leaf(size: usize, origin: Origin) -> Self {
+        Self {
+            size: size as u64,
+            steps: size as u64,
+            origin,
+        }
+    }
+
+    fn and(self, other: Self) -> Self {
+        Self {
+            size: self.size + other.size,
+            steps: self.steps.saturating_add(other.steps),
+            origin: self.origin.min(other.origin),
+        }
+    }
+}
+
+pub(crate) struct Rewriter<'a> {
+    source: &'a SourceInfo,
+    /// The variables of the enclosing loops.
+    locals: Vec<(String, Origin)>,
+    /// The element of the innermost enclosing loop whose length depends on the message.
+    message_loop: Option<Origin>,
+    patterns: Vec<Pattern>,
+}
+
+impl<'a> Rewriter<'a> {
+    /// Rewrites `tree`, and returns the patterns that it then refers to.
+    pub(crate) fn run(
+        tree: &mut IdedExpr,
+        source: &'a SourceInfo,
+    ) -> Result<Vec<Pattern>, CompileError> {
+        let mut rewriter = Self {
+            source,
+            locals: Vec::new(),
+            message_loop: None,
+            patterns: Vec::new(),
+        };
+        match rewriter.visit(tree, 0)?.steps > MAX_STEPS {
+            true => Err(rewriter.error(tree.id, CompileProblem::TooExpensive)),
+            false => Ok(rewriter.patterns),
+        }
+    }
+
+    fn error(&self, id: u64, problem: CompileProblem) -> CompileError {
+        let text = &self.source.source;
+        let (first, last) = self.source.offset_for(id).unwrap_or_default();
+        let mut start = text.floor_char_boundary(first as usize);
+        let mut end = text
+            .ceil_char_boundary((last as usize).saturating_add(1))
+            .max(start);
+        if text[start..].starts_with('(') {
+            // The position of a call is its parenthesis. Point at the name instead.
+            let before = text[..start]
+                .trim_end_matches(|char: char| char.is_ascii_alphanumeric() || char == '_');
+            (start, end) = (before.len(), start);
+        }
+        CompileError {
+            span: start..end,
+            problem,
+        }
+    }
+
+    fn visit(&mut self, tree: &mut IdedExpr, depth: usize) -> Result<Summary, CompileError> {
+        let id = tree.id;
+        let path = variable_path(tree);
+        if depth + path.map_or(1, |(.., length)| length) > MAX_EXPRESSION_DEPTH {
+            return Err(self.error(id, CompileProblem::TooDeep));
+        }
+        if let Some((id, name, length)) = path {
+            let origin = self.origin_of(id, name)?;
+            if !self.locals.is_empty() && name != ACCUMULATOR {
+                wrap(tree, functions::CHARGE, 1);
+            }
+            return Ok(Summary::leaf(length, origin));
+        }
+        let mut size = 1;
+        let mut metered = None;
+        match &mut tree.expr {
+            Expr::Comprehension(node) => return self.visit_loop(id, node, depth),
+            Expr::Call(call) => metered = self.rewrite_call(id, call)?,
+            Expr::Literal(LiteralValue::String(text)) => size += text.len() / BYTES_PER_STEP,
+            Expr::Literal(LiteralValue::Bytes(bytes)) => size += bytes.len() / BYTES_PER_STEP,
+            Expr::Struct(_) | Expr::Unspecified => {
+                let message = "message literals are not supported".to_owned();
+                return Err(self.error(id, CompileProblem::Syntax(message)));
+            }
+            Expr::Ident(_) | Expr::List(_) | Expr::Literal(_) | Expr::Map(_) | Expr::Select(_) => {}
+        }
+        let mut summary = Summary::leaf(size, Origin::Constant);
+        for child in children(&mut tree.expr) {
+            summary = summary.and(self.visit(child, depth + 1)?);
+            if let Some(factor) = metered {
+                wrap(child, functions::CHARGE, factor);
+            }
+        }
+        Ok(summary)
+    }
+
+    fn origin_of(&self, id: u64, name: &str) -> Result<Origin, CompileError> {
+        match self.locals.iter().rfind(|(local, _)| local == name) {
+            Some((_, origin)) => Ok(*origin),
+            None if VARIABLES.contains(&name) => Ok(Origin::Message),
+            // An expression cannot spell a name that starts with `@`.
+            None if TYPES.contains(&name) || name.starts_with('@') => Ok(Origin::Constant),
+            None => Err(self.error(id, CompileProblem::UnknownVariable(name.to_owned()))),
+        }
+    }
+
+    fn visit_loop(
+        &mut self,
+        id: u64,
+        node: &mut ComprehensionExpr,
+        depth: usize,
+    ) -> Result<Summary, CompileError> {
+        let mut names = [&node.iter_var, &node.accu_var].into_iter();
+        if let Some(name) = names.find(|name| VARIABLES.contains(&name.as_str())) {
+            return Err(self.error(id, CompileProblem::HiddenVariable(name.clone())));
+        }
+        let range = self.visit(&mut node.iter_range, depth + 1)?;
+        let init = self.visit(&mut node.accu_init, depth + 1)?;
+        let literal_length = match &node.iter_range.expr {
+            Expr::List(list) => Some(list.elements.len() as u64),
+            _ => None,
+        };
+        let (outer_loop, level) = (self.message_loop, self.locals.len());
+        let mut element = range.origin;
+        if literal_length.is_none() && range.origin != Origin::Constant {
+            if outer_loop.is_some_and(|outer_element| range.origin < outer_element) {
+                return Err(self.error(id, CompileProblem::NestedLoop));
+            }
+            element = Origin::Element(level);
+            self.message_loop = Some(element);
+        }
+        self.locals.push((node.accu_var.clone(), init.origin));
+        self.locals.push((node.iter_var.clone(), element));
+        let condition = self.visit(&mut node.loop_cond, depth + 1)?;
+        let mut body = condition.and(self.visit(&mut node.loop_step, depth + 1)?);
+        self.message_loop = outer_loop;
+        let result = self.visit(&mut node.result, depth + 1)?;
+        self.locals.truncate(level);
+        wrap(&mut node.iter_range, functions::REPEAT, body.size);
+        body.steps = body.steps.saturating_mul(literal_length.unwrap_or(1));
+        Ok(range.and(init).and(body).and(result))
+    }
+
+    /// Validates and rewrites a call, but not its operands. Returns a factor if the function's cost
+    /// or output can be that multiple of its operands.
+    fn rewrite_call(&mut self, id: u64, call: &mut CallExpr) -> Result<Option<u64>, CompileError> {
+        if let Some(Expr::Ident(namespace)) = call.target.as_ref().map(|target| &target.expr)
+            && ["math", "optional"].contains(&namespace.as_str())
+            && self.locals.iter().all(|(local, _)| local != namespace)
+        {
+            call.func_name = format!("{namespace}.{}", call.func_name);
+            call.target = None;
+        }
+        let name = call.func_name.clone();
+        let is_operator = name.contains('@') || OPERATORS.contains(&name.as_str());
+        if !is_operator && !functions::exists(&name, call.target.is_some(), call.args.len()) {
+            let arguments = call.args.len();
+            return Err(self.error(id, CompileProblem::UnknownFunction { name, arguments }));
+        }
+        if let Some(payload) = payload_used_as_text(call) {
+            return Err(self.error(payload, CompileProblem::PayloadIsBytes));
+        }
+        let literal = |argument: &IdedExpr| match &argument.expr {
+            Expr::Literal(LiteralValue::String(text)) => Ok(text.inner().to_owned()),
+            _ => Err(self.error(argument.id, CompileProblem::VariableArgument(name.clone()))),
+        };
+        match (name.as_str(), call.args.as_mut_slice()) {
+            ("replace", [_, argument, ..])
+            | ("join" | "indexOf" | "lastIndexOf", [argument, ..]) => {
+                return Ok(Some(literal(argument)?.len().max(1) as u64));
+            }
+            ("format", _) => return Ok(Some(2)),
+            // Every byte can become a value.
+            ("split", _) => return Ok(Some(BYTES_PER_STEP as u64)),
+            ("matches", [.., argument]) => {
+                let pattern = Pattern::new(&literal(argument)?);
+                let pattern = pattern.map_err(|problem| self.error(argument.id, problem))?;
+                argument.expr = Expr::Ident(format!("@{}", self.patterns.len()));
+                self.patterns.push(pattern);
+                call.args
+                    .splice(..0, call.target.take().map(|target| *target));
+                call.func_name = functions::MATCHES.to_owned();
+            }
+            // The interpreter recognizes the steps of a macro, and runs them in linear time.
+            (_, [left, right]) if !is_variable(left, ACCUMULATOR) => {
+                if let Some(mixed) = functions::mixed_arithmetic(&name)
+                    && !(is_integer(left) && is_integer(right))
+                {
+                    call.func_name = mixed.to_owned();
+                }
+            }
+            _ => {}
+        }
+        Ok(None)
+    }
+}
+
+const OPERATORS: [&str; 19] = {
+    use operators::*;
+    [
+        CONDITIONAL,
+        LOGICAL_AND,
+        LOGICAL_OR,
+        LOGICAL_NOT,
+        SUBSTRACT,
+        ADD,
+        MULTIPLY,
+        DIVIDE,
+        MODULO,
+        EQUALS,
+        NOT_EQUALS,
+        GREATER_EQUALS,
+        LESS_EQUALS,
+        GREATER,
+        LESS,
+        NEGATE,
+        INDEX,
+        OPT_INDEX,
+        OPT_SELECT,
+    ]
+};
+
+/// Returns the operands of a node.
+pub(crate) fn children(expr: &mut Expr) -> Vec<&mut IdedExpr> {
+    match expr {
+        Expr::Call(call) => call
+            .target
+            .as_deref_mut()
+            .into_iter()
+            .chain(&mut call.args)
+            .collect(),
+        Expr::Comprehension(node) => vec![
+            &mut node.iter_range,
+            &mut node.accu_init,
+            &mut node.loop_cond,
+            &mut node.loop_step,
+            &mut node.result,
+        ],
+        Expr::List(list) => list.elements.iter_mut().collect(),
+        Expr::Map(map) => {
+            let entries = map.entries.iter_mut().map(|entry| match &mut entry.expr {
+                EntryExpr::MapEntry(entry) => vec![&mut entry.key, &mut entry.value],
+                EntryExpr::StructField(field) => vec![&mut field.value],
+            });
+            entries.flatten().collect()
+        }
+        Expr::Select(select) => vec![&mut *select.operand],
+        Expr::Ident(_) | Expr::Literal(_) | Expr::Struct(_) | Expr::Unspecified => Vec::new(),
+    }
+}
+
+/// For an expression such as `a.b[0]`, which the interpreter evaluates without copying, returns the
+/// ID and name of the variable, and the number of nodes.
+fn variable_path(mut tree: &IdedExpr) -> Option<(u64, &str, usize)> {
+    for length in 1.. {
+        tree = match &tree.expr {
+            Expr::Ident(name) => return Some((tree.id, name, length)),
+            Expr::Select(select) => &select.operand,
+            Expr::Call(call) if call.func_name == operators::INDEX => match &call.args.get(1)?.expr
+            {
+                Expr::Literal(LiteralValue::String(_) | LiteralValue::Int(_)) => &call.args[0],
+                _ => break,
+            },
+            _ => break,
+        };
+    }
+    None
+}
+
+/// Replaces `tree` with `function(tree, factor)`.
+fn wrap(tree: &mut IdedExpr, function: &str, factor: u64) {
+    let factor = IdedExpr {
+        id: tree.id,
+        expr: Expr::Literal(LiteralValue::UInt(factor.into())),
+    };
+    let operand = IdedExpr {
+        id: tree.id,
+        expr: std::mem::take(&mut tree.expr),
+    };
+    tree.expr = Expr::Call(CallExpr {
+        func_name: function.to_owned(),
+        target: None,
+        args: vec![operand, factor],
+    });
+}
+
+fn is_variable(tree: &IdedExpr, variable: &str) -> bool {
+    matches!(&tree.expr, Expr::Ident(name) if name == variable)
+}
+
+/// Returns whether an expression is an integer for every message. Numbers in a payload are not.
+fn is_integer(tree: &IdedExpr) -> bool {
+    match &tree.expr {
+        Expr::Literal(LiteralValue::Int(_)) => true,
+        Expr::Call(call) => match call.func_name.as_str() {
+            "int" | "size" | "indexOf" | "lastIndexOf" => true,
+            name if name == operators::NEGATE || functions::mixed_arithmetic(name).is_some() => {
+                call.args.iter().all(is_integer)
+            }
+            _ => false,
+        },
+        _ => false,
+    }
+}
+
+/// Returns the ID of `payload` in a call that would always fail or be false because it is bytes.
+fn payload_used_as_text(call: &CallExpr) -> Option<u64> {
+    let is_text = |tree: &IdedExpr| matches!(tree.expr, Expr::Literal(LiteralValue::String(_)));
+    let is_list_of_text = |tree: &IdedExpr| match &tree.expr {
+        Expr::List(list) => list.elements.iter().any(is_text),
+        _ => false,
+    };
+    let mut operands = call.target.as_deref().into_iter().chain(&call.args);
+    let payload = operands.find(|operand| is_variable(operand, "payload"))?;
+    let expects_text = match call.func_name.as_str() {
+        operators::EQUALS | operators::NOT_EQUALS | operators::ADD => call.args.iter().any(is_text),
+        operators::IN => call.args.iter().any(is_list_of_text),
+        "int" | "uint" | "double" | "bool" | "matches" => true,
+        name => call.target.is_some() && !["size", "orValue"].contains(&name),
+    };
+    expects_text.then_some(payload.id)
+}

@@ -1,0 +1,150 @@
+//! The variables of one message.
+
+use std::collections::HashMap;
+use std::sync::{Arc, OnceLock};
+
+use cel::common::types::{CelBytes, CelList, CelMap, CelMapKey, CelString};
+use cel::common::value::{CowVal, Val};
+use cel::context::VariableResolver;
+use cel::{Context, ExecutionError, Value};
+use weida_bridge::{Envelope, Principal};
+
+use crate::Expression;
+use crate::document::{self, Document, Projection};
+use crate::error::EvalProblem;
+use crate::functions::{ENV, Pattern, with_step_limit};
+
+/// The variables that an expression can read.
+pub(crate) const VARIABLES: [&str; 8] = [
+    "json",
+    "cbor",
+    "payload",
+    "topic",
+    "segments",
+    "headers",
+    "content_type",
+    "principal",
+];
+
+/// The variables of one message. Each is built when an expression first reads it.
+pub(crate) struct Scope<'a> {
+    envelope: &'a Envelope,
+    /// The variables and fields that any of the route's expressions reads.
+    reads: &'a Projection,
+    json: OnceLock<Document>,
+    cbor: OnceLock<Document>,
+    segments: OnceLock<CelList<'static>>,
+    headers: OnceLock<CelMap<'a>>,
+}
+
+impl<'a> Scope<'a> {
+    pub(crate) const fn new(envelope: &'a Envelope, reads: &'a Projection) -> Self {
+        Self {
+            envelope,
+            reads,
+            json: OnceLock::new(),
+            cbor: OnceLock::new(),
+            segments: OnceLock::new(),
+            headers: OnceLock::new(),
+        }
+    }
+
+    /// Evaluates `expression`, and passes the result to `convert`.
+    pub(crate) fn evaluate<T>(
+        &self,
+        expression: &Expression,
+        convert: impl FnOnce(&dyn Val) -> Result<T, EvalProblem>,
+    ) -> Result<T, EvalProblem> {
+        let resolver = Resolver {
+            scope: self,
+            patterns: &expression.0.patterns,
+        };
+        let mut context = Context::with_env(Arc::clone(&ENV));
+        context.set_variable_resolver(&resolver);
+        match with_step_limit(|| Value::resolve_val(&expression.0.tree, &context)) {
+            Some(Ok(value)) => convert(value.as_ref()),
+            Some(Err(error)) => Err(self.explain(error)),
+            None => Err(EvalProblem::TooExpensive),
+        }
+    }
+
+    /// A resolver cannot return an error, so the interpreter reports a payload that cannot be
+    /// decoded as an undeclared variable.
+    fn explain(&self, error: ExecutionError) -> EvalProblem {
+        if let ExecutionError::UndeclaredReference(name) = &error
+            && let Some(Err(problem)) = self.document(name)
+        {
+            return problem.clone();
+        }
+        error.into()
+    }
+
+    fn document(&self, name: &str) -> Option<&Document> {
+        let payload = &self.envelope.payload;
+        match name {
+            "json" => {
+                let projection = self.reads.field(name)?;
+                Some(
+                    self.json
+                        .get_or_init(|| document::json(payload, projection)),
+                )
+            }
+            "cbor" => Some(self.cbor.get_or_init(|| document::cbor(payload))),
+            _ => None,
+        }
+    }
+
+    fn segments(&self) -> CelList<'static> {
+        let (name, syntax) = (self.envelope.topic.as_str(), self.envelope.topic.syntax());
+        let segments = syntax.split(name).map(|segment| {
+            let mut decoded = String::new();
+            syntax.decode(segment, &mut decoded);
+            Box::new(CelString::from(decoded)) as Box<dyn Val>
+        });
+        segments.collect::<Vec<_>>().into()
+    }
+
+    fn headers(&self) -> CelMap<'a> {
+        let mut headers = HashMap::<CelMapKey<'a>, Box<dyn Val + 'a>>::new();
+        for (name, value) in self.envelope.headers.iter() {
+            headers
+                .entry(name.into())
+                .or_insert_with(|| Box::new(CelString::from(value)));
+        }
+        headers.into()
+    }
+
+    fn principal(&self) -> String {
+        let session = self.envelope.session.as_ref();
+        let client = session.and_then(|session| session.principal.as_ref());
+        match self.envelope.peer_text() {
+            Some(peer) => format!("peer:{peer}"),
+            None => client.map_or("", Principal::as_str).to_owned(),
+        }
+    }
+}
+
+struct Resolver<'s, 'a> {
+    scope: &'s Scope<'a>,
+    patterns: &'s [Pattern],
+}
+
+impl VariableResolver for Resolver<'_, '_> {
+    fn resolve<'b>(&'b self, name: &str) -> Option<CowVal<'b, 'b>> {
+        let (scope, envelope) = (self.scope, self.scope.envelope);
+        let text = |text: &'b str| CowVal::owned(CelString::from(text));
+        Some(match name {
+            "json" | "cbor" => CowVal::Borrowed(&**scope.document(name)?.as_ref().ok()?),
+            "payload" => CowVal::owned(CelBytes::from(&envelope.payload[..])),
+            "topic" => text(envelope.topic.as_str()),
+            "segments" => CowVal::Borrowed(scope.segments.get_or_init(|| scope.segments())),
+            "headers" => CowVal::Borrowed(scope.headers.get_or_init(|| scope.headers())),
+            "content_type" => text(envelope.content_type.as_deref().unwrap_or_default()),
+            "principal" => CowVal::owned(CelString::from(scope.principal())),
+            _ => {
+                let index: usize = name.strip_prefix('@')?.parse().ok()?;
+                CowVal::Borrowed(self.patterns.get(index)?)
+            }
+        })
+    }
+}

@@ -1,0 +1,463 @@
+//! Tests of expressions, through the public interface.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
+use tokio::time::Instant;
+use weida_bridge::names::syntax::MQTT;
+use weida_bridge::{Envelope, Topic};
+
+use crate::{CompileProblem, EvalProblem, Expression, Expressions, Pipeline, Verdict, fuzzing};
+
+fn message(payload: impl AsRef<[u8]>) -> Envelope {
+    let payload = Bytes::copy_from_slice(payload.as_ref());
+    let mut envelope = Envelope::new(Topic::new(&MQTT, "plant/7/temp"), payload, Instant::now());
+    envelope.headers.push("x-site", "ulm").unwrap();
+    envelope
+}
+
+fn compile(text: &str) -> Expression {
+    Expression::compile(text).unwrap_or_else(|error| panic!("{text}: {error}"))
+}
+
+fn transform_to(
+    content_type: Option<&str>,
+    text: &str,
+    payload: &[u8],
+) -> Result<Envelope, EvalProblem> {
+    let expressions = Expressions {
+        transform: Some(compile(text)),
+        ..Expressions::default()
+    };
+    let pipeline = Pipeline::new(expressions, content_type, 1 << 20).unwrap();
+    let mut envelope = message(payload);
+    match pipeline
+        .evaluate(&envelope, None)
+        .map_err(|error| error.problem)?
+    {
+        Verdict::Forward(changes) => changes.apply(&mut envelope).unwrap(),
+        Verdict::Filter(reason) => panic!("{reason}"),
+    }
+    Ok(envelope)
+}
+
+/// Returns the transformed payload, or the error message.
+fn eval(text: &str, payload: &str) -> String {
+    match transform_to(None, text, payload.as_bytes()) {
+        Ok(envelope) => String::from_utf8(envelope.payload.to_vec()).unwrap(),
+        Err(problem) => problem.to_string(),
+    }
+}
+
+#[test]
+fn integers_and_doubles_mix() {
+    let payload = r#"{"n":21,"x":2.5,"neg":-3,"big":18446744073709551615,"l":[1,2.5]}"#;
+    for (text, expected) in [
+        ("json.n + 1", "22"),
+        ("json.n * 1.5 + 32", "63.5"),
+        ("json.x * 2", "5.0"),
+        ("1 - json.x", "-1.5"),
+        ("json.n / 2", "10.5"),
+        ("json.n / 7", "3"),
+        ("int(json.n) / 2", "10"),
+        ("7 / 2", "3"),
+        ("json.n % 2", "1"),
+        ("-json.n + json.neg", "-24"),
+        ("json.big - 1", "18446744073709551614"),
+        ("json.big * json.big", "integer overflow"),
+        ("json.n / 0", "division by zero"),
+        (
+            "json.n > 20.5 && json.x < 3 && json.n == 21.0 && json.n in [21.0]",
+            "true",
+        ),
+        ("json.l.map(v, math.round(v * 3))", "[3,8.0]"),
+        ("math.greatest(json.n, json.x)", "21"),
+    ] {
+        assert_eq!(eval(text, payload), expected, "{text}");
+    }
+}
+
+#[test]
+fn expressions_read_the_message() {
+    let payload = r#"{"id":"A-1","a":{"b":1,"c":[{"v":[1,2]},{"v":[]}]},"x-y":null}"#;
+    for (text, expected) in [
+        (
+            "topic + ' ' + segments[1] + headers['x-site']",
+            "plant/7/temp 7ulm",
+        ),
+        (
+            "[has(json.a.b), has(json.a.z), has(json.z), 'id' in json]",
+            "[true,false,false,true]",
+        ),
+        (
+            "[json.?z.orValue(5), json.?a.?b.orValue(5), json['x-y']]",
+            "[5,1,null]",
+        ),
+        (
+            "{?'z': json.?z, 'b': json.a.b, 'a': size(json.a)}",
+            r#"{"a":2,"b":1}"#,
+        ),
+        ("json.a.c.map(e, e.v.filter(v, v > json.a.b))", "[[2],[]]"),
+        ("json.a.c.exists_one(e, size(e.v) == 2)", "true"),
+        ("json.?a.optMap(a, a.b + 1).orValue(0)", "2"),
+        (
+            r"json.id.matches(r'^A-\d$') && !matches(topic, '^x')",
+            "true",
+        ),
+        (
+            "json.id.lowerAscii().replace('-', '_') + segments.join('.')",
+            "a_1plant.7.temp",
+        ),
+        ("'%s=%.1f'.format([json.id, 1.5])", "A-1=1.5"),
+        (
+            "[type(json.id) == string, b'hi', principal, content_type]",
+            r#"[true,"aGk=","",""]"#,
+        ),
+    ] {
+        assert_eq!(eval(text, payload), expected, "{text}");
+    }
+}
+
+#[test]
+fn failures_name_their_reason_but_no_value() {
+    let deep = format!(r#"{{"a":1,"unused":{}{}}}"#, "[".repeat(64), "]".repeat(64));
+    let many = format!("[{}0]", "0,".repeat(250_000));
+    for (text, payload, expected) in [
+        ("json.temp", "{}", "the message has no field \"temp\""),
+        ("json.a", "", "cannot read the payload as JSON: it is empty"),
+        (
+            "json.a",
+            r#"{"a":1} x"#,
+            "cannot read the payload as JSON: trailing characters",
+        ),
+        (
+            "json.a",
+            &deep,
+            "cannot read the payload as JSON: it nests more than 64 levels deep",
+        ),
+        (
+            "json",
+            &many,
+            "cannot read the payload as JSON: it has more than 250000 values",
+        ),
+        (
+            "cbor.a",
+            "{}",
+            "cannot read the payload as CBOR: it ends inside a value",
+        ),
+        (
+            "json.a + 1",
+            r#"{"a":"secret"}"#,
+            "`+` does not apply to string and int",
+        ),
+        (
+            "json.a > 1",
+            r#"{"a":"secret"}"#,
+            "`>` does not apply to string and int",
+        ),
+        (
+            "json.a * 1e308",
+            r#"{"a":10}"#,
+            "cannot encode the result: JSON has no infinity",
+        ),
+    ] {
+        let reason = eval(text, payload);
+        assert!(
+            reason.starts_with(expected) && !reason.contains("secret"),
+            "{text}: {reason}"
+        );
+    }
+}
+
+#[test]
+fn payload_is_decoded_only_if_an_expression_reaches_it() {
+    assert_eq!(
+        eval("topic == 'other' ? json.a : string(payload)", "not JSON"),
+        "not JSON"
+    );
+}
+
+#[test]
+fn result_type_selects_the_encoding() {
+    let cbor = Some("application/senml+cbor");
+    // {"a": 1(2), 3: h'ff'}
+    let tagged = b"\xa2\x61a\xc1\x02\x03\x41\xff";
+    for (configured, text, payload, content_type) in [
+        (
+            None,
+            "{'a': cbor.a + 1}",
+            &br#"{"a":3}"#[..],
+            "application/json",
+        ),
+        (None, "'a'", b"a", "text/plain; charset=utf-8"),
+        (None, "cbor[3]", b"\xff", "application/octet-stream"),
+        (Some("text/csv"), "'a'", b"a", "text/csv"),
+        (
+            cbor,
+            "{'b': cbor[3]}",
+            b"\xa1\x61b\x41\xff",
+            "application/senml+cbor",
+        ),
+    ] {
+        let envelope = transform_to(configured, text, tagged).unwrap();
+        assert_eq!(&envelope.payload[..], payload, "{text}");
+        assert_eq!(envelope.content_type.as_deref(), Some(content_type));
+    }
+}
+
+#[test]
+fn compile_errors_point_at_their_cause() {
+    for (text, at, expected) in [
+        ("json.temp >> 30", ">", "unexpected '>'"),
+        ("json.temp >", "", "unexpected end of the expression"),
+        ("'é' + temp", "temp", "unknown variable `temp`"),
+        (
+            "json.a &&\n  json.id.upper()",
+            "upper",
+            "unknown function `upper`",
+        ),
+        ("lists.range(9)", "range", "unknown function `range`"),
+        ("payload == 'ON'", "payload", "`payload` holds bytes"),
+        (
+            "topic.matches('(')",
+            "'('",
+            "invalid regular expression: unclosed group",
+        ),
+        ("json.l.all(topic, true)", "all", "the loop variable hides"),
+        (
+            "json.l.all(a, json.l.exists(b, a == b))",
+            "exists",
+            "its cost is unbounded",
+        ),
+        (
+            "json.l.all(a, a.all(b, a.map(c, 1) == b))",
+            "map",
+            "its cost is unbounded",
+        ),
+        ("topic.matches(topic)", "topic", "its cost is unbounded"),
+        (
+            "topic.replace('a', principal)",
+            "principal",
+            "its cost is unbounded",
+        ),
+    ] {
+        let error = Expression::compile(text).unwrap_err();
+        assert!(error.to_string().starts_with(expected), "{text}: {error}");
+        assert_eq!(&text[error.span], at, "{text}");
+    }
+    let loops = "[0,1,2,3,4,5,6,7,8,9].all(x, ".repeat(7) + "true" + &")".repeat(7);
+    assert_eq!(
+        Expression::compile(&loops).unwrap_err().problem,
+        CompileProblem::TooExpensive
+    );
+}
+
+#[test]
+fn step_limit_stops_products_and_doubling() {
+    let payload = format!(
+        r#"{{"s":"{}","l":[{}0]}}"#,
+        "x".repeat(100_000),
+        "0,".repeat(9_999)
+    );
+    assert_eq!(eval("size(json.l.map(v, v + 1))", &payload), "10000");
+    for text in [
+        "json.l.map(v, json.s)".to_owned(),
+        "json.l.exists(v, v in json.l && false)".to_owned(),
+        "[json.s]".to_owned() + &".map(v, v + v)".repeat(20),
+        "json.?s".to_owned() + &".optMap(v, v + v)".repeat(20),
+        "json.s".to_owned() + &".replace('x', 'xxxxxxxxxxxxxxxx')".repeat(20),
+    ] {
+        let result = transform_to(None, &text, payload.as_bytes());
+        assert_eq!(result.err(), Some(EvalProblem::TooExpensive), "{text}");
+    }
+}
+
+#[test]
+fn split_counts_toward_the_step_limit() {
+    let split = |bytes| transform_to(None, "size(string(payload).split(','))", &vec![b','; bytes]);
+    assert_eq!(split(1000).unwrap().payload, "1001");
+    assert_eq!(split(2_100_000).err(), Some(EvalProblem::TooExpensive));
+}
+
+#[test]
+fn deep_expression_is_reported_as_too_deep() {
+    for text in [
+        "(".repeat(100) + "1" + &")".repeat(100),
+        "1+".repeat(100) + "1",
+    ] {
+        let error = Expression::compile(&text).unwrap_err();
+        assert_eq!(error.problem, CompileProblem::TooDeep);
+    }
+}
+
+#[test]
+fn deep_input_does_not_overflow_a_small_stack() {
+    let run = || {
+        let nest = |open: &str, close: &str, n| open.repeat(n) + "json" + &close.repeat(n);
+        let shapes = [
+            ("(", ")"),
+            ("[", "]"),
+            ("{1:", "}"),
+            ("dyn(", ")"),
+            ("true?1:", ""),
+            ("", "+json"),
+            ("", ".a"),
+            ("", "[0]"),
+            ("", ".?a"),
+            ("", ".map(v,[[[[[[[[v]]]]]]]])"),
+            ("", ".trim()"),
+            ("json.map(v,", ")"),
+            ("!-", ""),
+        ];
+        let payload = "[".repeat(64) + &"]".repeat(64);
+        for (open, close) in shapes {
+            let longest = 8000 / (open.len() + close.len());
+            assert!(
+                Expression::compile(&nest(open, close, longest)).is_err(),
+                "{open}{close}"
+            );
+            for n in [12, 30, 50, 63] {
+                match Expression::compile(&nest(open, close, n)) {
+                    Ok(expression) => drop(eval(expression.as_str(), &payload)),
+                    Err(error) => assert_ne!(error.problem, CompileProblem::ParserFailed),
+                }
+            }
+        }
+        for byte in [b'[', 0x81, 0x9f, 0xa1, 0xc1, 0x7f, 0xbb] {
+            fuzzing::payload(&vec![byte; 100_000]);
+        }
+    };
+    // Half the stack of a tokio worker.
+    let thread = std::thread::Builder::new().stack_size(1 << 20).spawn(run);
+    thread.unwrap().join().unwrap();
+}
+
+fn expression_text() -> impl Strategy<Value = String> {
+    let leaf = prop::sample::select(vec![
+        "json",
+        "json.a",
+        "json.b",
+        "json.s",
+        "json.l",
+        "json.m",
+        "json.?z",
+        "cbor",
+        "payload",
+        "topic",
+        "segments",
+        "headers",
+        "v",
+        "0",
+        "-1",
+        "2",
+        "64",
+        "9223372036854775807",
+        "-9223372036854775808",
+        "18446744073709551615u",
+        "1e308",
+        "(0.0/1)",
+        "''",
+        "'é'",
+        "'%s%.3e%x'",
+        "b'\\xff'",
+        "null",
+        "true",
+        "int",
+    ]);
+    let forms = prop::sample::select(vec![
+        "(A + B)",
+        "(A - B)",
+        "(A * B)",
+        "(A / B)",
+        "(A % B)",
+        "(A < B)",
+        "(A == B)",
+        "(A in B)",
+        "(A || B)",
+        "-(A)",
+        "A[B]",
+        "A[?B]",
+        "[A, ?B]",
+        "{A: B}",
+        "(A ? B : A)",
+        "has((A).a)",
+        "size(A)",
+        "int(A)",
+        "uint(A)",
+        "double(A)",
+        "string(A)",
+        "bytes(A)",
+        "(A).map(v, B)",
+        "(A).all(v, B)",
+        "(A).optMap(v, B)",
+        "(A).orValue(B)",
+        "(A).substring(B)",
+        "(A).substring(1, B)",
+        "(A).charAt(B)",
+        "(A).split('', B)",
+        "(A).format([B])",
+        "(A).lastIndexOf('é', B)",
+        "(A).indexOf('', B)",
+        "(A).replace('', 'x', B)",
+        "math.abs(A)",
+        "math.least(A, B)",
+        "math.bitShiftLeft(A, B)",
+        "math.bitShiftRight(A, B)",
+    ]);
+    leaf.prop_map(str::to_owned)
+        .prop_recursive(3, 12, 2, move |inner| {
+            (forms.clone(), inner.clone(), inner).prop_map(|(form, a, b)| {
+                let parts = form.chars().map(|char| match char {
+                    'A' => a.clone(),
+                    'B' => b.clone(),
+                    other => other.to_string(),
+                });
+                parts.collect()
+            })
+        })
+}
+
+/// Overwrites some bytes of `seed`, and may cut it short.
+fn mutations(seed: impl Strategy<Value = Vec<u8>>) -> impl Strategy<Value = Vec<u8>> {
+    let byte = prop_oneof![
+        any::<u8>(),
+        prop::sample::select(&b"\\'\"`?.,:()[]{}0-eux"[..])
+    ];
+    let edits = prop::collection::vec((any::<prop::sample::Index>(), byte), 0..3);
+    (seed, edits, 0..200usize).prop_map(|(mut bytes, edits, length)| {
+        for (index, byte) in edits {
+            *index.get_mut(&mut bytes) = byte;
+        }
+        bytes.truncate(length);
+        bytes
+    })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: RngSeed::Fixed(1),
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
+
+    #[test]
+    fn generated_expressions_do_not_panic(text in expression_text()) {
+        fuzzing::expression(text.as_bytes());
+    }
+
+    #[test]
+    fn damaged_expressions_do_not_panic(
+        text in mutations(expression_text().prop_map(String::into_bytes))
+    ) {
+        fuzzing::expression(&text);
+    }
+
+    #[test]
+    fn damaged_payloads_do_not_panic(payload in mutations(prop::sample::select(vec![
+        br#"{"a":{"b":[1,{"c":"\u00e9"}],"z":0},"l":[1,2.5],"a":{"b":2}}"#.to_vec(),
+        br#"{"a":-9223372036854775808,"b":-1,"l":[1,-1,0,1e300,18446744073709551615]}"#.to_vec(),
+        b"\xa3\x61a\xc1\x02\x03\x5f\x41\xff\xff\x20\x9f\xc2\x41\x01\xf9\x7e\x00\xf6\xff".to_vec(),
+    ]))) {
+        fuzzing::payload(&payload);
+    }
+}

@@ -1,0 +1,213 @@
+// The table of all routes, and the page of one route.
+
+import { chartPoints, mirroredChart } from "./chart.js";
+import { h, bytes, compact, count, humanize, rate, time } from "./dom.js";
+import { routeDiagram, routeEnd, selectRoutes } from "./flow.js";
+import { routeProblem } from "./problems.js";
+import { condition, droppedTotal, isProblem, routes, store } from "./store.js";
+import { publishPanel, tapPanel } from "./tap.js";
+import { button, code, details, empty, panel, routeLink, stateLabel, table } from "./widgets.js";
+
+const pending = (route) => route.in_flight + route.queued;
+const loss = (messages) => h("span", { class: messages > 0 ? "bad" : null }, compact(messages));
+
+export function routeList() {
+  const [selected, controls] = selectRoutes();
+  return panel(
+    "Routes",
+    controls,
+    table(
+      "Routes",
+      selected,
+      (route) => route.name,
+      [
+        ["Route", (route) => routeLink(route.name)],
+        ["Source", (route) => routeEnd(route, "from").name],
+        ["Destination", (route) => routeEnd(route, "to").name],
+        ["State", (route) => h("span", { title: route.reason }, stateLabel(condition(route)))],
+        ["msg/s", (route) => rate(route.delivered_per_second), "number"],
+        ["Received", (route) => compact(route.received), "number"],
+        ["Delivered", (route) => compact(route.delivered), "number"],
+        ["Filtered", (route) => compact(route.filtered), "number"],
+        ["Dropped", (route) => loss(droppedTotal(route)), "number"],
+        ["Dead-lettered", (route) => loss(route.dead_lettered), "number"],
+        ["Pending", (route) => compact(pending(route)), "number"],
+        ["p99 latency", (route) => time(route.latency_p99_seconds), "number"],
+      ],
+      "No routes.",
+    ),
+  );
+}
+
+/** Formats a JSON value as an inline TOML value. */
+function toml(value) {
+  if (Array.isArray(value)) return `[${value.map(toml).join(", ")}]`;
+  if (typeof value === "string" && /^[^'\p{Cc}]*"[^'\p{Cc}]*$/u.test(value)) return `'${value}'`;
+  return typeof value === "object" && value !== null
+    ? `{ ${assignments(value).join(", ")} }`
+    : JSON.stringify(value);
+}
+
+const assignments = (entries) =>
+  Object.entries(entries).map(
+    ([key, value]) => `${/^[\w-]+$/.test(key) ? key : JSON.stringify(key)} = ${toml(value)}`,
+  );
+
+function definition({ name, from, when, transform, to, ...rest }) {
+  return panel(
+    "Definition",
+    null,
+    h(
+      "pre",
+      { tabindex: "0" },
+      [
+        "[[route]]",
+        ...assignments({
+          name,
+          from,
+          ...(when && { when }),
+          ...(transform && { transform }),
+          to,
+          ...rest,
+        }),
+      ].join("\n"),
+    ),
+  );
+}
+
+function summary(route) {
+  const { name, last_error: error } = route;
+  const toggle =
+    route.state === "paused"
+      ? button("resume", name, "Resume")
+      : route.state !== "disabled" && button("pause", name, "Pause");
+  const deadLetters =
+    route.dead_letters > 0 &&
+    h(
+      "a",
+      { class: "button", href: `#deadletters/${encodeURIComponent(name)}` },
+      `Dead letters: ${compact(route.dead_letters)}`,
+    );
+  const reason = isProblem(route) ? routeProblem(route) : route.reason;
+  const since = route.waiting_seconds >= 1 ? ` (for ${time(route.waiting_seconds)})` : "";
+  const lastError = error
+    ? [
+        h("time", { datetime: error.at }, new Date(error.at).toLocaleTimeString("en-GB")),
+        " ",
+        error.message,
+      ]
+    : "none in the last minute";
+  return h(
+    "section",
+    { class: "panel", "data-key": "summary" },
+    h(
+      "header",
+      {},
+      h("h2", {}, name),
+      stateLabel(condition(route)),
+      h("div", { class: "choices" }, deadLetters, toggle),
+    ),
+    reason && !error?.message.includes(reason) && h("p", { class: "reason" }, reason, since),
+    routeDiagram([route]),
+    h(
+      "dl",
+      { class: error ? "last-error error" : "last-error" },
+      h("dt", {}, "Last error"),
+      h("dd", {}, lastError),
+    ),
+  );
+}
+
+function traffic(route, width, unit) {
+  const track = store.histories.get(route.name);
+  const [up, down] = ["received", "delivered"].map((name) => [
+    { name, values: track?.[name] ?? [] },
+  ]);
+  const label = `Messages per second: ${rate(route.received_per_second)} received, ${rate(route.delivered_per_second)} delivered`;
+  const chart = {
+    up,
+    down,
+    width: width - 2 * unit,
+    height: 11 * unit,
+    sampleCount: store.sampleCount,
+    unit,
+    isBytes: false,
+    step: 1,
+    points: chartPoints(up, false),
+    label,
+  };
+  return panel(
+    "Traffic",
+    h("small", {}, "messages per second, and totals since startup"),
+    mirroredChart(chart),
+    details([
+      ["Received", count(route.received)],
+      ["Delivered", count(route.delivered)],
+      ["Filtered", count(route.filtered)],
+      ...Object.entries(route.dropped).map(([cause, messages]) => [
+        `Dropped: ${humanize(cause)}`,
+        loss(messages),
+      ]),
+      ["Dead-lettered", loss(route.dead_lettered)],
+      ["Expired", count(route.expired)],
+      ["Requeued", count(route.requeued)],
+      ["Pending", count(pending(route))],
+      ["Unaccounted", count(route.difference)],
+      ["Possible duplicates", count(route.duplicates_possible)],
+      ["Unconfirmed", count(route.indeterminate)],
+      ["p50 latency", time(route.latency_p50_seconds)],
+      ["p99 latency", time(route.latency_p99_seconds)],
+      ["Oldest pending message", pending(route) > 0 ? time(route.oldest_age_seconds) : "none"],
+      ["Spooled to disk", bytes(route.spooled_bytes)],
+      ["Circuit breaker", humanize(route.breaker)],
+      ["Reconnects", count(route.redials)],
+      ["Delivery guarantee", route.delivery],
+      ["Acknowledge on", humanize(route.ack_on)],
+    ]),
+    route.loss.length > 0 &&
+      h(
+        "dl",
+        { class: "losses" },
+        h("dt", {}, "Loss allowed by configuration"),
+        route.loss.map((text) => h("dd", {}, text)),
+      ),
+  );
+}
+
+const undelivered = (topics) =>
+  panel(
+    "Messages not delivered to individual subscribers",
+    null,
+    table("Undelivered messages by topic", topics, (drops) => drops.topic, [
+      ["Topic", (drops) => code(drops.topic)],
+      ["Slow subscriber", (drops) => count(drops.subscriber_budget)],
+      ["Queue full", (drops) => count(drops.subscriber_queue)],
+      ["No connection", (drops) => count(drops.no_parked_connection)],
+      ["Not authorized", (drops) => count(drops.declined)],
+    ]),
+  );
+
+export function routeDetail(name, width, unit) {
+  const route = routes().find((candidate) => candidate.name === name);
+  if (!route)
+    return panel(
+      "Route not found",
+      null,
+      empty(
+        "The active configuration has no route with this name. ",
+        h("a", { href: "#routes" }, "All routes"),
+      ),
+    );
+  if (route.state === "disabled") return [summary(route), definition(route.definition)];
+  return [
+    summary(route),
+    h(
+      "div",
+      { class: "columns", "data-key": `tools ${name}` },
+      tapPanel(name),
+      h("div", { class: "stack" }, definition(route.definition), publishPanel(name)),
+    ),
+    traffic(route, width, unit),
+    route.copies_dropped.length > 0 && undelivered(route.copies_dropped),
+  ];
+}

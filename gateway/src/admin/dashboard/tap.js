@@ -1,0 +1,233 @@
+// The tap of a route, and the form that publishes a test message to it.
+
+import { openStream, readLines, request } from "./api.js";
+import { h, bytes, humanize, time } from "./dom.js";
+import { clientId, code, details, empty, panel, visible } from "./widgets.js";
+
+/** The number of tapped messages that the page keeps. */
+const MAX_RECORDS = 50;
+const REDRAW_INTERVAL_MS = 250;
+
+/** `connection` aborts the open stream. `records` has the newest message last. */
+const tap = { connection: null, records: new Map(), error: null };
+const test = { isPending: false, record: null, error: null };
+
+const routePath = (name) => `/api/v1/routes/${encodeURIComponent(name)}`;
+const fieldValue = (id) => document.getElementById(id).value;
+
+export function stopTap() {
+  tap.connection?.abort();
+  tap.connection = null;
+}
+
+/** Closes the tap and forgets all messages, when the page leaves a route. */
+export function resetTap() {
+  stopTap();
+  Object.assign(tap, { records: new Map(), error: null });
+  Object.assign(test, { isPending: false, record: null, error: null });
+}
+
+/** Reads the tap until it is stopped. Opens it again after a reload. */
+export async function startTap(name, redraw) {
+  stopTap();
+  const connection = new AbortController();
+  const topic = fieldValue("tap-topic");
+  const path = `${routePath(name)}/tap${topic === "" ? "" : `?topic=${encodeURIComponent(topic)}`}`;
+  Object.assign(tap, { connection, records: new Map(), error: null });
+  const timer = setInterval(redraw, REDRAW_INTERVAL_MS);
+  try {
+    for (let stream = 0, end = "reload"; ["reload", "lifetime"].includes(end); stream += 1) {
+      end = null;
+      for await (const line of readLines(await openStream(path, { signal: connection.signal }))) {
+        const { message, end: last } = JSON.parse(line);
+        if (message) tap.records.set(`${stream} ${message.number}`, message);
+        if (tap.records.size > MAX_RECORDS) tap.records.delete(tap.records.keys().next().value);
+        end = last?.reason;
+      }
+    }
+    tap.error = "The gateway closed the tap.";
+  } catch (error) {
+    if (!connection.signal.aborted) tap.error = error.message;
+  }
+  clearInterval(timer);
+  if (tap.connection === connection) stopTap();
+}
+
+export async function publish(name, redraw) {
+  const headers = fieldValue("publish-headers")
+    .split("\n")
+    .filter((line) => line.trim() !== "")
+    .map((line) => {
+      const [header, ...value] = line.split(":");
+      return [header.trim(), value.join(":").trim()];
+    });
+  const body = {
+    topic: fieldValue("publish-topic"),
+    payload: fieldValue("publish-payload"),
+    headers,
+    content_type: fieldValue("publish-type") || null,
+    user: fieldValue("publish-user") || null,
+  };
+  const attempt = {};
+  Object.assign(test, { isPending: attempt, record: null, error: null });
+  redraw();
+  const result = await request(`${routePath(name)}/publish`, "POST", body).then(
+    (record) => ({ record }),
+    (error) => ({ error: error.message }),
+  );
+  // The page may have left the route in the meantime.
+  if (test.isPending === attempt) Object.assign(test, { isPending: false }, result);
+}
+
+/** The route state whose color stands for an outcome. All others are failures. */
+const OUTCOME_COLORS = {
+  delivered: "flowing",
+  spooled: "paused",
+  filtered: "idle",
+  waiting: "retrying",
+  returned: "retrying",
+};
+
+function payloadText(sample) {
+  if (sample.payload_bytes === null) return "(streamed payload)";
+  if (sample.payload_bytes === 0) return "(empty payload)";
+  return sample.payload === undefined
+    ? `hex ${sample.payload_hex.replace(/../g, "$& ")}`
+    : visible(sample.payload);
+}
+
+function sampleView(title, sample) {
+  if (!sample) return null;
+  const facts = [
+    sample.content_type,
+    sample.payload_bytes !== null && bytes(sample.payload_bytes),
+    sample.truncated && "truncated",
+  ];
+  return h(
+    "div",
+    { class: "sample" },
+    h(
+      "p",
+      {},
+      h("b", {}, title),
+      code(sample.topic),
+      h("small", {}, visible(facts.filter(Boolean).join(" · "))),
+    ),
+    sample.headers.map(([name, value]) => h("p", {}, code(`${name}: ${value}`))),
+    h("pre", { tabindex: "0" }, payloadText(sample)),
+  );
+}
+
+function recordView(key, record, isOpen = false) {
+  const at = new Date(record.received_at_ms);
+  const facts = [
+    ["Principal", record.principal],
+    ["Client ID", clientId(record.client_id)],
+    ["Level reached", record.level],
+    ["Cause", record.cause && humanize(record.cause)],
+    ["Time to outcome", record.seconds !== null && time(record.seconds)],
+  ];
+  return h(
+    "details",
+    { class: "record", "data-key": key, "data-outcome": record.outcome, open: isOpen },
+    h(
+      "summary",
+      {},
+      h("time", { datetime: at.toISOString() }, at.toLocaleTimeString("en-GB")),
+      h(
+        "span",
+        { class: `outcome ${OUTCOME_COLORS[record.outcome] ?? "failing"}` },
+        record.outcome,
+      ),
+      code(record.input.topic),
+      h(
+        "span",
+        { class: "preview" },
+        record.reason && record.outcome !== "filtered"
+          ? visible(record.reason)
+          : code(payloadText(record.input).slice(0, 200)),
+      ),
+    ),
+    record.reason && h("p", { class: "reason" }, visible(record.reason)),
+    h(
+      "div",
+      { class: "samples" },
+      sampleView("Input", record.input),
+      sampleView("Output", record.output),
+      sampleView("Reply", record.reply),
+    ),
+    details(facts.filter(([, value]) => value)),
+  );
+}
+
+const errorLine = (text) => text && h("p", { class: "error", role: "alert" }, text);
+const textInput = (id, extra) =>
+  h("input", { id, autocomplete: "off", spellcheck: "false", ...extra });
+
+export function tapPanel(name) {
+  const isOpen = tap.connection !== null;
+  const controls = h(
+    "form",
+    { class: "choices", "data-submit": isOpen ? "stop-tap" : "tap", "data-name": name },
+    textInput("tap-topic", {
+      "aria-label": "Topic filter",
+      placeholder: "Topic filter (optional)",
+      disabled: isOpen,
+    }),
+    h("button", { class: isOpen ? null : "main" }, isOpen ? "Stop tap" : "Start tap"),
+  );
+  const records = [...tap.records].reverse().map(([key, record]) => recordView(key, record));
+  const hint = isOpen
+    ? "Waiting for messages…"
+    : "Watch up to 10 messages per second with their outcomes. A tap does not slow the route down.";
+  return panel(
+    "Tap",
+    controls,
+    errorLine(tap.error),
+    records.length > 0
+      ? h("div", { class: "records", "data-key": "records" }, records)
+      : empty(hint),
+  );
+}
+
+export function publishPanel(name) {
+  const field = (label, input) => h("label", {}, h("small", {}, label), input);
+  const form = h(
+    "form",
+    { class: "fields", "data-submit": "publish", "data-name": name },
+    field("Topic at the source", textInput("publish-topic")),
+    field("Payload", h("textarea", { id: "publish-payload", rows: 2, spellcheck: "false" })),
+    h(
+      "details",
+      {},
+      h("summary", {}, "Headers and sender"),
+      h(
+        "div",
+        { class: "fields" },
+        field("Content type", textInput("publish-type")),
+        field(
+          "Headers, one “name: value” per line",
+          h("textarea", { id: "publish-headers", rows: 2, spellcheck: "false" }),
+        ),
+        field("Publish as user", textInput("publish-user")),
+      ),
+    ),
+    h(
+      "p",
+      { class: "choices" },
+      h(
+        "button",
+        { class: "main", disabled: Boolean(test.isPending) },
+        test.isPending ? "Publishing…" : "Publish",
+      ),
+      h("small", {}, "The destination receives a real message."),
+    ),
+  );
+  const result = test.record && recordView(test.record.received_at_ms, test.record, true);
+  return panel(
+    "Publish a test message",
+    null,
+    form,
+    h("div", { class: "result", "aria-live": "polite" }, errorLine(test.error), result),
+  );
+}

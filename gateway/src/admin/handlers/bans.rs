@@ -1,0 +1,143 @@
+//! Admin API handlers that ban and disconnect the clients of all listeners.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::extract::rejection::JsonRejection;
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+use tracing::info;
+use utoipa::ToSchema;
+use weida_bridge::auth::ClientSelector;
+
+use crate::admin::access::Caller;
+use crate::admin::paging::{ApiQuery, Page, Paging};
+use crate::admin::problem::Problem;
+use crate::topology::state::{BanError, BanInfo, BanList, GatewayState};
+
+/// The longest note on a ban, in bytes.
+const MAX_REASON_BYTES: usize = 256;
+
+/// A set of clients.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ClientQuery {
+    /// A principal as in ACL rules, `address:IP`, `address:IP/BITS` or `client-id:ID`.
+    clients: String,
+}
+
+/// A ban to add.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NewBan {
+    /// A principal as in ACL rules, `address:IP`, `address:IP/BITS` or `client-id:ID`.
+    clients: String,
+    /// How long the ban lasts, such as `1h`. Without it, the ban lasts until it is removed.
+    duration: Option<String>,
+    /// A note for other operators, of at most 256 bytes.
+    reason: Option<String>,
+}
+
+/// The number of connections that were closed.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Disconnected {
+    disconnected: usize,
+}
+
+/// Lists the bans.
+#[utoipa::path(get, path = "/api/v1/bans", tag = "sessions", operation_id = "list_bans",
+    params(Paging), responses((status = 200, body = Page<BanInfo>), (status = 503)))]
+pub(in crate::admin) async fn list(
+    State(state): State<Arc<GatewayState>>,
+    ApiQuery(paging): ApiQuery<Paging>,
+) -> Result<Json<Page<BanInfo>>, Problem> {
+    let bans = loaded(&state)?.list().await;
+    Ok(Json(paging.page(bans, |ban| ban.clients.clone())))
+}
+
+/// Disconnects some clients, and rejects them at every listener. The ban survives a restart.
+#[utoipa::path(post, path = "/api/v1/bans", tag = "sessions", operation_id = "add_ban",
+    request_body = NewBan,
+    responses((status = 200, body = BanInfo), (status = 400), (status = 503), (status = 507)))]
+pub(in crate::admin) async fn add(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    body: Result<Json<NewBan>, JsonRejection>,
+) -> Result<Json<BanInfo>, Problem> {
+    let Json(ban) = body.map_err(|error| Problem::malformed(error.body_text()))?;
+    let clients = parse(&ban.clients)?;
+    let duration = ban.duration.as_deref().map(humantime::parse_duration);
+    let duration = (duration.transpose())
+        .map_err(|error| Problem::malformed(format!("invalid duration: {error}")))?;
+    if ban.reason.as_ref().map_or(0, String::len) > MAX_REASON_BYTES {
+        let detail = format!("the reason has more than {MAX_REASON_BYTES} bytes");
+        return Err(Problem::malformed(detail));
+    }
+    let details = json!({ "clients": ban.clients, "duration": ban.duration, "reason": ban.reason });
+    let bans = loaded(&state)?;
+    // This comes first, because the operator may disconnect while the ban is being saved.
+    info!(code = "ADM006", clients = ?ban.clients, by = %caller, "operator added a ban");
+    caller.audit(&state, "ban", details);
+    Ok(Json(bans.add(clients, duration, ban.reason).await?))
+}
+
+/// Removes a ban.
+#[utoipa::path(delete, path = "/api/v1/bans", tag = "sessions", operation_id = "remove_ban",
+    params(ClientQuery),
+    responses((status = 200, body = BanInfo), (status = 400), (status = 404), (status = 503), (status = 507)))]
+pub(in crate::admin) async fn remove(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    ApiQuery(ClientQuery { clients }): ApiQuery<ClientQuery>,
+) -> Result<Json<BanInfo>, Problem> {
+    let (selector, bans) = (parse(&clients)?, loaded(&state)?);
+    let name = selector.to_string();
+    if bans.list().await.iter().any(|ban| ban.clients == name) {
+        info!(code = "ADM006", ?clients, by = %caller, "operator removed a ban");
+        caller.audit(&state, "unban", json!({ "clients": clients }));
+    }
+    let removed = bans.remove(&selector).await?.map(Json);
+    removed.ok_or_else(|| Problem::unknown("ban", &clients))
+}
+
+/// Closes all connections of some clients. They may connect again.
+#[utoipa::path(post, path = "/api/v1/sessions:disconnect", tag = "sessions",
+    operation_id = "disconnect_clients", params(ClientQuery),
+    responses((status = 200, body = Disconnected), (status = 400)))]
+pub(in crate::admin) async fn disconnect(
+    State(state): State<Arc<GatewayState>>,
+    Extension(caller): Extension<Caller>,
+    ApiQuery(ClientQuery { clients }): ApiQuery<ClientQuery>,
+) -> Result<Json<Disconnected>, Problem> {
+    let selector = parse(&clients)?;
+    let work = spawn_blocking(move || {
+        let disconnected = state.bans().security().disconnect(&selector);
+        let details = json!({ "clients": clients, "disconnected": disconnected });
+        caller.audit(&state, "disconnect", details);
+        Json(Disconnected { disconnected })
+    });
+    work.await.map_err(|error| Problem::internal(&error))
+}
+
+fn parse(clients: &str) -> Result<ClientSelector, Problem> {
+    let parsed = clients.parse();
+    parsed.map_err(|error| Problem::malformed(format!("invalid clients: {error}")))
+}
+
+/// Returns the bans once they have been read from the store.
+fn loaded(state: &GatewayState) -> Result<&BanList, Problem> {
+    match state.is_started() {
+        true => Ok(state.bans()),
+        false => Err(Problem::busy("the gateway is starting, or is a standby")),
+    }
+}
+
+impl From<BanError> for Problem {
+    fn from(error: BanError) -> Self {
+        Self::new(StatusCode::INSUFFICIENT_STORAGE, "not_saved", "not saved")
+            .with_detail(error.to_string())
+    }
+}

@@ -1,0 +1,82 @@
+//! `bans`: lists, adds and removes the bans of a running gateway.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
+use super::http::Method;
+use super::{GlobalArgs, terminal};
+
+const PATH: &str = "/api/v1/bans";
+
+/// The first second of the year 10000, which RFC 3339 cannot express.
+const END_OF_CALENDAR: u64 = 253_402_300_800;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Print the list as JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Disconnect some clients and reject them at every listener, also after a restart.
+    Add {
+        /// A principal such as `user:ann`, or `address:IP`, `address:IP/BITS` or `client-id:ID`.
+        clients: String,
+        /// End the ban after this time, such as `1h`. Default: never.
+        #[arg(long = "for", value_name = "DURATION")]
+        duration: Option<String>,
+        /// A note for other operators.
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+    /// Remove a ban.
+    Remove {
+        /// The clients, as printed by `bans`.
+        clients: String,
+    },
+}
+
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let client = AdminClient::new(global, &arguments.admin)?;
+    Ok(terminal::out(match &arguments.command {
+        None => match client.all_pages(PATH, "")? {
+            bans if arguments.json => json!({ "schema": 1, "bans": bans }).to_string(),
+            bans if bans.is_empty() => "no bans".to_owned(),
+            bans => Vec::from_iter(bans.iter().map(describe)).join("\n"),
+        },
+        Some(Command::Add {
+            clients,
+            duration,
+            reason,
+        }) => {
+            let body = json!({ "clients": clients, "duration": duration, "reason": reason });
+            describe(&client.json(Method::Post(&body.to_string()), PATH)?)
+        }
+        Some(Command::Remove { clients }) => {
+            let path = format!("{PATH}?clients={}", percent_encode(clients));
+            let ban = client.json(Method::Delete, &path)?;
+            format!("{} is no longer banned", sanitize(&ban["clients"]))
+        }
+    }))
+}
+
+fn describe(ban: &Value) -> String {
+    let mut line = format!("{} is banned", sanitize(&ban["clients"]));
+    if let Some(until) = ban["until"].as_u64().filter(|at| *at < END_OF_CALENDAR) {
+        let until = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(until));
+        line = format!("{line} until {until}");
+    }
+    match sanitize(&ban["reason"]) {
+        reason if reason.is_empty() => line,
+        reason => format!("{line}: {reason}"),
+    }
+}

@@ -1,0 +1,102 @@
+//! `publish`: sends a test message through a route of a running gateway.
+
+use std::io::Read;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use data_encoding::HEXLOWER;
+use serde_json::json;
+
+use super::admin_client::{AdminArgs, AdminClient, percent_encode};
+use super::http::Method;
+use super::tap_record::{describe, to_json};
+use super::{FAILED, GlobalArgs, OK, terminal};
+
+/// The largest payload. In hexadecimal, it still fits into a request to the admin API.
+pub(super) const MAX_PAYLOAD_BYTES: u64 = 500 << 10;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Route name.
+    route: String,
+    /// Topic, subject or routing key of the message at the source.
+    #[arg(long, short, value_name = "TOPIC")]
+    topic: String,
+    /// Payload as text. Default: an empty payload.
+    #[arg(long, short, value_name = "TEXT", allow_hyphen_values = true)]
+    message: Option<String>,
+    /// File that contains the payload, or `-` for standard input.
+    #[arg(long, value_name = "FILE", conflicts_with = "message")]
+    payload: Option<PathBuf>,
+    /// Content type of the message.
+    #[arg(long, value_name = "TYPE")]
+    content_type: Option<String>,
+    /// Message header. Can be repeated.
+    #[arg(long, alias = "meta", value_name = "NAME=VALUE", value_parser = parse_header)]
+    header: Vec<[String; 2]>,
+    /// User to publish as, for routes that use the sender's name.
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// How long to wait for the outcome, at most 15s.
+    #[arg(long, value_name = "TIME", default_value = "5s",
+        value_parser = humantime::parse_duration)]
+    wait: Duration,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+pub(super) fn parse_header(pair: &str) -> Result<[String; 2], &'static str> {
+    let (name, value) = pair.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok([name.to_owned(), value.to_owned()])
+}
+
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let client = AdminClient::new(global, &arguments.admin)?;
+    let file = arguments.payload.as_deref().map(read_payload).transpose()?;
+    let request = json!({
+        "topic": arguments.topic,
+        "payload": arguments.message,
+        "payload_hex": file.map(|bytes| HEXLOWER.encode(&bytes)),
+        "content_type": arguments.content_type,
+        "headers": arguments.header,
+        "user": arguments.user,
+        "wait_seconds": arguments.wait.as_secs_f64(),
+    });
+    let route = percent_encode(&arguments.route);
+    let path = format!("/api/v1/routes/{route}/publish");
+    let record = client.json(Method::Post(&request.to_string()), &path)?;
+    let printed = terminal::out(match arguments.json {
+        true => to_json(&record),
+        false => describe(&record),
+    });
+    let outcome = record["outcome"].as_str();
+    if outcome == Some("waiting") {
+        terminal::note("the message stays in the route, which goes on trying to deliver it");
+    }
+    let is_accepted = matches!(outcome, Some("delivered" | "spooled"));
+    Ok(printed.max(if is_accepted { OK } else { FAILED }))
+}
+
+pub(super) fn read_payload(file: &Path) -> Result<Vec<u8>, u8> {
+    let read = || {
+        let reader: Box<dyn Read> = match file == Path::new("-") {
+            true => Box::new(std::io::stdin()),
+            false => Box::new(std::fs::File::open(file)?),
+        };
+        let mut payload = Vec::new();
+        let size = reader
+            .take(MAX_PAYLOAD_BYTES + 1)
+            .read_to_end(&mut payload)?;
+        if size as u64 > MAX_PAYLOAD_BYTES {
+            let limit = MAX_PAYLOAD_BYTES >> 10;
+            let error = format!("a test message can have at most {limit} KiB");
+            return Err(std::io::Error::other(error));
+        }
+        Ok(payload)
+    };
+    read().map_err(|error| terminal::fail_with(format!("--payload {}: {error}", file.display())))
+}

@@ -1,0 +1,106 @@
+//! `tap`: prints the messages that pass through a route of a running gateway.
+
+use std::io::Write as _;
+use std::ops::ControlFlow;
+
+use clap::Args;
+use serde_json::Value;
+
+use super::admin_client::{AdminArgs, AdminClient, percent_encode};
+use super::tap_record::{describe, escape, to_json};
+use super::{GlobalArgs, OK, UNREACHABLE, terminal};
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Route name.
+    route: String,
+    /// Show only messages whose topic matches this filter, in the syntax of the route's source.
+    #[arg(long, value_name = "FILTER")]
+    topic: Option<String>,
+    /// Show at most this many messages per second, up to 100. The others are skipped.
+    #[arg(long, value_name = "NUMBER", default_value_t = 10)]
+    rate: u32,
+    /// Exit after this many messages.
+    #[arg(long, short = 'n', value_name = "NUMBER",
+        value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Print one JSON object per message.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+/// The reason to stop reading a stream.
+enum Stop {
+    Reopen,
+    Exit(u8),
+}
+
+struct Printer<'a> {
+    arguments: &'a Arguments,
+    printed: u64,
+    /// The last status that was printed.
+    status: String,
+}
+
+pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> {
+    let route = percent_encode(&arguments.route);
+    let topic = arguments.topic.as_deref().map(percent_encode);
+    let topic = topic.map_or_else(String::new, |topic| format!("&topic={topic}"));
+    let path = format!("/api/v1/routes/{route}/tap?rate={}{topic}", arguments.rate);
+    let mut printer = Printer {
+        arguments,
+        printed: 0,
+        status: String::new(),
+    };
+    loop {
+        // A reload may have replaced the token, so read it each time.
+        let client = AdminClient::new(global, &arguments.admin)?;
+        if let Stop::Exit(code) = client.json_lines(&path, |line| printer.print(line))? {
+            return Ok(code);
+        }
+    }
+}
+
+impl Printer<'_> {
+    fn print(&mut self, line: &Value) -> ControlFlow<Stop> {
+        if let Some(record) = line.get("message") {
+            let text = match self.arguments.json {
+                true => to_json(record),
+                false => describe(record),
+            };
+            self.printed += 1;
+            // A write fails when the reader of a pipe has exited.
+            let is_closed = writeln!(std::io::stdout(), "{text}").is_err();
+            if is_closed || Some(self.printed) == self.arguments.count {
+                return ControlFlow::Break(Stop::Exit(OK));
+            }
+        } else if let Some(status) = line.get("status") {
+            self.print_status(status);
+        } else if let Some(end) = line.get("end") {
+            if end["reason"] == "shutdown" {
+                terminal::fail_with("the gateway is shutting down");
+                return ControlFlow::Break(Stop::Exit(UNREACHABLE));
+            }
+            if end["reason"] == "reload" {
+                terminal::note("the configuration was reloaded");
+                self.status.clear();
+            }
+            return ControlFlow::Break(Stop::Reopen);
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn print_status(&mut self, status: &Value) {
+        let text = match (status["state"].as_str(), status["reason"].as_str()) {
+            (None | Some("idle" | "flowing"), _) => "running".to_owned(),
+            (Some(state), None) => escape(state),
+            (Some(state), Some(reason)) => escape(&format!("{state}: {reason}")),
+        };
+        if text != self.status {
+            terminal::note(format!("tapping {}, which is {text}", self.arguments.route));
+            self.status = text;
+        }
+    }
+}

@@ -1,0 +1,155 @@
+//! Formats the message records of `tap` and `publish`. Clients control most of their text, so
+//! everything that a terminal could interpret is escaped.
+
+use std::fmt::Write as _;
+use std::time::{Duration, UNIX_EPOCH};
+
+use serde_json::Value;
+
+use super::admin_client::as_array;
+
+/// Describes a record: its outcome on the first line, followed by the message.
+pub(super) fn describe(record: &Value) -> String {
+    let text = |key: &str| record[key].as_str().map(escape);
+    let millis = record["received_at_ms"].as_u64().unwrap_or(0);
+    // The formatter fails for years after 9999.
+    let time = UNIX_EPOCH + Duration::from_millis(millis.min(1 << 47));
+    let took = record["seconds"].as_f64();
+    let parts = [
+        Some(humantime::format_rfc3339_millis(time).to_string()),
+        Some(format!(" #{} ", record["number"].as_u64().unwrap_or(0))),
+        text("outcome"),
+        (text("level").or_else(|| text("cause"))).map(|detail| format!(" ({detail})")),
+        took.map(|seconds| format!(" in {:.1} ms", seconds * 1e3)),
+        text("reason").map(|reason| format!(": {reason}")),
+    ];
+    let mut lines = vec![parts.into_iter().flatten().collect::<String>()];
+    let client_id = text("client_id").map(|id| format!("client ID \"{id}\""));
+    let sender: Vec<_> = [text("principal"), client_id]
+        .into_iter()
+        .flatten()
+        .collect();
+    if !sender.is_empty() {
+        lines.push(format!("  from   {}", sender.join(", ")));
+    }
+    let input = content(&record["input"]);
+    for (label, key) in [("in", "input"), ("out", "output"), ("reply", "reply")] {
+        let sample = &record[key];
+        if sample.is_null() {
+            continue;
+        }
+        let mut content = content(sample);
+        if key == "output" && content == input {
+            content.clear();
+        }
+        let topic = sample["topic"].as_str().map(escape);
+        for (index, line) in topic.into_iter().chain(content).enumerate() {
+            let label = if index == 0 { label } else { "" };
+            lines.push(format!("  {label:6} {line}"));
+        }
+    }
+    lines.join("\n")
+}
+
+/// Returns the lines for the content type, the headers and the payload of a message.
+fn content(sample: &Value) -> Vec<String> {
+    let text = |value: &Value| value.as_str().map(escape);
+    let content_type = text(&sample["content_type"]).map(|name| format!("content type: {name}"));
+    let headers = as_array(&sample["headers"]).iter();
+    let headers = headers.filter_map(|pair| Some([text(&pair[0])?, text(&pair[1])?].join(": ")));
+    let start = text(&sample["payload"]);
+    let start = start.or_else(|| text(&sample["payload_hex"]).map(|hex| format!("hex {hex}")));
+    let payload = match (sample["payload_bytes"].as_u64(), start.unwrap_or_default()) {
+        (None, _) => "(streamed payload)".to_owned(),
+        (Some(0), _) => "(empty payload)".to_owned(),
+        (Some(size), start) if sample["truncated"] == true => {
+            format!("{start} (truncated; the payload has {size} bytes)")
+        }
+        (Some(_), start) => start,
+    };
+    let lines = content_type.into_iter().chain(headers);
+    lines.chain([payload]).collect()
+}
+
+/// Returns whether a terminal displays `symbol` as a character. Control characters and those that
+/// change the direction of text are not displayed.
+fn is_printable(symbol: char) -> bool {
+    let is_format = matches!(symbol, '\u{61c}' | '\u{200e}' | '\u{200f}')
+        || matches!(symbol, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    !symbol.is_control() && !is_format
+}
+
+/// Replaces the characters that are not printable with escapes such as `\n` and `\u{1b}`.
+pub(super) fn escape(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for symbol in text.chars() {
+        match is_printable(symbol) {
+            true => escaped.push(symbol),
+            false => escaped.extend(symbol.escape_default()),
+        }
+    }
+    escaped
+}
+
+/// Returns a record as one line of JSON. JSON itself allows some control characters unescaped.
+pub(super) fn to_json(record: &Value) -> String {
+    let mut json = String::new();
+    for symbol in record.to_string().chars() {
+        if is_printable(symbol) {
+            json.push(symbol);
+        } else {
+            // Writing to a string cannot fail.
+            let _: std::fmt::Result = write!(json, "\\u{:04x}", u32::from(symbol));
+        }
+    }
+    json
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn unchanged_content_is_printed_once() {
+        let sample = |topic| {
+            json!({ "topic": topic, "headers": [["site", "7"]], "payload_hex": "ff00",
+                "payload_bytes": 2 })
+        };
+        let record = json!({
+            "number": 3, "received_at_ms": 1500, "outcome": "delivered", "level": "accepted",
+            "seconds": 0.0012, "principal": "user:ann", "client_id": "s1",
+            "input": sample("plant/a"), "output": sample("plant.a"),
+        });
+        let expected = [
+            "1970-01-01T00:00:01.500Z #3 delivered (accepted) in 1.2 ms",
+            "  from   user:ann, client ID \"s1\"",
+            "  in     plant/a",
+            "         site: 7",
+            "         hex ff00",
+            "  out    plant.a",
+        ];
+        assert_eq!(describe(&record), expected.join("\n"));
+    }
+
+    #[test]
+    fn no_field_can_control_the_terminal() {
+        let evil = "\u{1b}[2J\u{9b}\u{7f}\r\n\u{202e}ä";
+        let sample = json!({ "topic": evil, "content_type": evil, "headers": [[evil, evil]],
+            "payload": evil, "payload_bytes": 9 });
+        let record = json!({ "outcome": evil, "reason": evil, "principal": evil,
+            "client_id": evil, "input": sample, "reply": sample });
+        let text = describe(&record);
+        assert!(
+            text.contains(r"\u{1b}[2J\u{9b}\u{7f}\r\n\u{202e}ä"),
+            "{text}"
+        );
+        assert_eq!(text.lines().count(), 10);
+        let json = to_json(&record);
+        for output in [&text, &json] {
+            assert!(!output.contains(['\u{1b}', '\u{9b}', '\u{7f}', '\r', '\u{202e}']));
+        }
+        assert_eq!(serde_json::from_str::<Value>(&json).unwrap(), record);
+    }
+}

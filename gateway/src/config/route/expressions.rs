@@ -1,0 +1,139 @@
+//! Compiles the expressions of a route.
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weida_bridge::config::{Diagnostics, GIB, Location, Reader, Section, Size};
+use weida_bridge::{Template, report};
+use weida_expr::{Expression, Expressions, Pipeline};
+
+use super::guarantee::RouteDraft;
+
+/// The key that `when` has replaced.
+#[derive(Debug, Clone, PartialEq, Deserialize, JsonSchema)]
+struct LegacyFilter {
+    #[serde(rename = "where", default)]
+    conditions: Vec<LegacyCondition>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize, JsonSchema)]
+#[serde(default)]
+struct LegacyCondition {
+    content_type: Option<String>,
+    max_payload: Option<Size<0, GIB>>,
+}
+
+/// Reads the `where` conditions of an earlier version, and returns them as an expression.
+pub(super) fn read_legacy_filter(
+    section: &Section,
+    reader: &mut Reader,
+    out: &mut Diagnostics,
+) -> Option<String> {
+    if !section.has("where") {
+        return None;
+    }
+    if section.text("where").is_some() || section.has("when") {
+        reader.skip(&["where"]);
+        report!(out, error "E058" at section.key("where"), "`when` has replaced `where`";
+            help: "write one expression, as in `when = 'json.temp > 30 && size(payload) < 1024'`");
+        return None;
+    }
+    let filter: LegacyFilter = reader.read(out)?;
+    let mut terms = Vec::new();
+    for (condition, table) in filter.conditions.into_iter().zip(section.sections("where")) {
+        if table.keys().next().is_none() {
+            report!(out, error "E009" at table.location(), "this condition is empty";
+                help: "add `content_type` or `max_payload`, or remove the condition");
+        }
+        // A JSON string is also a CEL string.
+        let content_type = condition.content_type.map(serde_json::Value::from);
+        terms.extend(content_type.map(|quoted| format!("content_type == {quoted}")));
+        terms.extend(
+            condition
+                .max_payload
+                .map(|max| format!("size(payload) <= {}", max.get())),
+        );
+    }
+    (!terms.is_empty()).then(|| terms.join(" && "))
+}
+
+/// Compiles all expressions of a route. Returns `None` if it has no valid one.
+pub(super) fn compile_route(
+    draft: &RouteDraft,
+    destination: &Template,
+    ordering_key: Option<&Template>,
+    max_message_bytes: usize,
+    out: &mut Diagnostics,
+) -> Option<Pipeline> {
+    let (section, options) = (&draft.section, &draft.options);
+    if let Some(key) =
+        ordering_key.filter(|key| key.is_static() && key.as_str().starts_with("json."))
+    {
+        report!(out, warning "W022" at section.value("ordering_key"),
+            "this is literal text, so all messages get the same ordering key";
+            help: "write \"{{{key}}}\"");
+    }
+    // `deny_publish` and loop detection build the name before the headers are computed.
+    for (name, expression) in &options.headers.compute {
+        if destination.as_str().contains(&format!("{{meta.{name}}}")) {
+            report!(out, error "E058" at draft.to.section.value(draft.sink.template_key),
+                "a name cannot use the computed header {name:?}";
+                help: "replace `{{meta.{name}}}` with `{{{expression}}}`");
+        }
+    }
+    let mut compile_key =
+        |key: &str, text: Option<&String>| compile(text?, section.value(key), out);
+    let when = compile_key("when", options.when.as_ref());
+    let transform = compile_key("transform", options.transform.as_ref());
+    let headers = options.headers.compute.iter().filter_map(|(name, text)| {
+        let key = format!("headers.compute.{name}");
+        // A path cannot address a header whose name contains a dot.
+        let key = if section.has(&key) {
+            &key
+        } else {
+            "headers.compute"
+        };
+        Some((name.clone(), compile_key(key, Some(text))?))
+    });
+    let headers = headers.collect();
+    let mut compile_template = |template: Option<&Template>, location: Location| {
+        let texts = template.into_iter().flat_map(Template::expressions);
+        texts
+            .filter_map(|text| compile(text, location.clone(), out))
+            .collect()
+    };
+    let expressions = Expressions {
+        when,
+        destination: compile_template(
+            Some(destination),
+            draft.to.section.value(draft.sink.template_key),
+        ),
+        ordering_key: compile_template(ordering_key, section.value("ordering_key")),
+        headers,
+        transform,
+    };
+    Pipeline::new(
+        expressions,
+        options.headers.content_type.as_deref(),
+        max_message_bytes,
+    )
+}
+
+fn compile(text: &str, location: Location, out: &mut Diagnostics) -> Option<Expression> {
+    let error = match Expression::compile(text) {
+        Ok(expression) => return Some(expression),
+        Err(error) => error,
+    };
+    let line = text[..error.span.start]
+        .rsplit('\n')
+        .next()
+        .unwrap_or_default();
+    let column = line.chars().count() + 1;
+    let message = format!("invalid expression at column {column}: {error}");
+    out.error(
+        "E058",
+        location.narrowed(text, error.span),
+        message,
+        error.problem.help(),
+    );
+    None
+}

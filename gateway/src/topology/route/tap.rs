@@ -1,0 +1,299 @@
+//! Lets an operator watch the messages of a route.
+//!
+//! The route attaches a [`Span`] to each message that a [`Tap`] samples. The span copies the start
+//! of the message and reports each step over a bounded channel, without waiting. The tap assembles
+//! the steps into a [`TapRecord`] in its own task. A route without a tap pays one relaxed load per
+//! message.
+
+mod record;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep_until};
+use weida_bridge::engine::{Span, SpanEvent};
+use weida_bridge::{Envelope, MessageId, Outcome, Reason, Route};
+
+use self::record::{Ending, MessageSample};
+pub(crate) use self::record::{TapOutcome, TapRecord};
+
+/// The capacity of a tap's channel. A message takes three updates, and one more per failure.
+const MAX_UPDATES: usize = 512;
+/// The number of unfinished messages that a tap follows. It forgets the oldest beyond that.
+const MAX_UNFINISHED: usize = 256;
+
+/// The messages that a tap selects.
+#[derive(Debug)]
+pub(crate) enum Selector {
+    All,
+    /// Those whose topic matches a filter in the source's syntax. In a syntax without wildcards,
+    /// the filter is a prefix.
+    Topic(String),
+    Message(MessageId),
+}
+
+/// The open taps of one route.
+#[derive(Debug, Default)]
+pub(super) struct RouteTaps {
+    /// The length of `samplers`, which is cheaper to read.
+    count: AtomicUsize,
+    samplers: ArcSwap<Vec<Arc<Sampler>>>,
+}
+
+/// The half of a tap that the route's sources use.
+#[derive(Debug)]
+struct Sampler {
+    selector: Selector,
+    /// The number of messages that may still be sampled.
+    budget: AtomicU32,
+    /// The number of selected messages, sampled or not.
+    selected: AtomicU64,
+    updates: mpsc::Sender<(u64, Update)>,
+}
+
+#[derive(Debug)]
+enum Update {
+    Received(Box<TapRecord>),
+    Passed(Box<MessageSample>),
+    Failed(Reason),
+    Ended(Box<Ending>),
+}
+
+impl RouteTaps {
+    /// Opens a tap that samples `budget` messages until it is [refilled](Tap::refill).
+    pub(super) fn open(self: &Arc<Self>, selector: Selector, budget: u32) -> Tap {
+        let (sender, updates) = mpsc::channel(MAX_UPDATES);
+        let sampler = Arc::new(Sampler {
+            selector,
+            budget: budget.into(),
+            selected: AtomicU64::new(0),
+            updates: sender,
+        });
+        self.samplers.rcu(|open| {
+            let all = open.iter().chain([&sampler]);
+            all.cloned().collect::<Vec<_>>()
+        });
+        self.count.fetch_add(1, Relaxed);
+        Tap {
+            taps: Arc::clone(self),
+            sampler,
+            updates,
+            unfinished: BTreeMap::new(),
+        }
+    }
+
+    /// Wraps a message's `span` once for each tap that samples the message.
+    #[inline]
+    pub(super) fn observe(
+        &self,
+        route: &Arc<Route>,
+        envelope: &Envelope,
+        span: Option<Box<dyn Span>>,
+    ) -> Option<Box<dyn Span>> {
+        if self.count.load(Relaxed) == 0 {
+            return span;
+        }
+        self.sample(route, envelope, span)
+    }
+
+    #[cold]
+    fn sample(
+        &self,
+        route: &Arc<Route>,
+        envelope: &Envelope,
+        mut span: Option<Box<dyn Span>>,
+    ) -> Option<Box<dyn Span>> {
+        for sampler in self.samplers.load().iter() {
+            let Some(number) = sampler.admit(envelope) else {
+                continue;
+            };
+            let tap_span = TapSpan {
+                number,
+                route: Arc::clone(route),
+                updates: sampler.updates.clone(),
+                last_failure: None,
+                is_spooled: false,
+                has_ended: false,
+                inner: span.take(),
+            };
+            tap_span.send(|| Update::Received(Box::new(TapRecord::new(number, envelope))));
+            span = Some(Box::new(tap_span));
+        }
+        span
+    }
+}
+
+impl Sampler {
+    /// Returns the message's number if it is selected and within the budget.
+    fn admit(&self, envelope: &Envelope) -> Option<u64> {
+        let topic = &envelope.topic;
+        let is_selected = match &self.selector {
+            Selector::All => true,
+            Selector::Topic(prefix) if topic.syntax().wildcards() == [None; 2] => {
+                topic.as_str().starts_with(prefix)
+            }
+            Selector::Topic(filter) => topic.syntax().matches(filter, topic.as_str()),
+            Selector::Message(id) => envelope.id == *id,
+        };
+        let number = is_selected.then(|| self.selected.fetch_add(1, Relaxed) + 1)?;
+        let spend = |budget: u32| budget.checked_sub(1);
+        self.budget.fetch_update(Relaxed, Relaxed, spend).ok()?;
+        Some(number)
+    }
+}
+
+/// Reports the steps of one message to one tap. It holds no copy of the message, so a message that
+/// waits in the route costs no more than before.
+#[derive(Debug)]
+struct TapSpan {
+    number: u64,
+    route: Arc<Route>,
+    updates: mpsc::Sender<(u64, Update)>,
+    last_failure: Option<Reason>,
+    is_spooled: bool,
+    has_ended: bool,
+    inner: Option<Box<dyn Span>>,
+}
+
+impl TapSpan {
+    /// Sends an update, unless the tap is closed or behind.
+    fn send(&self, update: impl FnOnce() -> Update) {
+        if let Ok(permit) = self.updates.try_reserve() {
+            permit.send((self.number, update()));
+        }
+    }
+}
+
+impl Span for TapSpan {
+    fn record(&mut self, event: SpanEvent<'_>) {
+        match event {
+            SpanEvent::Passed(envelope) => {
+                self.send(|| Update::Passed(MessageSample::output(&self.route, envelope).into()));
+            }
+            SpanEvent::Failed(reason) if self.last_failure.as_ref() == Some(reason) => {}
+            SpanEvent::Failed(reason) => {
+                self.send(|| Update::Failed(reason.clone()));
+                self.last_failure = Some(reason.clone());
+            }
+            SpanEvent::Spooled => self.is_spooled = true,
+        }
+        if let Some(inner) = &mut self.inner {
+            inner.record(event);
+        }
+    }
+
+    fn end(mut self: Box<Self>, outcome: &Outcome, attempts: u32, sent_at: Option<Instant>) {
+        self.send(|| {
+            let ending = match self.is_spooled {
+                true => Ending::plain(TapOutcome::Spooled),
+                false => Ending::new(outcome, self.route.is_request),
+            };
+            Update::Ended(Box::new(Ending { attempts, ..ending }))
+        });
+        self.has_ended = true;
+        if let Some(inner) = self.inner.take() {
+            inner.end(outcome, attempts, sent_at);
+        }
+    }
+}
+
+impl Drop for TapSpan {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            self.send(|| Update::Ended(Box::new(Ending::plain(TapOutcome::NotAdmitted))));
+        }
+    }
+}
+
+/// An open tap. Dropping it closes the tap.
+#[derive(Debug)]
+pub(crate) struct Tap {
+    taps: Arc<RouteTaps>,
+    sampler: Arc<Sampler>,
+    updates: mpsc::Receiver<(u64, Update)>,
+    unfinished: BTreeMap<u64, Unfinished>,
+}
+
+#[derive(Debug)]
+struct Unfinished {
+    record: TapRecord,
+    /// Whether the record was already returned as [`TapOutcome::Waiting`].
+    is_reported: bool,
+}
+
+impl Tap {
+    /// Lets the route sample up to `budget` further messages.
+    pub(crate) fn refill(&self, budget: u32) {
+        self.sampler.budget.store(budget, Relaxed);
+    }
+
+    /// Returns the next message that has finished, or that has had no outcome for `max_wait`. The
+    /// latter is returned a second time when it finishes.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(crate) async fn next(&mut self, max_wait: Duration) -> TapRecord {
+        loop {
+            let oldest = self.unfinished.values_mut().find(|open| !open.is_reported);
+            let overdue = async {
+                let Some(open) = oldest else {
+                    return std::future::pending().await;
+                };
+                sleep_until(open.record.received_at + max_wait).await;
+                open.is_reported = true;
+                open.record.clone()
+            };
+            let (number, update) = tokio::select! {
+                biased;
+                Some(update) = self.updates.recv() => update,
+                record = overdue => return record,
+            };
+            if let Some(record) = self.apply(number, update) {
+                return record;
+            }
+        }
+    }
+
+    /// Applies an update, and returns the record if that finished it.
+    fn apply(&mut self, number: u64, update: Update) -> Option<TapRecord> {
+        match update {
+            Update::Received(record) => {
+                if self.unfinished.len() >= MAX_UNFINISHED {
+                    self.unfinished.pop_first();
+                }
+                let open = Unfinished {
+                    record: *record,
+                    is_reported: false,
+                };
+                self.unfinished.insert(number, open);
+            }
+            Update::Passed(output) => {
+                self.unfinished.get_mut(&number)?.record.output = Some(*output);
+            }
+            Update::Failed(reason) => {
+                self.unfinished.get_mut(&number)?.record.reason = Some(reason.into());
+            }
+            Update::Ended(ending) => {
+                return Some(self.unfinished.remove(&number)?.record.finish(*ending));
+            }
+        }
+        None
+    }
+}
+
+impl Drop for Tap {
+    fn drop(&mut self) {
+        self.taps.count.fetch_sub(1, Relaxed);
+        self.taps.samplers.rcu(|open| {
+            let others = open.iter().filter(|one| !Arc::ptr_eq(one, &self.sampler));
+            others.cloned().collect::<Vec<_>>()
+        });
+    }
+}

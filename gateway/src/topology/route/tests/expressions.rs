@@ -1,0 +1,114 @@
+//! Tests of expressions on messages that are spooled, dead-lettered and replayed.
+
+use tokio::time::{Instant, timeout};
+use weida_bridge::{
+    ConnectionState, DropCause, Envelope, Outcome, REMOVED_FILTER, ReservedNames, Topic, WEIDA,
+};
+
+use super::{REJECTED, SECOND, SPILL, TestRoute, open_persistence};
+use crate::persistence::tests::{FaultyStore, list};
+
+fn message(payload: &'static str) -> Envelope {
+    let mut envelope = Envelope::new(Topic::new(&WEIDA, "t"), payload.into(), Instant::now());
+    envelope.redeliverable = true;
+    envelope
+}
+
+impl TestRoute {
+    /// Starts the route `r` on what `disk` holds, as after a restart.
+    async fn restart(disk: &FaultyStore, keys: &str) -> Self {
+        Self::new(&open_persistence(disk).await, "r", keys)
+    }
+
+    async fn send_json(&mut self, payloads: &[&'static str]) {
+        for payload in payloads {
+            self.source.push(Some(0), message(payload));
+        }
+        self.unacknowledged().await;
+    }
+
+    /// Completes every message with `outcome`, and returns each as `NAME PAYLOAD`.
+    async fn receive(&mut self, outcome: Outcome) -> Vec<String> {
+        self.sink.set_state(ConnectionState::Connected);
+        let (mut batch, mut all) = (Vec::new(), Vec::new());
+        while timeout(SECOND * 5, self.sink.recv_many(&mut batch, 64))
+            .await
+            .is_ok()
+        {
+            for delivery in batch.drain(..) {
+                let (route, envelope) = (&self.handle.config().route, &delivery.envelope);
+                let name = route
+                    .destination_name(envelope, &ReservedNames::NONE)
+                    .unwrap();
+                assert!(envelope.headers.is_empty());
+                all.push(format!(
+                    "{name} {}",
+                    String::from_utf8_lossy(&envelope.payload)
+                ));
+                self.sink.complete([(delivery.id, outcome.clone())]);
+            }
+        }
+        all
+    }
+
+    async fn replay_all(&mut self) -> Vec<String> {
+        let numbers = self.handle.dead_letters().unwrap().numbers();
+        assert!(self.handle.replay(numbers, &[]).await > 0);
+        self.receive(Outcome::Receipt).await
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn spooled_message_keeps_its_name_values_when_the_template_changes() {
+    let disk = FaultyStore::new();
+    let keys = format!("{SPILL}\ntransform = '{{\"site\": json.site}}'\nto.topic = ");
+    let mut route = TestRoute::restart(&disk, &format!("{keys}'a.{{json.id}}'")).await;
+    route
+        .send_json(&[r#"{"id":1,"site":"x"}"#, r#"{"id":2,"site":"y"}"#])
+        .await;
+    drop(route);
+    let mut route =
+        TestRoute::restart(&disk, &format!("{keys}'b.{{json.id}}.{{json.site}}'")).await;
+    let expected = [r#"b.1.x {"site":"x"}"#, r#"b.2.y {"site":"y"}"#];
+    assert_eq!(route.receive(Outcome::Receipt).await, expected);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_evaluates_the_fixed_expressions_once() {
+    let disk = FaultyStore::new();
+    let keys = "transform = 'json.n * 2'\nto.topic = 'a.{json.n}'\nwhen = ";
+    let mut route = TestRoute::restart(&disk, &format!("{keys}'json.on'")).await;
+    route
+        .send_json(&[
+            r#"{"n":1}"#,
+            r#"{"n":2}"#,
+            r#"{"n":3,"on":true}"#,
+            r#"{"on":false}"#,
+        ])
+        .await;
+    assert_eq!(route.receive(REJECTED).await, ["a.3 6"]);
+    assert_eq!(route.unacknowledged().await, 0);
+    assert_eq!(route.handle.engine().counters().filtered, 1);
+    let dead_letters = list(route.handle.dead_letters().unwrap()).await;
+    assert!(
+        dead_letters[0]
+            .error
+            .contains("`json.on` in `when`: the message has no")
+    );
+    assert!(dead_letters[2].headers.is_empty());
+    drop(route);
+    let mut route = TestRoute::restart(&disk, &format!("{keys}'json.n == 2'")).await;
+    assert_eq!(route.replay_all().await, ["a.2 4", "a.3 6"]);
+    // The first dead letter was filtered.
+    assert_eq!(disk.rows(b'D').await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_for_another_route_is_dead_lettered_without_a_transform() {
+    let mut route = TestRoute::restart(&FaultyStore::new(), "transform = 'json + 1'").await;
+    route
+        .source
+        .reject(Some(0), message("1"), DropCause::BadName, REMOVED_FILTER);
+    assert_eq!(route.unacknowledged().await, 0);
+    assert_eq!(route.dead_letters().await, b"1");
+}

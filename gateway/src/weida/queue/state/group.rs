@@ -1,0 +1,152 @@
+//! A position in a queue's log: that of a plain queue's consumers, or of one durable subscription.
+//!
+//! ```text
+//! sequence numbers:  ... 41 42 43 44 45 | 46 47 48 49 | 50 51
+//!                    settled, `ready` or  ^ cursor      not committed
+//!                    at a consumer        held if they match the filter
+//! ```
+//!
+//! So a group needs no memory for its backlog.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::time::Duration;
+
+use tokio::time::Instant;
+use weida_core::{Fingerprint, filter};
+
+use super::log::Log;
+use super::{ConsumerKey, QueueLimits};
+
+pub(super) struct Group {
+    /// `None` for the group of a plain queue.
+    pub(super) owner: Option<Owner>,
+    /// Each filter with the first sequence number to which it applies, oldest first.
+    pub(super) filters: Vec<(u64, String)>,
+    pub(super) cursor: u64,
+    /// The messages below `cursor` that wait for a consumer.
+    pub(super) ready: BTreeSet<u64>,
+    /// The failed deliveries of the messages that had any.
+    pub(super) failures: HashMap<u64, Failures>,
+    /// The consumers, in the order in which they get the next messages.
+    pub(super) consumers: VecDeque<ConsumerKey>,
+    /// The number and size of all messages that the group holds.
+    pub(super) messages: u64,
+    pub(super) bytes: u64,
+    /// When a consumer last attached or settled a message, or the group was last empty.
+    pub(super) active_at: Instant,
+    pub(super) dropped: u64,
+}
+
+/// The identity and lifetime of a durable subscription.
+pub(super) struct Owner {
+    pub(super) key: Fingerprint,
+    pub(super) name: String,
+    /// How long the subscription has had no consumer.
+    pub(super) absent: Duration,
+    /// The value of `absent` in the store.
+    pub(super) saved_absent: Duration,
+    /// Whether the name and the current filter are synced.
+    pub(super) is_synced: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Failures {
+    /// How often a consumer requeued the message.
+    pub(super) requeues: u32,
+    /// How often a connection ended with the message in flight.
+    pub(super) losses: u32,
+}
+
+impl Group {
+    pub(super) fn shared(now: Instant) -> Self {
+        Self {
+            owner: None,
+            filters: vec![(0, String::new())],
+            cursor: 0,
+            ready: BTreeSet::new(),
+            failures: HashMap::new(),
+            consumers: VecDeque::new(),
+            messages: 0,
+            bytes: 0,
+            active_at: now,
+            dropped: 0,
+        }
+    }
+
+    /// Returns whether the filter that applied when the message arrived matches its topic.
+    pub(super) fn matches(&self, seq: u64, topic: &str) -> bool {
+        let mut filters = self.filters.iter().rev();
+        let current = filters.find(|(from, _)| *from <= seq);
+        current.is_some_and(|(_, current)| filter::matches(topic, current))
+    }
+
+    pub(super) const fn is_full(&self, limits: &QueueLimits) -> bool {
+        self.messages >= limits.max_messages || self.bytes >= limits.max_bytes
+    }
+
+    pub(super) fn has_consumers(&self) -> bool {
+        !self.consumers.is_empty()
+    }
+
+    pub(super) fn add(&mut self, size: u32) {
+        self.messages += 1;
+        self.bytes += u64::from(size);
+    }
+
+    /// Counts a new message.
+    pub(super) fn push(&mut self, seq: u64, size: u32, now: Instant) {
+        if self.messages == 0 {
+            (self.cursor, self.active_at) = (seq, now);
+        }
+        self.add(size);
+    }
+
+    pub(super) fn remove(&mut self, seq: u64, size: u32) {
+        self.messages -= 1;
+        self.bytes -= u64::from(size);
+        if !self.failures.is_empty() {
+            self.failures.remove(&seq);
+        }
+    }
+
+    /// Moves the cursor to the next committed message that the group holds, and returns it.
+    pub(super) fn seek(&mut self, log: &Log) -> Option<u64> {
+        let mut rows = log.range(self.cursor..log.committed);
+        let next = rows.find(|(seq, row)| self.matches(**seq, &row.topic));
+        let next = next.map(|(seq, _)| *seq);
+        self.cursor = next.unwrap_or_else(|| self.cursor.max(log.committed));
+        next
+    }
+
+    /// Takes the oldest committed message that no consumer holds.
+    pub(super) fn take_oldest(&mut self, log: &Log) -> Option<u64> {
+        self.ready.pop_first().or_else(|| {
+            let seq = self.seek(log)?;
+            self.cursor = seq + 1;
+            Some(seq)
+        })
+    }
+
+    /// Returns the oldest waiting message that matches a consumer's `filter`, and leaves it in
+    /// `ready`. No message below `from` matches, and `from` advances.
+    pub(super) fn peek(&mut self, log: &Log, filter: &str, from: &mut u64) -> Option<u64> {
+        let is_wanted = |seq: u64| {
+            let matches = |row: &super::log::Row| filter::matches(&row.topic, filter);
+            filter.is_empty() || log.row(seq).is_some_and(matches)
+        };
+        let mut next = self
+            .ready
+            .range(*from..)
+            .copied()
+            .find(|seq| is_wanted(*seq));
+        while next.is_none()
+            && let Some(seq) = self.seek(log)
+        {
+            self.cursor = seq + 1;
+            self.ready.insert(seq);
+            next = is_wanted(seq).then_some(seq);
+        }
+        *from = next.unwrap_or(self.cursor);
+        next
+    }
+}

@@ -1,0 +1,334 @@
+//! Tests of the state of a queue, without a store or connections.
+
+use std::ops::Range;
+
+use weida_bridge::{Topic, WEIDA};
+use weida_core::Fingerprint;
+
+use super::dispatch::{MAX_UNSETTLED, MAX_UNSETTLED_PER_CONNECTION};
+use super::subscriptions::{MAX_PER_KEY, RegisterError};
+use super::*;
+
+const LIMITS: QueueLimits = QueueLimits {
+    max_messages: 10_000,
+    max_bytes: 1 << 20,
+    max_subscriptions: 100,
+    expiry: Duration::from_secs(60),
+    max_attempts: 3,
+    backoff: (Duration::ZERO, Duration::ZERO),
+};
+
+struct Fixture {
+    state: QueueState,
+    now: Instant,
+}
+
+fn key(number: u8) -> Fingerprint {
+    Fingerprint::of_spki(&[number])
+}
+
+impl Fixture {
+    fn new(has_subscriptions: bool) -> Self {
+        let now = Instant::now();
+        let state = QueueState::new(LIMITS, has_subscriptions, now);
+        Self { state, now }
+    }
+
+    fn offer(&mut self, topic: &str) -> Result<(), OfferError> {
+        let envelope = Envelope::new(Topic::new(&WEIDA, topic), "x".into(), self.now);
+        self.state.offer(Arc::new(envelope), false, self.now)
+    }
+
+    fn commit(&mut self) {
+        self.state.take_pending();
+        self.state.commit(self.state.log.next_seq);
+    }
+
+    fn send(&mut self, topic: &str, count: usize) {
+        (0..count).for_each(|_| self.offer(topic).unwrap());
+        self.commit();
+    }
+
+    fn register(&mut self, owner: u8, name: &str, filter: &str) -> GroupId {
+        let registered = self.state.register(key(owner), name, filter, self.now);
+        registered.unwrap().0
+    }
+
+    fn attach(&mut self, group: GroupId, connection: u64, filter: &str, limit: u64) -> ConsumerKey {
+        let attachment = Attachment {
+            group,
+            connection,
+            filter: filter.to_owned(),
+            exclusive: self.state.owner(group),
+            wake: Arc::default(),
+        };
+        let consumer = self.state.attach(attachment, self.now).unwrap();
+        self.state.grant(consumer, limit);
+        consumer
+    }
+
+    /// Returns the sequence numbers of the messages that were assigned to `consumer`.
+    fn receive(&mut self, consumer: ConsumerKey) -> Vec<u64> {
+        let mut seqs = Vec::new();
+        while let Work::Deliver(batch) = self.state.take_work(consumer) {
+            seqs.extend(batch.into_iter().map(|(seq, _)| seq));
+        }
+        seqs
+    }
+
+    /// Settles messages, and returns those that are poison.
+    fn settle(&mut self, consumer: ConsumerKey, seqs: &[u64], verdict: Verdict) -> Vec<u64> {
+        let mut poison = seqs.to_vec();
+        poison.retain(|seq| {
+            let attempts = self.state.settle(consumer, *seq, verdict, self.now);
+            attempts.is_some()
+        });
+        self.state.set_paused(consumer, false);
+        poison
+    }
+
+    /// Returns the state after a restart in which the store has `rows`, all on the topic `a`.
+    fn restart(&mut self, rows: Range<u64>) -> Self {
+        let mut next = Self::new(true);
+        self.state.unsaved.extend(self.state.group_ids());
+        for (id, row) in self.state.take_changes().subscriptions {
+            next.state.restore_subscription(id, row.unwrap(), self.now);
+        }
+        rows.for_each(|seq| next.state.restore(seq, "a", 2, self.now));
+        next.state.restored();
+        next
+    }
+}
+
+#[test]
+fn credit_starts_at_zero_and_is_cumulative() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 5);
+    let consumer = queue.attach(SHARED_GROUP, 1, "", 0);
+    assert!(queue.receive(consumer).is_empty());
+    for (limit, expected) in [(2, &[0, 1][..]), (2, &[]), (1, &[]), (3, &[2])] {
+        queue.state.grant(consumer, limit);
+        assert_eq!(queue.receive(consumer), expected);
+    }
+}
+
+#[test]
+fn message_is_delivered_only_after_its_commit() {
+    let mut queue = Fixture::new(false);
+    queue.offer("a").unwrap();
+    let consumer = queue.attach(SHARED_GROUP, 1, "", 9);
+    assert!(queue.receive(consumer).is_empty());
+    queue.commit();
+    assert_eq!(queue.receive(consumer), [0]);
+}
+
+#[test]
+fn consumers_take_turns_and_get_only_their_topics() {
+    let mut queue = Fixture::new(false);
+    let [one, two] = [1, 2].map(|connection| queue.attach(SHARED_GROUP, connection, "a", 9));
+    queue.send("b", 1);
+    queue.send("a", 4);
+    assert_eq!([one, two].map(|key| queue.receive(key)), [[1, 3], [2, 4]]);
+    queue.state.detach(one);
+    assert_eq!(queue.receive(two), [1, 3]);
+    let all = queue.attach(SHARED_GROUP, 3, "#", 9);
+    assert_eq!(queue.receive(all), [0]);
+}
+
+#[test]
+fn unsettled_messages_are_bounded_per_consumer_and_per_connection() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 4000);
+    let consumers = ["", "#", "a"].map(|filter| queue.attach(SHARED_GROUP, 1, filter, u64::MAX));
+    let counts = consumers.map(|consumer| queue.receive(consumer).len());
+    assert_eq!(counts[0], MAX_UNSETTLED);
+    assert_eq!(counts.iter().sum::<usize>(), MAX_UNSETTLED_PER_CONNECTION);
+    let other = queue.attach(SHARED_GROUP, 2, "", 1);
+    assert_eq!(queue.receive(other).len(), 1);
+}
+
+#[test]
+fn requeued_message_is_poison_after_max_attempts_and_a_released_one_never() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 1);
+    let consumer = queue.attach(SHARED_GROUP, 1, "", u64::MAX);
+    for verdict in [[Verdict::Released; 9].as_slice(), &[Verdict::Requeued; 2]].concat() {
+        assert_eq!(queue.receive(consumer), [0]);
+        assert!(queue.settle(consumer, &[0], verdict).is_empty());
+    }
+    assert_eq!(queue.settle(consumer, &[0], Verdict::Requeued), [0]);
+}
+
+#[test]
+fn only_the_message_that_ends_connections_alone_is_poison() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 3);
+    for (connection, expected) in [(1, &[0, 1, 2][..]), (2, &[0, 1, 2]), (3, &[0])] {
+        let consumer = queue.attach(SHARED_GROUP, connection, "", 9);
+        assert_eq!(queue.receive(consumer), expected);
+        queue.state.unsubscribe(consumer);
+        let poison = queue.settle(consumer, expected, Verdict::Lost);
+        assert_eq!(poison.len(), usize::from(connection == 3));
+        queue.settle(consumer, &poison, Verdict::Done);
+        queue.state.detach(consumer);
+    }
+    let consumer = queue.attach(SHARED_GROUP, 4, "", 9);
+    for seq in [1, 2] {
+        assert_eq!(queue.receive(consumer), [seq]);
+        queue.settle(consumer, &[seq], Verdict::Done);
+    }
+    assert_eq!(queue.state.size(), (0, 0));
+}
+
+#[test]
+fn failed_write_forgets_its_messages_and_refuses_later_ones() {
+    let mut queue = Fixture::new(false);
+    queue.send("a", 1);
+    queue.offer("a").unwrap();
+    queue.state.take_pending();
+    queue.offer("a").unwrap();
+    queue.state.fail_appends();
+    assert_eq!(queue.offer("a"), Err(OfferError::StoreFull));
+    assert_eq!(queue.state.take_changes().released, [1, 2]);
+    queue.state.resume_appends();
+    assert!(queue.state.take_has_room());
+    queue.send("a", 1);
+    let consumer = queue.attach(SHARED_GROUP, 1, "", 9);
+    assert_eq!(queue.receive(consumer), [0, 3]);
+}
+
+#[test]
+fn message_is_stored_once_until_its_last_subscription_settles_it() {
+    let mut queue = Fixture::new(true);
+    assert_eq!(queue.offer("a"), Err(OfferError::NoSubscription));
+    let groups = [1, 2].map(|owner| queue.register(owner, "same", "a"));
+    assert_ne!(groups[0], groups[1]);
+    queue.offer("a").unwrap();
+    assert_eq!(queue.state.take_pending().len(), 1);
+    queue.commit();
+    for (group, released) in groups.into_iter().zip([&[][..], &[0]]) {
+        let consumer = queue.attach(group, group, "", 9);
+        assert_eq!(queue.receive(consumer), [0]);
+        queue.settle(consumer, &[0], Verdict::Done);
+        assert_eq!(queue.state.take_changes().released, released);
+    }
+}
+
+#[test]
+fn subscription_resumes_with_exactly_the_messages_that_it_has_not_settled() {
+    let mut queue = Fixture::new(true);
+    let [group, _absent] = [1, 2].map(|owner| queue.register(owner, "site", ""));
+    queue.send("a", 6);
+    let consumer = queue.attach(group, 1, "", 4);
+    queue.settle(consumer, &[0, 2], Verdict::Done);
+    let mut queue = queue.restart(0..6);
+    assert_eq!(queue.register(1, "site", ""), group);
+    let consumer = queue.attach(group, 1, "", 9);
+    assert_eq!(queue.receive(consumer), [1, 3, 4, 5]);
+}
+
+#[test]
+fn empty_log_continues_after_the_stored_positions() {
+    let mut queue = Fixture::new(true);
+    let group = queue.register(1, "site", "");
+    queue.send("a", 3);
+    assert_eq!(queue.state.purge(group), 3);
+    let mut queue = queue.restart(0..0);
+    queue.send("a", 1);
+    let consumer = queue.attach(group, 1, "", 9);
+    assert_eq!(queue.receive(consumer), [3]);
+}
+
+#[test]
+fn changed_filter_keeps_the_backlog_and_applies_to_later_messages() {
+    let mut queue = Fixture::new(true);
+    let [group, _all] =
+        [(1, "a"), (2, "")].map(|(owner, filter)| queue.register(owner, "s", filter));
+    ["a", "b"]
+        .into_iter()
+        .for_each(|topic| queue.send(topic, 1));
+    queue.register(1, "s", "b");
+    ["a", "b"]
+        .into_iter()
+        .for_each(|topic| queue.send(topic, 1));
+    let consumer = queue.attach(group, 1, "", 9);
+    assert_eq!(queue.receive(consumer), [0, 3]);
+}
+
+#[test]
+fn new_connection_takes_over_a_subscription_in_order() {
+    let mut queue = Fixture::new(true);
+    let group = queue.register(1, "site", "");
+    queue.send("a", 3);
+    let old = queue.attach(group, 1, "", 2);
+    let new = queue.attach(group, 2, "", 9);
+    assert!(queue.state.is_evicted(old) && queue.receive(new).is_empty());
+    queue.state.detach(old);
+    assert_eq!(queue.receive(new), [0, 1, 2]);
+}
+
+#[test]
+fn full_subscription_stops_the_sender_unless_it_is_stalled_and_another_has_room() {
+    let mut queue = Fixture::new(true);
+    queue.state.limits.max_messages = 2;
+    let slow = queue.register(1, "slow", "");
+    queue.send("a", 2);
+    assert_eq!(queue.offer("a"), Err(OfferError::Full));
+    queue.register(2, "other", "");
+    let consumer = queue.attach(slow, 1, "", 0);
+    assert_eq!(queue.offer("a"), Err(OfferError::Full));
+    queue.now += STALLED_AFTER;
+    queue.send("a", 1);
+    queue.state.grant(consumer, 9);
+    assert_eq!(queue.receive(consumer), [1, 2]);
+    assert_eq!(queue.state.totals(queue.now).dropped, 1);
+}
+
+#[test]
+fn stalled_consumer_that_holds_its_whole_subscription_does_not_stop_the_others() {
+    let mut queue = Fixture::new(true);
+    queue.state.limits.max_messages = 2;
+    let groups = [1, 2].map(|owner| queue.register(owner, "site", ""));
+    let [stalled, healthy] = groups.map(|group| queue.attach(group, group, "", 9));
+    queue.send("a", 2);
+    assert_eq!(queue.receive(stalled), [0, 1]);
+    assert_eq!(queue.receive(healthy), [0, 1]);
+    queue.settle(healthy, &[0, 1], Verdict::Done);
+    queue.now += STALLED_AFTER;
+    queue.send("a", 2);
+    assert_eq!(queue.receive(healthy), [2, 3]);
+    assert!(queue.receive(stalled).is_empty());
+    let info = queue.state.describe(groups[0], queue.now).unwrap();
+    assert_eq!((info.messages, info.dropped), (2, 2));
+}
+
+#[test]
+fn only_a_subscription_without_a_consumer_expires_and_its_absence_survives_a_restart() {
+    let mut queue = Fixture::new(true);
+    let [present, absent] = [1, 2].map(|owner| queue.register(owner, "site", ""));
+    queue.send("a", 2);
+    queue.attach(present, 1, "", 0);
+    assert!(queue.state.expire(LIMITS.expiry / 2, queue.now).is_empty());
+    let mut queue = queue.restart(0..2);
+    let expired = queue.state.expire(LIMITS.expiry / 2, queue.now);
+    assert_eq!(expired.len(), 1);
+    assert_eq!(expired[0].path, subscription_path(absent));
+    assert_eq!(queue.state.delete(present), Some(2));
+    assert_eq!(queue.state.take_changes().released, [0, 1]);
+}
+
+#[test]
+fn subscriptions_are_bounded_per_key_and_per_path() {
+    let mut queue = Fixture::new(true);
+    let mut register = |owner, name: usize| {
+        let name = name.to_string();
+        let registered = queue.state.register(key(owner), &name, "", queue.now);
+        registered.err()
+    };
+    for name in 0..LIMITS.max_subscriptions {
+        assert_eq!(register(u8::from(name >= MAX_PER_KEY), name), None);
+    }
+    assert_eq!(register(0, 999), Some(RegisterError::KeyFull));
+    assert_eq!(register(1, 999), Some(RegisterError::PathFull));
+    assert_eq!(register(0, 0), None);
+}

@@ -1,0 +1,251 @@
+//! Tests of `when`, `transform` and the other expressions of routes between real adapters.
+
+#![expect(clippy::unwrap_used, reason = "a failing helper fails its test")]
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use weida_bridge::{DropCause, Envelope, GatewayId, Outcome, Reason, Topic};
+use weida_gateway::config::RouteConfig;
+use weida_gateway::topology::route::rules::RouteRules;
+
+use crate::{load_with, repository_path};
+
+const BROKERS: &str = r#"
+broker = [
+    { name = "a", url = "mqtt://localhost:1", mqtt = { version = "5" } },
+    { name = "b", url = "mqtt://localhost:2", mqtt = { version = "5" } },
+    { name = "nats", url = "nats://localhost:3" },
+    { name = "rabbit", url = "amqp://localhost:4" },
+    { name = "bus", url = "amqp://localhost:5", protocol = "amqp10" },
+    { name = "socket", url = "tcp://127.0.0.1:6", protocol = "zmq", pattern = "pub" },
+]
+[[route]]
+name = "r"
+from = { broker = "a", topic = "plant/#" }
+"#;
+const PEER: &str =
+    "weida://sha256:9f2c4e6a8b0d1f3355779900aabbccddeeff00112233445566778899aabbccdd@hub:7443/in";
+
+fn load(text: &str) -> Vec<RouteConfig> {
+    let loaded = load_with(text, &[]);
+    loaded
+        .unwrap_or_else(|report| panic!("{}", report.to_text(false)))
+        .0
+        .routes
+}
+
+fn route(keys: &str) -> RouteConfig {
+    load(&format!("{BROKERS}{keys}")).remove(0)
+}
+
+fn message(route: &RouteConfig, topic: &str, payload: &str) -> Envelope {
+    let topic = Topic::new(route.route.source_syntax, topic);
+    Envelope::new(topic, payload.to_owned().into(), Instant::now())
+}
+
+/// Applies the rules of `route`, and returns the destination name.
+fn apply(
+    route: &RouteConfig,
+    all: &[RouteConfig],
+    envelope: &mut Envelope,
+) -> Result<String, (Outcome, Reason)> {
+    RouteRules::new(route, all, GatewayId([1; 8]), Arc::default())
+        .apply(envelope, Instant::now())?;
+    Ok(route
+        .route
+        .destination_name(envelope, &route.sink.reserved)
+        .unwrap())
+}
+
+fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
+    text.split_once(start).unwrap().1.split_once(end).unwrap().0
+}
+
+#[test]
+fn guide_example_filters_transforms_and_rejects() {
+    let page = std::fs::read_to_string(repository_path("docs/expressions.md")).unwrap();
+    let route = load(between(&page, "```toml\n", "```")).remove(0);
+    let run = |payload| {
+        let mut envelope = message(&route, "sensors/7", payload);
+        envelope
+            .headers
+            .push("content-encoding", "identity")
+            .unwrap();
+        (apply(&route, &[], &mut envelope), envelope)
+    };
+    let (name, hot) = run(r#"{"id": "press-7", "temp": 35}"#);
+    assert_eq!(name.unwrap(), "alerts.press-7");
+    assert_eq!(hot.payload, r#"{"device":"press-7","fahrenheit":95.0}"#);
+    assert_eq!(hot.content_type.as_deref(), Some("application/json"));
+    assert!(hot.headers.is_empty());
+    assert_eq!(run(r#"{"temp": 29.5}"#).0.unwrap_err().0, Outcome::Filtered);
+    let (error, unchanged) = run("{}");
+    let reason = between(&page, "```text\n", "\n```").to_owned();
+    assert_eq!(
+        error,
+        Err((Outcome::Dropped(DropCause::BadPayload), reason.into()))
+    );
+    assert_eq!(
+        (&unchanged.payload[..], unchanged.headers.len()),
+        (&b"{}"[..], 1)
+    );
+}
+
+#[test]
+fn cookbook_recipes_produce_what_they_state() {
+    let page = std::fs::read_to_string(repository_path("docs/cookbook.md")).unwrap();
+    let recipes = page
+        .split("\n## ")
+        .filter(|text| text.contains("weida-gateway routes test"));
+    let recipes = recipes.map(|recipe| {
+        let config = between(recipe, "```toml\n", "```").lines();
+        let config =
+            config.filter(|line| !line.starts_with("username") && !line.starts_with("password"));
+        let route = load(&config.collect::<Vec<_>>().join("\n")).remove(0);
+        let (topic, payload) = (
+            between(recipe, "--topic ", " "),
+            between(recipe, "--message '", "'"),
+        );
+        assert!(route.subscribes_to(topic));
+        let mut envelope = message(&route, topic, payload);
+        assert_eq!(
+            apply(&route, &[], &mut envelope).unwrap(),
+            between(recipe, "goes to `", "`")
+        );
+        assert_eq!(envelope.payload, between(recipe, "` as `", "`"));
+    });
+    assert_eq!(recipes.count(), 3);
+}
+
+#[test]
+fn value_cannot_add_segments_or_wildcards_at_any_destination() {
+    let peer = format!("weida = '{PEER}', topic = 'x.{{json.id}}'");
+    for to in [
+        "broker = 'b', topic = 'x/{json.id}'",
+        "broker = 'nats', subject = 'x.{json.id}'",
+        "broker = 'rabbit', exchange = 'e', routing_key = 'x.{json.id}'",
+        "broker = 'bus', address = 'q', topic = 'x.{json.id}'",
+        "broker = 'socket', topic = 'x.{json.id}'",
+        &peer,
+    ] {
+        let route = route(&format!("to = {{ {to} }}\ntransform = '1'"));
+        // A sink must not reuse the name of the previous message.
+        assert!(!route.route.name_depends_only_on_topic());
+        let syntax = route.sink.syntax;
+        for id in ["7", "a.b/c", "#", "+", "*", ">", "a b", "%2E", ""] {
+            let mut envelope = message(&route, "plant/1", &format!(r#"{{"id": "{id}"}}"#));
+            let name = apply(&route, &[], &mut envelope).unwrap();
+            let ["x", segment] = syntax.split(&name).collect::<Vec<_>>()[..] else {
+                panic!("{to}: {name}");
+            };
+            assert!(!syntax.wildcards().contains(&Some(segment)), "{to}: {name}");
+            let mut decoded = String::new();
+            syntax.decode(segment, &mut decoded);
+            let escaped: String = id.bytes().map(|byte| format!("%{byte:02X}")).collect();
+            assert!(decoded == id || segment == escaped, "{to}: {name}");
+        }
+    }
+}
+
+#[test]
+fn headers_and_ordering_key_are_computed_from_the_original_message() {
+    let route = route(
+        r#"to = { broker = "b" }
+        transform = '"text"'
+        ordering_key = "{json.id}"
+        headers.remove = ["*"]
+        headers.compute = { id = 'json.id', "was.site" = 'headers.site', unit = 'json.?unit' }"#,
+    );
+    let mut envelope = message(&route, "plant/1", r#"{"id": 7}"#);
+    envelope.headers.push("site", "ulm").unwrap();
+    apply(&route, &[], &mut envelope).unwrap();
+    assert_eq!(
+        envelope.headers.iter().collect::<Vec<_>>(),
+        [("id", "7"), ("was.site", "ulm")]
+    );
+    assert_eq!(envelope.ordering_key.as_deref(), Some(&b"7"[..]));
+}
+
+#[test]
+fn transform_keeps_every_digit_of_a_number() {
+    let route = route("to.broker = 'b'\ntransform = 'json'");
+    let numbers = "[94.52706955539223,23.308445025757262]";
+    let mut envelope = message(&route, "plant/1", numbers);
+    apply(&route, &[], &mut envelope).unwrap();
+    assert_eq!(envelope.payload, numbers);
+}
+
+#[test]
+fn deletion_skips_the_expressions_that_need_its_payload() {
+    let keys =
+        "when = 'json.on && segments[1] == \"1\"'\ntransform = '[1]'\nordering_key = '{json.id}'";
+    for (name, topic, expected) in [
+        ("{topic}", "plant/1", Ok("plant/1".to_owned())),
+        ("{topic}", "plant/2", Err(Outcome::Filtered)),
+        ("{json.id}", "plant/1", Err(Outcome::Filtered)),
+    ] {
+        let route = route(&format!(
+            "to = {{ broker = 'b', topic = '{name}' }}\n{keys}"
+        ));
+        let mut envelope = message(&route, topic, "");
+        envelope.headers.push("mqtt.retain", "1").unwrap();
+        assert_eq!(
+            apply(&route, &[], &mut envelope).map_err(|error| error.0),
+            expected
+        );
+        assert!(envelope.payload.is_empty());
+    }
+}
+
+#[test]
+fn echo_of_a_transformed_message_is_filtered_not_rejected() {
+    let all = load(&format!(
+        r#"{BROKERS}to = {{ broker = "b" }}
+        transform = '{{"f": json.c}}'
+        [[route]]
+        name = "back"
+        from = {{ broker = "b", topic = "plant/#" }}
+        to = {{ broker = "a" }}
+        when = 'json.c > 0'"#
+    ));
+    let mut envelope = message(&all[0], "plant/1", r#"{"c": 1}"#);
+    apply(&all[0], &all, &mut envelope).unwrap();
+    assert_eq!(
+        apply(&all[1], &all, &mut envelope).unwrap_err().0,
+        Outcome::Filtered
+    );
+}
+
+#[test]
+fn diagnostics_point_into_the_expression() {
+    for (keys, marked) in [
+        ("to.broker = 'b'\nwhen = 'json.a > tmep'", "tmep'"),
+        ("to.broker = 'b'\ntransform = '''\n[1,\n  nope]'''", "nope]"),
+        (
+            "to.broker = 'b'\nheaders.compute.id = 'json.id.nope()'",
+            "nope()",
+        ),
+        ("to = { broker = 'b', topic = 'x/{1 + json..id}' }", ".id}"),
+        (
+            "to.broker = 'b'\nwhen = 'json.all(a, json.exists(b, a == b))'",
+            "exists(",
+        ),
+        ("to.broker = 'b'\nwhen = 'true'\nwhere = []", "where"),
+        (
+            "to = { broker = 'b', topic = '{meta.id}' }\nheaders.compute.id = 'json.id'",
+            "'{meta.id}'",
+        ),
+    ] {
+        let text = format!("{BROKERS}{keys}");
+        let report = load_with(&text, &[]).unwrap_err();
+        let error = report.iter().find(|error| error.code == "E058");
+        let error = error.unwrap_or_else(|| panic!("{}", report.to_text(false)));
+        let line = text.lines().nth(error.line - 1).unwrap();
+        assert!(
+            line[error.col - 1..].starts_with(marked),
+            "{}",
+            report.to_text(false)
+        );
+    }
+}

@@ -1,0 +1,211 @@
+//! Receives the messages of a queue.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::Arc;
+
+use weida_core::{Error, LossCause, Result};
+
+use super::message::{Acker, QueueMessage};
+use super::session::Sessions;
+use crate::guard::RuntimeGuard;
+use crate::slot::{ConnectionHook, Dialer, impl_client_methods};
+use crate::tls::ClientTls;
+use crate::transfer::IncomingTransfer;
+
+/// The settings of a [`QueueConsumer`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsumerOptions {
+    /// Maximum number of messages that the consumer holds unacknowledged. Defaults to 64. A lower
+    /// value spreads slow work more evenly among consumers, and 0 counts as 1.
+    pub prefetch: u32,
+    /// The topic filter; see [`Subscriber::subscribe`](crate::Subscriber::subscribe). Defaults to
+    /// the empty filter, which matches all messages.
+    pub filter: String,
+    /// The name of a durable subscription. If set, the dialed path is where a gateway registers
+    /// such subscriptions. The consumer then gets its own copy of each matching message, including
+    /// those sent while it is disconnected. This requires a client identity, because the
+    /// subscription belongs to its key.
+    pub durable_name: Option<String>,
+    /// Maximum payload size for [`QueueConsumer::recv`], in bytes. Defaults to 64 MiB.
+    pub max_message_bytes: usize,
+}
+
+impl Default for ConsumerOptions {
+    fn default() -> Self {
+        Self {
+            prefetch: 64,
+            filter: String::new(),
+            durable_name: None,
+            max_message_bytes: 64 << 20,
+        }
+    }
+}
+
+/// Receives messages from a queue, which gives each of them to one of its consumers.
+///
+/// Create one with [`Runtime::queue_consumer`](crate::Runtime::queue_consumer). Delivery is
+/// at-least-once: the queue delivers a message again until a consumer acknowledges it.
+pub struct QueueConsumer {
+    dialer: Dialer,
+    sessions: Arc<Sessions>,
+    /// The message that a cancelled `recv` was reading.
+    partial: tokio::sync::Mutex<Option<QueueMessage>>,
+    _runtime: Arc<RuntimeGuard>,
+}
+
+impl QueueConsumer {
+    pub(crate) fn new(
+        runtime: Arc<RuntimeGuard>,
+        tls: ClientTls,
+        options: ConsumerOptions,
+    ) -> Self {
+        let sessions = Arc::new(Sessions::new(options, runtime.shared.config.endpoint_queue));
+        let hook = Arc::clone(&sessions) as Arc<dyn ConnectionHook>;
+        Self {
+            dialer: Dialer::new(&runtime.pool, tls, Some(hook)),
+            sessions,
+            partial: tokio::sync::Mutex::default(),
+            _runtime: runtime,
+        }
+    }
+
+    fn dialer(&self) -> &Dialer {
+        &self.dialer
+    }
+
+    impl_client_methods! {
+        /// Connects to the queue at `url`, subscribes and grants credit. All three are repeated if
+        /// the connection is lost.
+        ///
+        /// A queue does not acknowledge a subscription. So without a
+        /// [`durable_name`](ConsumerOptions::durable_name), `Ok` does not mean that the queue exists
+        /// or that it admits this peer.
+        ///
+        /// # Errors
+        ///
+        /// - [`Error::Protocol`] if the filter is invalid.
+        /// - [`Error::AlreadyRegistered`] if another consumer of this runtime with the same TLS
+        ///   configuration is connected to this queue. Share that consumer instead.
+        /// - [`Error::Rejected`] if the peer refuses the durable subscription: this endpoint is
+        ///   anonymous or not authorized, the name is invalid, or there are too many subscriptions.
+        /// - [`Error::UnknownEndpoint`] or [`Error::Unsupported`] if the path does not register
+        ///   durable subscriptions.
+        /// - Otherwise the same as [`Peer::connect`](crate::Peer::connect).
+        connect;
+        /// Unsubscribes at `url` and removes the address. Returns whether it was known.
+        disconnect;
+        peer_count;
+    }
+
+    /// Receives the next message. Keeps waiting across reconnects.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::LimitExceeded`] if the message exceeds [`ConsumerOptions::max_message_bytes`]. It
+    ///   is [rejected](Acker::reject), and the next call continues.
+    /// - Otherwise the same as [`QueueConsumer::recv_transfer`].
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn recv(&self) -> Result<QueueMessage> {
+        let max_bytes = self.sessions.options.max_message_bytes;
+        let mut partial = self.partial.lock().await;
+        loop {
+            let QueueMessage {
+                transfer, payload, ..
+            } = match &mut *partial {
+                Some(message) => message,
+                empty @ None => {
+                    let (transfer, acker) = self.recv_transfer().await?;
+                    empty.insert(QueueMessage {
+                        transfer,
+                        payload: Vec::new(),
+                        acker,
+                    })
+                }
+            };
+            let read = poll_fn(|cx| transfer.poll_capped(cx, payload, max_bytes)).await;
+            let message = partial.take().expect("it was set above");
+            match read {
+                Ok(()) => return Ok(message),
+                Err(error @ Error::LimitExceeded(None)) => {
+                    message.reject();
+                    return Err(error);
+                }
+                // The transfer was interrupted, and the queue delivers it again.
+                Err(_) => message.acker.release(),
+            }
+        }
+    }
+
+    /// Receives the next message without reading its payload, for payloads that are streamed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::ConnectionLost`] if the runtime has shut down, or the cause if reconnection
+    /// was abandoned for all addresses.
+    ///
+    /// # Cancel safety
+    ///
+    /// This method is cancel safe.
+    pub async fn recv_transfer(&self) -> Result<(IncomingTransfer, Acker)> {
+        loop {
+            let transfer = match self.sessions.inbox.try_pop() {
+                Some(transfer) => transfer,
+                None => self.wait_for_transfer().await?,
+            };
+            // The queue has already requeued the messages of a lost connection.
+            if !transfer.is_connection_lost() {
+                let acker = self.sessions.acker(&transfer);
+                return Ok((transfer, acker));
+            }
+        }
+    }
+
+    async fn wait_for_transfer(&self) -> Result<IncomingTransfer> {
+        let mut changes = self.dialer.changes();
+        loop {
+            changes.borrow_and_update();
+            if let Some(error) = self.dialer.terminal_error() {
+                return Err(error);
+            }
+            tokio::select! {
+                biased;
+                transfer = self.sessions.inbox.pop() => return transfer.ok_or(Error::NotConnected),
+                () = self.dialer.shared().stop.cancelled() => {
+                    return Err(Error::ConnectionLost(LossCause::LocallyClosed));
+                }
+                Ok(()) = changes.changed() => {}
+            }
+        }
+    }
+
+    /// Unsubscribes, and returns the prefetched messages to the queue. Dropping the consumer does
+    /// the same in the background. Messages that were received can still be acknowledged.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped, the consumer is still closed.
+    pub async fn close(self) {
+        let tasks = self.sessions.tasks.clone();
+        drop(self);
+        tasks.close();
+        tasks.wait().await;
+    }
+}
+
+impl Drop for QueueConsumer {
+    fn drop(&mut self) {
+        self.sessions.dropped.cancel();
+    }
+}
+
+impl fmt::Debug for QueueConsumer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("QueueConsumer")
+            .field("options", &self.sessions.options)
+            .finish_non_exhaustive()
+    }
+}
