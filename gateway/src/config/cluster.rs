@@ -22,7 +22,7 @@ pub const COPY_FOLDER: &str = "cluster-copy";
 pub struct ClusterConfig {
     /// The cluster's name, of letters, digits, `-` and `_`.
     pub name: String,
-    /// The `[[broker]]` whose JetStream holds the store.
+    /// The `[[broker]]` that replicates the store. It must support replicated streams.
     pub broker: String,
     /// The number of shards. Only 1 is supported.
     #[serde(default = "default_shards")]
@@ -112,7 +112,7 @@ pub(super) fn check_broker(
     let Some(log) = spec.open_log(&cluster.log_spec()) else {
         return report!(out, error "E008" at location,
             "{} brokers cannot hold the store of a cluster", spec.adapter.title;
-            help: "name a `[[broker]]` that has JetStream");
+            help: "name a `[[broker]]` with replicated streams, as in docs/cluster.md");
     };
     // Only the weida protocol tells a sender that its message is on disk.
     let is_weida = |end: &AnyEnd| end.adapter.end_key.is_some();

@@ -28,7 +28,7 @@ fn written_at(node: &GraphNode, routes: &[RouteConfig]) -> Vec<WrittenNames> {
     let mut written = Vec::new();
     for writer in routes {
         let (route, sink) = (&writer.route, &writer.sink);
-        // AMQP 0-9-1 replies go through the default exchange.
+        // Replies to a queue go through the default exchange.
         let is_elsewhere = sink.namespace.as_ref().is_some_and(|name| !name.is_empty());
         if is_elsewhere || !sink.node.is_same_node(node) {
             continue;

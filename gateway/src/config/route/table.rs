@@ -80,7 +80,7 @@ pub struct RouteOptions {
     #[default(Count::new(4096))]
     pub max_pending_replies: Count<1, 1_000_000>,
     /// The reply addresses that requesters may choose, by how they start. The default is the
-    /// standard inboxes for NATS, and any address otherwise. Names that routes write to are always
+    /// protocol's standard inboxes, if any, or else any address. Names that routes write to are always
     /// excluded, unless a prefix sets a part of them aside.
     pub reply_prefix: OneOrMany<String>,
     /// The timeout of one attempt of an idempotent request. Also the time after which the route's
