@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn several_common_names_name_nobody() {
+    fn several_common_names_give_no_name() {
         let (mut der, _) = certificate("press-7", &[]);
         // Turn the organization of the issuer and of the subject into a second common name.
         for index in 0..der.len() {

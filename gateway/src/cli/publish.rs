@@ -75,7 +75,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     });
     let outcome = record["outcome"].as_str();
     if outcome == Some("waiting") {
-        terminal::note("the message stays in the route, which goes on trying to deliver it");
+        terminal::note("the message stays in the route, which keeps trying to deliver it");
     }
     let is_accepted = matches!(outcome, Some("delivered" | "spooled"));
     Ok(printed.max(if is_accepted { OK } else { FAILED }))

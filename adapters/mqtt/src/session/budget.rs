@@ -136,7 +136,7 @@ impl Reservation {
         let total = budget.unfinished.load(Ordering::Relaxed);
         budget.is_exceeded()
             || total.saturating_sub(self.unfinished) > budget.quota.limit() / 4
-            || (budget.pressure.refuses_sessions() && total > LARGE_BYTES)
+            || (budget.pressure.refuses_sessions() && self.unfinished > LARGE_BYTES)
     }
 
     /// Records the bytes in use, even above the limit. Check [`MemoryBudget::is_exhausted`]

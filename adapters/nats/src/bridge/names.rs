@@ -36,11 +36,12 @@ pub(crate) fn reserved_subjects(target: &Target, inbox_prefix: &Subject) -> Rese
     }
 }
 
-/// Returns the starts of the reply subjects that clients and servers use by default, and of the
-/// gateway's own.
+/// Returns the starts of the reply subjects that clients and servers use by default, of those that
+/// people commonly choose, and of the gateway's own.
 pub(crate) fn inbox_prefixes(own: &Subject) -> Vec<String> {
     let standard = ["_INBOX", "_R_.", "_GR_.", "$SYS._INBOX."].map(String::from);
-    [&standard[..], &[format!("{own}.")]].concat()
+    let common = ["inbox", "INBOX", "reply", "replies", "response"].map(String::from);
+    [&standard[..], &common, &[format!("{own}.")]].concat()
 }
 
 /// The loop-prevention marker, which is read from every incoming message.

@@ -52,7 +52,7 @@ pub(crate) struct PublishRequest {
 
 /// Sends a message through a route as if its source had received it, and returns its outcome. The
 /// destination receives a real message. If the outcome is `waiting`, the route keeps the message
-/// and goes on trying.
+/// and keeps trying.
 #[utoipa::path(post, path = "/api/v1/routes/{name}/publish", tag = "routes",
     operation_id = "publish_to_route", request_body = PublishRequest,
     params(("name" = String, Path, description = "route name")),
