@@ -19,6 +19,9 @@ use crate::pairs::EditableRoutes;
 /// The time that flows have to recover. It covers the default reconnect and idle timeouts.
 const RECOVERY: Duration = Duration::from_secs(90);
 
+/// The interval at which flows without progress are printed.
+const SLOW: Duration = Duration::from_secs(10);
+
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     /// Pauses routes and resumes them.
@@ -351,8 +354,14 @@ impl Driver {
                 waiting.push((flow, next));
             }
         }
+        let mut report_at = Instant::now() + SLOW;
         let all_progressed = || {
             waiting.retain(|(flow, next)| flow.record().highest_arrival < Some(*next));
+            if Instant::now() >= report_at {
+                report_at += SLOW;
+                let names = Vec::from_iter(waiting.iter().map(|(flow, _)| &*flow.name));
+                println!("still waiting for {}", names.join(" "));
+            }
             waiting.is_empty()
         };
         eventually(all_progressed, RECOVERY).await;

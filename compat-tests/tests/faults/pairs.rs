@@ -188,7 +188,8 @@ impl Route {
             _ => Guarantee::AtLeastOnce,
         };
         let mut flow = MessageSeries::new(&self.name, guarantee);
-        flow.ordered = self.destination != "peer";
+        // Each message has its own QUIC stream, and only a gateway restores their order.
+        flow.ordered = !matches!(self.destination, "peer" | "queue");
         let source = match self.source {
             "mosquitto" => "mosquitto-in",
             "zmq" => "zmq-in",

@@ -143,9 +143,8 @@ pub(crate) async fn bind_consumer(
         ConsumerName::Default(default) => default_consumer::resolve(api, stream, default).await?,
     };
     let required = required_config(spec);
-    let found = api
-        .request(&format!("CONSUMER.INFO.{stream}.{consumer}"), &json!({}))
-        .await;
+    let info_endpoint = format!("CONSUMER.INFO.{stream}.{consumer}");
+    let found = api.request(&info_endpoint, &json!({})).await;
     let (existing, was_created) = match found {
         Ok(existing) => (existing, false),
         Err(error) if error.is(code::NO_CONSUMER) && spec.config.manages_consumer() => {
@@ -193,10 +192,13 @@ pub(crate) async fn bind_consumer(
         )
         .await
         {
-            Ok(updated) if self::difference(&required, config(&updated), spec).is_none() => {
-                return to_bound_consumer(spec, consumer, config(&updated));
+            Ok(_) => {
+                // The reply to an update can still show the previous configuration.
+                let updated = api.request(&info_endpoint, &json!({})).await?;
+                if self::difference(&required, config(&updated), spec).is_none() {
+                    return to_bound_consumer(spec, consumer, config(&updated));
+                }
             }
-            Ok(_) => {}
             // 503 is a cluster without a leader.
             Err(error @ ApiError::Server { status, .. }) if status != 503 => {
                 difference = format!("{difference}; the update failed: {error}");
