@@ -342,6 +342,7 @@ impl Driver {
     }
 
     /// Waits until each flow that depends on nothing in `unavailable` has delivered a new message.
+    #[expect(clippy::print_stdout, reason = "a long wait shows its cause")]
     async fn expect_progress(&self, unavailable: &[String]) -> TestResult {
         let is_removed = |flow: &MessageSeries| {
             let routes = self.routes.as_ref();
