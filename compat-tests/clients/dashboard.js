@@ -149,7 +149,7 @@ async function main() {
 
   await page.keyboard.press("4");
   await page.getByRole("heading", { name: "Sessions", exact: true }).waitFor();
-  await page.getByLabel("Search").fill("nobody");
+  await page.getByLabel("Search").fill("no-such-client");
   await page.getByText("Nothing matches the search.").waitFor();
   await page.getByLabel("Search").fill("PRESS");
   await page.getByRole("link", { name: "press-7" }).click();
