@@ -15,11 +15,11 @@ group nats "four versions of nats-server" "nats nats-versions"
 group amqp "the system's RabbitMQ, Qpid Proton and rhea" "rabbitmq proton node openssl"
 group rabbitmq4 "AMQP 1.0 on RabbitMQ 4" "rabbitmq4"
 group zmq "libzmq, through C and pyzmq; CURVE with libsodium" "libzmq make"
-group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq openssl"
+group scenarios "the gateway between real brokers" "mosquitto rabbitmq proton node libzmq openssl haproxy nftables"
 group faults "seeded faults over every protocol pair and recipe" "mosquitto rabbitmq rabbitmq4"
 group dashboard "the dashboard in Chromium" "mosquitto node chromium"
 group packaging "Debian package, systemd unit, SBOM, alert rules" "dpkg systemd prometheus"
-group tools "Helm chart, book, GitHub workflows" "conda-tools"
+group tools "Helm chart, Compose cluster, book, GitHub workflows" "conda-tools haproxy"
 group containers "the image and the Compose file" "root podman container-dns mosquitto rabbitmq dpkg"
 group benchmarks "one short run of each benchmark" "mosquitto nginx rabbitmq proton libzmq make mq-bridge"
 
@@ -31,6 +31,8 @@ prerequisite() { source_of[$1]="$2"; size_of[$1]="$3"; packages_of[$1]="$4"; pro
 prerequisite mosquitto apt 5 "mosquitto mosquitto-clients" "/usr/sbin/mosquitto mosquitto_pub"
 prerequisite nginx apt 3 "nginx libnginx-mod-stream" \
     "/usr/sbin/nginx /usr/lib/nginx/modules/ngx_stream_module.so"
+prerequisite haproxy apt 5 "haproxy" "/usr/sbin/haproxy"
+prerequisite nftables apt 6 "nftables iproute2" "nft ip"
 prerequisite nats apt 15 "nats-server" "/usr/sbin/nats-server"
 prerequisite rabbitmq apt 90 "rabbitmq-server" "/usr/lib/rabbitmq/bin/rabbitmq-server"
 prerequisite proton apt 5 "python3-qpid-proton libqpid-proton11-dev" \

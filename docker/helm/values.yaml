@@ -20,7 +20,7 @@ service:
   type: ClusterIP
   annotations: {}
 
-# The volume for the gateway's key, spool and sessions.
+# The volume for the gateway's key, spool and sessions. A cluster uses only `className`, for NATS.
 storage:
   size: 2Gi
   className: ""
@@ -40,3 +40,19 @@ prometheusRule:
 # Allows ingress only to `ports`, and to the admin port if serviceMonitor is enabled.
 networkPolicy:
   enabled: false
+
+# Runs several gateways on NATS JetStream; see docs/cluster-containers.md. The chart adds
+# `[cluster]` and `identity.key_file` to the configuration. `secret` must contain `identity.key`.
+cluster:
+  enabled: false
+  name: ""                 # defaults to the release name
+  replicas: 3              # the number of gateways
+  shards: 6                # 1 is active/standby, and needs Kubernetes 1.30
+  # A `[[broker]]` in the configuration, for your own NATS servers. If empty, the chart runs three.
+  broker: ""
+  nats:
+    image: docker.io/library/nats:2.15
+    # JetStream uses 75 % of this, and needs up to three times the size of the stored data.
+    storageSize: 20Gi
+    resources:
+      requests: { cpu: 100m, memory: 256Mi }

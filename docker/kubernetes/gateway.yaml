@@ -40,7 +40,6 @@ spec:
       targetPort: admin
 ---
 # Source: weida-gateway/templates/gateway.yaml
-# One replica: gateways cannot share a key or a store.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

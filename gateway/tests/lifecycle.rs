@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
+use weida_bridge::config::Time;
 use weida_gateway::config::{Config, ConfigInput, load};
 use weida_gateway::process::{ExitStatus, Started, start};
 
@@ -199,4 +200,26 @@ async fn password_files_are_polled_every_minute() {
     // No timeout here, because advancing the clock would trigger it.
     let (report, ()) = tokio::join!(Box::pin(running), watching);
     assert_eq!(report.exit, ExitStatus::Drained);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn listeners_stay_open_during_the_drain_delay() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut config = configure(folder.path(), "127.0.0.1:0");
+    config.gateway.drain_delay = Time::new(1000);
+    let (stop, (started_tx, started_rx)) = (CancellationToken::new(), oneshot::channel());
+    let running = start(config, stop.clone(), |started| {
+        started_tx.send(started).unwrap();
+    });
+    let watching = async {
+        let started: Started = started_rx.await.unwrap();
+        stop.cancel();
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        assert!(!started.state.is_ready());
+        let address = started.listeners[1].address.ip().unwrap();
+        tokio::net::TcpStream::connect(address).await.unwrap();
+    };
+    let (report, ()) = with_timeout(async { tokio::join!(running, watching) }).await;
+    assert_eq!(report.exit, ExitStatus::Drained);
+    assert!(report.drain.unwrap().took >= Duration::from_secs(1));
 }

@@ -310,6 +310,7 @@ fn reference() -> String {
     let mut page = String::new();
     for (title, metrics) in [
         ("Gateway", names::ALL),
+        ("Cluster", weida_gateway::topology::state::CLUSTER_METRICS),
         ("weida queues", weida_gateway::weida::QUEUE_METRICS),
         ("MQTT", weida_mqtt::metrics::ALL),
         ("AMQP", weida_amqp::metrics::ALL),

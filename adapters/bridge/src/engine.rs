@@ -13,6 +13,7 @@ mod ack;
 mod breaker;
 mod counters;
 mod dedup;
+mod forward;
 mod rate;
 mod request;
 mod settings;
@@ -41,6 +42,7 @@ use tracing::error;
 
 pub use self::ack::{Ack, AckAction, AckTag};
 pub use self::counters::{CauseCounts, Counters};
+pub use self::forward::{ForwardHandle, ForwardedItem};
 pub use self::rate::{Rate, RateLimiter};
 use self::request::RequestService;
 pub use self::settings::{
@@ -180,7 +182,7 @@ impl Shared {
         }
         let core = &self.core;
         let has_work = |(_, can_accept): &mut (Waker, bool)| {
-            core.is_closed() || (*can_accept && core.has_deliveries(now))
+            core.is_closed() || core.has_forwarded() || (*can_accept && core.has_deliveries(now))
         };
         wakers.extend(self.sink.take_if(has_work).map(|(waker, _)| waker));
         if self.driver.is_some() {
@@ -322,6 +324,12 @@ impl Engine {
         self.lock().core.is_paused()
     }
 
+    /// Returns whether the route is closed.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.lock().core.is_closed()
+    }
+
     /// Returns whether an undeliverable message has halted the route.
     #[must_use]
     pub fn is_halted(&self) -> bool {
@@ -375,8 +383,26 @@ impl Engine {
 
     /// Counts a message that was dropped or rejected before it reached a [`SourceHandle`].
     pub fn discard(&self, payload_bytes: usize, outcome: &Outcome) {
+        self.discard_many(1, payload_bytes as u64, outcome);
+    }
+
+    /// Like [`discard`](Self::discard), for `messages` messages with `payload_bytes` in total.
+    pub fn discard_many(&self, messages: u64, payload_bytes: u64, outcome: &Outcome) {
         let now = Instant::now();
-        self.lock().core.discard(payload_bytes, outcome, now);
+        let mut shared = self.lock();
+        shared.core.discard(messages, payload_bytes, outcome, now);
+        if shared.core.has_forwarded() {
+            drop(shared);
+            // Wakes the `ForwardHandle`, which sends the count.
+            self.update(|_, _| ());
+        }
+    }
+
+    /// Returns the number of messages that a closed forwarding engine has lost, or may have lost.
+    /// The route on shard 0 has not counted them.
+    #[must_use]
+    pub fn lost_unforwarded(&self) -> u64 {
+        self.lock().core.lost_unforwarded()
     }
 
     /// Returns the route's counters.
@@ -545,7 +571,7 @@ impl RouteEnds {
 
     fn activate_with(&self, suspended: bool) {
         let (engine, settings) = (self.engine(), &self.0.settings);
-        let requests = settings.requests;
+        let requests = settings.requests.filter(|_| !settings.forwards);
         let requests = requests.map(|limits| (request::service(engine, settings, limits), limits));
         let states = self.0.states.lock();
         let sinks = engine.update(|shared, now| {

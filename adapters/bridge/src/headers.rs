@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+
 use crate::limits::MAX_HEADERS_BYTES;
 
 /// The bytes that each header counts toward the limit besides its name and value.
@@ -180,6 +182,24 @@ impl PartialEq for Headers {
 }
 
 impl Eq for Headers {}
+
+impl Serialize for Headers {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let headers = self.iter_typed();
+        serializer.collect_seq(headers.map(|(name, value, kind)| (name, value, kind.code())))
+    }
+}
+
+impl<'de> Deserialize<'de> for Headers {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let mut headers = Self::new();
+        for (name, value, code) in Vec::<(String, String, u8)>::deserialize(deserializer)? {
+            let pushed = headers.push_typed(name, value, HeaderType::from_code(code));
+            pushed.map_err(de::Error::custom)?;
+        }
+        Ok(headers)
+    }
+}
 
 /// The error for headers that exceed the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -24,7 +24,7 @@ pub mod record;
 
 pub use batch::{Batch, KeyRange, Write};
 pub use clock::{ClockReading, StoreClock, Uptime};
-pub use log::{LogError, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
+pub use log::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
 pub use memory::MemoryStore;
 
 /// An ordered key-value store.
@@ -78,6 +78,14 @@ pub trait Store: Send + Sync + fmt::Debug + 'static {
 
     /// Returns the current number of entries and their size.
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>>;
+
+    /// Returns whether another gateway of a cluster may have taken over the store. That is final.
+    ///
+    /// A process that resumes after a long pause is about to stop, but its tasks may run first.
+    /// They must not act on their old state, even where that needs no write.
+    fn is_fenced(&self) -> bool {
+        false
+    }
 }
 
 /// The result of [`Store::summarize`].

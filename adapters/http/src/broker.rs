@@ -21,7 +21,7 @@ use http::StatusCode;
 use tracing::{Instrument, error_span, field};
 use weida_bridge::adapter::{
     Adapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
-    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Task,
+    GatewaySettings, Instance, InstanceCaps, ProbeResult, SinkCaps, SourceCaps, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Diagnostics, Empty};
 use weida_bridge::status::NOT_CONNECTED;
@@ -98,6 +98,7 @@ impl Adapter for HttpBroker {
             ),
             attempt_timeout: UNRESPONSIVE_AFTER,
             initial_status: Some("the server was not reached yet"),
+            parallel: Support::Yes,
             ..SinkCaps::new(&PATHS)
         }
     }

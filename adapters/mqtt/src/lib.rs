@@ -26,6 +26,7 @@ pub mod config;
 mod error;
 mod import;
 mod io;
+mod mesh;
 pub mod metrics;
 mod quota;
 mod router;

@@ -7,6 +7,7 @@ mod tenants;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -21,7 +22,9 @@ use crate::bridge::{Egress, IngressRoutes, RetainedResenders};
 use crate::config::{Bind, Config};
 use crate::error::RunError;
 use crate::io::{AcceptLoop, BoundSocket, ListenerState, reauthorize_retained, restore};
+use crate::mesh::Mesh;
 use crate::metrics::ListenerMetrics;
+use crate::router::StoredQueues;
 use crate::session::{DisconnectRequest, Journal, NoopJournal, SessionTable};
 use crate::store::{BodyRefCounts, StoreLease, StoreWriter, lease_listeners};
 use crate::sys;
@@ -42,6 +45,8 @@ pub struct ServerTask {
     egress: Vec<Egress>,
     changes: mpsc::Receiver<ReloadTasks>,
     store: Option<(Arc<StoreWriter>, BodyRefCounts, StoreLease)>,
+    /// The stored queues of shared subscriptions that have no member here.
+    unclaimed: StoredQueues,
     drain: Duration,
 }
 
@@ -72,13 +77,15 @@ impl MqttServer {
         let contexts: Vec<_> = states.iter().map(|state| state.current()).collect();
         let mut listeners = Vec::new();
         for (state, context) in states.into_iter().zip(&contexts) {
-            let socket = BoundSocket::new(&context.config, cx.sockets.inherited(&context.name))?;
+            context.role.set_limits(&context.admission, &config.limits);
+            let socket = BoundSocket::new(context, || cx.sockets.inherited(&context.name))?;
             let (handle, listener_task) = ListenerHandle::new(state, socket);
             server.listeners().push(handle);
             listeners.push(listener_task);
         }
+        let mut unclaimed = StoredQueues::default();
         let store = stored.map(|(stored, lease)| {
-            restore(&contexts, stored.loaded, &|millis| {
+            unclaimed = restore(&contexts, stored.loaded, &|millis| {
                 stored.writer.to_instant(millis)
             });
             (stored.writer, stored.bodies, lease)
@@ -89,6 +96,7 @@ impl MqttServer {
             egress,
             changes,
             store,
+            unclaimed,
             drain: config.drain_timeout,
         };
         Ok((Self(server), task))
@@ -102,15 +110,13 @@ impl MqttServer {
             .collect()
     }
 
-    /// Returns the name and bound address of each listener.
+    /// Returns the name and bound address of each listener. A shard has no addresses.
     pub fn addresses(&self) -> Vec<(Arc<str>, Bind)> {
         let address = |handle: &ListenerHandle| {
-            (
-                Arc::clone(&handle.state.current().name),
-                handle.address.clone(),
-            )
+            let name = Arc::clone(&handle.state.current().name);
+            Some((name, handle.address.clone()?))
         };
-        self.0.listeners().iter().map(address).collect()
+        self.0.listeners().iter().filter_map(address).collect()
     }
 
     pub(crate) fn session_table(&self) -> &SessionTable {
@@ -167,6 +173,7 @@ impl ServerTask {
             egress,
             mut changes,
             store,
+            unclaimed,
             drain,
         } = self;
         let (sessions, finishing) = (&server.sessions, &server.tenants.finishing_tasks);
@@ -178,6 +185,10 @@ impl ServerTask {
         }
         // This needs the password files, which are not active yet when the store is loaded.
         reauthorize_retained(&server.current_contexts());
+        let mut mesh = server.start_mesh(unclaimed);
+        if let Some(mesh) = &mesh {
+            mesh.wait_for_filters().await;
+        }
         // Process overdue expiries and wills before any client connects.
         sessions.process_overdue_deadlines();
         let stop = stop.child_token();
@@ -191,7 +202,11 @@ impl ServerTask {
         }
         let resend_server = Arc::clone(&server);
         let mut resenders = RetainedResenders::new(move || resend_server.current_contexts());
-        let mut update_resenders = |tasks: &mut JoinSet<()>| resenders.update(tasks, &stop);
+        let mut update_resenders = |tasks: &mut JoinSet<()>| {
+            if server.resends_retained() {
+                resenders.update(tasks, &stop);
+            }
+        };
         update_resenders(&mut route_tasks);
         let sys_server = Arc::clone(&server);
         route_tasks.spawn(sys::run(move || sys_server.sys_topics(), stop.clone()));
@@ -247,6 +262,11 @@ impl ServerTask {
                         }
                     });
                 }
+                Some(error) = OptionFuture::from(mesh.as_mut().map(Mesh::wait_for_panic)) => {
+                    error!(%error, "mesh task panicked");
+                    stop.cancel();
+                    result = Err(RunError::Panicked);
+                }
                 // Stop if a route task panics. Otherwise its route would only appear idle.
                 Some(ended) = route_tasks.join_next(), if !stopping && !route_tasks.is_empty() => {
                     if let Err(error) = ended {
@@ -258,6 +278,9 @@ impl ServerTask {
             }
         }
         sessions.end_all();
+        if let Some(mesh) = mesh {
+            mesh.close().await;
+        }
         finishing.close();
         if timeout_at(deadline, finishing.wait()).await.is_err() {
             report.aborted_publishes = finishing.len();

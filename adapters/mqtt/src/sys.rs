@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::codec::{Publish, TopicName};
 use crate::metrics::ListenerMetrics;
-use crate::router::{Message, PublishContext, RetainedQuotaExceeded, Router};
+use crate::router::{Message, PublishContext, RetainedQuotaExceeded, Router, Scope};
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -77,7 +77,11 @@ impl SysTopics {
         let message = Arc::new(Message::new(publish, now));
         // If the retained quota is exhausted, still publish to current subscribers.
         let _: Result<_, RetainedQuotaExceeded> = self.router.retained().set(&message, now);
-        let context = PublishContext::default();
+        // In a cluster, each shard has its own values.
+        let context = PublishContext {
+            scope: Scope::Local,
+            ..PublishContext::default()
+        };
         self.router.publish(topic.as_bytes(), context, || message);
     }
 }

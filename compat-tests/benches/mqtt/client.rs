@@ -149,13 +149,13 @@ pub(crate) async fn connect_and_disconnect(
     }
 }
 
-async fn connect_from(address: SocketAddr, from: SocketAddr) -> io::Result<TcpStream> {
+pub(crate) async fn connect_from(address: SocketAddr, from: SocketAddr) -> io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.bind(from)?;
     socket.connect(address).await
 }
 
-async fn subscribe(
+pub(crate) async fn subscribe(
     (mut reading, mut writing): (OwnedReadHalf, OwnedWriteHalf),
     filter: &str,
     qos: u8,
@@ -265,7 +265,7 @@ fn packet_lengths(buffer: &[u8]) -> Option<(usize, usize)> {
     None
 }
 
-async fn connect(
+pub(crate) async fn connect(
     stream: TcpStream,
     name: &str,
     clean: bool,
@@ -299,7 +299,7 @@ fn connect_packet(name: &str, clean: bool, token: Option<&str>) -> BytesMut {
 async fn expect_connack(reading: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     let mut connack = [0; 4];
     reading.read_exact(&mut connack).await?;
-    if connack == [0x20, 2, 0, 0] {
+    if matches!(connack, [0x20, 2, _, 0]) {
         Ok(())
     } else {
         Err(io::Error::other(format!("refused: {connack:?}")))

@@ -33,7 +33,9 @@ impl NatsVersion {
     /// Every server that the tests run against.
     pub const ALL: [Self; 4] = [Self::System, Self::V2_10, Self::V2_12, Self::Current];
 
-    fn program(self) -> PathBuf {
+    /// Returns the path of the server's program, which may not be installed.
+    #[must_use]
+    pub fn program(self) -> PathBuf {
         let env_path = |name| std::env::var_os(name).map(PathBuf::from);
         let home = || env_path("HOME").unwrap_or_default().join(".cache");
         let cache = env_path("XDG_CACHE_HOME")

@@ -5,7 +5,9 @@ use std::fmt::Write as _;
 use super::{BenchTarget, Better, Figure, Ratio, Role, Verdict, format_amount, median};
 
 /// The sections of the page, in order.
-const SECTIONS: [&str; 6] = ["runtime", "mqtt", "zmq", "gateway", "routes", "amqp"];
+const SECTIONS: [&str; 7] = [
+    "runtime", "mqtt", "zmq", "gateway", "routes", "amqp", "cluster",
+];
 
 /// Returns the page with the figures of `benchmarks`. Other sections are copied from `previous`.
 #[must_use]
@@ -36,8 +38,8 @@ the absolute results. The lowest and highest per-round ratios follow in parenthe
 Higher is better for rates, lower for time and memory. A result within 3 % of its target counts as
 met. Absolute numbers apply only to the test machine, which also ran the clients and brokers.
 
-The `gateway` and `routes` benchmarks measure the gateway from `cargo build --release`. The `mqtt`
-and `amqp` benchmarks measure the static binary of the container image, which is built with LTO.
+The `mqtt` and `amqp` benchmarks measure the static binary of the container image, which is built
+with LTO. The others measure the gateway from `cargo build --release`.
 
 To run a benchmark, pass its heading to `compat-tests/bench`, as in `compat-tests/bench mqtt`. Add
 `--case NAME` to run one row. `compat-tests/bench report` updates this page from the last full run
@@ -77,6 +79,13 @@ Routes to and from RabbitMQ, and the gateway's AMQP 1.0 listener. lapin is an AM
 library. proton and fe2o3 are AMQP 1.0 client libraries.
 ";
 
+const CLUSTER: &str = "
+Three gateways with six shards on three NATS servers, compared with the MQTT listeners of three such
+servers. Both keep three replicas, with the default `sync_interval`. 100 publishers each send 64 B
+payloads to one subscriber. The idle cases run once: each session is connected and has one
+subscription, and CPU use and memory are the totals of all gateways and servers.
+";
+
 /// Returns the paragraph that introduces a benchmark.
 fn introduction(benchmark: &str) -> &'static str {
     match benchmark {
@@ -86,6 +95,7 @@ fn introduction(benchmark: &str) -> &'static str {
         "gateway" => GATEWAY,
         "routes" => ROUTES,
         "amqp" => AMQP,
+        "cluster" => CLUSTER,
         _ => "",
     }
 }

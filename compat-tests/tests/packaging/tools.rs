@@ -1,4 +1,4 @@
-//! The Helm chart, the book and the GitHub workflows, checked with tools from conda-forge.
+//! The Helm chart, the Compose cluster, the book and the workflows, checked with their own tools.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -92,6 +92,70 @@ fn every_part_of_the_chart_renders() {
     }
     let error = render(&[]).unwrap_err().to_string();
     assert!(error.contains("give the configuration"), "{error}");
+}
+
+/// Returns the text of the block scalar `key` of a ConfigMap.
+fn embedded_file(rendered: &str, key: &str) -> String {
+    let (_, rest) = rendered.split_once(&format!("  {key}: |\n")).unwrap();
+    let lines = rest.lines().map_while(|line| line.strip_prefix("    "));
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+/// Runs `weida-gateway check` on a main file and a file in `conf.d`.
+fn assert_gateway_accepts(main: &Path, included: &str) {
+    let folder = tempfile::tempdir().unwrap();
+    let path = |name: &str| folder.path().join(name);
+    std::fs::create_dir(path("conf.d")).unwrap();
+    std::fs::write(path("conf.d/cluster.toml"), included).unwrap();
+    let token = r#"token_file = "/run/secrets/admin_token""#;
+    let main = std::fs::read_to_string(main).unwrap();
+    let main = main.replace(token, r#"token_env = "TOKEN""#);
+    std::fs::write(path("gateway.toml"), main).unwrap();
+    let mut check = Command::new(weida_testkit::bin("weida-gateway").unwrap());
+    check.env("TOKEN", "0123456789abcdef".repeat(2));
+    check.env("WEIDA_GATEWAY__GATEWAY__DATA_DIR", path("data"));
+    output(check.arg("check").current_dir(folder.path())).unwrap();
+}
+
+fn assert_nats_accepts(config: &str) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, config).unwrap();
+    let venv = std::env::var_os("WEIDA_VENV").expect("WEIDA_VENV is set by compat-tests/run");
+    let mut server = Command::new(PathBuf::from(venv).join("bin/nats-server"));
+    output(server.args(["-t", "--name", "n", "-c"]).arg(file.path())).unwrap();
+}
+
+#[test]
+fn chart_renders_a_cluster() {
+    let render_with = |values: &str| {
+        let values = format!("cluster.enabled=true,networkPolicy.enabled=true,{values}");
+        render(&[&CONFIG[..], &["--set", &values]].concat())
+    };
+    let sharded = render_with("secret=key").unwrap();
+    assert_eq!(sharded.matches("kind: PodDisruptionBudget").count(), 2);
+    assert_nats_accepts(&embedded_file(&sharded, "nats.conf"));
+    let main = docker().join("kubernetes/gateway.toml");
+    assert_gateway_accepts(&main, &embedded_file(&sharded, "cluster.toml"));
+
+    // Standbys are never ready, so nothing may wait for them.
+    let standbys = render_with("secret=key,cluster.shards=1,cluster.broker=own").unwrap();
+    assert!(standbys.contains("maxUnavailable: 100%"));
+    assert!(!standbys.contains("PodDisruptionBudget") && !standbys.contains("StatefulSet"));
+    let own = "\n[[broker]]\nname = 'own'\nurl = 'nats://own'";
+    assert_gateway_accepts(&main, &(embedded_file(&standbys, "cluster.toml") + own));
+    assert_valid(&(sharded + &standbys));
+
+    let error = render_with("secret=").unwrap_err().to_string();
+    assert!(error.contains("identity.key"), "{error}");
+}
+
+#[test]
+fn files_of_the_compose_cluster_are_valid() {
+    let folder = docker().join("cluster");
+    assert_gateway_accepts(&folder.join("gateway.toml"), "");
+    assert_nats_accepts(&std::fs::read_to_string(folder.join("nats.conf")).unwrap());
+    let mut haproxy = Command::new("/usr/sbin/haproxy");
+    output(haproxy.args(["-c", "-f"]).arg(folder.join("haproxy.cfg"))).unwrap();
 }
 
 /// Every page in `SUMMARY.md` exists, and every page is in `SUMMARY.md`.

@@ -53,8 +53,8 @@ fn images_use_the_pinned_rust_version() {
 /// The image is in no registry, so a pull could only fetch an unrelated image of that name.
 #[test]
 fn compose_never_pulls_the_gateway_image() {
-    let compose = read("docker/compose.yaml");
+    let compose = read("docker/compose.yaml") + &read("docker/compose.cluster.yaml");
     let local = Regex::new(r"image: weida-gateway:local\s+pull_policy: never").unwrap();
-    assert_eq!(compose.matches("image: weida-gateway").count(), 2);
-    assert_eq!(local.find_iter(&compose).count(), 2);
+    assert_eq!(compose.matches("image: weida-gateway").count(), 3);
+    assert_eq!(local.find_iter(&compose).count(), 3);
 }

@@ -5,3 +5,44 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- define "name" -}}
 {{ printf "%s-weida-gateway" .Release.Name | trunc 52 | trimSuffix "-" }}
 {{- end -}}
+{{- define "nats.labels" -}}
+app.kubernetes.io/name: weida-gateway-nats
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end -}}
+{{- define "nats.name" -}}
+{{ include "name" . | trunc 47 | trimSuffix "-" }}-nats
+{{- end -}}
+{{- /* The URLs of the bundled servers, as a list. Takes the root context and a port. */ -}}
+{{- define "nats.urls" -}}
+{{- $name := include "nats.name" (first .) -}}
+[{{ range $index := until 3 }}{{ if $index }}, {{ end }}"nats://{{ $name }}-{{ $index }}.{{ $name }}:{{ last $ }}"{{ end }}]
+{{- end -}}
+{{- /* Prefers a separate node for each pod. Takes the pods' labels. */ -}}
+{{- define "antiAffinity" -}}
+podAntiAffinity:
+  preferredDuringSchedulingIgnoredDuringExecution:
+    - weight: 100
+      podAffinityTerm:
+        topologyKey: kubernetes.io/hostname
+        labelSelector:
+          matchLabels: {{- . | nindent 12 }}
+{{- end -}}
+{{- define "cluster.toml" -}}
+[cluster]
+name = {{ .Values.cluster.name | default .Release.Name | replace "." "-" | quote }}
+broker = {{ .Values.cluster.broker | default "cluster-store" | quote }}
+shards = {{ int .Values.cluster.shards }}
+{{- if gt (int .Values.cluster.shards) 1 }}
+bind = "0.0.0.0:7444"
+{{- end }}
+
+[identity]
+key_file = "/run/secrets/gateway/identity.key"
+{{- if not .Values.cluster.broker }}
+
+[[broker]]
+name = "cluster-store"
+url = {{ include "nats.urls" (list . 4222) }}
+nats.sync_always = true
+{{- end }}
+{{- end -}}

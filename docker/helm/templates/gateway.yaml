@@ -1,3 +1,5 @@
+{{- $cluster := .Values.cluster.enabled }}
+{{- $standbys := and $cluster (eq (int .Values.cluster.shards) 1) -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -5,6 +7,9 @@ metadata:
   labels: {{- include "labels" . | nindent 4 }}
 data:
   gateway.toml: {{ required "give the configuration: --set-file config=gateway.toml" .Values.config | quote }}
+  {{- if $cluster }}
+  cluster.toml: | {{- include "cluster.toml" . | nindent 4 }}
+  {{- end }}
 ---
 apiVersion: v1
 kind: Service
@@ -27,15 +32,28 @@ spec:
       protocol: TCP
       targetPort: admin
 ---
-# One replica: gateways cannot share a key or a store.
 apiVersion: apps/v1
-kind: StatefulSet
+kind: {{ ternary "Deployment" "StatefulSet" $cluster }}
 metadata:
   name: {{ include "name" . }}
   labels: {{- include "labels" . | nindent 4 }}
 spec:
+  {{- if not $cluster }}
   replicas: 1
   serviceName: {{ include "name" . }}
+  {{- else if $standbys }}
+  replicas: {{ .Values.cluster.replicas }}
+  # A standby is never ready, so an update cannot wait for one. It replaces all pods at once, and
+  # the old ones keep serving in their preStop hook while the new ones start.
+  strategy:
+    rollingUpdate: { maxSurge: 100%, maxUnavailable: 100% }
+  {{- else }}
+  replicas: {{ .Values.cluster.replicas }}
+  # Gives the shards time to move before the next gateway is replaced.
+  minReadySeconds: 10
+  strategy:
+    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+  {{- end }}
   selector:
     matchLabels: {{- include "labels" . | nindent 6 }}
   template:
@@ -44,9 +62,15 @@ spec:
       annotations:
         # Restarts the pod when the configuration changes.
         checksum/config: {{ .Values.config | sha256sum }}
+        {{- if $cluster }}
+        checksum/cluster: {{ include "cluster.toml" . | sha256sum }}
+        {{- end }}
     spec:
-      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds }}
+      terminationGracePeriodSeconds: {{ add .Values.terminationGracePeriodSeconds (ternary 30 0 $standbys) }}
       automountServiceAccountToken: false
+      {{- if $cluster }}
+      affinity: {{- include "antiAffinity" (include "labels" .) | nindent 8 }}
+      {{- end }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
@@ -66,6 +90,10 @@ spec:
             - { name: {{ .name }}, containerPort: {{ .port }}, protocol: {{ .protocol }} }
             {{- end }}
             - { name: admin, containerPort: 7480, protocol: TCP }
+          {{- if $standbys }}
+          lifecycle:
+            preStop: { sleep: { seconds: 30 } }
+          {{- end }}
           # Exec probes allow the admin address to stay on loopback.
           startupProbe:
             exec: { command: [/weida-gateway, status, --live] }
@@ -77,7 +105,7 @@ spec:
             timeoutSeconds: 3
           readinessProbe:
             exec: { command: [/weida-gateway, status, --ready] }
-            periodSeconds: 5
+            periodSeconds: {{ ternary 1 5 $standbys }}
             timeoutSeconds: 3
           resources: {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
@@ -88,11 +116,23 @@ spec:
             {{- end }}
       volumes:
         - name: config
+          {{- if $cluster }}
+          configMap:
+            name: {{ include "name" . }}
+            items:
+              - { key: gateway.toml, path: gateway.toml }
+              - { key: cluster.toml, path: conf.d/cluster.toml }
+        # A gateway rebuilds its copy of the store from JetStream at every start.
+        - name: data
+          emptyDir: {}
+          {{- else }}
           configMap: { name: {{ include "name" . }} }
+          {{- end }}
         {{- if .Values.secret }}
         - name: secret
           secret: { secretName: {{ .Values.secret }}, defaultMode: 0440 }
         {{- end }}
+  {{- if not $cluster }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -104,3 +144,4 @@ spec:
         resources:
           requests:
             storage: {{ .Values.storage.size }}
+  {{- end }}

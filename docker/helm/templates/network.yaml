@@ -16,4 +16,10 @@ spec:
         {{- if .Values.serviceMonitor.enabled }}
         - { port: 7480, protocol: TCP }
         {{- end }}
+    {{- if .Values.cluster.enabled }}
+    - from:
+        - podSelector:
+            matchLabels: {{- include "labels" . | nindent 14 }}
+      ports: [{ port: 7444, protocol: UDP }]
+    {{- end }}
 {{- end }}

@@ -1,8 +1,10 @@
-//! Active/standby operation of the weida gateway on a replicated log.
+//! Runs several weida gateways as a cluster, on logs that a broker replicates.
 //!
-//! Each gateway has a local copy of the store. One of them, the owner, appends its changes to a
-//! [`ReplicatedLog`]. The others apply the log to their copies, and one takes over when the owner
-//! releases the log or falls silent.
+//! # One shard
+//!
+//! A shard is a store with its own [`ReplicatedLog`]. Its [`Owner`] appends the store's changes to
+//! the log. A standby ([`Member::take_over`]) applies the log to a local copy, and takes over when
+//! the owner releases the log or falls silent.
 //!
 //! ```text
 //!            the log is empty, released, or silent for the lease;
@@ -18,31 +20,57 @@
 //! The lease only decides when a standby tries, and makes the old owner stop serving before then.
 //!
 //! `docs/decisions/0061-active-standby.md` explains the design.
+//!
+//! # Many shards
+//!
+//! Each gateway runs a [`Coordinator`], which announces the shards that it owns and follows in the
+//! members log. From these announcements, all gateways compute the same placement: an equal share
+//! of the shards for each, and one follower per shard. To move a shard, its next owner follows it
+//! until it has caught up, and the current owner then releases it.
+//!
+//! The members log only decides who follows a shard and when it is handed over. If that log is
+//! unavailable or lost, owners keep serving, and followers still take over.
 
+mod announcer;
 mod compaction;
+mod coordinator;
+mod members_log;
 mod owner;
+mod placement;
 mod record;
+mod roster;
+mod shard;
 #[cfg(test)]
 mod simulation;
 mod standby;
+mod status;
 mod store;
+mod view;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tracing::{info, warn};
 use weida_bridge::store::{Batch, KeyRange, LogError, ReplicatedLog};
 use weida_bridge::{Store, StoreError};
 
+pub use self::coordinator::{Coordinator, CoordinatorError};
+pub use self::members_log::set_shard_count;
 pub use self::owner::Owner;
+pub use self::shard::{OpenShard, OwnedShard, ShardStorage};
+pub use self::status::{
+    ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus, Status, StatusCell,
+};
+
+/// The key in [`Profile::settings`] of the number of shards. A [`Coordinator`] adds it by itself.
+pub const SHARDS_SETTING: &str = "`cluster.shards`";
 
 /// The pause before a failed operation is repeated, and between two reads of an idle log.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// One gateway of a cluster.
+/// One gateway's part in one shard.
 #[derive(Debug)]
 pub struct Member {
     /// The log that all gateways share.
@@ -59,52 +87,38 @@ pub struct Member {
     pub status: Arc<StatusCell>,
 }
 
-/// The description of a gateway in its claims and heartbeats.
+/// The description of a gateway in its claims, heartbeats and announcements.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Profile {
     /// A name for operators. It need not be unique.
     pub name: String,
+    /// The address at which the other gateways reach this one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<String>,
     /// The settings that must be the same on all gateways.
     pub settings: BTreeMap<String, String>,
 }
 
-/// A gateway's view of its cluster.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Status {
-    /// Whether this gateway is the owner.
-    pub is_owner: bool,
-    /// The name of the owner, if it is known and has not released the log.
-    pub owner: Option<String>,
-    /// The number of the last record that the local copy contains.
-    pub position: u64,
-    /// The number of records that the local copy lacked when it was last compared with the log.
-    pub lag: u64,
-    /// Why the log cannot be read or written at the moment.
-    pub problem: Option<String>,
-}
-
-/// The shared, current [`Status`].
-#[derive(Debug, Default)]
-pub struct StatusCell(Mutex<Status>);
-
-impl StatusCell {
-    /// Returns the current status.
-    pub fn get(&self) -> Status {
-        self.0.lock().clone()
+impl Profile {
+    fn encode(&self) -> Bytes {
+        serde_json::to_vec(self)
+            .expect("the keys are strings")
+            .into()
     }
 
-    fn update(&self, change: impl FnOnce(&mut Status)) {
-        change(&mut self.0.lock());
-    }
-
-    /// Sets the problem, and logs it if it has changed.
-    fn report(&self, problem: Option<String>) {
-        let previous = std::mem::replace(&mut self.0.lock().problem, problem.clone());
-        match problem {
-            _ if previous == problem => {}
-            Some(error) => warn!(code = "CLU003", error, "cluster log is unavailable"),
-            None => info!(code = "CLU004", "cluster log is available again"),
+    /// Compares the settings that both gateways have, so that a later release can add some.
+    fn check(&self, other: &Self) -> Result<(), ClusterError> {
+        for (key, ours) in &self.settings {
+            if let Some(theirs) = other.settings.get(key).filter(|theirs| *theirs != ours) {
+                return Err(ClusterError::Mismatch {
+                    key: key.clone(),
+                    ours: ours.clone(),
+                    theirs: theirs.clone(),
+                    owner: other.name.clone(),
+                });
+            }
         }
+        Ok(())
     }
 }
 
@@ -120,17 +134,29 @@ pub enum ClusterError {
     /// The log no longer has the records that the local copy was built from.
     #[error("the cluster log has lost records, or was deleted")]
     Replaced,
-    /// A setting differs from that of the owner.
+    /// A setting differs from that of a running gateway.
     #[error("{key} is {ours} here, but {theirs} on the active gateway {owner:?}; make them equal")]
     Mismatch {
         /// The name of the setting.
         key: String,
         /// Its value on this gateway.
         ours: String,
-        /// Its value on the owner.
+        /// Its value on the other gateway.
         theirs: String,
-        /// The name of the owner.
+        /// The name of the other gateway.
         owner: String,
+    },
+    /// The cluster's data is divided into another number of shards.
+    #[error(
+        "`cluster.shards` is {ours} here, but {theirs} in the cluster, whose sessions would be on \
+         the wrong shards; set it to {theirs}, or choose another `cluster.name` to start empty; \
+         only a cluster with one shard can be divided, as docs/cluster.md explains"
+    )]
+    ShardCount {
+        /// The number on this gateway.
+        ours: usize,
+        /// The number that the cluster has recorded.
+        theirs: usize,
     },
     /// A record cannot be decoded.
     #[error("record {0} of the cluster log is from a later release, or not from a gateway")]
@@ -151,6 +177,27 @@ impl ClusterError {
             self,
             Self::Overtaken | Self::LeaseExpired(_) | Self::Replaced
         )
+    }
+}
+
+/// The reason why one step of reading or writing a log failed.
+enum Failure {
+    Retry(String),
+    Fatal(ClusterError),
+}
+
+impl From<ClusterError> for Failure {
+    fn from(error: ClusterError) -> Self {
+        Self::Fatal(error)
+    }
+}
+
+impl From<LogError> for Failure {
+    fn from(error: LogError) -> Self {
+        match error {
+            LogError::Unavailable(problem) => Self::Retry(problem),
+            LogError::Incompatible(_) => Self::Fatal(ClusterError::Log(error)),
+        }
     }
 }
 

@@ -78,12 +78,14 @@ impl Owner {
     /// Commits a heartbeat, because the claim may have been sent long ago.
     pub(crate) async fn start(member: Member, id: u64, tail: Tail) -> Result<Self, ClusterError> {
         let (sender, requests) = mpsc::channel(MAX_QUEUED);
+        let deadline = Arc::new(Mutex::new(Instant::now() + member.lease * 3 / 4));
         let store = Arc::new(ReplicatedStore {
             copy: Arc::clone(&member.copy),
             requests: sender,
+            deadline: Arc::clone(&deadline),
         });
         let mut writer = Writer {
-            deadline: Arc::new(Mutex::new(Instant::now() + member.lease * 3 / 4)),
+            deadline,
             member,
             id,
             tail,
@@ -257,7 +259,12 @@ impl Writer {
             }
             sleep(PAUSE).await;
         }
-        *self.deadline.lock() = sent_at + self.member.lease * 3 / 4;
+        // A lease that has ended is not renewed, because the store may have reported that.
+        let mut deadline = self.deadline.lock();
+        if *deadline > Instant::now() {
+            *deadline = sent_at + self.member.lease * 3 / 4;
+        }
+        drop(deadline);
         let status = &self.member.status;
         status.report(None);
         status.update(|status| status.position = self.tail.next - 1);

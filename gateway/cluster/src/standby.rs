@@ -8,7 +8,7 @@ use weida_bridge::store::{Batch, KeyRange, LogError};
 
 use crate::owner::Tail;
 use crate::record::{Kind, Record, decode_writes};
-use crate::{ClusterError, Member, Owner, PAUSE, Profile, clear};
+use crate::{ClusterError, Failure, Member, Owner, PAUSE, Profile, clear};
 
 /// The state of the log, as far as it has been read.
 struct Standby {
@@ -16,6 +16,8 @@ struct Standby {
     start: Option<u64>,
     /// The end of the log when this gateway first saw it.
     joined_at: Option<u64>,
+    /// The end of the log when it was last compared with the copy.
+    compared_end: u64,
     tail: Tail,
     /// The writer of the last valid record.
     owner: Option<u64>,
@@ -25,12 +27,6 @@ struct Standby {
     parts: BytesMut,
     /// When the last valid record was read, which is after it was sent.
     last_seen: Instant,
-}
-
-/// The reason why a step of a standby failed.
-enum Failure {
-    Retry(String),
-    Fatal(ClusterError),
 }
 
 impl Member {
@@ -43,6 +39,14 @@ impl Member {
     /// # Cancel safety
     /// If the future is dropped just after its claim, the other gateways wait for the lease.
     pub async fn take_over(self) -> Result<Owner, ClusterError> {
+        self.follow(|| sleep(PAUSE)).await
+    }
+
+    /// Takes over like [`take_over`](Self::take_over), and awaits `idle` at the end of the log.
+    pub(crate) async fn follow<F: Future>(
+        self,
+        idle: impl Fn() -> F,
+    ) -> Result<Owner, ClusterError> {
         let id = rand::random();
         let mut standby = Standby::new();
         clear(&*self.copy, KeyRange::all()).await?;
@@ -54,11 +58,15 @@ impl Member {
                     standby.compare(&self).await?;
                     compared_at = Some(now);
                 }
-                standby.step(&self, id).await
+                if standby.read(&self, Some(id)).await? {
+                    return Ok(true);
+                }
+                let is_due = standby.is_free || standby.last_seen.elapsed() >= self.lease;
+                Ok(is_due && standby.claim(&self, id).await?)
             };
             match step.await {
                 Ok(true) => self.status.report(None),
-                Ok(false) => sleep(PAUSE).await,
+                Ok(false) => drop(idle().await),
                 Err(Failure::Retry(problem)) => {
                     self.status.report(Some(problem));
                     sleep(PAUSE).await;
@@ -68,6 +76,37 @@ impl Member {
         }
         Owner::start(self, id, standby.tail).await
     }
+
+    /// Applies the log to the local copy, at least up to its current end, and never claims it. The
+    /// settings are not compared.
+    ///
+    /// # Errors
+    /// Fails if the local copy is unusable, or if no record can be read for the lease.
+    pub async fn catch_up(mut self) -> Result<(), ClusterError> {
+        self.profile.settings.clear();
+        let mut standby = Standby::new();
+        clear(&*self.copy, KeyRange::all()).await?;
+        let mut deadline = Instant::now() + self.lease;
+        while standby.joined_at != Some(1) && !self.status.get().is_caught_up {
+            let step = async {
+                if standby.joined_at.is_none() {
+                    standby.compare(&self).await?;
+                } else if !standby.read(&self, None).await? {
+                    return Err(Failure::Retry("records are missing from the log".into()));
+                }
+                Ok(())
+            };
+            match step.await {
+                Ok(()) => deadline = Instant::now() + self.lease,
+                Err(Failure::Retry(_)) if Instant::now() < deadline => sleep(PAUSE).await,
+                Err(Failure::Retry(problem)) => {
+                    return Err(ClusterError::Log(LogError::Unavailable(problem)));
+                }
+                Err(Failure::Fatal(error)) => return Err(error),
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Standby {
@@ -75,6 +114,7 @@ impl Standby {
         Self {
             start: None,
             joined_at: None,
+            compared_end: u64::MAX,
             tail: Tail {
                 next: 1,
                 base: 1,
@@ -102,17 +142,18 @@ impl Standby {
         self.joined_at.get_or_insert(end);
         let lag = end.checked_sub(self.tail.next);
         let lag = lag.ok_or(ClusterError::Replaced)?;
-        member.status.update(|status| status.lag = lag);
+        let has_kept_up = self.tail.next >= std::mem::replace(&mut self.compared_end, end);
+        member.status.update(|status| {
+            status.lag = lag;
+            status.is_caught_up &= has_kept_up;
+        });
         Ok(())
     }
 
-    /// Applies the next records and returns true, or claims the log if that is due.
-    async fn step(&mut self, member: &Member, id: u64) -> Result<bool, Failure> {
+    /// Applies the next records, and returns whether there were any. `id` marks our own claims.
+    async fn read(&mut self, member: &Member, id: Option<u64>) -> Result<bool, Failure> {
         let records = member.log.read(self.tail.next).await?;
         if records.is_empty() {
-            if self.is_free || self.last_seen.elapsed() >= member.lease {
-                self.claim(member, id).await?;
-            }
             return Ok(false);
         }
         // The owner has accepted these writes, so they must not fail for lack of space here.
@@ -133,13 +174,20 @@ impl Standby {
             let position = self.tail.next - 1;
             let applied = position.saturating_sub(status.position);
             (status.position, status.lag) = (position, status.lag.saturating_sub(applied));
+            let is_complete = self.start.is_some_and(|start| start <= self.tail.base);
+            status.is_caught_up |= is_complete && self.tail.next >= self.compared_end;
+            status.claim = (status.claim).filter(|at| *at > position || self.owner == id);
             let name = profile.as_ref().map(|(_, profile)| profile.name.clone());
             status.owner = name
                 .or_else(|| status.owner.take())
                 .filter(|_| !self.is_free);
         });
-        if let Some((sequence, owner)) = profile.filter(|_| !self.is_free) {
-            self.check_settings(member, sequence, owner)?;
+        // The owner may be absent from the members log, as an import or an earlier release is.
+        // Older records do not count, so that settings can change while all gateways are stopped.
+        if let Some((sequence, owner)) = profile.filter(|_| !self.is_free)
+            && self.joined_at.is_some_and(|end| sequence >= end)
+        {
+            member.profile.check(&owner)?;
         }
         if let Some(missing) = gap {
             if member.log.bounds().await?.start <= missing {
@@ -147,6 +195,7 @@ impl Standby {
             }
             // The owner has compacted the log past this gateway's position.
             *self = Self::new();
+            member.status.update(|status| status.is_caught_up = false);
             let cleared = clear(&*member.copy, KeyRange::all()).await;
             cleared.map_err(ClusterError::Copy)?;
         }
@@ -188,62 +237,15 @@ impl Standby {
         Ok(())
     }
 
-    /// Compares the settings with those of a running owner. Older records do not count, so that the
-    /// settings can change while all gateways are stopped.
-    fn check_settings(
-        &self,
-        member: &Member,
-        sequence: u64,
-        owner: Profile,
-    ) -> Result<(), ClusterError> {
-        let mut settings = member.profile.settings.iter();
-        let difference = settings.find_map(|(key, ours)| {
-            let theirs = owner.settings.get(key).filter(|theirs| *theirs != ours)?;
-            Some((key.clone(), ours.clone(), theirs.clone()))
-        });
-        match difference.filter(|_| self.joined_at.is_some_and(|end| sequence >= end)) {
-            None => Ok(()),
-            Some((key, ours, theirs)) => Err(ClusterError::Mismatch {
-                key,
-                ours,
-                theirs,
-                owner: owner.name,
-            }),
-        }
-    }
-
     /// Tries to append a claim. The next read shows whether it counts.
-    async fn claim(&self, member: &Member, id: u64) -> Result<(), Failure> {
+    async fn claim(&self, member: &Member, id: u64) -> Result<bool, Failure> {
         if let Some(start) = self.start.filter(|start| *start > self.tail.base) {
             let (first, last) = (self.tail.base, start - 1);
             let problem = format!("records {first} to {last} were deleted, but are still needed");
             return Err(Failure::Retry(problem));
         }
         let claim = self.tail.record(Kind::Claim, id, member.profile.encode());
-        member.log.append(claim.sequence, claim.encode()).await?;
-        Ok(())
-    }
-}
-
-impl Profile {
-    pub(crate) fn encode(&self) -> Bytes {
-        serde_json::to_vec(self)
-            .expect("the keys are strings")
-            .into()
-    }
-}
-
-impl From<ClusterError> for Failure {
-    fn from(error: ClusterError) -> Self {
-        Self::Fatal(error)
-    }
-}
-
-impl From<LogError> for Failure {
-    fn from(error: LogError) -> Self {
-        match error {
-            LogError::Unavailable(problem) => Self::Retry(problem),
-            LogError::Incompatible(_) => Self::Fatal(ClusterError::Log(error)),
-        }
+        (member.status).update(|status| status.claim = Some(claim.sequence));
+        Ok(member.log.append(claim.sequence, claim.encode()).await?)
     }
 }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use weida_bridge::store::{Batch, CommitToken, KeyRange, RangeSummary, StoreStats};
 use weida_bridge::{BoxFuture, Store, StoreError};
 
@@ -19,6 +21,8 @@ pub(crate) struct Request {
 pub(crate) struct ReplicatedStore {
     pub(crate) copy: Arc<dyn Store>,
     pub(crate) requests: mpsc::Sender<Request>,
+    /// The end of the owner's lease.
+    pub(crate) deadline: Arc<Mutex<Instant>>,
 }
 
 impl Store for ReplicatedStore {
@@ -50,5 +54,9 @@ impl Store for ReplicatedStore {
 
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
         self.copy.stats()
+    }
+
+    fn is_fenced(&self) -> bool {
+        *self.deadline.lock() <= Instant::now()
     }
 }

@@ -10,6 +10,7 @@
 //! | Authentication and roles | `access` |
 //! | Connections and TLS | `listener`, `socket`, `tls` |
 //! | Actions that outlive their connection | `pending_actions` |
+//! | Clusters with several shards | `shards`, `ban_sync` |
 //!
 //! # Limits
 //!
@@ -19,6 +20,7 @@
 //! A connection lasts at most 30 s, or an hour if it streams events.
 
 mod access;
+mod ban_sync;
 mod dashboard;
 mod handlers;
 mod listener;
@@ -27,6 +29,7 @@ mod paging;
 mod pending_actions;
 mod problem;
 mod requests;
+mod shards;
 mod socket;
 mod tls;
 
@@ -54,6 +57,7 @@ use self::handlers::{
 };
 use self::listener::{AdminListener, AdminSocket, ClientInfo};
 use self::problem::Problem;
+use self::shards::ShardClient;
 use self::socket::SocketFile;
 use crate::config::{self, Role};
 use crate::topology::state::GatewayState;
@@ -62,6 +66,8 @@ use crate::topology::state::GatewayState;
 const MAX_CONNECTIONS: usize = 64;
 /// Maximum lifetime of a connection.
 const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
+/// Maximum lifetime of a streamed response.
+const STREAM_LIFETIME: Duration = Duration::from_hours(1);
 /// Time allowed for in-flight responses to finish after shutdown begins.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of a request body, in bytes.
@@ -145,13 +151,16 @@ impl AdminServer {
         let (local, file) = socket.map_or((None, None), |(listener, file)| (Some(listener), file));
         let certificates = config.tls.as_ref().map(|tls| ServerTls::load(tls, &[]));
         let access = AccessControl::new(config, certificates.transpose()?);
-        let router = router(&access, state, config.dashboard);
+        let router = router(&access, Arc::clone(&state), config.dashboard);
+        let shards = shards::serve(state, Arc::clone(&access));
         let server_access = Arc::clone(&access);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
         let thread = std::thread::Builder::new()
             .name("admin".into())
             .spawn(move || {
+                // The task ends with the runtime.
+                runtime.spawn(shards);
                 runtime.block_on(serve(listener, local, router, server_access, stopped));
                 // A blocking task stuck on a hung file system must not delay process exit.
                 runtime.shutdown_background();
@@ -189,12 +198,9 @@ impl Drop for AdminServer {
     }
 }
 
-fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool) -> Router {
-    let probes = Router::new()
-        .route("/livez", get(probes::livez))
-        .route("/readyz", get(probes::readyz))
-        .route("/metrics", get(probes::metrics));
-    let view = Router::new()
+/// Returns the endpoints that require the role `view`.
+fn view_endpoints() -> Router<Arc<GatewayState>> {
+    Router::new()
         .route("/api/v1/openapi.json", get(openapi::openapi))
         .route("/api/v1/status", get(process::status))
         .route("/api/v1/config", get(process::config))
@@ -220,8 +226,12 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
         )
         .route("/api/v1/bans", get(bans::list))
         .route("/api/v1/refusals", get(events::refusals))
-        .route("/api/v1/events", get(events::events));
-    let operate = Router::new()
+        .route("/api/v1/events", get(events::events))
+}
+
+/// Returns the endpoints that require the role `operate`.
+fn operate_endpoints() -> Router<Arc<GatewayState>> {
+    Router::new()
         .route("/api/v1/config:check", post(process::check))
         .route("/api/v1/bans", post(bans::add).delete(bans::remove))
         .route("/api/v1/sessions:disconnect", post(bans::disconnect))
@@ -248,7 +258,17 @@ fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool
             "/api/v1/spools/{name}",
             get(spools::export).post(spools::apply_action),
         )
-        .route("/api/v1/sessions/{id}", delete(sessions::end));
+        .route("/api/v1/sessions/{id}", delete(sessions::end))
+}
+
+fn router(access: &Arc<AccessControl>, state: Arc<GatewayState>, dashboard: bool) -> Router {
+    let probes = Router::new()
+        .route("/livez", get(probes::livez))
+        .route("/readyz", get(probes::readyz))
+        .route("/metrics", get(probes::metrics));
+    let select = from_fn_with_state(ShardClient::new(Arc::clone(&state)), shards::select);
+    let view = view_endpoints().route_layer(select.clone());
+    let operate = operate_endpoints().route_layer(select);
     let admin = Router::new()
         .route("/api/v1/reload", post(process::reload))
         .route("/api/v1/drain", post(process::drain))

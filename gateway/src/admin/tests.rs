@@ -701,6 +701,7 @@ mod client_certificates;
 mod dead_letter;
 mod openapi_schema;
 mod operators;
+mod shards;
 mod tap;
 
 /// The index page and every file it references are served without a token, with a policy that

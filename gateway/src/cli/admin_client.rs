@@ -30,6 +30,9 @@ pub(super) struct AdminArgs {
         env = "WEIDA_GATEWAY_TOKEN_FILE"
     )]
     token_file: Option<PathBuf>,
+    /// In a cluster with several shards, apply the command only to this shard.
+    #[arg(long, global = true, value_name = "NUMBER")]
+    shard: Option<usize>,
     #[command(flatten)]
     tls: TlsFiles,
 }
@@ -39,15 +42,18 @@ impl AdminArgs {
         Self {
             url: Some(url.to_owned()),
             token_file: token_file.map(Path::to_owned),
-            tls: TlsFiles::default(),
+            ..Self::default()
         }
     }
 }
 
 /// A client for one gateway.
+#[derive(Clone)]
 pub(super) struct AdminClient {
     endpoint: AdminEndpoint,
     pub(super) token: Option<Zeroizing<String>>,
+    /// The shard that each request selects.
+    pub(super) shard: Option<usize>,
 }
 
 impl AdminClient {
@@ -66,6 +72,7 @@ impl AdminClient {
         Ok(Self {
             endpoint,
             token: token.or(configured_token),
+            shard: args.shard,
         })
     }
 
@@ -79,7 +86,15 @@ impl AdminClient {
 
     fn request(&self, method: Method<'_>, path: &str) -> Result<HttpResponse, HttpError> {
         let token = self.token.as_ref().map(|token| token.as_str());
-        http::request(&self.endpoint, method, path, token)
+        http::request(&self.endpoint, method, &self.with_shard(path), token)
+    }
+
+    fn with_shard(&self, path: &str) -> String {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        match self.shard {
+            Some(index) => format!("{path}{separator}shard={index}"),
+            None => path.to_owned(),
+        }
     }
 
     /// Returns the JSON response to a request.
@@ -115,7 +130,7 @@ impl AdminClient {
     ) -> Result<T, u8> {
         let token = self.token.as_ref().map(|token| token.as_str());
         let parse = |line: &[u8]| on_line(&serde_json::from_slice(line).unwrap_or_default());
-        let result = http::read_lines(&self.endpoint, path, token, parse)
+        let result = http::read_lines(&self.endpoint, &self.with_shard(path), token, parse)
             .map_err(|error| self.report_unreachable(&error))?;
         result.map_err(
             |response| match serde_json::from_str::<Value>(&response.body) {
@@ -127,14 +142,28 @@ impl AdminClient {
 
     /// Returns all items of a paginated list. `filter` is empty or starts with `&`.
     pub(super) fn all_pages(&self, path: &str, filter: &str) -> Result<Vec<Value>, u8> {
+        let result = self.try_all_pages(path, filter)?;
+        result.map_err(|problem| report_problem(&problem))
+    }
+
+    /// Like [`all_pages`](Self::all_pages), but returns a problem document instead of printing it.
+    pub(super) fn try_all_pages(
+        &self,
+        path: &str,
+        filter: &str,
+    ) -> Result<Result<Vec<Value>, Value>, u8> {
         let (mut items, mut cursor) = (Vec::new(), String::new());
         loop {
-            let page = self.json(Method::Get, &format!("{path}?limit=1000{filter}{cursor}"))?;
+            let path = format!("{path}?limit=1000{filter}{cursor}");
+            let page = match self.try_json(Method::Get, &path)? {
+                Ok(page) => page,
+                Err(problem) => return Ok(Err(problem)),
+            };
             items.extend_from_slice(as_array(&page["items"]));
             match page["cursor"].as_str() {
                 Some(next) => cursor = format!("&cursor={}", percent_encode(next)),
-                None if items.is_empty() => return self.reject_standby().map(|()| items),
-                None => return Ok(items),
+                None if items.is_empty() => return self.reject_standby().map(|()| Ok(items)),
+                None => return Ok(Ok(items)),
             }
         }
     }
@@ -145,10 +174,12 @@ impl AdminClient {
         let response = self.get("/api/v1/status").ok();
         let status = response.and_then(|response| serde_json::from_str(&response.body).ok());
         let status: Value = status.unwrap_or_default();
-        if status["cluster"]["role"] != "standby" {
+        let cluster = &status["cluster"];
+        // With several shards, any gateway passes a request to the shard's owner.
+        if cluster["role"] != "standby" || as_array(&cluster["shards"]).len() > 1 {
             return Ok(());
         }
-        let advice = match sanitize(&status["cluster"]["active"]) {
+        let advice = match sanitize(&cluster["active"]) {
             active if active.is_empty() => "see `weida-gateway cluster status`".to_owned(),
             active => format!("run the command on the active gateway, {active}"),
         };

@@ -91,7 +91,9 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> u8 {
             terminal::report(&report);
             match (code, &config) {
                 (OK, Some(config)) => {
-                    let mut lines: Vec<_> = config.routes.iter().map(guarantee::describe).collect();
+                    let describe =
+                        |route| guarantee::describe(route) + &guarantee::placement(config, route);
+                    let mut lines: Vec<_> = config.routes.iter().map(describe).collect();
                     lines.push(format!(
                         "{}: valid; {}",
                         input.file.display(),

@@ -1,17 +1,18 @@
 //! `cluster status` and `cluster import`.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::admin_client::{AdminArgs, AdminClient, sanitize};
+use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::Method;
 use super::run::{block_on, runtime};
 use super::{GlobalArgs, config_input, terminal};
-use crate::config::load;
+use crate::config::{load, shard_folders};
 use crate::process::cluster;
 
 /// Minimum time between two progress lines.
@@ -25,7 +26,7 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Show a running gateway's role, and which gateway is active.
+    /// Show the gateways and shards of the cluster, as a running gateway sees them.
     Status {
         #[command(flatten)]
         admin: AdminArgs,
@@ -59,28 +60,70 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
 
 fn describe(cluster: &Value) -> String {
     let text = |key: &str| sanitize(&cluster[key]);
+    let is_sharded = as_array(&cluster["shards"]).len() > 1;
     let lines = [
         ("cluster", text("name")),
         ("gateway", text("gateway")),
         ("role", text("role")),
-        ("active", text("active")),
-        ("position", cluster["position"].to_string()),
-        ("lag", cluster["lag"].to_string()),
+        (
+            "active",
+            if is_sharded {
+                String::new()
+            } else {
+                text("active")
+            },
+        ),
         ("problem", text("problem")),
     ];
     let lines = lines.iter().filter(|(_, value)| !value.is_empty());
-    Vec::from_iter(lines.map(|(key, value)| format!("{key:<9} {value}"))).join("\n")
+    let summary = Vec::from_iter(lines.map(|(key, value)| format!("{key:<9} {value}")));
+    let cell = |value: &Value| match value {
+        Value::Null => "-".to_owned(),
+        Value::String(_) => sanitize(value),
+        Value::Array(items) if items.is_empty() => "-".to_owned(),
+        Value::Array(items) => Vec::from_iter(items.iter().map(Value::to_string)).join(","),
+        other => other.to_string(),
+    };
+    let gateways = as_array(&cluster["gateways"]).iter();
+    let gateways = terminal::table(
+        ["GATEWAY", "ADDRESS", "STATE", "SHARDS"],
+        gateways
+            .map(|gateway| ["name", "address", "state", "shards"].map(|key| cell(&gateway[key]))),
+    );
+    let keys = ["index", "owner", "standby", "position", "lag", "problem"];
+    let shards = as_array(&cluster["shards"]).iter();
+    let shards = terminal::table(
+        ["SHARD", "OWNER", "STANDBY", "POSITION", "LAG", "PROBLEM"],
+        shards.map(|shard| keys.map(|key| cell(&shard[key]))),
+    );
+    [summary.join("\n"), gateways, shards].join("\n\n")
 }
 
 fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u8, u8> {
     let input = config_input(global.file());
     let (config, _warnings) = load(&input).map_err(|errors| terminal::invalid(&errors))?;
+    let config = Arc::new(config);
     let Some(settings) = &config.cluster else {
         return Err(terminal::fail_with("the configuration has no [cluster]"));
     };
     let folder = backup.unwrap_or(&settings.standalone_store);
     // Any other folder would be opened as an empty store, which would replace the cluster's.
-    super::store::open_intact(folder, &config.store.path)?;
+    let mut folders = shard_folders(folder);
+    if folders.is_empty() {
+        folders.push(folder.to_owned());
+    }
+    let copies = &config.store.path;
+    for folder in &folders {
+        if is_inside(folder, copies) {
+            return Err(terminal::fail_with(format!(
+                "{} is among the gateway's local copies, which an import replaces; move it out of \
+                 {} first",
+                folder.display(),
+                copies.display()
+            )));
+        }
+        super::store::open_intact(folder, copies)?;
+    }
     terminal::note(format!(
         "waiting for the store of cluster {}",
         settings.name
@@ -93,7 +136,7 @@ fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u
         }
     };
     let import = Box::pin(cluster::import(
-        &config, settings, folder, replace, progress,
+        &config, settings, &folders, replace, progress,
     ));
     let rows = block_on(runtime(&config)?, import);
     let rows = rows.map_err(|error| terminal::fail_with(error.reason))?;
@@ -111,4 +154,29 @@ fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u
     Ok(terminal::out(format!(
         "imported {rows} records; you can delete {old}"
     )))
+}
+
+/// Returns whether `folder` is `parent` or inside it, after following symbolic links.
+fn is_inside(folder: &Path, parent: &Path) -> bool {
+    let paths = folder.canonicalize().ok().zip(parent.canonicalize().ok());
+    paths.is_some_and(|(folder, parent)| folder.starts_with(parent))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn source_among_the_local_copies_is_detected() {
+        let data = tempfile::tempdir().unwrap();
+        let path = |name| data.path().join(name);
+        for folder in ["copy/shard-3", "copy.lost/shard-3"] {
+            std::fs::create_dir_all(path(folder)).unwrap();
+        }
+        std::os::unix::fs::symlink(path("copy/shard-3"), path("link")).unwrap();
+        for source in ["copy", "copy/shard-3", "link"] {
+            assert!(is_inside(&path(source), &path("copy")), "{source}");
+        }
+        assert!(!is_inside(&path("copy.lost/shard-3"), &path("copy")));
+    }
 }

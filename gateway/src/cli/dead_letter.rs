@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::admin_client::{AdminClient, percent_encode, sanitize};
 use super::http::Method;
-use super::{OK, terminal};
+use super::{OK, shards, terminal};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -45,8 +45,9 @@ pub(super) fn run(client: &AdminClient, command: &Command) -> Result<u8, u8> {
     match command {
         Command::List { name, json } => list_all(client, name, *json),
         Command::Show { id } => {
-            let path = format!("/api/v1/deadletters/{}?payload=1", percent_encode(id));
-            let dead_letter = client.json(Method::Get, &path)?;
+            let path = format!("/api/v1/deadletters/{}", percent_encode(id));
+            let client = client.shard_with(&path)?;
+            let dead_letter = client.json(Method::Get, &format!("{path}?payload=1"))?;
             Ok(terminal::out(format!("{dead_letter:#}")))
         }
         Command::Replay { name, id } => apply(client, name, id.as_deref(), "replay"),
@@ -55,17 +56,21 @@ pub(super) fn run(client: &AdminClient, command: &Command) -> Result<u8, u8> {
 }
 
 fn apply(client: &AdminClient, name: &str, id: Option<&str>, action: &str) -> Result<u8, u8> {
-    let path = match id {
+    let result = match id {
         Some(id) => {
-            let id = full_id(name, id)?;
-            format!("/api/v1/deadletters/{}:{action}", percent_encode(&id))
+            let path = format!(
+                "/api/v1/deadletters/{}",
+                percent_encode(&full_id(name, id)?)
+            );
+            let client = client.shard_with(&path)?;
+            client.json(Method::Post(""), &format!("{path}:{action}"))?
         }
-        None => format!(
-            "/api/v1/deadletters:{action}?route={}",
-            percent_encode(name)
-        ),
+        None => {
+            let route = percent_encode(name);
+            let path = format!("/api/v1/deadletters:{action}?route={route}");
+            client.total(Method::Post(""), &path)?
+        }
     };
-    let result = client.json(Method::Post(""), &path)?;
     Ok(terminal::out(summary(&result, action)))
 }
 
@@ -93,7 +98,7 @@ pub(super) fn summary(response: &Value, action: &str) -> String {
 
 fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<u8, u8> {
     let filter = format!("&route={}", percent_encode(name));
-    let dead_letters = client.all_pages("/api/v1/deadletters", &filter)?;
+    let dead_letters = client.list_shards("/api/v1/deadletters", &filter)?;
     if as_json {
         let all = json!({ "schema": 1, "deadletters": dead_letters });
         return Ok(terminal::out(all));
@@ -101,8 +106,9 @@ fn list_all(client: &AdminClient, name: &str, as_json: bool) -> Result<u8, u8> {
     let lines = dead_letters.iter().map(|dead_letter| {
         let count = |key: &str| dead_letter[key].as_u64().unwrap_or_default();
         terminal::out(format!(
-            "{} {} after {} attempts ({}), {:?}, {} bytes",
+            "{}{} {} after {} attempts ({}), {:?}, {} bytes",
             sanitize(&dead_letter["id"]),
+            shards::suffix(dead_letter),
             sanitize(&dead_letter["cause"]),
             count("attempts"),
             sanitize(&dead_letter["error"]),

@@ -24,6 +24,7 @@ mod reload;
 mod routes;
 mod run;
 mod sessions;
+mod shards;
 mod spool;
 mod status;
 mod store;

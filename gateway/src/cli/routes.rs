@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::admin_client::{AdminArgs, AdminClient, percent_encode, sanitize};
 use super::http::Method;
 use super::publish::{MAX_PAYLOAD_BYTES, parse_header, read_payload};
-use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, terminal};
+use super::{FAILED, GlobalArgs, INVALID, OK, dead_letter, shards, terminal};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -33,7 +33,7 @@ enum Command {
         name: String,
     },
     /// Stop reading from a route's source. Buffered messages are still delivered. The pause lasts
-    /// until `resume` or a restart.
+    /// until `resume`, a restart, or a move of the shard to another gateway.
     Pause {
         /// Route name.
         name: String,
@@ -90,13 +90,13 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
     match &arguments.command {
         Command::List { json } => list_all(&client, *json),
         Command::Show { name } => client
-            .json(Method::Get, &route_path(name, ""))
+            .total(Method::Get, &route_path(name, ""))
             .map(|route| terminal::out(format!("{route:#}"))),
         Command::Pause { name } => client
-            .json(Method::Post(""), &route_path(name, ":pause"))
+            .total(Method::Post(""), &route_path(name, ":pause"))
             .map(|route| terminal::out(line(&route))),
         Command::Resume { name } => client
-            .json(Method::Post(""), &route_path(name, ":resume"))
+            .total(Method::Post(""), &route_path(name, ":resume"))
             .map(|route| terminal::out(line(&route))),
         Command::Test(message) => test(&client, message),
         Command::Replay { name, since } => {
@@ -106,7 +106,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
                 percent_encode(since)
             );
             client
-                .json(Method::Post(""), &path)
+                .total(Method::Post(""), &path)
                 .map(|result| terminal::out(dead_letter::summary(&result, "replay")))
         }
         Command::Dead(command) => dead_letter::run(&client, command),
@@ -119,7 +119,7 @@ fn route_path(name: &str, action: &str) -> String {
 }
 
 fn list_all(client: &AdminClient, as_json: bool) -> Result<u8, u8> {
-    let routes = client.all_pages("/api/v1/routes", "")?;
+    let routes = shards::add_routes(client.list_shards("/api/v1/routes", "")?);
     if as_json {
         return Ok(terminal::out(json!({ "schema": 1, "routes": routes })));
     }

@@ -10,9 +10,10 @@ use tokio::time::Instant;
 use weida_store::DamageKind;
 
 use super::admin_client::{AdminArgs, AdminClient};
+use super::run::{block_on, runtime};
 use super::{FAILED, GlobalArgs, OK, config_input, terminal};
-use crate::config::{Config, StoreEngine, load};
-use crate::process::DataDir;
+use crate::config::{ClusterConfig, Config, StoreEngine, StoreSettings, load, shard_folders};
+use crate::process::{DataDir, cluster};
 use crate::store::tools::{self, Findings, Snapshot};
 use crate::store::{FolderError, open_error};
 
@@ -85,15 +86,62 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
              backup, run `weida-gateway cluster import FOLDER --replace`",
         ));
     }
+    match (&config.cluster, &arguments.command) {
+        (Some(cluster), Command::Backup { folder }) if config.has_several_shards() => {
+            back_up_shards(&config, cluster, folder)
+        }
+        (_, command) if config.has_several_shards() => {
+            let copies = shard_folders(&config.store.path);
+            if copies.is_empty() {
+                return Err(terminal::fail_with("this gateway has no copy of a shard"));
+            }
+            copies.into_iter().try_fold(OK, |code, path| {
+                let store = config.store.clone();
+                let store = StoreSettings { path, ..store };
+                Ok(code.max(run_on(global, &config, &store, command)?))
+            })
+        }
+        (_, command) => run_on(global, &config, &config.store, command),
+    }
+}
+
+/// Reads all shards from the cluster's logs, because each gateway has copies of only some.
+fn back_up_shards(config: &Config, cluster: &ClusterConfig, folder: &Path) -> Result<u8, u8> {
+    let failed = |error: &dyn std::fmt::Display| fail("cannot write the backup", folder, error);
+    if folder
+        .read_dir()
+        .is_ok_and(|mut files| files.next().is_some())
+    {
+        return Err(failed(&FolderError::NotEmpty(folder.to_owned())));
+    }
+    let backup = Box::pin(cluster::back_up(
+        config,
+        cluster,
+        folder,
+        progress("copied"),
+    ));
+    let rows = block_on(runtime(config)?, backup).map_err(|error| failed(&error.reason))?;
+    let (shards, folder) = (cluster.shards.get(), folder.display());
+    Ok(terminal::out(format!(
+        "copied {rows} records of {shards} shards to {folder}"
+    )))
+}
+
+fn run_on(
+    global: &GlobalArgs,
+    config: &Config,
+    store: &StoreSettings,
+    command: &Command,
+) -> Result<u8, u8> {
     let open = || {
-        let snapshot = Snapshot::open(&config.store.path);
-        snapshot.map_err(|error| terminal::fail(&open_error(&config.store, error)))
+        let snapshot = Snapshot::open(&store.path);
+        snapshot.map_err(|error| terminal::fail(&open_error(store, error)))
     };
-    match &arguments.command {
-        Command::Status { json } => Ok(status(&config.store.path, &open()?, *json)),
+    match command {
+        Command::Status { json } => Ok(status(&store.path, &open()?, *json)),
         Command::Verify => verify(&open()?, FAILED),
         Command::Repair { dry_run: true, .. } => verify(&open()?, OK),
-        Command::Repair { start_empty, .. } => repair(&config, *start_empty),
+        Command::Repair { start_empty, .. } => repair(config, *start_empty),
         Command::Backup { folder } => {
             if config.cluster.is_some() {
                 AdminClient::new(global, &AdminArgs::default())?.reject_standby()?;
@@ -105,7 +153,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             let folder = folder.display();
             Ok(terminal::out(format!("copied {rows} records to {folder}")))
         }
-        Command::Restore { folder } => restore(&config, folder),
+        Command::Restore { folder } => restore(config, folder),
     }
 }
 

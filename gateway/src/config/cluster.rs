@@ -1,13 +1,18 @@
 //! Reads and validates `[cluster]`.
 
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
 
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weida_bridge::adapter::{AnyEnd, AnySpec, RoleKind};
-use weida_bridge::config::{Count, Diagnostics, Section, Time};
+use weida_bridge::cluster::MAX_SHARDS;
+use weida_bridge::config::{Count, Diagnostics, Parsed, Section, Time};
 use weida_bridge::report;
-use weida_bridge::store::LogSpec;
+use weida_bridge::store::{LogPart, LogSpec};
 
 use super::RouteConfig;
 use super::names::{check_reference, names, warn_unused};
@@ -16,30 +21,42 @@ use super::process::{StoreEngine, StoreSettings, SyncMode};
 /// The folder in `data_dir` that holds the local copy of a cluster's store.
 pub const COPY_FOLDER: &str = "cluster-copy";
 
-/// `[cluster]`: runs several gateways as one active gateway and its standbys. The table must be the
-/// same on all of them.
+/// The longest drain of one of several shards. It is short because the shard's clients and routes
+/// wait for the next owner. At-most-once messages that a sink has not taken by then are lost.
+pub const HANDOVER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// `[cluster]`: runs several gateways as one. The table must be the same on all of them, except for
+/// `bind` and `advertise`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize, JsonSchema)]
 pub struct ClusterConfig {
     /// The cluster's name, of letters, digits, `-` and `_`.
     pub name: String,
     /// The `[[broker]]` that replicates the store. It must support replicated streams.
     pub broker: String,
-    /// The number of shards. Only 1 is supported.
+    /// The number of parts into which sessions are divided. With 1, one gateway is active and the
+    /// others are standbys. With more, all gateways serve clients. It cannot be changed later,
+    /// except from 1 to more.
     #[serde(default = "default_shards")]
-    pub shards: Count<1, 1>,
+    pub shards: Count<1, { MAX_SHARDS as u64 }>,
     /// The number of servers that keep a copy of the store.
     #[serde(default = "default_replicas")]
     pub replicas: Count<1, 5>,
-    /// How long the active gateway must be silent before a standby takes over. A gateway that cannot
+    /// How long a gateway must be silent before others take over its shards. A gateway that cannot
     /// write for three quarters of this time stops serving.
     #[serde(default = "default_lease")]
     pub lease: Time<2000, 600_000>,
+    /// The UDP address on which this gateway accepts the others, if there are several shards. The
+    /// default is all local addresses, with the port of `advertise` or one that the system chooses.
+    pub bind: Option<Parsed<SocketAddr>>,
+    /// The host, and optionally the port, at which the other gateways reach this one. The default
+    /// is the local IP address that reaches `broker`, with the bound port.
+    pub advertise: Option<Parsed<HostPort>>,
     /// The folder of the store that this gateway has without a cluster.
     #[serde(skip)]
     pub standalone_store: PathBuf,
 }
 
-const fn default_shards() -> Count<1, 1> {
+const fn default_shards() -> Count<1, { MAX_SHARDS as u64 }> {
     Count::new(1)
 }
 
@@ -51,12 +68,93 @@ const fn default_lease() -> Time<2000, 600_000> {
     Time::new(20_000)
 }
 
+/// A host name or IP address, with an optional port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HostPort {
+    /// The host, without brackets.
+    pub host: String,
+    /// The port, which is not 0.
+    pub port: Option<u16>,
+}
+
+impl From<IpAddr> for HostPort {
+    fn from(ip: IpAddr) -> Self {
+        Self {
+            host: ip.to_string(),
+            port: None,
+        }
+    }
+}
+
+impl FromStr for HostPort {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        const EXPECTED: &str = "expected a host that other gateways can reach, such as \"gw-1\", \
+                                \"192.0.2.1:7490\" or \"[2001:db8::1]:7490\"";
+        let (host, port) = match text.rsplit_once(':') {
+            Some((host, port)) if host.ends_with(']') || !host.contains(':') => {
+                (host, Some(port.parse().or(Err(EXPECTED))?))
+            }
+            _ => (text, None),
+        };
+        let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+        let host = match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+            _ if port == Some(0) => return Err(EXPECTED),
+            Ok(ip) if !ip.is_unspecified() => ip.to_string(),
+            Err(_) if !host.is_empty() && host.bytes().all(is_name) => host.to_owned(),
+            _ => return Err(EXPECTED),
+        };
+        Ok(Self { host, port })
+    }
+}
+
+impl fmt::Display for HostPort {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host.contains(':') {
+            true => write!(f, "[{}]", self.host)?,
+            false => f.write_str(&self.host)?,
+        }
+        self.port.map_or(Ok(()), |port| write!(f, ":{port}"))
+    }
+}
+
+fn shard_folder(parent: &Path, shard: usize) -> PathBuf {
+    parent.join(format!("shard-{shard}"))
+}
+
+/// Returns the stores of shards that exist in `parent`, in the order of their numbers.
+#[must_use]
+pub fn shard_folders(parent: &Path) -> Vec<PathBuf> {
+    let folders = (0..MAX_SHARDS).map(|shard| shard_folder(parent, shard));
+    folders.filter(|folder| folder.is_dir()).collect()
+}
+
 impl ClusterConfig {
+    /// Returns the folder of a shard's store, within the folder of the local copies or of a backup.
+    #[must_use]
+    pub fn shard_folder(&self, parent: &Path, shard: usize) -> PathBuf {
+        match self.shards.get() {
+            1 => parent.to_owned(),
+            _ => shard_folder(parent, shard),
+        }
+    }
+
+    /// Limits the time that a component gets for its in-flight messages, so that it has stopped by
+    /// the end of a handover.
+    pub(super) fn component_drain_timeout(&self, configured: Duration) -> Duration {
+        match self.shards.get() {
+            1 => configured,
+            _ => configured.min(HANDOVER_TIMEOUT / 4),
+        }
+    }
+
     /// Returns the settings of the replicated log.
     #[must_use]
-    pub fn log_spec(&self) -> LogSpec {
+    pub fn log_spec(&self, part: LogPart) -> LogSpec {
         LogSpec {
             name: self.name.clone(),
+            part,
             replicas: self.replicas.get(),
         }
     }
@@ -109,7 +207,7 @@ pub(super) fn check_broker(
         return;
     };
     let location = root.section("cluster").value("broker");
-    let Some(log) = spec.open_log(&cluster.log_spec()) else {
+    let Some(log) = spec.open_log(&cluster.log_spec(LogPart::Members)) else {
         return report!(out, error "E008" at location,
             "{} brokers cannot hold the store of a cluster", spec.adapter.title;
             help: "name a `[[broker]]` with replicated streams, as in docs/cluster.md");
@@ -126,5 +224,36 @@ pub(super) fn check_broker(
         report!(out, error "E055" at location,
             "route `{}` can report messages to weida peers as stored, but the servers may not have \
              them on disk", route.spec.route.id; help: "{help}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advertised_address_is_a_reachable_host_with_an_optional_port() {
+        for text in [
+            "gw-1",
+            "gw-1.plant:7490",
+            "192.0.2.1",
+            "[::1]",
+            "[::1]:7490",
+        ] {
+            assert_eq!(text.parse::<HostPort>().unwrap().to_string(), text);
+        }
+        assert_eq!("::1".parse::<HostPort>().unwrap().to_string(), "[::1]");
+        for text in [
+            "",
+            ":1",
+            "gw:0",
+            "gw:x",
+            "0.0.0.0:1",
+            "[::]",
+            "udp://gw",
+            "g w",
+        ] {
+            assert!(text.parse::<HostPort>().is_err(), "{text}");
+        }
     }
 }

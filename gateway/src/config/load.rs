@@ -147,9 +147,13 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     let tenants = limits::tenants(&root, out);
     let store_bytes =
         |tenant: &limits::Tenant| Some((Arc::clone(&tenant.name), tenant.store_bytes?.get()));
+    let mut drain_timeout = gateway.component_drain_timeout();
+    if let Some(cluster) = &cluster {
+        drain_timeout = cluster.component_drain_timeout(drain_timeout);
+    }
     let settings = Arc::new(GatewaySettings {
         name: gateway.name.as_str().into(),
-        drain_timeout: gateway.component_drain_timeout(),
+        drain_timeout,
         limits,
         machine_memory,
         store_is_durable: store.engine != StoreEngine::Memory,
@@ -166,6 +170,9 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
         adapters: &input.adapters,
         instances: &instances,
         settings: &settings,
+        has_several_shards: cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.shards.get() > 1),
     };
     let (routes, disabled_routes) = route::load(scope, out);
     let mut ends: Vec<RouteEnd<'_>> = routes.iter().flat_map(RouteConfig::ends).collect();

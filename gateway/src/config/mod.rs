@@ -15,6 +15,7 @@ mod limits;
 mod load;
 mod machine;
 mod names;
+mod placement;
 mod process;
 mod reference;
 mod route;
@@ -31,12 +32,13 @@ use weida_bridge::adapter::{AnyInstance, AnySpec, GatewaySettings};
 pub use weida_bridge::config::{Diagnostic, Diagnostics, Location, Secret, Severity};
 
 pub use self::admin::{AdminConfig, AdminSocket};
-pub use self::cluster::{COPY_FOLDER, ClusterConfig};
+pub use self::cluster::{COPY_FOLDER, ClusterConfig, HANDOVER_TIMEOUT, HostPort, shard_folders};
 pub use self::limits::{MemoryLimits, Tenant, check_series, summary};
 pub use self::load::{
     AdminLocation, ConfigInput, ConfigSource, DEFAULT_FILE, admin_location, credential_files, load,
     load_text,
 };
+pub use self::placement::Placement;
 pub use self::process::{GatewayTable, StoreEngine, StoreSettings, SyncMode};
 pub use self::reference::{DefaultKey, KeyDoc, default_file, defaults, keys, reference};
 pub use self::route::*;

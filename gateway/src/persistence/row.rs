@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use weida_bridge::envelope::{SessionRef, Trace};
 use weida_bridge::names::syntax::{STORED, STORED_ADAPTERS};
 use weida_bridge::store::{StoreClock, record};
@@ -125,7 +126,15 @@ pub(crate) struct DeadLetterRow<'a> {
 
 impl<'a> MessageRow<'a> {
     pub(crate) fn new(envelope: &'a Envelope, store: &'a ScopedStore) -> Self {
-        let clock = &store.clock;
+        Self::with_timestamps(envelope, store.route.as_str(), |at| store.clock.millis(at))
+    }
+
+    /// Like [`new`](Self::new), with another clock than the store's.
+    pub(crate) fn with_timestamps(
+        envelope: &'a Envelope,
+        route: &'a str,
+        timestamp: impl Fn(Instant) -> u64,
+    ) -> Self {
         let (syntax, topic) = stored_topic(&envelope.topic);
         let types = || {
             envelope
@@ -134,7 +143,7 @@ impl<'a> MessageRow<'a> {
                 .map(|(_, _, kind)| kind.code())
         };
         Self {
-            route: store.route.as_str().into(),
+            route: route.into(),
             syntax: syntax.map(|name| name[..1].into()),
             header_types: match types().any(|code| code != 0) {
                 true => types().collect(),
@@ -142,13 +151,13 @@ impl<'a> MessageRow<'a> {
             },
             topic,
             payload: envelope.payload.clone(),
-            received_at: clock.millis(envelope.received_at),
+            received_at: timestamp(envelope.received_at),
             content_type: envelope.content_type.as_deref().map(Into::into),
             trace: envelope
                 .trace
                 .as_ref()
                 .map(|trace| (trace.parent.clone(), trace.state.clone())),
-            expires_at: envelope.expires_at.map(|at| clock.millis(at)),
+            expires_at: envelope.expires_at.map(timestamp),
             ordering_key: envelope.ordering_key.clone(),
             headers: envelope
                 .headers
@@ -178,6 +187,15 @@ impl<'a> MessageRow<'a> {
     /// Rebuilds the message. Returns `None` if a field has a value that this release does not
     /// write.
     pub(crate) fn envelope(self, clock: &StoreClock, to_weida: bool) -> Option<Envelope> {
+        self.envelope_with_instants(|at| clock.instant(at), to_weida)
+    }
+
+    /// Like [`envelope`](Self::envelope), with another clock than the store's.
+    pub(crate) fn envelope_with_instants(
+        self,
+        instant: impl Fn(u64) -> Instant,
+        to_weida: bool,
+    ) -> Option<Envelope> {
         let topic = match self.syntax {
             Some(syntax) => {
                 let (_, syntax) = STORED.iter().find(|(name, _)| name.starts_with(&*syntax))?;
@@ -199,14 +217,14 @@ impl<'a> MessageRow<'a> {
                 .push_typed(name, value, HeaderType::from_code(code))
                 .ok()?;
         }
-        let mut envelope = Envelope::new(topic, self.payload, clock.instant(self.received_at));
+        let mut envelope = Envelope::new(topic, self.payload, instant(self.received_at));
         envelope.restore_expression_state(stored());
         Some(Envelope {
             content_type: self.content_type.map(Into::into),
             trace: self
                 .trace
                 .map(|(parent, state)| Box::new(Trace { parent, state })),
-            expires_at: self.expires_at.map(|at| clock.instant(at)),
+            expires_at: self.expires_at.map(instant),
             ordering_key: self.ordering_key,
             headers,
             session: self.session.map(|session| Arc::new(session.into_session())),
@@ -280,8 +298,6 @@ fn principal(text: &str) -> Option<Principal> {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use tokio::time::Instant;
 
     use super::*;
 

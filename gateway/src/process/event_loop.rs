@@ -4,18 +4,21 @@ use std::future::pending;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinError;
 use tokio::time::{Instant, MissedTickBehavior, interval, interval_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use weida_bridge::BoxFuture;
 
 use super::TICK;
+use super::cluster::ShardEvent;
 use super::files::CHECK_INTERVAL;
 use super::host::{SignalAction, Signals};
-use super::reload::{Gateway, Preparation, Trigger, status_line};
+use super::reload::{Gateway, Preparation, Trigger};
 use super::watch::CounterWatch;
 use crate::telemetry::logging;
-use crate::topology::state::{Command, ReloadResult};
+use crate::topology::Topology;
+use crate::topology::state::{Command, GatewayState, ReloadResult};
 
 /// The drain timeout after a panic, when the process may be unable to finish anything.
 const DRAIN_AFTER_PANIC: Duration = Duration::from_secs(2);
@@ -51,41 +54,54 @@ impl PendingReload {
     }
 }
 
-/// Runs until a signal, an admin command, `stop` or `failed` ends the process.
+/// Runs until a signal, an admin command, `stop` or a failure ends the process. `on_ready` is
+/// called whenever a shard has started, and when the gateway has joined a cluster of several.
+///
+/// Shards and reloads take turns: a reload begins only while no shard is starting, and no shard
+/// begins to start or to drain during a reload. So each reload reaches every shard.
 pub(super) async fn run(
     gateway: &mut Gateway,
     signals: &mut Signals,
-    mut commands: Option<mpsc::Receiver<Command>>,
     stop: &CancellationToken,
-    failed: &CancellationToken,
+    mut on_ready: impl FnMut(&Gateway),
 ) -> ShutdownRequest {
+    let mut commands = gateway.state.commands().take_receiver();
+    let failed = gateway.failed.clone();
     let start = Instant::now();
     let mut ticks = interval(TICK);
     let mut file_checks = interval_at(start + CHECK_INTERVAL, CHECK_INTERVAL);
     file_checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut is_joining = gateway.state.shard_count() > 1;
     let mut counters = CounterWatch::default();
     let mut reload: Option<PendingReload> = None;
     // A request that arrives during a reload triggers another reload, because the files may have
     // changed in the meantime.
     let mut requested: Option<Waiters> = None;
     loop {
-        if reload.is_none()
-            && let Some(waiters) = requested.take()
-        {
+        let may_reload = reload.is_none() && !gateway.shards.is_starting();
+        if may_reload && let Some(waiters) = requested.take() {
             gateway.manager.reloading();
             reload = Some(PendingReload::start(gateway, Trigger::Request, waiters));
         }
+        let is_reloading = reload.is_some();
         tokio::select! {
             biased;
             () = stop.cancelled() => return ShutdownRequest::Drain(None),
             () = failed.cancelled() => return ShutdownRequest::Drain(None),
-            // After a panic the process could appear idle while doing no work, so exit and let the
-            // supervisor restart it.
-            error = gateway.topology.wait_for_panic() => {
-                error!(code = "LIF011", %error, "task panicked");
-                failed.cancel();
-                let timeout = gateway.config.gateway.drain_timeout.get();
-                return ShutdownRequest::Drain(Some(timeout.min(DRAIN_AFTER_PANIC)));
+            panic = wait_for_panic(&mut gateway.topology) => {
+                return stop_after_panic(gateway, &panic);
+            }
+            true = gateway.state.wait_until_joined(), if is_joining => {
+                is_joining = false;
+                on_ready(gateway);
+            }
+            event = gateway.shards.next(&gateway.config, is_reloading) => {
+                if matches!(event, ShardEvent::Started) {
+                    on_ready(gateway);
+                }
+                if let Some(request) = handle_shard_event(gateway, event) {
+                    return request;
+                }
             }
             action = signals.next() => match action {
                 SignalAction::Reload => {
@@ -110,29 +126,78 @@ pub(super) async fn run(
                     drop(waiter.send(result.clone()));
                 }
             }
-            _ = file_checks.tick() => {
+            _ = file_checks.tick(), if may_reload => {
                 let check = || PendingReload::start(gateway, Trigger::Timer, Vec::new());
                 reload.get_or_insert_with(check);
             }
             now = ticks.tick() => {
-                let state = &gateway.state;
+                let (state, config) = (&gateway.state, &gateway.config);
                 state.tick();
                 gateway.manager.ping_watchdog();
-                gateway.manager.tick(state.is_ready(), || status_line(state));
+                gateway.manager.tick(state.is_ready(), || gateway.status_line());
                 state.sample(now);
                 logging::tick(now);
-                counters.check(state, &gateway.config, now);
-                let is_overdue = now >= start + STRICT_START_TIMEOUT;
-                if let Some(broker) = state.pending_broker().filter(|_| is_overdue) {
-                    let err = broker.reason.as_deref();
-                    error!(
-                        code = "LIF013", broker = &*broker.name, err,
-                        "broker unreachable at startup"
-                    );
-                    failed.cancel();
+                counters.summarize_suppressed(now);
+                if gateway.topology.is_some() {
+                    counters.check(state, config, now);
+                }
+                if config.cluster.is_none() {
+                    check_strict_start(state, start, &failed);
+                }
+                for shard in gateway.shards.running.values_mut() {
+                    shard.counters.check(&shard.state, config, now);
+                    if let Some(start) = shard.started_at {
+                        check_strict_start(&shard.state, start, &failed);
+                    }
                 }
             }
         }
+    }
+}
+
+/// Records the failure of a shard, and returns the shutdown that it requires.
+pub(super) fn handle_shard_event(
+    gateway: &mut Gateway,
+    event: ShardEvent,
+) -> Option<ShutdownRequest> {
+    match event {
+        ShardEvent::Progress | ShardEvent::Started => None,
+        ShardEvent::FailedToStart(error) => {
+            gateway.failure.get_or_insert(error);
+            gateway.failed.cancel();
+            Some(ShutdownRequest::Drain(None))
+        }
+        ShardEvent::Panicked(panic) => Some(stop_after_panic(gateway, &panic)),
+    }
+}
+
+/// After a panic the process could appear idle while doing no work, so it exits and lets the
+/// supervisor restart it.
+fn stop_after_panic(gateway: &Gateway, error: &JoinError) -> ShutdownRequest {
+    error!(code = "LIF011", %error, "task panicked");
+    gateway.failed.cancel();
+    let timeout = gateway.config.gateway.drain_timeout.get();
+    ShutdownRequest::Drain(Some(timeout.min(DRAIN_AFTER_PANIC)))
+}
+
+fn check_strict_start(state: &GatewayState, start: Instant, failed: &CancellationToken) {
+    let is_overdue = start.elapsed() >= STRICT_START_TIMEOUT;
+    if let Some(broker) = state.pending_broker().filter(|_| is_overdue) {
+        let err = broker.reason.as_deref();
+        error!(
+            code = "LIF013",
+            broker = &*broker.name,
+            err,
+            "broker unreachable at startup"
+        );
+        failed.cancel();
+    }
+}
+
+async fn wait_for_panic(topology: &mut Option<Topology>) -> JoinError {
+    match topology {
+        Some(topology) => topology.wait_for_panic().await,
+        None => pending().await,
     }
 }
 
@@ -141,9 +206,7 @@ fn log_shutdown_request(signal: &str, stop: ShutdownRequest) -> ShutdownRequest 
     stop
 }
 
-pub(super) async fn next_command(
-    commands: &mut Option<mpsc::Receiver<Command>>,
-) -> Option<Command> {
+async fn next_command(commands: &mut Option<mpsc::Receiver<Command>>) -> Option<Command> {
     commands.as_mut()?.recv().await
 }
 

@@ -3,7 +3,8 @@
 //! Startup locks the data directory, opens the store, loads the identity, starts the admin API
 //! (live, but not ready), and then starts the routes and components. An unreachable broker does not
 //! delay startup. A listener that cannot bind its address aborts it. In a cluster, the
-//! gateway waits as a standby after the admin API has started.
+//! gateway joins after the admin API has started, and runs one topology for each shard that it
+//! owns. With several shards, it also runs a front end.
 
 pub(crate) mod cluster;
 mod event_loop;
@@ -12,6 +13,8 @@ mod host;
 pub mod identity;
 mod memory;
 mod reload;
+mod resources;
+mod shutdown;
 pub mod sockets;
 mod storage;
 mod systemd;
@@ -20,39 +23,34 @@ mod watch;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use tokio::sync::{Semaphore, mpsc};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
-use weida::Identity;
-use weida_bridge::adapter::Process;
 use weida_bridge::metrics::MetricsScope;
-use weida_bridge::{GatewayId, TaskScope};
+use weida_bridge::{Pressure, TaskScope};
 use weida_core::Fingerprint;
 
-use self::event_loop::ShutdownRequest;
+use self::cluster::Shards;
 use self::files::FileDigests;
 pub(crate) use self::host::DataDir;
-use self::host::{SignalAction, Signals};
+use self::host::Signals;
 use self::reload::Gateway;
+use self::resources::{Resources, TopologyParts, warn_unused_sockets};
 use self::sockets::Sockets;
-use self::storage::Storage;
 pub use self::systemd::ServiceManager;
-use crate::admin::{AccessControl, AdminServer, Status};
+use crate::admin::{AccessControl, AdminServer};
 use crate::config::Config;
-use crate::persistence::Persistence;
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
 use crate::topology::drain::DrainReport;
 pub use crate::topology::state::BoundAddress;
-use crate::topology::state::{Command, GatewayState};
-use crate::topology::{PrepareError, Topology, TopologyContext};
+use crate::topology::state::GatewayState;
+use crate::topology::{PrepareError, Topology};
 
 /// Interval of the event loop's liveness tick.
 const TICK: Duration = Duration::from_secs(1);
@@ -100,7 +98,7 @@ pub enum ExitStatus {
     DrainExpired,
     /// The data folder is locked or unusable.
     Storage,
-    /// The gateway is no longer the active one of its cluster, and must start again as a standby.
+    /// The gateway has lost a shard of its cluster, and must start again.
     Rejoin,
 }
 
@@ -130,7 +128,8 @@ pub struct Inherited {
 /// Runs a gateway until `stop` is cancelled or the process gets SIGTERM or SIGINT, and then drains
 /// it. A second signal aborts the drain. SIGQUIT logs the state and aborts, and SIGHUP reloads.
 ///
-/// `ready` is called once all listeners are bound. This needs a tokio runtime with time and I/O.
+/// `ready` is called once all listeners are bound and the gateway has joined its cluster, if any.
+/// This needs a tokio runtime with time and I/O.
 ///
 /// # Cancel safety
 /// Dropping the future stops everything without a drain.
@@ -207,6 +206,13 @@ impl RunError {
             reason,
         }
     }
+
+    const fn storage(reason: String) -> Self {
+        Self {
+            exit: ExitStatus::Storage,
+            reason,
+        }
+    }
 }
 
 impl From<PrepareError> for RunError {
@@ -220,29 +226,23 @@ fn fatal(error: impl Error) -> RunError {
 }
 
 fn storage_failure(error: impl Error) -> RunError {
-    RunError {
-        exit: ExitStatus::Storage,
-        reason: logging::error_chain(&error),
-    }
+    RunError::storage(logging::error_chain(&error))
 }
 
 /// The parts of a gateway that exist before its routes and components.
 struct Startup {
     config: Arc<Config>,
-    state: Arc<GatewayState>,
+    resources: Arc<Resources>,
     admin: AdminServer,
-    identity: Identity,
-    gateway_id: GatewayId,
-    sockets: Sockets,
+    files: FileDigests,
     manager: ServiceManager,
     signals: Signals,
-    commands: Option<mpsc::Receiver<Command>>,
     stop: CancellationToken,
 }
 
 async fn run(
     config: Arc<Config>,
-    inherited: Inherited,
+    Inherited { sockets, manager }: Inherited,
     stop: CancellationToken,
     ready: impl FnOnce(Started) + Send,
 ) -> Result<DrainReport, RunError> {
@@ -253,16 +253,16 @@ async fn run(
     let (metrics, failed) = (MetricsScope::default(), CancellationToken::new());
     let stop = stop.child_token();
     let start_admin = || {
-        let (state, gateway_id, identity) = create_state(&config, metrics.clone())?;
+        let resources = create_resources(&config, metrics.clone(), failed.clone())?;
+        let admin = AdminServer::start(&config.admin, Arc::clone(&resources.state));
         Ok::<_, RunError>(Startup {
             config: Arc::clone(&config),
-            admin: AdminServer::start(&config.admin, Arc::clone(&state)).map_err(fatal)?,
-            commands: state.commands().take_receiver(),
-            state,
-            identity,
-            gateway_id,
-            sockets: inherited.sockets,
-            manager: inherited.manager,
+            resources: Arc::new(resources),
+            admin: admin.map_err(fatal)?,
+            // Hash the files before any component reads them, so that the next check detects a
+            // change in between.
+            files: FileDigests::read(&config),
+            manager,
             signals,
             stop: stop.clone(),
         })
@@ -271,146 +271,128 @@ async fn run(
         cluster::check_standalone(&config)?;
         let store = storage::open(&config.store, &metrics).await;
         let storage = storage::load(&config, store.map_err(storage_failure)?, failed.clone()).await;
-        let storage = storage.map_err(storage_failure)?;
-        return Box::pin(serve(start_admin()?, storage, failed, ready)).await;
+        let (storage, startup) = (storage.map_err(storage_failure)?, start_admin()?);
+        let resources = Arc::clone(&startup.resources);
+        if let Some(store) = storage.durable.clone() {
+            let bans = resources.state.bans();
+            bans.open(store).await.map_err(storage_failure)?;
+        }
+        let parts = TopologyParts {
+            config: Arc::clone(&config),
+            state: Arc::clone(&resources.state),
+            gateway_id: resources.gateway_id,
+            storage: Some(storage),
+            cluster: None,
+            sockets,
+            tolerates_failures: false,
+        };
+        let topology = resources.start_topology(parts).await?;
+        warn_unused_sockets(topology.unused_sockets());
+        let shards = Shards::none(resources);
+        return Box::pin(serve(startup, Some(topology), shards, ready)).await;
     };
 
-    let mut startup = start_admin()?;
-    let Some(owner) = Box::pin(cluster::stand_by(&mut startup, settings)).await? else {
-        startup.state.audit().close();
-        return Ok(DrainReport::default());
-    };
-    let (store, release) = (owner.store(), CancellationToken::new());
-    // The owner has its own task, so that its heartbeats do not wait for the gateway's startup.
-    let mut ownership = JoinSet::new();
-    ownership.spawn(owner.run(release.clone()));
-    let mut ownership = pin!(async { ownership.join_next().await.expect("the task was spawned") });
-    let active = Box::pin(async {
-        startup.gateway_id = cluster::gateway_id(&*store, startup.gateway_id).await?;
-        let storage = storage::load(&startup.config, store, failed.clone()).await;
-        serve(startup, storage.map_err(storage_failure)?, failed, ready).await
+    let startup = start_admin()?;
+    let (resources, admin) = (Arc::clone(&startup.resources), startup.admin.address());
+    let joining = Box::pin(cluster::join(&config, settings, resources, sockets, admin));
+    let (tasks, shards) = joining.await?;
+    let serving = Box::pin(async {
+        let front = shards.start_front(&config).await?;
+        serve(startup, front, shards, ready).await
     });
-    let lost = tokio::select! {
-        biased;
-        // Another gateway may be serving by now, so there is no drain.
-        lost = &mut ownership => lost.map_err(fatal)?.expect_err("it was not released"),
-        result = active => {
-            release.cancel();
-            match (ownership.await.map_err(fatal)?, result) {
-                // The gateway failed because its store was closed.
-                (Err(lost), Err(_)) => lost,
-                (_, result) => return result,
-            }
+    tasks.supervise(serving).await.map_err(|mut error| {
+        if stop.is_cancelled() && error.exit == ExitStatus::Rejoin {
+            error.exit = ExitStatus::DrainExpired;
         }
-    };
-    let mut error = cluster::leave(lost, &config.store.path).await;
-    if stop.is_cancelled() && error.exit == ExitStatus::Rejoin {
-        error.exit = ExitStatus::DrainExpired;
-    }
-    Err(error)
+        error
+    })
 }
 
-/// Starts the routes and components, and runs them until the gateway stops.
+/// Runs the gateway until it stops.
 async fn serve(
     startup: Startup,
-    storage: Storage,
-    failed: CancellationToken,
+    topology: Option<Topology>,
+    shards: Shards,
     ready: impl FnOnce(Started) + Send,
 ) -> Result<DrainReport, RunError> {
     let Startup {
         config,
-        state,
+        resources,
         admin,
-        identity,
-        gateway_id,
-        sockets,
+        files,
         manager,
         mut signals,
-        commands,
         stop,
     } = startup;
-    // Hash the files before any component reads them, so that the next check detects a change in
-    // between.
-    let files = FileDigests::read(&config);
-    if let Some(store) = storage.durable.clone() {
-        state.bans().open(store).await.map_err(storage_failure)?;
-    }
-    let tracer = Arc::<Tracer>::default();
-    tracer.configure(config.telemetry.otlp.as_ref());
-    state.set_tracer(Arc::clone(&tracer));
-    let mut exporter = TaskScope::new(&CancellationToken::new(), SPAN_FLUSH_TIMEOUT);
+    let (state, tracer, failed) = (&resources.state, &resources.tracer, &resources.failed);
+    let scope = || TaskScope::new(&CancellationToken::new(), SPAN_FLUSH_TIMEOUT);
+    let (mut exporter, mut memory_watch) = (scope(), scope());
     let name = Arc::clone(&config.settings.name);
-    exporter.spawn(Arc::clone(&tracer).export(name, exporter.token().clone()));
-
-    let process = Arc::new(Process {
-        gateway_id,
-        store: storage.durable,
-        security: Arc::clone(state.bans().security()),
-        ..Process::default()
-    });
-    // A key that is replaced on disk takes effect at the next start.
-    process
-        .shared::<OnceLock<Identity>>()
-        .get_or_init(|| identity);
-    let cx = TopologyContext {
-        process: Arc::clone(&process),
-        state: Arc::clone(&state),
-        persistence: Some(Arc::clone(&storage.routes)),
-        tracer: Arc::clone(&tracer),
-        inherited: sockets.0,
-        failed: failed.clone(),
-    };
-    let mut topology = start_topology(&config, cx, &storage.routes).await?;
-    let persistence = Arc::clone(&storage.routes);
-    topology.spawn_until_drain(|stop| async move {
-        let _: Option<()> = stop.run_until_cancelled(persistence.track_clock()).await;
-    });
+    exporter.spawn(Arc::clone(tracer).export(name, exporter.token().clone()));
     let memory = config
         .memory
         .map(|limits| Arc::new(ArcSwap::from_pointee(limits)));
     if let Some(limits) = memory.clone() {
-        let (state, pressure) = (Arc::clone(&state), process.pressure.clone());
-        topology.spawn_until_drain(|stop| memory::watch(limits, state, pressure, stop));
+        let (pressure, stop) = (resources.pressure.clone(), memory_watch.token().clone());
+        memory_watch.spawn(memory::watch(limits, Arc::clone(state), pressure, stop));
     }
-    ready(announce_ready(&state, &admin, &manager));
-
     let mut gateway = Gateway {
-        state: Arc::clone(&state),
+        state: Arc::clone(state),
         config,
         files,
         topology,
+        shards,
         memory,
-        tracer,
+        memory_watch,
+        tracer: Arc::clone(tracer),
         access: Arc::clone(admin.access()),
-        manager,
+        manager: Arc::new(manager),
         prepare_permit: Arc::new(Semaphore::new(1)),
+        failed: failed.clone(),
+        failure: None,
     };
-    let request = event_loop::run(&mut gateway, &mut signals, commands, &stop, &failed).await;
+    let (mut ready, address) = (Some(ready), admin.address());
+    let mut announce = |gateway: &Gateway| {
+        if let Some(ready) = ready.take() {
+            ready(announce_ready(gateway, address));
+        }
+    };
+    match (gateway.is_standby(), state.shard_count()) {
+        (true, _) => gateway.manager.started(true, &gateway.status_line()),
+        (false, 1) => announce(&gateway),
+        (false, _) => gateway.manager.started(false, &gateway.status_line()),
+    }
+
+    let request = event_loop::run(&mut gateway, &mut signals, &stop, announce).await;
     if !failed.is_cancelled() {
         // A gateway that was asked to stop must not restart if it loses its lease during the drain.
         stop.cancel();
     }
-    let abort = CancellationToken::new();
-    let report = shut_down(gateway, request, &mut signals, &abort).await;
+    let report = shutdown::run(&mut gateway, request, &mut signals).await;
+    let abort = &gateway.shards.abort;
     abort.run_until_cancelled(exporter.finish()).await;
     drop(admin);
-    state.record_lifecycle("stop");
+    if state.is_started() {
+        state.record_lifecycle("stop");
+    }
     state.audit().close();
-    match failed.is_cancelled() {
-        true => Err(RunError::fatal(
+    match gateway.failure {
+        Some(error) => Err(error),
+        None if failed.is_cancelled() => Err(RunError::fatal(
             "a listener stopped, a task panicked or a broker was unreachable; see the log for \
              details"
                 .into(),
         )),
-        false => Ok(report),
+        None => Ok(report),
     }
 }
 
 /// Loads or creates the identity, and opens the audit log.
-fn create_state(
+fn create_resources(
     config: &Config,
     metrics: MetricsScope,
-) -> Result<(Arc<GatewayState>, GatewayId, Identity), RunError> {
+    failed: CancellationToken,
+) -> Result<Resources, RunError> {
     let settings = &config.settings.identity;
     let previous = identity::load(settings).ok();
     let previous = previous.and_then(|identity| identity.fingerprint().ok());
@@ -434,41 +416,22 @@ fn create_state(
     state.configure(config);
     state.reloads().set_initial(Arc::clone(&config.loaded));
     state.tick();
-    Ok((state, id, identity))
+    let (tracer, pressure) = (Arc::<Tracer>::default(), Pressure::default());
+    tracer.configure(config.telemetry.otlp.as_ref());
+    state.set_tracer(Arc::clone(&tracer));
+    state.set_pressure(pressure.clone());
+    Ok(Resources {
+        state,
+        identity,
+        gateway_id: id,
+        tracer,
+        pressure,
+        failed,
+    })
 }
 
-async fn start_topology(
-    config: &Arc<Config>,
-    cx: TopologyContext,
-    persistence: &Persistence,
-) -> Result<Topology, RunError> {
-    let mut topology = Topology::new(config, cx);
-    let (planner, planned) = (topology.planner(), Arc::clone(config));
-    let prepared = spawn_blocking(move || planner.prepare(&planned)).await;
-    let mut prepared = prepared.map_err(fatal)??;
-    persistence.log_orphans(&config.disabled_routes);
-    if let Err(error) = persistence.prune_histories().await {
-        warn!(
-            code = "RTE013", err = %error,
-            "failed to delete the replay history of removed routes"
-        );
-    }
-    prepared.open().await?;
-    topology.commit(prepared).await;
-    for name in topology.unused_sockets() {
-        warn!(
-            code = "LIF031",
-            name, "inherited socket does not match any listener"
-        );
-    }
-    Ok(topology)
-}
-
-fn announce_ready(
-    state: &Arc<GatewayState>,
-    admin: &AdminServer,
-    manager: &ServiceManager,
-) -> Started {
+fn announce_ready(gateway: &Gateway, admin: SocketAddr) -> Started {
+    let (state, manager) = (&gateway.state, &gateway.manager);
     state.set_started();
     state.record_lifecycle("start");
     let (fingerprint, listeners) = (state.fingerprint(), state.bound_addresses());
@@ -478,98 +441,16 @@ fn announce_ready(
         name = state.name(),
         %fingerprint,
         listeners = listeners.len(),
-        routes = state.routes().len(),
-        admin = %admin.address(),
+        routes = gateway.config.routes.len(),
+        %admin,
         "ready"
     );
-    manager.started(state.is_ready(), &reload::status_line(state));
+    manager.started(state.is_ready(), &gateway.status_line());
     Started {
         fingerprint,
         listeners,
-        admin: admin.address(),
+        admin,
         state: Arc::clone(state),
-        access: Arc::clone(admin.access()),
-    }
-}
-
-/// Drains the gateway. SIGQUIT or a second signal cancels `abort`.
-async fn shut_down(
-    gateway: Gateway,
-    stop: ShutdownRequest,
-    signals: &mut Signals,
-    abort: &CancellationToken,
-) -> DrainReport {
-    let (state, manager, settings) = (gateway.state, gateway.manager, &gateway.config.gateway);
-    let requested_timeout = match stop {
-        ShutdownRequest::Drain(requested_timeout) => requested_timeout,
-        ShutdownRequest::Quit => {
-            log_state(&state);
-            abort.cancel();
-            None
-        }
-    };
-    let timeout = requested_timeout.unwrap_or_else(|| settings.drain_timeout.get());
-    manager.stopping();
-    info!(code = "LIF002", ?timeout, "draining");
-    let delay = drain_delay(settings.drain_delay.get(), requested_timeout);
-    let mut drain = pin!(gateway.topology.into_shutdown().run(timeout, delay, abort));
-    // Keep ticking, so that `/livez` and the watchdog do not report a draining process as dead.
-    let mut ticks = tokio::time::interval(TICK);
-    loop {
-        tokio::select! {
-            biased;
-            report = &mut drain => return report,
-            _ = ticks.tick() => {
-                state.tick();
-                manager.ping_watchdog();
-            }
-            signal = signals.next() => {
-                match signal {
-                    SignalAction::Reload => continue,
-                    SignalAction::Quit => log_state(&state),
-                    SignalAction::Drain(_) => {}
-                }
-                warn!(code = "LIF003", ?signal, "second signal received, aborting drain");
-                abort.cancel();
-            }
-        }
-    }
-}
-
-/// Returns the configured `drain_delay`, limited to half of the timeout that the operator
-/// requested, if any.
-fn drain_delay(configured: Duration, requested_timeout: Option<Duration>) -> Duration {
-    requested_timeout.map_or(configured, |requested_timeout| {
-        configured.min(requested_timeout / 2)
-    })
-}
-
-/// Logs one line for the process and one for each route, without payloads or topics.
-fn log_state(state: &GatewayState) {
-    let mut process = serde_json::to_value(Status::new(state)).unwrap_or_default();
-    let routes = process
-        .as_object_mut()
-        .and_then(|fields| fields.remove("routes"));
-    warn!(code = "LIF009", %process, totals = ?state.totals(), "state dump");
-    let routes = routes.and_then(|routes| routes.as_array().cloned());
-    for mut route in routes.unwrap_or_default() {
-        if let Some(fields) = route.as_object_mut() {
-            fields.remove("copies_dropped");
-            fields.remove("definition");
-        }
-        warn!(code = "LIF009", %route, "state dump");
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn short_drain_shortens_the_delay() {
-        let seconds = Duration::from_secs;
-        assert_eq!(drain_delay(seconds(5), None), seconds(5));
-        assert_eq!(drain_delay(seconds(5), Some(seconds(20))), seconds(5));
-        assert_eq!(drain_delay(seconds(5), Some(seconds(4))), seconds(2));
+        access: Arc::clone(&gateway.access),
     }
 }

@@ -1,25 +1,29 @@
 //! Reloads the configuration while the process runs.
 //!
-//! The first phase loads the files and prepares the topology on a blocking thread, while the event
-//! loop keeps running. If it fails, nothing has changed. The second phase applies the result.
+//! The first phase loads the files and prepares every topology on a blocking thread, while the
+//! event loop keeps running. If it fails, nothing has changed. The second phase applies them all.
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use futures_util::future::join_all;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use weida_bridge::TaskScope;
 use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_net::PreparedTls;
 
-use super::ServiceManager;
+use super::cluster::Shards;
 use super::files::FileDigests;
+use super::{RunError, ServiceManager};
 use crate::admin::AccessControl;
 use crate::config::settings::Change;
-use crate::config::{CANNOT_APPLY_CODE, Config, MemoryLimits, load, needs_restart};
+use crate::config::{CANNOT_APPLY_CODE, Config, MemoryLimits, Placement, load, needs_restart};
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
 use crate::topology::state::{GatewayState, ReloadResult};
@@ -31,20 +35,27 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 /// them.
 const MAX_LOGGED: usize = 20;
 
-/// The parts of the running process that a reload changes.
+/// The running process.
 #[derive(Debug)]
 pub(super) struct Gateway {
     pub(super) state: Arc<GatewayState>,
     pub(super) config: Arc<Config>,
     pub(super) files: FileDigests,
-    pub(super) topology: Topology,
+    /// The whole gateway, or the front end of a cluster. `None` in a cluster with one shard.
+    pub(super) topology: Option<Topology>,
+    pub(super) shards: Shards,
     /// `None` if the size of the machine's memory is unknown.
     pub(super) memory: Option<Arc<ArcSwap<MemoryLimits>>>,
+    pub(super) memory_watch: TaskScope,
     pub(super) tracer: Arc<Tracer>,
     pub(super) access: Arc<AccessControl>,
-    pub(super) manager: ServiceManager,
+    pub(super) manager: Arc<ServiceManager>,
     /// Held by the thread that prepares a reload.
     pub(super) prepare_permit: Arc<Semaphore>,
+    /// Cancelled when a part of the process has failed.
+    pub(super) failed: CancellationToken,
+    /// The reason why a shard could not start.
+    pub(super) failure: Option<RunError>,
 }
 
 /// The cause of a reload.
@@ -67,7 +78,8 @@ pub(super) struct NextConfig {
     /// Whether nothing has changed, and this reload only restarts failed components.
     is_retry: bool,
     files: FileDigests,
-    topology: PreparedTopology,
+    /// In the order of [`Gateway::topologies`].
+    topologies: Vec<PreparedTopology>,
     admin_tls: Option<PreparedTls>,
 }
 
@@ -75,7 +87,7 @@ pub(super) struct NextConfig {
 struct Preparer {
     config: Arc<Config>,
     files: FileDigests,
-    planner: ReloadPlanner,
+    planners: Vec<(Option<Placement>, ReloadPlanner)>,
     access: Arc<AccessControl>,
 }
 
@@ -94,11 +106,13 @@ impl Preparer {
         // Secrets that are read from files do not appear in `changes`, so compare them separately.
         let is_same = changes.is_empty()
             && files == self.files
-            && self.planner.is_active(&config)
+            && active.routes == config.routes
+            && active.components == config.components
             && active.admin.token == config.admin.token
             && active.credentials == config.credentials
             && active.telemetry.otlp == config.telemetry.otlp;
-        if is_same && !self.planner.has_failed_components() {
+        let mut planners = self.planners.iter();
+        if is_same && !planners.any(|(_, planner)| planner.has_failed_components()) {
             return Ok(None);
         }
         let restart_errors = needs_restart(&changes);
@@ -110,9 +124,13 @@ impl Preparer {
         let admin_tls = admin_tls
             .transpose()
             .map_err(|error| failure(logging::error_chain(&error)))?;
-        let topology = self.planner.prepare(&config);
-        let topology = topology.map_err(|error| error.diagnostics(&config))?;
-        if is_same && !topology.starts_components() {
+        let mut topologies = Vec::new();
+        for (placement, planner) in &self.planners {
+            let placed = placement.map(|placement| config.placed(placement));
+            let topology = planner.prepare(placed.as_ref().unwrap_or(&config));
+            topologies.push(topology.map_err(|error| error.diagnostics(&config))?);
+        }
+        if is_same && !topologies.iter().any(PreparedTopology::starts_components) {
             return Ok(None);
         }
         Ok(Some(Box::new(NextConfig {
@@ -120,20 +138,46 @@ impl Preparer {
             changes,
             is_retry: is_same,
             files,
-            topology,
+            topologies,
             admin_tls,
         })))
     }
 }
 
 impl Gateway {
+    /// Returns whether this is a cluster with one shard, which another gateway runs.
+    pub(super) fn is_standby(&self) -> bool {
+        self.topologies().next().is_none()
+    }
+
+    /// Returns the running topologies, with their places if the gateway is in a cluster.
+    fn topologies(&self) -> impl Iterator<Item = (Option<Placement>, &Topology)> {
+        let place = self.config.cluster.as_ref().map(|_| Placement::Front);
+        let own = self.topology.iter().map(move |topology| (place, topology));
+        let shards = self.shards.running.iter();
+        own.chain(shards.map(|(index, shard)| (Some(Placement::Shard(*index)), &shard.topology)))
+    }
+
+    /// Returns the status for the service manager.
+    pub(super) fn status_line(&self) -> String {
+        if self.is_standby() {
+            return "standby".to_owned();
+        }
+        let routes = self.config.routes.len();
+        let listeners = self.state.bound_addresses().len();
+        let generation = self.state.reloads().generation();
+        format!("{routes} routes, {listeners} listeners, configuration {generation}")
+    }
+
     /// Runs the first phase of a reload.
     pub(super) fn prepare(&self, trigger: Trigger) -> impl Future<Output = Preparation> + use<> {
         let permit = Arc::clone(&self.prepare_permit).try_acquire_owned();
+        let planners = self.topologies();
+        let planners = planners.map(|(placement, topology)| (placement, topology.planner()));
         let preparer = Preparer {
             config: Arc::clone(&self.config),
             files: self.files.clone(),
-            planner: self.topology.planner(),
+            planners: planners.collect(),
             access: Arc::clone(&self.access),
         };
         async move {
@@ -178,7 +222,8 @@ impl Gateway {
         };
         if trigger == Trigger::Request {
             // An issuer can withdraw a key without a change to any file.
-            self.topology.refresh_token_keys();
+            self.topologies()
+                .for_each(|(_, topology)| topology.refresh_token_keys());
         }
         self.report_result(trigger, &result);
         result
@@ -186,7 +231,14 @@ impl Gateway {
 
     async fn apply(&mut self, next: NextConfig) -> Vec<Change> {
         let config = next.config;
-        self.topology.commit(next.topology).await;
+        let shards = self.shards.running.values_mut();
+        let shards = shards.map(|shard| &mut shard.topology);
+        let topologies = self.topology.iter_mut().chain(shards).zip(next.topologies);
+        let commits = Vec::from_iter(topologies.map(|(topology, next)| topology.commit(next)));
+        join_all(commits).await;
+        if config.cluster.is_some() {
+            self.state.configure(&config);
+        }
         if let Some((active, limits)) = self.memory.as_ref().zip(config.memory) {
             active.store(Arc::new(limits));
         }
@@ -272,17 +324,10 @@ impl Gateway {
                 self.manager
                     .reloaded("last reload rejected, previous configuration active");
             }
-            (Trigger::Request, false) => self.manager.reloaded(&status_line(&self.state)),
+            (Trigger::Request, false) => self.manager.reloaded(&self.status_line()),
             (Trigger::Timer, _) => {}
         }
     }
-}
-
-/// Returns the status for the service manager.
-pub(super) fn status_line(state: &GatewayState) -> String {
-    let (routes, listeners) = (state.routes().len(), state.bound_addresses().len());
-    let generation = state.reloads().generation();
-    format!("{routes} routes, {listeners} listeners, configuration {generation}")
 }
 
 fn failure(message: impl Into<String>) -> Vec<Diagnostic> {

@@ -62,6 +62,10 @@ impl CounterWatch {
             self.routes.insert(route.id().clone(), logged);
         }
         self.check_listeners(state, config, now);
+    }
+
+    /// Logs how many lines the process has suppressed.
+    pub(super) fn summarize_suppressed(&mut self, now: Instant) {
         if self
             .summarized_at
             .is_none_or(|at| now >= at + SUMMARY_INTERVAL)

@@ -7,6 +7,8 @@
 //! | 3 | 1 s before the deadline | Listeners and brokers stop reading. Routes to weida deliver their buffered messages. |
 //! | 4 | the deadline | Clients are disconnected, the routes close, and weida peers are disconnected. |
 //!
+//! The process performs step 1, once for all of its topologies.
+//!
 //! Messages that are still undelivered at the deadline are counted in the [`DrainReport`]. A second
 //! signal ends all steps at once.
 
@@ -15,7 +17,7 @@ use std::future::Future;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use weida_bridge::TaskScope;
@@ -96,6 +98,18 @@ impl DrainReport {
     pub const fn is_complete(&self) -> bool {
         self.lost == 0 && self.tasks_aborted == 0
     }
+
+    /// Adds the counts of another topology.
+    pub(crate) const fn add(&mut self, other: Self) {
+        self.delivered += other.delivered;
+        self.settled += other.settled;
+        self.spooled += other.spooled;
+        self.requeued += other.requeued;
+        self.dropped += other.dropped;
+        self.unsettled += other.unsettled;
+        self.lost += other.lost;
+        self.tasks_aborted += other.tasks_aborted;
+    }
 }
 
 impl fmt::Display for DrainReport {
@@ -117,6 +131,8 @@ pub(crate) struct Shutdown {
     background: TaskScope,
     /// The routes that a reload has removed and that still have messages.
     removed_routes: Vec<Arc<RouteHandle>>,
+    /// The routes whose messages this shard forwards to shard 0.
+    forwarded_routes: Vec<Arc<RouteHandle>>,
     close_routes: CancellationToken,
 }
 
@@ -131,31 +147,24 @@ impl Topology {
             components: self.components,
             background: self.background,
             removed_routes: self.routes.draining(),
+            forwarded_routes: self.routes.forwarded(),
             close_routes: self.routes.close.clone(),
         }
     }
 }
 
 impl Shutdown {
-    /// Stops everything within `timeout`, which includes the `delay`. Cancelling `abort` moves the
-    /// deadline to now.
-    pub(crate) async fn run(
-        self,
-        timeout: Duration,
-        delay: Duration,
-        abort: &CancellationToken,
-    ) -> DrainReport {
+    /// Stops everything within `timeout`. Cancelling `abort` moves the deadline to now.
+    pub(crate) async fn run(self, timeout: Duration, abort: &CancellationToken) -> DrainReport {
         let (state, phases) = (self.state, self.phases);
         let start = Instant::now();
         let deadline = start + timeout;
-        state.set_draining();
-        if !delay.is_zero() {
-            abort.run_until_cancelled(sleep(delay)).await;
+        if !state.is_draining() {
+            state.set_draining();
         }
-        let remaining = deadline.saturating_duration_since(Instant::now());
         // A slow subscriber must not use up the time needed to deliver what publishers have sent.
-        let halfway = deadline - remaining / 2;
-        let soft_deadline = deadline - DISCONNECT_TIME.min(remaining / 2);
+        let halfway = deadline - timeout / 2;
+        let soft_deadline = deadline - DISCONNECT_TIME.min(timeout / 2);
 
         let routes = [&state.routes()[..], &self.removed_routes].concat();
         let (from_peers, others): (Vec<_>, Vec<_>) = routes
@@ -190,6 +199,15 @@ impl Shutdown {
         .await;
 
         self.components.token().cancel();
+        if state.shard_count() == 1 && state.cluster().is_some() {
+            // The standby waits for this drain, and the listener would wait until its deadline for
+            // publishes that a paused route never admits. Their clients send them again.
+            for route in &non_weida_routes {
+                if route.config().is_from_sharded_listener() && route.engine().unfinished() == 0 {
+                    route.engine().close();
+                }
+            }
+        }
         wait_until(soft_deadline, abort, wait_for_routes(&others)).await;
         let stopped = abort.run_until_cancelled(self.components.finish_by(deadline));
         tasks_aborted += stopped.await.map_or(1, |finished| finished.aborted);
@@ -220,15 +238,20 @@ impl Shutdown {
             .finish_by(deadline.max(now) + CLOSE_TIME)
             .await;
 
+        let mut unforwarded = 0;
+        for route in &self.forwarded_routes {
+            route.engine().close();
+            unforwarded += route.engine().lost_unforwarded();
+        }
         let totals = state.totals();
         DrainReport {
             delivered: totals.delivered,
             settled: totals.delivered + totals.not_forwarded,
             spooled: totals.spooled,
             requeued: totals.requeued.saturating_sub(before_close.requeued),
-            dropped: totals.dropped,
+            dropped: totals.dropped + unforwarded,
             unsettled: before_close.unsettled,
-            lost: totals.dropped.saturating_sub(before_close.dropped),
+            lost: totals.dropped.saturating_sub(before_close.dropped) + unforwarded,
             tasks_aborted,
             took: start.elapsed(),
         }
@@ -258,7 +281,6 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(8);
-    const DELAY: Duration = Duration::from_secs(5);
 
     /// Returns the shutdown of a gateway with one component that never stops.
     fn shutdown_with_stuck_component() -> Shutdown {
@@ -275,39 +297,15 @@ mod tests {
             components,
             background: scope(),
             removed_routes: Vec::new(),
+            forwarded_routes: Vec::new(),
             close_routes: CancellationToken::new(),
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn timeout_includes_the_delay() {
-        for delay in [Duration::ZERO, DELAY] {
-            let abort = CancellationToken::new();
-            let report = shutdown_with_stuck_component()
-                .run(TIMEOUT, delay, &abort)
-                .await;
-            assert_eq!(
-                (report.took, report.tasks_aborted),
-                (TIMEOUT, 1),
-                "{delay:?}"
-            );
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn nothing_stops_before_the_delay_has_elapsed() {
-        let shutdown = shutdown_with_stuck_component();
-        let (state, stop) = (
-            Arc::clone(&shutdown.state),
-            shutdown.components.token().clone(),
-        );
-        let (start, abort) = (Instant::now(), CancellationToken::new());
-        let stopped = async {
-            stop.cancelled().await;
-            start.elapsed()
-        };
-        let (report, stopped) = tokio::join!(shutdown.run(TIMEOUT, DELAY, &abort), stopped);
-        assert!(state.is_draining());
-        assert_eq!((stopped, report.took), (DELAY, TIMEOUT));
+    async fn stuck_component_is_aborted_at_the_timeout() {
+        let abort = CancellationToken::new();
+        let report = shutdown_with_stuck_component().run(TIMEOUT, &abort).await;
+        assert_eq!((report.took, report.tasks_aborted), (TIMEOUT, 1));
     }
 }

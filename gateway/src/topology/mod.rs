@@ -35,6 +35,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use tokio::task::JoinError;
 use tokio_util::sync::CancellationToken;
+use tracing::{Span, error_span};
 use weida_auth::Credentials;
 use weida_bridge::TaskScope;
 use weida_bridge::adapter::{AnyAdapter, AnySpec, InheritedSocket, Process, RoleKind};
@@ -105,6 +106,12 @@ fn has_same_name(one: &AnySpec, other: &AnySpec) -> bool {
     one.adapter.role == other.adapter.role && one.name() == other.name()
 }
 
+/// Returns the credentials that a topology loads. Several shards share those of their front end.
+fn own_credentials(process: &Process) -> Option<Arc<Credentials>> {
+    let shard = process.cluster.as_ref().and_then(|cluster| cluster.shard);
+    shard.is_none().then(|| process.shared())
+}
+
 /// Keeps the keys of token issuers up to date, and disconnects clients whose login is no longer
 /// valid.
 async fn revoke_logins(process: Arc<Process>, stop: CancellationToken) {
@@ -123,8 +130,9 @@ impl Topology {
     pub fn new(config: &Config, cx: TopologyContext) -> Self {
         let state = cx.state;
         state.set_client_registry(cx.process.client_registry.clone());
-        let credentials = cx.process.shared::<Credentials>();
-        cx.process.security.set_authenticator(credentials);
+        if let Some(credentials) = own_credentials(&cx.process) {
+            cx.process.security.set_authenticator(credentials);
+        }
         state.set_pressure(cx.process.pressure.clone());
         state.set_peers(cx.process.shared());
         state.set_queues(cx.process.shared());
@@ -180,13 +188,25 @@ impl Topology {
         // There is no await from here until the replaced components are signalled to stop, so that
         // they do not serve the new routes under their old ACLs.
         let process = Arc::clone(self.routes.process());
-        process.shared::<Credentials>().commit(credentials);
-        process.security.set_limits(&config.settings.limits);
-        let draining = self.routes.activate(&config, routes, &mut self.background);
+        let has_credentials = credentials.is_some();
+        if let Some(credentials) = credentials {
+            process.shared::<Credentials>().commit(credentials);
+            process.security.set_limits(&config.settings.limits);
+        }
+        if let Some(current) = &self.active.config {
+            self.routes.warn_of_reordering(current, &config);
+        }
+        let (background, stop) = (&mut self.background, self.components.token());
+        let draining = self.routes.activate(&config, routes, background, stop);
         self.stop_replaced(&config, &components, &draining);
         sockets.commit(&self.active.sockets, self.active.config.as_deref(), &config);
 
         join_all(updates.into_iter().map(|update| update.commit())).await;
+        let shard = process.cluster.as_ref().and_then(|cluster| cluster.shard);
+        let span = shard.map_or_else(
+            Span::none,
+            |shard| error_span!(parent: None, "shard", shard = shard.index),
+        );
         for (index, task) in tasks {
             let component = &mut components[index];
             let mut stopping = self.stopping.iter();
@@ -196,15 +216,16 @@ impl Topology {
                 true => &mut self.background,
                 false => &mut self.components,
             };
-            component.start(task, predecessor, scope, self.failed.clone());
+            component.start(task, predecessor, scope, self.failed.clone(), span.clone());
         }
 
         match self.active.config {
+            _ if !has_credentials => {}
             Some(_) => process.security.recheck(),
             None => self.spawn_until_drain(|stop| revoke_logins(process, stop)),
         }
 
-        self.state.set_routes(self.routes.active().all().to_vec());
+        self.state.set_routes(self.routes.active().local());
         self.state.configure(&config);
         self.state
             .set_components(components.iter().map(RunningComponent::entry).collect());

@@ -9,7 +9,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use tokio::runtime::Handle;
-use weida_auth::{Credentials, PreparedCredentials};
+use weida_auth::PreparedCredentials;
 use weida_bridge::RouteId;
 use weida_bridge::adapter::{
     AnySpec, ComponentContext, ComponentError, PreparedReload, Reload, RoleKind, Task,
@@ -18,10 +18,10 @@ use weida_bridge::config::{Diagnostic, Diagnostics, Location};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::status::BrokerStatus;
 
-use super::component::{RunningComponent, TaskLifetime, log_failure_to_open};
+use super::component::{RunningComponent, TaskLifetime, Unbuilt, log_failure_to_open};
 use super::routes::{RouteRegistry, RouteSet};
 use super::sockets::{ListenerSockets, check_unix_paths};
-use super::{Generation, has_same_name};
+use super::{Generation, has_same_name, own_credentials};
 use crate::config::{CANNOT_APPLY_CODE, Config};
 
 /// Prepares the configuration that replaces the active one.
@@ -40,7 +40,8 @@ pub struct PreparedTopology {
     pub(super) updates: Vec<Box<dyn PreparedReload>>,
     /// The tasks of the components that must be started, each with its index in `components`.
     pub(super) tasks: Vec<(usize, Task)>,
-    pub(super) credentials: PreparedCredentials,
+    /// `None` for one of several shards, which uses the front end's.
+    pub(super) credentials: Option<PreparedCredentials>,
     pub(super) sockets: Arc<ListenerSockets>,
 }
 
@@ -64,13 +65,6 @@ enum Action<'a> {
 }
 
 impl ReloadPlanner {
-    /// Returns whether the active routes and components are those of `config`.
-    pub(crate) fn is_active(&self, config: &Config) -> bool {
-        self.active.config.as_ref().is_some_and(|active| {
-            active.routes == config.routes && active.components == config.components
-        })
-    }
-
     /// Returns whether a component has failed to open.
     pub(crate) fn has_failed_components(&self) -> bool {
         let mut components = self.active.components.iter();
@@ -100,6 +94,38 @@ impl ReloadPlanner {
                 return Err(error);
             };
             log_failure_to_open(retried.swap_remove(index).name(), &error.error);
+        }
+    }
+
+    /// Like [`prepare`](Self::prepare) at startup, but leaves a component that cannot be built out
+    /// of service, like one that has failed to open.
+    pub(crate) fn prepare_available(
+        mut self,
+        config: &Arc<Config>,
+    ) -> Result<PreparedTopology, PrepareError> {
+        loop {
+            let spec = match self.prepare(config) {
+                Err(PrepareError {
+                    component: Some(spec),
+                    ..
+                }) => *spec,
+                result => return result,
+            };
+            // `prepare` logs the error of a failed component instead of returning it.
+            let (metrics, status) = self.new_metrics(&spec);
+            let mut components = self.active.components.clone();
+            components.push(RunningComponent {
+                spec,
+                handle: Arc::new(Unbuilt),
+                metrics,
+                status,
+                lifetime: TaskLifetime::failed(),
+            });
+            self.active = Arc::new(Generation {
+                components,
+                sockets: Arc::clone(&self.active.sockets),
+                config: None,
+            });
         }
     }
 
@@ -159,15 +185,15 @@ impl ReloadPlanner {
         retried: &[&AnySpec],
     ) -> Result<PreparedTopology, PrepareError> {
         let (actions, mut rebuilt_routes) = self.plan(config, retried);
-        let credentials = self.routes.process().shared::<Credentials>();
-        let credentials = credentials.prepare(&config.credentials);
+        let credentials = own_credentials(self.routes.process());
+        let credentials = credentials.map(|credentials| credentials.prepare(&config.credentials));
         let mut prepared = PreparedTopology {
             config: Arc::clone(config),
             routes: self.routes.prepare(config, &rebuilt_routes),
             components: Vec::new(),
             updates: Vec::new(),
             tasks: Vec::new(),
-            credentials: credentials.map_err(|error| PrepareError {
+            credentials: credentials.transpose().map_err(|error| PrepareError {
                 component: None,
                 error: error.into(),
             })?,
@@ -271,6 +297,20 @@ impl PreparedTopology {
             self.tasks.push((index, task));
         }
         Ok(())
+    }
+
+    /// Like [`open`](Self::open), but leaves a component that cannot open out of service.
+    pub(crate) async fn open_available(&mut self) {
+        for (index, task) in std::mem::take(&mut self.tasks) {
+            match task.open().await {
+                Ok(task) => self.tasks.push((index, task)),
+                Err(error) => {
+                    let component = &mut self.components[index];
+                    log_failure_to_open(component.spec.name(), &error);
+                    component.lifetime = TaskLifetime::failed();
+                }
+            }
+        }
     }
 }
 

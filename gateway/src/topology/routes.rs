@@ -6,6 +6,9 @@
 //! | rebuilt, because it or one of its components changed | Its engine gets new settings and new source and sink handles, and keeps its messages. |
 //! | removed | It has `drain_timeout` to deliver its messages, and is then closed. |
 //! | renamed | The old route drains like a removed one. The route with the new name starts after that. |
+//! | moved between this shard and shard 0 | Like a renamed one. Its stored messages are then forwarded to shard 0. |
+
+mod forwarding;
 
 use std::any::Any;
 use std::collections::{HashMap, HashSet};
@@ -14,7 +17,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::adapter::{AnyEnd, AnySpec, Process};
@@ -25,6 +28,7 @@ use weida_bridge::{
 };
 use weida_core::Filter;
 
+use super::route::forward::{ForwardContext, service_name};
 use super::route::{Orphan, OrphanError, RouteHandle, RouteShared};
 use super::state::GatewayState;
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
@@ -33,6 +37,13 @@ use crate::telemetry::traces::Tracer;
 
 /// How long a removed route may take to spool the messages that it could not deliver.
 const SPOOL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the old engine of a route that has moved stays open at least, so that the clients of a
+/// listener have switched to the new one before it closes.
+const SWITCH_TIME: Duration = Duration::from_millis(250);
+
+/// How often a removed forwarded route checks whether shard 0 still has the route.
+const FORWARD_CHECK: Duration = Duration::from_secs(1);
 
 /// The active routes, and the state of every route that has existed since startup.
 #[derive(Debug)]
@@ -43,14 +54,41 @@ pub(super) struct RouteRegistry {
     tracer: Arc<Tracer>,
     /// The rate limiter that the routes of each tenant share.
     tenant_rate_limiters: HashMap<Arc<str>, Arc<RateLimiter>>,
-    /// The state of every route since startup, keyed by name and by whether the route carries
-    /// requests. A route that is removed and added again keeps its spool and counters.
-    known: Mutex<HashMap<(RouteId, bool), KnownRoute>>,
+    /// The state of every route since startup. A route that is removed and added again keeps its
+    /// spool and counters.
+    known: Mutex<HashMap<EngineKey, KnownRoute>>,
     active: ArcSwap<RouteSet>,
     /// The removed routes, while they are draining.
     removed: Mutex<Vec<Weak<RouteHandle>>>,
     /// Closes all routes, including the removed ones.
     pub(super) close: CancellationToken,
+}
+
+/// The settings of a route whose change requires another engine.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct EngineKey {
+    id: RouteId,
+    is_request: bool,
+    is_forwarded: bool,
+}
+
+impl EngineKey {
+    fn of(config: &RouteConfig) -> Self {
+        Self {
+            id: config.route.id.clone(),
+            is_request: config.route.is_request,
+            is_forwarded: config.is_forwarded,
+        }
+    }
+
+    /// Returns the key of the engine that owns the spool `id`.
+    const fn with_spool(id: RouteId) -> Self {
+        Self {
+            id,
+            is_request: false,
+            is_forwarded: false,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -70,6 +108,13 @@ impl RouteSet {
     /// Returns the routes in file order.
     pub(super) fn all(&self) -> &[Arc<RouteHandle>] {
         &self.routes
+    }
+
+    /// Returns the routes that run on this shard, in file order.
+    pub(super) fn local(&self) -> Vec<Arc<RouteHandle>> {
+        let routes = self.routes.iter();
+        let local = routes.filter(|route| !route.config().is_forwarded);
+        local.cloned().collect()
     }
 
     fn get(&self, id: &RouteId) -> Option<&Arc<RouteHandle>> {
@@ -137,7 +182,7 @@ impl RouteRegistry {
         let table = self.active.load();
         let persistence = self.persistence.as_deref();
         let mut spools = persistence.map_or_else(Vec::new, Persistence::unopened_spools);
-        for ((id, _), known) in self.known.lock().iter() {
+        for (EngineKey { id, .. }, known) in self.known.lock().iter() {
             let active = table.get(id).map(|route| route.shared());
             if active.is_none_or(|active| !Arc::ptr_eq(active, &known.route)) {
                 let messages = known.route.stored_messages();
@@ -171,23 +216,23 @@ impl RouteRegistry {
     pub(super) fn orphan(&self, name: &str) -> Result<Orphan, OrphanError> {
         let spools = self.orphaned_spools();
         match spools.iter().any(|(route, _)| route == name) {
-            true => self.shared(&RouteId::new(name), false).orphan(),
+            true => self.shared(EngineKey::with_spool(name.into())).orphan(),
             false => Err(OrphanError::NotFound),
         }
     }
 
-    fn shared(&self, id: &RouteId, is_request: bool) -> Arc<RouteShared> {
+    fn shared(&self, key: EngineKey) -> Arc<RouteShared> {
+        let persistence = self.persistence.as_deref().filter(|_| !key.is_forwarded);
         let mut known = self.known.lock();
-        let known = known.entry((id.clone(), is_request));
-        let known = known.or_insert_with(|| KnownRoute {
-            route: RouteShared::new(id, is_request, self.persistence.as_deref()),
+        let known = known.entry(key).or_insert_with_key(|key| KnownRoute {
+            route: RouteShared::new(&key.id, key.is_request, persistence),
             is_started: false,
         });
         Arc::clone(&known.route)
     }
 
     fn new_handle(&self, config: &RouteConfig) -> Arc<RouteHandle> {
-        let shared = self.shared(&config.route.id, config.route.is_request);
+        let shared = self.shared(EngineKey::of(config));
         let tenant = config.route.tenant.as_ref();
         let rate = tenant
             .and_then(|tenant| self.tenant_rate_limiters.get(tenant))
@@ -209,30 +254,39 @@ impl RouteRegistry {
     }
 
     /// Makes `table` the active set of routes, and starts draining the routes that are not in it.
+    /// `stop_components` is cancelled when a shutdown stops the listeners.
     pub(super) fn activate(
         &self,
         config: &Config,
         table: Arc<RouteSet>,
         tasks: &mut TaskScope,
+        stop_components: &CancellationToken,
     ) -> DrainingRoutes {
+        let forwarding = self.forwarding(stop_components);
         let before = self.active.swap(Arc::clone(&table));
-        let is_removed = |old: &&Arc<RouteHandle>| table.get(old.id()).is_none();
+        // A route that moves to or from shard 0 counts as removed and added.
+        let counterpart = |routes: &RouteSet, route: &RouteHandle| {
+            let other = routes.get(route.id()).cloned();
+            other.filter(|other| other.config().is_forwarded == route.config().is_forwarded)
+        };
+        let is_removed = |old: &&Arc<RouteHandle>| counterpart(&table, old).is_none();
         for route in table.all() {
-            self.update_dependent_state(route, config, &table);
+            match route.config().is_forwarded {
+                true => route.accept_moves(),
+                false => self.update_dependent_state(route, config, &table),
+            }
             route.shared().set_stopped(false);
-            let old = before.get(route.id());
+            let old = counterpart(&before, route);
+            let old = old.as_ref();
             let mut removed = before.all().iter().filter(is_removed);
             if old.is_none() && removed.any(|old| route.replaces(old)) {
                 route.ends().activate_suspended();
             } else if old.is_none_or(|old| !Arc::ptr_eq(old, route)) {
                 route.ends().activate();
             }
-            let key = (route.id().clone(), route.config().route.is_request);
-            if let Some(known) = self.known.lock().get_mut(&key)
-                && !std::mem::replace(&mut known.is_started, true)
-            {
-                let route = Arc::clone(&known.route);
-                tasks.spawn(route.run(self.close.clone(), tasks.token().clone()));
+            self.start_tasks(route, forwarding.as_ref(), tasks);
+            if let Some(forwarding) = forwarding.as_ref().filter(|_| old.is_none()) {
+                self.forward_stored(route, forwarding, tasks);
             }
         }
 
@@ -240,8 +294,12 @@ impl RouteRegistry {
         for old in before.all() {
             // A route that changes between requests and one-way messages gets a new engine, so its
             // old engine drains like a removed route.
-            let next = table.get(old.id());
-            if next.is_some_and(|next| Arc::ptr_eq(old.shared(), next.shared())) {
+            let next = counterpart(&table, old);
+            let has_moved = next.is_none() && table.get(old.id()).is_some();
+            if next
+                .as_ref()
+                .is_some_and(|next| Arc::ptr_eq(old.shared(), next.shared()))
+            {
                 continue;
             }
             let successors = table.all().iter().filter(|new| new.replaces(old));
@@ -255,7 +313,16 @@ impl RouteRegistry {
             let drained = CancellationToken::new();
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
-                drain_removed_route(&route, drain_timeout, is_disabled).await;
+                if has_moved {
+                    sleep(SWITCH_TIME).await;
+                }
+                drain_removed_route(&route, drain_timeout).await;
+                if route.ends().is_active() {
+                    route.shared().set_stopped(true);
+                    if !has_moved {
+                        warn_orphan(&route, is_disabled);
+                    }
+                }
                 successors.iter().for_each(RouteEnds::resume);
                 drop(guard);
             });
@@ -266,6 +333,33 @@ impl RouteRegistry {
             });
         }
         DrainingRoutes(draining)
+    }
+
+    /// Starts the tasks of a route's engine, unless they are running.
+    fn start_tasks(
+        &self,
+        route: &RouteHandle,
+        forwarding: Option<&ForwardContext>,
+        tasks: &mut TaskScope,
+    ) {
+        let (config, shared) = (route.config(), Arc::clone(route.shared()));
+        let mut known = self.known.lock();
+        let known = known.get_mut(&EngineKey::of(config));
+        if known.is_none_or(|known| std::mem::replace(&mut known.is_started, true)) {
+            return;
+        }
+        match forwarding {
+            Some(forwarding) if config.is_forwarded => {
+                tasks.spawn(forwarding.clone().send(shared, service_name(config)));
+                return;
+            }
+            Some(forwarding) if forwarding.is_primary() => {
+                let shared = Arc::clone(&shared);
+                tasks.spawn(forwarding.clone().receive(shared, service_name(config)));
+            }
+            Some(_) | None => {}
+        }
+        tasks.spawn(shared.run(self.close.clone(), tasks.token().clone()));
     }
 
     /// Updates the parts of a route that depend on the other routes and on its tenant.
@@ -289,9 +383,18 @@ impl RouteRegistry {
 }
 
 /// Gives a removed route time to deliver its messages, and then closes it.
-async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration, is_disabled: bool) {
+async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration) {
     let (engine, ends) = (route.engine(), route.ends());
-    if timeout(drain_timeout, engine.finished()).await.is_ok() {
+    let has_drained = async {
+        // Shard 0 may have removed the route too, and then never accepts the messages.
+        while timeout(FORWARD_CHECK, engine.finished()).await.is_err() {
+            if route.config().is_forwarded && !engine.is_connected() {
+                return false;
+            }
+        }
+        true
+    };
+    if timeout(drain_timeout, has_drained).await == Ok(true) {
         info!(code = "RTE011", route = %route.id(), "removed route has no messages left");
     } else if ends.is_active() {
         engine.drain();
@@ -304,12 +407,13 @@ async fn drain_removed_route(route: &RouteHandle, drain_timeout: Duration, is_di
         );
     }
     ends.close();
-    let messages = engine.counters().spooled;
+}
+
+/// Logs the stored messages of a removed route, if it has any.
+fn warn_orphan(route: &RouteHandle, is_disabled: bool) {
+    let messages = route.engine().counters().spooled;
     let dead_letters = route.dead_letters().map_or(0, |queue| queue.size().0);
-    if ends.is_active() {
-        route.shared().set_stopped(true);
-        Persistence::warn_orphans(route.id().as_str(), is_disabled, messages, dead_letters);
-    }
+    Persistence::warn_orphans(route.id().as_str(), is_disabled, messages, dead_letters);
 }
 
 /// The routes that are draining because a reload removed them or replaced their engine.
@@ -414,7 +518,8 @@ pub(crate) struct QueueStores {
 impl QueueStores {
     /// Opens the spool `name`, and stops any command that works on it as an orphan.
     pub(crate) fn open(&self, name: &RouteId) -> QueueStore {
-        if let Some(orphan) = self.registry.known.lock().remove(&(name.clone(), false)) {
+        let key = EngineKey::with_spool(name.clone());
+        if let Some(orphan) = self.registry.known.lock().remove(&key) {
             orphan.route.set_stopped(false);
         }
         QueueStore::open(&self.persistence, name)

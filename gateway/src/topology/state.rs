@@ -10,11 +10,13 @@ mod events;
 mod history;
 mod metrics;
 mod monitor;
+mod readiness;
 mod rejections;
 mod reloads;
 mod requests;
 mod route_metrics;
 mod sessions;
+mod shards;
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,7 +25,9 @@ use std::time::{Duration, SystemTime};
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use serde_json::json;
+use tokio::sync::watch;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use weida_bridge::clients::ClientRegistry;
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::pressure::PressureLevel;
@@ -38,7 +42,8 @@ use crate::topology::{Peers, Queues};
 
 pub use self::alarms::{Alarm, RaisedAlarm};
 pub use self::bans::{BanError, BanInfo, BanList};
-pub use self::cluster::ClusterView;
+pub use self::cluster::metrics::ALL as CLUSTER_METRICS;
+pub use self::cluster::{ClusterView, GatewayView, ShardView};
 pub use self::commands::{Command, CommandError, CommandQueue, DiagnosticSchema, ReloadResult};
 pub use self::components::{BoundAddress, BrokerSnapshot, ComponentEntry};
 pub use self::events::{Event, EventLog};
@@ -54,12 +59,17 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Query<T> = Box<dyn Fn() -> T + Send + Sync>;
 
-/// The shared state of one gateway process.
+/// The state of one gateway process, or of one of its shards.
 pub struct GatewayState {
-    name: Arc<str>,
-    fingerprint: Fingerprint,
-    started: Instant,
-    start_time: SystemTime,
+    shared: Arc<SharedState>,
+    /// The index, if this is the state of one of several shards.
+    shard: Option<usize>,
+    /// The process's state, if this is the state of a shard.
+    process: Weak<Self>,
+    /// Empty in the state of a shard.
+    shards: watch::Sender<shards::LocalShards>,
+    removed: CancellationToken,
+    is_handing_over: AtomicBool,
     metrics: MetricsScope,
     routes: ArcSwap<Vec<Arc<RouteHandle>>>,
     /// `None` until all components are open.
@@ -67,15 +77,24 @@ pub struct GatewayState {
     active_config: ArcSwap<active_config::ActiveConfig>,
     /// Whether `strict_start` is still waiting for a broker's first connection.
     awaits_brokers: AtomicBool,
-    tracer: ArcSwap<Tracer>,
     peers: ArcSwap<Peers>,
     queues: ArcSwap<Queues>,
-    pressure: OnceLock<Pressure>,
-    audit: OnceLock<AuditLog>,
     /// The client registry, and the offset that is added to its client numbers to form session
     /// numbers.
     client_registry: OnceLock<(ClientRegistry, u64)>,
     registry: OnceLock<Weak<RouteRegistry>>,
+    monitor: Monitor,
+}
+
+/// The part of the state that exists once per process.
+struct SharedState {
+    name: Arc<str>,
+    fingerprint: Fingerprint,
+    started: Instant,
+    start_time: SystemTime,
+    tracer: ArcSwap<Tracer>,
+    pressure: OnceLock<Pressure>,
+    audit: OnceLock<AuditLog>,
     next_key: OnceLock<Query<Option<(Fingerprint, SystemTime)>>>,
     requests: RequestMetrics,
     reloads: ReloadStatus,
@@ -83,7 +102,6 @@ pub struct GatewayState {
     membership: OnceLock<cluster::Membership>,
     commands: CommandQueue,
     events: EventLog,
-    monitor: Monitor,
     rejection_log: RejectionLog,
     is_started: AtomicBool,
     is_draining: AtomicBool,
@@ -95,22 +113,14 @@ impl GatewayState {
     /// Creates the state of a process without routes or components, and registers its metrics.
     #[must_use]
     pub fn new(name: Arc<str>, fingerprint: Fingerprint, metrics: MetricsScope) -> Arc<Self> {
-        let state = Arc::new(Self {
+        let shared = Arc::new(SharedState {
             name,
             fingerprint,
             started: Instant::now(),
             start_time: SystemTime::now(),
-            routes: ArcSwap::default(),
-            components: ArcSwapOption::empty(),
-            active_config: ArcSwap::default(),
-            awaits_brokers: AtomicBool::new(false),
             tracer: ArcSwap::default(),
-            peers: ArcSwap::default(),
-            queues: ArcSwap::default(),
             pressure: OnceLock::new(),
             audit: OnceLock::new(),
-            client_registry: OnceLock::new(),
-            registry: OnceLock::new(),
             next_key: OnceLock::new(),
             requests: RequestMetrics::new(&metrics),
             reloads: ReloadStatus::new(&metrics),
@@ -118,39 +128,59 @@ impl GatewayState {
             membership: OnceLock::new(),
             commands: CommandQueue::default(),
             events: EventLog::default(),
-            monitor: Monitor::default(),
             rejection_log: RejectionLog::default(),
             is_started: AtomicBool::new(false),
             is_draining: AtomicBool::new(false),
             last_tick: AtomicU64::new(0),
-            metrics,
         });
+        let state = Arc::new(Self::with_shared(shared, metrics));
         state.register_metrics();
         state
+    }
+
+    fn with_shared(shared: Arc<SharedState>, metrics: MetricsScope) -> Self {
+        Self {
+            shared,
+            shard: None,
+            process: Weak::new(),
+            shards: watch::Sender::default(),
+            removed: CancellationToken::new(),
+            is_handing_over: AtomicBool::new(false),
+            metrics,
+            routes: ArcSwap::default(),
+            components: ArcSwapOption::empty(),
+            active_config: ArcSwap::default(),
+            awaits_brokers: AtomicBool::new(false),
+            peers: ArcSwap::default(),
+            queues: ArcSwap::default(),
+            client_registry: OnceLock::new(),
+            registry: OnceLock::new(),
+            monitor: Monitor::default(),
+        }
     }
 
     /// Returns `gateway.name`.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.name
+        &self.shared.name
     }
 
     /// Returns the fingerprint of the gateway's weida key.
     #[must_use]
-    pub const fn fingerprint(&self) -> Fingerprint {
-        self.fingerprint
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.shared.fingerprint
     }
 
     /// Returns the bans.
     #[must_use]
-    pub const fn bans(&self) -> &BanList {
-        &self.bans
+    pub fn bans(&self) -> &BanList {
+        &self.shared.bans
     }
 
     /// Returns how long the process has been running.
     #[must_use]
     pub fn uptime(&self) -> Duration {
-        self.started.elapsed()
+        self.shared.started.elapsed()
     }
 
     /// Returns the enabled routes, in file order.
@@ -166,14 +196,14 @@ impl GatewayState {
 
     /// Returns the results of reloads, and the active configuration.
     #[must_use]
-    pub const fn reloads(&self) -> &ReloadStatus {
-        &self.reloads
+    pub fn reloads(&self) -> &ReloadStatus {
+        &self.shared.reloads
     }
 
     /// Returns the recent events.
     #[must_use]
-    pub const fn events(&self) -> &EventLog {
-        &self.events
+    pub fn events(&self) -> &EventLog {
+        &self.shared.events
     }
 
     /// Returns the rates and alarms as of the last call to [`sample`](Self::sample).
@@ -184,51 +214,51 @@ impl GatewayState {
 
     /// Returns the queue of commands for the event loop.
     #[must_use]
-    pub const fn commands(&self) -> &CommandQueue {
-        &self.commands
+    pub fn commands(&self) -> &CommandQueue {
+        &self.shared.commands
     }
 
     /// Returns the request counters of the admin API.
     #[must_use]
-    pub const fn requests(&self) -> &RequestMetrics {
-        &self.requests
+    pub fn requests(&self) -> &RequestMetrics {
+        &self.shared.requests
     }
 
     /// Returns the recently rejected client operations.
     #[must_use]
-    pub const fn rejection_log(&self) -> &RejectionLog {
-        &self.rejection_log
+    pub fn rejection_log(&self) -> &RejectionLog {
+        &self.shared.rejection_log
     }
 
     /// Records a rejected client operation.
     pub fn record_rejection(&self, rejection: &Rejection) {
-        if let Some(entry) = self.rejection_log.record(rejection, Instant::now()) {
+        if let Some(entry) = self.shared.rejection_log.record(rejection, Instant::now()) {
             let principal = entry.principal.as_deref().unwrap_or("unauthenticated");
             let fields = serde_json::to_value(&entry).unwrap_or_default();
             let source = Some(&rejection.listener);
             self.audit().record_rejection(source, principal, fields);
-            self.events.push("refusal", entry);
+            self.shared.events.push("refusal", entry);
         }
     }
 
     /// Sets the audit log. Later calls have no effect.
     pub fn set_audit(&self, audit: AuditLog) {
-        self.audit.get_or_init(|| audit);
+        self.shared.audit.get_or_init(|| audit);
     }
 
     /// Returns the audit log. Until one is set, entries are discarded.
     #[must_use]
     pub fn audit(&self) -> &AuditLog {
         static DISCARD: LazyLock<AuditLog> = LazyLock::new(AuditLog::default);
-        self.audit.get().unwrap_or(&DISCARD)
+        self.shared.audit.get().unwrap_or(&DISCARD)
     }
 
     /// Records the start or the end of the process in the audit log.
     pub(crate) fn record_lifecycle(&self, event: &str) {
         let fields = json!({
             "version": env!("CARGO_PKG_VERSION"),
-            "fingerprint": self.fingerprint.to_string(),
-            "config_hash": self.reloads.loaded().settings.hash(),
+            "fingerprint": self.shared.fingerprint.to_string(),
+            "config_hash": self.shared.reloads.loaded().settings.hash(),
         });
         self.audit().record(event, "gateway", fields);
     }
@@ -256,18 +286,19 @@ impl GatewayState {
     }
 
     pub(crate) fn set_tracer(&self, tracer: Arc<Tracer>) {
-        self.tracer.store(tracer);
+        self.shared.tracer.store(tracer);
     }
 
     /// Sets the handle that [`pressure`](Self::pressure) reads. Later calls have no effect.
     pub fn set_pressure(&self, pressure: Pressure) {
-        self.pressure.get_or_init(|| pressure);
+        self.shared.pressure.get_or_init(|| pressure);
     }
 
     /// Returns the memory pressure.
     #[must_use]
     pub fn pressure(&self) -> PressureLevel {
-        self.pressure
+        self.shared
+            .pressure
             .get()
             .map_or(PressureLevel::None, Pressure::level)
     }
@@ -276,17 +307,28 @@ impl GatewayState {
         self.registry.get_or_init(|| Arc::downgrade(registry));
     }
 
+    /// Returns the registry once the routes have started. Until then, every spool looks orphaned.
+    fn started_registry(&self) -> Option<Arc<RouteRegistry>> {
+        self.components.load().as_ref()?;
+        self.registry.get()?.upgrade()
+    }
+
     /// Returns the name and message count of each route that is not running but has stored
     /// messages.
     pub(crate) fn orphaned_spools(&self) -> Vec<(String, u64)> {
-        let registry = self.registry.get().and_then(Weak::upgrade);
+        let registry = self.started_registry();
         registry.map_or_else(Vec::new, |registry| registry.orphaned_spools())
     }
 
     /// Returns exclusive access to one of the [`orphaned_spools`](Self::orphaned_spools).
     pub(crate) fn orphan(&self, name: &str) -> Result<Orphan, OrphanError> {
-        let registry = self.registry.get().and_then(Weak::upgrade);
+        let registry = self.started_registry();
         registry.ok_or(OrphanError::NotFound)?.orphan(name)
+    }
+
+    /// Returns the route `name`, if this shard forwards its messages to shard 0.
+    pub(crate) fn forwarded_route(&self, name: &str) -> Option<Arc<RouteHandle>> {
+        self.started_registry()?.forwarded_route(name)
     }
 
     /// Returns the name of each route that is not running but has stored messages, with a
@@ -315,90 +357,67 @@ impl GatewayState {
         &self,
         read: impl Fn() -> Option<(Fingerprint, SystemTime)> + Send + Sync + 'static,
     ) {
-        self.next_key.get_or_init(|| Box::new(read));
+        self.shared.next_key.get_or_init(|| Box::new(read));
     }
 
     /// Returns the key of a pending rotation and when it is due. This reads a file.
     pub(crate) fn next_key(&self) -> Option<(Fingerprint, SystemTime)> {
-        self.next_key.get()?()
+        self.shared.next_key.get()?()
     }
 
     /// Records that the event loop is responsive.
     pub fn tick(&self) {
         let millis = u64::try_from(self.uptime().as_millis()).unwrap_or(u64::MAX);
-        self.last_tick.store(millis, Ordering::Relaxed);
+        self.shared.last_tick.store(millis, Ordering::Relaxed);
     }
 
-    /// Updates the rates and alarms. The event loop calls this once a second.
+    /// Updates the rates and alarms, also of the shards. The event loop calls this once a second.
     pub fn sample(&self, now: Instant) {
         self.monitor.sample(self, now);
+        for shard in self.shards() {
+            shard.sample(now);
+        }
     }
 
     /// Returns whether the event loop has ticked recently.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        let last_tick = Duration::from_millis(self.last_tick.load(Ordering::Relaxed));
+        let last_tick = Duration::from_millis(self.shared.last_tick.load(Ordering::Relaxed));
         self.uptime().saturating_sub(last_tick) <= LIVENESS_TIMEOUT
     }
 
     /// Marks the end of startup.
     pub fn set_started(&self) {
-        self.is_started.store(true, Ordering::Release);
+        self.shared.is_started.store(true, Ordering::Release);
     }
 
     /// Returns whether startup has ended. The gateway may still not be [ready](Self::is_ready).
     #[must_use]
     pub fn is_started(&self) -> bool {
-        self.is_started.load(Ordering::Acquire)
+        self.shared.is_started.load(Ordering::Acquire)
     }
 
-    /// Marks the start of the shutdown.
+    /// Marks the start of the shutdown, or of the handover if this is one of several shards.
     pub fn set_draining(&self) {
-        self.is_draining.store(true, Ordering::Release);
-        self.events.push("state", json!({ "process": "draining" }));
+        if self.shard.is_some() {
+            return self.is_handing_over.store(true, Ordering::Release);
+        }
+        self.shared.is_draining.store(true, Ordering::Release);
+        self.shared
+            .events
+            .push("state", json!({ "process": "draining" }));
     }
 
-    /// Returns whether the shutdown has begun.
+    /// Returns whether the shutdown, or this shard's handover, has begun.
     #[must_use]
     pub fn is_draining(&self) -> bool {
-        self.is_draining.load(Ordering::Acquire)
+        self.shared.is_draining.load(Ordering::Acquire) || self.is_handing_over()
     }
 
-    /// Returns each readiness check by name, with the reason if it fails.
-    #[must_use]
-    pub fn readiness_checks(&self) -> Vec<(&'static str, Option<&'static str>)> {
-        let check = |name, fails: bool, reason| (name, fails.then_some(reason));
-        if self.is_standby() {
-            return vec![("cluster", Some("this gateway is a standby"))];
-        }
-        vec![
-            check(
-                "listeners",
-                self.components.load().is_none(),
-                "not all listeners are bound",
-            ),
-            ("brokers", self.broker_problem()),
-            check(
-                "store",
-                !self.is_persisting_sessions(),
-                alarms::SESSIONS_NOT_PERSISTED,
-            ),
-            check(
-                "memory",
-                self.pressure() == PressureLevel::Full,
-                "memory is above `memory_max`",
-            ),
-            check("started", !self.is_started(), "startup is not complete"),
-            check("draining", self.is_draining(), "the process is draining"),
-        ]
-    }
-
-    /// Returns whether all readiness checks pass.
-    #[must_use]
-    pub fn is_ready(&self) -> bool {
-        self.readiness_checks()
-            .iter()
-            .all(|(_, problem)| problem.is_none())
+    /// Returns whether this shard is draining although the process keeps running.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.is_handing_over.load(Ordering::Acquire)
+            && !self.shared.is_draining.load(Ordering::Acquire)
     }
 
     /// Returns the message counts of all routes together.
@@ -415,7 +434,7 @@ impl GatewayState {
 impl fmt::Debug for GatewayState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("State")
-            .field("name", &self.name)
+            .field("name", &self.shared.name)
             .finish_non_exhaustive()
     }
 }

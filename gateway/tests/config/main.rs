@@ -16,6 +16,7 @@ mod guarantees;
 mod loading;
 mod nats;
 mod pairs;
+mod placement;
 mod queues;
 mod reference;
 mod rules;

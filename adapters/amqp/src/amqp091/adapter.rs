@@ -7,13 +7,15 @@ use tracing::error;
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
-    NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Task,
+    NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
 use weida_bridge::config::{BrokerConfig, Count, Diagnostics, MIB, format_size};
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{Adapter, ComponentContext, LossDescription, report};
 
-use super::config::{Broker, BrokerOptions, Mechanism, ReplyMode, SinkConfig, SourceConfig};
+use super::config::{
+    Broker, BrokerOptions, Mechanism, QueueKind, ReplyMode, SinkConfig, SourceConfig,
+};
 use super::connector::{Connector, ConnectorConfig};
 use super::endpoints::{ExchangeSink, QueueSource};
 use crate::broker::Mechanism as Sasl;
@@ -88,8 +90,20 @@ impl Adapter for Amqp091Broker {
         if caps.filters.iter().any(has_inner_wildcard) {
             caps.filters.clear();
         }
+        let declares_stream = |queue: &super::config::Queue| queue.kind == QueueKind::Stream;
+        let is_stream = source.stream_offset.is_some()
+            || source.declare.as_ref().is_some_and(declares_stream)
+            || source
+                .arguments
+                .keys()
+                .any(|key| key.starts_with("x-stream-"));
+        caps.parallel = match is_stream {
+            true => Support::No("each reader of a stream queue receives every message"),
+            false => Support::Yes,
+        };
         if let Some(queue) = &source.declare {
             if queue.exclusive || queue.auto_delete {
+                caps.parallel = Support::No("a temporary queue belongs to one connection");
                 caps.is_temporary = source.exchange.is_some();
                 let detail = "the broker deletes the queue and its messages when the gateway \
                               disconnects";
@@ -133,6 +147,10 @@ impl Adapter for Amqp091Broker {
                 false => Unroutable::DeadLetter,
             },
             namespace: Some(exchange.into()),
+            parallel: match sink.reply_queue {
+                Some(_) => Support::No("`reply_queue` needs a single reader"),
+                None => Support::Yes,
+            },
             losses,
             ..broker::sink_caps(&cx.instance().name, sink.is_durable())
         }

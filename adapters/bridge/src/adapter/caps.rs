@@ -192,6 +192,9 @@ pub struct SourceCaps {
     pub unbounded_peer_latency: bool,
     /// Whether the source can stream large payloads.
     pub streaming: Streaming,
+    /// Whether every shard of a cluster can run this source, and receives a share of the messages.
+    /// A [sharded](super::Adapter::SHARDED) listener always can.
+    pub parallel: Support,
     /// The ways in which the source can lose messages. They are only displayed to the operator.
     pub losses: Vec<LossDescription>,
 }
@@ -225,6 +228,7 @@ impl SourceCaps {
             initial_status: None,
             unbounded_peer_latency: false,
             streaming: Streaming::No,
+            parallel: Support::No("the source exists only once"),
             losses: Vec::new(),
         }
     }
@@ -306,6 +310,9 @@ pub struct SinkCaps {
     pub unbounded_peer_latency: bool,
     /// Whether the sink can stream large payloads.
     pub streaming: Streaming,
+    /// Whether every shard of a cluster can run this sink, all with the same gateway ID. A
+    /// [sharded](super::Adapter::SHARDED) listener always can, except for requests.
+    pub parallel: Support,
     /// The ways in which the sink can lose messages. They are only displayed to the operator.
     pub losses: Vec<LossDescription>,
 }
@@ -345,6 +352,7 @@ impl SinkCaps {
             initial_status: None,
             unbounded_peer_latency: false,
             streaming: Streaming::No,
+            parallel: Support::No("the destination exists only once"),
             losses: Vec::new(),
         }
     }

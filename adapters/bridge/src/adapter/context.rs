@@ -12,6 +12,7 @@ use weida_core::Filter;
 
 use crate::auth::Security;
 use crate::clients::ClientRegistry;
+use crate::cluster::ClusterContext;
 use crate::metrics::MetricsScope;
 use crate::status::BrokerStatus;
 use crate::{
@@ -64,13 +65,16 @@ impl SocketPool for () {
     }
 }
 
-/// State that all components of a gateway share for the lifetime of the process.
+/// State that all components of a gateway share for the lifetime of the process. In a cluster, each
+/// shard has its own.
 #[derive(Default)]
 pub struct Process {
     /// The ID that marks this gateway's messages and names its sessions at brokers.
     pub gateway_id: GatewayId,
     /// The store, if it is durable.
     pub store: Option<Arc<dyn Store>>,
+    /// The place in the cluster, if that has several shards.
+    pub cluster: Option<ClusterContext>,
     /// The memory pressure.
     pub pressure: Pressure,
     /// The logins, bans and revocation of all listeners.

@@ -39,6 +39,8 @@ pub struct AdapterInfo {
     pub quiet_crates: &'static [&'static str],
     /// [`Adapter::SHARED`].
     pub shared: bool,
+    /// [`Adapter::SHARDED`].
+    pub sharded: bool,
     /// [`Adapter::END_KEY`].
     pub end_key: Option<&'static str>,
     /// [`Adapter::ACL_KEYS`].
@@ -73,6 +75,7 @@ impl AnyAdapter {
             system: A::SYSTEM,
             quiet_crates: A::QUIET_CRATES,
             shared: A::SHARED,
+            sharded: A::SHARDED,
             end_key: A::END_KEY,
             acl_keys: A::ACL_KEYS,
             watched: A::WATCHED,
@@ -384,6 +387,15 @@ impl AnySpec {
         self.typed.route_ids()
     }
 
+    /// Returns a copy with only those sources and sinks for which `keep` returns true.
+    #[must_use]
+    pub fn with_ends(&self, keep: impl Fn(&RouteId, End) -> bool) -> Self {
+        Self {
+            typed: self.typed.with_ends(&keep),
+            ..self.clone()
+        }
+    }
+
     /// See [`Adapter::max_memory`].
     #[must_use]
     pub fn max_memory(&self) -> u64 {
@@ -566,6 +578,7 @@ type Built = Result<(Arc<dyn AnyComponent>, Task), ComponentError>;
 trait DynSpec: Any + fmt::Debug + Send + Sync {
     fn equals(&self, other: &AnySpec) -> bool;
     fn route_ids(&self) -> Vec<RouteId>;
+    fn with_ends(&self, keep: &dyn Fn(&RouteId, End) -> bool) -> Arc<dyn DynSpec>;
     fn max_memory(&self) -> u64;
     fn probe(&self) -> BoxFuture<'_, Vec<ProbeResult>>;
     fn open_log(&self, log: &LogSpec) -> Option<OpenedLog>;
@@ -579,6 +592,15 @@ impl<A: Adapter> DynSpec for ComponentSpec<A> {
 
     fn route_ids(&self) -> Vec<RouteId> {
         self.routes().cloned().collect()
+    }
+
+    fn with_ends(&self, keep: &dyn Fn(&RouteId, End) -> bool) -> Arc<dyn DynSpec> {
+        let mut spec = self.clone();
+        spec.sources
+            .retain(|source| keep(&source.spec.route.id, End::Source));
+        spec.sinks
+            .retain(|sink| keep(&sink.spec.route.id, End::Sink));
+        Arc::new(spec)
     }
 
     fn max_memory(&self) -> u64 {

@@ -69,12 +69,20 @@ impl Counters {
     }
 
     pub(super) const fn receive(&mut self, payload_bytes: usize) {
-        self.received += 1;
-        self.received_bytes += payload_bytes as u64;
+        self.receive_many(1, payload_bytes as u64);
+    }
+
+    pub(super) const fn receive_many(&mut self, messages: u64, payload_bytes: u64) {
+        self.received += messages;
+        self.received_bytes += payload_bytes;
     }
 
     /// Counts the final outcome of a message.
     pub(super) fn finish(&mut self, payload_bytes: usize, outcome: &Outcome) {
+        self.finish_many(1, payload_bytes as u64, outcome);
+    }
+
+    pub(super) fn finish_many(&mut self, messages: u64, payload_bytes: u64, outcome: &Outcome) {
         let cause = match outcome {
             Outcome::Receipt
             | Outcome::Accepted
@@ -82,20 +90,22 @@ impl Counters {
             | Outcome::Processed
             | Outcome::Reply(_)
             | Outcome::Published { copies: 1.., .. } => {
-                self.delivered += 1;
-                self.delivered_bytes += payload_bytes as u64;
+                self.delivered += messages;
+                self.delivered_bytes += payload_bytes;
                 return;
             }
-            Outcome::Filtered | Outcome::Published { dropped: 0, .. } => return self.filtered += 1,
-            Outcome::Expired => return self.expired += 1,
-            Outcome::Unavailable => return self.requeued += 1,
-            Outcome::DeadLettered(cause) => return self.dead_lettered.0[cause.index()] += 1,
+            Outcome::Filtered | Outcome::Published { dropped: 0, .. } => {
+                return self.filtered += messages;
+            }
+            Outcome::Expired => return self.expired += messages,
+            Outcome::Unavailable => return self.requeued += messages,
+            Outcome::DeadLettered(cause) => return self.dead_lettered.0[cause.index()] += messages,
             Outcome::Published { .. } => DropCause::QueueFull,
             Outcome::Refused(refusal) => refusal.cause(),
             Outcome::Dropped(cause) => *cause,
             Outcome::Indeterminate => DropCause::AttemptsExhausted,
         };
-        self.dropped.0[cause.index()] += 1;
+        self.dropped.0[cause.index()] += messages;
     }
 }
 

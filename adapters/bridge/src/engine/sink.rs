@@ -4,6 +4,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::engine::{ConnectionState, End, RouteEnds};
@@ -11,7 +12,7 @@ use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome, Reason};
 
 /// Identifies one attempt to deliver a message. Completing it a second time has no effect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DeliveryId {
     pub(crate) serial: u64,
     pub(crate) index: usize,

@@ -216,6 +216,16 @@ impl SourceHandle {
         });
     }
 
+    /// Like [`recall`](Self::recall), but also takes back the rest of the backlog. This is for a
+    /// source that has kept a copy of every message.
+    pub fn withdraw(&mut self) {
+        self.recall();
+        if let Some(active) = &self.active {
+            let engine = self.ends.engine();
+            engine.update(|shared, _| shared.core.withdraw(active.id));
+        }
+    }
+
     /// Recalls all messages and forgets their tags. Call this when the connection to the source is
     /// lost and the source will redeliver what was not acknowledged.
     pub fn reset(&mut self) {

@@ -17,6 +17,7 @@
 mod admit;
 mod complete;
 mod dispatch;
+mod forward;
 mod keys;
 mod spool;
 mod status;
@@ -42,7 +43,7 @@ use super::dedup::{DedupCache, DedupId};
 use super::rate::RateLimiter;
 use super::settings::{Ordering, RouteSettings};
 use super::store::{DeadLetter, SpoolContents};
-use super::{ConnectionState, Span};
+use super::{ConnectionState, ForwardedItem, Span};
 use crate::engine::ack::{Ack, AckTag};
 use crate::envelope::Envelope;
 use crate::metrics::LatencyCounts;
@@ -99,6 +100,8 @@ pub(crate) struct RouteCore {
     /// Requests that were admitted and have not finished.
     open_requests: usize,
     request_bytes: usize,
+    /// The items other than messages that a forwarding engine has yet to send.
+    notices: Vec<ForwardedItem>,
 
     /// The entries in [`State::DeadLettering`], by sequence number.
     dead_letters: BTreeMap<u64, PendingDeadLetter>,
@@ -237,6 +240,10 @@ struct Entry {
     clock: Duration,
     deadline: Option<Instant>,
     span: Option<Box<dyn Span>>,
+    /// In a forwarding engine, the outcome that the source's adapter has decided.
+    verdict: Option<Box<(Outcome, Reason)>>,
+    /// In a forwarding engine, whether the message comes from a replay source.
+    is_replay: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -314,6 +321,7 @@ impl RouteCore {
             after_poison: false,
             open_requests: 0,
             request_bytes: 0,
+            notices: Vec::new(),
             dead_letters: BTreeMap::new(),
             dead_letters_retry_at: None,
             spool: Spool::new(spool, now),
@@ -360,9 +368,11 @@ impl RouteCore {
         }
         self.epoch = epoch;
         self.phase = Phase::Running;
-        // To keep the order, the new sink waits for the outcomes of the old one.
-        self.handover = (self.in_flight > 0).then(|| (self.in_flight, now + timers::HANDOVER));
-        self.set_sink(sink, now);
+        if !self.settings.forwards {
+            // To keep the order, the new sink waits for the outcomes of the old one.
+            self.handover = (self.in_flight > 0).then(|| (self.in_flight, now + timers::HANDOVER));
+            self.set_sink(sink, now);
+        }
         self.retry_now(now);
         self.notify_all();
     }
@@ -550,6 +560,8 @@ impl RouteCore {
             clock: self.clock.elapsed,
             deadline,
             span: message.span,
+            verdict: None,
+            is_replay: false,
         })
     }
 

@@ -1,9 +1,11 @@
 //! The failure codes that a requester receives, which are the same for all protocols.
 
+use serde::{Deserialize, Serialize};
+
 use crate::outcome::{DropCause, Outcome, Refusal};
 
 /// The reason why a request got no reply.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum RequestFailure {
     /// No responder exists. The request was not executed.
     UnknownEndpoint,

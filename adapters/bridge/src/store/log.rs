@@ -15,8 +15,19 @@ pub const MAX_RECORD_BYTES: usize = 256 * 1024;
 pub struct LogSpec {
     /// The name of the cluster. It has only ASCII letters, digits, `-` and `_`.
     pub name: String,
+    /// The part of the cluster that the log belongs to.
+    pub part: LogPart,
     /// The number of servers that keep a copy.
     pub replicas: usize,
+}
+
+/// The content of one of a cluster's logs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogPart {
+    /// The announcements of the gateways.
+    Members,
+    /// The store of the shard with this number.
+    Shard(usize),
 }
 
 /// A sequence of records, numbered from 1 without gaps. It is created on first use.

@@ -33,15 +33,15 @@ use weida_bridge::{
 };
 
 use self::copies::CopySummary;
-use super::headers::is_routed;
+use super::headers::{is_routed, to_reply};
 use super::outgoing::{PublishConverter, ReceiverLimits};
-use super::replies::PendingReplies;
+use super::replies::{PendingReplies, PendingReply};
 use crate::codec::{MessageProperties, Publish, QoS, TopicName};
 use crate::config::{EgressRoute, Listener, QueueFull, ReplyMode};
 use crate::metrics::ListenerMetrics;
 use crate::router::{
-    FanOutTracker, Message, PublishContext, RetainedQuotaExceeded, Router, Settlement,
-    SettlementStatus, SinkWaker, seconds_left,
+    FanOutTracker, ForwardResult, Forwarded, Message, PublishContext, RetainedQuotaExceeded,
+    Router, Settlement, SettlementStatus, SinkWaker, seconds_left,
 };
 use crate::session::{CommitWaiter, Journal, JournalToken, WakeList};
 
@@ -50,7 +50,7 @@ const BATCH_SIZE: usize = 256;
 /// Number of batches to publish before the task yields.
 const ROUNDS_PER_POLL: usize = 4;
 /// How long a slow subscriber may keep a message in flight.
-const OVERDUE_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const OVERDUE_AFTER: Duration = Duration::from_secs(2);
 /// Interval between checks for overdue messages.
 const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Size of the overdue table above which resolved entries are removed.
@@ -96,6 +96,10 @@ pub(crate) struct Egress {
     /// Topics without a subscriber in this round of polling. Later messages on them are not
     /// published either, so that they do not overtake.
     unroutable: HashMap<TopicName, Option<Reason>>,
+    /// Distinguishes this route's ordering keys from those of others on the way to another shard.
+    key_salt: u64,
+    /// The version of the router's `WaitingSinks` before the current batch.
+    demand_version: u64,
     has_consumers: Option<bool>,
     warned_at: Option<Instant>,
 }
@@ -110,6 +114,10 @@ struct PublishedMessage {
     /// The store commit that covers all of its copies.
     commit: JournalToken,
     published_at: Instant,
+    /// Whether an earlier check has found it overdue while it waited for another shard.
+    was_overdue: bool,
+    /// See [`Egress::demand_version`].
+    demand_version: u64,
 }
 
 /// The state of a [`PublishedMessage`] between its return to the route and the retry.
@@ -174,6 +182,8 @@ impl Egress {
             requests: FuturesUnordered::new(),
             blocked_keys: FxHashMap::default(),
             unroutable: HashMap::new(),
+            key_salt: rand::random(),
+            demand_version: 0,
             has_consumers: None,
             warned_at: None,
         }
@@ -229,6 +239,7 @@ impl Egress {
                 break;
             }
             let version = self.shared.router.waiting_sinks().version();
+            self.demand_version = version;
             let received = self.sink.poll_recv_many(cx, &mut self.batch, BATCH_SIZE);
             if std::task::ready!(received).is_none() {
                 return Poll::Ready(());
@@ -247,22 +258,31 @@ impl Egress {
     fn poll_in_flight(&mut self, cx: &mut Context<'_>) {
         self.blocked_keys.clear();
         self.unroutable.clear();
-        let version = self.shared.router.waiting_sinks().version();
-        let (mut index, mut overdue, mut set_aside_ids) = (0, false, Vec::new());
+        let mut version = self.shared.router.waiting_sinks().version();
+        let (mut index, mut needs_demand, mut set_aside_ids) = (0, false, Vec::new());
+        let mut has_lost_subscriber = false;
         while let Some(published) = self.awaiting_subscribers.get(index) {
             let status = published.status();
-            let has_other_subscribers = || self.shared.router.len() > 1;
+            let has_other_subscribers = || self.shared.router.has_several_subscribers();
             let is_pending = published.is_pending(status, has_other_subscribers);
             if is_pending
                 && (status.is_awaited() || !status.any_shared() || !has_other_subscribers())
             {
-                overdue |= !status.is_awaited();
+                needs_demand |= !status.is_awaited();
                 index += 1;
             } else if let Some(published) = self.awaiting_subscribers.remove(index) {
                 if is_pending {
                     set_aside_ids.push(published.delivery.id);
                     self.set_aside.push(published);
                 } else {
+                    if published.copies.outcome(status).is_err() {
+                        // Another shard reports a full queue or a missing subscriber only now.
+                        let was_refused = status.any_forwarded() && !status.any_lost();
+                        if was_refused {
+                            (needs_demand, version) = (true, version.min(published.demand_version));
+                        }
+                        has_lost_subscriber |= !was_refused;
+                    }
                     self.settle(published, status);
                 }
             }
@@ -270,10 +290,10 @@ impl Egress {
         if !set_aside_ids.is_empty() {
             self.sink.exempt_from_limits(&set_aside_ids);
         }
-        if overdue || !self.blocked_keys.is_empty() {
+        if needs_demand || !self.blocked_keys.is_empty() {
             self.wait_for_demand(version);
         }
-        if !self.blocked_keys.is_empty() {
+        if has_lost_subscriber && !self.blocked_keys.is_empty() {
             // A subscriber left or stalled, and a replacement may already have subscribed.
             self.blocked_keys.clear();
             self.waker.request_retry();
@@ -325,14 +345,23 @@ impl Egress {
     /// would block the topic for the other members.
     fn release_overdue(&mut self, now: Instant) {
         let mut newest = FxHashMap::default();
-        for published in std::mem::take(&mut self.awaiting_subscribers) {
+        for mut published in std::mem::take(&mut self.awaiting_subscribers) {
             let (status, key) = (published.status(), published.delivery.key);
-            let is_overdue = published.published_at + OVERDUE_AFTER <= now
+            let awaits_shards = published
+                .settlement
+                .as_deref()
+                .is_some_and(Settlement::awaits_shards);
+            let mut is_overdue = published.published_at + OVERDUE_AFTER <= now
                 && published.copies.reliable
                 && status.is_awaited()
                 && !status.any_shared();
+            if is_overdue && awaits_shards {
+                // The other shard has the same deadline, so its result may be on the way.
+                is_overdue = std::mem::replace(&mut published.was_overdue, true);
+            }
             if is_overdue
                 && !status.any_congested()
+                && !awaits_shards
                 && let Ok(outcome) = published.copies.outcome(status)
             {
                 self.complete_delivered(&published, outcome);
@@ -456,6 +485,8 @@ impl Egress {
                 settlement: Some(Arc::clone(&overdue.settlement)),
                 commit: overdue.commit,
                 published_at: now,
+                was_overdue: false,
+                demand_version: self.demand_version,
             };
             let mut delays = [&overdue.newest, &overdue.settlement].into_iter();
             if let Some(delay) = delays.find(|settlement| settlement.status().is_awaited()) {
@@ -496,6 +527,8 @@ impl Egress {
         let publication = PublishContext {
             tracker: Some(&tracker),
             wakes: Some(wakes),
+            is_retained: retained,
+            order_key: reliable.then_some(delivery.key ^ self.key_salt),
             ..PublishContext::default()
         };
         let delivered = fan_out.then(|| router.publish(topic.as_bytes(), publication, || message));
@@ -518,9 +551,11 @@ impl Egress {
                 JournalToken::COMMITTED
             },
             published_at: now,
+            was_overdue: false,
+            demand_version: self.demand_version,
         };
         let status = published.status();
-        if published.is_pending(status, || router.len() > 1) {
+        if published.is_pending(status, || router.has_several_subscribers()) {
             self.awaiting_subscribers.push_back(published);
         } else {
             self.settle(published, status);
@@ -591,11 +626,12 @@ impl Egress {
 
     /// Counts the copies that full queues dropped, for a message that is not retried.
     fn count_dropped(&mut self, published: &PublishedMessage) {
-        if published.copies.placements.full == 0 {
+        let full = published.copies.placements.full + usize::from(published.status().any_full());
+        if full == 0 {
             return;
         }
         let dropped = self.shared.metrics.queue_dropped(QueueFull::DropNewest);
-        dropped.add(published.copies.placements.full as u64);
+        dropped.add(full as u64);
         let now = Instant::now();
         if self.warned_at.is_none_or(|at| at + WARNING_INTERVAL <= now) {
             self.warned_at = Some(now);
@@ -636,36 +672,65 @@ impl Egress {
         // A later subscriber could not reply any more.
         publish.retain = false;
         let topic = publish.topic.clone();
-        let replies = Arc::clone(&self.shared.replies);
-        let opened = replies.open(|address| {
+        let EgressShared {
+            router, replies, ..
+        } = &self.shared;
+        let mut forwarded = None;
+        let local = replies.new_address().and_then(|address| {
             let message: &mut MessageProperties = &mut publish.properties.message;
             message.response_topic = Some(address.topic.clone());
             message.correlation_data = Some(address.correlation.clone());
             message.message_expiry_secs = Some(seconds_left(deadline, now));
-            let mut receivers = Vec::new();
-            let publication = PublishContext {
-                receivers: Some(&mut receivers),
-                ..PublishContext::default()
-            };
-            let make_message = || Arc::new(Message::new(publish, now));
-            let router = &self.shared.router;
-            router.publish(topic.as_bytes(), publication, make_message);
-            receivers
+            replies.open(address, || {
+                let mut receivers = Vec::new();
+                let publication = PublishContext {
+                    receivers: Some(&mut receivers),
+                    ..PublishContext::default()
+                };
+                let make_message = || Arc::new(Message::new(publish, now));
+                forwarded = router
+                    .publish(topic.as_bytes(), publication, make_message)
+                    .forwarded;
+                receivers
+            })
         });
         let id = delivery.id;
-        let Some((address, reply)) = opened else {
+        if local.is_none() && forwarded.is_none() {
             let reason = format!("topic {:?}: no subscriber", Untrusted(topic.as_str()));
             let outcome = Outcome::Dropped(DropCause::NoSubscriber);
             return self.sink.fail(id, outcome, reason);
-        };
+        }
         self.requests.push(Box::pin(async move {
-            let reply = timeout_at(deadline, reply).await;
-            replies.close(&address);
-            match reply {
-                Ok(Ok(reply)) => (id, Outcome::Reply(Box::new(reply))),
+            let outcome = match timeout_at(deadline, first_reply(local, forwarded)).await {
+                Ok(Some(reply)) => {
+                    Outcome::Reply(Box::new(to_reply(&reply.properties.message, reply.payload)))
+                }
+                Ok(None) => Outcome::Dropped(DropCause::NoSubscriber),
                 // A responder may have acted on the request.
-                Ok(Err(_)) | Err(_) => (id, Outcome::Indeterminate),
-            }
+                Err(_) => Outcome::Indeterminate,
+            };
+            (id, outcome)
         }));
+    }
+}
+
+/// Waits for a reply from this shard or another. Returns `None` if no session has the request.
+async fn first_reply(
+    local: Option<PendingReply>,
+    forwarded: Option<Arc<Forwarded>>,
+) -> Option<Box<Publish>> {
+    let has_local_receivers = local.is_some();
+    let local = async { Some(local?.reply().await) };
+    let remote = async {
+        match forwarded?.wait().await {
+            (_, Some(reply)) => Some(Some(reply)),
+            (ForwardResult::NoSubscriber, None) if !has_local_receivers => Some(None),
+            (_, None) => None,
+        }
+    };
+    tokio::select! {
+        Some(reply) = local => Some(reply),
+        Some(reply) = remote => reply,
+        else => std::future::pending().await,
     }
 }

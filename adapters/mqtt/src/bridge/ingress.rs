@@ -3,6 +3,7 @@
 //! A trie finds the routes of a topic. A connection opens a [`RouteInput`] to a route when it first
 //! publishes to it, and polls only the inputs that have unfinished messages.
 
+mod forwarded;
 mod route_input;
 
 use std::future::poll_fn;
@@ -14,6 +15,7 @@ use rustc_hash::FxHashMap;
 use tokio::time::{Instant, timeout_at};
 use weida_bridge::{DropCause, Outcome, RetainPolicy, Route, SourceHandle, Topic};
 
+use self::forwarded::ForwardedPublishes;
 use self::route_input::{ClientMessage, RouteInput};
 use super::names::MQTT;
 use super::replies::{PendingReplies, RequestRoutes, Requester};
@@ -26,7 +28,7 @@ use crate::io::{
     PublishVerdict,
 };
 use crate::metrics::{ListenerMetrics, Operation, RejectionCause};
-use crate::router::{Router, Trie};
+use crate::router::{Forwarded, Router, Trie};
 use crate::session::ConnectionHandle;
 
 /// A route that starts at a listener.
@@ -119,7 +121,7 @@ impl PublishHandlerFactory for IngressRoutes {
 pub(crate) struct SessionIngress {
     routes: Arc<IngressRoutes>,
     client_handle: Arc<ConnectionHandle>,
-    /// `None` until the client publishes to a route.
+    /// `None` until the client publishes to a route or to another shard.
     inputs: Option<Box<RouteInputs>>,
 }
 
@@ -132,6 +134,7 @@ struct RouteInputs {
     busy: Vec<RouteInput>,
     /// By route index.
     idle: FxHashMap<usize, RouteInput>,
+    forwarded: ForwardedPublishes,
     /// Results of publishes that were decided without waiting for a route.
     ready: Vec<(u64, PublishVerdict)>,
     /// The first route to which the client sent a publish that needs an acknowledgement.
@@ -319,6 +322,11 @@ impl PublishHandler for SessionIngress {
         result
     }
 
+    fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Arc<Forwarded>) {
+        let inputs = self.inputs.get_or_insert_default();
+        inputs.forwarded.push(serial, bytes, forwarded);
+    }
+
     fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32 {
         let mut routes = 0;
         self.for_each_route(publish, serial, now, |input, message| {
@@ -341,6 +349,7 @@ impl PublishHandler for SessionIngress {
         for (serial, verdict) in inputs.ready.drain(..) {
             settled(serial, verdict);
         }
+        inputs.forwarded.poll(cx, &mut settled);
         (inputs.backlog_bytes, inputs.qos0_deadline, inputs.qos0_full) = (0, None, false);
         let routes = &*self.routes;
         let finished = inputs.busy.extract_if(.., |input| {
@@ -364,7 +373,9 @@ impl PublishHandler for SessionIngress {
     }
 
     fn is_full(&self) -> bool {
-        self.inputs.as_ref().is_some_and(|inputs| inputs.qos0_full)
+        self.inputs
+            .as_ref()
+            .is_some_and(|inputs| inputs.qos0_full || inputs.forwarded.is_full())
     }
 
     fn backlog_bytes(&self) -> usize {
@@ -384,7 +395,14 @@ impl PublishHandler for SessionIngress {
 
     fn in_flight(&self) -> u32 {
         let inputs = self.inputs.iter().flat_map(|inputs| &inputs.busy);
-        u32::try_from(inputs.map(RouteInput::unfinished).sum::<usize>()).unwrap_or(u32::MAX)
+        let forwarded = self.inputs.iter().map(|inputs| inputs.forwarded.len());
+        u32::try_from(
+            inputs
+                .map(RouteInput::unfinished)
+                .chain(forwarded)
+                .sum::<usize>(),
+        )
+        .unwrap_or(u32::MAX)
     }
 
     async fn finish(mut self, mut settled: impl FnMut(u64, PublishVerdict) + Send) {

@@ -35,7 +35,7 @@ mod sink;
 mod source;
 
 pub(crate) use broker::{BrokerEndpoints, RouteAssignment};
-pub(crate) use egress::{Egress, EgressShared};
+pub(crate) use egress::{Egress, EgressShared, OVERDUE_AFTER};
 pub(crate) use held::HeldValuesRow;
 pub(crate) use ingress::{IngressRoutes, RouteSource};
 pub use names::{MQTT, RESERVED_TOPICS};

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use weida_bridge::{GatewayId, Outcome, Reply, RequestFailure};
+use weida_bridge::{GatewayId, Outcome, RequestFailure};
 
-use super::headers::{error, from_reply, to_reply};
-use crate::codec::{Publish, QoS, ReasonCode, TopicName};
+use super::headers::{error, from_reply};
+use crate::codec::{MessageProperties, Publish, QoS, ReasonCode, TopicName};
 use crate::io::{PublishRejection, PublishVerdict};
 use crate::metrics::{Counter, RejectionCause};
 
@@ -26,15 +26,39 @@ pub(crate) struct PendingReplies {
 
 #[derive(Debug)]
 struct PendingRequest {
-    correlation: [u8; 16],
+    correlation: Bytes,
     /// Sessions that received the request.
     receivers: Vec<u64>,
-    sender: oneshot::Sender<Reply>,
+    sender: oneshot::Sender<Box<Publish>>,
+}
+
+/// A request that waits for its reply. Dropping it closes the request.
+#[derive(Debug)]
+pub(crate) struct PendingReply {
+    table: Arc<PendingReplies>,
+    token: Box<str>,
+    receiver: oneshot::Receiver<Box<Publish>>,
+}
+
+impl PendingReply {
+    /// Waits for the first valid reply.
+    pub(crate) async fn reply(mut self) -> Box<Publish> {
+        match (&mut self.receiver).await {
+            Ok(reply) => reply,
+            Err(_) => std::future::pending().await,
+        }
+    }
+}
+
+impl Drop for PendingReply {
+    fn drop(&mut self) {
+        self.table.pending.lock().remove(&self.token);
+    }
 }
 
 /// The Response Topic and Correlation Data of a request.
 #[derive(Debug)]
-pub(super) struct ReplyAddress {
+pub(crate) struct ReplyAddress {
     pub(super) topic: TopicName,
     pub(super) correlation: Bytes,
     token: Box<str>,
@@ -107,42 +131,51 @@ impl PendingReplies {
         }
     }
 
-    /// Publishes a request and registers it. `publish` gets the reply address and returns the
-    /// sessions that received the request. Returns `None` if no session did.
-    pub(super) fn open(
-        &self,
-        publish: impl FnOnce(&ReplyAddress) -> Vec<u64>,
-    ) -> Option<(ReplyAddress, oneshot::Receiver<Reply>)> {
-        let correlation: [u8; 16] = rand::random();
+    /// Returns a random address for a request.
+    pub(super) fn new_address(&self) -> Option<ReplyAddress> {
         let token: Box<str> = format!("{:032x}", rand::random::<u128>()).into();
-        let topic = TopicName::parse(&format!("{}{token}", self.prefix)).ok()?;
-        let address = ReplyAddress {
-            topic,
-            correlation: Bytes::copy_from_slice(&correlation),
+        Some(ReplyAddress {
+            topic: TopicName::parse(&format!("{}{token}", self.prefix)).ok()?,
+            correlation: Bytes::copy_from_slice(&rand::random::<[u8; 16]>()),
             token,
-        };
-        let (sender, receiver) = oneshot::channel();
+        })
+    }
+
+    /// Returns the address of a request that another shard of the cluster has forwarded.
+    pub(crate) fn address_of(&self, request: &MessageProperties) -> Option<ReplyAddress> {
+        let topic = request.response_topic.clone()?;
+        Some(ReplyAddress {
+            token: topic.as_str().strip_prefix(&*self.prefix)?.into(),
+            correlation: request.correlation_data.clone()?,
+            topic,
+        })
+    }
+
+    /// Publishes a request and registers it. `publish` returns the sessions that received the
+    /// request. Returns `None` if no session did.
+    pub(crate) fn open(
+        self: &Arc<Self>,
+        address: ReplyAddress,
+        publish: impl FnOnce() -> Vec<u64>,
+    ) -> Option<PendingReply> {
         // Hold the lock during the fan-out, because a reply may arrive before it has finished.
         let mut pending = self.pending.lock();
-        let receivers = publish(&address);
+        let receivers = publish();
         if receivers.is_empty() {
             return None;
         }
-        pending.insert(
-            address.token.clone(),
-            PendingRequest {
-                correlation,
-                receivers,
-                sender,
-            },
-        );
-        drop(pending);
-        Some((address, receiver))
-    }
-
-    /// Removes a pending request.
-    pub(super) fn close(&self, address: &ReplyAddress) {
-        self.pending.lock().remove(&address.token);
+        let (sender, receiver) = oneshot::channel();
+        let request = PendingRequest {
+            correlation: address.correlation,
+            receivers,
+            sender,
+        };
+        pending.insert(address.token.clone(), request);
+        Some(PendingReply {
+            table: Arc::clone(self),
+            token: address.token,
+            receiver,
+        })
     }
 
     /// Handles a reply from session `number`. `late` counts replies that no request is waiting for.
@@ -174,8 +207,11 @@ impl PendingReplies {
             return denied;
         };
         drop(pending);
-        let payload = Bytes::copy_from_slice(&publish.payload);
-        match request.sender.send(to_reply(message, payload)) {
+        let reply = Publish {
+            payload: Bytes::copy_from_slice(&publish.payload),
+            ..publish.clone()
+        };
+        match request.sender.send(Box::new(reply)) {
             Ok(()) => PublishVerdict::Accepted,
             Err(_) => {
                 late.add(1);

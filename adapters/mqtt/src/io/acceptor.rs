@@ -1,17 +1,22 @@
-//! The listening socket: a TCP port or a Unix domain socket.
+//! The listening socket: a TCP port or a Unix domain socket. A shard accepts channels instead.
 
 use std::fs;
+use std::future::pending;
 use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
+use tokio::sync::mpsc;
 use tracing::warn;
 use weida_bridge::adapter::InheritedSocket;
+use weida_bridge::cluster::Channel;
 use weida_net::configure_socket;
 
+use super::relay::ShardEnd;
 use super::stream::Stream;
 use crate::auth::ClientAddr;
 use crate::config::Bind;
@@ -25,6 +30,15 @@ pub(super) enum Acceptor {
     Tcp(TcpListener),
     /// The file is `None` for an inherited socket, which this process does not remove.
     Unix(UnixListener, Option<SocketFile>),
+    Shard(Arc<ShardEnd>, mpsc::Receiver<Channel>),
+}
+
+/// A new connection.
+#[derive(Debug)]
+pub(super) enum Accepted {
+    Client(Stream, ClientAddr),
+    /// A channel from a front end to this shard.
+    Channel(Arc<ShardEnd>, Channel),
 }
 
 impl Acceptor {
@@ -65,6 +79,7 @@ impl Acceptor {
                 let path = addr.as_pathname().ok_or(io::ErrorKind::InvalidInput)?;
                 Ok(Bind::Unix(path.into()))
             }
+            Self::Shard(..) => Err(io::ErrorKind::AddrNotAvailable.into()),
         }
     }
 
@@ -73,11 +88,14 @@ impl Acceptor {
     /// # Cancel safety
     ///
     /// Cancel safe.
-    pub(super) async fn accept(&self) -> io::Result<(Stream, ClientAddr)> {
+    pub(super) async fn accept(&mut self) -> io::Result<Accepted> {
         match self {
             Self::Tcp(listener) => {
                 let (socket, remote) = listener.accept().await?;
-                Ok((Stream::Plain(socket), ClientAddr::Net(remote)))
+                Ok(Accepted::Client(
+                    Stream::Plain(socket),
+                    ClientAddr::Net(remote),
+                ))
             }
             Self::Unix(listener, _) => {
                 let (socket, _) = listener.accept().await?;
@@ -86,8 +104,13 @@ impl Acceptor {
                 let peer = ClientAddr::Local {
                     uid: socket.peer_cred().map_err(aborted)?.uid(),
                 };
-                Ok((Stream::Unix(socket), peer))
+                Ok(Accepted::Client(Stream::Unix(socket), peer))
             }
+            Self::Shard(shard, channels) => match channels.recv().await {
+                Some(channel) => Ok(Accepted::Channel(Arc::clone(shard), channel)),
+                // The shard's next owner has replaced this one.
+                None => pending().await,
+            },
         }
     }
 }
@@ -178,12 +201,13 @@ mod tests {
 
     #[tokio::test]
     async fn accepted_sockets_inherit_nodelay_and_keepalive() {
-        let acceptor = Acceptor::open(&Bind::Ip(SocketAddr::from(([127, 0, 0, 1], 0)))).unwrap();
+        let mut acceptor =
+            Acceptor::open(&Bind::Ip(SocketAddr::from(([127, 0, 0, 1], 0)))).unwrap();
         let Bind::Ip(addr) = acceptor.local_addr().unwrap() else {
             panic!("expected an IP address");
         };
         let _client = tokio::net::TcpStream::connect(addr).await.unwrap();
-        let (Stream::Plain(accepted), _) = acceptor.accept().await.unwrap() else {
+        let Accepted::Client(Stream::Plain(accepted), _) = acceptor.accept().await.unwrap() else {
             panic!("expected a plain TCP stream");
         };
         assert!(accepted.nodelay().unwrap());

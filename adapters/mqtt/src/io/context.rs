@@ -13,6 +13,7 @@ use weida_net::ServerTls;
 
 use super::handler::PublishHandlerFactory;
 use super::listener_state::ListenerState;
+use super::relay::ListenerRole;
 use super::tenant::TenantShare;
 use crate::acl::{AccessDenied, Permissions, ResponseTopics};
 use crate::auth::{self, ClientAddr, ClientLogin};
@@ -43,6 +44,7 @@ pub(crate) struct ServerContext<I> {
     pub(crate) router: Arc<Router>,
     pub(crate) sessions: Arc<SessionTable>,
     pub(crate) tenant: Arc<TenantShare>,
+    pub(crate) role: ListenerRole,
     pub(crate) admission: Arc<Admission>,
     pub(crate) acl: Arc<[ParsedAclRule]>,
     /// The authentication methods of all listeners of the group.

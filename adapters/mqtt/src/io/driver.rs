@@ -36,6 +36,7 @@ use std::time::Duration;
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep, sleep_until};
 use tracing::{debug, info};
+use weida_bridge::BoxFuture;
 
 use super::context::ServerContext;
 use super::handler::{PublishHandler, PublishHandlerFactory};
@@ -59,6 +60,7 @@ use final_input::FinalInput;
 use memory::UnfinishedPacket;
 use outgoing::OutgoingMessages;
 use pacing::Pacing;
+pub(crate) use pacing::PauseBudget;
 use stall::SubscriberProgress;
 pub(crate) use unacked::UnackedPublishes;
 
@@ -71,6 +73,8 @@ const MAX_CONTROL_BYTES: usize = 64 << 10;
 const MAX_BACKLOG_BYTES: usize = 2 << 20;
 /// Reading pauses while this many acknowledgements are waiting for a store commit.
 const MAX_DEFERRED_ACKS: usize = 1024;
+/// Reading pauses while this many SUBACKs are waiting for other shards of a cluster.
+const MAX_UNREGISTERED: usize = 64;
 /// Polling interval while the shared memory budget blocks this connection.
 const BUDGET_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long an acknowledgement may be withheld before the connection is closed. A client resends
@@ -102,6 +106,8 @@ pub(crate) struct ConnectionDriver<I: PublishHandlerFactory> {
     blocked_acks: VecDeque<BlockedAck>,
     /// Acknowledgements that wait for a store commit, in sending order.
     deferred_acks: VecDeque<(JournalToken, Packet)>,
+    /// SUBACKs that wait for other shards of a cluster, in sending order.
+    unregistered: Vec<BoxFuture<'static, (JournalToken, Packet)>>,
     /// A re-authentication in progress.
     #[cfg(feature = "scram")]
     reauth: Option<Box<reauth::PendingChallenge>>,
@@ -195,6 +201,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             pending_duplicates: Vec::new(),
             blocked_acks: VecDeque::new(),
             deferred_acks: VecDeque::new(),
+            unregistered: Vec::new(),
             counters: LocalCounters::default(),
             wakes: WakeList::default(),
             #[cfg(feature = "scram")]
@@ -296,6 +303,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 Some(DisconnectRequest::TakenOver) => self.start_final_input(),
                 Some(request) => return Err(request.into()),
             }
+            if journal.is_fenced() {
+                // The gateway is about to close all connections.
+                return Ok(());
+            }
             self.apply_reload()?;
             let paused = self.is_paused();
             let transaction = journal.atomic_batch();
@@ -310,6 +321,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             self.outgoing.settle();
             self.acknowledge()?;
+            self.send_registered(cx)?;
             self.send_deferred_acks(cx)?;
             if self.final_input.is_none() {
                 self.encode_outgoing(cx)?;
@@ -318,9 +330,19 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             self.wakes.wake();
             self.counters.flush(&self.server.metrics);
             self.acks.report();
+            if journal.is_fenced() {
+                // The process was paused during this pass.
+                self.write = WriteBuffer::default();
+                return Ok(());
+            }
             let written = self.poll_output(cx);
             self.charge_budget()?;
             self.check_timers()?;
+            if self.client_handle.is_draining()
+                && self.acks.queue.len() + self.deferred_acks.len() == 0
+            {
+                return Err(DisconnectRequest::Shutdown.into());
+            }
             if self.should_yield {
                 // Let the queue's consumer run before more is read.
                 self.should_yield = false;
@@ -493,8 +515,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             || self.handler.backlog_bytes() > MAX_BACKLOG_BYTES
             || self.acks.queue.len() >= self.max_unacknowledged()
             || self.deferred_acks.len() >= MAX_DEFERRED_ACKS
+            || self.unregistered.len() >= MAX_UNREGISTERED
             || self.rate_limiter.paused_until().is_some()
             || self.pacing.is_paused()
+            || self.client_handle.is_draining()
     }
 
     /// Returns the number of unacknowledged publishes at which reading pauses. This bounds clients

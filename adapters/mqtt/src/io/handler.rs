@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use super::acks::{PublishRejection, PublishVerdict};
 use crate::codec::Publish;
 use crate::metrics::{CloseCause, PublishResult};
+use crate::router::Forwarded;
 use crate::session::ConnectionHandle;
 
 /// A change of a client's connection that routes can receive.
@@ -76,6 +77,10 @@ pub(crate) trait PublishHandler: Send + 'static {
     /// QoS 0 has no serial number and no results.
     fn dispatch(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> DispatchResult;
 
+    /// Waits for a publish of `bytes` bytes that went to other shards of a cluster. This later
+    /// reports one result for `serial`, like a route.
+    fn track(&mut self, serial: Option<u64>, bytes: usize, forwarded: Arc<Forwarded>);
+
     /// Makes every matching route dead-letter a publish that exceeds the listener's limit. Returns
     /// the number of those routes; each reports a result for `serial`.
     fn reject_too_large(&mut self, publish: &Publish, serial: Option<u64>, now: Instant) -> u32;
@@ -93,8 +98,9 @@ pub(crate) trait PublishHandler: Send + 'static {
     /// a full route.
     fn drop_deadline(&self) -> Option<Instant>;
 
-    /// Returns whether reading should pause because the QoS 0 buffer is full. This ends when a
-    /// route accepts messages, or at [`drop_deadline`](Self::drop_deadline).
+    /// Returns whether reading should pause because the QoS 0 buffer is full, or too many publishes
+    /// wait for other shards. This ends when a route or shard accepts messages, or at
+    /// [`drop_deadline`](Self::drop_deadline).
     fn is_full(&self) -> bool;
 
     /// Returns the number of bytes that are waiting for full routes.

@@ -5,21 +5,26 @@
 //! session.
 
 mod authorize;
+mod front_end;
 #[cfg(feature = "scram")]
 mod scram;
+mod shard;
 mod teardown;
 mod transport;
 
 use std::future::pending;
 use std::sync::Arc;
 
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug, info_span};
+use tracing::{Instrument, debug};
 use weida_bridge::auth::{AdmitError, Permit};
 use weida_net::TlsClient;
 
 use self::authorize::AcquiredSession;
+pub(super) use self::front_end::relay_connection;
+pub(super) use self::shard::serve_channel;
 use self::teardown::{AdmittedClient, SessionGaugeGuard, run};
 use super::close::close;
 use super::context::ServerContext;
@@ -28,6 +33,7 @@ use super::handler::PublishHandlerFactory;
 use super::login_watch::LoginWatch;
 use super::read::ReadBuffer;
 use super::rejection::{ConnectRejection, LoggedProperties};
+use super::relay::protocol::RelayedClient;
 use super::stream::Stream;
 use super::write::WriteBuffer;
 use crate::auth::ClientAddr;
@@ -43,24 +49,17 @@ pub(crate) async fn serve_connection<I: PublishHandlerFactory>(
     remote: ClientAddr,
     stop: CancellationToken,
 ) {
-    let deadline = Instant::now() + server.config.handshake_timeout();
+    let started_at = Instant::now();
     // A load balancer has no limits of its own. Its PROXY header supplies the client's address.
     let address = remote.ip().filter(|_| !server.is_proxy(remote));
     let permit = server.admission.admit(address);
-    let eviction = permit.as_ref().ok().map(Permit::evicted);
     // Boxed, because the handshake needs more memory than an idle session should hold.
     let handshake = Box::pin(async {
-        let handshake = Handshake::new(&server, deadline);
-        let evicted = async {
-            match eviction {
-                Some(eviction) => eviction.await,
-                None => pending().await,
-            }
-        };
+        let (handshake, eviction) = (Handshake::new(&server, started_at), evicted(&permit));
         tokio::select! {
             biased;
             admitted = handshake.run(stream, remote, permit, &stop) => admitted,
-            () = evicted => {
+            () = eviction => {
                 server.count_rejected_connect(RejectionCause::RateLimited);
                 None
             }
@@ -70,12 +69,21 @@ pub(crate) async fn serve_connection<I: PublishHandlerFactory>(
         server.metrics.count_closed(CloseCause::Handshake);
         return;
     };
-    let session = connected.session_guard.client_handle.session();
-    let claimed_id = &session.key().client_id;
-    let span = info_span!("session", session = session.number(), ?claimed_id);
+    let span = connected.span();
     Box::pin(run(server, connected, driver, stop))
         .instrument(span)
         .await;
+}
+
+/// Returns a future that completes if the connection has a permit and is evicted.
+fn evicted(permit: &Result<Permit, AdmitError>) -> impl Future<Output = ()> + use<> {
+    let eviction = permit.as_ref().ok().map(Permit::evicted);
+    async {
+        match eviction {
+            Some(eviction) => eviction.await,
+            None => pending().await,
+        }
+    }
 }
 
 /// A connection whose handshake is in progress.
@@ -92,14 +100,21 @@ struct Handshake<'a, I> {
     tls: Option<Box<TlsClient>>,
     /// The unverified user name of a SCRAM exchange.
     scram_user: Option<String>,
+    /// At a front end, counts the connection until it has sent CONNECT.
+    silent_permit: Option<Permit>,
+    /// At a front end, the CONNECT packet as it was received.
+    raw_connect: Vec<u8>,
+    /// In a shard, the front end's description of the client.
+    relayed: Option<RelayedClient>,
 }
 
 impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
-    fn new(server: &'a Arc<ServerContext<I>>, deadline: Instant) -> Self {
+    fn new(server: &'a Arc<ServerContext<I>>, started_at: Instant) -> Self {
+        let deadline = started_at + server.config.handshake_timeout();
         let connection = Connection::new(server.protocol_limits, deadline.into_std());
         Self {
             server,
-            started_at: deadline - server.config.handshake_timeout(),
+            started_at,
             deadline,
             read: ReadBuffer::new(),
             connection,
@@ -107,23 +122,33 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
             remote: None,
             tls: None,
             scram_user: None,
+            silent_permit: None,
+            raw_connect: Vec::new(),
+            relayed: None,
         }
     }
 
-    async fn run(
-        mut self,
+    /// Opens the transport and reads CONNECT. Also returns the client's address, and the slot of a
+    /// connection without a permit.
+    async fn receive(
+        &mut self,
         stream: Stream,
         remote: ClientAddr,
-        mut permit: Result<Permit, AdmitError>,
+        permit: &mut Result<Permit, AdmitError>,
         stop: &CancellationToken,
-    ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
-        let transport = timeout_at(self.deadline, self.open(stream, remote, &mut permit)).await;
+    ) -> Option<(
+        Stream,
+        ClientAddr,
+        Box<Connect>,
+        Option<OwnedSemaphorePermit>,
+    )> {
+        let transport = timeout_at(self.deadline, self.open(stream, remote, permit)).await;
         let Ok(transport) = transport else {
             self.server
                 .count_rejected_connect(RejectionCause::Malformed);
             return None;
         };
-        let (mut stream, remote, _rejection_slot) = transport?;
+        let (mut stream, remote, rejection_slot) = transport?;
         self.remote = Some(remote);
         let connect = tokio::select! {
             biased;
@@ -144,6 +169,18 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
                 }
             },
         };
+        Some((stream, remote, connect, rejection_slot))
+    }
+
+    async fn run(
+        mut self,
+        stream: Stream,
+        remote: ClientAddr,
+        mut permit: Result<Permit, AdmitError>,
+        stop: &CancellationToken,
+    ) -> Option<(Box<ConnectionDriver<I>>, AdmittedClient)> {
+        let (mut stream, remote, connect, _rejection_slot) =
+            self.receive(stream, remote, &mut permit, stop).await?;
         let rejection = match &permit {
             Ok(slot) => match self.admit(&mut stream, remote, &connect, stop, slot).await {
                 Ok(admitted) => {
@@ -220,7 +257,7 @@ impl<'a, I: PublishHandlerFactory> Handshake<'a, I> {
 
     /// Sends a negative CONNACK if the version has one, and closes.
     async fn refuse(
-        mut self,
+        &mut self,
         stream: Stream,
         rejection: impl Into<Option<ConnectRejection>>,
         connect: Option<&Connect>,

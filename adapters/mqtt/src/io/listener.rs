@@ -9,14 +9,16 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument, debug, info, info_span, warn};
+use tracing::{Instrument, debug, field, info, info_span, warn};
 use weida_bridge::adapter::{ComponentError, InheritedSocket};
 
-use super::acceptor::Acceptor;
+use super::acceptor::{Accepted, Acceptor};
+use super::context::ServerContext;
 use super::handler::PublishHandlerFactory;
-use super::handshake::serve_connection;
+use super::handshake::{relay_connection, serve_channel, serve_connection};
 use super::listener_state::ListenerState;
-use crate::config::{self, Bind};
+use super::relay::{ListenerRole, MAX_HANDSHAKES};
+use crate::config::Bind;
 use crate::error::RunError;
 
 /// Delay after `accept` fails for lack of file descriptors or memory, or with an unknown error.
@@ -31,17 +33,25 @@ const REAP_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct BoundSocket {
     acceptor: Acceptor,
-    /// The bound address, including a port that the system chose.
-    pub(crate) addr: Bind,
+    /// The bound address, including a port that the system chose. A shard has none.
+    pub(crate) addr: Option<Bind>,
 }
 
 impl BoundSocket {
-    /// Binds the listener's address, unless the service manager has passed a socket for it.
-    pub(crate) fn new(
-        config: &config::Listener,
-        socket: Option<InheritedSocket>,
+    /// Binds the listener's address, unless the service manager has passed a socket for it. A shard
+    /// offers the listener to the front ends instead.
+    pub(crate) fn new<I>(
+        server: &ServerContext<I>,
+        inherited: impl FnOnce() -> Option<InheritedSocket>,
     ) -> Result<Self, ComponentError> {
-        let acceptor = match socket {
+        if let ListenerRole::Shard(shard) = &server.role {
+            return Ok(Self {
+                acceptor: Acceptor::Shard(Arc::clone(shard), shard.listen()),
+                addr: None,
+            });
+        }
+        let config = &server.config;
+        let acceptor = match inherited() {
             Some(socket) => Acceptor::inherited(socket),
             None => Acceptor::open(&config.bind),
         };
@@ -49,7 +59,10 @@ impl BoundSocket {
         match bound {
             Ok((addr, acceptor)) => {
                 info!(listener = &*config.name, addr = %addr, "listening");
-                Ok(Self { acceptor, addr })
+                Ok(Self {
+                    acceptor,
+                    addr: Some(addr),
+                })
             }
             Err(error) => {
                 let (name, bind) = (&config.name, &config.bind);
@@ -94,9 +107,10 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
     ) -> Result<usize, RunError> {
         let Self {
             state,
-            socket: BoundSocket { acceptor, addr },
+            socket: BoundSocket { mut acceptor, .. },
             closing,
         } = self;
+        let drain = state.current().role.drain_timeout(drain);
         let mut connections = JoinSet::new();
         let mut reap_timer = interval(REAP_INTERVAL);
         reap_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -112,7 +126,11 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
             let (max, delay) = {
                 let server = state.current();
                 let max_sessions = server.config.max_sessions();
-                let max = max_sessions + server.limits.max_handshakes.get() + MAX_EXCESS;
+                let max_handshakes = match server.role.has_socket() {
+                    true => server.limits.max_handshakes.get(),
+                    false => MAX_HANDSHAKES,
+                };
+                let max = max_sessions + max_handshakes + MAX_EXCESS;
                 (max, server.admission.accept_delay())
             };
             if let Some(delay) = delay {
@@ -144,16 +162,9 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
             };
             match accepted {
                 None => break Ok(()),
-                Some(Ok((stream, remote))) => {
-                    // A reload may have happened during the wait.
-                    let server = state.current();
-                    server.metrics.accepted.add(1);
-                    let connection =
-                        serve_connection(Arc::clone(&server), stream, remote, stop.clone());
-                    // Behind a load balancer, the handshake records the client's address.
-                    let addr = (!server.is_proxy(remote)).then(|| tracing::field::display(remote));
-                    let span = info_span!("connection", listener = %server.name, addr);
-                    connections.spawn(connection.instrument(span));
+                // A reload may have happened during the wait.
+                Some(Ok(accepted)) => {
+                    spawn(&mut connections, state.current(), accepted, &stop, drain)
                 }
                 Some(Err(source)) => {
                     let server = state.current();
@@ -164,7 +175,7 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
                             source,
                         });
                     }
-                    debug!(at = %addr, error = %source, "accept failed, retrying");
+                    debug!(listener = %server.name, error = %source, "accept failed, retrying");
                     if retry == AcceptRetry::Later {
                         tokio::select! {
                             biased;
@@ -204,6 +215,37 @@ impl<I: PublishHandlerFactory> AcceptLoop<I> {
         };
         connections.shutdown().await;
         result.map(|()| aborted)
+    }
+}
+
+/// Starts the task of a new connection.
+fn spawn<I: PublishHandlerFactory>(
+    connections: &mut JoinSet<()>,
+    server: Arc<ServerContext<I>>,
+    accepted: Accepted,
+    stop: &CancellationToken,
+    drain: Duration,
+) {
+    // Behind a load balancer or a front end, the handshake records the client's address.
+    let addr = match accepted {
+        Accepted::Client(_, remote) if !server.is_proxy(remote) => Some(field::display(remote)),
+        Accepted::Client(..) | Accepted::Channel(..) => None,
+    };
+    let span = info_span!("connection", listener = %server.name, addr);
+    let stop = stop.clone();
+    match accepted {
+        Accepted::Client(stream, remote) => {
+            server.metrics.accepted.add(1);
+            if let ListenerRole::FrontEnd(front_end) = server.role.clone() {
+                let connection = relay_connection(server, front_end, stream, remote, stop, drain);
+                connections.spawn(connection.instrument(span));
+            } else {
+                connections.spawn(serve_connection(server, stream, remote, stop).instrument(span));
+            }
+        }
+        Accepted::Channel(shard, channel) => {
+            connections.spawn(serve_channel(server, shard, channel, stop).instrument(span));
+        }
     }
 }
 

@@ -21,6 +21,8 @@ pub(super) struct ConnectRejection {
     pub(super) cause: RejectionCause,
     /// Why a login failed. It is only logged.
     pub(super) detail: Option<&'static str>,
+    /// The cause for the log and the admin API, which may be more specific than the metric's.
+    label: &'static str,
 }
 
 impl ConnectRejection {
@@ -29,12 +31,18 @@ impl ConnectRejection {
         Self::new(ReasonCode::NotAuthorized, RejectionCause::NotAuthorized);
     pub(super) const STORE_UNAVAILABLE: Self =
         Self::new(ReasonCode::ServerUnavailable, RejectionCause::Internal);
+    pub(super) const SHARD_UNAVAILABLE: Self = Self {
+        detail: Some("no gateway serves the client's shard; see `cluster status`"),
+        label: "shard_unavailable",
+        ..Self::new(ReasonCode::ServerUnavailable, RejectionCause::Internal)
+    };
 
     pub(super) const fn new(reason: ReasonCode, cause: RejectionCause) -> Self {
         Self {
             reason,
             cause,
             detail: None,
+            label: cause.as_str(),
         }
     }
 
@@ -54,7 +62,7 @@ impl ConnectRejection {
             .and_then(ClientCertificate::subject)
             .map(Untrusted);
         info!(
-            cause = self.cause.as_str(),
+            cause = self.label,
             code = %HexCode(self.reason),
             reason = self.detail,
             claimed_user = user.as_ref().map(tracing::field::debug),
@@ -85,7 +93,7 @@ impl<I> ServerContext<I> {
             client_id: connect.map(|connect| connect.client_id.as_str().to_owned()),
             address: remote.map(|remote| remote.to_string()),
             response: Some(HexCode(rejection.reason).to_string()),
-            ..Rejection::new(&self.name, RefusedOp::Connect, rejection.cause.as_str())
+            ..Rejection::new(&self.name, RefusedOp::Connect, rejection.label)
         });
     }
 
@@ -134,9 +142,8 @@ impl From<LoginError> for ConnectRejection {
             LoginError::Unavailable(_) => (ReasonCode::ServerUnavailable, RejectionCause::Internal),
         };
         Self {
-            reason,
-            cause,
             detail: Some(error.reason()),
+            ..Self::new(reason, cause)
         }
     }
 }

@@ -1,14 +1,11 @@
 //! Restores stored sessions and retained messages at startup, before connections are accepted.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use tracing::{info, warn};
-use weida_bridge::Principal;
-use weida_bridge::auth::Identity;
 
 use super::context::ServerContext;
 use super::handler::PublishHandlerFactory;
@@ -16,33 +13,42 @@ use super::reauthorize::find_listener;
 use crate::acl::SubscribeAccess;
 use crate::auth::ClientLogin;
 use crate::codec::{Publish, SubscriptionId, TopicFilter};
-use crate::router::{Subscription, return_to_groups};
+use crate::router::{StoredQueues, Subscription, return_to_groups};
 use crate::session::{
-    BacklogEntry, ConnectionHandle, ContentRef, DisconnectPolicy, NEVER_EXPIRES, PendingWill,
-    Session,
+    BacklogEntry, ConnectionHandle, DisconnectPolicy, NEVER_EXPIRES, PendingWill, Session,
 };
 use crate::store::keys::{QueueId, StoredKey};
 use crate::store::rows::{FilterRow, PublisherRow, WillRow};
-use crate::store::{LoadedState, StoredRetained, StoredSession, group_hash};
+use crate::store::{LoadedState, StoredRetained, StoredSession, group_hash, identity};
 
 /// Minimum delay of wills after a start, which gives the clients time to reconnect.
-const WILL_GRACE_PERIOD: Duration = Duration::from_secs(30);
+pub(super) const WILL_GRACE_SECS: u32 = 30;
 
 /// Restores the sessions, shared subscriptions and retained messages in `loaded`.
 ///
-/// `clock` converts Unix milliseconds to an `Instant`.
+/// A shard deletes the sessions of other shards, which it has after `cluster import`. It keeps the
+/// queue of each shared subscription of which it has a member.
+///
+/// `clock` converts Unix milliseconds to an `Instant`. Returns the queues without a member.
 pub(crate) fn restore<I: PublishHandlerFactory>(
     servers: &[Arc<ServerContext<I>>],
     loaded: LoadedState,
     clock: &dyn Fn(u64) -> Instant,
-) {
+) -> StoredQueues {
     let LoadedState {
-        sessions,
-        brokers: _,
-        mut shared_queues,
+        mut sessions,
+        brokers,
+        shared_queues,
         mut retained,
         orphaned_ids,
     } = loaded;
+    if let Some(server) = servers.first() {
+        let foreign = sessions.extract_if(.., |session| !server.role.owns(&session.row.client_id));
+        for session in foreign.chain(brokers) {
+            session.delete(&**server.sessions.journal());
+        }
+    }
+    let mut shared_queues = StoredQueues::new(shared_queues);
     let (mut unmatched, mut revoked) = (0, RevokedCounts::default());
     let mut shared: Vec<Vec<SharedMember>> = servers.iter().map(|_| Vec::new()).collect();
     for session in sessions {
@@ -90,14 +96,7 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
             messages, "removed stored subscriptions and messages that the ACL no longer allows"
         );
     }
-    // Delete the queues of shared subscriptions that have no member.
     if let Some(server) = servers.first() {
-        let journal = server.sessions.journal();
-        for (key, queue) in shared_queues {
-            for (number, message) in queue {
-                journal.delete_copy((QueueId::Shared(key), number), ContentRef::Message(message));
-            }
-        }
         let persists_ids = servers.iter().any(|server| server.persists_qos2_ids());
         for (key, ids) in orphaned_ids {
             if persists_ids {
@@ -107,6 +106,7 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
             }
         }
     }
+    shared_queues
 }
 
 /// A session, with the shared subscription of each of its messages by sequence number.
@@ -191,7 +191,8 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
                 None => Instant::now() + delay,
             };
             let will = PendingWill::new(Arc::clone(&owner), will_from_row(will)?);
-            Some((due.max(Instant::now() + WILL_GRACE_PERIOD), will))
+            let earliest = Instant::now() + Duration::from_secs(WILL_GRACE_SECS.into());
+            Some((due.max(earliest), will))
         });
         let session = Arc::clone(owner.session());
         self.sessions
@@ -271,38 +272,4 @@ fn will_from_row(row: WillRow<'_>) -> Option<Publish> {
 
 fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Rebuilds an identity from the fields of a row.
-fn identity(
-    principal_text: &str,
-    aliases: &[Cow<'_, str>],
-    user: Option<&str>,
-    claims: &[(Cow<'_, str>, Cow<'_, str>)],
-) -> Option<Identity> {
-    let identity = Identity::new(principal(principal_text)?)
-        .with_aliases(aliases.iter().map(|name| (**name).into()).collect())
-        .with_claims(claims.iter().map(|(name, value)| (&**name, &**value)));
-    Some(match user {
-        Some(user) => identity.with_user_name(user),
-        None => identity,
-    })
-}
-
-/// Parses a principal in the syntax of ACL rules.
-fn principal(text: &str) -> Option<Principal> {
-    let principal = match text.split_once(':') {
-        None => Principal::anonymous(),
-        Some(("user", name)) => Principal::user(name),
-        Some(("uid", uid)) => Principal::uid(uid.parse().ok()?),
-        Some(("cert", hex)) => {
-            let mut sha256 = [0; 32];
-            for (index, byte) in sha256.iter_mut().enumerate() {
-                *byte = u8::from_str_radix(hex.get(2 * index..2 * index + 2)?, 16).ok()?;
-            }
-            Principal::certificate(&sha256)
-        }
-        Some(_) => return None,
-    };
-    (principal.as_str() == text).then_some(principal)
 }

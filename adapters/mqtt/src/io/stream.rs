@@ -1,4 +1,4 @@
-//! The transport of a client connection: TCP, Unix socket, TLS or WebSocket.
+//! The transport of a client connection: TCP, Unix socket, TLS, WebSocket or a front end's channel.
 
 use std::io::{self, Cursor};
 use std::pin::Pin;
@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, Chain, Join, ReadBuf};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::server::TlsStream;
+use weida_bridge::cluster::Channel;
 use weida_net::WebSocket;
 
 /// A byte stream to a client.
@@ -19,6 +20,8 @@ pub(crate) enum Stream {
     Tls(Box<TlsStream<PrefixedStream>>),
     /// WebSocket over one of the other transports.
     WebSocket(Box<WebSocket<Self>>),
+    /// The channel from the front end that has the client's socket.
+    Relayed(Channel),
 }
 
 impl Stream {
@@ -49,6 +52,7 @@ impl AsyncRead for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_read(cx, buf),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_read(cx, buf),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_read(cx, buf),
+            Self::Relayed(channel) => Pin::new(channel).poll_read(cx, buf),
         }
     }
 }
@@ -64,6 +68,7 @@ impl AsyncWrite for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_write(cx, bytes),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_write(cx, bytes),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_write(cx, bytes),
+            Self::Relayed(channel) => Pin::new(channel).poll_write(cx, bytes),
         }
     }
 
@@ -73,6 +78,7 @@ impl AsyncWrite for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_flush(cx),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_flush(cx),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_flush(cx),
+            Self::Relayed(channel) => Pin::new(channel).poll_flush(cx),
         }
     }
 
@@ -82,6 +88,7 @@ impl AsyncWrite for Stream {
             Self::Unix(unix) => Pin::new(unix).poll_shutdown(cx),
             Self::Tls(tls) => Pin::new(&mut **tls).poll_shutdown(cx),
             Self::WebSocket(socket) => Pin::new(&mut **socket).poll_shutdown(cx),
+            Self::Relayed(channel) => Pin::new(channel).poll_shutdown(cx),
         }
     }
 }

@@ -65,10 +65,9 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     handler.sanitize(&mut will);
     let message = Arc::new(Message::new(will.clone(), now));
     let retains = will.retain && !server.mqtt().routes_only;
-    let retained = server.router.retained();
+    let (retained, login) = (server.router.retained(), owner.login());
     if retains
-        && let Err(RetainedQuotaExceeded) =
-            retained.set_with_publisher(&message, Some(&owner.login()), now)
+        && let Err(RetainedQuotaExceeded) = retained.set_with_publisher(&message, Some(&login), now)
     {
         server
             .metrics
@@ -81,13 +80,13 @@ pub(super) fn publish<I: PublishHandlerFactory>(
     if !server.mqtt().routes_only {
         let publication = PublishContext {
             origin: Some(owner.session().number()),
+            is_retained: retains,
+            publisher: retains.then_some(&login),
             ..PublishContext::default()
         };
         let topic = will.topic.as_bytes();
-        receivers += server
-            .router
-            .publish(topic, publication, || message)
-            .matched;
+        let delivered = server.router.publish(topic, publication, || message);
+        receivers += delivered.matched + usize::from(delivered.forwarded.is_some());
     }
     count_result(match receivers {
         0 => dispatched.result(),

@@ -3,10 +3,11 @@
 //!
 //! A publish reads an immutable snapshot of the subscription trie, and a subscribe replaces the
 //! snapshot, so publishers never wait for subscription changes. Copies are pushed directly into the
-//! sessions' queues.
+//! sessions' queues. In a cluster, a publish is also forwarded to the other shards (see `remote`).
 
 mod cow_map;
 mod message;
+mod remote;
 mod replay;
 mod retained;
 mod settlement;
@@ -16,13 +17,20 @@ mod waiting_sinks;
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use cow_map::CowMap;
 pub(crate) use message::{ContentLocation, Message, seconds_left};
+pub(crate) use remote::{
+    Audience, FilterChange, Forward, ForwardMode, ForwardResult, Forwarded, Peers, RemoteGroup,
+    ShareLoad,
+};
 pub(crate) use replay::RetainedReplays;
 pub(crate) use retained::{
     Cursor as RetainedCursor, RetainedMessages, RetainedQuota, RetainedQuotaExceeded, WalkStatus,
@@ -32,10 +40,11 @@ pub(crate) use settlement::{
     SettlementStatus,
 };
 use shared::{Dispatch, SharedSubscriptions};
-pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, return_to_groups};
+pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, StoredQueues, return_to_groups};
 pub(crate) use trie::Trie;
 pub(crate) use waiting_sinks::{SinkWaker, WaitingSinks};
 
+use crate::auth::ClientLogin;
 use crate::codec::{
     QoS, SubscribeOptions, SubscriptionId, SubscriptionIds, TopicFilter, TopicName,
 };
@@ -69,6 +78,22 @@ pub(crate) struct Router {
     shares: SharedSubscriptions,
     retained: RetainedMessages,
     waiting_sinks: WaitingSinks,
+    /// Set in a cluster with several shards.
+    remote: Option<RemoteGroup>,
+}
+
+/// The subscribers that a publish can reach.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) enum Scope<'a> {
+    /// Those on all shards.
+    #[default]
+    All,
+    /// Those on this shard.
+    Local,
+    /// Those on all shards, except the unshared subscriptions here, which have an earlier attempt.
+    Retry,
+    /// Those on this shard that another shard has selected.
+    Forwarded(&'a Audience),
 }
 
 /// The context of one call of [`Router::publish`].
@@ -87,6 +112,13 @@ pub(crate) struct PublishContext<'a> {
     pub(crate) wakes: Option<&'a mut WakeList>,
     /// Set if the publisher can pause. Collects the subscribers that need time to catch up.
     pub(crate) behind: Option<&'a mut Vec<BehindSubscriber>>,
+    pub(crate) scope: Scope<'a>,
+    /// Whether the message was retained here, so that the other shards must retain it too.
+    pub(crate) is_retained: bool,
+    /// The client that published a retained message.
+    pub(crate) publisher: Option<&'a ClientLogin>,
+    /// See [`Forward::order_key`].
+    pub(crate) order_key: Option<u64>,
 }
 
 /// A subscriber whose queue is more than half full, although it has kept up so far.
@@ -95,6 +127,20 @@ pub(crate) struct BehindSubscriber {
     pub(crate) session: Arc<Session>,
     /// Cancelled when publishers may continue.
     pub(crate) caught_up: CancellationToken,
+}
+
+impl BehindSubscriber {
+    /// How long a subscriber may take to catch up.
+    const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+    /// Waits until the subscriber has caught up. If it takes too long from `start`, it delays
+    /// publishers no more.
+    pub(crate) async fn wait(self, start: Instant) {
+        let caught_up = timeout_at(start + Self::MAX_PAUSE, self.caught_up.cancelled());
+        if caught_up.await.is_err() {
+            self.session.outbound().mark_lagging();
+        }
+    }
 }
 
 /// The listener group has reached its subscription limit.
@@ -115,6 +161,10 @@ pub(crate) struct FanOutResult {
     pub(crate) durable: usize,
     /// Commits when all those copies are persisted.
     pub(crate) commit: JournalToken,
+    /// The result on other shards, unless a tracker reports it.
+    pub(crate) forwarded: Option<Arc<Forwarded>>,
+    /// The shared subscriptions that another shard has selected, and that have no members here.
+    pub(crate) missed_shares: Vec<Bytes>,
 }
 
 impl Router {
@@ -125,7 +175,34 @@ impl Router {
             shares: SharedSubscriptions::new(shares),
             retained,
             waiting_sinks: WaitingSinks::default(),
+            remote: None,
         }
+    }
+
+    /// Makes this the router of one shard of a cluster.
+    pub(crate) fn with_remote(mut self, remote: RemoteGroup) -> Self {
+        self.retained.share_with(Arc::clone(remote.peers()));
+        self.remote = Some(remote);
+        self
+    }
+
+    /// Returns the subscribers on other shards, in a cluster.
+    pub(crate) const fn remote(&self) -> Option<&RemoteGroup> {
+        self.remote.as_ref()
+    }
+
+    /// Reports the load of each shared subscription to the other shards. Returns those whose queue
+    /// should move to one of them.
+    pub(crate) fn measure_shares(&self, now: Instant) -> Vec<Arc<ShareGroup>> {
+        let Some(remote) = &self.remote else {
+            return Vec::new();
+        };
+        let mut groups = self.shares.sweep(|filter| remote.may_have_members(filter));
+        groups.retain(|group| {
+            remote.set_local_load(group.filter(), group.measure(now));
+            group.needs_relief(now)
+        });
+        groups
     }
 
     /// Returns the route sinks that wait for a subscriber or for queue space.
@@ -136,7 +213,11 @@ impl Router {
     /// Returns whether any subscription can match a topic that starts with `prefix`, which is
     /// empty or ends with `/`.
     pub(crate) fn has_subscribers_below(&self, prefix: &[u8]) -> bool {
-        self.trie.load().matches_below(prefix) || self.shares.trie().matches_below(prefix)
+        self.trie.load().matches_below(prefix)
+            || self.shares.trie().matches_below(prefix)
+            || self
+                .remote()
+                .is_some_and(|remote| remote.has_subscribers_below(prefix))
     }
 
     /// Returns the retained messages.
@@ -158,6 +239,9 @@ impl Router {
         if filter.is_shared() {
             let max_members = max_total.saturating_sub(self.trie.load().len());
             let joined = self.shares.join(filter, subscription, max_members);
+            if let (Some(remote), Ok(true)) = (&self.remote, joined) {
+                remote.add_local(filter.as_bytes());
+            }
             self.waiting_sinks.notify();
             return joined;
         }
@@ -170,6 +254,9 @@ impl Router {
             return Err(TooManySubscriptions);
         }
         self.trie.store(Arc::new(trie));
+        if let (Some(remote), None) = (&self.remote, &old) {
+            remote.add_local(filter.as_bytes());
+        }
         self.waiting_sinks.notify();
         Ok(old.is_none())
     }
@@ -186,23 +273,37 @@ impl Router {
         for filter in filters {
             if filter.starts_with(SHARE_PREFIX) {
                 shared.push(filter);
-            } else {
-                trie.remove(filter, session.number());
+            } else if trie.remove(filter, session.number()).is_some()
+                && let Some(remote) = &self.remote
+            {
+                remote.remove_local(filter);
             }
         }
         self.trie.store(Arc::new(trie));
         for filter in shared {
-            self.shares.leave(filter, session);
+            let keeps_queue = self
+                .remote()
+                .is_some_and(|remote| remote.may_have_members(filter));
+            if self.shares.leave(filter, session, keeps_queue)
+                && let Some(remote) = &self.remote
+            {
+                remote.remove_local(filter);
+            }
         }
         self.waiting_sinks.notify();
     }
 
     /// Moves restored messages from `queues` to their shared subscriptions.
-    pub(crate) fn restore_shared_queues(
-        &self,
-        queues: &mut HashMap<StoredKey, Vec<(u64, Arc<Message>)>>,
-    ) {
+    pub(crate) fn restore_shared_queues(&self, queues: &mut StoredQueues) {
         self.shares.restore(queues);
+    }
+
+    /// Like [`restore_shared_queues`](Self::restore_shared_queues), for the shared subscriptions
+    /// that have members only on other shards.
+    pub(crate) fn adopt_shared_queues(&self, queues: &mut StoredQueues) {
+        for filter in self.remote().iter().flat_map(|remote| remote.shares()) {
+            self.shares.adopt(&filter, queues);
+        }
     }
 
     /// Returns the shared subscriptions by their key in the store.
@@ -238,9 +339,19 @@ impl Router {
         self.trie.load().len() + self.shares.len()
     }
 
-    /// Returns whether there is more than one subscription. A shared one counts once.
+    /// Returns whether there may be more than one subscription. A shared one counts once.
     pub(crate) fn has_several_subscriptions(&self) -> bool {
-        self.trie.load().len() + self.shares.trie().len() > 1
+        self.trie.load().len() + self.shares.trie().len() > 1 || self.has_remote_subscribers()
+    }
+
+    /// Returns whether there may be more than one subscription or member of a shared one.
+    pub(crate) fn has_several_subscribers(&self) -> bool {
+        self.len() > 1 || self.has_remote_subscribers()
+    }
+
+    /// Returns whether other shards have subscribers. Their number is unknown.
+    fn has_remote_subscribers(&self) -> bool {
+        self.remote().is_some_and(RemoteGroup::has_subscribers)
     }
 
     /// Queues one copy for each matching session and each matching shared subscription.
@@ -266,7 +377,11 @@ impl Router {
             result: FanOutResult::default(),
         };
         let shares = self.shares.trie();
-        if shares.len() > 0 {
+        if let Some(remote) = &self.remote {
+            if !fan_out.distribute(topic, remote, &shares, first_table.is_some()) {
+                return fan_out.result;
+            }
+        } else if shares.len() > 0 {
             shares.visit(topic, |groups| {
                 groups
                     .iter()
@@ -312,6 +427,43 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
             self.message = Some(make_message());
         }
         self.message.as_ref()
+    }
+
+    /// Serves the shared subscriptions and the other shards of a cluster. Returns whether the
+    /// sessions on this shard get the message too.
+    fn distribute(
+        &mut self,
+        topic: &[u8],
+        remote: &RemoteGroup,
+        shares: &Trie<Arc<ShareGroup>>,
+        has_local_sessions: bool,
+    ) -> bool {
+        let mut groups = Vec::new();
+        shares.visit(topic, |matching| {
+            groups.extend(matching.iter().map(|(_, group)| group))
+        });
+        let scope = self.context.scope;
+        match scope {
+            Scope::All | Scope::Retry => {
+                remote.forward(topic, &mut groups, has_local_sessions, self)
+            }
+            Scope::Local => {}
+            Scope::Forwarded(audience) => {
+                groups.retain(|group| audience.includes_share(group.filter()));
+                let assigned = audience.assigned_shares().iter();
+                let missed =
+                    assigned.filter(|filter| groups.iter().all(|group| group.filter() != *filter));
+                self.result.missed_shares.extend(missed.cloned());
+            }
+        }
+        groups
+            .into_iter()
+            .for_each(|group| self.deliver_shared(group));
+        match scope {
+            Scope::All | Scope::Local => true,
+            Scope::Retry => false,
+            Scope::Forwarded(audience) => audience.includes_sessions(),
+        }
     }
 
     /// Records that a session received a copy.
@@ -429,7 +581,7 @@ pub(crate) fn test_message(topic: &str) -> Arc<Message> {
         topic: TopicName::parse(topic).unwrap(),
         ..Publish::default()
     };
-    Arc::new(Message::new(publish, tokio::time::Instant::now()))
+    Arc::new(Message::new(publish, Instant::now()))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Every change goes through [`RetainedMessages::replace`] under one lock, so new subscribers and
 //! the journal see the same order.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::hash::{BuildHasher, RandomState};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::Message;
+use super::{Message, Peers};
 use crate::auth::ClientLogin;
 use crate::codec::{TopicFilter, TopicName};
 use crate::metrics::ListenerMetrics;
@@ -25,6 +25,8 @@ const MAX_BATCH: usize = 100;
 const MAX_SCANNED: usize = 2000;
 /// Number of forwarded deletions that are remembered.
 const MAX_DELETIONS: usize = 4096;
+/// The least number of topics whose latest version a shard of a cluster remembers.
+const MIN_VERSIONS: usize = 16_384;
 
 /// Retained messages of one listener group, by topic.
 #[derive(Debug)]
@@ -35,6 +37,8 @@ pub(crate) struct RetainedMessages {
     /// Name of the listener group in the journal.
     group: Arc<str>,
     journal: Arc<dyn Journal>,
+    /// The other shards of a cluster, which have the same messages.
+    peers: Option<Arc<Peers>>,
 }
 
 #[derive(Debug, Default)]
@@ -48,7 +52,35 @@ struct Index {
     expiries: BTreeSet<(Instant, TopicName)>,
     /// Hashes of the topics whose deletion a route has forwarded, oldest first.
     deletions: VecDeque<u64>,
+    /// The versions of recent changes, including deletions, by the hash of their topic. There are
+    /// two generations, newest first.
+    versions: [HashMap<u64, u64>; 2],
     hasher: RandomState,
+}
+
+impl Index {
+    /// Records the version of a change. Returns false if the topic has a later one, which the other
+    /// shards may have received in the opposite order.
+    fn advance_version(&mut self, message: &Message) -> bool {
+        let (hash, version) = (
+            self.hasher.hash_one(message.topic().as_bytes()),
+            message.version(),
+        );
+        let [newer, older] = &mut self.versions;
+        let recent = newer.get(&hash).or_else(|| older.get(&hash)).copied();
+        let stored = self
+            .messages
+            .get(message.topic())
+            .map(|entry| entry.message.version());
+        if recent.max(stored) > Some(version) {
+            return false;
+        }
+        newer.insert(hash, version);
+        if newer.len() >= MIN_VERSIONS {
+            *older = std::mem::take(newer);
+        }
+        true
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -106,7 +138,13 @@ impl RetainedMessages {
             metrics,
             group,
             journal,
+            peers: None,
         }
+    }
+
+    /// Gives each change a version, so that all shards keep the same one of concurrent changes.
+    pub(super) fn share_with(&mut self, peers: Arc<Peers>) {
+        self.peers = Some(peers);
     }
 
     /// Withholds exactly those messages of clients for which `is_revoked` is true, and returns
@@ -140,7 +178,15 @@ impl RetainedMessages {
             message: Arc::clone(message),
             publisher,
         };
-        let restored = self.replace(&mut index, message.topic(), Some(entry));
+        if let Some(peers) = &self.peers {
+            peers.observe(message.version());
+        }
+        let restored = self.replace(
+            &mut index,
+            message.topic(),
+            Some(entry),
+            self.peers.is_some(),
+        );
         index.has_unloaded |= restored.is_err();
         restored.is_ok()
     }
@@ -169,13 +215,23 @@ impl RetainedMessages {
     ) -> Result<JournalToken, RetainedQuotaExceeded> {
         let mut index = self.index.lock();
         self.expire(&mut index, now);
+        // Only the publisher's shard applies the quota, or the shards could keep different messages.
+        let is_replica = message.version() != 0;
+        if let Some(peers) = &self.peers {
+            if !is_replica {
+                message.set_version(peers.next_version());
+            }
+            if !index.advance_version(message) {
+                return Ok(JournalToken::COMMITTED);
+            }
+        }
         let new = (!message.publish().payload.is_empty()).then_some(message);
         let entry = new.map(|message| RetainedEntry {
             message: Arc::clone(message),
             publisher: publisher.cloned(),
         });
         let replaces = loop {
-            match self.replace(&mut index, message.topic(), entry.clone()) {
+            match self.replace(&mut index, message.topic(), entry.clone(), is_replica) {
                 Ok(replaces) => break replaces,
                 Err(exceeded) => {
                     let withheld = index.withheld.first().cloned().ok_or(exceeded)?;
@@ -301,7 +357,7 @@ impl RetainedMessages {
 
     fn remove(&self, index: &mut Index, topic: &TopicName) {
         // A removal cannot fail, and it also removes the `expiries` entry.
-        let _: Result<bool, RetainedQuotaExceeded> = self.replace(index, topic, None);
+        let _: Result<bool, RetainedQuotaExceeded> = self.replace(index, topic, None, false);
         self.persist(topic, None, None, true);
     }
 
@@ -311,10 +367,14 @@ impl RetainedMessages {
         index: &mut Index,
         topic: &TopicName,
         entry: Option<RetainedEntry>,
+        may_exceed_quota: bool,
     ) -> Result<bool, RetainedQuotaExceeded> {
         let old = index.messages.get(topic).map(RetainedEntry::cost);
-        self.quota
-            .resize(old, entry.as_ref().map(RetainedEntry::cost))?;
+        self.quota.resize(
+            old,
+            entry.as_ref().map(RetainedEntry::cost),
+            may_exceed_quota,
+        )?;
         index.withheld.remove(topic);
         let new = entry.as_ref().map(|entry| Arc::clone(&entry.message));
         let old = match entry {
@@ -386,16 +446,27 @@ impl RetainedQuota {
 
     /// Replaces a message of `old` bytes with one of `new` bytes. Always succeeds if usage does not
     /// grow.
-    fn resize(&self, old: Option<usize>, new: Option<usize>) -> Result<(), RetainedQuotaExceeded> {
+    fn resize(
+        &self,
+        old: Option<usize>,
+        new: Option<usize>,
+        may_exceed: bool,
+    ) -> Result<(), RetainedQuotaExceeded> {
         let added = usize::from(old.is_none() && new.is_some());
         let removed = usize::from(old.is_some() && new.is_none());
         let (old_bytes, new_bytes) = (old.unwrap_or(0), new.unwrap_or(0));
-        if !self.messages.try_add(added) {
+        if may_exceed {
+            self.messages.add(added);
+        } else if !self.messages.try_add(added) {
             return Err(RetainedQuotaExceeded);
         }
         let growth = new_bytes.saturating_sub(old_bytes);
         let limit = self.bytes.limit().min(self.max_stored);
-        if growth > 0 && !self.bytes.add_if(growth, |used| used + growth <= limit) {
+        if growth > 0
+            && !self
+                .bytes
+                .add_if(growth, |used| may_exceed || used + growth <= limit)
+        {
             self.messages.sub(added);
             return Err(RetainedQuotaExceeded);
         }

@@ -5,28 +5,36 @@
 //!
 //! A ticket is *open* until it is resolved or dropped. An open ticket is *awaited* while its
 //! subscriber is responsive, and becomes *overdue* when the subscriber stalls or disconnects. The
-//! route waits only for awaited tickets.
+//! route waits only for awaited tickets. In a cluster, one ticket stands for all copies on another
+//! shard.
 
 use std::cell::{Cell, OnceCell};
 use std::num::NonZeroU64;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use super::SinkWaker;
+use super::{ForwardResult, SinkWaker};
 
-// Layout of `Settlement::state`: two 28-bit counters, then flags.
-const COUNT_MASK: u64 = (1 << 28) - 1;
+// Layout of `Settlement::state`: two 26-bit counters, then flags.
+const COUNT_MASK: u64 = (1 << 26) - 1;
 const OPEN: u64 = 1;
-const AWAITED: u64 = 1 << 28;
-const ACKED: u64 = 1 << 56;
-const SENT: u64 = 1 << 57;
-const REJECTED: u64 = 1 << 58;
-const LOST: u64 = 1 << 59;
-const SHARED: u64 = 1 << 60;
-const CONGESTED: u64 = 1 << 61;
-const RETRY: u64 = 1 << 62;
+const AWAITED: u64 = 1 << 26;
+const ACKED: u64 = 1 << 52;
+const SENT: u64 = 1 << 53;
+const REJECTED: u64 = 1 << 54;
+const LOST: u64 = 1 << 55;
+const SHARED: u64 = 1 << 56;
+const CONGESTED: u64 = 1 << 57;
+const RETRY: u64 = 1 << 58;
+const FORWARDED: u64 = 1 << 59;
+const STORED: u64 = 1 << 60;
+const FULL: u64 = 1 << 61;
+const UNCONFIRMED: u64 = 1 << 62;
+
+/// The session of another shard has that shard's number plus one from this bit on.
+const SHARD_SHIFT: u32 = 48;
 
 /// The receiver of a copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,6 +101,20 @@ impl<'a> FanOutTracker<'a> {
         self.settlement = OnceCell::from(settlement);
     }
 
+    /// Gives no copy to these sessions, which have one from an earlier attempt.
+    pub(crate) fn skip(&mut self, sessions: Vec<u64>) {
+        self.skipped = sessions;
+    }
+
+    /// Returns the sessions of another shard that have a copy from an earlier attempt.
+    pub(super) fn skipped_on(&self, shard: usize) -> Vec<u64> {
+        let (tag, skipped) = (shard as u64 + 1, self.skipped.iter());
+        let skipped = skipped.filter(|number| *number >> SHARD_SHIFT == tag);
+        skipped
+            .map(|number| number - (tag << SHARD_SHIFT))
+            .collect()
+    }
+
     pub(crate) fn skips(&self, session: u64) -> bool {
         self.skipped.contains(&session)
     }
@@ -119,6 +141,16 @@ impl<'a> FanOutTracker<'a> {
         }
     }
 
+    /// Returns the ticket for the copies on another shard. `is_shared` is whether one of them is for
+    /// a shared subscription.
+    pub(super) fn forwarding(&self, is_shared: bool) -> DeliveryTicket {
+        let flags = if is_shared { SHARED } else { 0 };
+        let mut ticket = self.ticket(None, true, flags | FORWARDED);
+        ticket.settlement.shards.fetch_add(1, Ordering::AcqRel);
+        (ticket.result, ticket.holds_route) = (TicketResult::Unconfirmed, true);
+        ticket
+    }
+
     /// Returns a ticket that only delays the route until the copy has left its queue.
     pub(crate) fn delay(&self) -> DeliveryTicket {
         self.ticket(None, false, CONGESTED)
@@ -128,6 +160,7 @@ impl<'a> FanOutTracker<'a> {
         let settlement = self.settlement.get_or_init(|| {
             Arc::new(Settlement {
                 state: AtomicU64::new(0),
+                shards: AtomicU32::new(0),
                 overdue: Mutex::default(),
                 waker: Arc::clone(self.waker),
             })
@@ -141,6 +174,7 @@ impl<'a> FanOutTracker<'a> {
             session,
             confirms,
             overdue: false,
+            holds_route: false,
             result: TicketResult::Lost,
         }
     }
@@ -155,6 +189,8 @@ impl<'a> FanOutTracker<'a> {
 #[derive(Debug)]
 pub(crate) struct Settlement {
     state: AtomicU64,
+    /// The number of other shards that may not have stored their copies, or apply backpressure.
+    shards: AtomicU32,
     /// The sessions whose tickets became overdue.
     overdue: Mutex<Vec<u64>>,
     waker: Arc<SinkWaker>,
@@ -163,6 +199,16 @@ pub(crate) struct Settlement {
 impl Settlement {
     pub(crate) fn status(&self) -> SettlementStatus {
         SettlementStatus(self.state.load(Ordering::Acquire))
+    }
+
+    /// Returns the sessions whose tickets became overdue.
+    pub(crate) fn overdue_sessions(&self) -> Vec<u64> {
+        self.overdue.lock().clone()
+    }
+
+    /// Returns whether another shard may not have stored its copies yet, or applies backpressure.
+    pub(crate) fn awaits_shards(&self) -> bool {
+        self.shards.load(Ordering::Acquire) > 0
     }
 
     /// Requests a retry from the sink as soon as no responsive subscriber holds a ticket.
@@ -224,6 +270,26 @@ impl SettlementStatus {
     pub(crate) const fn any_lost(self) -> bool {
         self.0 & LOST != 0
     }
+
+    /// Whether the message went to another shard.
+    pub(crate) const fn any_forwarded(self) -> bool {
+        self.0 & FORWARDED != 0
+    }
+
+    /// Whether another shard has stored a copy.
+    pub(crate) const fn any_stored(self) -> bool {
+        self.0 & STORED != 0
+    }
+
+    /// Whether all queues on another shard were full.
+    pub(crate) const fn any_full(self) -> bool {
+        self.0 & FULL != 0
+    }
+
+    /// Whether another shard may lack the message although it needs it.
+    pub(crate) const fn any_unconfirmed(self) -> bool {
+        self.0 & UNCONFIRMED != 0
+    }
 }
 
 /// A handle that reports the result of one copy to its route. Dropping an unresolved ticket reports
@@ -231,12 +297,14 @@ impl SettlementStatus {
 #[derive(Debug)]
 pub(crate) struct DeliveryTicket {
     settlement: Arc<Settlement>,
-    /// `None` for a shared subscription.
+    /// `None` for a shared subscription or another shard.
     session: Option<NonZeroU64>,
     /// Whether the ticket reports a delivery result. If not, it only applies backpressure to the
     /// route.
     confirms: bool,
     overdue: bool,
+    /// Whether the ticket counts in [`Settlement::shards`].
+    holds_route: bool,
     /// The result to report on drop.
     result: TicketResult,
 }
@@ -247,6 +315,11 @@ enum TicketResult {
     Sent,
     Rejected,
     Lost,
+    // The remaining results come only from other shards.
+    NoSubscriber,
+    Stored,
+    Full,
+    Unconfirmed,
 }
 
 impl DeliveryTicket {
@@ -264,6 +337,37 @@ impl DeliveryTicket {
     /// Reports that the copy was downgraded to QoS 0, so that no acknowledgement follows.
     pub(crate) fn sent(mut self) {
         self.result = TicketResult::Sent;
+    }
+
+    /// Reports the result of the copies on another shard.
+    pub(super) fn forwarded(mut self, result: ForwardResult) {
+        self.result = match result {
+            ForwardResult::NoSubscriber => TicketResult::NoSubscriber,
+            ForwardResult::Rejected => TicketResult::Rejected,
+            ForwardResult::Full => TicketResult::Full,
+            ForwardResult::Lost => TicketResult::Lost,
+            ForwardResult::Sent => TicketResult::Sent,
+            ForwardResult::Delivered => TicketResult::Acked,
+            ForwardResult::Stored => TicketResult::Stored,
+            ForwardResult::Unknown => TicketResult::Unconfirmed,
+        };
+    }
+
+    /// Stops the route from waiting for another shard. A retry gives no copy to its `stalled`
+    /// sessions.
+    pub(super) fn into_overdue_on(mut self, shard: usize, stalled: Vec<u64>) -> Option<Self> {
+        let tag = (shard as u64 + 1) << SHARD_SHIFT;
+        let stalled = stalled.into_iter().map(|session| tag + session);
+        self.settlement.overdue.lock().extend(stalled);
+        self.release_route();
+        self.into_overdue()
+    }
+
+    /// Reports that another shard has stored its copies, and that their subscribers are only slow.
+    pub(super) fn release_route(&mut self) {
+        if std::mem::take(&mut self.holds_route) {
+            self.settlement.shards.fetch_sub(1, Ordering::AcqRel);
+        }
     }
 
     /// Stops the route from waiting for an unresponsive subscriber. Returns the ticket if a late
@@ -292,6 +396,10 @@ impl Drop for DeliveryTicket {
             TicketResult::Sent => SENT,
             TicketResult::Rejected => REJECTED,
             TicketResult::Lost => LOST,
+            TicketResult::NoSubscriber => 0,
+            TicketResult::Stored => STORED | ACKED,
+            TicketResult::Full => FULL,
+            TicketResult::Unconfirmed => UNCONFIRMED,
         };
         let counts = if self.overdue { OPEN } else { OPEN + AWAITED };
         let Settlement { state, waker, .. } = &*self.settlement;
@@ -302,6 +410,7 @@ impl Drop for DeliveryTicket {
         } else {
             self.settlement.notify(status);
         }
+        self.release_route();
     }
 }
 

@@ -23,8 +23,8 @@ use super::{Message, Subscription, TooManySubscriptions};
 use crate::codec::TopicFilter;
 use crate::config::{QueueLimits, Reassign, ShareStrategy};
 use crate::metrics::ListenerMetrics;
-use crate::session::{Journal, MemoryBudget, MessageCopy, Session};
-use crate::store::keys::StoredKey;
+use crate::session::{ContentRef, Journal, MemoryBudget, MessageCopy, Session};
+use crate::store::keys::{QueueId, StoredKey};
 
 /// The settings common to all shared subscriptions of a listener group.
 #[derive(Debug, Clone)]
@@ -40,12 +40,34 @@ pub(crate) struct ShareSettings {
     pub(crate) journal: Arc<dyn Journal>,
 }
 
+/// Queues from the store that belong to no shared subscription yet, with their sequence numbers.
+#[derive(Debug, Default)]
+pub(crate) struct StoredQueues(HashMap<StoredKey, Vec<(u64, Arc<Message>)>>);
+
+impl StoredQueues {
+    /// Keeps new queues from using the sequence numbers of `queues`.
+    pub(crate) fn new(queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>) -> Self {
+        (queues.values().flatten()).for_each(|(seq, _)| queue::reserve_seq(*seq));
+        Self(queues)
+    }
+
+    /// Deletes the queues from the store.
+    pub(crate) fn delete(self, journal: &dyn Journal) {
+        for (key, queue) in self.0 {
+            for (seq, message) in queue {
+                journal.delete_copy((QueueId::Shared(key), seq), ContentRef::Message(message));
+            }
+        }
+    }
+}
+
 /// The shared subscriptions of one listener group.
 #[derive(Debug)]
 pub(super) struct SharedSubscriptions {
     /// Groups by pattern, for publishing.
     trie: ArcSwap<Trie<Arc<ShareGroup>>>,
-    /// Groups by their full `$share/...` filter, for subscribing and unsubscribing.
+    /// Groups by their full `$share/...` filter, for subscribing and unsubscribing. In a cluster, a
+    /// group without members stays here until its queue has moved to another shard.
     groups: Mutex<HashMap<Box<[u8]>, Arc<ShareGroup>>>,
     members: AtomicUsize,
     settings: ShareSettings,
@@ -72,12 +94,24 @@ impl SharedSubscriptions {
     }
 
     /// Moves restored messages from `queues` to their groups.
-    pub(super) fn restore(&self, queues: &mut HashMap<StoredKey, Vec<(u64, Arc<Message>)>>) {
+    pub(super) fn restore(&self, queues: &mut StoredQueues) {
         let groups = self.groups.lock();
         for group in groups.values() {
-            if let Some(queue) = queues.remove(&group.store_key()) {
+            if let Some(queue) = queues.0.remove(&group.store_key()) {
                 group.restore(queue);
             }
+        }
+    }
+
+    /// Takes the queue of `filter` from `queues`, even if the group has no members on this shard.
+    pub(super) fn adopt(&self, filter: &TopicFilter, queues: &mut StoredQueues) {
+        let key = StoredKey::shared(&self.settings.group, filter.as_bytes());
+        if let Some(queue) = queues.0.remove(&key) {
+            let mut groups = self.groups.lock();
+            let group = groups.entry(filter.as_bytes().into());
+            group
+                .or_insert_with(|| Arc::new(ShareGroup::new(filter, &self.settings)))
+                .adopt(queue);
         }
     }
 
@@ -112,35 +146,52 @@ impl SharedSubscriptions {
         let group = existing.cloned().unwrap_or_else(|| {
             let group = Arc::new(ShareGroup::new(filter, &self.settings));
             groups.insert(filter.as_bytes().into(), Arc::clone(&group));
+            group
+        });
+        if group.join(subscription) == 1 {
             let mut trie = Trie::clone(&self.trie.load());
             trie.insert(filter.pattern(), group.number(), Arc::clone(&group));
             self.trie.store(Arc::new(trie));
-            group
-        });
-        group.join(subscription);
+        }
         drop(groups);
         session.shares().add(group);
         Ok(true)
     }
 
-    /// Removes the session from a group. Removing the last member drops the group and its queue.
-    pub(super) fn leave(&self, filter: &[u8], session: &Session) {
+    /// Removes the session from a group, and returns whether it was a member. Removing the last
+    /// member drops the group and its queue, unless `keeps_queue` is set.
+    pub(super) fn leave(&self, filter: &[u8], session: &Session, keeps_queue: bool) -> bool {
         let mut groups = self.groups.lock();
         let Some(group) = groups.get(filter).cloned() else {
-            return;
+            return false;
         };
-        let Some(remaining) = group.leave(session.number()) else {
-            return;
+        let Some(remaining) = group.leave(session.number(), keeps_queue) else {
+            return false;
         };
         self.members.fetch_sub(1, Ordering::Relaxed);
         if remaining == 0 {
-            groups.remove(filter);
+            if !keeps_queue {
+                groups.remove(filter);
+            }
             let mut trie = Trie::clone(&self.trie.load());
             trie.remove(group.pattern(), group.number());
             self.trie.store(Arc::new(trie));
         }
         drop(groups);
         session.shares().remove(&group);
+        true
+    }
+
+    /// Drops the groups without members that have no messages left, or that have no members on
+    /// other shards either. Returns the others.
+    pub(super) fn sweep(&self, has_remote_members: impl Fn(&[u8]) -> bool) -> Vec<Arc<ShareGroup>> {
+        let mut groups = self.groups.lock();
+        groups.retain(|filter, group| {
+            // Each of the group's messages has a reference to it.
+            let is_needed = Arc::strong_count(group) > 1 && has_remote_members(filter);
+            is_needed || !group.discard_if_abandoned()
+        });
+        groups.values().cloned().collect()
     }
 }
 

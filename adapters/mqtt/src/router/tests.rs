@@ -92,7 +92,7 @@ pub(super) fn publish(
             retain: true,
             ..Publish::default()
         };
-        Arc::new(Message::new(publish, tokio::time::Instant::now()))
+        Arc::new(Message::new(publish, Instant::now()))
     };
     let context = PublishContext {
         origin: origin.into(),

@@ -14,9 +14,19 @@ pub(crate) struct SinkWaker {
     retry: AtomicBool,
     /// Whether the sink is listed in [`WaitingSinks::waiting`].
     waiting: AtomicBool,
+    /// Whether it stands for the sinks on another shard of a cluster.
+    is_remote: bool,
 }
 
 impl SinkWaker {
+    /// Creates the waker for the sinks on another shard.
+    pub(crate) fn remote() -> Self {
+        Self {
+            is_remote: true,
+            ..Self::default()
+        }
+    }
+
     pub(crate) fn register(&self, waker: &Waker) {
         self.waker.register(waker);
     }
@@ -68,9 +78,19 @@ impl WaitingSinks {
 
     /// Reports that subscriptions changed or that a queue has space again.
     pub(crate) fn notify(&self) {
+        self.notify_if(|_| true);
+    }
+
+    /// Reports a change on another shard. That shard tells all others itself, and passing it on
+    /// would make two shards notify each other forever.
+    pub(crate) fn notify_routes(&self) {
+        self.notify_if(|sink| !sink.is_remote);
+    }
+
+    fn notify_if(&self, is_affected: impl Fn(&SinkWaker) -> bool) {
         let mut waiting = self.waiting.lock();
         self.version.fetch_add(1, Ordering::SeqCst);
-        for sink in waiting.drain(..) {
+        for sink in waiting.extract_if(.., |sink| is_affected(sink)) {
             sink.waiting.store(false, Ordering::SeqCst);
             sink.request_retry();
         }

@@ -10,6 +10,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::ComponentError;
 use weida_bridge::auth::Admission;
+use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
 use weida_bridge::metrics::label;
 use weida_bridge::{ComponentContext, ConnectionState, GatewayId, RouteTableError};
 use weida_net::{PreparedTls, ServerTls};
@@ -23,9 +24,12 @@ use crate::config::{
     AuthMethod, Bind, Config, EgressRoute, Listener, ParsedAclRule, QueueLimits, Reassign,
     ShareStrategy,
 };
-use crate::io::{self, BoundSocket, ListenerState, ServerContext, TenantShare, server_limits};
+use crate::io::{
+    self, BoundSocket, ListenerRole, ListenerState, ServerContext, TenantShare, server_limits,
+};
+use crate::mesh::Mesh;
 use crate::metrics::ListenerMetrics;
-use crate::router::{RetainedMessages, Router, ShareSettings};
+use crate::router::{Peers, RemoteGroup, RetainedMessages, Router, ShareSettings, StoredQueues};
 use crate::session::{Journal, SessionTable};
 use crate::sys::SysTopics;
 
@@ -40,6 +44,8 @@ pub(super) struct ServerState {
     pub(super) tenants: Tenants,
     /// Whether there is a store.
     durable: bool,
+    /// Set if this is one of the shards of a cluster.
+    cluster: Option<(Shard, Arc<ShardNetwork>, Arc<Peers>)>,
     groups: Mutex<HashMap<GroupKey, ListenerGroup>>,
     /// The active listeners, in configuration order.
     listeners: Mutex<Vec<ListenerHandle>>,
@@ -50,7 +56,7 @@ pub(super) struct ServerState {
 #[derive(Debug)]
 pub(super) struct ListenerHandle {
     pub(super) state: Arc<ListenerState<IngressRoutes>>,
-    pub(super) address: Bind,
+    pub(super) address: Option<Bind>,
     /// Closes the listening socket.
     pub(super) closing: CancellationToken,
 }
@@ -112,6 +118,11 @@ impl ServerState {
             sessions: Arc::new(SessionTable::new(&config.limits, journal)),
             tenants: Tenants::default(),
             durable: cx.process.store.is_some(),
+            cluster: cx.process.cluster.as_ref().and_then(|cluster| {
+                let (shard, network) = (cluster.shard?, Arc::clone(&cluster.network));
+                let peers = Peers::new(shard.index, network.shards());
+                Some((shard, network, Arc::new(peers)))
+            }),
             groups: Mutex::default(),
             listeners: Mutex::default(),
             changes,
@@ -129,6 +140,45 @@ impl ServerState {
             .iter()
             .map(|handle| handle.state.current())
             .collect()
+    }
+
+    /// Connects to the other shards, if this is one of a cluster. They may have members for the
+    /// `unclaimed` queues, which are deleted otherwise.
+    pub(super) fn start_mesh(self: &Arc<Self>, unclaimed: StoredQueues) -> Option<Mesh> {
+        let Some((shard, network, peers)) = &self.cluster else {
+            unclaimed.delete(&**self.sessions.journal());
+            return None;
+        };
+        let server = Arc::clone(self);
+        let groups = move || {
+            let describe =
+                |group: &ListenerGroup| (Arc::clone(&group.name), server.destination(group));
+            server.groups().values().map(describe).collect()
+        };
+        Some(Mesh::start(
+            *shard,
+            network,
+            peers,
+            self.sessions.journal(),
+            unclaimed,
+            groups,
+        ))
+    }
+
+    /// Returns whether this server answers the routes' requests for retained messages. All shards
+    /// have the same ones, so only one does.
+    pub(super) fn resends_retained(&self) -> bool {
+        let cluster = self.cluster.as_ref();
+        cluster.is_none_or(|(shard, ..)| shard.index == PRIMARY_SHARD)
+    }
+
+    fn destination(&self, group: &ListenerGroup) -> EgressShared {
+        EgressShared {
+            router: Arc::clone(&group.router),
+            replies: Arc::clone(&group.replies),
+            journal: Arc::clone(self.sessions.journal()),
+            metrics: Arc::clone(&group.metrics),
+        }
     }
 
     /// Returns a `$SYS` publisher for each listener group that enables one.
@@ -217,6 +267,10 @@ impl ServerState {
                 router: Arc::clone(&group.router),
                 sessions: Arc::clone(&self.sessions),
                 tenant,
+                role: previous.map_or_else(
+                    || ListenerRole::new(cx, &listener.name),
+                    |previous| previous.role.clone(),
+                ),
                 admission: previous.map_or_else(
                     || Admission::new(&config.limits),
                     |previous| Arc::clone(&previous.admission),
@@ -234,7 +288,9 @@ impl ServerState {
                 handlers: Arc::new(routes),
                 durable: self.durable,
                 can_deliver: !listener.options.mqtt.routes_only
-                    || config.egress.iter().any(same_group),
+                    || config.egress.iter().any(same_group)
+                    // A route on another shard may deliver here.
+                    || self.cluster.is_some(),
                 limits: config.limits.clone(),
                 config: listener.clone(),
                 state: Weak::new(),
@@ -284,9 +340,14 @@ impl ServerState {
                     group: Arc::clone(&name),
                     journal: Arc::clone(journal),
                 };
+                let mut router = Router::new(retained, shares);
+                if let Some((.., peers)) = &self.cluster {
+                    let strategy = listener.options.mqtt.share_strategy;
+                    router = router.with_remote(RemoteGroup::new(peers, &name, strategy));
+                }
                 ListenerGroup {
                     name,
-                    router: Arc::new(Router::new(retained, shares)),
+                    router: Arc::new(router),
                     replies: Arc::new(PendingReplies::new(self.gateway)),
                     metrics: Arc::clone(metrics),
                     share_settings: (
@@ -318,12 +379,7 @@ impl ServerState {
             let Some(group) = self.groups().get(&group_key(listener)).cloned() else {
                 continue;
             };
-            let destination = EgressShared {
-                router: group.router,
-                replies: group.replies,
-                journal: Arc::clone(self.sessions.journal()),
-                metrics: group.metrics,
-            };
+            let destination = self.destination(&group);
             match cx.sink(&route.route.id) {
                 Ok(sink) => egress.push(Egress::new(route, listener, destination, sink)),
                 Err(RouteTableError::SinkTaken) if is_reload => {}

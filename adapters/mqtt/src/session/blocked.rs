@@ -7,6 +7,7 @@ use std::cell::OnceCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
 
@@ -31,6 +32,10 @@ pub(crate) struct BlockedPublish {
 }
 
 impl BlockedPublish {
+    /// Maximum wait of one publish. Afterwards the copies that do not fit are dropped, as with
+    /// `drop-newest`.
+    pub(crate) const MAX_WAIT: Duration = Duration::from_secs(10);
+
     /// Creates the state. Copies that time out are counted in `metrics`.
     pub(super) fn new(metrics: &Arc<ListenerMetrics>) -> Arc<Self> {
         Arc::new(Self {

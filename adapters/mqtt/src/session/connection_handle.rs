@@ -1,9 +1,10 @@
 //! The shared handle to a session's current connection.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 
 use arc_swap::{ArcSwap, Guard};
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::SessionRef;
@@ -24,6 +25,7 @@ pub(crate) struct ConnectionHandle {
     /// Current permissions. A reload may replace them.
     access: ArcSwap<Permissions>,
     close_reason: OnceLock<DisconnectRequest>,
+    is_draining: AtomicBool,
     released: CancellationToken,
     /// Updated by the driver and shown in the admin API.
     pub(crate) activity: Activity,
@@ -46,7 +48,7 @@ pub(crate) struct ConnectionInfo {
 }
 
 /// The reason why another task closes a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DisconnectRequest {
     /// Another connection uses the same client ID (0x8E).
     TakenOver,
@@ -74,6 +76,7 @@ impl ConnectionHandle {
             info: info.clone(),
             access: ArcSwap::new(Arc::clone(&info.access)),
             close_reason: OnceLock::new(),
+            is_draining: AtomicBool::new(false),
             released: CancellationToken::new(),
             activity: Activity::new(Instant::now()),
             in_flight: AtomicUsize::new(0),
@@ -157,6 +160,17 @@ impl ConnectionHandle {
     pub(crate) fn close(&self, close_reason: DisconnectRequest) {
         let _: Result<(), DisconnectRequest> = self.close_reason.set(close_reason);
         self.session.waker().wake();
+    }
+
+    /// Asks the driver to stop reading, and to close the connection as at shutdown once it has
+    /// acknowledged what it has read.
+    pub(crate) fn drain(&self) {
+        self.is_draining.store(true, Ordering::Relaxed);
+        self.session.waker().wake();
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        self.is_draining.load(Ordering::Relaxed)
     }
 
     pub(crate) fn close_reason(&self) -> Option<DisconnectRequest> {

@@ -31,6 +31,11 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
         AtomicBatch::new(None)
     }
 
+    /// Returns whether another gateway may own the sessions. See `Store::is_fenced`.
+    fn is_fenced(&self) -> bool {
+        false
+    }
+
     /// Saves the session record. CONNACK waits for the token.
     fn save_session(&self, _: StoredKey, _: &SessionRecord<'_>) -> JournalToken {
         JournalToken::COMMITTED

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use weida_bridge::adapter::ComponentError;
+use weida_bridge::cluster::PRIMARY_SHARD;
 use weida_bridge::{ComponentContext, StoreError};
 
 use super::batch::BodyRefCounts;
@@ -67,12 +68,21 @@ impl StoreLease {
     }
 }
 
-/// Returns the sessions and retained messages of the listeners, or `None` without a store.
+/// Returns the sessions and retained messages of the listeners, or `None` without a store. A shard
+/// that runs no broker connections also gets their sessions, in order to delete them.
 pub(crate) async fn lease_listeners(
     cx: &ComponentContext,
 ) -> Result<Option<(LoadedStore, StoreLease)>, ComponentError> {
     lease(cx, None, |stored| {
-        let brokers = std::mem::take(&mut stored.loaded.brokers);
+        let shard = cx
+            .process
+            .cluster
+            .as_ref()
+            .and_then(|cluster| cluster.shard);
+        let brokers = match shard.is_none_or(|shard| shard.index == PRIMARY_SHARD) {
+            true => std::mem::take(&mut stored.loaded.brokers),
+            false => Vec::new(),
+        };
         let rest = LoadedState {
             brokers,
             ..LoadedState::default()

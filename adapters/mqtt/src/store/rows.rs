@@ -192,6 +192,9 @@ pub struct MessageRow<'a> {
     /// The publisher of a retained message, which is authorized again on restore.
     #[serde(rename = "w", default, skip_serializing_if = "Option::is_none")]
     pub publisher: Option<Box<PublisherRow<'a>>>,
+    /// In a cluster with several shards, the version of a retained message.
+    #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<u64>,
 }
 
 /// The client that published a retained message.
@@ -242,6 +245,7 @@ impl<'a> MessageRow<'a> {
                 .map(|(name, value)| (name.into(), value.into()))
                 .collect(),
             publisher: None,
+            version: None,
         }
     }
 

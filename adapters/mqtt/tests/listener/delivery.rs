@@ -1,48 +1,76 @@
 //! Tests of the listener as the destination of a route that retries. See `docs/delivery.md`.
+//!
+//! Most of them also run in a cluster, with the subscribers on other shards than the route.
 
+use std::cell::RefCell;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use weida_bridge::config::{Count, Size};
 use weida_bridge::engine::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
 use weida_bridge::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
-use weida_mqtt::codec::{Ack, Packet, Publish, QoS, ReasonCode};
-use weida_mqtt::config::{Config, QueueFull};
+use weida_mqtt::codec::{Ack, ClientId, Packet, Publish, QoS, ReasonCode};
+use weida_mqtt::config::{Config, DurableSessions, QueueFull};
+use weida_mqtt::metrics::ListenerMetrics;
 
 use crate::common::{
-    Client, ConnectOptions, TestServer, advance_clock, config, egress, envelope, eventually,
-    persistent_config, persistent_options,
+    Client, ConnectOptions, TestCluster, TestServer, advance_clock, config, egress, envelope,
+    eventually, persistent_config, persistent_options,
 };
 
 const QUIET_PERIOD: Duration = Duration::from_millis(150);
 /// Longer than the time after which a subscriber counts as stalled.
 const STALL_TIME: Duration = Duration::from_secs(6);
 
+/// The number of shards. The route is on shard 0, and the subscribers take turns on the others.
+type Shards = usize;
+
 /// A listener and the source of a route that delivers to it.
 struct RouteFixture {
-    server: TestServer,
+    cluster: Option<TestCluster>,
+    single: Option<TestServer>,
+    /// The client IDs, in the order of their first use.
+    clients: RefCell<Vec<ClientId>>,
     route_table: MemoryRouteTable,
     source: SourceHandle,
     acknowledged: usize,
 }
 
 impl RouteFixture {
-    async fn start(queue_messages: u64) -> Self {
+    async fn start(shards: Shards, queue_messages: u64) -> Self {
         let limit = |config: &mut Config| {
             config.listeners[0].options.mqtt.queue_messages = Count::new(queue_messages)
         };
-        Self::with(settings(), limit).await
+        Self::with(shards, settings(), limit).await
     }
 
-    async fn with(settings: RouteSettings, edit: impl FnOnce(&mut Config)) -> Self {
+    async fn with(shards: Shards, settings: RouteSettings, edit: impl FnOnce(&mut Config)) -> Self {
         let mut config = persistent_config();
         config.egress = vec![egress("out", AckOn::Receipt)];
         edit(&mut config);
         let route_table = MemoryRouteTable::new();
         route_table.add_route("out", settings);
         let source = route_table.source(&"out".into()).unwrap();
+        let (mut cluster, mut single) = (None, None);
+        if shards == 1 {
+            single = Some(TestServer::start(config, route_table.clone()).await);
+        } else {
+            let without_routes = Config {
+                egress: Vec::new(),
+                ..config.clone()
+            };
+            let cluster = cluster.insert(TestCluster::without_owners(without_routes, shards).await);
+            cluster
+                .start_shard_with(0, &config, route_table.clone())
+                .await;
+            for shard in 1..shards {
+                cluster.start_shard(shard).await;
+            }
+        }
         Self {
-            server: TestServer::start(config, route_table.clone()).await,
+            cluster,
+            single,
+            clients: RefCell::default(),
             route_table,
             source,
             acknowledged: 0,
@@ -79,8 +107,31 @@ impl RouteFixture {
         assert_eq!(self.acknowledged, count);
     }
 
+    async fn connect(&self, mut options: ConnectOptions) -> Client {
+        let Some(cluster) = &self.cluster else {
+            return Client::connect(self.single.as_ref().unwrap().addr, options).await;
+        };
+        let name = options.connect.client_id.clone();
+        self.clients.borrow_mut().push(name.clone());
+        let turn = self.clients.borrow().iter().position(|id| *id == name);
+        let shard = 1 + turn.unwrap() % (cluster.disks.len() - 1);
+        options.connect.client_id = ClientId::parse(&cluster.id_on(shard, name.as_str())).unwrap();
+        cluster.connect(options).await
+    }
+
+    /// Adds up a metric of all shards.
+    fn sum(&self, metric: impl Fn(&ListenerMetrics) -> u64) -> u64 {
+        let clusters = self.cluster.iter();
+        let shards =
+            clusters.flat_map(|cluster| (0..cluster.disks.len()).map(|n| cluster.shard(n)));
+        shards
+            .chain(&self.single)
+            .map(|server| metric(&server.metrics))
+            .sum()
+    }
+
     async fn subscriber(&self, options: ConnectOptions, filter: &str, qos: QoS) -> Client {
-        let mut client = Client::connect(self.server.addr, options).await;
+        let mut client = self.connect(options).await;
         assert!(!client.subscribe(filter, qos).await.is_error());
         client
     }
@@ -96,22 +147,16 @@ impl RouteFixture {
             .subscriber(persistent_options("sleeper"), filter, qos)
             .await;
         client.disconnect(ReasonCode::Success).await;
-        let metrics = &self.server.metrics;
-        eventually("the session is offline", || {
-            metrics.sessions_offline.get() == 1
-        })
-        .await;
+        let offline = || self.sum(|metrics| metrics.sessions_offline.get());
+        eventually("the session is offline", || offline() == 1).await;
     }
 
     async fn reconnect_subscriber(&self) -> Client {
-        Client::connect(self.server.addr, persistent_options("sleeper")).await
+        self.connect(persistent_options("sleeper")).await
     }
 
     fn dropped(&self) -> u64 {
-        self.server
-            .metrics
-            .queue_dropped(QueueFull::DropNewest)
-            .get()
+        self.sum(|metrics| metrics.queue_dropped(QueueFull::DropNewest).get())
     }
 }
 
@@ -146,19 +191,17 @@ async fn consume(client: &mut Client, numbers: std::ops::Range<u8>) {
     client.assert_silent_for(QUIET_PERIOD).await;
 }
 
-#[tokio::test]
-async fn messages_wait_for_the_first_subscriber() {
-    let mut route = RouteFixture::start(1000).await;
+async fn messages_wait_for_the_first_subscriber(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 1000).await;
     route.send("cmd", 0..100, 1).await;
     assert_eq!(route.acknowledged().await, 0);
     consume(&mut route.clean_subscriber("worker", "cmd").await, 0..100).await;
     assert_eq!(route.acknowledged().await, 100);
 }
 
-#[tokio::test]
-async fn offline_session_receives_each_message_once() {
+async fn offline_session_receives_each_message_once(shards: Shards) {
     for filter in ["cmd", "$share/g/cmd"] {
-        let mut route = RouteFixture::start(1000).await;
+        let mut route = RouteFixture::start(shards, 1000).await;
         route.offline_subscriber(filter, QoS::AtLeastOnce).await;
         route.send("cmd", 0..10, 1).await;
         assert_eq!(route.acknowledged().await, 10);
@@ -167,9 +210,12 @@ async fn offline_session_receives_each_message_once() {
     }
 }
 
-#[tokio::test]
-async fn v311_subscriber_gets_each_message_once_across_reconnects() {
-    let mut route = RouteFixture::start(1000).await;
+async fn v311_subscriber_gets_each_message_once_across_reconnects(shards: Shards) {
+    // Messages could overtake a SUBACK that waits for the store.
+    let in_memory = |config: &mut Config| {
+        config.listeners[0].options.mqtt.durable_sessions = DurableSessions::Process;
+    };
+    let mut route = RouteFixture::with(shards, settings(), in_memory).await;
     let (clean, non_clean) = (
         || ConnectOptions::v4("clean"),
         || ConnectOptions::v4("kept").not_clean(),
@@ -186,16 +232,11 @@ async fn v311_subscriber_gets_each_message_once_across_reconnects() {
     route.send("cmd", 20..30, 1).await;
     advance_clock(Duration::from_secs(120)).await;
     assert_eq!(route.acknowledged().await, 30);
-    consume(
-        &mut Client::connect(route.server.addr, non_clean()).await,
-        20..30,
-    )
-    .await;
+    consume(&mut route.connect(non_clean()).await, 20..30).await;
 }
 
-#[tokio::test]
-async fn offline_qos0_session_does_not_count_as_a_subscriber() {
-    let mut route = RouteFixture::start(1000).await;
+async fn offline_qos0_session_does_not_count_as_a_subscriber(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 1000).await;
     route.offline_subscriber("cmd", QoS::AtMostOnce).await;
     route.send("cmd", 0..10, 1).await;
     assert_eq!(route.acknowledged().await, 0);
@@ -203,10 +244,9 @@ async fn offline_qos0_session_does_not_count_as_a_subscriber() {
     assert_eq!(route.acknowledged().await, 10);
 }
 
-#[tokio::test]
-async fn full_queue_holds_back_only_its_own_topic() {
+async fn full_queue_holds_back_only_its_own_topic(shards: Shards) {
     for filter in ["cmd/7", "$share/g/cmd/7"] {
-        let mut route = RouteFixture::start(8).await;
+        let mut route = RouteFixture::start(shards, 8).await;
         route.offline_subscriber(filter, QoS::AtLeastOnce).await;
         let mut online = route.clean_subscriber("awake", "cmd/8").await;
         route.send("cmd.7", 0..50, 1).await;
@@ -218,9 +258,8 @@ async fn full_queue_holds_back_only_its_own_topic() {
     }
 }
 
-#[tokio::test]
-async fn full_offline_queue_does_not_affect_other_subscribers() {
-    let mut route = RouteFixture::start(8).await;
+async fn full_offline_queue_does_not_affect_other_subscribers(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 8).await;
     route.offline_subscriber("cmd", QoS::AtLeastOnce).await;
     let mut online = route.clean_subscriber("awake", "cmd").await;
     route.send("cmd", 0..50, 1).await;
@@ -229,9 +268,8 @@ async fn full_offline_queue_does_not_affect_other_subscribers() {
     consume(&mut route.reconnect_subscriber().await, 0..8).await;
 }
 
-#[tokio::test]
-async fn slow_subscriber_beside_a_fast_one_loses_nothing() {
-    let mut route = RouteFixture::start(8).await;
+async fn slow_subscriber_beside_a_fast_one_loses_nothing(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 8).await;
     let mut fast = route.clean_subscriber("fast", "cmd").await;
     let slow = persistent_options("slow").receive_maximum(1);
     let mut slow = route.subscriber(slow, "cmd", QoS::AtLeastOnce).await;
@@ -242,9 +280,8 @@ async fn slow_subscriber_beside_a_fast_one_loses_nothing() {
     assert_eq!((route.acknowledged().await, route.dropped()), (100, 0));
 }
 
-#[tokio::test]
-async fn session_resumed_with_a_full_queue_loses_nothing_more() {
-    let mut route = RouteFixture::start(8).await;
+async fn session_resumed_with_a_full_queue_loses_nothing_more(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 8).await;
     route.offline_subscriber("cmd", QoS::AtLeastOnce).await;
     let mut fast = route.clean_subscriber("fast", "cmd").await;
     route.send("cmd", 0..8, 1).await;
@@ -255,11 +292,10 @@ async fn session_resumed_with_a_full_queue_loses_nothing_more() {
     assert_eq!((route.acknowledged().await, route.dropped()), (100, 0));
 }
 
-#[tokio::test]
-async fn burst_to_a_qos_0_subscriber_loses_nothing() {
+async fn burst_to_a_qos_0_subscriber_loses_nothing(shards: Shards) {
     let small =
         |config: &mut Config| config.listeners[0].options.mqtt.write_buffer = Size::new(4096);
-    let mut route = RouteFixture::with(settings(), small).await;
+    let mut route = RouteFixture::with(shards, settings(), small).await;
     let mut reader = route
         .subscriber(ConnectOptions::v5("r"), "cmd", QoS::AtMostOnce)
         .await;
@@ -268,10 +304,9 @@ async fn burst_to_a_qos_0_subscriber_loses_nothing() {
     assert_eq!(route.acknowledged().await, 200);
 }
 
-#[tokio::test]
-async fn unacknowledged_messages_go_to_the_next_subscriber() {
+async fn unacknowledged_messages_go_to_the_next_subscriber(shards: Shards) {
     for filter in ["cmd", "$share/g/cmd"] {
-        let mut route = RouteFixture::start(1000).await;
+        let mut route = RouteFixture::start(shards, 1000).await;
         let mut first = route.clean_subscriber("first", filter).await;
         route.send("cmd", 0..100, 1).await;
         receive(&mut first, 0..20).await;
@@ -282,9 +317,8 @@ async fn unacknowledged_messages_go_to_the_next_subscriber() {
     }
 }
 
-#[tokio::test]
-async fn disconnect_causes_no_duplicate_for_other_subscribers() {
-    let mut route = RouteFixture::start(1000).await;
+async fn disconnect_causes_no_duplicate_for_other_subscribers(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 1000).await;
     let mut staying = route.clean_subscriber("stays", "cmd").await;
     let leaving = route.clean_subscriber("leaves", "cmd").await;
     route.send("cmd", 0..10, 1).await;
@@ -294,9 +328,8 @@ async fn disconnect_causes_no_duplicate_for_other_subscribers() {
     staying.assert_silent_for(QUIET_PERIOD).await;
 }
 
-#[tokio::test]
-async fn stalled_subscriber_blocks_no_others_and_gets_no_duplicate() {
-    let mut route = RouteFixture::start(1000).await;
+async fn stalled_subscriber_blocks_no_others_and_gets_no_duplicate(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 1000).await;
     let mut stalled = route.clean_subscriber("mute", "cmd/7").await;
     let mut online = route.clean_subscriber("awake", "cmd/8").await;
     // Send more messages than the route's `max_in_flight`.
@@ -314,15 +347,14 @@ async fn stalled_subscriber_blocks_no_others_and_gets_no_duplicate() {
     assert_eq!(route.acknowledged().await, 201);
 }
 
-#[tokio::test]
-async fn slow_subscriber_blocks_no_others_and_gets_each_message_once() {
+async fn slow_subscriber_blocks_no_others_and_gets_each_message_once(shards: Shards) {
     for options in [
         ConnectOptions::v5("slow"),
         ConnectOptions::v4("slow"),
         persistent_options("slow"),
         ConnectOptions::v4("slow").not_clean(),
     ] {
-        let mut route = RouteFixture::start(8).await;
+        let mut route = RouteFixture::start(shards, 8).await;
         let mut slow = route.subscriber(options, "cmd/7", QoS::AtLeastOnce).await;
         let mut online = route.clean_subscriber("awake", "cmd/8").await;
         // Send more messages than the route's `max_in_flight`.
@@ -342,13 +374,12 @@ async fn slow_subscriber_blocks_no_others_and_gets_each_message_once() {
     }
 }
 
-#[tokio::test]
-async fn backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source() {
+async fn backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source(shards: Shards) {
     let with_spool = RouteSettings {
         can_spool: true,
         ..settings()
     };
-    let mut route = RouteFixture::with(with_spool, |_| {}).await;
+    let mut route = RouteFixture::with(shards, with_spool, |_| {}).await;
     let mut slow = route.clean_subscriber("slow", "cmd/7").await;
     let _awake = route.clean_subscriber("awake", "cmd/8").await;
     route.send("cmd.7", 0..100, 1).await;
@@ -362,10 +393,9 @@ async fn backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source() {
     consume(&mut slow, 8..100).await;
 }
 
-#[tokio::test]
-async fn subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one() {
+async fn subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one(shards: Shards) {
     for options in [ConnectOptions::v5("slow"), persistent_options("slow")] {
-        let mut route = RouteFixture::start(8).await;
+        let mut route = RouteFixture::start(shards, 8).await;
         let mut fast = route.clean_subscriber("fast", "cmd").await;
         let options = options.receive_maximum(1);
         let mut slow = route.subscriber(options, "cmd", QoS::AtLeastOnce).await;
@@ -384,9 +414,8 @@ async fn subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one()
     }
 }
 
-#[tokio::test]
-async fn new_subscriber_gets_the_messages_of_a_stalled_one() {
-    let mut route = RouteFixture::start(1000).await;
+async fn new_subscriber_gets_the_messages_of_a_stalled_one(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 1000).await;
     let mut half_open = route.clean_subscriber("before-reboot", "cmd").await;
     route.send("cmd", 0..10, 1).await;
     receive(&mut half_open, 0..10).await;
@@ -401,9 +430,8 @@ async fn new_subscriber_gets_the_messages_of_a_stalled_one() {
     half_open.assert_silent_for(QUIET_PERIOD).await;
 }
 
-#[tokio::test]
-async fn stalled_worker_does_not_hold_up_its_group() {
-    let mut route = RouteFixture::start(1000).await;
+async fn stalled_worker_does_not_hold_up_its_group(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 1000).await;
     let options = ConnectOptions::v5("busy").receive_maximum(1);
     let mut busy = route
         .subscriber(options, "$share/g/jobs", QoS::AtLeastOnce)
@@ -412,14 +440,15 @@ async fn stalled_worker_does_not_hold_up_its_group() {
     let job = receive(&mut busy, 0..1).await;
     let mut idle = route.clean_subscriber("idle", "$share/g/jobs").await;
     advance_clock(STALL_TIME).await;
+    // The route's shard learns of the stall from a periodic report.
+    busy.assert_silent_for(QUIET_PERIOD * 3).await;
     route.send("jobs", 1..10, 1).await;
     consume(&mut idle, 1..10).await;
     busy.acknowledge(&job[0]).await;
     assert_eq!(route.acknowledged().await, 10);
 }
 
-#[tokio::test]
-async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
+async fn stalled_group_blocks_neither_other_topics_nor_a_new_member(shards: Shards) {
     for (messages, full) in [
         (1000, QueueFull::DropNewest),
         // The backlog exceeds the group's queue.
@@ -435,7 +464,7 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
             let queue = &mut config.listeners[0].options.mqtt;
             (queue.queue_messages, queue.queue_full) = (Count::new(messages), full);
         };
-        let mut route = RouteFixture::with(small, limit).await;
+        let mut route = RouteFixture::with(shards, small, limit).await;
         let mut stalled = route.clean_subscriber("mute", "$share/g/jobs").await;
         let mut online = route.clean_subscriber("awake", "cmd").await;
         // More than the route's buffer holds.
@@ -460,13 +489,12 @@ async fn stalled_group_blocks_neither_other_topics_nor_a_new_member() {
     }
 }
 
-#[tokio::test]
-async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group() {
+async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group(shards: Shards) {
     let with_spool = RouteSettings {
         can_spool: true,
         ..settings()
     };
-    let mut route = RouteFixture::with(with_spool, |_| {}).await;
+    let mut route = RouteFixture::with(shards, with_spool, |_| {}).await;
     let mut stalled = route.clean_subscriber("mute", "$share/g/jobs").await;
     route.send("jobs", 0..10, 1).await;
     receive(&mut stalled, 0..10).await;
@@ -487,8 +515,7 @@ async fn jobs_of_a_stalled_worker_are_spooled_and_survive_its_group() {
     .await;
 }
 
-#[tokio::test]
-async fn spooled_messages_survive_an_absent_and_a_crashing_subscriber() {
+async fn spooled_messages_survive_an_absent_and_a_crashing_subscriber(shards: Shards) {
     let store_first = RouteSettings {
         overflow: Overflow::Spill,
         store_first: true,
@@ -497,24 +524,23 @@ async fn spooled_messages_survive_an_absent_and_a_crashing_subscriber() {
         on_unroutable: Unroutable::Filter,
         ..settings()
     };
-    let mut route = RouteFixture::with(store_first, |_| {}).await;
+    let mut route = RouteFixture::with(shards, store_first, |_| {}).await;
     route.send("cmd", 0..20, 1).await;
     route.wait_for_acknowledged(20).await;
     advance_clock(Duration::from_secs(60)).await;
     receive(&mut route.clean_subscriber("crashes", "cmd").await, 0..1).await;
-    let sessions = &route.server.metrics.sessions;
-    eventually("its session ends", || sessions.get() == 0).await;
+    let sessions = || route.sum(|metrics| metrics.sessions.get());
+    eventually("its session ends", || sessions() == 0).await;
     consume(&mut route.clean_subscriber("returns", "cmd").await, 0..20).await;
 }
 
-#[tokio::test]
-async fn messages_rejected_by_the_subscriber_are_dead_lettered() {
+async fn messages_rejected_by_the_subscriber_are_dead_lettered(shards: Shards) {
     for filter in ["cmd", "$share/g/cmd"] {
         let with_dead_letters = RouteSettings {
             dead_letter: DeadLetterTarget::Store,
             ..settings()
         };
-        let mut route = RouteFixture::with(with_dead_letters, |_| {}).await;
+        let mut route = RouteFixture::with(shards, with_dead_letters, |_| {}).await;
         let mut worker = route.clean_subscriber("worker", filter).await;
         route.send("cmd", 0..200, 1).await;
         for number in 0..200 {
@@ -532,9 +558,8 @@ async fn messages_rejected_by_the_subscriber_are_dead_lettered() {
     }
 }
 
-#[tokio::test]
-async fn long_topic_and_many_headers_reach_the_subscriber() {
-    let mut route = RouteFixture::start(1000).await;
+async fn long_topic_and_many_headers_reach_the_subscriber(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 1000).await;
     let mut reader = route.clean_subscriber("reader", "#").await;
     let topic = "x".repeat(60_000);
     let mut message = envelope(&topic, b"");
@@ -549,6 +574,20 @@ async fn long_topic_and_many_headers_reach_the_subscriber() {
 }
 
 #[tokio::test]
+async fn full_queue_on_a_shard_does_not_cost_a_shared_subscription_there_its_messages() {
+    let mut route = RouteFixture::start(3, 64).await;
+    route.offline_subscriber("cmd", QoS::AtLeastOnce).await;
+    route.send("cmd", 0..64, 1).await;
+    let mut elsewhere = route.clean_subscriber("elsewhere", "$share/g/cmd").await;
+    let mut beside = route.clean_subscriber("beside", "$share/g/cmd").await;
+    route.send("cmd", 64..104, 1).await;
+    for _ in 0..20 {
+        elsewhere.next_message().await;
+        beside.next_message().await;
+    }
+}
+
+#[tokio::test]
 async fn message_too_large_for_its_only_subscriber_is_rejected() {
     let route_table = MemoryRouteTable::new();
     let probe = route_table.add_egress("out", 16);
@@ -559,4 +598,46 @@ async fn message_too_large_for_its_only_subscriber_is_rejected() {
     small.subscribe("cmd", QoS::AtLeastOnce).await;
     let outcome = probe.push(envelope("cmd", &[0; 1000])).await;
     assert!(matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+}
+
+/// Defines each test once for every number of shards.
+macro_rules! tests {
+    ($($name:ident,)*) => {
+        tests!(single, 1, $($name,)*);
+        tests!(other_shard, 2, $($name,)*);
+        tests!(several_shards, 3, $($name,)*);
+    };
+    ($module:ident, $shards:literal, $($name:ident,)*) => {
+        mod $module {
+            $(#[tokio::test]
+            async fn $name() {
+                super::$name($shards).await;
+            })*
+        }
+    };
+}
+
+tests! {
+    messages_wait_for_the_first_subscriber,
+    offline_session_receives_each_message_once,
+    v311_subscriber_gets_each_message_once_across_reconnects,
+    offline_qos0_session_does_not_count_as_a_subscriber,
+    full_queue_holds_back_only_its_own_topic,
+    full_offline_queue_does_not_affect_other_subscribers,
+    slow_subscriber_beside_a_fast_one_loses_nothing,
+    session_resumed_with_a_full_queue_loses_nothing_more,
+    burst_to_a_qos_0_subscriber_loses_nothing,
+    unacknowledged_messages_go_to_the_next_subscriber,
+    disconnect_causes_no_duplicate_for_other_subscribers,
+    stalled_subscriber_blocks_no_others_and_gets_no_duplicate,
+    slow_subscriber_blocks_no_others_and_gets_each_message_once,
+    backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source,
+    subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one,
+    new_subscriber_gets_the_messages_of_a_stalled_one,
+    stalled_worker_does_not_hold_up_its_group,
+    stalled_group_blocks_neither_other_topics_nor_a_new_member,
+    jobs_of_a_stalled_worker_are_spooled_and_survive_its_group,
+    spooled_messages_survive_an_absent_and_a_crashing_subscriber,
+    messages_rejected_by_the_subscriber_are_dead_lettered,
+    long_topic_and_many_headers_reach_the_subscriber,
 }

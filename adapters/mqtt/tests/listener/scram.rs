@@ -9,7 +9,7 @@ use weida_mqtt::codec::{
 use weida_mqtt::config::{AuthMethod, Config};
 use weida_mqtt::metrics::CloseCause;
 
-use crate::common::{Client, ConnectOptions, TestServer, allow, config};
+use crate::common::{Client, ConnectOptions, TestCluster, TestServer, allow, config};
 
 const METHOD: &str = "SCRAM-SHA-256";
 
@@ -225,4 +225,15 @@ async fn wrong_proofs_count_towards_the_login_throttle() {
         let (_, connack) = connect(&server, &mut ScramClient::new(user, user)).await;
         assert_eq!(connack.reason, code);
     }
+}
+
+#[tokio::test]
+async fn scram_works_through_a_front_end() {
+    let cluster = TestCluster::start(scram_config(), 2).await;
+    let (mut client, connack) = connect(&cluster.front, &mut ScramClient::new("ann", "ann")).await;
+    assert_eq!(connack.reason, ReasonCode::Success);
+    let denied = client.publish_acked("bob", b"").await;
+    assert_eq!(denied, ReasonCode::NotAuthorized);
+    let (_, connack) = connect(&cluster.front, &mut ScramClient::new("ann", "bob")).await;
+    assert_eq!(connack.reason, ReasonCode::BadUserNameOrPassword);
 }

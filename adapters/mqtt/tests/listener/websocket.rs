@@ -15,7 +15,7 @@ use weida_mqtt::config::{Config, WebSocket};
 use weida_mqtt::metrics::{CloseCause, Operation};
 
 use crate::common::client::message;
-use crate::common::{ConnectOptions, TestServer, config, eventually, password_config};
+use crate::common::{ConnectOptions, TestCluster, TestServer, config, eventually, password_config};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const CONTINUATION: u8 = 0;
@@ -446,4 +446,22 @@ async fn cross_origin_upgrade_is_forbidden() {
             .get()
     };
     eventually("the refusal is counted", || refused() == 1).await;
+}
+
+#[tokio::test]
+async fn websocket_works_through_a_front_end() {
+    let cluster = TestCluster::start(with_websocket(config()), 2).await;
+    let mut old = WebSocketClient::open(cluster.front.addr).await;
+    assert_eq!(
+        old.connect(ConnectOptions::v5("ws")).await,
+        ReasonCode::Success
+    );
+    old.ping().await;
+    let mut new = WebSocketClient::open(cluster.front.addr).await;
+    assert_eq!(
+        new.connect(ConnectOptions::v5("ws")).await,
+        ReasonCode::Success
+    );
+    assert!(matches!(old.next().await, Some(Packet::Disconnect(_))));
+    assert_eq!(old.close_code().await, 1000);
 }

@@ -46,6 +46,7 @@ fn message(topic: &'static str, payload: &'static [u8], flags: u8) -> MessageRow
         correlation_data: None,
         user_properties: Vec::new(),
         publisher: None,
+        version: None,
     }
 }
 

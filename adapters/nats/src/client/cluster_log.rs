@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::select_all;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use weida_bridge::BoxFuture;
 use weida_bridge::adapter::{ComponentError, ComponentSpec};
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::status::BrokerStatus;
-use weida_bridge::store::{LogError, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
+use weida_bridge::store::{LogError, LogPart, LogSpec, MAX_RECORD_BYTES, ReplicatedLog};
 use weida_net::BrokerUrl;
 
 use super::library::{ConnectionEvent, LibraryConnection, RequestError};
@@ -30,6 +31,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The most records, and about the most bytes, that one read returns.
 const READ_LIMITS: (usize, usize) = (1000, 1 << 20);
+
+/// The delays in milliseconds after which a read without a response is sent again. A server passes
+/// each read to a random replica, even to one that has been cut off or paused.
+const READ_DELAYS: [u64; 6] = [0, 200, 400, 700, 1000, 1400];
+
+/// How long a leader may be out of contact with its followers. They elect another one after 4 s.
+const MAX_LEADER_SILENCE: Duration = Duration::from_secs(3);
 
 /// The most servers that are remembered.
 const MAX_SERVERS: usize = 64;
@@ -57,9 +65,16 @@ impl ClusterLog {
     ) -> Result<Self, ComponentError> {
         let broker = Broker::new(component)?;
         let metrics = BrokerMetrics::new(&MetricsScope::default(), BrokerStatus::default());
+        let name = &spec.name;
+        // The name comes last in a stream's name, because it may contain `_` and digits.
+        let (stream, leaf) = match spec.part {
+            LogPart::Members => (format!("WEIDA_MEMBERS_{name}"), "members".to_owned()),
+            LogPart::Shard(0) => (format!("WEIDA_CLUSTER_{name}"), "log".to_owned()),
+            LogPart::Shard(index) => (format!("WEIDA_SHARD_{index}_{name}"), index.to_string()),
+        };
         Ok(Self {
-            stream: format!("WEIDA_CLUSTER_{}", spec.name),
-            subject: format!("$WEIDA.cluster.{}.log", spec.name),
+            stream,
+            subject: format!("$WEIDA.cluster.{name}.{leaf}"),
             spec: spec.clone(),
             metrics: Arc::new(metrics),
             state: Mutex::new(State {
@@ -173,13 +188,23 @@ impl ClusterLog {
     ) -> Result<Vec<(u64, Bytes)>, ApiError> {
         let subject = api.subject(&format!("DIRECT.GET.{}", self.stream))?;
         let request = json!({ "seq": from, "batch": READ_LIMITS.0, "max_bytes": READ_LIMITS.1 });
-        let (client, inbox) = (&api.client, api.client.new_inbox());
-        let mut replies = client.subscribe(&inbox, None).await?;
-        let sent = client.publish_plain(&subject, request.to_string().into(), Some(inbox));
-        sent.await?;
+        let (client, subject, request) = (&api.client, &subject, &request);
+        let attempt = |delay| {
+            Box::pin(async move {
+                if delay > 0 {
+                    sleep(Duration::from_millis(delay)).await;
+                }
+                let inbox = client.new_inbox();
+                let mut replies = client.subscribe(&inbox, None).await?;
+                let sent = client.publish_plain(subject, request.to_string().into(), Some(inbox));
+                sent.await?;
+                Ok::<_, ApiError>((replies.next().await, replies))
+            })
+        };
+        let (mut next, mut replies) = select_all(READ_DELAYS.map(attempt)).await.0?;
         let mut records = Vec::new();
         while records.len() <= READ_LIMITS.0 {
-            let reply = replies.next().await.ok_or(RequestError::Closed)?;
+            let reply = next.ok_or(RequestError::Closed)?;
             match reply.status {
                 // The end of the batch, or no such message.
                 Some((204 | 404, _)) => return Ok(records),
@@ -190,9 +215,24 @@ impl ClusterLog {
             let sequence = reply.headers.get("Nats-Sequence");
             let sequence = sequence.and_then(|text| text.parse().ok());
             records.push((sequence.ok_or(ApiError::Malformed)?, reply.payload));
+            next = replies.next().await;
         }
         Err(ApiError::Malformed)
     }
+}
+
+/// Returns whether a stream's state comes from a leader with a majority. Otherwise it may be behind:
+/// any replica responds while there is no leader, and a leader that is cut off keeps responding.
+fn is_from_leader(cluster: &Value, replicas: usize) -> bool {
+    let is_in_contact = |follower: &&Value| match follower["active"].as_u64().unwrap_or(0) {
+        0 => follower["current"] == true,
+        silence => Duration::from_nanos(silence) < MAX_LEADER_SILENCE,
+    };
+    let followers = cluster["replicas"].as_array().into_iter().flatten();
+    cluster["leader"]
+        .as_str()
+        .is_some_and(|name| !name.is_empty())
+        && followers.filter(is_in_contact).count() >= replicas / 2
 }
 
 /// Runs an operation until it completes or times out, or the server rejects it.
@@ -249,10 +289,7 @@ impl ReplicatedLog for ClusterLog {
     fn bounds(&self) -> BoxFuture<'_, Result<Range<u64>, LogError>> {
         Box::pin(self.run(move |api| async move {
             let info = self.info(&api).await?;
-            // Without a leader, a replica that is behind may respond.
-            if self.spec.replicas > 1
-                && info["cluster"]["leader"].as_str().is_none_or(str::is_empty)
-            {
+            if self.spec.replicas > 1 && !is_from_leader(&info["cluster"], self.spec.replicas) {
                 return Err(RequestError::NoResponders.into());
             }
             let number = |key: &str| info["state"][key].as_u64().ok_or(ApiError::Malformed);
@@ -282,5 +319,20 @@ impl ReplicatedLog for ClusterLog {
 impl fmt::Debug for ClusterLog {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("ClusterLog").field(&self.stream).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn state_of_a_leader_that_is_cut_off_is_not_trusted() {
+        let is_trusted = |leader, seconds: [u64; 2]| {
+            let followers = seconds.map(|seconds| json!({ "active": seconds * 1_000_000_000 }));
+            is_from_leader(&json!({ "leader": leader, "replicas": followers }), 3)
+        };
+        assert!(is_trusted("a", [1, 60]));
+        assert!(!is_trusted("a", [5, 5]) && !is_trusted("a", [0, 5]) && !is_trusted("", [1, 1]));
     }
 }

@@ -72,7 +72,7 @@ pub(crate) struct ConnectionContext {
     /// How long a handler may drain after `stop`.
     pub(crate) drain: Duration,
     /// Whether no other server is known.
-    pub(super) is_only_server: bool,
+    pub(crate) is_only_server: bool,
 }
 
 impl ConnectionContext {

@@ -70,6 +70,8 @@ pub(crate) struct PublishWindow {
     progress: Progress,
     /// The token of the oldest unacknowledged publish at the last tick.
     oldest: Option<u64>,
+    /// The publishes below this token were sent before the end of the last stall.
+    stalled_below: u64,
 }
 
 impl PublishWindow {
@@ -83,6 +85,7 @@ impl PublishWindow {
             next_info_at: now,
             progress: Progress::Flowing,
             oldest: None,
+            stalled_below: 0,
         }
     }
 
@@ -92,6 +95,12 @@ impl PublishWindow {
         let remaining = self.capacity.checked_sub(Capacity { messages: 1, bytes });
         self.capacity = remaining.unwrap_or(Capacity::NONE);
         remaining.is_some() && matches!(self.progress, Progress::Flowing)
+    }
+
+    /// Returns whether the unacknowledged publish with this token may have been lost in a stall.
+    /// A stream that gets a new leader acknowledges some of the waiting publishes and drops others.
+    pub(crate) const fn may_have_lost(&self, token: u64) -> bool {
+        token < self.stalled_below
     }
 
     pub(crate) fn is_exhausted(&self) -> bool {
@@ -152,6 +161,7 @@ impl PublishWindow {
             self.progress = Progress::Flowing;
             return None;
         }
+        self.stalled_below = next_token;
         match self.progress {
             Progress::Flowing => {
                 self.progress = Progress::Pinged {
@@ -217,6 +227,17 @@ mod tests {
         window.on_unavailable();
         window.on_info(Capacity::UNLIMITED, Capacity::NONE, now);
         assert!(!window.try_pipeline(1));
+    }
+
+    #[test]
+    fn publishes_of_a_stall_stay_in_doubt_when_the_oldest_is_acknowledged() {
+        let (mut window, now) = window(Capacity::UNLIMITED, Capacity::NONE);
+        window.on_tick(1, 3, 9, now);
+        assert!(!window.may_have_lost(1));
+        window.on_tick(1, 4, 9, now);
+        window.on_tick(1, 6, 10, now);
+        window.on_progress();
+        assert!(window.may_have_lost(5) && !window.may_have_lost(6));
     }
 
     #[test]

@@ -1,13 +1,21 @@
 // Entry point of the dashboard: header, navigation, dialogs, actions and keyboard shortcuts.
 
-import { request, forgetToken, hasToken, onTokenRequired } from "./api.js";
+import { request, forgetToken, hasToken, onTokenRequired, shard } from "./api.js";
 import { patchChildren, h, time } from "./dom.js";
 import { chartOptions, overview } from "./overview.js";
 import { problemCount } from "./problems.js";
 import { routeDetail, routeList } from "./routes.js";
 import { clearLists, loadDay, loadPart, refresh, setActiveLists, start, store } from "./store.js";
 import { publish, resetTap, startTap, stopTap } from "./tap.js";
-import { connections, deadLetters, queues, rejections, sessionDetail, sessions } from "./views.js";
+import {
+  cluster,
+  connections,
+  deadLetters,
+  queues,
+  rejections,
+  sessionDetail,
+  sessions,
+} from "./views.js";
 import { details, resetSelection, selection, visible } from "./widgets.js";
 
 const encode = encodeURIComponent;
@@ -51,7 +59,9 @@ const VIEWS = [
     draw: deadLetters,
   },
   { id: "queues", title: "Queues", lists: () => ({ queues: "queues" }), draw: queues },
+  { id: "cluster", title: "Cluster", draw: cluster },
 ];
+const availableViews = () => VIEWS.filter((view) => view.id !== "cluster" || store.status?.cluster);
 
 const $ = (id) => document.getElementById(id);
 const currentView = () => {
@@ -63,6 +73,20 @@ const currentView = () => {
 };
 
 // --- Rendering ---
+
+/** Draws the selector of the shard whose routes, sessions and so on the views show. */
+const shardSelector = ({ shards }) =>
+  h(
+    "select",
+    { id: "shard", "data-key": "shard", "aria-label": "Shard shown" },
+    shards.map(({ index }) =>
+      h(
+        "option",
+        { value: index, selected: index === shard },
+        `Showing shard ${index} of ${shards.length}`,
+      ),
+    ),
+  );
 
 function header() {
   const status = store.status;
@@ -113,6 +137,7 @@ function header() {
     h(
       "div",
       { class: "tools" },
+      shard !== null && shardSelector(status.cluster),
       hasToken() &&
         h("button", { type: "button", class: "quiet", "data-action": "forget" }, "Sign out"),
       h(
@@ -145,7 +170,7 @@ function draw() {
   cancelAnimationFrame(frameRequest);
   frameRequest = requestAnimationFrame(() => {
     const notice = store.online
-      ? ""
+      ? (store.shardProblem ?? "")
       : "Cannot reach the gateway. Showing the last known state while reconnecting.";
     $("offline").hidden = notice === "";
     if ($("offline").textContent !== notice) $("offline").textContent = notice;
@@ -156,7 +181,7 @@ function draw() {
     patchChildren($("header"), header());
     patchChildren(
       $("tabs"),
-      VIEWS.map((tab) =>
+      availableViews().map((tab) =>
         h(
           "a",
           {
@@ -325,7 +350,7 @@ const ACTIONS = {
     ).then(() => null),
   help: () => {
     const keys = [
-      ...VIEWS.map((view, index) => [String(index + 1), view.title]),
+      ...availableViews().map((view, index) => [String(index + 1), view.title]),
       ["/", "Search"],
       ["t", "Toggle dark mode"],
       ["?", "Show keyboard shortcuts"],
@@ -364,7 +389,7 @@ async function run(action, { name, value }) {
   try {
     const message = await ACTIONS[action](name, value);
     if (typeof message === "string") {
-      toast(message);
+      toast(shard === null ? message : `Shard ${shard}: ${message}`);
       await refresh();
     }
   } catch (error) {
@@ -392,16 +417,21 @@ document.addEventListener("input", (event) => {
   draw();
 });
 
+document.addEventListener("change", (event) => {
+  if (event.target.id !== "shard") return;
+  location.assign(`?shard=${event.target.value}#${currentView().view.id}`);
+});
+
 document.addEventListener("keydown", (event) => {
   if (
     event.ctrlKey ||
     event.metaKey ||
     event.altKey ||
     $("dialog").open ||
-    event.target.matches("input, textarea")
+    event.target.matches("input, textarea, select")
   )
     return;
-  const view = VIEWS[Number(event.key) - 1];
+  const view = availableViews()[Number(event.key) - 1];
   if (view) location.hash = view.id;
   else if (event.key === "/") $("filter")?.focus();
   else if (event.key === "t") ACTIONS.theme();

@@ -260,9 +260,8 @@ export function routesPanel() {
       empty(
         store.status.state === "standby"
           ? "Routes run only on the active gateway."
-          : routes().length === 0
-            ? "No routes are configured."
-            : "No route matches.",
+          : (store.shardProblem ??
+              (routes().length === 0 ? "No routes are configured." : "No route matches.")),
       ),
     );
   const opened = groups.find((group) => group.key === selection.group);

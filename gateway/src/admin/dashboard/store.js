@@ -1,7 +1,7 @@
 // The dashboard's copy of the gateway's state and of its last 15 minutes of traffic. Rates arrive
 // as events. Everything else is polled every two seconds while the page is visible.
 
-import { request, streamEvents } from "./api.js";
+import { openStream, request, selectShard, shard, streamEvents } from "./api.js";
 
 const SERIES = ["received", "delivered", "dropped", "received_bytes", "delivered_bytes"];
 const MAX_POINTS = 900;
@@ -20,6 +20,8 @@ export const store = {
   /** The lists of the current view: `{items, next, cursors}`, where `cursors` led to this part. */
   lists: {},
   online: true,
+  /** Why the selected shard cannot be shown. */
+  shardProblem: null,
 };
 
 let notify = () => {};
@@ -83,13 +85,32 @@ async function loadList(name) {
     store.lists[name] = { items: page.items ?? [page], next: page.cursor, cursors };
 }
 
+const loadTopology = async () =>
+  (await Promise.all([request("/api/v1/topology"), ...Object.keys(activeLists).map(loadList)]))[0];
+
+/** Puts the selected shard's routes and brokers into the gateway's status. Returns the topology. */
+async function loadShard(status) {
+  try {
+    if (!status.cluster.shards[shard].owner) throw new Error(`Shard ${shard} has no owner.`);
+    const [{ routes, brokers, alarms }, topology] = await Promise.all([
+      request("/api/v1/status"),
+      loadTopology(),
+    ]);
+    const all = [...status.alarms, ...alarms].map((alarm) => [alarm.code + alarm.subject, alarm]);
+    Object.assign(status, { routes, brokers, alarms: [...new Map(all).values()] });
+    store.shardProblem = null;
+    return topology;
+  } catch (error) {
+    Object.assign(status, { routes: [], brokers: [] });
+    Object.assign(store, { shardProblem: error.message, lists: {} });
+    return { nodes: [], edges: [] };
+  }
+}
+
 export async function refresh() {
-  const lists = Object.keys(activeLists).map(loadList);
-  const [status, topology] = await Promise.all([
-    request("/api/v1/status"),
-    request("/api/v1/topology"),
-    ...lists,
-  ]);
+  const status = await (await openStream("/api/v1/status", { isLocal: true })).json();
+  selectShard(status.cluster?.shards.length ?? 1);
+  const topology = await (shard === null ? loadTopology() : loadShard(status));
   const edges = new Map(topology.edges.map((edge) => [edge.route, edge]));
   for (const route of status.routes) route.edge = edges.get(route.name);
   nodesById = new Map(topology.nodes.map((node) => [node.id, node]));
@@ -158,14 +179,14 @@ export async function start(onChange) {
   await poll();
   streamEvents(
     (kind, data) => {
-      if (kind === "rates") addRates(data);
-      else refreshThrottled();
+      if (kind !== "rates") refreshThrottled();
+      else if (shard === null || data[0].shard === shard) addRates(data);
       notify();
     },
     (online) => {
       // Samples may have been missed while disconnected, so reload the history.
       if (online) loadHistory().then(notify, () => {});
-      else {
+      else if (shard === null) {
         store.online = false;
         notify();
       }

@@ -36,7 +36,8 @@ export async function startTap(name, redraw) {
   Object.assign(tap, { connection, records: new Map(), error: null });
   const timer = setInterval(redraw, REDRAW_INTERVAL_MS);
   try {
-    for (let stream = 0, end = "reload"; ["reload", "lifetime"].includes(end); stream += 1) {
+    const resumable = ["reload", "lifetime", "handover"];
+    for (let stream = 0, end = "reload"; resumable.includes(end); stream += 1) {
       end = null;
       for await (const line of readLines(await openStream(path, { signal: connection.signal }))) {
         const { message, end: last } = JSON.parse(line);

@@ -1,4 +1,4 @@
-// The views for connections, sessions, rejections, dead letters and queues.
+// The views for connections, sessions, rejections, dead letters, queues and the cluster.
 
 import { h, bytes, compact, count, humanize, time } from "./dom.js";
 import { protocolName, routes, store } from "./store.js";
@@ -103,6 +103,45 @@ export function connections() {
         "No weida peers are connected.",
       ),
       partButtons("peers"),
+    ),
+  ];
+}
+
+const GATEWAY_ICONS = { joining: "paused", running: "flowing", leaving: "paused", silent: "broken" };
+
+export function cluster() {
+  if (!store.status.cluster) return empty("This gateway is not in a cluster.");
+  const { gateways, shards } = store.status.cluster;
+  const shardLink = (index) =>
+    shards.length > 1 ? h("a", { href: `?shard=${index}` }, String(index)) : String(index);
+  return [
+    panel(
+      "Gateways",
+      null,
+      table(
+        "Gateways",
+        gateways,
+        (gateway) => gateway.name,
+        [
+          ["Name", (gateway) => [gateway.name, gateway.is_self && h("small", {}, " this gateway")]],
+          ["Address", (gateway) => code(gateway.address)],
+          ["State", (gateway) => stateLabel(GATEWAY_ICONS[gateway.state], gateway.state)],
+          ["Shards", (gateway) => gateway.shards.join(", ") || "none", "text"],
+        ],
+        "This gateway has not joined the cluster yet.",
+      ),
+    ),
+    panel(
+      "Shards",
+      null,
+      table("Shards", shards, (shard) => `shard ${shard.index}`, [
+        ["Shard", (shard) => shardLink(shard.index)],
+        ["Owner", (shard) => shard.owner ?? stateLabel("broken", "none")],
+        ["Standby", (shard) => shard.standby],
+        ["Log position", (shard) => count(shard.position)],
+        ["Standby lag", (shard) => count(shard.lag)],
+        ["Problem", (shard) => shard.problem, "text"],
+      ]),
     ),
   ];
 }

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use axum::body::to_bytes;
 use axum::extract::State;
 use axum::extract::rejection::JsonRejection;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, Uri};
 use axum::{Extension, Json};
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::task::spawn_blocking;
@@ -13,9 +15,11 @@ use tracing::info;
 use utoipa::ToSchema;
 use weida_bridge::auth::ClientSelector;
 
+use crate::admin::MAX_BODY;
 use crate::admin::access::Caller;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
+use crate::admin::shards::ShardClient;
 use crate::topology::state::{BanError, BanInfo, BanList, GatewayState};
 
 /// The longest note on a ban, in bytes.
@@ -42,7 +46,7 @@ pub(crate) struct NewBan {
 }
 
 /// The number of connections that were closed.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 pub(crate) struct Disconnected {
     disconnected: usize,
 }
@@ -103,23 +107,57 @@ pub(in crate::admin) async fn remove(
     removed.ok_or_else(|| Problem::unknown("ban", &clients))
 }
 
-/// Closes all connections of some clients. They may connect again.
+/// Closes all connections of some clients, on every gateway of a cluster. They may connect again.
 #[utoipa::path(post, path = "/api/v1/sessions:disconnect", tag = "sessions",
     operation_id = "disconnect_clients", params(ClientQuery),
-    responses((status = 200, body = Disconnected), (status = 400)))]
+    responses((status = 200, body = Disconnected), (status = 400), (status = 503)))]
 pub(in crate::admin) async fn disconnect(
     State(state): State<Arc<GatewayState>>,
     Extension(caller): Extension<Caller>,
+    shards: Option<Extension<ShardClient>>,
+    uri: Uri,
     ApiQuery(ClientQuery { clients }): ApiQuery<ClientQuery>,
 ) -> Result<Json<Disconnected>, Problem> {
     let selector = parse(&clients)?;
+    let (local_state, local_caller) = (Arc::clone(&state), caller.clone());
     let work = spawn_blocking(move || {
-        let disconnected = state.bans().security().disconnect(&selector);
+        let disconnected = local_state.bans().security().disconnect(&selector);
         let details = json!({ "clients": clients, "disconnected": disconnected });
-        caller.audit(&state, "disconnect", details);
-        Json(Disconnected { disconnected })
+        local_caller.audit(&local_state, "disconnect", details);
+        disconnected
     });
-    work.await.map_err(|error| Problem::internal(&error))
+    let mut disconnected = work.await.map_err(|error| Problem::internal(&error))?;
+    // A request from another gateway has no `ShardClient`.
+    if let Some((Extension(shards), cluster)) = shards.zip(state.cluster())
+        && state.shard_count() > 1
+    {
+        // One shard of each gateway suffices, because its shards have the same `Security`.
+        let others = cluster.gateways.iter().filter(|gateway| !gateway.is_self);
+        let others = others.filter_map(|gateway| gateway.shards.first().copied());
+        let requests = others.map(|shard| disconnect_at(&shards, shard, &caller, uri.clone()));
+        for count in join_all(requests).await {
+            disconnected += count?;
+        }
+    }
+    Ok(Json(Disconnected { disconnected }))
+}
+
+/// Repeats a `disconnect` request at the owner of `shard`, and returns its count.
+async fn disconnect_at(
+    shards: &ShardClient,
+    shard: usize,
+    caller: &Caller,
+    uri: Uri,
+) -> Result<usize, Problem> {
+    let response = shards.post(shard, caller, uri).await?;
+    let status = response.status();
+    let body = to_bytes(response.into_body(), MAX_BODY).await;
+    match serde_json::from_slice(&body.unwrap_or_default()) {
+        Ok(Disconnected { disconnected }) => Ok(disconnected),
+        Err(_problem) => Err(Problem::busy(format!(
+            "the owner of shard {shard} returned HTTP {status}; try again"
+        ))),
+    }
 }
 
 fn parse(clients: &str) -> Result<ClientSelector, Problem> {

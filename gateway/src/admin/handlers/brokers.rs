@@ -17,6 +17,9 @@ use crate::topology::state::{BrokerSnapshot, GatewayState, LastError};
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub(crate) struct BrokerInfo {
     name: String,
+    /// The shard, in a cluster with several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shard: Option<usize>,
     protocol: String,
     /// Protocol version of the current connection.
     version: Option<String>,
@@ -36,9 +39,10 @@ pub(crate) struct BrokerInfo {
 }
 
 impl BrokerInfo {
-    pub(crate) fn new(state: &GatewayState, broker: &BrokerSnapshot, now: Instant) -> Self {
+    fn new(state: &GatewayState, broker: &BrokerSnapshot, now: Instant) -> Self {
         Self {
             name: broker.name.to_string(),
+            shard: state.shard(),
             protocol: broker.protocol.to_owned(),
             version: broker.version.clone(),
             state: broker.state.to_owned(),
@@ -52,7 +56,7 @@ impl BrokerInfo {
     }
 }
 
-fn broker_infos(state: &GatewayState) -> Vec<BrokerInfo> {
+pub(super) fn broker_infos(state: &GatewayState) -> Vec<BrokerInfo> {
     let now = Instant::now();
     state
         .brokers()

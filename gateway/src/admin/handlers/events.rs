@@ -15,6 +15,7 @@ use serde::Serialize;
 use tokio::sync::watch;
 use utoipa::ToSchema;
 
+use crate::admin::STREAM_LIFETIME;
 use crate::admin::listener::ClientInfo;
 use crate::admin::paging::{ApiQuery, Page, Paging};
 use crate::admin::problem::Problem;
@@ -22,8 +23,6 @@ use crate::topology::state::{Event, GatewayState, RejectionEntry};
 
 /// Number of events read from the ring buffer at once.
 const BATCH: usize = 64;
-/// Maximum lifetime of an event stream. The client then resumes with `Last-Event-ID`.
-const STREAM_LIFETIME: Duration = Duration::from_hours(1);
 /// Interval between keep-alive comments.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent event streams, which leaves connections for other requests.

@@ -37,11 +37,11 @@ pub(crate) struct ListenerView {
     name: String,
     protocol: String,
     address: String,
-    /// Number of current sessions.
+    /// Number of current sessions, in the selected shard if there are several.
     sessions: u64,
-    /// Connections accepted since startup.
+    /// Connections that this gateway has accepted since startup.
     accepted: u64,
-    /// Rejected operations, keyed by `op/cause`.
+    /// Operations that this gateway has rejected, keyed by `op/cause`.
     refused: BTreeMap<String, u64>,
     /// Certificate expiry, in seconds since the Unix epoch.
     certificate_ends: Option<u64>,
@@ -49,20 +49,24 @@ pub(crate) struct ListenerView {
 
 fn listener_views(state: &GatewayState) -> Vec<ListenerView> {
     state.refresh_metrics();
+    let process = state.process();
+    let process = process.as_deref().unwrap_or(state);
     let view = |bound: BoundAddress| {
         let scope = state.metrics().with_label(label::LISTENER, &*bound.name);
-        let total = |metric| scope.value(metric, &[]).map(to_u64);
+        // The front end counts connections without the label `shard`.
+        let gateway = process.metrics().with_label(label::LISTENER, &*bound.name);
+        let total = |scope: &MetricsScope, metric| scope.value(metric, &[]).map(to_u64);
         ListenerView {
             name: bound.name.to_string(),
             protocol: bound.protocol.to_owned(),
             address: bound.address.to_string(),
-            sessions: total(&metrics::LISTENER_SESSIONS).unwrap_or(0),
-            accepted: total(&metrics::LISTENER_ACCEPTED).unwrap_or(0),
-            refused: rejections(&scope),
-            certificate_ends: total(&metrics::TLS_CERTIFICATE_EXPIRY),
+            sessions: total(&scope, &metrics::LISTENER_SESSIONS).unwrap_or(0),
+            accepted: total(&gateway, &metrics::LISTENER_ACCEPTED).unwrap_or(0),
+            refused: rejections(&gateway),
+            certificate_ends: total(&scope, &metrics::TLS_CERTIFICATE_EXPIRY),
         }
     };
-    state.bound_addresses().into_iter().map(view).collect()
+    state.listener_addresses().into_iter().map(view).collect()
 }
 
 fn rejections(listener: &MetricsScope) -> BTreeMap<String, u64> {
@@ -71,7 +75,11 @@ fn rejections(listener: &MetricsScope) -> BTreeMap<String, u64> {
         [.., (_, op), (_, cause)] if count > 0.0 => Some((format!("{op}/{cause}"), to_u64(count))),
         _ => None,
     });
-    counted.collect()
+    let mut totals = BTreeMap::new();
+    for (key, count) in counted {
+        *totals.entry(key).or_default() += count;
+    }
+    totals
 }
 
 #[expect(

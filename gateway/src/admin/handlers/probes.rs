@@ -9,6 +9,8 @@ use axum::response::{IntoResponse, Response};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::admin::paging::ApiQuery;
+use crate::admin::shards::ShardQuery;
 use crate::topology::state::GatewayState;
 
 /// Liveness probe. Returns 200 while the main loop is responsive, regardless of brokers and peers.
@@ -45,11 +47,14 @@ pub(crate) struct Readiness {
 /// Readiness probe. Returns 200 if the gateway is ready for traffic, otherwise 503 with the
 /// reasons. Requires no token.
 #[utoipa::path(get, path = "/readyz", tag = "probes",
-    params(("verbose" = Option<String>, Query, description = "include the result of every check")),
+    params(("verbose" = Option<String>, Query, description = "include the result of every check"),
+        ("shard" = Option<usize>, Query,
+            description = "be ready only while this gateway runs that shard")),
     responses((status = 200, description = "ready", body = Readiness),
         (status = 503, description = "not ready", body = Readiness)))]
 pub(in crate::admin) async fn readyz(
     State(state): State<Arc<GatewayState>>,
+    ApiQuery(ShardQuery { shard }): ApiQuery<ShardQuery>,
     RawQuery(query): RawQuery,
 ) -> Response {
     let verbose = query.is_some_and(|query| {
@@ -57,20 +62,26 @@ pub(in crate::admin) async fn readyz(
             .split('&')
             .any(|pair| pair == "verbose" || pair.starts_with("verbose="))
     });
-    let checks = state.readiness_checks();
-    let reasons: Vec<_> = checks.iter().filter_map(|(_, problem)| *problem).collect();
+    let checks = match shard {
+        Some(index) => state.shard_readiness_checks(index),
+        None => state.readiness_checks(),
+    };
+    let reasons: Vec<_> = checks
+        .iter()
+        .filter_map(|(_, problem)| problem.clone())
+        .collect();
     let ready = reasons.is_empty();
     let code = match ready {
         true => StatusCode::OK,
         false => StatusCode::SERVICE_UNAVAILABLE,
     };
     let results = checks.iter().map(|(name, problem)| {
-        let status = problem.unwrap_or("ok");
+        let status = problem.as_deref().unwrap_or("ok");
         ((*name).to_owned(), status.to_owned())
     });
     let body = Readiness {
         ready,
-        reasons: reasons.into_iter().map(str::to_owned).collect(),
+        reasons,
         checks: verbose.then(|| results.collect()),
     };
     (code, axum::Json(body)).into_response()

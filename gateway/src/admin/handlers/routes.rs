@@ -27,6 +27,12 @@ use crate::topology::state::{GatewayState, LastError};
 pub(crate) struct RouteView {
     /// Route name.
     pub(crate) name: String,
+    /// The shard, in a cluster with several.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shard: Option<usize>,
+    /// Why the route runs only on shard 0. Absent if it runs on every shard.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    single_shard_reason: Option<&'static str>,
     /// The route's table in the configuration: `from`, `to` and every other key that is set.
     definition: serde_json::Value,
     /// `ingress` (to weida), `egress` (from weida) or `across` (neither end is weida).
@@ -124,6 +130,7 @@ impl RouteView {
         let stored = orphans.find(|(name, _)| name == config.route.id.as_str());
         Self {
             reason: stored.map(|(_, text)| text),
+            shard: state.shard(),
             ..Self::from_config(config)
         }
     }
@@ -190,6 +197,9 @@ impl RouteView {
             delivered_per_second: rate.delivered,
             latency_p50_seconds: latency(0.5),
             latency_p99_seconds: latency(0.99),
+            shard: state.shard(),
+            single_shard_reason: (state.shard().and_then(|_| state.config()))
+                .and_then(|config| config.single_shard_reason(route.config())),
             ..Self::from_config(route.config())
         }
     }

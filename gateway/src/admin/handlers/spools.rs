@@ -200,8 +200,17 @@ pub(in crate::admin) fn move_spool(
     let Some(to) = &query.to else {
         return Err(Problem::malformed("missing route: add `?to=NAME`"));
     };
-    let target = find(state, to)?;
-    let started = open(state, name)?.start_move(&target);
+    let orphan = open(state, name)?;
+    let target = match (find(state, to), state.shard()) {
+        // Not 404, which means that this shard has no messages to move.
+        (Err(_), Some(shard)) => state.forwarded_route(to).ok_or_else(|| {
+            Problem::malformed(format!(
+                "shard {shard} has no running route {to:?}; check the name, and reload every gateway"
+            ))
+        })?,
+        (found, _) => found?,
+    };
+    let started = orphan.start_move(&target);
     let messages = started.map_err(|error| problem(name, &error))?;
     Ok(usize::try_from(messages).unwrap_or(usize::MAX))
 }

@@ -17,6 +17,7 @@ use tokio::time::{Instant, Interval, MissedTickBehavior, interval};
 use utoipa::ToSchema;
 
 use super::routes::find;
+use crate::admin::STREAM_LIFETIME;
 use crate::admin::access::Caller;
 use crate::admin::listener::ClientInfo;
 use crate::admin::paging::ApiQuery;
@@ -35,8 +36,6 @@ const TICK: Duration = Duration::from_secs(1);
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Maximum interval between two `status` lines, so that a client can detect a dead connection.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum lifetime of a stream.
-const STREAM_LIFETIME: Duration = Duration::from_hours(1);
 
 /// Limits the number of open taps.
 #[derive(Clone, Debug)]
@@ -71,7 +70,7 @@ pub(crate) enum TapLine {
     },
     /// The last line. The client can open the tap again unless the gateway is shutting down.
     End {
-        /// `reload`, `lifetime` or `shutdown`.
+        /// `reload`, `lifetime`, `handover` (of the shard) or `shutdown`.
         reason: String,
     },
 }
@@ -156,6 +155,10 @@ impl TapStream {
                         return line;
                     }
                 }
+                // The gateway may exit before the next tick.
+                () = self.state.removed().cancelled() => {
+                    return TapLine::End { reason: "handover".to_owned() };
+                }
                 mut record = self.tap.next(MAX_WAIT) => {
                     explain_wait(&mut record, &self.route);
                     return TapLine::Message(Box::new(record));
@@ -165,8 +168,10 @@ impl TapStream {
     }
 
     fn tick(&mut self, now: Instant) -> Option<TapLine> {
+        // One of several shards moves to another gateway instead.
+        let is_stopping = self.state.shard().is_none() && self.state.is_draining();
         let ends = [
-            (self.state.is_draining(), "shutdown"),
+            (is_stopping, "shutdown"),
             (
                 self.state.reloads().generation() != self.generation,
                 "reload",

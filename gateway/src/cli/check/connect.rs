@@ -1,11 +1,14 @@
 //! `check --connect`: logs in to every broker, and verifies the queues, exchanges and streams that
-//! the routes use.
+//! the routes and the cluster use.
 
 use futures_util::future::join_all;
 use weida_bridge::adapter::{AnySpec, ProbeResult, RoleKind};
+use weida_bridge::store::LogPart;
+use weida_cluster::ClusterError;
 
 use crate::cli::{BROKER_FAILED, OK, run, terminal};
 use crate::config::Config;
+use crate::process::cluster::open_log;
 
 /// Probes all brokers at once, and prints the results in the order of the file.
 pub(in crate::cli) fn run(config: &Config) -> u8 {
@@ -14,12 +17,38 @@ pub(in crate::cli) fn run(config: &Config) -> u8 {
     if brokers.is_empty() {
         return terminal::out("no broker is configured");
     }
-    let results = match run::runtime(config) {
-        Ok(runtime) => run::block_on(runtime, join_all(brokers.iter().map(|spec| spec.probe()))),
+    let probes = join_all(brokers.iter().map(|spec| spec.probe()));
+    let probes = Box::pin(async { tokio::join!(probes, probe_cluster(config)) });
+    let (results, cluster) = match run::runtime(config) {
+        Ok(runtime) => run::block_on(runtime, probes),
         Err(code) => return code,
     };
     let reports = brokers.iter().zip(results);
-    reports.fold(OK, |code, (spec, results)| code.max(report(spec, &results)))
+    let code = reports.fold(OK, |code, (spec, results)| code.max(report(spec, &results)));
+    code.max(match cluster {
+        None => OK,
+        Some((name, Ok(()))) => terminal::out(format!("cluster {name}: the log is available")),
+        Some((name, Err(error))) => {
+            terminal::fail_with(format!("cluster {name}: {error}"));
+            BROKER_FAILED
+        }
+    })
+}
+
+/// Reads the bounds of the cluster's members log, which creates that log if necessary.
+async fn probe_cluster(config: &Config) -> Option<(&str, Result<(), ClusterError>)> {
+    let cluster = config.cluster.as_ref()?;
+    let probe = async {
+        let log = open_log(config, cluster, LogPart::Members)?;
+        // A failed operation moves on to the next server.
+        for _ in 1..cluster.replicas.get() {
+            if log.bounds().await.is_ok() {
+                return Ok(());
+            }
+        }
+        log.bounds().await.map(drop).map_err(ClusterError::Log)
+    };
+    Some((&cluster.name, probe.await))
 }
 
 fn report(spec: &AnySpec, results: &[ProbeResult]) -> u8 {

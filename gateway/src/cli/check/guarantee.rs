@@ -4,7 +4,7 @@ use weida_bridge::adapter::RouteSpec;
 use weida_bridge::engine::Ordering;
 use weida_bridge::{AckOn, DeliveryClass};
 
-use crate::config::RouteConfig;
+use crate::config::{Config, RouteConfig};
 
 /// Describes the delivery guarantee and the ordering of a route.
 pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
@@ -37,6 +37,18 @@ pub(in crate::cli) fn describe(config: &RouteConfig) -> String {
         spec.route.id,
         ordering(config)
     )
+}
+
+/// Continues the description of a route with where it runs, if the cluster has several shards.
+pub(super) fn placement(config: &Config, route: &RouteConfig) -> String {
+    match config.single_shard_reason(route) {
+        _ if !config.has_several_shards() => String::new(),
+        Some(reason) => format!("; runs on shard 0 ({reason})"),
+        None if route.source.is_queue => {
+            "; runs on every shard, and order holds only within each".to_owned()
+        }
+        None => "; runs on every shard".to_owned(),
+    }
 }
 
 fn ack_event(spec: &RouteSpec) -> &'static str {

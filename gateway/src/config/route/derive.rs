@@ -108,7 +108,18 @@ impl<'a> RouteLoader<'a> {
         (scope.is_request, scope.source) = (end_uses_requests(sink_exchange), source.as_ref());
         let mut to = to?;
         let sink = to.sink_caps(instances, scope, out);
-        let (from, source) = from.zip(source)?;
+        let (from, mut source) = from.zip(source)?;
+        // A client is on one shard, so its messages keep their order. Those of a queue do not.
+        if self.scope.has_several_shards
+            && !from.adapter.sharded
+            && source.parallel.reason().is_none()
+            && section.has("ordering")
+            && options.ordering == Ordering::None
+        {
+            source
+                .out_of_order_reason
+                .get_or_insert("across the shards of a cluster");
+        }
         // A queue at either end decouples the peers, so such a route is not redundant.
         let has_queue =
             sink.confirms == Level::Stored || source.is_queue && source.can_retain_undeliverable;
@@ -317,6 +328,7 @@ impl<'a> RouteLoader<'a> {
             dead_letter_to,
             ordering_key,
             pipeline,
+            is_forwarded: false,
         })
     }
 

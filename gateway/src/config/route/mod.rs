@@ -46,6 +46,7 @@ pub(super) struct RouteScope<'a> {
     /// The brokers and listeners whose tables were read successfully.
     pub(super) instances: &'a [AnyInstance],
     pub(super) settings: &'a GatewaySettings,
+    pub(super) has_several_shards: bool,
 }
 
 /// Reads and checks all routes, and returns the enabled and the disabled ones in file order.
@@ -99,6 +100,8 @@ pub struct RouteConfig {
     pub ordering_key: Option<Template>,
     /// The route's expressions, if it has any.
     pub pipeline: Option<Arc<Pipeline>>,
+    /// Whether the route runs on another shard, to which this one only passes messages.
+    pub is_forwarded: bool,
 }
 
 /// The limits of one route's dead-letter queue.
@@ -183,6 +186,12 @@ impl RouteConfig {
     #[must_use]
     pub fn is_from_peer(&self) -> bool {
         self.from.iter().any(|from| from.adapter.end_key.is_some())
+    }
+
+    /// Returns whether the source is a listener whose clients are spread over a cluster's shards.
+    #[must_use]
+    pub fn is_from_sharded_listener(&self) -> bool {
+        self.from.iter().any(|from| from.adapter.sharded)
     }
 
     /// Returns whether the destination is a weida peer.
@@ -293,6 +302,31 @@ impl RouteConfig {
                 header: dedup.header.as_str().into(),
             }),
             streaming: self.streaming(),
+            ..RouteSettings::default()
+        }
+    }
+
+    /// Returns the settings of the engine that stands in for the route on another shard.
+    #[must_use]
+    pub fn forwarding_settings(&self) -> RouteSettings {
+        /// How many more messages than the route on shard 0 the engine holds. That route must fill
+        /// up first, because it applies the overflow policy.
+        const EXTRA_MESSAGES: usize = 256;
+        const EXTRA_BYTES: usize = 1 << 20;
+
+        let real = self.settings();
+        let large_messages = self.route.max_message_bytes.saturating_mul(2);
+        RouteSettings {
+            forwards: true,
+            requests: real.requests,
+            // A forwarded message may still have been waiting when its channel ended.
+            at_most_once: !real.keeps_until_sent,
+            buffer_messages: real.buffer_messages + real.max_in_flight + EXTRA_MESSAGES,
+            buffer_bytes: real
+                .buffer_bytes
+                .saturating_add(large_messages.max(EXTRA_BYTES)),
+            max_in_flight: 0,
+            overflow: real.overflow,
             ..RouteSettings::default()
         }
     }

@@ -4,6 +4,7 @@
 //! creates a new [`RouteHandle`] for the same `RouteShared`, so the route keeps its messages and
 //! counters.
 
+pub(super) mod forward;
 mod orphan;
 mod peer;
 mod replay;
@@ -14,12 +15,11 @@ pub(crate) mod tap;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::adapter::GraphNode;
@@ -53,9 +53,11 @@ pub struct RouteShared {
     taps: Arc<RouteTaps>,
     reports: DeliveryReports,
     ends: ArcSwapOption<RouteEnds>,
+    /// The active configuration, if the route is forwarded to shard 0.
+    forwarded: parking_lot::Mutex<Weak<RouteHandle>>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
     /// Whether the route has not started yet, or was removed and has drained.
-    is_stopped: AtomicBool,
+    is_stopped: watch::Sender<bool>,
     /// Held by the route's [`Orphan`].
     orphan_lock: Arc<Mutex<()>>,
 }
@@ -76,8 +78,9 @@ impl RouteShared {
             taps: Arc::default(),
             reports: DeliveryReports::default(),
             ends: ArcSwapOption::empty(),
+            forwarded: parking_lot::Mutex::default(),
             replays: (replays, Mutex::new(replay_rx)),
-            is_stopped: AtomicBool::new(true),
+            is_stopped: watch::Sender::new(true),
             orphan_lock: Arc::default(),
         })
     }
@@ -162,7 +165,10 @@ impl RouteHandle {
         tenant_rate: Option<Arc<RateLimiter>>,
     ) -> Arc<Self> {
         let storage = shared.storage.as_deref();
-        let mut settings = config.settings();
+        let mut settings = match config.is_forwarded {
+            true => config.forwarding_settings(),
+            false => config.settings(),
+        };
         settings.tenant_rate = tenant_rate;
         settings.can_spool = storage.is_some_and(RouteStorage::is_durable);
         settings.keep_history = storage.is_some_and(RouteStorage::has_history);

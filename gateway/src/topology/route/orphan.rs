@@ -1,11 +1,10 @@
 //! Exports, moves and discards the stored messages of a route that is not running.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
-use weida_bridge::engine::{RouteEnds, RouteStore as _};
+use weida_bridge::engine::{DeadLetterTarget, RouteEnds, RouteStore as _};
 use weida_bridge::{AckAction, DropCause, Outcome, SourceHandle};
 
 use super::replay::Replay;
@@ -15,6 +14,8 @@ use crate::persistence::{RouteStorage, SpoolPage};
 /// The most rows and bytes that are moved or discarded at once.
 const PAGE_ROWS: usize = 4096;
 const PAGE_BYTES: usize = 8 << 20;
+/// The most dead letters that are sent to another shard at once.
+const PAGE_DEAD_LETTERS: usize = 64;
 
 /// Exclusive access to the spool and dead letters of a route that is not running.
 #[derive(Debug)]
@@ -38,13 +39,39 @@ pub(crate) enum OrphanError {
 impl RouteShared {
     /// Sets whether the route has stopped reading its spool.
     pub(crate) fn set_stopped(&self, is_stopped: bool) {
-        self.is_stopped.store(is_stopped, Relaxed);
+        self.is_stopped.send_replace(is_stopped);
+    }
+
+    pub(crate) fn is_stopped(&self) -> bool {
+        *self.is_stopped.borrow()
+    }
+
+    pub(super) async fn wait_until_stopped(&self) {
+        let mut changes = self.is_stopped.subscribe();
+        // This cannot fail, because `self` holds the sender.
+        let _: bool = changes.wait_for(|is_stopped| *is_stopped).await.is_ok();
+    }
+
+    pub(super) async fn wait_until_running(&self) {
+        let mut changes = self.is_stopped.subscribe();
+        let _: bool = changes.wait_for(|is_stopped| !is_stopped).await.is_ok();
+    }
+
+    /// Waits until the route has stopped and no command works on it. Returns `None` if it has no
+    /// store.
+    pub(super) async fn wait_for_orphan(self: &Arc<Self>) -> Option<Orphan> {
+        self.wait_until_stopped().await;
+        Some(Orphan {
+            route: Arc::clone(self),
+            storage: self.storage.clone()?,
+            _exclusive: Arc::clone(&self.orphan_lock).lock_owned().await,
+        })
     }
 
     pub(crate) fn orphan(self: &Arc<Self>) -> Result<Orphan, OrphanError> {
         let storage = self.storage.clone().ok_or(OrphanError::NotFound)?;
         let exclusive = Arc::clone(&self.orphan_lock).try_lock_owned().ok();
-        let exclusive = exclusive.filter(|_| self.is_stopped.load(Relaxed));
+        let exclusive = exclusive.filter(|_| self.is_stopped());
         Ok(Orphan {
             route: Arc::clone(self),
             storage,
@@ -84,15 +111,18 @@ impl Orphan {
     /// message that the route drops or rejects stays here.
     pub(super) async fn move_to(self, target: &RouteStorage, ends: &RouteEnds) {
         target.adopt_dead_letters(&self.storage).await;
-        let (mut source, mut from) = (ends.replay_source(), 0);
-        while let Some(mut page) = self.next_page(&mut from).await {
-            send(&mut page, target, &mut source).await;
-            if page.is_empty() {
-                break;
-            }
-            self.remove(&page).await;
-        }
-        self.forget_damaged().await;
+        self.send_spool(target, ends).await;
+        self.log_move(ends);
+    }
+
+    /// Like [`move_to`](Self::move_to), for a route that runs on shard 0.
+    pub(super) async fn forward_to(self, target: &RouteHandle) {
+        self.send_spool(&self.storage, &target.ends).await;
+        self.send_dead_letters(target).await;
+        self.log_move(&target.ends);
+    }
+
+    fn log_move(&self, ends: &RouteEnds) {
         let (route, to) = (self.route.engine.id(), ends.engine().id());
         match self.route.stored_messages() {
             0 => info!(code = "RTE016", %route, %to, "moved all stored messages"),
@@ -103,18 +133,59 @@ impl Orphan {
         }
     }
 
+    /// Sends the spooled messages through `ends`, as the route of `target` would read them.
+    pub(super) async fn send_spool(&self, target: &RouteStorage, ends: &RouteEnds) {
+        let (mut source, mut from) = (ends.replay_source(), 0);
+        while let Some(mut page) = self.next_page(&mut from).await {
+            send(&mut page, target, &mut source).await;
+            if page.is_empty() {
+                break;
+            }
+            self.remove(&page).await;
+        }
+        self.forget_damaged().await;
+    }
+
+    /// Makes `target` dead-letter the dead letters again, and removes those that it has stored.
+    pub(super) async fn send_dead_letters(&self, target: &RouteHandle) {
+        if target.config.dead_letter != DeadLetterTarget::Store {
+            return;
+        }
+        let (queue, mut source) = (self.storage.dead_letters(), target.ends.replay_source());
+        for numbers in queue.numbers().chunks(PAGE_DEAD_LETTERS) {
+            for &number in numbers {
+                let Ok(Some(row)) = queue.read(number).await else {
+                    continue;
+                };
+                let mut causes = DropCause::ALL.iter().copied();
+                let cause = causes.find(|cause| cause.as_str() == row.cause);
+                if let Some((mut envelope, cause)) = self.storage.envelope(row.message).zip(cause) {
+                    envelope.expires_at = None;
+                    source.reject(Some(number), envelope, cause, row.error);
+                }
+            }
+            let mut acks = Vec::new();
+            while source.outstanding() > 0 {
+                source.acks(&mut acks).await;
+            }
+            acks.retain(|ack| matches!(ack.outcome, Outcome::DeadLettered(_) | Outcome::Filtered));
+            let moved = acks.iter().map(|ack| ack.tag).collect();
+            queue.discard_all(moved).await;
+        }
+    }
+
     /// Reads the rows that start at `from`, unless a reload has started the route again.
     async fn next_page(&self, from: &mut u64) -> Option<SpoolPage> {
         let page = self.storage.read_spool_page(*from, PAGE_ROWS, PAGE_BYTES);
         let page = page.await.ok()?;
         *from = page.last()?.0 + 1;
-        self.route.is_stopped.load(Relaxed).then_some(page)
+        self.route.is_stopped().then_some(page)
     }
 
     /// Resets the count of an empty spool, which still includes the rows that were quarantined.
     async fn forget_damaged(&self) {
         let first = self.storage.read_spool_page(0, 1, 1).await;
-        if first.is_ok_and(|page| page.is_empty()) && self.route.is_stopped.load(Relaxed) {
+        if first.is_ok_and(|page| page.is_empty()) && self.route.is_stopped() {
             self.route.engine.forget_spooled(u64::MAX, u64::MAX);
         }
     }

@@ -86,15 +86,22 @@ impl Alarms {
         stuck: &[(RouteId, RouteState)],
         now: Instant,
     ) {
-        let mut current = current_alarms(state, stuck, now);
-        // `now` is the scheduled time, so read the clocks again. Otherwise a suspended process
-        // would report a jump.
-        current.extend(self.clock_step(Instant::now(), SystemTime::now()));
+        let mut current = topology_alarms(state, stuck, now);
         let components = state.components();
         let incidents = components
             .iter()
             .flat_map(|component| component.handle.incidents());
         current.extend(self.recent_incidents(incidents.collect(), now));
+        if let Some(index) = state.shard() {
+            for alarm in &mut current {
+                alarm.subject = format!("{} (shard {index})", alarm.subject);
+            }
+        } else {
+            current.splice(..0, process_alarms(state, now));
+            // `now` is the scheduled time, so read the clocks again. Otherwise a suspended process
+            // would report a jump.
+            current.extend(self.clock_step(Instant::now(), SystemTime::now()));
+        }
         self.update(state, current);
     }
 
@@ -196,7 +203,7 @@ pub(super) fn format_time(at: SystemTime) -> String {
     humantime::format_rfc3339_seconds(at).to_string()
 }
 
-fn alarm(code: &str, subject: &str, message: String) -> Alarm {
+pub(super) fn alarm(code: &str, subject: &str, message: String) -> Alarm {
     Alarm {
         code: code.to_owned(),
         subject: subject.to_owned(),
@@ -204,8 +211,8 @@ fn alarm(code: &str, subject: &str, message: String) -> Alarm {
     }
 }
 
-/// Returns the alarms that follow from the current state alone.
-fn current_alarms(
+/// Returns the alarms of the routes and components.
+fn topology_alarms(
     state: &GatewayState,
     stuck: &[(RouteId, RouteState)],
     now: Instant,
@@ -224,7 +231,19 @@ fn current_alarms(
         }
     }
     let clock = SystemTime::now();
-    for (subject, expiry) in &state.active_config.load().certificates {
+    // The process's state reports the certificates that a shard has in common with it.
+    let process = state.process();
+    let reported = process.map(|process| process.active_config.load_full());
+    let reported = reported.unwrap_or_default();
+    let is_reported = |subject| {
+        reported
+            .certificates
+            .iter()
+            .any(|(known, _)| known == subject)
+    };
+    let configured = state.active_config.load();
+    let certificates = configured.certificates.iter();
+    for (subject, expiry) in certificates.filter(|(subject, _)| !is_reported(subject)) {
         if let Some((_, message)) = EXPIRY_STAGES
             .iter()
             .find(|(days, _)| *expiry <= clock + DAY * *days)
@@ -236,29 +255,12 @@ fn current_alarms(
             ));
         }
     }
-    if !state.reloads().last_succeeded() {
-        let message = "the last reload was rejected; the previous configuration remains active";
-        current.push(alarm(
-            "reload_rejected",
-            "configuration",
-            message.to_owned(),
-        ));
-    }
-    if !state.reloads().files_are_valid() {
-        let message =
-            "a certificate or password file is invalid; the previous version remains active";
-        current.push(alarm("files_rejected", "configuration", message.to_owned()));
-    }
     if !state.is_persisting_sessions() {
         current.push(alarm(
             "sessions_not_kept",
             "store",
             SESSIONS_NOT_PERSISTED.to_owned(),
         ));
-    }
-    if state.metrics.value(&STORE_ERRORS, &[("kind", "corrupt")]) > Some(0.0) {
-        let message = "the store was damaged; STO004 in the log says how many records were lost";
-        current.push(alarm("store_repaired", "store", message.to_owned()));
     }
     for route in state.routes().iter() {
         let name = route.id().as_str();
@@ -274,6 +276,30 @@ fn current_alarms(
     }
     for (name, message) in state.orphans() {
         current.push(alarm("spool_orphaned", &name, message));
+    }
+    current
+}
+
+/// Returns the alarms of the process as a whole.
+fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
+    let membership = state.shared.membership.get();
+    let mut current = membership.map_or_else(Vec::new, |membership| membership.sample(now));
+    if !state.reloads().last_succeeded() {
+        let message = "the last reload was rejected; the previous configuration remains active";
+        current.push(alarm(
+            "reload_rejected",
+            "configuration",
+            message.to_owned(),
+        ));
+    }
+    if !state.reloads().files_are_valid() {
+        let message =
+            "a certificate or password file is invalid; the previous version remains active";
+        current.push(alarm("files_rejected", "configuration", message.to_owned()));
+    }
+    if state.metrics.value(&STORE_ERRORS, &[("kind", "corrupt")]) > Some(0.0) {
+        let message = "the store was damaged; STO004 in the log says how many records were lost";
+        current.push(alarm("store_repaired", "store", message.to_owned()));
     }
     if state.pressure() != PressureLevel::None {
         let message = "memory is low; new sessions are rejected and routes buffer less";

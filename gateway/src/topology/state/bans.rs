@@ -1,4 +1,6 @@
 //! The operators' bans, which are one row of the store.
+//!
+//! With several shards, the row is in shard 0, and the other gateways have a copy of it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tracing::warn;
 use utoipa::ToSchema;
 use weida_bridge::auth::{Ban, ClientSelector, Security};
@@ -36,6 +38,9 @@ pub enum BanError {
     /// The change is active, but not saved.
     #[error("the change is active, but only until a restart: {0}")]
     NotSaved(#[from] StoreError),
+    /// Another gateway has the store now.
+    #[error("shard 0, which stores the bans, has moved to another gateway; try again")]
+    Moved,
     /// The list is full.
     #[error("there are already {MAX_BANS} bans; remove some, or ban a whole network or prefix")]
     Full,
@@ -46,11 +51,23 @@ pub enum BanError {
 pub struct BanList {
     security: Arc<Security>,
     state: Mutex<State>,
+    location: parking_lot::Mutex<Location>,
+    /// The row, once it is known.
+    row: watch::Sender<Option<Bytes>>,
+}
+
+/// The place where the bans are saved.
+#[derive(Clone, Debug, Default)]
+enum Location {
+    #[default]
+    Nowhere,
+    Store(Arc<dyn Store>),
+    /// The store has moved to another gateway.
+    Moved,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    store: Option<Arc<dyn Store>>,
     by_clients: BTreeMap<String, (Ban, BanInfo)>,
 }
 
@@ -67,9 +84,40 @@ impl BanList {
     /// Fails if the store cannot be read.
     pub async fn open(&self, store: Arc<dyn Store>) -> Result<(), StoreError> {
         let mut state = self.state.lock().await;
-        let saved = store.get(KEY).await?.map_or(Ok(Vec::new()), |row| {
-            serde_json::from_slice::<Vec<BanInfo>>(&row)
-        });
+        let row = store.get(KEY).await?;
+        *self.location.lock() = Location::Store(store);
+        self.load(&mut state, row.unwrap_or_else(|| "[]".into()));
+        Ok(())
+    }
+
+    /// Releases the store. The bans stay active.
+    pub(super) fn close(&self) {
+        *self.location.lock() = Location::Moved;
+    }
+
+    /// Activates the row of the gateway that has the store, unless that is this gateway.
+    pub(crate) async fn set_copy(&self, row: Bytes) {
+        let mut state = self.state.lock().await;
+        let has_store = matches!(*self.location.lock(), Location::Store(_));
+        if !has_store && self.row.borrow().as_ref() != Some(&row) {
+            self.load(&mut state, row);
+        }
+    }
+
+    /// Returns a receiver of the row, for [`set_copy`](Self::set_copy) on other gateways.
+    pub(crate) fn watch_row(&self) -> watch::Receiver<Option<Bytes>> {
+        self.row.subscribe()
+    }
+
+    /// Waits until the bans have been read from the store, or copied.
+    pub(super) async fn loaded(&self) {
+        // This cannot fail, because `self` has the sender.
+        drop(self.watch_row().wait_for(Option::is_some).await);
+    }
+
+    fn load(&self, state: &mut State, row: Bytes) {
+        state.by_clients.clear();
+        let saved = serde_json::from_slice::<Vec<BanInfo>>(&row);
         let saved = saved.inspect_err(|error| {
             warn!(code = "SEC003", %error, "the saved bans are damaged, and no longer apply");
         });
@@ -78,9 +126,8 @@ impl BanList {
                 state.insert(clients, info.until, info.reason);
             }
         }
-        state.store = Some(store);
         self.security.set_bans(state.bans());
-        Ok(())
+        self.row.send_replace(Some(row));
     }
 
     /// Returns the bans that have not ended, ordered by their clients.
@@ -124,10 +171,17 @@ impl BanList {
     async fn apply(&self, state: &mut State) -> Result<(), BanError> {
         self.security.set_bans(state.bans());
         let row = serde_json::to_vec(&state.list()).expect("the list has no maps");
-        if let Some(store) = &state.store {
-            // An operator must be able to ban the client that has filled the store.
-            let batch = Batch::new().put(KEY, row).with_reserve();
-            store.batch(batch).await?.await?;
+        let row = Bytes::from(row);
+        self.row.send_replace(Some(row.clone()));
+        let location = self.location.lock().clone();
+        match location {
+            Location::Nowhere => {}
+            Location::Store(store) => {
+                // An operator must be able to ban the client that has filled the store.
+                let batch = Batch::new().put(KEY, row).with_reserve();
+                store.batch(batch).await?.await?;
+            }
+            Location::Moved => return Err(BanError::Moved),
         }
         Ok(())
     }

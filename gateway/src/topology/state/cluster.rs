@@ -1,70 +1,312 @@
-//! This gateway's view of its cluster.
+//! This gateway's view of its cluster, and the alarms and metrics that follow from it.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::Serialize;
+use tokio::sync::watch;
+use tokio::time::Instant;
 use utoipa::ToSchema;
-use weida_cluster::StatusCell;
+use weida_bridge::cluster::{PRIMARY_SHARD, ShardNetwork};
+use weida_bridge::metrics::DescriptorEncoder;
+use weida_cluster::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};
 
 use super::GatewayState;
+use super::alarms::{Alarm, alarm};
+
+/// How long the log may be unavailable, or a shard without an owner, before it counts as an outage.
+/// A leader election or a handover takes less time.
+const OUTAGE_DELAY: Duration = Duration::from_secs(10);
+
+/// The metrics of a cluster, as one gateway sees it.
+pub(super) mod metrics {
+    weida_bridge::metrics! {
+        GATEWAYS: Gauge "cluster_gateways" ["state"]
+            "Gateways of the cluster by state: joining, running, leaving or silent.";
+        SHARDS_OWNED: Gauge "cluster_shards_owned" [] "Shards that this gateway owns.";
+        SHARDS_UNOWNED: Gauge "cluster_shards_unowned" [] "Shards that have no owner.";
+        LAG: Gauge "cluster_lag_records" ["shard"]
+            "Records of the shard's log that its standby has not read yet.";
+        LOG_AVAILABLE: Gauge "cluster_log_available" []
+            "1 while this gateway can read and write the cluster's logs.";
+    }
+}
 
 /// The gateway's place in its cluster.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ClusterView {
     /// `cluster.name`.
     pub name: String,
-    /// The host name and admin address of this gateway.
+    /// The name of this gateway in `gateways`.
     pub gateway: String,
-    /// `active` or `standby`.
+    /// `active` if this gateway owns a shard, otherwise `standby`.
     pub role: &'static str,
-    /// The host name and admin address of the active gateway, if one is known.
+    /// The owner of shard 0, if one is known.
     pub active: Option<String>,
-    /// The number of the last log record that this gateway has.
+    /// The `position` of shard 0.
     pub position: u64,
-    /// The number of log records that this gateway has not read yet.
+    /// The largest `lag` of a shard.
     pub lag: u64,
-    /// Why the log cannot be read or written at the moment.
+    /// Why this gateway cannot read or write a log at the moment.
     pub problem: Option<String>,
+    /// The gateways of the cluster.
+    pub gateways: Vec<GatewayView>,
+    /// The shards, in order.
+    pub shards: Vec<ShardView>,
+}
+
+/// A gateway of the cluster.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct GatewayView {
+    /// The gateway's host name and admin address.
+    pub name: String,
+    /// The address at which other gateways reach it. There is none with one shard.
+    pub address: Option<String>,
+    /// `joining`, `running`, `leaving` or `silent`.
+    pub state: &'static str,
+    /// Whether this is the gateway that responds.
+    pub is_self: bool,
+    /// The shards that it owns.
+    pub shards: Vec<usize>,
+}
+
+/// A shard of the cluster.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+pub struct ShardView {
+    /// The number of the shard, from 0.
+    pub index: usize,
+    /// The gateway that runs the shard.
+    pub owner: Option<String>,
+    /// The gateway that keeps a copy in order to take over.
+    pub standby: Option<String>,
+    /// Whether the gateway that responds is the owner.
+    pub is_local: bool,
+    /// The number of the last record in the shard's log.
+    pub position: u64,
+    /// The number of log records that the standby has not read yet.
+    pub lag: u64,
+    /// Why the owner or the standby cannot use the shard's log at the moment.
+    pub problem: Option<String>,
+}
+
+impl From<&GatewayStatus> for GatewayView {
+    fn from(status: &GatewayStatus) -> Self {
+        Self {
+            name: status.name.clone(),
+            address: status.address.clone(),
+            state: match status.state {
+                GatewayPhase::Joining => "joining",
+                GatewayPhase::Active => "running",
+                GatewayPhase::Leaving => "leaving",
+                GatewayPhase::Silent => "silent",
+            },
+            is_self: status.is_self,
+            shards: status.shards.clone(),
+        }
+    }
+}
+
+impl From<&ShardStatus> for ShardView {
+    fn from(status: &ShardStatus) -> Self {
+        Self {
+            index: status.index,
+            owner: status.owner.clone(),
+            standby: status.standby.clone(),
+            is_local: status.is_local,
+            position: status.position,
+            lag: status.lag,
+            problem: status.problem.clone(),
+        }
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct Membership {
     cluster: String,
     gateway: String,
-    status: Arc<StatusCell>,
+    shards: usize,
+    status: watch::Receiver<ClusterStatus>,
+    network: Option<Arc<ShardNetwork>>,
+    /// When each current outage was first sampled.
+    outages: Mutex<BTreeMap<Outage, Instant>>,
+    /// Why the gateway is cut off from the cluster, once that has lasted for [`OUTAGE_DELAY`].
+    cut_off: Mutex<Option<String>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Outage {
+    OwnLogs,
+    ShardLog(usize),
+    NoOwner(usize),
+}
+
+impl Membership {
+    fn view(&self) -> ClusterView {
+        let status = self.status.borrow();
+        // The status has no shards before the gateway has read the logs.
+        let shard = |index| {
+            let known = status.shards.iter().find(|shard| shard.index == index);
+            let unknown = ShardView {
+                index,
+                ..ShardView::default()
+            };
+            known.map_or(unknown, ShardView::from)
+        };
+        let shards: Vec<_> = (0..self.shards).map(shard).collect();
+        let primary = shard(PRIMARY_SHARD);
+        ClusterView {
+            name: self.cluster.clone(),
+            gateway: self.gateway.clone(),
+            role: match shards.iter().any(|shard| shard.is_local) {
+                true => "active",
+                false => "standby",
+            },
+            active: primary.owner,
+            position: primary.position,
+            lag: shards.iter().map(|shard| shard.lag).max().unwrap_or(0),
+            problem: status.problem.clone(),
+            gateways: status.gateways.iter().map(GatewayView::from).collect(),
+            shards,
+        }
+    }
+
+    /// Returns why the gateway should not get clients of a cluster with several shards.
+    pub(super) fn readiness_problem(&self) -> Option<String> {
+        let status = self.status.borrow().clone();
+        match (status.has_joined, status.problem) {
+            (true, _) => self.cut_off.lock().clone(),
+            (false, None) => Some("this gateway has not joined the cluster yet".to_owned()),
+            (false, Some(problem)) => Some(format!("cannot join the cluster: {problem}")),
+        }
+    }
+
+    /// Updates the outages, and returns an alarm for each that has lasted.
+    pub(super) fn sample(&self, now: Instant) -> Vec<Alarm> {
+        let status = self.status.borrow().clone();
+        let previous = std::mem::take(&mut *self.outages.lock());
+        let mut current = BTreeMap::new();
+        let mut has_lasted = |outage| {
+            let since = previous.get(&outage).copied().unwrap_or(now);
+            current.insert(outage, since);
+            now >= since + OUTAGE_DELAY
+        };
+        let describe = |problem: &String| format!("the cluster log is unavailable: {problem}");
+        let problem = status.problem.as_ref();
+        let problem = problem.filter(|_| has_lasted(Outage::OwnLogs));
+        // A gateway that can still write one of its shards has a problem with single logs only.
+        let works = |shard: &ShardStatus| shard.is_local && shard.problem.is_none();
+        let is_connected = status.shards.iter().any(works);
+        let cut_off = problem.filter(|_| !is_connected).map(describe);
+        let log_alarm = |subject: &str, message| alarm("cluster_log_unavailable", subject, message);
+        let mut alarms = Vec::from_iter(problem.map(|text| log_alarm("cluster", describe(text))));
+        // A gateway that is cut off knows nothing about the shards.
+        for shard in status.shards.iter().filter(|_| cut_off.is_none()) {
+            let subject = format!("shard {}", shard.index);
+            if let Some(problem) = &shard.problem
+                && has_lasted(Outage::ShardLog(shard.index))
+            {
+                alarms.push(log_alarm(&subject, describe(problem)));
+            }
+            if shard.owner.is_none() && has_lasted(Outage::NoOwner(shard.index)) {
+                let message = "no gateway owns the shard; its clients and routes are waiting";
+                alarms.push(alarm("shard_unowned", &subject, message.to_owned()));
+            }
+        }
+        *self.outages.lock() = current;
+        *self.cut_off.lock() = cut_off;
+        alarms
+    }
+}
+
+impl ClusterView {
+    #[expect(clippy::cast_precision_loss, reason = "Prometheus values are floats")]
+    pub(super) fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let mut family = metrics::GATEWAYS.describe(encoder)?;
+        for state in ["joining", "running", "leaving", "silent"] {
+            let gateways = self.gateways.iter();
+            let count = gateways.filter(|gateway| gateway.state == state).count();
+            let labels = [("state", state)];
+            (family.encode_family(&labels)?).encode_gauge(&(count as f64))?;
+        }
+        let mut family = metrics::LAG.describe(encoder)?;
+        for shard in &self.shards {
+            let labels = [("shard", shard.index.to_string())];
+            (family.encode_family(&labels)?).encode_gauge(&(shard.lag as f64))?;
+        }
+        let owned = self.shards.iter().filter(|shard| shard.is_local);
+        let unowned = self.shards.iter().filter(|shard| shard.owner.is_none());
+        for (metric, value) in [
+            (metrics::SHARDS_OWNED, owned.count()),
+            (metrics::SHARDS_UNOWNED, unowned.count()),
+            (metrics::LOG_AVAILABLE, self.problem.is_none().into()),
+        ] {
+            metric.describe(encoder)?.encode_gauge(&(value as f64))?;
+        }
+        Ok(())
+    }
 }
 
 impl GatewayState {
-    /// Marks the gateway as a member of a cluster, and returns the cell for its status.
-    pub(crate) fn join_cluster(&self, cluster: &str, gateway: &str) -> Arc<StatusCell> {
-        let membership = self.membership.get_or_init(|| Membership {
+    /// Marks the gateway as a member of a cluster. Later calls have no effect.
+    ///
+    /// `network` is `None` with one shard.
+    pub(crate) fn join_cluster(
+        &self,
+        cluster: &str,
+        gateway: &str,
+        shards: usize,
+        status: watch::Receiver<ClusterStatus>,
+        network: Option<Arc<ShardNetwork>>,
+    ) {
+        self.shared.membership.get_or_init(|| Membership {
             cluster: cluster.to_owned(),
             gateway: gateway.to_owned(),
-            status: Arc::default(),
+            shards,
+            status,
+            network,
+            outages: Mutex::default(),
+            cut_off: Mutex::default(),
         });
-        Arc::clone(&membership.status)
+        // The admin server waits for the network.
+        self.shards.send_modify(|_| {});
     }
 
     /// Returns the gateway's place in its cluster, if it is in one.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterView> {
-        let membership = self.membership.get()?;
-        let status = membership.status.get();
-        Some(ClusterView {
-            name: membership.cluster.clone(),
-            gateway: membership.gateway.clone(),
-            role: if status.is_owner { "active" } else { "standby" },
-            active: status.owner,
-            position: status.position,
-            lag: status.lag,
-            problem: status.problem,
-        })
+        self.shared.membership.get().map(Membership::view)
     }
 
-    /// Returns whether the gateway is in a cluster and not its active gateway.
+    /// Waits until the gateway has joined its cluster. Returns false if it never will.
+    pub(crate) async fn wait_until_joined(&self) -> bool {
+        let Some(membership) = self.shared.membership.get() else {
+            return false;
+        };
+        let mut status = membership.status.clone();
+        status.wait_for(|status| status.has_joined).await.is_ok()
+    }
+
+    /// Returns the number of shards, which is 1 without a cluster.
+    #[must_use]
+    pub fn shard_count(&self) -> usize {
+        let membership = self.shared.membership.get();
+        membership.map_or(1, |membership| membership.shards)
+    }
+
+    /// Returns the network of a cluster with several shards.
+    pub(crate) fn network(&self) -> Option<&Arc<ShardNetwork>> {
+        self.shared.membership.get()?.network.as_ref()
+    }
+
+    /// Returns whether the gateway is in a cluster with one shard, and does not own it.
     #[must_use]
     pub fn is_standby(&self) -> bool {
-        let membership = self.membership.get();
-        membership.is_some_and(|membership| !membership.status.get().is_owner)
+        self.shared.membership.get().is_some_and(|membership| {
+            let status = membership.status.borrow();
+            membership.shards == 1 && !status.shards.iter().any(|shard| shard.is_local)
+        })
     }
 }

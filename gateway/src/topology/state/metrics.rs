@@ -14,7 +14,7 @@ use crate::telemetry::logging;
 use crate::telemetry::process_metrics::ProcessMetrics;
 
 impl GatewayState {
-    /// Returns the root scope of the process's metrics.
+    /// Returns the scope of the process's or the shard's metrics.
     #[must_use]
     pub const fn metrics(&self) -> &MetricsScope {
         &self.metrics
@@ -24,6 +24,9 @@ impl GatewayState {
     pub fn refresh_metrics(&self) {
         for component in self.components().iter() {
             component.handle.refresh_metrics();
+        }
+        for shard in self.shards() {
+            shard.refresh_metrics();
         }
     }
 
@@ -66,9 +69,9 @@ impl Collector for StateMetrics {
                 .as_secs_f64()
         };
         let reloads = state.reloads();
-        let loaded_at = reloads.last_at().unwrap_or(state.start_time);
+        let loaded_at = reloads.last_at().unwrap_or(state.shared.start_time);
         for (metric, value) in [
-            (metrics::START_TIME, seconds(state.start_time)),
+            (metrics::START_TIME, seconds(state.shared.start_time)),
             (metrics::READY, state.is_ready().into()),
             (metrics::DRAINING, state.is_draining().into()),
             (metrics::MEMORY_PRESSURE, (state.pressure() as u8).into()),
@@ -88,9 +91,10 @@ impl Collector for StateMetrics {
             ConstCounter::new(count).encode(metric.describe(&mut encoder)?)?;
         }
         let mut spans = metrics::SPANS.describe(&mut encoder)?;
-        for (result, count) in state.tracer.load().counts() {
+        for (result, count) in state.shared.tracer.load().counts() {
             ConstCounter::new(count).encode(spans.encode_family(&[("result", result)])?)?;
         }
-        Ok(())
+        let cluster = state.cluster();
+        cluster.map_or(Ok(()), |cluster| cluster.encode(&mut encoder))
     }
 }

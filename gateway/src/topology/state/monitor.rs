@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::Instant;
 use tracing::info;
 use utoipa::ToSchema;
@@ -143,6 +143,16 @@ impl Monitor {
 
     /// Takes one sample, and publishes an event for each change.
     pub(super) fn sample(&self, state: &GatewayState, now: Instant) {
+        // A handover pauses the routes, which is not a change to report.
+        if state.is_handing_over() {
+            return;
+        }
+        let with_shard = |mut event: Value| {
+            if let Some(index) = state.shard() {
+                event["shard"] = index.into();
+            }
+            event
+        };
         let all = state.routes();
         let mut rates = Vec::new();
         let mut routes = self.routes.lock();
@@ -171,8 +181,9 @@ impl Monitor {
                 let is_healthy = |state| matches!(state, RouteState::Idle | RouteState::Flowing);
                 if !(is_healthy(route_state) && is_healthy(sample.state)) {
                     info!(
-                        code = "RTE014", route = %route.id(), state = route_state.as_str(),
-                        reason = reason.as_deref(), "route state changed"
+                        code = "RTE014", route = %route.id(), shard = state.shard(),
+                        state = route_state.as_str(), reason = reason.as_deref(),
+                        "route state changed"
                     );
                 }
 
@@ -180,7 +191,7 @@ impl Monitor {
                 let name = route.id().as_str();
                 let event =
                     json!({ "route": name, "state": route_state.as_str(), "reason": reason });
-                state.events().push("state", event);
+                state.events().push("state", with_shard(event));
             }
             if let Some(rate) = sample.history.sample(counters, now) {
                 sample.rate = rate;
@@ -193,7 +204,7 @@ impl Monitor {
             .map(|(id, sample)| (id.clone(), sample.state))
             .collect();
         drop(routes);
-        if state.events().has_subscribers() {
+        if state.events().has_subscribers() && (state.shard_count() == 1 || !rates.is_empty()) {
             let entries = rates.iter().map(|(id, rate, drops)| {
                 json!({
                     "route": id.as_str(),
@@ -205,7 +216,8 @@ impl Monitor {
                     "lost": drops,
                 })
             });
-            state.events().push("rates", entries.collect::<Vec<_>>());
+            let entries: Vec<_> = entries.map(with_shard).collect();
+            state.events().push("rates", entries);
         }
         self.sample_brokers(state);
         self.alarms.lock().evaluate(state, &stuck, now);

@@ -23,18 +23,22 @@ pub(super) struct RouteMetrics(pub(super) Weak<GatewayState>);
 
 impl Collector for RouteMetrics {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
-        let routes = self.0.upgrade().map(|state| state.routes());
+        // Take one snapshot of each route's counters, so that they are consistent with each other
+        // within a scrape.
+        let snapshots = |state: &GatewayState| {
+            let snapshot = |route: &Arc<RouteHandle>| {
+                let shard = state.shard().map(|index| ("shard", index.to_string()));
+                let name = ("route", route.id().as_str().to_owned());
+                let labels = shard.into_iter().chain([name]).collect();
+                (Arc::clone(route), route.engine().counters(), labels)
+            };
+            state.routes().iter().map(snapshot).collect()
+        };
+        let routes = self.0.upgrade().map(|state| state.gather(snapshots));
         let Some(routes) = routes.filter(|routes| !routes.is_empty()) else {
             return Ok(());
         };
-        // Take one snapshot of each route's counters, so that they are consistent with each other
-        // within a scrape.
-        let with_counters =
-            |route: &Arc<RouteHandle>| (Arc::clone(route), route.engine().counters());
-        let mut writer = RouteEncoder {
-            encoder,
-            routes: routes.iter().map(with_counters).collect(),
-        };
+        let mut writer = RouteEncoder { encoder, routes };
         writer.write_totals()?;
         writer.write_causes()?;
         writer.write_gauges(Instant::now())?;
@@ -46,10 +50,11 @@ impl Collector for RouteMetrics {
 }
 
 type ReadCounter = fn(&RouteHandle, &Counters) -> u64;
+type RouteLabels = Vec<(&'static str, String)>;
 
 struct RouteEncoder<'a> {
     encoder: DescriptorEncoder<'a>,
-    routes: Vec<(Arc<RouteHandle>, Counters)>,
+    routes: Vec<(Arc<RouteHandle>, Counters, RouteLabels)>,
 }
 
 impl RouteEncoder<'_> {
@@ -186,9 +191,8 @@ impl RouteEncoder<'_> {
         read: impl Fn(&RouteHandle, &Counters) -> T,
     ) -> fmt::Result {
         let mut family = metric.describe(&mut self.encoder)?;
-        for (route, counters) in &self.routes {
-            let labels = [("route", route.id().as_str())];
-            read(route, counters).encode(family.encode_family(&labels)?)?;
+        for (route, counters, labels) in &self.routes {
+            read(route, counters).encode(family.encode_family(labels)?)?;
         }
         Ok(())
     }
@@ -200,9 +204,10 @@ impl RouteEncoder<'_> {
         read: impl for<'r> Fn(&'r RouteHandle, &Counters) -> Vec<(&'r str, T)>,
     ) -> fmt::Result {
         let mut family = metric.describe(&mut self.encoder)?;
-        for (route, counters) in &self.routes {
+        for (route, counters, labels) in &self.routes {
             for (value, series) in read(route, counters) {
-                let labels = [("route", route.id().as_str()), (metric.labels[1], value)];
+                let labels = labels.iter().map(|(key, value)| (*key, value.as_str()));
+                let labels: Vec<_> = labels.chain([(metric.labels[1], value)]).collect();
                 series.encode(family.encode_family(&labels)?)?;
             }
         }

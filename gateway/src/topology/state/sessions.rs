@@ -184,7 +184,7 @@ impl GatewayState {
     /// Returns the offset that is added to an adapter's session numbers. It does not change with a
     /// reload.
     fn session_base(&self, adapter: &AnyAdapter) -> u64 {
-        let loaded = self.reloads.loaded();
+        let loaded = self.reloads().loaded();
         let listeners = loaded.input.adapters.iter();
         let listeners = listeners.filter(|known| known.role == RoleKind::Listener);
         (listeners.take_while(|known| *known != adapter).count() as u64) << SESSION_BITS

@@ -15,7 +15,7 @@ use crate::metrics::RetryCause;
 use crate::outcome::{DropCause, Outcome, Refusal};
 
 /// The admission decision for the first message of a backlog.
-enum Admission {
+pub(super) enum Admission {
     /// Leave it in the backlog.
     Wait,
     /// Queue it in memory.
@@ -42,6 +42,9 @@ impl RouteCore {
         now: Instant,
     ) {
         self.sources[id].options = options;
+        if self.settings.forwards {
+            self.forward_options(id);
+        }
         self.admit_with_priority(id, now);
     }
 
@@ -52,7 +55,7 @@ impl RouteCore {
         for message in source.backlog {
             if !message.envelope.redeliverable {
                 let lost = Outcome::Dropped(self.backlog_drop_cause());
-                self.discard(message.envelope.payload.len(), &lost, now);
+                self.discard(1, message.envelope.payload.len() as u64, &lost, now);
             }
         }
         for message in source.requests {
@@ -109,11 +112,14 @@ impl RouteCore {
         (source.backlog.len(), source.backlog_bytes)
     }
 
-    /// Counts a message that never became an entry.
-    pub(crate) fn discard(&mut self, payload_bytes: usize, outcome: &Outcome, now: Instant) {
+    /// Counts messages that never became entries.
+    pub(crate) fn discard(&mut self, messages: u64, bytes: u64, outcome: &Outcome, now: Instant) {
         self.last_input = Some(now);
-        self.counters.receive(payload_bytes);
-        self.counters.finish(payload_bytes, outcome);
+        self.counters.receive_many(messages, bytes);
+        self.counters.finish_many(messages, bytes, outcome);
+        if self.settings.forwards {
+            self.forward_count(messages, bytes, outcome);
+        }
     }
 
     /// Drops the at-most-once messages in a backlog, which the source's flow control does not
@@ -133,7 +139,7 @@ impl RouteCore {
         });
         let outcome = Outcome::Dropped(DropCause::QueueFull);
         for message in &shed {
-            self.discard(message.envelope.payload.len(), &outcome, now);
+            self.discard(1, message.envelope.payload.len() as u64, &outcome, now);
             self.report(id, message, AckAction::Acknowledge, outcome.clone());
         }
         shed.len()
@@ -175,6 +181,13 @@ impl RouteCore {
             }
         }
         for message in self.remove_from_backlog(id, |message| message.envelope.redeliverable) {
+            self.report(id, &message, AckAction::Requeue, Outcome::Unavailable);
+        }
+    }
+
+    /// Returns a source's whole backlog to it, without counting the messages.
+    pub(crate) fn withdraw(&mut self, id: SourceId) {
+        for message in self.remove_from_backlog(id, |_| true) {
             self.report(id, &message, AckAction::Requeue, Outcome::Unavailable);
         }
     }
@@ -281,6 +294,9 @@ impl RouteCore {
         if self.phase == Phase::Closed {
             return Admission::Finish(Outcome::Unavailable);
         }
+        if self.settings.forwards {
+            return self.forward_admission(options, message.size + ENTRY_OVERHEAD, now);
+        }
         let can_spill = self.spool.exists && message.envelope.body.is_none();
         let source_spools = options.spool_when_slow && self.settings.can_spool && can_spill;
         let is_held = self.paused || self.halted || self.are_dead_letters_full();
@@ -348,6 +364,9 @@ impl RouteCore {
         now: Instant,
     ) {
         self.counters.receive(message.envelope.payload.len());
+        if self.settings.forwards {
+            return self.admit_forwarded(id, message, admission, now);
+        }
         let verdict = message.verdict.take();
         if self.settings.requests.is_some() {
             match (admission, verdict) {
@@ -377,7 +396,7 @@ impl RouteCore {
         }
     }
 
-    fn take_seq(&mut self, spills: bool) -> u64 {
+    pub(super) fn take_seq(&mut self, spills: bool) -> u64 {
         let seq = self.next_seq;
         self.next_seq += 1;
         if !spills && self.spool.cursor == seq {
@@ -404,7 +423,7 @@ impl RouteCore {
     }
 
     /// Drops the oldest queued messages until `size` fits, and returns whether it does.
-    fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
+    pub(super) fn drop_oldest(&mut self, size: usize, now: Instant) -> bool {
         while !self.has_capacity(size) && self.settings.requests.is_none() {
             let waiting = self
                 .keys

@@ -592,7 +592,14 @@ impl RouteCore {
                 OutcomeClass::Removed | OutcomeClass::NoSubscriber | OutcomeClass::Rejected(_) => {}
             }
         }
-        if self.settings.requests.is_none() {
+        if self.settings.forwards {
+            if !(action == AckAction::Requeue && envelope.redeliverable) {
+                if outcome == Outcome::Unavailable {
+                    outcome = Outcome::Dropped(DropCause::Shutdown);
+                }
+                self.forward_count(1, envelope.payload.len() as u64, &outcome);
+            }
+        } else if self.settings.requests.is_none() {
             let is_returned = action == AckAction::Requeue && envelope.redeliverable;
             let is_lost = outcome == Outcome::Unavailable && !self.settings.pass_through;
             if is_lost && !is_returned {

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::task::Context;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -10,10 +9,6 @@ use super::super::acks::PublishVerdict;
 use super::super::handler::PublishHandlerFactory;
 use super::ConnectionDriver;
 use crate::session::{BlockedPublish, BlockedPublishSlot};
-
-/// Maximum wait of one publish. Afterwards the copies that do not fit are dropped, as with
-/// `drop-newest`.
-const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// An acknowledgement that waits for queue space.
 #[derive(Debug)]
@@ -31,7 +26,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             self.blocked_acks.push_back(BlockedAck {
                 serial,
                 publish,
-                deadline: self.now + MAX_WAIT,
+                deadline: self.now + BlockedPublish::MAX_WAIT,
             });
         }
     }

@@ -1,20 +1,17 @@
 //! Pauses a publisher whose burst outruns a subscriber, so that the subscriber loses nothing.
 //!
 //! A pause also delays the publisher's other subscribers, so it has two bounds. A subscriber that
-//! does not catch up within [`MAX_PAUSE`] causes no further pause, and all pauses of one publisher
+//! does not catch up within a second causes no further pause, and all pauses of one publisher
 //! share a time budget.
 
 use std::task::Context;
-use std::time::Duration;
 
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 use weida_bridge::BoxFuture;
 
 use super::super::token_bucket::TokenBucket;
 use crate::router::BehindSubscriber;
 
-/// How long a subscriber may take to catch up.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// Microseconds per second that a publisher may be paused in the long run.
 const BUDGET_MICROS_PER_SECOND: u64 = 100_000;
 /// For how long an unused budget accumulates. A single burst may be paused for ten seconds.
@@ -24,8 +21,37 @@ const BUDGET_WINDOW_SECS: u32 = 100;
 #[derive(Default)]
 pub(super) struct Pacing(Option<Box<PacingState>>);
 
+/// Limits the share of time for which subscribers can pause a publisher.
+#[derive(Debug)]
+pub(crate) struct PauseBudget {
+    micros: TokenBucket,
+    /// The end of the last pause. Time during which pauses overlap counts once.
+    charged_until: Instant,
+}
+
+impl PauseBudget {
+    pub(crate) fn new(now: Instant) -> Self {
+        Self {
+            micros: TokenBucket::new(BUDGET_MICROS_PER_SECOND, BUDGET_WINDOW_SECS, now),
+            charged_until: now,
+        }
+    }
+
+    pub(crate) fn allows_pause(&self, now: Instant) -> bool {
+        self.micros.wait(0, now).is_none()
+    }
+
+    /// Records a pause that has ended `now`.
+    pub(crate) fn charge(&mut self, started_at: Instant, now: Instant) {
+        let start = started_at.max(std::mem::replace(&mut self.charged_until, now));
+        let micros = now.saturating_duration_since(start).as_micros();
+        self.micros
+            .charge(usize::try_from(micros).unwrap_or(usize::MAX), now);
+    }
+}
+
 struct PacingState {
-    budget: TokenBucket,
+    budget: PauseBudget,
     /// The start of the current pause, and a future that completes at its end.
     pause: Option<(Instant, BoxFuture<'static, ()>)>,
 }
@@ -33,7 +59,7 @@ struct PacingState {
 impl Pacing {
     pub(super) fn may_pause(&self, now: Instant) -> bool {
         let state = self.0.as_ref();
-        state.is_none_or(|state| state.budget.wait(0, now).is_none())
+        state.is_none_or(|state| state.budget.allows_pause(now))
     }
 
     pub(super) fn is_paused(&self) -> bool {
@@ -44,18 +70,13 @@ impl Pacing {
     pub(super) fn pause(&mut self, subscribers: Vec<BehindSubscriber>, now: Instant) {
         let state = self.0.get_or_insert_with(|| {
             Box::new(PacingState {
-                budget: TokenBucket::new(BUDGET_MICROS_PER_SECOND, BUDGET_WINDOW_SECS, now),
+                budget: PauseBudget::new(now),
                 pause: None,
             })
         });
         let ended = async move {
-            for BehindSubscriber { session, caught_up } in subscribers {
-                if timeout_at(now + MAX_PAUSE, caught_up.cancelled())
-                    .await
-                    .is_err()
-                {
-                    session.outbound().mark_lagging();
-                }
+            for subscriber in subscribers {
+                subscriber.wait(now).await;
             }
         };
         state.pause = Some((now, Box::pin(ended)));
@@ -67,10 +88,7 @@ impl Pacing {
             && let Some((started_at, ended)) = &mut state.pause
             && ended.as_mut().poll(cx).is_ready()
         {
-            let micros = now.saturating_duration_since(*started_at).as_micros();
-            state
-                .budget
-                .charge(usize::try_from(micros).unwrap_or(usize::MAX), now);
+            state.budget.charge(*started_at, now);
             state.pause = None;
         }
     }
@@ -80,6 +98,7 @@ impl Pacing {
 mod tests {
     use std::future::poll_fn;
     use std::task::Poll;
+    use std::time::Duration;
 
     use tokio_util::sync::CancellationToken;
 

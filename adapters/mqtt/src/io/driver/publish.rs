@@ -18,7 +18,7 @@ use crate::codec::{
 };
 use crate::config::{Qos0Refusal, V3DenyAction};
 use crate::metrics::{CloseCause, Operation, PublishResult, RejectionCause};
-use crate::router::{Message, PublishContext, RetainedQuotaExceeded};
+use crate::router::{Message, PublishContext, RetainedQuotaExceeded, Scope};
 use crate::session::{BlockedPublishSlot, JournalToken, StoreHealth};
 
 /// Payloads below this are copied out of the read buffer, so that a small message that waits
@@ -191,7 +191,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 DispatchResult::default(),
             );
         }
-        let retains = publish.retain && is_first && !self.server.mqtt().routes_only;
+        // Other shards may not have stored the first copy, so they get a duplicate like the routes.
+        let fans_out = is_first || self.server.router.remote().is_some();
+        let retains = publish.retain && fans_out && !self.server.mqtt().routes_only;
         if is_first && self.is_store_full_for(&publish, retains) {
             let rejection = PublishRejection::new(ReasonCode::QuotaExceeded, RejectionCause::Limit)
                 .with_reason("the store is full");
@@ -205,13 +207,13 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             publish.payload = Bytes::copy_from_slice(&publish.payload);
         }
         let mut retained = None;
+        let publisher = retains.then(|| self.client_handle.login());
         let mut commit = JournalToken::COMMITTED;
         if retains {
             // Retain first, so that a message that cannot be retained is not delivered either.
             let message = Arc::new(Message::new(detached(publish.clone()), self.now));
-            let publisher = self.client_handle.login();
             let store = self.server.router.retained();
-            match store.set_with_publisher(&message, Some(&publisher), self.now) {
+            match store.set_with_publisher(&message, publisher.as_ref(), self.now) {
                 Ok(token) => commit = token,
                 Err(RetainedQuotaExceeded) => {
                     let rejection =
@@ -242,14 +244,14 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             self.acks.queue.expect(serial, dispatched.matched_routes());
             self.acks.queue.wait_for_commit(serial, commit);
         }
-        if !is_first {
+        if !fans_out {
             return (PublishVerdict::Accepted, dispatched);
         }
         if self.server.mqtt().routes_only {
             return (PublishVerdict::NoSubscribers, dispatched);
         }
         let (origin, now) = (self.session.number(), self.now);
-        let topic = publish.topic.clone();
+        let (topic, bytes) = (publish.topic.clone(), publish.payload.len());
         let make_message =
             move || retained.unwrap_or_else(|| Arc::new(Message::new(detached(publish), now)));
         let blocked = BlockedPublishSlot::new();
@@ -259,6 +261,9 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             behind: self.pacing.may_pause(now).then_some(&mut behind),
             blocked_slot: serial.map(|_| &blocked),
             wakes: Some(&mut self.wakes),
+            scope: if is_first { Scope::All } else { Scope::Retry },
+            is_retained: retains,
+            publisher: publisher.as_ref(),
             ..PublishContext::default()
         };
         let router = &self.server.router;
@@ -272,8 +277,16 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             self.wait_for_space(serial, blocked);
         }
         // A retained message counts as accepted even without subscribers.
+        let mut is_accepted = retains || !is_first;
+        if let Some(forwarded) = delivered.forwarded {
+            match serial {
+                Some(serial) => self.acks.queue.expect(serial, 1),
+                None => is_accepted = true,
+            }
+            self.handler.track(serial, bytes, forwarded);
+        }
         let verdict = match delivered.matched {
-            0 if !retains => PublishVerdict::NoSubscribers,
+            0 if !is_accepted => PublishVerdict::NoSubscribers,
             _ => PublishVerdict::Accepted,
         };
         (verdict, dispatched)

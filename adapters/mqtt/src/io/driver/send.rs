@@ -78,7 +78,10 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     /// but a bridge could not tell them from the live messages that its session has queued.
     fn replay_retained(&mut self) {
         let is_suback = |(_, packet): &(_, Packet)| matches!(packet, Packet::Suback(_));
-        if self.outgoing.replays.is_empty() || self.deferred_acks.iter().any(is_suback) {
+        if self.outgoing.replays.is_empty()
+            || !self.unregistered.is_empty()
+            || self.deferred_acks.iter().any(is_suback)
+        {
             return;
         }
         // If this part of the retained messages had no match, yield before scanning the next part.

@@ -2,6 +2,7 @@
 //! consulting weida peers (`docs/decisions/0007-subscription-verdicts.md`).
 
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use tracing::{debug, info};
 use weida_bridge::Untrusted;
@@ -28,7 +29,7 @@ const FEW_FILTERS: usize = 128;
 impl<I: PublishHandlerFactory> ConnectionDriver<I> {
     pub(super) fn on_subscribe(&mut self, subscribe: &Subscribe) -> Result<(), CloseReason> {
         let mut codes = Vec::with_capacity(subscribe.filters.count().min(1024));
-        let mut commit = JournalToken::COMMITTED;
+        let (mut commit, mut registrations) = (JournalToken::COMMITTED, Vec::new());
         for (index, subscription) in subscribe.filters.iter().enumerate() {
             let code = if index < self.server.limits.max_filters_per_packet.get() {
                 self.subscribe_one(&subscription, &subscribe.properties, &mut commit)
@@ -36,6 +37,11 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 Err((ReasonCode::QuotaExceeded, RejectionCause::Limit))
             };
             let is_refused = code.is_err();
+            if let (Some(remote), Ok(filter)) = (self.server.router.remote(), &subscription.filter)
+                && !is_refused
+            {
+                registrations.extend(remote.registration(filter.as_bytes()));
+            }
             let mut code = code.unwrap_or_else(|(code, cause)| {
                 self.server
                     .metrics
@@ -61,7 +67,27 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             properties: AckProperties::default(),
             codes,
         });
-        self.send_after_commit(commit, suback)
+        if registrations.is_empty() && self.unregistered.is_empty() {
+            return self.send_after_commit(commit, suback);
+        }
+        self.unregistered.push(Box::pin(async move {
+            for registration in registrations {
+                registration.await;
+            }
+            (commit, suback)
+        }));
+        Ok(())
+    }
+
+    /// Sends each SUBACK whose filters all shards of the cluster have.
+    pub(super) fn send_registered(&mut self, cx: &mut Context<'_>) -> Result<(), CloseReason> {
+        while let Some(first) = self.unregistered.first_mut()
+            && let Poll::Ready((commit, suback)) = first.as_mut().poll(cx)
+        {
+            drop(self.unregistered.remove(0));
+            self.send_after_commit(commit, suback)?;
+        }
+        Ok(())
     }
 
     /// Logs and records a rejected filter. The connection's span has the listener and the address.

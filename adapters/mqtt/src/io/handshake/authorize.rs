@@ -1,6 +1,7 @@
 //! Authenticates and authorizes a CONNECT, and acquires its session.
 
 use std::future::poll_fn;
+use std::iter::repeat_with;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use super::super::handler::PublishHandlerFactory;
 use super::super::rejection::ConnectRejection;
 use super::super::stream::Stream;
 use super::Handshake;
+use super::shard::announce_login;
 use crate::acl::AccessDenied;
 use crate::auth::{self, ClientAddr, Credentials};
 use crate::codec::{Connect, ReasonCode, Will};
@@ -55,6 +57,7 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             ));
         }
         let requested_id = connect.client_id.as_str();
+        self.verify_relayed_certificates().map_err(Some)?;
         let identity = self.authenticate(stream, remote, connect).await?;
         let client = auth::client_info(&server.config, remote, requested_id);
         let checked = server.cx.security().check(&identity, client);
@@ -65,7 +68,11 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
                 RejectionCause::NameTooLong,
             ));
         }
-        let assigned_id = requested_id.is_empty().then(assigned_client_id);
+        // The client can resume its session only if its ID leads to this shard.
+        let assigned_id = match requested_id {
+            "" => repeat_with(assigned_client_id).find(|id| server.role.owns(id)),
+            _ => None,
+        };
         let client_id: Arc<str> = assigned_id.as_deref().unwrap_or(requested_id).into();
         let login = server.client_login(identity, client_id, Some(remote));
         let principal = login.identity.principal();
@@ -93,7 +100,9 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         let key = server.session_key(&login);
         let table_key = server.table_key(&key);
         let (is_new, has_permission) = (!server.sessions.contains(&table_key), !access.is_empty());
-        let is_full = is_new && (server.is_full() || server.tenant.slots.is_full());
+        let is_front_end_full = self.relayed.iter().any(|client| client.is_front_end_full);
+        let is_full =
+            is_new && (is_front_end_full || server.is_full() || server.tenant.slots.is_full());
         if is_full && !(has_permission && self.evict_for(&login.identity)) {
             return Err(Some(ConnectRejection::LIMIT));
         }
@@ -132,6 +141,8 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         if permit.is_evicted() {
             return Err(Some(ConnectRejection::LIMIT));
         }
+        let announced = announce_login(stream, has_permission).await;
+        announced.map_err(|_| None)?;
         if session_guard.took_over {
             server.metrics.takeovers_same.add(1);
         }

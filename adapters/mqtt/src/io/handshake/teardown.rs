@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
+use tracing::{Span, debug, info_span};
 
 use super::super::close::close;
 use super::super::context::ServerContext;
 use super::super::driver::{CloseReason, ConnectionDriver, ReleasedConnection, UnackedPublishes};
 use super::super::handler::{ClientEvent, PublishHandler, PublishHandlerFactory};
+use super::super::restore::WILL_GRACE_SECS;
 use super::super::stream::Stream;
 use super::super::tenant::PublishFinisher;
 use super::super::write::WriteBuffer;
@@ -23,6 +24,15 @@ use crate::state::Connection;
 pub(super) struct AdmittedClient {
     pub(super) session_guard: SessionGuard,
     pub(super) gauge: SessionGaugeGuard,
+}
+
+impl AdmittedClient {
+    /// Creates the span in which the session is served.
+    pub(super) fn span(&self) -> Span {
+        let session = self.session_guard.client_handle.session();
+        let claimed_id = &session.key().client_id;
+        info_span!("session", session = session.number(), ?claimed_id)
+    }
 }
 
 /// Counts one session in the connected gauge. If it is dropped without a close reason, its task has
@@ -102,6 +112,7 @@ async fn clean_up<I: PublishHandlerFactory>(
     connected.gauge.record_close(close_reason.cause);
     debug!(reason = close_reason.cause.as_str(), "connection ended");
     let session = Arc::clone(connected.session_guard.client_handle.session());
+    let is_draining = connected.session_guard.client_handle.is_draining();
     let policy = &mut connected.session_guard.on_disconnect;
     if !close_reason.publish_will {
         policy.will = None;
@@ -112,11 +123,20 @@ async fn clean_up<I: PublishHandlerFactory>(
     if close_reason.cause == CloseCause::QueueFull {
         policy.expiry_secs = 0;
     }
+    // A front end that runs out of time drops the connections that are still draining.
+    let is_dropped = close_reason.cause == CloseCause::Lost && is_draining;
     policy.keep_will_stored = stop.is_cancelled()
-        && close_reason.cause == CloseCause::Shutdown
+        && (close_reason.cause == CloseCause::Shutdown || is_dropped)
         && policy.expiry_secs > 0
         && session.persister().is_durable()
         && server.mqtt().will_on_shutdown == WillOnShutdown::Keep;
+    if policy.keep_will_stored && !server.role.has_socket() {
+        // The shard may outlive the front end. The will is then due as after a restart.
+        policy.keep_will_stored = false;
+        if let Some(will) = &mut policy.will {
+            will.properties.delay_secs = will.properties.delay_secs.max(Some(WILL_GRACE_SECS));
+        }
+    }
     let will = policy.take_immediate_will();
     let ReleasedConnection {
         stream,

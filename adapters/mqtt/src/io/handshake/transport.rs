@@ -13,11 +13,12 @@ use weida_net::ServerTls;
 use super::super::handler::PublishHandlerFactory;
 use super::super::proxy;
 use super::super::rejection::ConnectRejection;
+use super::super::relay::ListenerRole;
 use super::super::stream::{Stream, with_prefix};
 use super::super::upgrade::upgrade;
 use super::Handshake;
 use crate::auth::ClientAddr;
-use crate::codec::{Connect, ReasonCode};
+use crate::codec::{Connect, ReasonCode, complete_packet};
 use crate::metrics::RejectionCause;
 use crate::state::Event;
 
@@ -32,6 +33,9 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
         permit: &mut Result<Permit, AdmitError>,
     ) -> Option<(Stream, ClientAddr, Option<OwnedSemaphorePermit>)> {
         let server = self.server;
+        if self.relayed.is_some() {
+            return Some((stream, remote, None));
+        }
         if let ClientAddr::Net(balancer) = remote
             && server.is_proxy(remote)
         {
@@ -39,11 +43,9 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
             let client = self.read_proxy_header(&mut stream, balancer).await?;
             remote = ClientAddr::Net(client);
             Span::current().record("addr", field::display(remote));
-            if let Ok(Err(error)) = permit
-                .as_ref()
-                .map(|permit| permit.set_address(client.ip()))
-            {
-                *permit = Err(error);
+            let mut permits = permit.iter().chain(&self.silent_permit);
+            if let Err(error) = permits.try_for_each(|permit| permit.set_address(client.ip())) {
+                (*permit, self.silent_permit) = (Err(error), None);
             }
         }
         let mut rejection_slot = None;
@@ -145,6 +147,11 @@ impl<I: PublishHandlerFactory> Handshake<'_, I> {
     ) -> Result<Event, Option<ConnectRejection>> {
         let mut has_read = false;
         loop {
+            if matches!(self.server.role, ListenerRole::FrontEnd(_))
+                && let Some(packet) = complete_packet(&self.read.bytes)
+            {
+                self.raw_connect = packet.to_vec();
+            }
             let now = Instant::now().into_std();
             match self.connection.receive(&mut self.read.bytes, now) {
                 Ok(Some(event)) => return Ok(event),

@@ -1,9 +1,12 @@
 //! Member selection and dispatch for one shared subscription.
 
+mod balance;
+
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::member::{Readiness, is_connected, is_too_large, offer};
@@ -27,6 +30,7 @@ const MAX_SKIPPED: usize = 64;
 pub(crate) struct ShareGroup {
     /// Unique number, used as the key in the trie.
     number: u64,
+    filter: Bytes,
     /// The filter without its `$share/{name}/` prefix.
     pattern: Box<[u8]>,
     strategy: ShareStrategy,
@@ -38,6 +42,8 @@ pub(crate) struct ShareGroup {
     state: Mutex<State>,
     /// Whether the queue is non-empty. Lets members skip the lock.
     has_queued: AtomicBool,
+    /// The last measured `ShareLoad`, as twice the connected members plus one for a backlog.
+    load: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -48,6 +54,8 @@ struct State {
     queue: ShareQueue,
     /// Whether a route waits for space because the full queue rejected its message.
     is_route_waiting: bool,
+    /// Whether the queue outlasts the last member, because other shards have members.
+    keeps_queue: bool,
 }
 
 /// The result of offering a message to a shared subscription.
@@ -75,6 +83,7 @@ impl ShareGroup {
         );
         Self {
             number: NEXT_NUMBER.fetch_add(1, Ordering::Relaxed),
+            filter: Bytes::copy_from_slice(filter.as_bytes()),
             pattern: filter.pattern().into(),
             strategy: settings.strategy,
             reassign: settings.reassign,
@@ -85,14 +94,21 @@ impl ShareGroup {
                 next: 0,
                 queue: ShareQueue::new(settings, persister),
                 is_route_waiting: false,
+                keeps_queue: false,
             }),
             store_key,
             has_queued: AtomicBool::new(false),
+            load: AtomicU64::new(0),
         }
     }
 
-    pub(super) const fn number(&self) -> u64 {
+    pub(crate) const fn number(&self) -> u64 {
         self.number
+    }
+
+    /// Returns the whole filter, with its `$share/{name}/` prefix.
+    pub(crate) const fn filter(&self) -> &Bytes {
+        &self.filter
     }
 
     pub(super) const fn pattern(&self) -> &[u8] {
@@ -112,16 +128,20 @@ impl ShareGroup {
     /// Appends messages from the store to the queue.
     pub(super) fn restore(self: &Arc<Self>, messages: Vec<(u64, Arc<Message>)>) {
         let mut state = self.state.lock();
-        for (number, message) in messages {
-            let qos = message.publish().qos;
-            state.queue.restore(MessageCopy {
-                share: Some(Arc::clone(self)),
-                queue_id: Some(QueueId::Shared(self.store_key)),
-                seq: number,
-                ..MessageCopy::new(message, qos)
-            });
+        for (seq, message) in messages {
+            state.queue.restore(self.stored_copy(seq, message));
         }
         self.update_has_queued(&state);
+    }
+
+    fn stored_copy(self: &Arc<Self>, seq: u64, message: Arc<Message>) -> MessageCopy {
+        let qos = message.publish().qos;
+        MessageCopy {
+            share: Some(Arc::clone(self)),
+            queue_id: Some(QueueId::Shared(self.store_key)),
+            seq,
+            ..MessageCopy::new(message, qos)
+        }
     }
 
     /// Updates a member's subscription. Returns `false` if the session is not a member.
@@ -135,12 +155,16 @@ impl ShareGroup {
             .is_some()
     }
 
-    pub(super) fn join(&self, subscription: Subscription) {
-        self.state.lock().members.push(subscription);
+    /// Adds a member and returns their number.
+    pub(super) fn join(&self, subscription: Subscription) -> usize {
+        let mut state = self.state.lock();
+        state.members.push(subscription);
+        self.load.fetch_add(2, Ordering::Relaxed);
+        state.members.len()
     }
 
     /// Removes a member and returns how many remain, or `None` if the session was not a member.
-    pub(super) fn leave(&self, number: u64) -> Option<usize> {
+    pub(super) fn leave(&self, number: u64, keeps_queue: bool) -> Option<usize> {
         let mut state = self.state.lock();
         let index = state
             .members
@@ -150,10 +174,9 @@ impl ShareGroup {
         if index < state.next {
             state.next -= 1;
         }
-        if state.members.is_empty() {
-            while let Some(copy) = state.queue.pop_front() {
-                state.queue.discard(copy);
-            }
+        state.keeps_queue = keeps_queue;
+        if state.members.is_empty() && !keeps_queue {
+            state.queue.discard_all();
         }
         if !has_responsive_member(&state) {
             state.queue.mark_overdue();
@@ -342,6 +365,8 @@ impl ShareGroup {
         let mut state = self.state.lock();
         let durable = has_durable_member(&state);
         for copy in copies.into_iter().rev() {
+            // A stored copy stays so until it has moved to another shard.
+            let durable = durable || (state.keeps_queue && copy.queue_id.is_some());
             state.queue.push_front(copy, durable);
         }
         self.drain_queue(&mut state);
@@ -367,7 +392,9 @@ impl ShareGroup {
                 Ok((index, _)) => {
                     self.record_assignment(state, index);
                 }
-                Err(copy) if state.members.is_empty() => state.queue.discard(copy),
+                Err(copy) if state.members.is_empty() && !state.keeps_queue => {
+                    state.queue.discard(copy)
+                }
                 Err(copy) => {
                     state.queue.put_back(copy);
                     break;

@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use tokio::time::Instant;
+
 use super::ShareSettings;
 use crate::config::QueueFull;
 use crate::session::{JournalToken, MessageCopy, Persister, QueueReservation};
@@ -36,6 +38,11 @@ fn allocate_start_seq() -> u64 {
     range * SEQ_RANGE + SEQ_RANGE / 2
 }
 
+/// Keeps new queues from using the range of a stored sequence number.
+pub(super) fn reserve_seq(seq: u64) {
+    NEXT_SEQ_RANGE.fetch_max(seq / SEQ_RANGE + 1, Ordering::Relaxed);
+}
+
 impl ShareQueue {
     pub(super) fn new(settings: &ShareSettings, persister: Persister) -> Self {
         let start = allocate_start_seq();
@@ -55,7 +62,6 @@ impl ShareQueue {
             self.seqs.start = copy.seq;
         }
         self.seqs.end = copy.seq + 1;
-        NEXT_SEQ_RANGE.fetch_max(copy.seq / SEQ_RANGE + 1, Ordering::Relaxed);
         copy.payload_reservation = self.reservation.force_reserve(&copy.message);
         self.count(&copy);
         self.copies.push_back(copy);
@@ -123,7 +129,23 @@ impl ShareQueue {
     /// Drops and counts a copy.
     pub(super) fn discard(&self, copy: MessageCopy) {
         self.count_lost();
-        self.persister.delete_copy(&copy, false);
+        self.delete(&copy);
+    }
+
+    pub(super) fn discard_all(&mut self) {
+        while let Some(copy) = self.pop_front() {
+            self.discard(copy);
+        }
+    }
+
+    /// Deletes the row of a copy that is no longer in the queue.
+    pub(super) fn delete(&self, copy: &MessageCopy) {
+        self.persister.delete_copy(copy, false);
+    }
+
+    /// Returns when the first message was received.
+    pub(super) fn oldest(&self) -> Option<Instant> {
+        self.copies.front().map(|copy| copy.message.received_at())
     }
 
     /// Drops a copy under the overflow policy.

@@ -1,6 +1,5 @@
 //! The [`Journal`] implementation that maps session changes to rows.
 
-use std::borrow::Cow;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,7 +9,6 @@ use std::time::Duration;
 use weida_bridge::BoxFuture;
 
 use super::{AwaitedBy, StoreWriter};
-use crate::auth::ClientLogin;
 use crate::codec::{PacketId, QoS, TopicFilter, Will};
 use crate::router::{Message, Subscription};
 use crate::session::{
@@ -29,9 +27,13 @@ impl Journal for StoreWriter {
         AtomicBatch::new(Some(self.batch_lock.read()))
     }
 
+    fn is_fenced(&self) -> bool {
+        self.store.is_fenced()
+    }
+
     fn save_session(&self, session: StoredKey, record: &SessionRecord<'_>) -> JournalToken {
         let key = keys::session(session);
-        let login = login_row(&record.login);
+        let login = PublisherRow::new(&record.login);
         let row = SessionRow {
             group: record.group.into(),
             principal: login.principal,
@@ -156,7 +158,8 @@ impl Journal for StoreWriter {
         let key = keys::retained(change.group, change.topic.as_bytes());
         let value = change.message.map(|message| {
             let mut row = message_row(message, &self.clock);
-            row.publisher = change.publisher.map(login_row).map(Box::new);
+            row.publisher = change.publisher.map(PublisherRow::new).map(Box::new);
+            row.version = Some(message.version()).filter(|version| *version != 0);
             encode_row(&key, &row)
         });
         let qos = change.message.map(|message| message.publish().qos);
@@ -222,20 +225,5 @@ impl Journal for StoreWriter {
         let commits = &mut state.pending.commits;
         commits.messages.remove_waiter(registered.messages, waiter);
         commits.sessions.remove_waiter(registered.sessions, waiter);
-    }
-}
-
-fn login_row(login: &ClientLogin) -> PublisherRow<'_> {
-    let (identity, session_ref) = (&login.identity, &login.session_ref);
-    let claims = identity.claims();
-    PublisherRow {
-        listener: Cow::Borrowed(&session_ref.listener),
-        principal: identity.principal().as_str().into(),
-        also: identity.names().skip(1).map(Cow::from).collect(),
-        user: identity.user_name().map(Cow::from),
-        claims: claims
-            .map(|(name, value)| (name.into(), value.into()))
-            .collect(),
-        client_id: Cow::Borrowed(&session_ref.client_id),
     }
 }

@@ -16,6 +16,7 @@ pub(crate) struct Disk(pub(crate) Arc<MemoryStore>);
 pub(crate) struct DiskHandle {
     disk: Arc<MemoryStore>,
     failed: AtomicBool,
+    fenced: AtomicBool,
 }
 
 impl Disk {
@@ -32,6 +33,7 @@ impl Disk {
         Arc::new(DiskHandle {
             disk: Arc::clone(&self.0),
             failed: AtomicBool::new(false),
+            fenced: AtomicBool::new(false),
         })
     }
 }
@@ -39,6 +41,10 @@ impl Disk {
 impl DiskHandle {
     pub(crate) fn kill(&self) {
         self.failed.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn fence(&self) {
+        self.fenced.store(true, Ordering::SeqCst);
     }
 
     pub(crate) fn restore(&self) {
@@ -72,5 +78,9 @@ impl Store for DiskHandle {
 
     fn stats(&self) -> BoxFuture<'_, Result<StoreStats, StoreError>> {
         Box::pin(async move { self.store_unless_failed()?.stats().await })
+    }
+
+    fn is_fenced(&self) -> bool {
+        self.fenced.load(Ordering::SeqCst)
     }
 }

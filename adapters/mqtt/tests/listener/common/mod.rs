@@ -1,6 +1,7 @@
 //! A test server with an in-memory route table, and configuration helpers.
 
 pub(crate) mod client;
+mod cluster;
 pub(crate) mod disk;
 pub(crate) mod log;
 
@@ -27,12 +28,14 @@ use weida_mqtt::metrics::ListenerMetrics;
 use weida_mqtt::{DrainReport, MQTT, MqttServer, RunError};
 
 pub(crate) use client::{Client, ConnectOptions};
+pub(crate) use cluster::TestCluster;
 pub(crate) use disk::Disk;
 
 pub(crate) const HOUR: u32 = 3600;
 
 /// A running MQTT server, stopped on drop.
 pub(crate) struct TestServer {
+    /// The first address. It is unspecified in a shard.
     pub(crate) addr: SocketAddr,
     pub(crate) addrs: Vec<SocketAddr>,
     pub(crate) metrics: Arc<ListenerMetrics>,
@@ -218,7 +221,7 @@ impl TestServer {
         let mut tasks = JoinSet::new();
         tasks.spawn(task.run(stop.clone()));
         Self {
-            addr: addrs[0],
+            addr: addrs.first().copied().unwrap_or_else(|| ([0; 4], 0).into()),
             addrs,
             metrics,
             handle,

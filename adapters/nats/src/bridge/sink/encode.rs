@@ -188,6 +188,7 @@ mod tests {
             to,
             allow_headers: HeaderNames::default(),
             needs_subscriber: false,
+            is_ordered: false,
             max_pending: 1,
         };
         let mut encoder = MessageEncoder::new(&NatsOptions::default(), &sink);

@@ -21,7 +21,7 @@ mod requester;
 mod stream;
 
 use weida_bridge::adapter::{ComponentContext, RouteEndSpec};
-use weida_bridge::engine::Unroutable;
+use weida_bridge::engine::{Ordering, Unroutable};
 use weida_bridge::{HeaderNames, Route, RouteTableError};
 
 use self::publisher::Publisher;
@@ -37,6 +37,8 @@ struct SinkSettings {
     /// Whether a message to a core subject counts as delivered only if it has a subscriber. Such
     /// messages carry a reply subject, at which the server reports "no responders".
     needs_subscriber: bool,
+    /// Whether the route sets `ordering`.
+    is_ordered: bool,
     /// Maximum number of requests that await a reply.
     max_pending: usize,
 }
@@ -56,6 +58,7 @@ pub(crate) fn sink(
             && (spec.sets_on_unroutable || !spec.accepts_loss)
             && !spec.route.is_request
             && !spec.carries_dead_letters,
+        is_ordered: spec.ordering != Ordering::None,
         max_pending: spec.max_pending_replies.max(spec.max_in_flight),
     };
     let sink = cx.sink(&config.route.id)?;

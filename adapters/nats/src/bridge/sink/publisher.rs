@@ -50,7 +50,7 @@ impl Publisher {
     pub(super) fn new(broker: &Broker, config: &SinkSettings, sink: SinkHandle) -> Self {
         Self {
             outbox: Outbox::new(broker, config, sink),
-            stream: StreamOptions::new(broker, &config.to),
+            stream: StreamOptions::new(broker, &config.to, config.is_ordered),
             needs_receipt: config.route.ack_on != AckOn::Sent || config.needs_subscriber,
             inbox_prefix: config
                 .needs_subscriber
@@ -97,6 +97,10 @@ impl Publisher {
                 deadline
                     .as_mut()
                     .reset(Instant::now() + connection.response_timeout);
+            }
+            if !context.is_only_server && stream.as_ref().is_some_and(StreamSession::is_silent) {
+                // The server may be cut off from the rest of its cluster.
+                return Err(reason::silent("the stream stopped responding"));
             }
             match &mut stream {
                 Some(stream) => stream.send(&mut self.outbox, connection, &context.metrics),

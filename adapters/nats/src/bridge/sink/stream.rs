@@ -34,11 +34,12 @@ pub(super) struct StreamOptions {
     inbox_prefix: Subject,
     /// `None` unless the stream is a bucket.
     lookups: Option<Lookups>,
+    is_ordered: bool,
 }
 
 impl StreamOptions {
     /// Returns `None` unless `target` is a stream or a bucket to write to.
-    pub(super) fn new(broker: &Broker, target: &Target) -> Option<Self> {
+    pub(super) fn new(broker: &Broker, target: &Target, is_ordered: bool) -> Option<Self> {
         let stream = match target {
             Target::Stream { stream, .. } => stream.clone(),
             Target::Put { bucket } => format!("KV_{bucket}"),
@@ -56,6 +57,7 @@ impl StreamOptions {
             name: format!("stream {stream}"),
             info_subject: format!("{api}.STREAM.INFO.{stream}").parse().ok(),
             inbox_prefix: broker.nats.inbox_prefix.clone(),
+            is_ordered,
         })
     }
 }
@@ -67,6 +69,13 @@ pub(super) struct StreamSession {
     timeout: Duration,
     next_token: u64,
     window: PublishWindow,
+    /// Whether each ordering key has one message in flight. An ordered route needs this for a
+    /// replicated stream, whose leader can drop a message just before its successor stores the next.
+    is_one_per_key: bool,
+    /// The times of the first and the last publish that went unanswered since the last response.
+    silence: Option<(Instant, Instant)>,
+    /// Whether the server has reported that the stream does not exist.
+    is_missing: bool,
     monitor: BucketMonitor,
     /// The stream's subjects according to the last `STREAM.INFO` response.
     subjects: Option<Vec<String>>,
@@ -92,6 +101,9 @@ impl StreamSession {
             timeout: connection.response_timeout,
             next_token: INFO_TOKEN + 1,
             window: PublishWindow::new(connection.response_timeout, Instant::now()),
+            is_one_per_key: options.is_ordered,
+            silence: None,
+            is_missing: false,
             monitor: BucketMonitor::default(),
             subjects: None,
             assumed_capacity: Capacity::NONE,
@@ -104,6 +116,16 @@ impl StreamSession {
 
     pub(super) const fn is_bucket(&self) -> bool {
         self.options.lookups.is_some()
+    }
+
+    /// Returns whether the server has kept reading publishes that the stream does not answer.
+    pub(super) fn is_silent(&self) -> bool {
+        !self.is_missing && (self.silence).is_some_and(|(first, last)| last >= first + self.timeout)
+    }
+
+    fn on_unanswered(&mut self) {
+        let now = Instant::now();
+        self.silence.get_or_insert((now, now)).1 = now;
     }
 
     fn request_info(&mut self, connection: &mut Connection) {
@@ -148,6 +170,9 @@ impl StreamSession {
         let mut busy_keys: Option<HashSet<u64>> = None;
         // The ordering keys that wait for a lookup.
         let mut waiting_keys = HashSet::new();
+        let oldest = outbox.in_flight.front();
+        let may_pipeline = !self.is_one_per_key
+            && !oldest.is_some_and(|message| self.window.may_have_lost(message.token));
         let mut next = 0;
         while connection.is_writable()
             && let Some(key) = outbox.unsent.get(next).map(|delivery| delivery.key)
@@ -162,7 +187,10 @@ impl StreamSession {
                 continue;
             }
             let delivery = &outbox.unsent[next];
-            if busy_keys.is_some() || !self.window.try_pipeline(stored_size(delivery)) {
+            if !may_pipeline
+                || busy_keys.is_some()
+                || !self.window.try_pipeline(stored_size(delivery))
+            {
                 let keys = outbox.in_flight.iter().map(|message| message.key);
                 if !busy_keys
                     .get_or_insert_with(|| keys.collect())
@@ -221,6 +249,9 @@ impl StreamSession {
         else {
             return;
         };
+        if !matches!(result, Err(ApiError::Request(_))) {
+            (self.silence, self.is_missing) = (None, false);
+        }
         match result {
             Ok(is_duplicate) => {
                 self.assumed_capacity = Capacity::UNLIMITED;
@@ -264,6 +295,9 @@ impl StreamSession {
             ),
         };
         if outcome == Outcome::Unavailable {
+            if matches!(error, ApiError::Request(_)) {
+                self.on_unanswered();
+            }
             self.window.on_unavailable();
             outbox.return_to_route(message, outcome, &reason);
         } else {
@@ -276,7 +310,12 @@ impl StreamSession {
         if self.is_bucket() && self.monitor.on_info(&info) {
             outbox.sink.request_resync();
         }
+        self.is_missing = info.as_ref().is_err_and(|error| error.is(code::NO_STREAM));
         let info = info.ok();
+        if let Some(info) = &info {
+            let is_replicated = info["config"]["num_replicas"].as_u64() > Some(1);
+            self.is_one_per_key = self.options.is_ordered && is_replicated;
+        }
         self.subjects = info.as_ref().and_then(|info| {
             serde_json::from_value(info.pointer("/config/subjects")?.clone()).ok()
         });
@@ -330,6 +369,7 @@ impl StreamSession {
             }
             Some(StallAction::Resend { below }) => {
                 self.window.on_unavailable();
+                self.on_unanswered();
                 let unacked = outbox
                     .in_flight
                     .partition_point(|message| message.token < below);

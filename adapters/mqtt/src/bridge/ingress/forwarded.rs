@@ -1,0 +1,77 @@
+//! The publishes of one connection that are on their way to other shards of a cluster.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use crate::io::PublishVerdict;
+use crate::router::{ForwardResult, Forwarded};
+
+/// The number of publishes at which the connection is no longer read. It is far below the size of a
+/// subscriber's queue, so that another shard can slow the publisher down in time.
+const MAX_PUBLISHES: usize = 256;
+/// The size of the publishes at which the connection is no longer read.
+const MAX_BYTES: usize = 2 << 20;
+
+/// The unfinished publishes, oldest first.
+#[derive(Default)]
+pub(super) struct ForwardedPublishes {
+    /// Each has its serial number, unless it is QoS 0, and its size.
+    publishes: VecDeque<(Option<u64>, usize, Arc<Forwarded>)>,
+    bytes: usize,
+    /// Whether the queue to a shard was filling up when one of them was added.
+    is_congested: bool,
+}
+
+impl ForwardedPublishes {
+    pub(super) fn push(&mut self, serial: Option<u64>, bytes: usize, forwarded: Arc<Forwarded>) {
+        self.is_congested |= forwarded.is_congested();
+        self.bytes += bytes;
+        self.publishes.push_back((serial, bytes, forwarded));
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.publishes.len()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.is_congested || self.publishes.len() >= MAX_PUBLISHES || self.bytes >= MAX_BYTES
+    }
+
+    /// Reports the results that are ready. Acknowledgements are sent in order, so this stops at the
+    /// first unfinished publish unless it has to make room.
+    pub(super) fn poll(&mut self, cx: &Context<'_>, settled: &mut impl FnMut(u64, PublishVerdict)) {
+        let is_full = self.is_full();
+        let mut finish = |(serial, bytes, forwarded): &(Option<u64>, usize, Arc<Forwarded>)| {
+            let Poll::Ready((result, _)) = forwarded.poll(cx) else {
+                return false;
+            };
+            self.bytes -= bytes;
+            if let Some(serial) = serial {
+                settled(*serial, verdict(result));
+            }
+            true
+        };
+        if is_full {
+            self.publishes.retain(|publish| !finish(publish));
+        } else {
+            while self.publishes.front().is_some_and(&mut finish) {
+                self.publishes.pop_front();
+            }
+        }
+        self.is_congested &= !self.publishes.is_empty();
+    }
+}
+
+fn verdict(result: ForwardResult) -> PublishVerdict {
+    match result {
+        ForwardResult::NoSubscriber => PublishVerdict::NoSubscribers,
+        ForwardResult::Rejected
+        | ForwardResult::Full
+        | ForwardResult::Lost
+        | ForwardResult::Sent
+        | ForwardResult::Delivered
+        | ForwardResult::Stored => PublishVerdict::Accepted,
+        ForwardResult::Unknown => PublishVerdict::Withheld,
+    }
+}

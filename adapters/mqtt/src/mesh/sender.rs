@@ -1,0 +1,123 @@
+//! Sends the messages of one link, and applies the filters and results that come back.
+
+use std::convert::Infallible;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use parking_lot::Mutex;
+use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
+use tokio::time::{Instant, sleep};
+use tracing::debug;
+use weida_bridge::cluster::Channel;
+
+use super::wire::{self, FrameBuffer, PublishFrame, ReceiverFrame, SenderFrame};
+use super::{MeshState, SERVICE};
+use crate::router::ForwardResult;
+
+/// The size of the messages in one write.
+const BATCH_BYTES: usize = 64 << 10;
+
+/// The pause after a channel has ended.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+
+/// A version of the filters, which is confirmed after the message with the given sequence number.
+/// The earlier messages were matched against older filters.
+type PendingConfirmation = Mutex<Option<(u64, u64)>>;
+
+/// Keeps a channel to `shard` open until the mesh stops.
+pub(super) async fn run(mesh: Arc<MeshState>, shard: usize) {
+    let link = mesh.peers.link(shard);
+    let reconnect = async {
+        loop {
+            let (read, write) = tokio::io::split(mesh.network.connect(shard, SERVICE).await);
+            link.set_up();
+            let confirmation = PendingConfirmation::default();
+            let Err(error) = tokio::select! {
+                // The last results of a shard that has stopped must be read before a write fails.
+                biased;
+                result = receive(&mesh, shard, read, &confirmation) => result,
+                result = send(&mesh, shard, write, &confirmation) => result,
+            };
+            link.set_down();
+            debug!(shard, %error, "channel to another shard has ended");
+            sleep(RECONNECT_DELAY).await;
+        }
+    };
+    let _: Option<Infallible> = mesh.stop.run_until_cancelled(reconnect).await;
+}
+
+async fn send(
+    mesh: &MeshState,
+    shard: usize,
+    mut io: WriteHalf<Channel>,
+    confirmation: &PendingConfirmation,
+) -> io::Result<Infallible> {
+    let (link, mut frames, mut batch) =
+        (mesh.peers.link(shard), FrameBuffer::default(), Vec::new());
+    io.write_u8(wire::VERSION).await?;
+    frames.push(&SenderFrame::Hello {
+        shard: mesh.shard.index,
+        epoch: mesh.shard.epoch,
+        id: mesh.id,
+    });
+    loop {
+        let (sent, now) = (link.take(BATCH_BYTES, &mut batch), Instant::now());
+        for (sequence, follows, forward) in batch.drain(..) {
+            let frame = PublishFrame::new(sequence, follows, &forward, now);
+            frames.push(&SenderFrame::Publish(Box::new(frame)));
+        }
+        let due = confirmation.lock().take_if(|(_, after)| *after <= sent);
+        if let Some((version, _)) = due {
+            frames.push(&SenderFrame::Confirm(version));
+        }
+        // An old retained message would get a new version, and replace those of the next owner.
+        if mesh.journal.is_fenced() {
+            return std::future::pending().await;
+        }
+        match frames.is_empty() {
+            true => link.has_work.notified().await,
+            false => frames.write_to(&mut io).await?,
+        }
+    }
+}
+
+async fn receive(
+    mesh: &MeshState,
+    shard: usize,
+    io: ReadHalf<Channel>,
+    confirmation: &PendingConfirmation,
+) -> io::Result<Infallible> {
+    let (link, mut frames) = (mesh.peers.link(shard), wire::reader(io));
+    let (mut changes, mut is_first) = (Vec::new(), true);
+    loop {
+        match wire::decode(frames.next().await)? {
+            ReceiverFrame::Filters(more) => changes.extend(more),
+            ReceiverFrame::Version(version, clock) => {
+                mesh.peers.observe(clock);
+                let replaces_all = std::mem::take(&mut is_first);
+                mesh.peers
+                    .apply(shard, &std::mem::take(&mut changes), replaces_all);
+                mesh.notify_routes();
+                // A pending confirmation keeps its position, so that new filters cannot delay it.
+                let mut pending = confirmation.lock();
+                *pending = Some((
+                    version,
+                    pending.map_or_else(|| link.last(), |(_, after)| after),
+                ));
+                link.has_work.notify_one();
+            }
+            ReceiverFrame::Result(sequence, result) => link.finish(sequence, result, None),
+            ReceiverFrame::Reply(sequence, row) => {
+                let reply = row.into_publish().map(|(reply, _)| Box::new(reply));
+                link.finish(sequence, ForwardResult::Delivered, reply);
+            }
+            ReceiverFrame::Slow(sequence) => link.mark_slow(sequence),
+            ReceiverFrame::Stalled(sequence, sessions) => {
+                link.mark_stalled(sequence, shard, sessions)
+            }
+            ReceiverFrame::Retry => mesh.notify_routes(),
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Balances shared subscriptions whose members are on several shards.
+//!
+//! Each shard has its own queue for such a subscription. It reports how many members it has, and
+//! moves its queue to another shard if its own members have left or do not keep up.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::MeshState;
+use crate::router::{ForwardMode, ForwardResult, Router, ShareGroup, StoredQueues};
+
+/// The interval at which the members of each shared subscription are counted.
+const INTERVAL: Duration = Duration::from_millis(200);
+
+/// The most messages of one queue that are moved at once.
+const BATCH_MESSAGES: usize = 64;
+
+/// Runs until the mesh stops. A message that is being moved then stays in this shard's store.
+///
+/// `unclaimed` has the queues that an earlier owner of this shard did not finish moving.
+pub(super) async fn balance(mesh: Arc<MeshState>, unclaimed: StoredQueues) {
+    let mut unclaimed = Some(unclaimed);
+    let (mut moves, mut moving) = (FuturesUnordered::new(), HashSet::new());
+    let mut ticks = interval(INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        if let Some(mut queues) = unclaimed.take_if(|_| mesh.peers.knows_all()) {
+            for (_, group) in (mesh.groups)() {
+                group.router.adopt_shared_queues(&mut queues);
+            }
+            queues.delete(&*mesh.journal);
+        }
+        tokio::select! {
+            () = mesh.stop.cancelled() => return,
+            Some(number) = moves.next() => {
+                moving.remove(&number);
+            }
+            _ = ticks.tick() => for (_, group) in (mesh.groups)() {
+                for share in group.router.measure_shares(Instant::now()) {
+                    if moving.insert(share.number()) {
+                        moves.push(move_queue(Arc::clone(&group.router), share));
+                    }
+                }
+            },
+        }
+    }
+}
+
+/// Moves messages for as long as another shard can take them. Returns the subscription's number.
+async fn move_queue(router: Arc<Router>, share: Arc<ShareGroup>) -> u64 {
+    // The other shard reports a full queue instead of dropping the message.
+    let mode = ForwardMode::Routed {
+        confirm: true,
+        backpressure: true,
+    };
+    while let Some(remote) = router.remote()
+        && share.needs_relief(Instant::now())
+        && let Some(shard) = remote.shard_for(share.filter(), !share.is_abandoned())
+    {
+        let copies = share.take(BATCH_MESSAGES).into_iter();
+        let sent = Vec::from_iter(copies.map(|copy| {
+            let forwarded = remote.pass_on(shard, share.filter(), &copy.message, mode, 0);
+            (copy, forwarded)
+        }));
+        let mut returned = Vec::new();
+        for (copy, forwarded) in sent {
+            match forwarded.wait().await.0 {
+                result @ (ForwardResult::Rejected
+                | ForwardResult::Sent
+                | ForwardResult::Delivered
+                | ForwardResult::Stored) => share.finish_move(copy, result),
+                ForwardResult::NoSubscriber
+                | ForwardResult::Full
+                | ForwardResult::Lost
+                | ForwardResult::Unknown => returned.push(copy),
+            }
+        }
+        if !returned.is_empty() {
+            share.requeue(returned);
+            break;
+        }
+    }
+    share.number()
+}

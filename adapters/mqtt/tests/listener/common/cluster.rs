@@ -1,0 +1,136 @@
+//! A cluster of shards and front ends on one in-process network.
+
+use std::sync::Arc;
+
+use weida_bridge::cluster::{ClusterContext, Shard, ShardNetwork, shard_of};
+use weida_bridge::{MemoryRouteTable, RouteTable, Store};
+use weida_mqtt::config::Config;
+
+use super::{Client, ConnectOptions, Disk, TestServer, context};
+
+/// Running shards and front ends. Each has its own users, bans and metrics.
+pub(crate) struct TestCluster {
+    pub(crate) network: Arc<ShardNetwork>,
+    /// The configuration of the shards and front ends that start from now on.
+    pub(crate) config: Config,
+    pub(crate) disks: Vec<Disk>,
+    /// The first front end.
+    pub(crate) front: TestServer,
+    shards: Vec<Option<TestServer>>,
+    epoch: u64,
+}
+
+impl TestCluster {
+    /// Starts `shards` shards without routes, and one front end.
+    pub(crate) async fn start(config: Config, shards: usize) -> Self {
+        let mut cluster = Self::without_owners(config, shards).await;
+        for index in 0..shards {
+            cluster.start_shard(index).await;
+        }
+        cluster
+    }
+
+    /// Starts only the front end.
+    pub(crate) async fn without_owners(config: Config, shards: usize) -> Self {
+        let network = ShardNetwork::new(shards);
+        Self {
+            front: start_front_end(&config, &network, Arc::new(MemoryRouteTable::new())).await,
+            network,
+            config,
+            disks: (0..shards).map(|_| Disk::new()).collect(),
+            shards: (0..shards).map(|_| None).collect(),
+            epoch: 0,
+        }
+    }
+
+    /// Starts another front end.
+    pub(crate) async fn add_front(&self) -> TestServer {
+        self.add_front_with(Arc::new(MemoryRouteTable::new())).await
+    }
+
+    /// Like `add_front`. `routes` receives the rejections.
+    pub(crate) async fn add_front_with(&self, routes: Arc<dyn RouteTable>) -> TestServer {
+        start_front_end(&self.config, &self.network, routes).await
+    }
+
+    /// Starts a shard on its disk, with a higher epoch.
+    pub(crate) async fn start_shard(&mut self, index: usize) {
+        let (config, routes) = (self.config.clone(), MemoryRouteTable::new());
+        self.start_shard_with(index, &config, routes).await;
+    }
+
+    /// Like `start_shard`, with the shard's own configuration and routes.
+    pub(crate) async fn start_shard_with(
+        &mut self,
+        index: usize,
+        config: &Config,
+        routes: MemoryRouteTable,
+    ) {
+        self.epoch += 1;
+        let store = self.disks[index].open();
+        let mut cx = context(Arc::new(routes), Some(Arc::clone(&store) as Arc<dyn Store>));
+        Arc::get_mut(&mut cx.process).unwrap().cluster = Some(ClusterContext {
+            network: Arc::clone(&self.network),
+            shard: Some(Shard {
+                index,
+                epoch: self.epoch,
+            }),
+        });
+        self.shards[index] = Some(TestServer::serve(config, &cx, Some(store)).await);
+    }
+
+    /// Drains a shard, as for a handover.
+    pub(crate) async fn stop_shard(&mut self, index: usize) {
+        self.shards[index].take().unwrap().stop().await;
+    }
+
+    /// Simulates a crash of a shard.
+    pub(crate) async fn kill_shard(&mut self, index: usize) {
+        self.shards[index].take().unwrap().kill().await;
+    }
+
+    /// Ends the lease of a shard, which keeps running as if it had just resumed from a pause.
+    pub(crate) fn fence_shard(&self, index: usize) {
+        self.shard(index).store.as_ref().unwrap().fence();
+    }
+
+    /// Returns a running shard.
+    pub(crate) fn shard(&self, index: usize) -> &TestServer {
+        self.shards[index].as_ref().unwrap()
+    }
+
+    /// Returns a client ID that starts with `name` and belongs to shard `index`.
+    pub(crate) fn id_on(&self, index: usize, name: &str) -> String {
+        let mut ids = (0..).map(|number| format!("{name}-{number}"));
+        ids.find(|id| shard_of(id.as_bytes(), self.shards.len()) == index)
+            .unwrap()
+    }
+
+    /// Connects through the first front end, and asserts that the shard accepts.
+    pub(crate) async fn connect(&self, options: ConnectOptions) -> Client {
+        Client::connect(self.front.addr, options).await
+    }
+
+    /// Connects an MQTT 5 client with a clean session on shard `index`.
+    pub(crate) async fn client_on(&self, index: usize, name: &str) -> Client {
+        self.front.client(&self.id_on(index, name)).await
+    }
+}
+
+async fn start_front_end(
+    config: &Config,
+    network: &Arc<ShardNetwork>,
+    routes: Arc<dyn RouteTable>,
+) -> TestServer {
+    let mut cx = context(routes, None);
+    Arc::get_mut(&mut cx.process).unwrap().cluster = Some(ClusterContext {
+        network: Arc::clone(network),
+        shard: None,
+    });
+    let config = Config {
+        ingress: Vec::new(),
+        egress: Vec::new(),
+        ..config.clone()
+    };
+    TestServer::serve(&config, &cx, None).await
+}

@@ -1,0 +1,222 @@
+//! Runs three NATS servers and the gateways on them, and reads their resource use.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep};
+use weida_testkit::{NatsServer, NatsVersion, Process, eventually_some, free_address};
+
+use super::harness::BenchResult;
+
+/// The time limit for each step of a setup.
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+/// The servers have this configuration whether or not clients use their MQTT listener.
+const SERVER_CONFIG: &str = "mqtt { host: 127.0.0.1, port: -1, stream_replicas: 3 }";
+
+/// The number of gateways and shards. Without gateways, clients connect to the servers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Layout {
+    pub(crate) gateways: usize,
+    pub(crate) shards: usize,
+}
+
+/// A running cluster, killed on drop.
+pub(crate) struct Cluster {
+    /// The MQTT listeners.
+    pub(crate) listeners: Vec<SocketAddr>,
+    gateways: Vec<Process>,
+    servers: Vec<NatsServer>,
+    dir: TempDir,
+}
+
+/// The resources that a group of processes has used so far.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Usage {
+    pub(crate) cpu_seconds: f64,
+    pub(crate) resident_bytes: f64,
+}
+
+/// The totals of the shards' streams, for one replica.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LogSize {
+    pub(crate) records: f64,
+    /// The size of the records that have not been purged.
+    pub(crate) bytes: f64,
+    pub(crate) purged_records: f64,
+}
+
+impl Cluster {
+    /// Starts a cluster, and waits until its shards are balanced.
+    pub(crate) async fn start(layout: Layout, extra_config: &str) -> BenchResult<Self> {
+        let servers = NatsServer::start_cluster(NatsVersion::Current, 3, SERVER_CONFIG).await;
+        let mut cluster = Self {
+            listeners: Vec::new(),
+            gateways: Vec::new(),
+            servers,
+            dir: tempfile::tempdir()?,
+        };
+        if layout.gateways == 0 {
+            cluster.listeners = cluster.servers.iter().map(mqtt_address).collect();
+            return Ok(cluster);
+        }
+        let key = cluster.dir.path().join("identity.key");
+        let mut init = tokio::process::Command::new(super::program::gateway());
+        init.args(["identity", "init", "--key-file"]).arg(&key);
+        assert!(init.output().await?.status.success());
+        let mut admins = Vec::new();
+        for _ in 0..layout.gateways {
+            admins.push(cluster.add_gateway(layout, &key, extra_config).await?);
+        }
+        let deadline = Instant::now() + TIMEOUT;
+        while !is_balanced(&admins, layout.shards).await {
+            if Instant::now() > deadline || !cluster.gateways.iter_mut().all(Process::is_running) {
+                let logs = Vec::from_iter(cluster.gateways.iter().map(Process::stderr));
+                return Err(format!("the shards are not balanced: {logs:#?}").into());
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        Ok(cluster)
+    }
+
+    /// Starts a gateway, and returns its admin address.
+    async fn add_gateway(
+        &mut self,
+        Layout { shards, .. }: Layout,
+        key: &Path,
+        extra_config: &str,
+    ) -> BenchResult<SocketAddr> {
+        let (mqtt, admin) = (free_address(), free_address());
+        let urls = Vec::from_iter(self.servers.iter().map(NatsServer::url));
+        let bind = match shards {
+            1 => "",
+            _ => r#"bind = "127.0.0.1:0""#,
+        };
+        let config = format!(
+            r##"
+gateway.data_dir = "{port}"
+identity.key_file = {key:?}
+store.min_free_disk = "0B"
+admin.bind = "{admin}"
+limits.new_connections_per_second = 1000000
+
+[cluster]
+name = "bench"
+broker = "nats"
+shards = {shards}
+{bind}
+
+[[broker]]
+name = "nats"
+url = {urls:?}
+
+[[listener]]
+name = "devices"
+protocol = "mqtt"
+bind = "{mqtt}"
+auth = ["anonymous"]
+anonymous_sessions = true
+max_sessions = 12000
+
+[[acl]]
+principals = ["anonymous"]
+publish = ["#"]
+subscribe = ["#"]
+{extra_config}"##,
+            port = mqtt.port()
+        );
+        let file = self.dir.path().join(format!("{}.toml", mqtt.port()));
+        std::fs::write(&file, config)?;
+        let gateway = Process::builder(super::program::gateway())
+            .args(["run", "--log", "warn", "--config"])
+            .arg(file);
+        self.gateways.push(gateway.spawn().await?);
+        self.listeners.push(mqtt);
+        Ok(admin)
+    }
+
+    /// Returns the usage of all gateways and of all servers.
+    pub(crate) fn usage(&self) -> BenchResult<[Usage; 2]> {
+        let servers = self.servers.iter().map(|server| &server.process);
+        Ok([total_usage(&self.gateways)?, total_usage(servers)?])
+    }
+
+    pub(crate) async fn log_size(&self) -> BenchResult<LogSize> {
+        let client = async_nats::connect(self.servers[0].url()).await?;
+        let list = || async {
+            let reply = client.request("$JS.API.STREAM.LIST", "".into()).await;
+            let reply: Value = serde_json::from_slice(&reply.ok()?.payload).ok()?;
+            let streams = reply["streams"].as_array().cloned();
+            streams.filter(|_| reply["missing"].is_null())
+        };
+        let streams = eventually_some(list, TIMEOUT).await;
+        let mut size = LogSize::default();
+        for stream in streams.ok_or("JetStream does not list its streams")? {
+            if stream["config"]["name"] != "WEIDA_MEMBERS_bench" {
+                let number = |key: &str| stream["state"][key].as_f64().unwrap();
+                size.records += number("last_seq");
+                size.bytes += number("bytes");
+                size.purged_records += number("last_seq") - number("messages");
+            }
+        }
+        Ok(size)
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        let servers = self.servers.iter_mut().map(|server| &mut server.process);
+        for process in self.gateways.iter_mut().chain(servers) {
+            // The process may have exited already.
+            drop(process.kill());
+        }
+    }
+}
+
+fn mqtt_address(server: &NatsServer) -> SocketAddr {
+    let log = server.process.stderr();
+    let found = log.iter().find_map(|line| line.split_once("mqtt://"));
+    found.unwrap().1.trim().parse().unwrap()
+}
+
+/// Returns whether every gateway is ready and serves its share of the shards.
+async fn is_balanced(admins: &[SocketAddr], shards: usize) -> bool {
+    for admin in admins {
+        let mut owned = 0;
+        for shard in 0..shards {
+            owned += usize::from(serves(*admin, shard).await.unwrap_or(false));
+        }
+        if owned != shards / admins.len() {
+            return false;
+        }
+    }
+    true
+}
+
+async fn serves(admin: SocketAddr, shard: usize) -> std::io::Result<bool> {
+    let mut stream = TcpStream::connect(admin).await?;
+    let request = format!("GET /readyz?shard={shard} HTTP/1.1\r\nhost: {admin}\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    let mut status = [0; 12];
+    stream.read_exact(&mut status).await?;
+    Ok(status.ends_with(b" 200"))
+}
+
+fn total_usage<'a>(processes: impl IntoIterator<Item = &'a Process>) -> BenchResult<Usage> {
+    const TICKS_PER_SECOND: f64 = 100.0;
+    let mut total = Usage::default();
+    for process in processes {
+        // Unlike `Process::cpu_time`, `utime` and `stime` include the threads that have exited.
+        let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.pid()))?;
+        let (_, fields) = stat.rsplit_once(") ").unwrap();
+        for ticks in fields.split(' ').skip(11).take(2) {
+            total.cpu_seconds += ticks.parse::<f64>()? / TICKS_PER_SECOND;
+        }
+        total.resident_bytes += process.resident_bytes()? as f64;
+    }
+    Ok(total)
+}

@@ -1,0 +1,61 @@
+//! Compares a gateway cluster with nats-server's own MQTT listener, on three servers with three
+//! replicas. Then prints the costs of a message, a client and a reconnect with 1, 2 and 3 gateways.
+//!
+//! ```text
+//! compat-tests/bench cluster [--case NAME] [--pairs N] [--seconds S] [--json FILE] [--smoke]
+//! ```
+//!
+//! `--case costs` prints only the costs. `--operations N` sets the number of idle clients.
+#![expect(clippy::print_stdout, reason = "a benchmark reports to its terminal")]
+#![expect(clippy::unwrap_used, reason = "a failed step ends the benchmark")]
+
+#[expect(dead_code, reason = "shared with other benchmarks")]
+#[path = "../mqtt/client.rs"]
+mod client;
+#[expect(dead_code, reason = "shared with other benchmarks")]
+#[path = "../shared/harness.rs"]
+mod harness;
+#[expect(dead_code, reason = "shared with other benchmarks")]
+#[path = "../routes/nats.rs"]
+mod nats;
+#[path = "../shared/program.rs"]
+mod program;
+
+mod cluster;
+mod costs;
+mod devices;
+mod plan;
+mod traffic;
+
+use harness::{BenchResult, Options};
+
+#[tokio::main]
+async fn main() -> BenchResult {
+    // Fewer rounds than the other benchmarks, because each starts two clusters.
+    let defaults = ["--pairs", "3"].map(String::from);
+    let options = Options::parse(defaults.into_iter().chain(std::env::args().skip(1)))?;
+    let sizes = plan::Sizes::new(&options);
+    let case = options.case.as_deref();
+    let compare = Box::pin(async {
+        if case == Some("costs") {
+            return Ok(());
+        }
+        let mut sampler = plan::Sampler::new(sizes);
+        harness::run(plan::CASES, &options, async |case, contender| {
+            sampler.sample(case.workload, contender).await
+        })
+        .await
+    });
+    let costs = Box::pin(async {
+        match case {
+            None | Some("costs") => costs::print(sizes).await,
+            Some(_) => Ok(()),
+        }
+    });
+    // A smoke run mostly waits for the servers to elect leaders.
+    if options.is_smoke {
+        return tokio::try_join!(compare, costs).map(drop);
+    }
+    compare.await?;
+    costs.await
+}

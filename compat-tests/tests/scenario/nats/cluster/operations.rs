@@ -1,0 +1,329 @@
+//! Import, mismatched settings and compaction, with a single NATS server.
+
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, sleep, timeout};
+use weida_testkit::{
+    NatsServer, NatsVersion, Process, Ready, Signal, bin, eventually_some, free_port,
+};
+
+use super::acceptance::RECOVERY_TIMEOUT;
+use super::load::id_on_shard;
+use crate::harness::{TIMEOUT, http_get, run_command};
+use crate::nats::NatsClient;
+use crate::raw_mqtt::{encode_string, packet, puback, publish};
+
+/// The files and ports of one gateway.
+struct Site {
+    folder: TempDir,
+    mqtt: u16,
+    admin: u16,
+}
+
+impl Site {
+    fn new() -> Self {
+        Self {
+            folder: tempfile::tempdir().unwrap(),
+            mqtt: free_port(),
+            admin: free_port(),
+        }
+    }
+
+    fn configure(&self, key: &Path, servers: &[NatsServer], tables: &str) {
+        let Self { mqtt, admin, .. } = self;
+        let urls = Vec::from_iter(servers.iter().map(NatsServer::url));
+        let text = format!(
+            r##"
+gateway.data_dir = "data"
+identity.key_file = {key:?}
+store.min_free_disk = "0B"
+admin.bind = "127.0.0.1:{admin}"
+[[broker]]
+name = "nats"
+url = {urls:?}
+reconnect = {{ min = "10ms", max = "200ms" }}
+[[listener]]
+name = "devices"
+protocol = "mqtt"
+bind = "127.0.0.1:{mqtt}"
+auth = ["anonymous"]
+anonymous_sessions = true
+mqtt.queue_messages = 1000000
+[[acl]]
+principals = ["anonymous"]
+publish = ["#"]
+subscribe = ["#"]
+{tables}
+"##
+        );
+        std::fs::write(self.folder.path().join("gateway.toml"), text).unwrap();
+    }
+
+    async fn start(&self, ready_line: &str) -> Process {
+        let process = Process::builder(bin("weida-gateway").unwrap())
+            .args(["--config", "gateway.toml", "--log", "info", "run"])
+            .current_dir(self.folder.path())
+            .ready(Ready::Line(ready_line.to_owned()))
+            .ready_within(TIMEOUT);
+        process.spawn().await.unwrap()
+    }
+
+    /// Runs a command, and returns whether it succeeded, and its output.
+    async fn command(&self, arguments: &[&str]) -> (bool, String) {
+        let config = self.folder.path().join("gateway.toml");
+        let arguments = [&["--config", config.to_str().unwrap()], arguments].concat();
+        let (code, out, err) = run_command(bin("weida-gateway").unwrap(), &arguments, b"").await;
+        (code == Some(0), out + &err)
+    }
+
+    async fn status(&self) -> Value {
+        let admin = format!("http://127.0.0.1:{}", self.admin);
+        serde_json::from_str(&http_get(&admin, "/api/v1/status").await).unwrap()
+    }
+}
+
+/// An MQTT 3.1.1 connection with a persistent session.
+struct Client {
+    stream: BufReader<TcpStream>,
+    has_session: bool,
+}
+
+impl Client {
+    /// Retries until the gateway accepts the client. A standby does not listen.
+    async fn connect(port: u16, id: &str) -> Self {
+        let attempt = async || {
+            let stream = TcpStream::connect(("127.0.0.1", port)).await?;
+            let mut client = Self {
+                stream: BufReader::new(stream),
+                has_session: false,
+            };
+            let body = [&b"\0\x04MQTT\x04\0\0\0"[..], &encode_string(id)].concat();
+            client.stream.write_all(&packet(0x10, &body)).await?;
+            match &client.receive().await?.1[..] {
+                [flags, 0] => client.has_session = *flags == 1,
+                _ => return Err(io::Error::other("refused")),
+            }
+            Ok(client)
+        };
+        let until = Instant::now() + RECOVERY_TIMEOUT;
+        loop {
+            if let Ok(client) = attempt().await {
+                return client;
+            }
+            assert!(Instant::now() < until, "no gateway accepts {id}");
+            sleep(Duration::from_millis(200)).await;
+        }
+    }
+
+    /// Returns the first byte and the body of the next packet, which must be short.
+    async fn receive(&mut self) -> io::Result<(u8, Vec<u8>)> {
+        let read = async {
+            let first = self.stream.read_u8().await?;
+            let mut body = vec![0; self.stream.read_u8().await?.into()];
+            self.stream.read_exact(&mut body).await?;
+            Ok((first, body))
+        };
+        timeout(TIMEOUT, read).await?
+    }
+
+    async fn request(&mut self, packet: &[u8]) -> io::Result<()> {
+        self.stream.write_all(packet).await?;
+        self.receive().await.map(drop)
+    }
+
+    /// Creates a session that subscribes to all readings, and disconnects.
+    async fn subscribe_offline(port: u16) {
+        let subscribe = [&[0, 1][..], &encode_string("plant/#"), &[1]].concat();
+        while (Self::connect(port, "reader").await)
+            .request(&packet(0x82, &subscribe))
+            .await
+            .is_err()
+        {}
+    }
+
+    /// Receives and acknowledges a QoS 1 message, and returns its payload.
+    async fn next_message(&mut self) -> io::Result<Vec<u8>> {
+        let (_, body) = self.receive().await?;
+        let (id, payload) = body[2 + usize::from(body[1])..].split_at(2);
+        let id = u16::from_be_bytes([id[0], id[1]]);
+        self.stream.write_all(&puback(id)).await?;
+        Ok(payload.to_vec())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_over() {
+    const CLUSTER: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1";
+    let servers = [NatsServer::start(NatsVersion::Current).await];
+    let (first, second) = (Site::new(), Site::new());
+    let key = first.folder.path().join("key");
+    first.configure(&key, &servers, "");
+    let mut single = first.start("LIF001").await;
+    Client::subscribe_offline(first.mqtt).await;
+    let mut device = Client::connect(first.mqtt, "device").await;
+    device
+        .request(&publish("plant/1", 1, b"old"))
+        .await
+        .unwrap();
+    single.stop(TIMEOUT).await.unwrap();
+
+    first.configure(&key, &servers, CLUSTER);
+    let (is_ok, output) = first.command(&["run"]).await;
+    assert!(!is_ok && output.contains("cluster import"), "{output}");
+    let (is_ok, output) = first.command(&["cluster", "import"]).await;
+    assert!(is_ok, "{output}");
+    let not_a_store = second.folder.path().to_str().unwrap();
+    let replace = ["cluster", "import", not_a_store, "--replace"];
+    assert!(!first.command(&replace).await.0);
+    let mut active = first.start("LIF001").await;
+    assert!(first.command(&["bans", "add", "client-id:thief"]).await.0);
+
+    for (key, cluster, difference) in [
+        (&*second.folder.path().join("key"), CLUSTER, "key_file"),
+        (&key, &CLUSTER.replace("= 1", "= 3"), "num_replicas"),
+    ] {
+        second.configure(key, &servers, cluster);
+        let (is_ok, output) = second.command(&["run"]).await;
+        assert!(!is_ok && output.contains(difference), "{output}");
+    }
+    second.configure(&key, &servers, CLUSTER);
+    let _standby = second.start("CLU001").await;
+    assert_eq!(second.status().await["state"], "standby");
+    assert!(!second.command(&["status", "--ready"]).await.0);
+    let backup = second.folder.path().join("backup");
+    for command in [
+        &["sessions"][..],
+        &["store", "backup", backup.to_str().unwrap()],
+    ] {
+        let (is_ok, output) = second.command(command).await;
+        assert!(!is_ok && output.contains("is a standby"), "{output}");
+    }
+    let (_, output) = first.command(&["cluster", "status"]).await;
+    assert!(output.contains("role      active"), "{output}");
+    // A standby takes over with the configuration of its last reload.
+    let extra = free_port();
+    let listener = format!("name = 'extra'\nprotocol = 'mqtt'\nbind = '127.0.0.1:{extra}'");
+    let tables = format!("{CLUSTER}\n[[listener]]\n{listener}\nauth = ['anonymous']");
+    second.configure(&key, &servers, &tables);
+    assert!(second.command(&["reload"]).await.0);
+
+    assert!(active.stop(TIMEOUT).await.unwrap().success());
+    let mut reader = Client::connect(second.mqtt, "reader").await;
+    assert_eq!(reader.next_message().await.unwrap(), b"old");
+    TcpStream::connect(("127.0.0.1", extra)).await.unwrap();
+    let is_banned = || async { second.command(&["bans"]).await.1.find("thief") };
+    assert!(eventually_some(is_banned, TIMEOUT).await.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_and_new_standbys_rebuild_the_store_from_a_compacted_log() {
+    const CLUSTER: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nlease = '10s'";
+    let servers = [NatsServer::start(NatsVersion::Current).await];
+    let nats = NatsClient::connect(&servers[0]).await;
+    let stream_state = async |key: &str| {
+        let info = nats.api_request("STREAM.INFO.WEIDA_CLUSTER_plant", json!({}));
+        info.await["state"][key].as_u64().unwrap()
+    };
+    let (first, second) = (Site::new(), Site::new());
+    for site in [&first, &second] {
+        site.configure(&first.folder.path().join("key"), &servers, CLUSTER);
+    }
+    let mut active = first.start("LIF001").await;
+    let mut paused = second.start("CLU001").await;
+    Client::subscribe_offline(first.mqtt).await;
+    let mut device = Client::connect(first.mqtt, "device").await;
+    let reading = |payload| publish("plant/1", 1, payload);
+    device.request(&reading(b"delivered")).await.unwrap();
+    let end = stream_state("last_seq").await;
+    let has_caught_up = || async {
+        let position = second.status().await["cluster"]["position"].as_u64();
+        position.filter(|position| *position >= end)
+    };
+    assert!(eventually_some(has_caught_up, TIMEOUT).await.is_some());
+    paused.signal(Signal::Stop).unwrap();
+
+    // The standby misses the records that delete one message and add another.
+    let mut reader = Client::connect(first.mqtt, "reader").await;
+    assert_eq!(reader.next_message().await.unwrap(), b"delivered");
+    reader.request(&packet(0xC0, &[])).await.unwrap(); // The PINGRESP follows the PUBACK.
+    drop(reader);
+    device.request(&reading(b"queued")).await.unwrap();
+    // Each retained message takes several records, and replaces the previous one.
+    let body = [&encode_string("large")[..], &[0, 1], &vec![7; 1_200_000]].concat();
+    let retained = packet(0x33, &body);
+    for _ in 0..32 {
+        device.request(&retained).await.unwrap();
+    }
+    let is_compacted = || async { (stream_state("first_seq").await > end).then_some(()) };
+    assert!(eventually_some(is_compacted, TIMEOUT).await.is_some());
+    paused.signal(Signal::Cont).unwrap();
+
+    let assert_has_queued_message = async |site: &Site| {
+        let mut reader = Client::connect(site.mqtt, "reader").await;
+        let (_, body) = reader.receive().await.unwrap();
+        assert!(body.ends_with(b"queued"), "{body:?}");
+    };
+    active.stop(TIMEOUT).await.unwrap();
+    assert_has_queued_message(&second).await;
+    let _new = first.start("CLU001").await;
+    paused.stop(TIMEOUT).await.unwrap();
+    assert_has_queued_message(&first).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn import_spreads_sessions_and_retained_messages_over_the_shards() {
+    const SHARDS: usize = 3;
+    let cluster = |shards| {
+        format!(
+            "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nshards = {shards}\nbind = '127.0.0.1:0'"
+        )
+    };
+    let subscribe = |filter| packet(0x82, &[&[0, 1][..], &encode_string(filter), &[1]].concat());
+    let servers = [NatsServer::start(NatsVersion::Current).await];
+    let (first, second) = (Site::new(), Site::new());
+    let key = first.folder.path().join("key");
+    let readers = Vec::from_iter((0..SHARDS).map(|shard| id_on_shard("reader", shard, SHARDS)));
+    first.configure(&key, &servers, "");
+    let mut single = first.start("LIF001").await;
+    for id in &readers {
+        let mut reader = Client::connect(first.mqtt, id).await;
+        reader.request(&subscribe("plant/#")).await.unwrap();
+    }
+    let mut device = Client::connect(first.mqtt, "device").await;
+    device
+        .request(&publish("plant/1", 1, b"old"))
+        .await
+        .unwrap();
+    let mut retained = publish("state", 1, b"on");
+    retained[0] |= 1;
+    device.request(&retained).await.unwrap();
+    single.stop(TIMEOUT).await.unwrap();
+
+    first.configure(&key, &servers, &cluster(SHARDS));
+    let (is_ok, output) = first.command(&["cluster", "import"]).await;
+    assert!(is_ok, "{output}");
+    let _gateway = first.start("LIF001").await;
+    let mut device = Client::connect(first.mqtt, "device").await;
+    device
+        .request(&publish("plant/1", 1, b"new"))
+        .await
+        .unwrap();
+    for id in &readers {
+        let mut reader = Client::connect(first.mqtt, id).await;
+        assert!(reader.has_session, "{id}");
+        assert_eq!(reader.next_message().await.unwrap(), b"old");
+        assert_eq!(reader.next_message().await.unwrap(), b"new");
+        reader.request(&subscribe("state")).await.unwrap();
+        assert_eq!(reader.next_message().await.unwrap(), b"on");
+    }
+
+    second.configure(&key, &servers, &cluster(SHARDS + 1));
+    let (is_ok, output) = second.command(&["run"]).await;
+    assert!(!is_ok && output.contains("shards"), "{output}");
+}

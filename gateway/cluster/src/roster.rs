@@ -1,0 +1,220 @@
+//! The gateways of the cluster, as their announcements describe them.
+//!
+//! A peer's silence is measured only when this gateway commits an announcement of its own, which
+//! proves that the log works and has been read to its end. An outage makes no peer look dead.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use tracing::{info, warn};
+
+use crate::ClusterError;
+use crate::members_log::{Announcement, Phase, ShardReport};
+
+/// How long a gateway that joins waits for the answers of the gateways in the log's history.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The number of leases for which a silent gateway is still reported.
+const REMEMBERED_LEASES: u32 = 3;
+
+/// The number of late announcements in a row that reset the peers' timeouts. The limit ensures that
+/// a failed peer is detected even if the log is always slow.
+const MAX_DELAYS: u32 = 3;
+
+/// How recently a peer has announced itself. Any announcement makes it `Responsive` again.
+///
+/// ```text
+/// Responsive --one announcement missed--> Overdue --half the lease--> Silent --> forgotten
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Health {
+    Responsive,
+    /// Its shards get other followers, but nothing is rebalanced yet.
+    Overdue,
+    Silent,
+}
+
+#[derive(Debug)]
+struct Peer {
+    announcement: Announcement,
+    health: Health,
+    seen_at: Instant,
+    /// Whether it is only known from the records that were written before this gateway started.
+    is_historic: bool,
+    /// Whether it announced itself before this gateway did, and has not been silent since.
+    is_senior: bool,
+}
+
+#[derive(Debug)]
+pub(crate) struct Roster {
+    pub(crate) own: Announcement,
+    /// Whether `own` should be appended without waiting for the interval.
+    pub(crate) is_urgent: bool,
+    /// Whether the log contains an announcement of this gateway.
+    pub(crate) has_announced: bool,
+    /// Why the members log cannot be used at the moment.
+    pub(crate) problem: Option<String>,
+    peers: BTreeMap<u64, Peer>,
+    lease: Duration,
+    /// When the last committed announcement was sent, unless records may have been missed since.
+    committed_at: Option<Instant>,
+    /// The number of announcements in a row that were committed late.
+    delays: u32,
+    /// When a peer last joined or became responsive again.
+    grown_at: Instant,
+}
+
+impl Roster {
+    pub(crate) const fn new(own: Announcement, lease: Duration, now: Instant) -> Self {
+        Self {
+            own,
+            is_urgent: false,
+            has_announced: false,
+            problem: None,
+            peers: BTreeMap::new(),
+            lease,
+            committed_at: None,
+            delays: 0,
+            grown_at: now,
+        }
+    }
+
+    fn interval(&self) -> Duration {
+        self.lease / 10
+    }
+
+    /// Returns by how much an announcement may be late.
+    fn tolerance(&self) -> Duration {
+        ANSWER_TIMEOUT.max(self.lease / 20)
+    }
+
+    fn overdue_at(&self, peer: &Peer) -> Instant {
+        match peer.is_historic {
+            true => peer.seen_at + ANSWER_TIMEOUT,
+            false => peer.seen_at + self.interval() + self.tolerance(),
+        }
+    }
+
+    /// Replaces this gateway's state. Positions and lags alone can wait for the interval.
+    pub(crate) fn set_own(&mut self, phase: Phase, shards: Vec<ShardReport>) {
+        let key = |report: &ShardReport| (report.index, report.role, report.problem.is_some());
+        self.is_urgent |=
+            phase != self.own.phase || !shards.iter().map(key).eq(self.own.shards.iter().map(key));
+        (self.own.phase, self.own.shards) = (phase, shards);
+    }
+
+    /// Records an announcement from the log.
+    pub(crate) fn observe(&mut self, announcement: Announcement, is_historic: bool, now: Instant) {
+        if announcement.id == self.own.id {
+            self.has_announced = true;
+            return;
+        }
+        let previous = self.peers.remove(&announcement.id);
+        let known = previous.as_ref().filter(|peer| !peer.is_historic);
+        let gateway = &announcement.profile.name;
+        let is_compatible = self.own.profile.check(&announcement.profile).is_ok();
+        if announcement.phase == Phase::Left {
+            if known.is_some() && is_compatible {
+                info!(code = "CLU012", gateway, "gateway left the cluster");
+            }
+            return;
+        }
+        if !is_historic && is_compatible {
+            if known.is_none_or(|peer| peer.health == Health::Silent) {
+                info!(code = "CLU011", gateway, "gateway joined the cluster");
+            }
+            if known.is_none_or(|peer| peer.health != Health::Responsive) {
+                self.grown_at = now;
+            }
+        }
+        // A newcomer waits for an answer.
+        self.is_urgent |= previous.is_none();
+        let peer = Peer {
+            health: Health::Responsive,
+            seen_at: now,
+            is_historic,
+            is_senior: previous.map_or(!self.has_announced, |peer| peer.is_senior),
+            announcement,
+        };
+        self.peers.insert(peer.announcement.id, peer);
+    }
+
+    /// Returns whether to announce now, which is also the way to confirm that a peer is overdue.
+    pub(crate) fn is_due(&self, now: Instant) -> bool {
+        let is_suspect =
+            |peer: &Peer| peer.health == Health::Responsive && self.overdue_at(peer) <= now;
+        self.is_urgent
+            || (self.committed_at).is_none_or(|at| at + self.interval() <= now)
+            || self.peers.values().any(is_suspect)
+    }
+
+    /// Records that announcements of the peers may have been lost.
+    pub(crate) const fn skipped_records(&mut self) {
+        self.committed_at = None;
+    }
+
+    /// Records that an announcement that was sent at `sent_at` is committed.
+    pub(crate) fn committed(&mut self, sent_at: Instant, now: Instant) {
+        (self.has_announced, self.problem) = (true, None);
+        // A slow log delays the announcements of the other gateways too.
+        let allowed = self.interval() + self.tolerance() / 2;
+        let was_delayed = (self.committed_at.replace(sent_at)).is_none_or(|at| at + allowed < now);
+        self.delays = self.delays.saturating_add(1) * u32::from(was_delayed);
+        let resets_timeouts = was_delayed && self.delays <= MAX_DELAYS;
+        let silence = (self.lease / 2).max(2 * (self.interval() + self.tolerance()));
+        let mut peers = std::mem::take(&mut self.peers);
+        peers.retain(|_, peer| {
+            match peer.health {
+                Health::Responsive if resets_timeouts => peer.seen_at = now,
+                Health::Responsive if self.overdue_at(peer) <= sent_at => {
+                    peer.health = Health::Overdue;
+                }
+                Health::Overdue if peer.seen_at + silence <= sent_at => {
+                    (peer.health, peer.is_senior) = (Health::Silent, false);
+                    if !peer.is_historic {
+                        let gateway = &peer.announcement.profile.name;
+                        warn!(code = "CLU013", gateway, "gateway is silent");
+                    }
+                }
+                Health::Responsive | Health::Overdue | Health::Silent => {}
+            }
+            peer.health != Health::Silent || sent_at < peer.seen_at + REMEMBERED_LEASES * self.lease
+        });
+        self.peers = peers;
+    }
+
+    /// Returns whether this gateway knows enough about the others to join.
+    ///
+    /// # Errors
+    /// Fails if a running gateway that was there first has other settings.
+    pub(crate) fn may_join(&self) -> Result<bool, ClusterError> {
+        let (mut is_waiting, mut is_disputed, mut is_confirmed) = (false, false, false);
+        for peer in self.peers.values().filter(|peer| peer.is_senior) {
+            let is_running = !peer.is_historic && peer.announcement.phase != Phase::Joining;
+            match self.own.profile.check(&peer.announcement.profile) {
+                Ok(()) => is_confirmed |= is_running,
+                Err(error) if is_running => return Err(error),
+                Err(_) => is_disputed = true,
+            }
+            is_waiting |= peer.is_historic && peer.health == Health::Responsive;
+        }
+        Ok(self.has_announced && !is_waiting && (is_confirmed || !is_disputed))
+    }
+
+    /// Returns whether no peer has joined or become responsive within the last interval.
+    pub(crate) fn has_stopped_growing(&self, now: Instant) -> bool {
+        self.grown_at + self.interval() <= now
+    }
+
+    /// Returns the gateways whose settings match, including this one, ordered by ID.
+    pub(crate) fn members(&self) -> Vec<(&Announcement, Health)> {
+        let peers = self.peers.values().filter(|peer| {
+            !peer.is_historic && self.own.profile.check(&peer.announcement.profile).is_ok()
+        });
+        let mut members = Vec::from_iter(peers.map(|peer| (&peer.announcement, peer.health)));
+        members.push((&self.own, Health::Responsive));
+        members.sort_by_key(|(member, _)| member.id);
+        members
+    }
+}

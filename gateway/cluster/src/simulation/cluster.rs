@@ -1,0 +1,354 @@
+//! Tests of gateways that share several shards.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::gateway::Gateway;
+use super::{LEASE, MAX_GATEWAYS, MEMBERS, Site, World, key, member, value};
+use crate::{GatewayPhase, set_shard_count};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+struct Cluster {
+    world: Arc<Mutex<World>>,
+    shards: usize,
+    gateways: BTreeMap<usize, Gateway>,
+}
+
+impl Cluster {
+    fn new(seed: u64, shards: usize, gateways: usize) -> Self {
+        let mut cluster = Self {
+            world: World::new(seed, 0.0),
+            shards,
+            gateways: BTreeMap::new(),
+        };
+        (0..gateways).for_each(|index| cluster.start(index));
+        cluster
+    }
+
+    async fn settled(shards: usize, gateways: usize) -> Self {
+        let cluster = Self::new(0, shards, gateways);
+        cluster.settle().await;
+        cluster
+    }
+
+    fn site(&self, index: usize) -> Site {
+        Site::new(&self.world, index)
+    }
+
+    fn start(&mut self, index: usize) {
+        let gateway = Gateway::start(&self.site(index), self.shards, "a");
+        self.gateways.insert(index, gateway);
+    }
+
+    async fn kill(&mut self, index: usize) {
+        if let Some(gateway) = self.gateways.remove(&index) {
+            gateway.kill().await;
+        }
+    }
+
+    async fn drain(&mut self, index: usize) {
+        let mut gateway = self.gateways.remove(&index).unwrap();
+        gateway.leave.cancel();
+        timeout(2 * SECOND, gateway.ended()).await.unwrap().unwrap();
+    }
+
+    /// Returns the error of an additional gateway.
+    async fn refusal(&self, shards: usize, setting: &'static str) -> String {
+        let mut gateway = Gateway::start(&self.site(MAX_GATEWAYS - 1), shards, setting);
+        let result = timeout(2 * SECOND, gateway.ended()).await.unwrap();
+        result.unwrap_err().to_string()
+    }
+
+    fn owners(&self) -> Vec<Option<usize>> {
+        let shards = &self.world.lock().shards[..self.shards];
+        Vec::from_iter(shards.iter().map(|shard| shard.serving.first().copied()))
+    }
+
+    /// Returns the number of takeovers and of local copies so far.
+    fn work(&self) -> (usize, usize) {
+        let shards = &self.world.lock().shards;
+        let takeovers = shards.iter().map(|shard| shard.takeovers).sum();
+        (takeovers, shards.iter().map(|shard| shard.copies).sum())
+    }
+
+    /// Returns whether all shards have owners, and all gateways report these.
+    fn is_owned(&self) -> bool {
+        let owners = self.owners();
+        self.gateways.iter().all(|(index, gateway)| {
+            let shards = &gateway.status.borrow().shards;
+            shards.len() == self.shards
+                && shards.iter().zip(&owners).all(|(shard, owner)| {
+                    owner.is_some_and(|owner| {
+                        shard.owner_address == Some(format!("address {owner}"))
+                            && shard.is_local == (owner == *index)
+                    })
+                })
+        })
+    }
+
+    async fn expect_owners_by(&self, deadline: Instant) {
+        while !self.is_owned() {
+            assert!(Instant::now() < deadline, "owners: {:?}", self.owners());
+            sleep(SECOND / 20).await;
+        }
+    }
+
+    /// Waits for the placement, and checks that it is balanced, stable and working.
+    async fn settle(&self) {
+        sleep(LEASE).await;
+        let acknowledged = || (self.world.lock().shards.each_ref()).map(|shard| shard.acknowledged);
+        let (work, before) = (self.work(), acknowledged());
+        sleep(LEASE / 2).await;
+        assert_eq!(self.work(), work, "shards moved without a fault");
+        let after = acknowledged();
+        assert!((0..self.shards).all(|shard| after[shard] > before[shard]));
+        let owners = self.owners();
+        assert!(self.is_owned(), "owners: {owners:?}");
+        for (index, gateway) in &self.gateways {
+            let load = owners.iter().filter(|owner| **owner == Some(*index));
+            let count = self.gateways.len();
+            let fair = self.shards / count..=self.shards.div_ceil(count);
+            assert!(fair.contains(&load.count()), "owners: {owners:?}");
+            let status = gateway.status.borrow();
+            assert!(status.has_joined && status.problem.is_none(), "{status:?}");
+            let mut standbys = status.shards.iter().map(|shard| shard.standby.is_some());
+            assert!(standbys.all(|has_one| has_one == (count > 1)), "{status:?}");
+        }
+    }
+
+    async fn inject_fault(&mut self, rng: &mut StdRng, gateways: usize) {
+        let (owner, other) = (self.owners()[0], rng.random_range(0..gateways));
+        let index = owner.filter(|_| rng.random_bool(0.5)).unwrap_or(other);
+        let until = Instant::now() + Duration::from_millis(rng.random_range(500..35_000));
+        match rng.random_range(0..8) {
+            0 => (self.world.lock().logs.iter_mut()).for_each(|log| log.down_until = until),
+            1 => {
+                let log = [0, self.shards - 1, MEMBERS][rng.random_range(0..3)];
+                self.world.lock().logs[log].down_until = until;
+            }
+            2 => self.world.lock().cut_until[index] = until,
+            3 => {
+                let paused_until = &mut self.world.lock().paused_until[index];
+                *paused_until = until.max(*paused_until);
+            }
+            4 => {
+                let log = &mut self.world.lock().logs[MEMBERS];
+                log.truncate([1, log.end.div_ceil(2)][rng.random_range(0..2)]);
+            }
+            fault => {
+                if let Some(gateway) = self.gateways.get(&index).filter(|_| fault == 5) {
+                    gateway.leave.cancel();
+                    sleep(Duration::from_millis(rng.random_range(0..2000))).await;
+                }
+                self.kill(index).await;
+                if rng.random_bool(0.7) {
+                    self.start(index);
+                }
+            }
+        }
+    }
+}
+
+async fn simulate(seed: u64) {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let (shards, gateways) = ([1, 3, 5][seed as usize % 3], rng.random_range(3..=4));
+    let mut cluster = Cluster::new(seed, shards, gateways);
+    cluster.world.lock().fault_rate = 0.01;
+    for _ in 0..12 {
+        let limit = [1000, 30_000][rng.random_range(0..2)];
+        sleep(Duration::from_millis(rng.random_range(0..limit))).await;
+        cluster.inject_fault(&mut rng, gateways).await;
+    }
+    cluster.world.lock().fault_rate = 0.0;
+    for index in 0..gateways {
+        if !cluster.gateways.contains_key(&index) {
+            cluster.start(index);
+        }
+    }
+    sleep(50 * SECOND).await;
+    cluster.settle().await;
+
+    let (first, at) = (cluster.owners()[0].unwrap(), Instant::now());
+    cluster.drain(first).await;
+    cluster.expect_owners_by(at + 2 * SECOND).await;
+    sleep(Duration::from_millis(rng.random_range(0..3000))).await;
+    cluster.kill(cluster.owners()[0].unwrap()).await;
+    cluster.expect_owners_by(Instant::now() + 25 * SECOND).await;
+    for index in 0..gateways {
+        cluster.kill(index).await;
+    }
+    for log in &cluster.world.lock().logs {
+        assert!(log.records.values().map(Bytes::len).sum::<usize>() < 4 << 20);
+    }
+}
+
+#[test]
+fn faults_lose_no_acknowledged_write_never_leave_two_owners_and_end_in_balance() {
+    let seeds = std::env::var("WEIDA_SEEDS").map_or(6, |count| count.parse().unwrap());
+    for seed in 0..seeds {
+        println!("seed {seed}");
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(simulate(seed));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn standby_reports_the_position_of_its_own_copy() {
+    let mut cluster = Cluster::settled(1, 1).await;
+    // The copy cannot get past a missing record.
+    let missing = cluster.world.lock().logs[0].end - 5;
+    cluster.world.lock().logs[0].records.remove(&missing);
+    cluster.start(1);
+    sleep(SECOND).await;
+    let shard = cluster.gateways[&1].status.borrow().shards[0].clone();
+    assert_eq!(shard.position, missing - 1);
+    assert!(shard.lag >= 5 && shard.problem.is_some(), "{shard:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_gateway_takes_only_its_share() {
+    for (shards, moves) in [(1, 0), (6, 2)] {
+        let mut cluster = Cluster::settled(shards, 2).await;
+        let (takeovers, copies) = cluster.work();
+        cluster.start(2);
+        cluster.settle().await;
+        assert_eq!(cluster.work().0, takeovers + moves);
+        assert!(
+            cluster.work().1 <= copies + 4 * moves,
+            "{:?}",
+            cluster.work()
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_are_owned_within_25_s_when_their_standbys_are_killed_too() {
+    let mut cluster = Cluster::settled(6, 3).await;
+    cluster.kill(0).await;
+    cluster.kill(1).await;
+    cluster.expect_owners_by(Instant::now() + 25 * SECOND).await;
+    let gateways = cluster.gateways[&2].status.borrow().gateways.clone();
+    let (silent, active) = (GatewayPhase::Silent, GatewayPhase::Active);
+    assert!((gateways.iter().map(|gateway| gateway.state)).eq([silent, silent, active]));
+
+    cluster.kill(2).await;
+    cluster.start(0);
+    cluster.expect_owners_by(Instant::now() + 25 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_is_owned_again_when_its_target_dies_during_the_handover() {
+    let mut cluster = Cluster::settled(2, 1).await;
+    cluster.start(1);
+    while !cluster.owners().contains(&None) {
+        sleep(Duration::from_millis(1)).await;
+    }
+    cluster.kill(1).await;
+    cluster.expect_owners_by(Instant::now() + 5 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_whose_follower_fails_releases_its_shards() {
+    let mut cluster = Cluster::settled(2, 2).await;
+    let [Some(kept), Some(lost)] = cluster.owners()[..] else {
+        panic!("a shard has no owner");
+    };
+    cluster.kill(lost).await;
+    let takeovers = cluster.world.lock().shards[0].takeovers;
+    cluster.world.lock().shards[1].acknowledged = (0, 0);
+    cluster.world.lock().logs[1].truncate(1);
+    sleep(LEASE / 2).await;
+    assert_eq!(cluster.owners(), [Some(kept); 2]);
+    assert_eq!(cluster.world.lock().shards[0].takeovers, takeovers + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_or_loss_of_the_members_log_moves_nothing() {
+    let cluster = Cluster::settled(6, 3).await;
+    let work = cluster.work();
+    cluster.world.lock().logs[MEMBERS].down_until = Instant::now() + 2 * LEASE;
+    sleep(LEASE).await;
+    let problem = cluster.gateways[&0].status.borrow().problem.clone();
+    assert!(problem.unwrap() == "timed out" && cluster.is_owned());
+    sleep(2 * LEASE).await;
+    cluster.world.lock().logs[MEMBERS].truncate(1);
+    sleep(10 * LEASE).await;
+    cluster.settle().await;
+    assert_eq!(cluster.work(), work);
+    let log = &cluster.world.lock().logs[MEMBERS];
+    assert!(log.end > 300 && log.records.len() <= 256);
+}
+
+#[tokio::test(start_paused = true)]
+async fn different_setting_is_refused_only_while_another_gateway_runs() {
+    let mut cluster = Cluster::settled(2, 2).await;
+    let work = cluster.work();
+    let error = cluster.refusal(2, "b").await;
+    assert!(error.starts_with("key is b here, but a on"), "{error}");
+    cluster.settle().await;
+    assert_eq!(cluster.work(), work);
+
+    cluster.drain(0).await;
+    cluster.kill(1).await;
+    let gateway = Gateway::start(&cluster.site(0), 2, "b");
+    cluster.gateways.insert(0, gateway);
+    cluster.expect_owners_by(Instant::now() + 2 * LEASE).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn number_of_shards_changes_only_by_replacement() {
+    let mut cluster = Cluster::settled(2, 1).await;
+    cluster.drain(0).await;
+    let expected = "`cluster.shards` is 1 here, but 2 in the cluster";
+    assert!(cluster.refusal(1, "a").await.starts_with(expected));
+    cluster.world.lock().logs[MEMBERS].truncate(1);
+    assert!(cluster.refusal(1, "a").await.starts_with(expected));
+
+    let log = cluster.site(0).log(MEMBERS);
+    set_shard_count(log, 3).await.unwrap();
+    cluster.shards = 3;
+    cluster.start(0);
+    cluster.expect_owners_by(Instant::now() + SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn cluster_from_before_the_members_log_continues_with_one_shard() {
+    let mut cluster = Cluster::new(0, 1, 0);
+    let owner = member(&cluster.world, 0).take_over().await.unwrap();
+    let (store, release) = (owner.store(), CancellationToken::new());
+    let (result, ()) = tokio::join!(owner.run(release.clone()), async {
+        for number in 1..10 {
+            let put = store.put(key(number), value(number));
+            put.await.unwrap().await.unwrap();
+        }
+        let error = cluster.refusal(4, "a").await;
+        assert!(error.contains("is 4 here, but 1 in the cluster"), "{error}");
+        cluster.world.lock().shards[0].acknowledged = (9, 0);
+        cluster.start(1);
+        sleep(2 * LEASE).await;
+        release.cancel();
+    });
+    result.unwrap();
+    cluster.expect_owners_by(Instant::now() + SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn gateway_that_leaves_just_after_its_claim_releases_the_shard() {
+    let mut cluster = Cluster::new(0, 1, 1);
+    while cluster.world.lock().logs[0].records.is_empty() {
+        sleep(Duration::from_millis(1)).await;
+    }
+    cluster.drain(0).await;
+    cluster.start(1);
+    cluster.expect_owners_by(Instant::now() + SECOND).await;
+}

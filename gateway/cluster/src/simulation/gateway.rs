@@ -1,0 +1,154 @@
+//! A model gateway, which writes numbered rows to each shard that it owns and checks the others'.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rand::Rng as _;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
+use weida_bridge::BoxFuture;
+use weida_bridge::store::Batch;
+
+use super::{LEASE, MEMBERS, Site, WINDOW, check_rows, key, value};
+use crate::{ClusterError, ClusterStatus, Coordinator, OwnedShard};
+
+/// A running gateway. Like a real one, it starts again when it has been fenced.
+pub(super) struct Gateway {
+    task: JoinSet<Result<(), ClusterError>>,
+    pub(super) leave: CancellationToken,
+    pub(super) status: watch::Receiver<ClusterStatus>,
+}
+
+/// Marks a shard as served until it is dropped.
+struct Serving(Site, usize);
+
+impl Drop for Serving {
+    fn drop(&mut self) {
+        let serving = &mut self.0.world.lock().shards[self.1].serving;
+        serving.remove(&self.0.gateway);
+    }
+}
+
+impl Gateway {
+    pub(super) fn start(site: &Site, shards: usize, setting: &'static str) -> Self {
+        let (sender, status) = watch::channel(ClusterStatus::default());
+        let (mut task, leave) = (JoinSet::new(), CancellationToken::new());
+        let (own_site, own_leave) = (site.clone(), leave.clone());
+        task.spawn(pausable(site, async move {
+            loop {
+                let coordinator = Coordinator {
+                    members_log: own_site.log(MEMBERS),
+                    storage: Arc::new(own_site.clone()),
+                    profile: own_site.profile(setting),
+                    shards,
+                    lease: LEASE,
+                    log_slack: 10_000,
+                    status: sender.clone(),
+                };
+                match run(&own_site, coordinator, own_leave.clone()).await {
+                    Err(error) if error.should_rejoin() => sleep(Duration::from_millis(100)).await,
+                    result => return result,
+                }
+            }
+        }));
+        Self {
+            task,
+            leave,
+            status,
+        }
+    }
+
+    pub(super) async fn ended(&mut self) -> Result<(), ClusterError> {
+        self.task.join_next().await.unwrap().unwrap()
+    }
+
+    pub(super) async fn kill(mut self) {
+        self.task.abort_all();
+        match self.task.join_next().await {
+            Some(Err(error)) => assert!(error.is_cancelled(), "{error}"),
+            Some(Ok(result)) => result.unwrap(),
+            None => {}
+        }
+        // The gateway's other tasks are aborted in turn.
+        sleep(Duration::from_millis(1)).await;
+    }
+}
+
+/// Does not poll `future` while the gateway is paused.
+fn pausable<T>(
+    site: &Site,
+    future: impl Future<Output = T> + Send + 'static,
+) -> BoxFuture<'static, T> {
+    let (site, mut future) = (site.clone(), Box::pin(future));
+    let mut pause = Box::pin(sleep(Duration::ZERO));
+    Box::pin(poll_fn(move |cx| {
+        let until = site.world.lock().paused_until[site.gateway];
+        if Instant::now() < until {
+            pause.as_mut().reset(until);
+            std::task::ready!(pause.as_mut().poll(cx));
+        }
+        future.as_mut().poll(cx)
+    }))
+}
+
+async fn run(
+    site: &Site,
+    coordinator: Coordinator,
+    leave: CancellationToken,
+) -> Result<(), ClusterError> {
+    let (sender, mut owned) = mpsc::channel(1);
+    let id = site.world.lock().rng.random();
+    let mut running = Box::pin(coordinator.run_as(id, |task| pausable(site, task), sender, leave));
+    let mut writers = JoinSet::new();
+    loop {
+        tokio::select! {
+            biased;
+            Some(ended) = writers.join_next() => Result::unwrap(ended),
+            result = &mut running => return result.map_err(|failure| failure.error),
+            Some(shard) = owned.recv() => {
+                writers.spawn(pausable(site, serve(site.clone(), shard)));
+            }
+        }
+    }
+}
+
+/// Writes numbered rows until the shard is handed over or lost.
+async fn serve(site: Site, shard: OwnedShard) {
+    let (index, epoch) = (shard.index, shard.epoch);
+    let last = check_rows(&*shard.store).await;
+    let _serving = {
+        let world = &mut *site.world.lock();
+        let history = &mut world.shards[index];
+        assert!(
+            last >= history.acknowledged.0,
+            "an acknowledged row is lost"
+        );
+        let mut others = history.serving.iter();
+        let is_alone = others.all(|other| world.paused_until[*other] >= Instant::now());
+        assert!(is_alone, "two gateways serve at once");
+        history.serving.insert(site.gateway);
+        history.takeovers += 1;
+        Serving(site.clone(), index)
+    };
+    for number in last + 1.. {
+        let oldest = key(number.saturating_sub(WINDOW));
+        let batch = Batch::new().put(key(number), value(number)).delete(oldest);
+        if shard.store.batch(batch).await.is_err() {
+            break;
+        }
+        {
+            let acknowledged = &mut site.world.lock().shards[index].acknowledged;
+            // A paused owner may learn late of a write that its successor has already seen.
+            let is_late = epoch < acknowledged.1;
+            assert_eq!(number <= acknowledged.0, is_late, "two owners");
+            *acknowledged = (number, epoch).max(*acknowledged);
+        }
+        let pause = sleep(Duration::from_millis(700));
+        if shard.hand_over.run_until_cancelled(pause).await.is_none() {
+            break;
+        }
+    }
+}

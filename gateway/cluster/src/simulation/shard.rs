@@ -1,0 +1,132 @@
+//! Tests of one shard's owner and standbys, without a coordinator.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::{LEASE, World, check_rows, key, member, value};
+use crate::ClusterError;
+
+#[tokio::test(start_paused = true)]
+async fn standby_takes_over_at_once_after_a_release_and_within_the_lease_after_a_kill() {
+    let world = World::new(0, 0.0);
+    let (first, release) = (
+        member(&world, 0).take_over().await,
+        CancellationToken::new(),
+    );
+    let at = Instant::now() + LEASE * 3;
+    let (result, second, ()) = tokio::join!(
+        first.unwrap().run(release.clone()),
+        member(&world, 1).take_over(),
+        async {
+            sleep_until(at).await;
+            release.cancel();
+        },
+    );
+    result.unwrap();
+    assert!(Instant::now() > at && at.elapsed() < Duration::from_secs(1));
+
+    drop(second);
+    let at = Instant::now();
+    member(&world, 2).take_over().await.unwrap();
+    assert!(at.elapsed() > LEASE && at.elapsed() < LEASE + Duration::from_secs(2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn store_is_fenced_before_a_takeover_even_if_the_owner_does_not_run() {
+    let world = World::new(0, 0.0);
+    let paused = member(&world, 0).take_over().await.unwrap();
+    assert!(!paused.store().is_fenced());
+    let next = member(&world, 1).take_over().await.unwrap();
+    assert!(paused.store().is_fenced() && !next.store().is_fenced());
+}
+
+#[tokio::test(start_paused = true)]
+async fn different_setting_is_refused_only_while_another_gateway_is_active() {
+    let world = World::new(0, 0.0);
+    let different = || {
+        let mut member = member(&world, 1);
+        member.profile.settings.insert("key".into(), "b".into());
+        member.take_over()
+    };
+    let owner = member(&world, 0).take_over().await.unwrap();
+    let error = tokio::select! {
+        _ = owner.run(CancellationToken::new()) => unreachable!(),
+        result = different() => result.unwrap_err(),
+    };
+    assert!(error.to_string().starts_with("key is b here, but a on"));
+    different().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_with_deleted_records_is_never_claimed() {
+    for (deleted, problem) in [
+        (1, "records 1 to 1 were deleted"),
+        (2, "record 2 is missing"),
+    ] {
+        let world = World::new(0, 0.0);
+        let owner = member(&world, 0).take_over().await.unwrap();
+        drop(timeout(LEASE, owner.run(CancellationToken::new())).await);
+        world.lock().logs[0].records.remove(&deleted);
+        let standby = member(&world, 1);
+        let status = Arc::clone(&standby.status);
+        assert!(timeout(LEASE * 3, standby.take_over()).await.is_err());
+        assert!(status.get().problem.unwrap().starts_with(problem));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_that_does_not_fit_fails_alone_and_is_not_replicated() {
+    let world = World::new(0, 0.0);
+    let owner = member(&world, 0).take_over().await.unwrap();
+    let (store, release) = (owner.store(), CancellationToken::new());
+    let (result, ()) = tokio::join!(owner.run(release.clone()), async {
+        let huge = store.put(key(2), vec![0; 9 << 20].into());
+        let (small, huge) = tokio::join!(store.put(key(1), value(1)), huge);
+        assert!(small.is_ok() && huge.is_err());
+        release.cancel();
+    });
+    result.unwrap();
+    let next = member(&world, 1).take_over().await.unwrap();
+    assert_eq!(check_rows(&*next.store()).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn standby_keeps_its_copy_when_the_log_is_lost() {
+    let world = World::new(0, 0.0);
+    let owner = member(&world, 0).take_over().await.unwrap();
+    let (store, standby) = (owner.store(), member(&world, 1));
+    let copy = Arc::clone(&standby.copy);
+    let run = owner.run(CancellationToken::new());
+    let (owner, standby, ()) = tokio::join!(run, standby.take_over(), async {
+        store.put(key(1), value(1)).await.unwrap().await.unwrap();
+        sleep(LEASE).await;
+        world.lock().logs[0].truncate(1);
+    });
+    assert!(matches!(owner, Err(ClusterError::Replaced)));
+    assert!(matches!(standby, Err(ClusterError::Replaced)));
+    assert_eq!(check_rows(&*copy).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn catching_up_copies_the_store_without_claiming_the_log() {
+    let world = World::new(0, 0.0);
+    member(&world, 1).catch_up().await.unwrap();
+    let owner = member(&world, 0).take_over().await.unwrap();
+    let (store, release) = (owner.store(), CancellationToken::new());
+    let (result, ()) = tokio::join!(owner.run(release.clone()), async {
+        store.put(key(1), value(1)).await.unwrap().await.unwrap();
+        release.cancel();
+    });
+    result.unwrap();
+    let (reader, end) = (member(&world, 1), world.lock().logs[0].end);
+    let copy = Arc::clone(&reader.copy);
+    reader.catch_up().await.unwrap();
+    assert_eq!(check_rows(&*copy).await, 1);
+    assert_eq!(world.lock().logs[0].end, end);
+
+    world.lock().logs[0].records.remove(&1);
+    member(&world, 1).catch_up().await.unwrap_err();
+}

@@ -1,0 +1,178 @@
+//! Derives from the announcements what this gateway should do, and what it reports.
+
+use crate::members_log::{Announcement, Phase, Role, ShardReport};
+use crate::placement::{Assignment, Holders, place};
+use crate::roster::{Health, Roster};
+use crate::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};
+
+/// The cluster at one moment.
+pub(crate) struct View<'a> {
+    own_id: u64,
+    members: Vec<(&'a Announcement, Health)>,
+    /// The gateways that can be given shards.
+    candidates: Vec<&'a Announcement>,
+    shards: Vec<ShardView<'a>>,
+    holders: Vec<Holders>,
+    /// This is empty if there is no candidate.
+    assignments: Vec<Assignment>,
+}
+
+#[derive(Clone, Default)]
+struct ShardView<'a> {
+    owner: Option<(&'a Announcement, &'a ShardReport)>,
+    /// Orders gateways that report the same shard as theirs.
+    rank: (bool, u64),
+    /// The candidates that follow the shard.
+    followers: Vec<(usize, &'a ShardReport)>,
+}
+
+const fn is_caught_up(report: &ShardReport) -> bool {
+    matches!(report.role, Role::Follower { is_caught_up: true })
+}
+
+impl<'a> View<'a> {
+    pub(crate) fn new(roster: &'a Roster, shard_count: usize) -> Self {
+        let members = roster.members();
+        let mut candidates = Vec::new();
+        let mut shards = vec![ShardView::default(); shard_count];
+        let mut holders = vec![Holders::default(); shard_count];
+        for &(member, health) in members.iter().filter(|member| member.1 != Health::Silent) {
+            let is_responsive = health == Health::Responsive;
+            let is_staying = matches!(member.phase, Phase::Joining | Phase::Active);
+            let candidate = (is_responsive && is_staying).then_some(candidates.len());
+            candidates.extend(candidate.map(|_| member));
+            for report in (member.shards.iter()).filter(|report| report.index < shard_count) {
+                let (shard, holders) = (&mut shards[report.index], &mut holders[report.index]);
+                match report.role {
+                    Role::Follower { .. } => {
+                        shard.followers.extend(candidate.map(|at| (at, report)));
+                        holders.followers.extend(candidate);
+                    }
+                    // Epochs start again if a shard's log is deleted, so they come second.
+                    Role::Owner {
+                        epoch,
+                        is_releasing,
+                    } if (is_responsive, epoch) > shard.rank => {
+                        (shard.owner, shard.rank) =
+                            (Some((member, report)), (is_responsive, epoch));
+                        holders.owner = candidate.filter(|_| !is_releasing);
+                    }
+                    Role::Owner { .. } => {}
+                }
+            }
+        }
+        let rebalance = members.iter().all(|member| member.1 != Health::Overdue);
+        let assignments = place(&holders, candidates.len(), rebalance);
+        Self {
+            own_id: roster.own.id,
+            members,
+            candidates,
+            shards,
+            holders,
+            assignments,
+        }
+    }
+
+    fn is_self(&self, candidate: usize) -> bool {
+        self.candidates[candidate].id == self.own_id
+    }
+
+    fn assigned_follower(&self, index: usize) -> Option<usize> {
+        self.assignments.get(index)?.follower
+    }
+
+    /// Returns whether the shard has an owner that is responsive and not giving it up.
+    pub(crate) fn is_owned(&self, index: usize) -> bool {
+        self.holders[index].owner.is_some()
+    }
+
+    /// Returns whether this gateway should start to follow the shard.
+    pub(crate) fn should_follow(&self, index: usize) -> bool {
+        (self.assigned_follower(index)).is_some_and(|follower| self.is_self(follower))
+    }
+
+    /// Returns whether this gateway can stop following the shard without delaying a takeover.
+    pub(crate) fn is_relieved(&self, index: usize) -> bool {
+        let mut followers = self.shards[index].followers.iter();
+        self.is_owned(index)
+            && !self.should_follow(index)
+            && followers.any(|(follower, report)| {
+                self.assigned_follower(index) == Some(*follower) && is_caught_up(report)
+            })
+    }
+
+    /// Returns whether a shard of this gateway belongs elsewhere, and a release would get it there.
+    pub(crate) fn should_move(&self, index: usize) -> bool {
+        let [(follower, report)] = self.shards[index].followers[..] else {
+            return false;
+        };
+        (self.holders[index].owner).is_some_and(|owner| self.is_self(owner))
+            && self.assignments[index].target == follower
+            && is_caught_up(report)
+    }
+
+    /// Returns whether a leaving owner would gain nothing by keeping the shard a little longer.
+    pub(crate) fn is_ready_for_release(&self, index: usize) -> bool {
+        let mut followers = self.shards[index].followers.iter();
+        self.candidates.is_empty() || followers.any(|(_, report)| is_caught_up(report))
+    }
+
+    pub(crate) fn status(&self, has_joined: bool, problem: Option<String>) -> ClusterStatus {
+        let is_restarted = |old: &Announcement| {
+            let mut running = self.candidates.iter().map(|member| &member.profile);
+            running.any(|new| new.name == old.profile.name && new.address == old.profile.address)
+        };
+        let members = self.members.iter();
+        let members = members
+            .filter(|(member, health)| *health == Health::Responsive || !is_restarted(member));
+        let mut gateways = Vec::from_iter(members.map(|(member, health)| GatewayStatus {
+            name: member.profile.name.clone(),
+            address: member.profile.address.clone(),
+            is_self: member.id == self.own_id,
+            state: match (health, member.phase) {
+                (Health::Silent, _) => GatewayPhase::Silent,
+                (_, Phase::Joining) => GatewayPhase::Joining,
+                (_, Phase::Active) => GatewayPhase::Active,
+                (_, Phase::Leaving | Phase::Left) => GatewayPhase::Leaving,
+            },
+            shards: Vec::from_iter((0..self.shards.len()).filter(|index| {
+                (self.shards[*index].owner).is_some_and(|(owner, _)| owner.id == member.id)
+            })),
+        }));
+        gateways.sort_by(|left, right| left.name.cmp(&right.name));
+        ClusterStatus {
+            has_joined,
+            gateways,
+            shards: Vec::from_iter((0..self.shards.len()).map(|index| self.shard_status(index))),
+            problem,
+        }
+    }
+
+    fn shard_status(&self, index: usize) -> ShardStatus {
+        let ShardView {
+            owner, followers, ..
+        } = &self.shards[index];
+        let own = followers.iter().find(|(at, _)| self.is_self(*at));
+        let standby = own.or_else(|| {
+            followers
+                .iter()
+                .max_by_key(|(_, report)| is_caught_up(report))
+        });
+        let reports = owner.map(|owner| owner.1).into_iter();
+        let mut reports = reports.chain(standby.map(|standby| standby.1));
+        let position = match own {
+            Some((_, report)) => Some(report.position),
+            None => reports.clone().map(|report| report.position).max(),
+        };
+        ShardStatus {
+            index,
+            owner: owner.map(|(owner, _)| owner.profile.name.clone()),
+            owner_address: owner.and_then(|(owner, _)| owner.profile.address.clone()),
+            is_local: owner.is_some_and(|(owner, _)| owner.id == self.own_id),
+            standby: standby.map(|(standby, _)| self.candidates[*standby].profile.name.clone()),
+            position: position.unwrap_or(0),
+            lag: standby.map_or(0, |(_, report)| report.lag),
+            problem: reports.find_map(|report| report.problem.clone()),
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Tests of two gateways in a cluster with three shards, on a network within the process.
+
+use std::io::{BufRead as _, BufReader};
+
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use weida_bridge::auth::{ClientInfo, Identity};
+use weida_bridge::cluster::ShardNetwork;
+use weida_bridge::{MemoryStore, Store};
+use weida_cluster::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};
+
+use super::operators::{send_request, token_file_with_three_roles};
+use super::*;
+use crate::config::{AuditDestination, AuditSettings};
+use crate::telemetry::audit::AuditLog;
+
+const LEASE: Duration = Duration::from_secs(20);
+/// The owner of each shard.
+const OWNERS: [Option<&str>; 3] = [Some("a"), Some("b"), None];
+
+fn cluster_status(own_name: &str) -> ClusterStatus {
+    let gateway = |(shard, name): (usize, &str)| GatewayStatus {
+        name: name.to_owned(),
+        address: None,
+        is_self: name == own_name,
+        state: GatewayPhase::Active,
+        shards: vec![shard],
+    };
+    let shard = |(index, owner): (usize, Option<&str>)| ShardStatus {
+        index,
+        owner: owner.map(str::to_owned),
+        owner_address: None,
+        is_local: owner == Some(own_name),
+        standby: None,
+        position: 7,
+        lag: 0,
+        problem: None,
+    };
+    ClusterStatus {
+        has_joined: true,
+        gateways: [(0, "a"), (1, "b")].map(gateway).into(),
+        shards: OWNERS.into_iter().enumerate().map(shard).collect(),
+        ..ClusterStatus::default()
+    }
+}
+
+fn new_store() -> Arc<dyn Store> {
+    Arc::new(MemoryStore::new(u64::MAX, u64::MAX))
+}
+
+struct Gateway {
+    state: Arc<GatewayState>,
+    status: watch::Sender<ClusterStatus>,
+    server: AdminServer,
+}
+
+impl Gateway {
+    fn start(name: &str, network: &Arc<ShardNetwork>) -> Self {
+        let state = state();
+        state.set_routes(Vec::new());
+        let config = admin_config(Some(&token_file_with_three_roles()), false);
+        let server = AdminServer::start(&config, Arc::clone(&state)).unwrap();
+        let (status, receiver) = watch::channel(cluster_status(name));
+        state.join_cluster("plant", name, 3, receiver, Some(Arc::clone(network)));
+        state.set_components(Vec::new());
+        state.set_started();
+        Self {
+            state,
+            status,
+            server,
+        }
+    }
+
+    async fn add_shard(&self, index: usize, store: Arc<dyn Store>) {
+        let shard = self.state.new_shard(index);
+        self.state.add_shard(shard.clone(), store).await.unwrap();
+        let route = RouteHandle::detached(config().routes[0].clone(), GatewayId([1; 8]), None);
+        shard.set_routes(vec![route]);
+        shard.set_components(Vec::new());
+    }
+
+    fn call(&self, role: &str, method: &str, path: &str, body: &str) -> (u16, Value) {
+        let stream = TcpStream::connect(self.server.address()).unwrap();
+        // The owner of a shard must never see a caller that the client has made up.
+        let forged =
+            json!({ "role": "admin", "principal": "x", "origin": { "Local": { "uid": 0 } } });
+        let headers = format!("authorization: Bearer {role}\r\nweida-caller: {forged}\r\n");
+        let (code, _, json) = send_request(stream, method, path, &headers, body);
+        (code, json)
+    }
+
+    fn get(&self, path: &str) -> (u16, Value) {
+        self.call("view", "GET", path, "")
+    }
+
+    fn is_banned(&self, user: &str) -> bool {
+        let security = self.state.bans().security();
+        security.is_banned(Some(&Identity::user(user)), ClientInfo::default())
+    }
+
+    async fn wait_for_ban(&self, user: &str, is_banned: bool) {
+        let changed = async {
+            while self.is_banned(user) != is_banned {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        timeout(Duration::from_secs(10), changed).await.unwrap();
+    }
+}
+
+/// Returns the owners of shards 0 and 1.
+async fn two_gateways() -> (Gateway, Gateway) {
+    let network = ShardNetwork::new(3);
+    let [a, b] = ["a", "b"].map(|name| Gateway::start(name, &network));
+    a.add_shard(0, new_store()).await;
+    b.add_shard(1, new_store()).await;
+    (a, b)
+}
+
+#[tokio::test]
+async fn any_gateway_passes_an_authorized_request_to_the_shard() {
+    let ((a, b), folder) = (two_gateways().await, tempfile::tempdir().unwrap());
+    let audit = AuditSettings {
+        to: AuditDestination::File(folder.path().join("audit")),
+        rotate_bytes: 1 << 20,
+        keep: 1,
+    };
+    b.state.set_audit(AuditLog::open(&audit).unwrap());
+    let pause = "/api/v1/routes/up:pause?shard=1";
+    assert_eq!(a.call("view", "POST", pause, "").0, 403);
+    assert_eq!(a.call("operate", "POST", pause, "").0, 200);
+    for gateway in [&a, &b] {
+        let paths = ["/api/v1/routes/up", "/api/v1/routes/up?shard=1"];
+        let [default, selected] = paths.map(|path| gateway.get(path).1);
+        assert_eq!([&default["shard"], &selected["shard"]], [0, 1]);
+        assert!(default["state"] != "paused" && selected["state"] == "paused");
+    }
+    b.state.audit().close();
+    let line = b.state.audit().tail(1).unwrap().0[0].to_string();
+    for part in ["token 2 (operate)", "127.0.0.1", r#""shard":1"#] {
+        assert!(line.contains(part), "{line}");
+    }
+    assert_eq!(a.get("/api/v1/routes?shard=3").0, 400);
+    let (code, problem) = a.get("/api/v1/routes?shard=2");
+    assert_eq!((code, &problem["code"]), (503, &json!("shard_unavailable")));
+    let detail = problem["detail"].as_str().unwrap();
+    assert!(detail.starts_with("shard 2 has no owner"), "{detail}");
+}
+
+#[tokio::test]
+async fn tap_streams_through_another_gateway_until_the_shard_moves() {
+    let (a, b) = two_gateways().await;
+    let shard = Arc::downgrade(&b.state.shards()[0]);
+    let mut stream = TcpStream::connect(a.server.address()).unwrap();
+    let limit = Duration::from_secs(10);
+    stream.set_read_timeout(Some(limit)).unwrap();
+    let head = "GET /api/v1/routes/up/tap?shard=1 HTTP/1.0\r\nauthorization: Bearer operate";
+    write!(stream, "{head}\r\n\r\n").unwrap();
+    let lines = BufReader::new(stream).lines().map(Result::unwrap);
+    let mut lines = lines.filter_map(|line| serde_json::from_str::<Value>(&line).ok());
+    assert!(lines.next().unwrap()["status"].is_object());
+    b.state.remove_shard(1);
+    assert_eq!(lines.last().unwrap()["end"]["reason"], "handover");
+    let released = async {
+        while shard.strong_count() > 0 {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    timeout(limit, released).await.unwrap();
+}
+
+#[tokio::test]
+async fn gateway_without_shards_is_ready_until_it_is_cut_off() {
+    let ((a, b), start) = (two_gateways().await, Instant::now());
+    b.state.remove_shard(1);
+    let paths = ["/readyz", "/readyz?shard=0"];
+    assert_eq!(paths.map(|path| a.get(path).0), [200, 200]);
+    assert_eq!(paths.map(|path| b.get(path).0), [200, 503]);
+    let sample = |seconds, problem: Option<&str>| {
+        b.status.send_modify(|status| {
+            status.problem = problem.map(str::to_owned);
+            status.shards[1].is_local = problem == Some("another shard");
+        });
+        b.state.sample(start + Duration::from_secs(seconds));
+        let alarms = b.state.monitor().alarms().into_iter();
+        let codes = Vec::from_iter(alarms.map(|alarm| alarm.code));
+        (b.get("/readyz").0, codes.join(" "))
+    };
+    // A leader election.
+    assert_eq!(sample(0, Some("no leader")), (200, String::new()));
+    assert_eq!(sample(6, Some("no leader")), (200, String::new()));
+    assert_eq!(sample(10, None), (200, "shard_unowned".into()));
+    assert_eq!(sample(11, Some("timeout")).0, 200);
+    let alarm = "cluster_log_unavailable".into();
+    assert_eq!(sample(21, Some("timeout")), (503, alarm));
+    let reasons = json!(["the cluster log is unavailable: timeout"]);
+    assert_eq!(b.get("/readyz").1["reasons"], reasons);
+    for seconds in [22, 40] {
+        assert_eq!(sample(seconds, Some("another shard")).0, 200);
+    }
+    b.status.send_modify(|status| status.has_joined = false);
+    assert_eq!(b.get("/readyz").0, 503);
+}
+
+#[tokio::test]
+async fn status_and_metrics_cover_the_local_shards() {
+    let (_a, b) = two_gateways().await;
+    b.add_shard(2, new_store()).await;
+    for state in b.state.shards().iter().chain([&b.state]) {
+        let listener = state.metrics().with_label("listener", "devices");
+        listener.counter(&names::LISTENER_ACCEPTED).inc();
+    }
+    let (_, status) = b.get("/api/v1/status");
+    let (routes, cluster) = (&status["routes"], &status["cluster"]);
+    assert_eq!([&routes[0]["shard"], &routes[1]["shard"]], [1, 2]);
+    assert_eq!([&cluster["role"], &cluster["active"]], ["active", "a"]);
+    assert_eq!(cluster["gateways"][1]["shards"], json!([1]));
+    assert_eq!(cluster["shards"][2]["owner"], Value::Null);
+    assert_eq!(b.get("/api/v1/status?shard=0").1["routes"][0]["shard"], 0);
+
+    let text = b.state.render_metrics().unwrap();
+    for series in [
+        r#"route_received_total{shard="1",route="up"} 0"#,
+        r#"route_state{shard="2",route="up",state="paused"} 0"#,
+        r#"listener_accepted_total{shard="2",listener="devices"} 1"#,
+        r#"listener_accepted_total{listener="devices"} 1"#,
+        r#"cluster_gateways{state="running"} 2"#,
+        "cluster_shards_unowned 1",
+        "cluster_log_available 1",
+    ] {
+        assert!(
+            text.contains(&format!("\nweida_gateway_{series}")),
+            "{series}"
+        );
+    }
+    let mut types = Vec::from_iter(text.lines().filter(|line| line.starts_with("# TYPE")));
+    types.sort_unstable();
+    assert!(types.windows(2).all(|pair| pair[0] != pair[1]));
+}
+
+#[tokio::test]
+async fn bans_reach_every_gateway_and_outlast_the_owner() {
+    let (network, store) = (ShardNetwork::new(3), new_store());
+    let [a, b] = ["a", "b"].map(|name| Gateway::start(name, &network));
+    a.add_shard(0, Arc::clone(&store)).await;
+    let ban = r#"{"clients": "user:eve"}"#;
+    assert_eq!(b.call("operate", "POST", "/api/v1/bans", ban).0, 200);
+    assert!(a.is_banned("eve"));
+    b.wait_for_ban("eve", true).await;
+
+    let late = Gateway::start("c", &network);
+    late.state
+        .wait_for_bans(LEASE, &CancellationToken::new())
+        .await;
+    assert!(late.is_banned("eve"));
+
+    a.state.remove_shard(0);
+    assert_eq!(Arc::strong_count(&store), 1);
+    assert!(a.is_banned("eve") && b.is_banned("eve"));
+    b.add_shard(0, store).await;
+    let path = "/api/v1/bans?clients=user:eve";
+    assert_eq!(b.call("operate", "DELETE", path, "").0, 200);
+    a.wait_for_ban("eve", false).await;
+    late.wait_for_ban("eve", false).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn shard_waits_for_the_bans_during_a_takeover_of_shard_0() {
+    let (state, hand_over) = (state(), CancellationToken::new());
+    let waited = async |hand_over| {
+        let start = Instant::now();
+        state.wait_for_bans(LEASE, hand_over).await;
+        start.elapsed().as_secs()
+    };
+    assert_eq!(waited(&hand_over).await, 30);
+    let cancelled = CancellationToken::new();
+    cancelled.cancel();
+    assert_eq!(waited(&cancelled).await, 0);
+    let take_over = async {
+        sleep(LEASE).await;
+        state.bans().set_copy("[]".into()).await;
+    };
+    assert_eq!(tokio::join!(waited(&hand_over), take_over).0, 20);
+    assert_eq!(waited(&hand_over).await, 0);
+}
+
+#[tokio::test]
+async fn owner_checks_the_role_again() {
+    let (a, _b) = two_gateways().await;
+    for (role, expected) in [("view", b"HTTP/1.1 403"), ("operate", b"HTTP/1.1 200")] {
+        let caller = json!({ "role": role, "principal": "x", "origin": { "Local": { "uid": 0 } } });
+        let request =
+            format!("POST /api/v1/routes/up:pause HTTP/1.1\r\nweida-caller: {caller}\r\n\r\n");
+        let mut channel = a.state.network().unwrap().connect(1, "admin").await;
+        channel.write_all(request.as_bytes()).await.unwrap();
+        let mut status = [0; 12];
+        channel.read_exact(&mut status).await.unwrap();
+        assert_eq!(&status, expected);
+    }
+}
+
+#[tokio::test]
+async fn disconnect_reaches_every_gateway() {
+    let (a, b) = two_gateways().await;
+    let _connections = [&a, &b].map(|gateway| {
+        let (security, eve) = (gateway.state.bans().security(), Identity::user("eve"));
+        let registration = security.register(&eve, ClientInfo::default(), |_| {});
+        registration.unwrap()
+    });
+    let path = "/api/v1/sessions:disconnect?clients=user:eve";
+    assert_eq!(a.call("operate", "POST", path, "").1["disconnected"], 2);
+}
+
+#[test]
+fn standby_of_one_shard_is_not_ready() {
+    let (state, (status, receiver)) = (state(), watch::channel(cluster_status("c")));
+    state.join_cluster("plant", "c", 1, receiver, None);
+    open_components(&state.new_shard(0));
+    state.set_started();
+    assert!(!state.is_ready());
+    status.send_modify(|status| status.shards[0].is_local = true);
+    assert!(state.is_ready());
+    let text = state.render_metrics().unwrap();
+    assert!(text.contains(r#"route_received_total{route="up"}"#));
+}

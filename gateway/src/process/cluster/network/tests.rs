@@ -1,0 +1,120 @@
+use futures_util::FutureExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use weida_cluster::ShardStatus;
+
+use super::*;
+
+struct Gateway {
+    network: Arc<ShardNetwork>,
+    transport: Transport,
+    status: watch::Sender<ClusterStatus>,
+}
+
+impl Gateway {
+    async fn start(identity: &Identity) -> Self {
+        let cluster = toml::from_str("name = 'plant'\nbroker = 'log'").unwrap();
+        let addresses = Addresses {
+            bind: "127.0.0.1:0".parse().unwrap(),
+            advertise: "127.0.0.1".parse().unwrap(),
+        };
+        let (network, (status, observed)) = (ShardNetwork::new(2), watch::channel(<_>::default()));
+        let transport = Transport::start(&cluster, addresses, identity, &network, observed).await;
+        Self {
+            transport: transport.unwrap(),
+            network,
+            status,
+        }
+    }
+
+    /// Makes `owner` the owner of shard 0.
+    fn set_owner(&self, owner: Option<&Self>) {
+        let shard = ShardStatus {
+            owner_address: owner.map(|owner| owner.transport.address.clone()),
+            ..ShardStatus::default()
+        };
+        self.status
+            .send_modify(|status| status.shards = vec![shard]);
+    }
+
+    async fn dial(&self, service: &str) -> Option<Channel> {
+        self.transport.dialer.dial(0, service).await
+    }
+}
+
+/// Returns a gateway, the owner of its shard 0, and the backlog of a service there.
+async fn pair() -> (Gateway, Gateway, mpsc::Receiver<Channel>) {
+    let identity = Identity::generate().unwrap();
+    let (client, owner) = tokio::join!(Gateway::start(&identity), Gateway::start(&identity));
+    client.set_owner(Some(&owner));
+    let service = owner.network.listen(0, "a/service");
+    (client, owner, service)
+}
+
+#[tokio::test]
+async fn channel_delivers_everything_that_was_written_before_its_shutdown() {
+    let (client, owner, mut service) = pair().await;
+    let mut ours = client.network.connect(0, "a/service").await;
+    let mut theirs = service.recv().await.unwrap();
+    assert!(client.dial("another").await.is_none());
+    ours.write_u8(7).await.unwrap();
+    assert_eq!(theirs.read_u8().await.unwrap(), 7);
+
+    let (sent, mut received) = (vec![1; 1 << 20], Vec::new());
+    let write = async {
+        theirs.write_all(&sent).await.unwrap();
+        theirs.shutdown().await.unwrap();
+        drop(theirs);
+        owner.transport.close().await;
+    };
+    tokio::join!(write, ours.read_to_end(&mut received))
+        .1
+        .unwrap();
+    assert_eq!(received.len(), sent.len());
+}
+
+#[tokio::test]
+async fn stalled_channels_do_not_block_others() {
+    let (client, _owner, mut service) = pair().await;
+    let mut stalled = Vec::new();
+    // These exceed the runtime's default limits for streams and for the connection's window.
+    for index in 0..1100 {
+        let mut ours = client.network.connect(0, "a/service").await;
+        if index < 300 {
+            ours.write_all(&[0; 60 << 10]).await.unwrap();
+        }
+        stalled.push((ours, service.recv().await.unwrap()));
+    }
+    let (ours, theirs) = stalled.last_mut().unwrap();
+    ours.write_u8(7).await.unwrap();
+    assert_eq!(theirs.read_u8().await.unwrap(), 7);
+    let overflow = stalled[0].0.write_all(&[0; 8 << 10]);
+    assert!(overflow.now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn channels_end_when_their_gateway_is_no_longer_a_member() {
+    let (client, _owner, mut service) = pair().await;
+    let mut ours = client.network.connect(0, "a/service").await;
+    let _theirs = service.recv().await.unwrap();
+    client.set_owner(None);
+    ours.read_u8().await.unwrap_err();
+}
+
+#[tokio::test]
+async fn both_ends_must_have_the_key_of_the_cluster() {
+    let (client, owner, mut service) = pair().await;
+    let other_key = Identity::generate().unwrap();
+    let stranger = Gateway::start(&other_key).await;
+    let _offered = stranger.network.listen(0, "a/service");
+    client.set_owner(Some(&stranger));
+    assert!(client.dial("a/service").await.is_none());
+
+    let trust = owner.transport.dialer.tls.trust.clone();
+    let url = format!("weida://{}/cluster/plant", owner.transport.address);
+    let anonymous = ClientTls::new(trust);
+    for tls in [anonymous.clone(), anonymous.with_identity(other_key)] {
+        let requester = stranger.transport.runtime.requester(tls);
+        requester.connect(&url).await.unwrap_err();
+    }
+    assert!(service.try_recv().is_err());
+}

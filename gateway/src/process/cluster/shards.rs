@@ -1,0 +1,345 @@
+//! Starts and drains the topologies of the shards that this gateway owns.
+//!
+//! ```text
+//! owned --> starting --> running --(hand over, or shutdown)--> draining --> released
+//! ```
+//!
+//! Each start and each drain is a task of its own. A gateway without a cluster has no shards.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+use tracing::{Instrument as _, Span, error_span, info, warn};
+use weida_bridge::cluster::{ClusterContext, PRIMARY_SHARD, Shard, ShardNetwork};
+use weida_cluster::OwnedShard;
+
+use super::labels;
+use crate::config::{Config, HANDOVER_TIMEOUT, Placement};
+use crate::process::resources::{Resources, TopologyParts, warn_unused_sockets};
+use crate::process::sockets::Sockets;
+use crate::process::watch::CounterWatch;
+use crate::process::{RunError, fatal, storage, storage_failure};
+use crate::topology::Topology;
+use crate::topology::drain::DrainReport;
+use crate::topology::state::GatewayState;
+
+/// The shards of this gateway.
+#[derive(Debug)]
+pub(in crate::process) struct Shards {
+    resources: Arc<Resources>,
+    /// `None` unless the cluster has several shards.
+    network: Option<Arc<ShardNetwork>>,
+    sockets: Sockets,
+    starting: JoinSet<Result<RunningShard, RunError>>,
+    pub(in crate::process) running: BTreeMap<usize, RunningShard>,
+    draining: JoinSet<DrainReport>,
+    /// The drains of all shards except shard 0. It is closed, so a wait ends whenever it is empty.
+    other_drains: TaskTracker,
+    owned: mpsc::Receiver<OwnedShard>,
+    leave: CancellationToken,
+    /// Ends all drains at once.
+    pub(in crate::process) abort: CancellationToken,
+}
+
+/// A shard whose routes and components run.
+#[derive(Debug)]
+pub(in crate::process) struct RunningShard {
+    pub(in crate::process) topology: Topology,
+    pub(in crate::process) state: Arc<GatewayState>,
+    pub(in crate::process) counters: CounterWatch,
+    /// The start from which `strict_start` counts. `None` for a shard that has moved to a running
+    /// gateway, which must not stop because of it.
+    pub(in crate::process) started_at: Option<Instant>,
+    /// Last, so that the log is released after the topology has been dropped.
+    ownership: OwnedShard,
+}
+
+/// A change of the shards.
+#[derive(Debug)]
+pub(in crate::process) enum ShardEvent {
+    /// A shard has begun to start or to drain, or has been released.
+    Progress,
+    Started,
+    FailedToStart(RunError),
+    Panicked(JoinError),
+}
+
+impl Shards {
+    pub(super) fn new(
+        resources: Arc<Resources>,
+        network: Option<Arc<ShardNetwork>>,
+        sockets: Sockets,
+        owned: mpsc::Receiver<OwnedShard>,
+        leave: CancellationToken,
+    ) -> Self {
+        let other_drains = TaskTracker::new();
+        other_drains.close();
+        Self {
+            resources,
+            network,
+            sockets,
+            starting: JoinSet::new(),
+            running: BTreeMap::new(),
+            draining: JoinSet::new(),
+            other_drains,
+            owned,
+            leave,
+            abort: CancellationToken::new(),
+        }
+    }
+
+    /// Returns the shards of a gateway without a cluster.
+    pub(in crate::process) fn none(resources: Arc<Resources>) -> Self {
+        let (owned, leave) = (mpsc::channel(1).1, CancellationToken::new());
+        Self::new(resources, None, Sockets::default(), owned, leave)
+    }
+
+    /// Starts the front end, if the cluster has several shards.
+    pub(in crate::process) async fn start_front(
+        &self,
+        config: &Arc<Config>,
+    ) -> Result<Option<Topology>, RunError> {
+        let (Some(network), resources) = (self.network.clone(), &self.resources) else {
+            return Ok(None);
+        };
+        let names = self.sockets.0.keys().cloned();
+        warn_unused_sockets(names.filter(|name| config.instance(name).is_none()));
+        let parts = TopologyParts {
+            config: config.placed(Placement::Front),
+            state: Arc::clone(&resources.state),
+            gateway_id: resources.gateway_id,
+            storage: None,
+            cluster: Some(ClusterContext {
+                network,
+                shard: None,
+            }),
+            sockets: self.sockets.try_clone().map_err(fatal)?,
+            tolerates_failures: false,
+        };
+        let topology = resources.start_topology(parts).await?;
+        resources.state.configure(config);
+        Ok(Some(topology))
+    }
+
+    /// Returns whether a shard is starting, with a configuration that a reload would not reach.
+    pub(in crate::process) fn is_starting(&self) -> bool {
+        !self.starting.is_empty()
+    }
+
+    /// Waits for the next change. While `is_reloading`, no shard begins to start or to drain.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub(in crate::process) async fn next(
+        &mut self,
+        config: &Arc<Config>,
+        is_reloading: bool,
+    ) -> ShardEvent {
+        tokio::select! {
+            biased;
+            interrupted = interruption(&mut self.running, is_reloading) => match interrupted {
+                Ok(index) => {
+                    let timeout = config.gateway.drain_timeout.get().min(HANDOVER_TIMEOUT);
+                    self.drain(index, Instant::now(), timeout);
+                }
+                Err(panic) => return ShardEvent::Panicked(panic),
+            },
+            Some(started) = self.starting.join_next() => return match started {
+                Ok(Ok(shard)) => {
+                    self.running.insert(shard.ownership.index, shard);
+                    ShardEvent::Started
+                }
+                Ok(Err(error)) => ShardEvent::FailedToStart(error),
+                Err(panic) => ShardEvent::Panicked(panic),
+            },
+            Some(drained) = self.draining.join_next() => {
+                if let Err(panic) = drained {
+                    return ShardEvent::Panicked(panic);
+                }
+            }
+            Some(owned) = self.owned.recv(), if !is_reloading => self.start(config, owned),
+        }
+        ShardEvent::Progress
+    }
+
+    fn start(&mut self, config: &Arc<Config>, owned: OwnedShard) {
+        // The service manager keeps its sockets bound, so a shard that returns needs them again.
+        let sockets = match owned.index {
+            PRIMARY_SHARD => self.sockets.try_clone(),
+            _ => Ok(Sockets::default()),
+        };
+        let (resources, network) = (Arc::clone(&self.resources), self.network.clone());
+        let (config, span) = (Arc::clone(config), self.span(owned.index));
+        let start = async move {
+            let sockets = sockets.map_err(fatal)?;
+            RunningShard::start(&resources, &config, network, sockets, owned).await
+        };
+        self.starting.spawn(Box::pin(start).instrument(span));
+    }
+
+    /// Drains a shard within `timeout`, and releases it. The drain begins when the coordinator asks
+    /// for the shard, but no later than `latest`.
+    fn drain(&mut self, index: usize, latest: Instant, mut timeout: Duration) {
+        let Some(shard) = self.running.remove(&index) else {
+            return;
+        };
+        let (process, abort) = (Arc::clone(&self.resources.state), self.abort.clone());
+        let has_several = self.network.is_some();
+        let others = self.other_drains.clone();
+        let token = (index != PRIMARY_SHARD).then(|| others.token());
+        let drain = async move {
+            let asked = timeout_at(latest, shard.ownership.hand_over.cancelled());
+            abort.run_until_cancelled(asked).await;
+            if token.is_none() {
+                // The other shards publish wills as they stop, which routes on shard 0 must accept.
+                let start = Instant::now();
+                let drained = timeout_at(start + timeout / 3, others.wait());
+                abort.run_until_cancelled(drained).await;
+                timeout = timeout.saturating_sub(start.elapsed());
+            }
+            let shutdown = shard.topology.into_shutdown();
+            let report = shutdown.run(timeout, &abort).await;
+            process.remove_shard(index);
+            drop(shard.ownership);
+            drop(token);
+            let (lost, took) = (report.lost, report.took);
+            if has_several && lost > 0 {
+                warn!(
+                    code = "CLU024",
+                    lost,
+                    ?took,
+                    "shard drained, messages were lost"
+                );
+            } else if has_several {
+                info!(code = "CLU023", ?took, "shard drained");
+            }
+            report
+        };
+        self.draining.spawn(drain.instrument(self.span(index)));
+    }
+
+    fn span(&self, index: usize) -> Span {
+        match self.network {
+            Some(_) => error_span!("shard", shard = index),
+            None => Span::none(),
+        }
+    }
+
+    /// Leaves the cluster, and drains all shards by `deadline`. One of several shards takes at most
+    /// [`HANDOVER_TIMEOUT`], unless an operator has chosen the deadline (`is_explicit`).
+    pub(in crate::process) async fn leave(
+        &mut self,
+        deadline: Instant,
+        is_explicit: bool,
+    ) -> DrainReport {
+        self.leave.cancel();
+        self.owned.close();
+        while self.owned.try_recv().is_ok() {}
+        self.starting.abort_all();
+        while let Some(started) = self.starting.join_next().await {
+            if let Ok(Ok(shard)) = started {
+                self.running.insert(shard.ownership.index, shard);
+            }
+        }
+        let mut timeout = deadline.saturating_duration_since(Instant::now());
+        if self.network.is_some() && !is_explicit {
+            timeout = timeout.min(HANDOVER_TIMEOUT);
+        }
+        // Shard 0 is last, because it waits only for the drains that have been spawned.
+        while let Some(index) = self.running.keys().next_back().copied() {
+            self.drain(index, deadline - timeout, timeout);
+        }
+        let mut total = DrainReport::default();
+        while let Some(report) = self.draining.join_next().await {
+            total.add(report.unwrap_or_else(|_panic| DrainReport {
+                tasks_aborted: 1,
+                ..DrainReport::default()
+            }));
+        }
+        total
+    }
+}
+
+/// Waits until a task of a shard panics, or returns a shard that must be handed over.
+async fn interruption(
+    running: &mut BTreeMap<usize, RunningShard>,
+    is_reloading: bool,
+) -> Result<usize, JoinError> {
+    let mut waits = FuturesUnordered::new();
+    for (index, shard) in running {
+        waits.push(async move {
+            tokio::select! {
+                () = shard.ownership.hand_over.cancelled(), if !is_reloading => Ok(*index),
+                panic = shard.topology.wait_for_panic() => Err(panic),
+            }
+        });
+    }
+    match waits.next().await {
+        Some(interrupted) => interrupted,
+        None => pending().await,
+    }
+}
+
+impl RunningShard {
+    async fn start(
+        resources: &Resources,
+        config: &Arc<Config>,
+        network: Option<Arc<ShardNetwork>>,
+        sockets: Sockets,
+        ownership: OwnedShard,
+    ) -> Result<Self, RunError> {
+        let (process, index, store) = (&resources.state, ownership.index, &ownership.store);
+        let cluster = config.cluster.as_ref().expect("a shard has a cluster");
+        let is_alone = network.is_none();
+        let initial_id = match is_alone {
+            true => resources.gateway_id,
+            false => labels::derive_id(&cluster.name, process.fingerprint()),
+        };
+        let gateway_id = labels::check(&**store, initial_id, cluster.shards.get()).await?;
+        let storage = storage::load(config, Arc::clone(store), resources.failed.clone()).await;
+        if index != PRIMARY_SHARD {
+            let (lease, hand_over) = (cluster.lease.get(), &ownership.hand_over);
+            process.wait_for_bans(lease, hand_over).await;
+        }
+        let state = process.new_shard(index);
+        let added = process.add_shard(Arc::clone(&state), Arc::clone(store));
+        added.await.map_err(storage_failure)?;
+        let epoch = ownership.epoch;
+        let is_startup = is_alone || process.uptime() < cluster.lease.get();
+        let parts = TopologyParts {
+            config: config.placed(Placement::Shard(index)),
+            state: Arc::clone(&state),
+            gateway_id,
+            storage: Some(storage.map_err(storage_failure)?),
+            cluster: network.map(|network| ClusterContext {
+                network,
+                shard: Some(Shard { index, epoch }),
+            }),
+            sockets,
+            tolerates_failures: !is_startup,
+        };
+        let topology = resources.start_topology(parts).await?;
+        if is_alone {
+            warn_unused_sockets(topology.unused_sockets());
+        }
+        Ok(Self {
+            topology,
+            state,
+            counters: CounterWatch::default(),
+            started_at: is_startup.then(Instant::now),
+            ownership,
+        })
+    }
+}
+
+#[cfg(all(test, feature = "demo"))]
+mod tests;

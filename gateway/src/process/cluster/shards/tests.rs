@@ -1,0 +1,154 @@
+use std::path::Path;
+
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use weida_bridge::MemoryStore;
+use weida_bridge::metrics::MetricsScope;
+use weida_cluster::{ClusterStatus, ShardStatus, ShardStorage as _};
+
+use super::*;
+use crate::config::{ConfigInput, load};
+use crate::process::cluster::copies::LocalCopies;
+use crate::process::create_resources;
+
+const FILE: &str = include_str!("../../../../tests/running/shards.toml");
+
+async fn eventually(what: &str, condition: impl Fn() -> bool) {
+    let wait = async {
+        while !condition() {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(Duration::from_secs(20), wait).await.expect(what);
+}
+
+fn load_config(folder: &Path, text: &str) -> Arc<Config> {
+    let (file, data) = (folder.join("gateway.toml"), folder.join("data"));
+    std::fs::write(&file, format!("gateway.data_dir = {data:?}\n{text}")).unwrap();
+    std::fs::create_dir(&data).unwrap();
+    let input = ConfigInput {
+        file,
+        environment: Vec::new(),
+        allow_overcommit: true,
+        adapters: crate::registry::adapters(),
+    };
+    let loaded = load(&input).unwrap_or_else(|errors| panic!("{}", errors.to_text(false)));
+    Arc::new(loaded.0)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn occupied_port_fails_only_a_shard_that_starts_with_the_gateway() {
+    let occupant = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+    let address = occupant.local_addr().unwrap();
+    // The last listener runs on shard 0.
+    let (before, after) = FILE.rsplit_once("127.0.0.1:0").unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let config = load_config(folder.path(), &format!("{before}{address}{after}"));
+    let resources = create_resources(&config, MetricsScope::default(), CancellationToken::new());
+    let (resources, placed) = (resources.unwrap(), config.placed(Placement::Shard(0)));
+    let start = async |tolerates_failures| {
+        let store = Arc::new(MemoryStore::new(u64::MAX, u64::MAX));
+        let storage = storage::load(&config, store, resources.failed.clone()).await;
+        let parts = TopologyParts {
+            config: Arc::clone(&placed),
+            state: resources.state.new_shard(0),
+            gateway_id: resources.gateway_id,
+            storage: Some(storage.unwrap()),
+            cluster: Some(ClusterContext {
+                network: ShardNetwork::new(2),
+                shard: Some(Shard { index: 0, epoch: 1 }),
+            }),
+            sockets: Sockets::default(),
+            tolerates_failures,
+        };
+        Box::pin(resources.start_topology(parts)).await
+    };
+    start(false).await.unwrap_err();
+    let mut topology = start(true).await.unwrap();
+    assert!(topology.planner().has_failed_components());
+
+    drop(occupant);
+    let (planner, placed) = (topology.planner(), Arc::clone(&placed));
+    let prepared = spawn_blocking(move || planner.prepare(&placed)).await;
+    let prepared = prepared.unwrap().unwrap();
+    assert!(prepared.starts_components());
+    topology.commit(prepared).await;
+    assert!(!topology.planner().has_failed_components() && !resources.failed.is_cancelled());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shard_that_is_handed_over_leaves_nothing_behind() {
+    let folder = tempfile::tempdir().unwrap();
+    let (config, metrics) = (load_config(folder.path(), FILE), MetricsScope::default());
+    let resources = create_resources(&config, metrics.clone(), CancellationToken::new());
+    let (resources, network) = (Arc::new(resources.unwrap()), ShardNetwork::new(2));
+    let (_status, observed) = watch::channel(ClusterStatus {
+        shards: vec![ShardStatus::default(); 2],
+        ..ClusterStatus::default()
+    });
+    let (process, network) = (Arc::clone(&resources.state), Some(network));
+    process.join_cluster("plant", "gateway", 2, observed.clone(), network.clone());
+    let cluster = config.cluster.as_ref().unwrap();
+    let copies = LocalCopies::new(&config, cluster, &metrics).await.unwrap();
+    let ((sender, owned), leave) = (mpsc::channel(2), CancellationToken::new());
+    let mut shards = Shards::new(resources, network, Sockets::default(), owned, leave);
+    let _front = shards.start_front(&config).await.unwrap();
+    let has_route_series = || {
+        let mut text = String::new();
+        process.refresh_metrics();
+        metrics.encode(&mut text).unwrap();
+        text.contains("to-cloud")
+    };
+
+    for epoch in 1..=3 {
+        let (hand_over, mut stores, mut released) = (CancellationToken::new(), vec![], vec![]);
+        for index in 0..2 {
+            let (store, release) = (
+                copies.open(index).await.unwrap().1,
+                CancellationToken::new(),
+            );
+            stores.push(Arc::downgrade(&store));
+            released.push(release.clone());
+            let shard = OwnedShard {
+                index,
+                epoch,
+                store,
+                hand_over: hand_over.clone(),
+                release: release.drop_guard(),
+            };
+            sender.send(shard).await.unwrap();
+        }
+        while shards.running.len() < 2 {
+            let event = shards.next(&config, false).await;
+            let is_expected = matches!(event, ShardEvent::Progress | ShardEvent::Started);
+            assert!(is_expected, "{event:?}");
+        }
+        let states = Vec::from_iter(process.shards().iter().map(Arc::downgrade));
+        assert!(states.len() == 2 && has_route_series());
+
+        hand_over.cancel();
+        let during_reload = timeout(Duration::from_millis(10), shards.next(&config, true));
+        during_reload.await.unwrap_err();
+        while !(shards.running.is_empty() && shards.draining.is_empty()) {
+            shards.next(&config, false).await;
+        }
+        assert!(released.iter().all(CancellationToken::is_cancelled));
+        eventually("the stores are dropped", || {
+            stores.iter().all(|store| store.strong_count() == 0)
+        })
+        .await;
+        eventually("the states are dropped", || {
+            states.iter().all(|state| state.strong_count() == 0)
+        })
+        .await;
+        eventually("the series are gone", || !has_route_series()).await;
+    }
+
+    let is_empty = || crate::config::shard_folders(&config.store.path).is_empty();
+    assert!(!is_empty());
+    tokio::select! {
+        never = copies.maintain(observed) => match never {},
+        () = eventually("the copies are deleted", is_empty) => {}
+    }
+}

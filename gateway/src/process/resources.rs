@@ -1,0 +1,114 @@
+//! The resources that exist once per process, and the start of a topology that uses them.
+
+use std::sync::{Arc, OnceLock};
+
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+use weida::Identity;
+use weida_bridge::adapter::Process;
+use weida_bridge::cluster::ClusterContext;
+use weida_bridge::{GatewayId, Pressure};
+
+use super::sockets::Sockets;
+use super::storage::Storage;
+use super::{RunError, fatal};
+use crate::config::Config;
+use crate::telemetry::traces::Tracer;
+use crate::topology::state::GatewayState;
+use crate::topology::{Topology, TopologyContext};
+
+/// The resources that all topologies of the process share.
+#[derive(Debug)]
+pub(super) struct Resources {
+    pub(super) state: Arc<GatewayState>,
+    /// A key that is replaced on disk takes effect at the next start.
+    pub(super) identity: Identity,
+    /// The ID in the data folder.
+    pub(super) gateway_id: GatewayId,
+    pub(super) tracer: Arc<Tracer>,
+    pub(super) pressure: Pressure,
+    /// Cancelled when the process must stop because a part of it has failed.
+    pub(super) failed: CancellationToken,
+}
+
+/// The parts that differ between the topologies of a process.
+pub(super) struct TopologyParts {
+    pub(super) config: Arc<Config>,
+    pub(super) state: Arc<GatewayState>,
+    pub(super) gateway_id: GatewayId,
+    /// `None` for a front end.
+    pub(super) storage: Option<Storage>,
+    pub(super) cluster: Option<ClusterContext>,
+    pub(super) sockets: Sockets,
+    /// Whether a component that cannot start is retried later, instead of failing the start.
+    pub(super) tolerates_failures: bool,
+}
+
+impl Resources {
+    /// Starts routes and components.
+    pub(super) async fn start_topology(&self, parts: TopologyParts) -> Result<Topology, RunError> {
+        let config = parts.config;
+        let storage = parts
+            .storage
+            .map(|storage| (storage.routes, storage.durable));
+        let (persistence, store) = storage.unzip();
+        let process = Arc::new(Process {
+            gateway_id: parts.gateway_id,
+            store: store.flatten(),
+            cluster: parts.cluster,
+            pressure: self.pressure.clone(),
+            security: Arc::clone(self.state.bans().security()),
+            ..Process::default()
+        });
+        process
+            .shared::<OnceLock<Identity>>()
+            .get_or_init(|| self.identity.clone());
+        let cx = TopologyContext {
+            process,
+            state: parts.state,
+            persistence: persistence.clone(),
+            tracer: Arc::clone(&self.tracer),
+            inherited: parts.sockets.0,
+            failed: self.failed.clone(),
+        };
+        let mut topology = Topology::new(&config, cx);
+        let (planner, planned) = (topology.planner(), Arc::clone(&config));
+        let tolerates_failures = parts.tolerates_failures;
+        let prepared = spawn_blocking(move || match tolerates_failures {
+            true => planner.prepare_available(&planned),
+            false => planner.prepare(&planned),
+        });
+        let mut prepared = prepared.await.map_err(fatal)??;
+        if let Some(persistence) = &persistence {
+            persistence.log_orphans(&config.disabled_routes);
+            if let Err(error) = persistence.prune_histories().await {
+                warn!(
+                    code = "RTE013", err = %error,
+                    "failed to delete the replay history of removed routes"
+                );
+            }
+        }
+        match tolerates_failures {
+            true => prepared.open_available().await,
+            false => prepared.open().await?,
+        }
+        topology.commit(prepared).await;
+        if let Some(persistence) = persistence {
+            topology.spawn_until_drain(|stop| async move {
+                let _: Option<()> = stop.run_until_cancelled(persistence.track_clock()).await;
+            });
+        }
+        Ok(topology)
+    }
+}
+
+/// Logs the inherited sockets that no listener uses.
+pub(super) fn warn_unused_sockets(names: impl IntoIterator<Item = String>) {
+    for name in names {
+        warn!(
+            code = "LIF031",
+            name, "inherited socket does not match any listener"
+        );
+    }
+}

@@ -1,0 +1,139 @@
+//! Drains the process: first its shards, and then its own topology.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, interval, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+use super::TICK;
+use super::event_loop::{ShutdownRequest, handle_shard_event};
+use super::host::{SignalAction, Signals};
+use super::reload::Gateway;
+use crate::admin::Status;
+use crate::topology::Topology;
+use crate::topology::drain::DrainReport;
+use crate::topology::state::GatewayState;
+
+/// The time that a front end gets even if the shards have used up the timeout.
+const MIN_FRONT_TIME: Duration = Duration::from_secs(1);
+
+/// Drains the gateway. SIGQUIT or a second signal aborts the drain.
+pub(super) async fn run(
+    gateway: &mut Gateway,
+    request: ShutdownRequest,
+    signals: &mut Signals,
+) -> DrainReport {
+    let (state, abort) = (Arc::clone(&gateway.state), gateway.shards.abort.clone());
+    let requested_timeout = match request {
+        ShutdownRequest::Drain(requested_timeout) => requested_timeout,
+        ShutdownRequest::Quit => {
+            log_state(&state);
+            abort.cancel();
+            None
+        }
+    };
+    let manager = Arc::clone(&gateway.manager);
+    manager.stopping();
+    let mut drain = pin!(drain(gateway, requested_timeout, &abort));
+    // Keep ticking, so that `/livez` and the watchdog do not report a draining process as dead.
+    let mut ticks = interval(TICK);
+    loop {
+        tokio::select! {
+            biased;
+            report = &mut drain => return report,
+            _ = ticks.tick() => {
+                state.tick();
+                manager.ping_watchdog();
+            }
+            signal = signals.next() => {
+                match signal {
+                    SignalAction::Reload => continue,
+                    SignalAction::Quit => log_state(&state),
+                    SignalAction::Drain(_) => {}
+                }
+                warn!(code = "LIF003", ?signal, "second signal received, aborting drain");
+                abort.cancel();
+            }
+        }
+    }
+}
+
+async fn drain(
+    gateway: &mut Gateway,
+    requested_timeout: Option<Duration>,
+    abort: &CancellationToken,
+) -> DrainReport {
+    let settings = &gateway.config.gateway;
+    let limit = requested_timeout.unwrap_or_else(|| settings.drain_timeout.get());
+    let delay = drain_delay(settings.drain_delay.get(), requested_timeout);
+    info!(code = "LIF002", timeout = ?limit, "draining");
+    let start = Instant::now();
+    gateway.state.set_draining();
+    if !delay.is_zero() && !gateway.is_standby() {
+        let serve = async {
+            loop {
+                let event = gateway.shards.next(&gateway.config, false).await;
+                handle_shard_event(gateway, event);
+            }
+        };
+        abort.run_until_cancelled(timeout(delay, serve)).await;
+    }
+    // Lift the memory pressure, so that buffered messages can be delivered.
+    gateway.memory_watch.token().cancel();
+    let (shards, own) = (&mut gateway.shards, gateway.topology.take());
+    let is_front = gateway.config.cluster.is_some();
+    // The front end relays the last packets of the shards, so it stops after them.
+    let mut report = shards
+        .leave(start + limit, requested_timeout.is_some())
+        .await;
+    if let Some(shutdown) = own.map(Topology::into_shutdown) {
+        let mut remaining = limit.saturating_sub(start.elapsed());
+        if is_front {
+            remaining = remaining.max(MIN_FRONT_TIME);
+        }
+        report.add(shutdown.run(remaining, abort).await);
+    }
+    report.took = start.elapsed();
+    report
+}
+
+/// Returns the configured `drain_delay`, limited to half of the timeout that the operator
+/// requested, if any.
+fn drain_delay(configured: Duration, requested_timeout: Option<Duration>) -> Duration {
+    requested_timeout.map_or(configured, |requested_timeout| {
+        configured.min(requested_timeout / 2)
+    })
+}
+
+/// Logs one line for the process and one for each route, without payloads or topics.
+fn log_state(state: &GatewayState) {
+    let mut process = serde_json::to_value(Status::new(state)).unwrap_or_default();
+    let routes = process
+        .as_object_mut()
+        .and_then(|fields| fields.remove("routes"));
+    warn!(code = "LIF009", %process, totals = ?state.totals(), "state dump");
+    let routes = routes.and_then(|routes| routes.as_array().cloned());
+    for mut route in routes.unwrap_or_default() {
+        if let Some(fields) = route.as_object_mut() {
+            fields.remove("copies_dropped");
+            fields.remove("definition");
+        }
+        warn!(code = "LIF009", %route, "state dump");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_drain_shortens_the_delay() {
+        let seconds = Duration::from_secs;
+        assert_eq!(drain_delay(seconds(5), None), seconds(5));
+        assert_eq!(drain_delay(seconds(5), Some(seconds(20))), seconds(5));
+        assert_eq!(drain_delay(seconds(5), Some(seconds(4))), seconds(2));
+    }
+}

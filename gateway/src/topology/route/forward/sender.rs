@@ -1,0 +1,115 @@
+//! Sends the messages of a forwarding engine to shard 0, and returns the results to the engine.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::{SinkExt as _, StreamExt as _};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::{Instant, sleep, timeout};
+use tracing::{debug, warn};
+use weida_bridge::cluster::PRIMARY_SHARD;
+use weida_bridge::engine::ForwardHandle;
+
+use super::ForwardContext;
+use super::wire::{
+    self, BATCH_FRAMES, HANDSHAKE_TIMEOUT, Hello, Reader, Request, Response, VERSION, Writer,
+};
+
+/// The pause after a channel has ended or was refused.
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// How long messages wait for a channel before that is logged.
+const WARN_AFTER: Duration = Duration::from_secs(5);
+
+/// Forwards messages. It connects only when there are any.
+pub(super) async fn run(cx: &ForwardContext, handle: &ForwardHandle, service: &str) -> Infallible {
+    loop {
+        handle.ready().await;
+        let (reader, writer) = tokio::select! {
+            framed = connect(cx, service) => framed,
+            never = warn_later(cx, service) => match never {},
+        };
+        handle.connected();
+        let send = async {
+            // After a failed write, the last results can still be read.
+            let _: io::Result<Infallible> = send(handle, writer).await;
+            pending().await
+        };
+        let result = tokio::select! {
+            result = receive(handle, reader) => result,
+            result = send => result,
+        };
+        if let Err(error) = &result {
+            debug!(service, %error, "channel to shard 0 ended");
+        }
+        handle.disconnected(result.is_err());
+        sleep(RECONNECT_DELAY).await;
+    }
+}
+
+async fn warn_later(cx: &ForwardContext, service: &str) -> Infallible {
+    sleep(WARN_AFTER).await;
+    warn!(
+        code = "RTE018",
+        service,
+        shard = cx.shard.index,
+        "messages are waiting for a route on shard 0"
+    );
+    pending().await
+}
+
+async fn connect(cx: &ForwardContext, service: &str) -> (Reader, Writer) {
+    static ATTEMPTS: AtomicU64 = AtomicU64::new(0);
+    loop {
+        let mut channel = cx.network.connect(PRIMARY_SHARD, service).await;
+        let handshake = async {
+            channel.write_u8(VERSION).await?;
+            let (mut reader, mut writer) = wire::framed(channel);
+            let hello = Hello {
+                shard: cx.shard.index,
+                generation: (cx.shard.epoch, ATTEMPTS.fetch_add(1, Ordering::Relaxed)),
+            };
+            writer.send(wire::encode(&hello)?).await?;
+            let version = reader.get_mut().read_u8().await?;
+            io::Result::Ok((version == VERSION).then_some((reader, writer)))
+        };
+        if let Ok(Ok(Some(framed))) = timeout(HANDSHAKE_TIMEOUT, handshake).await {
+            return framed;
+        }
+        sleep(RECONNECT_DELAY).await;
+    }
+}
+
+async fn send(handle: &ForwardHandle, mut writer: Writer) -> io::Result<Infallible> {
+    let mut batch = Vec::new();
+    loop {
+        handle.recv_many(&mut batch, BATCH_FRAMES).await;
+        for item in batch.drain(..) {
+            let frame = wire::encode(&Request::new(&item, Instant::now()))?;
+            writer.feed(frame).await?;
+        }
+        futures_util::SinkExt::<bytes::Bytes>::flush(&mut writer).await?;
+    }
+}
+
+/// Returns `Ok` if the receiver has closed the channel in an orderly way.
+async fn receive(handle: &ForwardHandle, reader: Reader) -> io::Result<()> {
+    let (mut batches, mut results) = (reader.ready_chunks(BATCH_FRAMES), Vec::new());
+    while let Some(frames) = batches.next().await {
+        let end = frames.into_iter().find_map(|frame| {
+            match frame.and_then(|frame| wire::decode(&frame)) {
+                Ok(Response::Ack(id, action, outcome)) => results.push((id, action, outcome)),
+                Ok(Response::Closing) => return Some(Ok(())),
+                Err(error) => return Some(Err(error)),
+            }
+            None
+        });
+        handle.complete(results.drain(..));
+        if let Some(end) = end {
+            return end;
+        }
+    }
+    Err(io::ErrorKind::UnexpectedEof.into())
+}
