@@ -106,7 +106,7 @@ async fn run(
     loop {
         tokio::select! {
             biased;
-            Some(ended) = writers.join_next() => Result::unwrap(ended),
+            Some(ended) = writers.join_next() => Result::expect(ended, "a writer has panicked"),
             result = &mut running => return result.map_err(|failure| failure.error),
             Some(shard) = owned.recv() => {
                 writers.spawn(pausable(site, serve(site.clone(), shard)));

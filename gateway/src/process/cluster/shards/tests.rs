@@ -25,8 +25,9 @@ async fn eventually(what: &str, condition: impl Fn() -> bool) {
 
 fn load_config(folder: &Path, text: &str) -> Arc<Config> {
     let (file, data) = (folder.join("gateway.toml"), folder.join("data"));
-    std::fs::write(&file, format!("gateway.data_dir = {data:?}\n{text}")).unwrap();
-    std::fs::create_dir(&data).unwrap();
+    std::fs::write(&file, format!("gateway.data_dir = {data:?}\n{text}"))
+        .expect("the folder is writable");
+    std::fs::create_dir(&data).expect("the folder is new");
     let input = ConfigInput {
         file,
         environment: Vec::new(),
