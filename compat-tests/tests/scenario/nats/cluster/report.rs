@@ -51,7 +51,7 @@ impl Incident {
     }
 }
 
-/// Writes `report.md` and `plot.svg` to `folder`, and returns the Markdown.
+/// Writes the report and its plot to `folder`, and returns the Markdown.
 pub(super) fn write(
     folder: &Path,
     plan: &Plan,
