@@ -54,6 +54,7 @@ impl<'a> Releaser<'a> {
             let task = DeliveryTask {
                 connection: self.connection.clone(),
                 scope,
+                owns_queue: true,
             };
             self.tasks.0.push((task, pending));
         }
@@ -102,11 +103,14 @@ impl PendingTasks {
 struct DeliveryTask {
     connection: ServedConnection,
     scope: Arc<[u8]>,
+    /// False once the task has removed its queue. From then on, the scope's entry may belong to a
+    /// new task.
+    owns_queue: bool,
 }
 
 impl DeliveryTask {
     /// Delivers `pending` and all messages queued behind it.
-    async fn run(self, mut pending: PendingDelivery) {
+    async fn run(mut self, mut pending: PendingDelivery) {
         loop {
             pending.deliver().await;
             match self.next() {
@@ -118,7 +122,7 @@ impl DeliveryTask {
 
     /// Delivers queued messages until one has to wait, and returns it. Removes the scope's queue
     /// when it is empty.
-    fn next(&self) -> Option<PendingDelivery> {
+    fn next(&mut self) -> Option<PendingDelivery> {
         let mut inbound = self.connection.sequence()?.inbound.lock();
         loop {
             match inbound.queues.get_mut(&self.scope)?.pop_front() {
@@ -130,6 +134,7 @@ impl DeliveryTask {
                 }
                 None => {
                     inbound.queues.remove(&self.scope);
+                    self.owns_queue = false;
                     return None;
                 }
             }
@@ -139,10 +144,10 @@ impl DeliveryTask {
 
 impl Drop for DeliveryTask {
     fn drop(&mut self) {
-        let Some(sequence) = self.connection.sequence() else {
+        // The task still owns its queue only if it was cancelled.
+        let Some(sequence) = self.connection.sequence().filter(|_| self.owns_queue) else {
             return;
         };
-        // Messages remain only if the task was cancelled.
         let remaining = sequence.inbound.lock().queues.remove(&self.scope);
         drop(remaining);
     }
