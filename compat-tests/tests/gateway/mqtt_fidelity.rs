@@ -15,6 +15,8 @@ use crate::mqtt_mirrors::{LISTENER, PULL, WEIDA, route};
 use crate::mqtt5_client::{Client, message};
 
 const TRACEPARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+/// The default of `mqtt.max_topic_bytes`.
+const MAX_TOPIC_BYTES: usize = 1024;
 
 /// Text without the control characters that a receiver may reject. [MQTT5 1.5.4]
 fn text() -> impl Strategy<Value = String> {
@@ -24,10 +26,9 @@ fn text() -> impl Strategy<Value = String> {
 fn topic() -> impl Strategy<Value = TopicName> {
     let level = prop_oneof![8 => "[a-c.*>%2E $ä💡]{0,4}", 1 => "[a-z]{250,300}"];
     let name = vec(level, 1..6).prop_map(|levels| levels.join("/"));
-    name.prop_filter_map("`#` does not match it", |name| {
-        TopicName::parse(&name)
-            .ok()
-            .filter(|_| !name.is_empty() && !name.starts_with('$'))
+    name.prop_filter_map("it is too long, or `#` does not match it", |name| {
+        let is_valid = (1..=MAX_TOPIC_BYTES).contains(&name.len()) && !name.starts_with('$');
+        TopicName::parse(&name).ok().filter(|_| is_valid)
     })
 }
 
