@@ -3,7 +3,7 @@
 //! Each shard opens one channel to every other:
 //!
 //! ```text
-//! sender --- Hello, Publish, Confirm ----------------> receiver
+//! sender --- Hello, Publish, Confirm, Release -------> receiver
 //!        <-- Filters, Result, Slow, Stalled, Retry ---
 //! ```
 //!

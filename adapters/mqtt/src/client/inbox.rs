@@ -11,7 +11,7 @@ use rustc_hash::{FxBuildHasher, FxHashMap};
 use weida_bridge::AckTag;
 
 use crate::codec::{PacketId, Publish, QoS, ReasonCode};
-use crate::session::{InboundQos2, JournalToken, Persister, Qos2State};
+use crate::session::{InboundQos2, JournalToken, Persister, Qos2State, StoredPacketId};
 
 /// How a message is acknowledged. Of the results of several routes, the greatest applies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,10 +54,10 @@ struct Unacked {
 
 impl Inbox {
     /// Starts persisting QoS 2 identifiers, and restores the `ids` of an earlier run.
-    pub(super) fn restore(&mut self, persister: Persister, ids: Vec<PacketId>) {
+    pub(super) fn restore(&mut self, persister: Persister, ids: &[StoredPacketId]) {
         let mut received = InboundQos2::for_broker(persister);
-        received.restore(ids.iter().copied());
-        for packet_id in ids {
+        received.restore(ids);
+        for &(packet_id, _) in ids {
             received.resolve(packet_id, Some(Qos2State::Accepted(ReasonCode::Success)));
         }
         self.received = received;

@@ -97,7 +97,7 @@ impl ClientSession {
         let filters = stored.as_ref().map_or(&[][..], |stored| &stored.filters);
         self.filters = SessionFilters::restore(rows, filters);
         let Some(stored) = stored else {
-            self.inbox.restore(persister, Vec::new());
+            self.inbox.restore(persister, &[]);
             return;
         };
         let (received, unfinished) = (stored.received.len(), stored.copies.len());
@@ -107,7 +107,7 @@ impl ClientSession {
                 unfinished, "restored in-flight messages from the store"
             );
         }
-        self.inbox.restore(persister, stored.received);
+        self.inbox.restore(persister, &stored.received);
         for (entry, released) in stored.copies {
             // A client session is never paged out, so all of its entries are in memory.
             let BacklogEntry::InMemory(copy) = entry else {

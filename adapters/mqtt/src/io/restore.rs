@@ -41,6 +41,7 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         shared_queues,
         mut retained,
         orphaned_ids,
+        exchanges,
     } = loaded;
     if let Some(server) = servers.first() {
         let foreign = sessions.extract_if(.., |session| !server.role.owns(&session.row.client_id));
@@ -97,6 +98,9 @@ pub(crate) fn restore<I: PublishHandlerFactory>(
         );
     }
     if let Some(server) = servers.first() {
+        if let Some(remote) = server.router.remote() {
+            remote.peers().delivered.restore(exchanges);
+        }
         let persists_ids = servers.iter().any(|server| server.persists_qos2_ids());
         for (key, ids) in orphaned_ids {
             if persists_ids {
@@ -173,7 +177,7 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
         });
         let window = self.protocol_limits.max_inflight_out.into();
         session.outbound().restore(stored.copies, row.sent, window);
-        session.inbound_qos2().restore(stored.received);
+        session.inbound_qos2().restore(&stored.received);
         let owner = ConnectionHandle::new(Arc::new(session), &info);
         revoked.subscriptions += self.restore_filters(&owner, stored.filters);
         let policy = DisconnectPolicy {

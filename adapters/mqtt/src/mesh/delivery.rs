@@ -16,7 +16,7 @@ use crate::codec::{Publish, QoS};
 use crate::config::QueueFull;
 use crate::io::PauseBudget;
 use crate::router::{
-    Audience, FanOutResult, FanOutTracker, ForwardMode, ForwardResult, Forwarded, Message, Peers,
+    ExchangeId, FanOutResult, FanOutTracker, ForwardMode, ForwardResult, Forwarded, Message, Peers,
     PublishContext, QueueOutcomes, Scope, Settlement, SettlementStatus, SinkWaker,
 };
 use crate::session::{BlockedPublish, BlockedPublishSlot, CommitWaiter, JournalToken, WakeList};
@@ -45,7 +45,7 @@ pub(super) enum DeliveryState {
 struct ReceivedMessage<'a> {
     group: &'a EgressShared,
     message: Arc<Message>,
-    audience: &'a Audience,
+    scope: Scope<'a>,
     origin: Option<u64>,
     mode: ForwardMode,
     hops: u8,
@@ -73,7 +73,7 @@ pub(super) fn deliver(
     let mut delivery = ReceivedMessage {
         group,
         message: Arc::new(message),
-        audience: &frame.audience,
+        scope: Scope::Forwarded(&frame.audience),
         origin: frame.origin.map(|number| number | FOREIGN_SESSION),
         mode: frame.mode,
         hops: frame.hops,
@@ -93,7 +93,15 @@ pub(super) fn deliver(
         (delivery.commit, delivery.floor) = (commit.unwrap_or_default(), ForwardResult::Delivered);
     }
     let progress = match frame.mode {
-        ForwardMode::Client => delivery.for_client(pauses, wakes),
+        ForwardMode::Client => {
+            let mut exchange = frame.exchange;
+            if let Some(commit) = exchange.and_then(|id| peers.delivered.get(id)) {
+                delivery.scope = Scope::ForwardedRetry(&frame.audience);
+                delivery.commit = delivery.commit.max(commit);
+                (delivery.floor, exchange) = (ForwardResult::Delivered, None);
+            }
+            delivery.for_client(peers, exchange, pauses, wakes)
+        }
         ForwardMode::Routed {
             confirm,
             backpressure,
@@ -115,7 +123,7 @@ impl ReceivedMessage<'_> {
         let (router, message) = (&self.group.router, &self.message);
         let context = PublishContext {
             origin: self.origin,
-            scope: Scope::Forwarded(self.audience),
+            scope: self.scope,
             ..context
         };
         let result = router.publish(message.topic().as_bytes(), context, || Arc::clone(message));
@@ -133,6 +141,8 @@ impl ReceivedMessage<'_> {
     /// Delays the result, and so the publisher, where a local publisher would have to wait.
     fn for_client(
         &mut self,
+        peers: &Peers,
+        exchange: Option<ExchangeId>,
         pauses: &Arc<Mutex<PauseBudget>>,
         wakes: &mut WakeList,
     ) -> DeliveryState {
@@ -149,6 +159,12 @@ impl ReceivedMessage<'_> {
             0 => self.floor,
             _ => ForwardResult::Delivered,
         };
+        // A blocked copy is not stored yet, so a retry must not be skipped.
+        if let Some(id) = exchange.filter(|_| blocked.get().is_none()) {
+            let (is_durable, journal) = (delivered.durable > 0, &*self.group.journal);
+            let commit = peers.delivered.insert(id, is_durable, journal);
+            self.commit = self.commit.max(commit);
+        }
         let (blocked, mut commit, now) = (blocked.into_inner(), self.commit, self.now);
         if blocked.is_none() && behind.is_empty() && passed_on.is_empty() {
             return DeliveryState::Done(result, commit);

@@ -106,7 +106,7 @@ async fn greet(mut channel: Channel) -> Option<(usize, u64, u64, FrameReader<Cha
     let mut frames = wire::reader(channel);
     match wire::decode(frames.next().await).ok()? {
         SenderFrame::Hello { shard, epoch, id } => Some((shard, epoch, id, frames)),
-        SenderFrame::Publish(_) | SenderFrame::Confirm(_) => None,
+        SenderFrame::Publish(_) | SenderFrame::Confirm(_) | SenderFrame::Release(_) => None,
     }
 }
 
@@ -213,6 +213,11 @@ impl InboundChannel {
             match wire::decode(item)? {
                 SenderFrame::Publish(frame) => self.on_publish(*frame, &mut position, &mut wakes),
                 SenderFrame::Confirm(version) => interest.confirm(self.shard, version),
+                SenderFrame::Release(ids) => {
+                    for id in ids {
+                        mesh.peers.delivered.remove(id, &*mesh.journal);
+                    }
+                }
                 SenderFrame::Hello { .. } => Err(io::Error::from(io::ErrorKind::InvalidData))?,
             }
         }

@@ -1,6 +1,7 @@
 //! Sends the messages of one link, and applies the filters and results that come back.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,19 +9,23 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use tokio::io::{AsyncWriteExt as _, ReadHalf, WriteHalf};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::debug;
 use weida_bridge::cluster::Channel;
 
 use super::wire::{self, FrameBuffer, PublishFrame, ReceiverFrame, SenderFrame};
 use super::{MeshState, SERVICE};
 use crate::router::ForwardResult;
+use crate::session::{CommitWaiter, JournalToken, StoreHealth};
 
 /// The size of the messages in one write.
 const BATCH_BYTES: usize = 64 << 10;
 
 /// The pause after a channel has ended.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+
+/// How often a message that waits for the store checks whether the store is still healthy.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A version of the filters, which is confirmed after the message with the given sequence number.
 /// The earlier messages were matched against older filters.
@@ -63,7 +68,13 @@ async fn send(
         id: mesh.id,
     });
     loop {
-        let (sent, now) = (link.take(BATCH_BYTES, &mut batch), Instant::now());
+        let sent = link.take(BATCH_BYTES, &mut batch);
+        let exchanges = batch.iter().flat_map(|(.., forward)| &forward.exchange);
+        let commits = exchanges.map(|exchange| exchange.commit());
+        if let Some(commit) = commits.reduce(JournalToken::max) {
+            wait_for_store(mesh, commit).await;
+        }
+        let now = Instant::now();
         for (sequence, follows, forward) in batch.drain(..) {
             let frame = PublishFrame::new(sequence, follows, &forward, now);
             frames.push(&SenderFrame::Publish(Box::new(frame)));
@@ -72,6 +83,10 @@ async fn send(
         if let Some((version, _)) = due {
             frames.push(&SenderFrame::Confirm(version));
         }
+        let released = link.take_released();
+        if !released.is_empty() {
+            frames.push(&SenderFrame::Release(released));
+        }
         // An old retained message would get a new version, and replace those of the next owner.
         if mesh.journal.is_fenced() {
             return std::future::pending().await;
@@ -79,6 +94,18 @@ async fn send(
         match frames.is_empty() {
             true => link.has_work.notified().await,
             false => frames.write_to(&mut io).await?,
+        }
+    }
+}
+
+/// Waits until the IDs of QoS 2 exchanges are stored, so that the next owner of this shard would
+/// repeat them. A full or failing store does not block the link.
+async fn wait_for_store(mesh: &MeshState, commit: JournalToken) {
+    let mut store = CommitWaiter::new(&mesh.journal);
+    while mesh.journal.health() == StoreHealth::Healthy {
+        let committed = poll_fn(|cx| store.poll(commit, cx));
+        if timeout(HEALTH_INTERVAL, committed).await.is_ok() {
+            return;
         }
     }
 }

@@ -12,7 +12,9 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::Instant;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec};
 
-use crate::router::{Audience, FilterChange, Forward, ForwardMode, ForwardResult, Message};
+use crate::router::{
+    Audience, ExchangeId, FilterChange, Forward, ForwardMode, ForwardResult, Message,
+};
 use crate::store::rows::{MessageRow, PublisherRow};
 
 pub(super) const VERSION: u8 = 1;
@@ -36,6 +38,8 @@ pub(super) enum SenderFrame<'a> {
     Publish(Box<PublishFrame<'a>>),
     /// The sender has applied the filters up to this version.
     Confirm(u64),
+    /// The messages of these QoS 2 exchanges will not be sent again.
+    Release(Vec<ExchangeId>),
 }
 
 /// A frame from the shard that has accepted the channel.
@@ -86,6 +90,8 @@ pub(super) struct PublishFrame<'a> {
     pub(super) skipped: Vec<u64>,
     #[serde(rename = "h")]
     pub(super) hops: u8,
+    #[serde(rename = "q", default, skip_serializing_if = "Option::is_none")]
+    pub(super) exchange: Option<ExchangeId>,
 }
 
 impl<'a> PublishFrame<'a> {
@@ -116,6 +122,7 @@ impl<'a> PublishFrame<'a> {
             is_exclusive: forward.is_exclusive,
             skipped: forward.skipped.clone(),
             hops: forward.hops,
+            exchange: forward.exchange.as_ref().map(|exchange| exchange.id),
         }
     }
 }

@@ -28,8 +28,8 @@ use tokio_util::sync::CancellationToken;
 use cow_map::CowMap;
 pub(crate) use message::{ContentLocation, Message, seconds_left};
 pub(crate) use remote::{
-    Audience, FilterChange, Forward, ForwardMode, ForwardResult, Forwarded, Peers, RemoteGroup,
-    ShareLoad,
+    Audience, Exchange, ExchangeId, FilterChange, Forward, ForwardMode, ForwardResult, Forwarded,
+    Peers, RemoteGroup, ShareLoad,
 };
 pub(crate) use replay::RetainedReplays;
 pub(crate) use retained::{
@@ -94,6 +94,8 @@ pub(crate) enum Scope<'a> {
     Retry,
     /// Those on this shard that another shard has selected.
     Forwarded(&'a Audience),
+    /// Like `Forwarded`, except the unshared subscriptions, which have an earlier attempt.
+    ForwardedRetry(&'a Audience),
 }
 
 /// The context of one call of [`Router::publish`].
@@ -119,6 +121,8 @@ pub(crate) struct PublishContext<'a> {
     pub(crate) publisher: Option<&'a ClientLogin>,
     /// See [`Forward::order_key`].
     pub(crate) order_key: Option<u64>,
+    /// Set for a client's QoS 2 message in a cluster with several shards.
+    pub(crate) exchange: Option<&'a Arc<Exchange>>,
 }
 
 /// A subscriber whose queue is more than half full, although it has kept up so far.
@@ -448,7 +452,7 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
                 remote.forward(topic, &mut groups, has_local_sessions, self)
             }
             Scope::Local => {}
-            Scope::Forwarded(audience) => {
+            Scope::Forwarded(audience) | Scope::ForwardedRetry(audience) => {
                 groups.retain(|group| audience.includes_share(group.filter()));
                 let assigned = audience.assigned_shares().iter();
                 let missed =
@@ -461,7 +465,7 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
             .for_each(|group| self.deliver_shared(group));
         match scope {
             Scope::All | Scope::Local => true,
-            Scope::Retry => false,
+            Scope::Retry | Scope::ForwardedRetry(_) => false,
             Scope::Forwarded(audience) => audience.includes_sessions(),
         }
     }

@@ -4,6 +4,7 @@
 //! against local subscriptions, and queued on the [`Link`] to each shard that needs it. The tasks in
 //! `mesh` move the messages and the filters.
 
+mod exchange;
 mod filters;
 mod interest;
 mod link;
@@ -18,6 +19,8 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use weida_bridge::cluster::MAX_SHARDS;
 
+use self::exchange::DeliveredExchanges;
+pub(crate) use self::exchange::{Exchange, ExchangeId};
 use self::filters::RemoteFilters;
 use self::interest::Interest;
 pub(crate) use self::interest::{FilterChange, ShareLoad};
@@ -41,6 +44,7 @@ pub(crate) struct Peers {
     /// The highest version of a retained message that this shard has seen.
     clock: AtomicU64,
     pub(crate) interest: Interest,
+    pub(crate) delivered: DeliveredExchanges,
 }
 
 /// The subscriptions of a shard that get a forwarded message.
@@ -95,6 +99,7 @@ impl Peers {
             filters: Mutex::default(),
             clock: AtomicU64::new(0),
             interest: Interest::new(own, shards),
+            delivered: DeliveredExchanges::default(),
         };
         peers.unknown.store(peers.others_mask(), Ordering::Relaxed);
         peers
@@ -189,7 +194,7 @@ impl RemoteGroup {
         }
     }
 
-    pub(super) const fn peers(&self) -> &Arc<Peers> {
+    pub(crate) const fn peers(&self) -> &Arc<Peers> {
         &self.peers
     }
 
@@ -263,6 +268,7 @@ impl RemoteGroup {
             is_exclusive: false,
             skipped: Vec::new(),
             hops,
+            exchange: None,
         };
         let completion = Completion::Waiter(forwarded.add_part());
         self.peers.link(shard).push(forward, Some(completion));
@@ -305,6 +311,9 @@ impl RemoteGroup {
         let Some(message) = fan_out.message().cloned() else {
             return;
         };
+        if let Some(exchange) = fan_out.context.exchange {
+            exchange.add_shards(&self.peers, targets);
+        }
         for shard in shards_in(targets) {
             let filters = |is_here: bool| {
                 let filters = assigned.iter().filter(move |to| (to.0 == shard) == is_here);
@@ -376,6 +385,7 @@ impl RemoteGroup {
                 .map(|tracker| tracker.skipped_on(shard))
                 .unwrap_or_default(),
             hops: 0,
+            exchange: context.exchange.cloned(),
         }
     }
 }

@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 
 use super::{JournalToken, OrphanedPacketIds, Persister, Reservation};
 use crate::codec::{PacketId, Publish, ReasonCode};
+use crate::router::{Exchange, ExchangeId};
 use crate::store::keys::{QueueId, StoredKey};
 
 /// The unreleased QoS 2 packet identifiers of one session.
@@ -26,9 +27,11 @@ pub(crate) struct InboundQos2 {
     reservation: Option<Reservation>,
     /// Identifiers left by the client's previous session. A message that reuses one is a duplicate
     /// only if it has DUP set and the same digest.
-    inherited: HashMap<PacketId, Option<PayloadDigest>>,
+    inherited: HashMap<PacketId, Qos2Identity>,
     /// Digests of the open messages, if the identifiers can outlive the session.
     digests: HashMap<PacketId, PayloadDigest>,
+    /// In a cluster with several shards, the exchanges of the open identifiers.
+    exchanges: HashMap<PacketId, Arc<Exchange>>,
     /// Receives the open identifiers when the session ends.
     orphans: Option<(Arc<OrphanedPacketIds>, StoredKey)>,
 }
@@ -38,6 +41,16 @@ pub(crate) struct InboundQos2 {
 /// DUP alone is not enough: a client that lost its state reuses identifiers, and a new message has
 /// DUP set if its first transmission was lost.
 pub(crate) type PayloadDigest = u64;
+
+/// The data that is stored with a packet identifier to recognize a duplicate.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Qos2Identity {
+    pub(crate) digest: Option<PayloadDigest>,
+    pub(crate) exchange: Option<ExchangeId>,
+}
+
+/// An unreleased packet identifier in the store.
+pub(crate) type StoredPacketId = (PacketId, Qos2Identity);
 
 /// Hashes the topic and the whole payload. Do not call it while holding a lock.
 pub(crate) fn payload_digest(publish: &Publish) -> PayloadDigest {
@@ -51,6 +64,8 @@ pub(crate) fn payload_digest(publish: &Publish) -> PayloadDigest {
 
 /// Memory charged per identifier.
 const BYTES_PER_ID: usize = 16;
+/// Additional memory charged per [`Exchange`].
+const BYTES_PER_EXCHANGE: usize = 112;
 
 /// The state of an incoming QoS 2 message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,19 +117,26 @@ impl InboundQos2 {
     }
 
     /// Restores identifiers from the store. Their results are unknown.
-    pub(crate) fn restore(&mut self, ids: impl IntoIterator<Item = PacketId>) {
-        self.persisted.extend(ids);
-        let open = self
-            .persisted
-            .iter()
-            .map(|id| (*id, Qos2State::Unconfirmed));
-        self.open.extend(open);
+    pub(crate) fn restore(&mut self, ids: &[StoredPacketId]) {
+        for (packet_id, identity) in ids {
+            self.persisted.insert(*packet_id);
+            self.reopen(*packet_id, *identity);
+        }
+    }
+
+    /// Opens a stored identifier, whose result is unknown.
+    fn reopen(&mut self, packet_id: PacketId, identity: Qos2Identity) {
+        self.open.insert(packet_id, Qos2State::Unconfirmed);
+        if let Some(id) = identity.exchange {
+            self.exchanges.insert(packet_id, Exchange::new(id));
+        }
         self.update_reservation();
     }
 
     fn update_reservation(&mut self) {
         if let Some(reservation) = &mut self.reservation {
-            reservation.set(self.open.len() * BYTES_PER_ID);
+            let exchanges = self.exchanges.len() * BYTES_PER_EXCHANGE;
+            reservation.set(self.open.len() * BYTES_PER_ID + exchanges);
         }
     }
 
@@ -125,13 +147,32 @@ impl InboundQos2 {
             .is_some_and(Reservation::is_starved)
     }
 
+    /// Returns the exchange of an open identifier. The first call must precede
+    /// [`persist`](Self::persist).
+    pub(crate) fn exchange(&mut self, packet_id: PacketId) -> Arc<Exchange> {
+        let entry = self.exchanges.entry(packet_id);
+        let exchange = Arc::clone(entry.or_insert_with(|| Exchange::new(ExchangeId::random())));
+        self.update_reservation();
+        exchange
+    }
+
+    fn identity(&self, packet_id: PacketId) -> Qos2Identity {
+        Qos2Identity {
+            digest: self.digests.get(&packet_id).copied(),
+            exchange: self.exchanges.get(&packet_id).map(|exchange| exchange.id),
+        }
+    }
+
     /// Persists the identifier before the message is delivered, so that duplicates are detected
     /// after a crash.
     pub(crate) fn persist(&mut self, packet_id: PacketId) -> JournalToken {
         if self.persister.is_durable() {
             self.persisted.insert(packet_id);
-            let digest = self.digests.get(&packet_id).copied();
-            self.last_commit = self.persister.save_packet_id(packet_id, digest);
+            let identity = self.identity(packet_id);
+            self.last_commit = self.persister.save_packet_id(packet_id, identity);
+            if let Some(exchange) = self.exchanges.get(&packet_id) {
+                exchange.set_commit(self.last_commit);
+            }
         }
         self.last_commit
     }
@@ -149,16 +190,16 @@ impl InboundQos2 {
     /// Releases all identifiers when the session ends.
     pub(crate) fn end(&mut self) {
         if let Some((orphans, key)) = &self.orphans {
-            self.open.clear();
-            let (mut inherited, mut digests) = (
-                std::mem::take(&mut self.inherited),
-                std::mem::take(&mut self.digests),
-            );
-            let with_digest = |id| {
-                let inherited_digest = || inherited.remove(&id).flatten();
-                (id, digests.remove(&id).or_else(inherited_digest))
+            let with_identity = |id: &PacketId| {
+                let inherited = self.inherited.get(id).copied();
+                (*id, inherited.unwrap_or_else(|| self.identity(*id)))
             };
-            orphans.insert(*key, self.persisted.drain().map(with_digest).collect());
+            orphans.insert(*key, self.persisted.iter().map(with_identity).collect());
+            self.open.clear();
+            self.persisted.clear();
+            self.inherited.clear();
+            self.digests.clear();
+            self.exchanges.clear();
             return self.update_reservation();
         }
         for packet_id in std::mem::take(&mut self.open).into_keys() {
@@ -169,6 +210,9 @@ impl InboundQos2 {
     fn remove(&mut self, packet_id: PacketId) {
         self.open.remove(&packet_id);
         self.digests.remove(&packet_id);
+        if let Some(exchange) = self.exchanges.remove(&packet_id) {
+            exchange.close();
+        }
         self.update_reservation();
         self.unpersist(packet_id);
     }
@@ -195,8 +239,11 @@ impl InboundQos2 {
     ) -> bool {
         let Some(digest) = digest else { return dup };
         // Rows from older releases have no digest and match any message.
-        let stored = self.inherited.get(&packet_id);
-        let same = stored.is_none_or(|stored| stored.is_none_or(|stored| stored == digest));
+        let stored = self
+            .inherited
+            .get(&packet_id)
+            .and_then(|stored| stored.digest);
+        let same = stored.is_none_or(|stored| stored == digest);
         if !self.open.contains_key(&packet_id) {
             self.digests.insert(packet_id, digest);
         }
@@ -211,10 +258,9 @@ impl InboundQos2 {
         duplicate: bool,
         max: usize,
     ) -> Result<Option<Qos2State>, TooManyPacketIds> {
-        if self.inherited.remove(&packet_id).is_some() {
+        if let Some(identity) = self.inherited.remove(&packet_id) {
             if duplicate {
-                self.open.insert(packet_id, Qos2State::Unconfirmed);
-                self.update_reservation();
+                self.reopen(packet_id, identity);
             } else {
                 self.unpersist(packet_id);
             }

@@ -15,10 +15,10 @@ use tokio::time::Instant;
 use weida_bridge::BoxFuture;
 
 use super::MessageCopy;
-use super::inbound_qos2::PayloadDigest;
+use super::inbound_qos2::Qos2Identity;
 use crate::auth::ClientLogin;
 use crate::codec::{PacketId, TopicFilter, TopicName, Will};
-use crate::router::{ContentLocation, Message, Subscription};
+use crate::router::{ContentLocation, ExchangeId, Message, Subscription};
 use crate::store::keys::{QueueId, StoredKey};
 
 /// Persists session changes in order. The default methods store nothing and return committed
@@ -61,9 +61,8 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
         JournalToken::COMMITTED
     }
 
-    /// Saves the identifier, and optionally the digest, of a forwarded QoS 2 message. PUBREC waits
-    /// for the token.
-    fn save_packet_id(&self, _: StoredKey, _: PacketId, _: Option<PayloadDigest>) -> JournalToken {
+    /// Saves the identifier of a forwarded QoS 2 message. PUBREC waits for the token.
+    fn save_packet_id(&self, _: StoredKey, _: PacketId, _: Qos2Identity) -> JournalToken {
         JournalToken::COMMITTED
     }
 
@@ -72,6 +71,14 @@ pub(crate) trait Journal: fmt::Debug + Send + Sync + 'static {
     fn delete_packet_id(&self, _: StoredKey, _: PacketId) -> JournalToken {
         JournalToken::COMMITTED
     }
+
+    /// Saves the ID of a QoS 2 message from another shard. Its result waits for the token.
+    fn save_exchange(&self, _: ExchangeId) -> JournalToken {
+        JournalToken::COMMITTED
+    }
+
+    /// Deletes the ID of a QoS 2 message from another shard. The deletion may be delayed.
+    fn delete_exchange(&self, _: ExchangeId) {}
 
     /// Saves a queued QoS 1 or 2 copy. The publisher's acknowledgement waits for the token.
     ///
@@ -358,9 +365,9 @@ impl Persister {
     pub(crate) fn save_packet_id(
         &self,
         packet_id: PacketId,
-        digest: Option<PayloadDigest>,
+        identity: Qos2Identity,
     ) -> JournalToken {
-        self.with_session(|journal, session| journal.save_packet_id(session, packet_id, digest))
+        self.with_session(|journal, session| journal.save_packet_id(session, packet_id, identity))
     }
 
     pub(crate) fn delete_packet_id(&self, packet_id: PacketId) -> JournalToken {

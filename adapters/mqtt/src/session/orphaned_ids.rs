@@ -12,8 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::Journal;
-use super::inbound_qos2::PayloadDigest;
-use crate::codec::PacketId;
+use super::inbound_qos2::StoredPacketId;
 use crate::store::keys::StoredKey;
 
 /// How long the identifiers are remembered.
@@ -33,14 +32,11 @@ pub(crate) struct OrphanedPacketIds {
 #[derive(Debug, Default)]
 struct State {
     /// Each session's identifiers, with the generation of its entry in `order`.
-    open: HashMap<StoredKey, (u64, Vec<OrphanedPacketId>)>,
+    open: HashMap<StoredKey, (u64, Vec<StoredPacketId>)>,
     /// Eviction order. Entries with an outdated generation are skipped.
     order: VecDeque<EvictionEntry>,
     last_generation: u64,
 }
-
-/// A packet identifier and the digest of its message.
-pub(crate) type OrphanedPacketId = (PacketId, Option<PayloadDigest>);
 
 #[derive(Debug, Clone, Copy)]
 struct EvictionEntry {
@@ -59,7 +55,7 @@ impl OrphanedPacketIds {
     }
 
     /// Stores the identifiers of an ended session and evicts expired or excess entries.
-    pub(crate) fn insert(&self, key: StoredKey, mut ids: Vec<OrphanedPacketId>) {
+    pub(crate) fn insert(&self, key: StoredKey, mut ids: Vec<StoredPacketId>) {
         let now = Instant::now();
         let surplus = ids.split_off(ids.len().min(MAX_PER_SESSION));
         self.delete_stored(key, surplus);
@@ -89,13 +85,13 @@ impl OrphanedPacketIds {
     }
 
     /// Removes the identifiers for `key`. The caller becomes responsible for their stored rows.
-    pub(super) fn take(&self, key: StoredKey) -> Vec<OrphanedPacketId> {
+    pub(super) fn take(&self, key: StoredKey) -> Vec<StoredPacketId> {
         let taken = self.state.lock().open.remove(&key);
         taken.map_or_else(Vec::new, |(_, ids)| ids)
     }
 
     /// Deletes identifiers from the store.
-    pub(crate) fn delete_stored(&self, key: StoredKey, ids: Vec<OrphanedPacketId>) {
+    pub(crate) fn delete_stored(&self, key: StoredKey, ids: Vec<StoredPacketId>) {
         for (packet_id, _) in ids {
             self.journal.delete_packet_id(key, packet_id);
         }
@@ -104,12 +100,13 @@ impl OrphanedPacketIds {
 
 #[cfg(test)]
 mod tests {
-    use super::super::NoopJournal;
+    use super::super::{NoopJournal, Qos2Identity};
     use super::*;
+    use crate::codec::PacketId;
 
-    fn ids(count: u16) -> Vec<OrphanedPacketId> {
+    fn ids(count: u16) -> Vec<StoredPacketId> {
         let ids = (1..=count).filter_map(PacketId::new);
-        ids.map(|id| (id, Some(7))).collect()
+        ids.map(|id| (id, Qos2Identity::default())).collect()
     }
 
     #[tokio::test(start_paused = true)]

@@ -7,7 +7,7 @@
 //! I K packet id u16  incoming QoS 2     B id u64           message shared by several copies
 //! W K                will               R H(group) topic   retained message
 //! M name             store metadata     X key              quarantined row
-//! C K                spare of `S K`
+//! C K                spare of `S K`     E id u128          QoS 2 message from another shard
 //! ```
 //!
 //! `K` is a [`StoredKey`] and `H` is a 16-byte hash.
@@ -61,6 +61,8 @@ pub enum Table {
     Body = b'B',
     /// Spare copies of the session rows. All other rows of a session are useless without that one.
     SpareSession = b'C',
+    /// QoS 2 messages from other shards of a cluster that may be sent again.
+    Exchange = b'E',
     /// Subscriptions.
     Filter = b'F',
     /// Copies queued for shared subscriptions.
@@ -138,6 +140,12 @@ pub fn body(id: u64) -> Bytes {
 #[must_use]
 pub fn received(session: StoredKey, packet_id: PacketId) -> Bytes {
     Table::Received.key(&[&session.0, &packet_id.get().to_be_bytes()])
+}
+
+/// Returns the key of a QoS 2 message from another shard.
+#[must_use]
+pub fn exchange(id: [u8; 16]) -> Bytes {
+    Table::Exchange.key(&[&id])
 }
 
 /// Returns the key of a session's will.

@@ -17,15 +17,13 @@ use super::brokers::broker_of;
 use super::keys::{self, QueueId, StoredKey, Table};
 use super::read_queue::{decode_message, load_message};
 use super::rows::{
-    FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, SessionRow, WillRow,
-    decode_row,
+    FilterRow, HeartbeatRow, MessageRow, PublisherRow, QueueBody, QueueRow, ReceivedRow,
+    SessionRow, WillRow, decode_row,
 };
 use super::writer::StoreWriter;
-use crate::codec::{PacketId, Publish, QoS, SubscriptionId};
-use crate::router::{ContentLocation, Message};
-use crate::session::{
-    BacklogEntry, ContentRef, Journal, MessageCopy, OrphanedPacketId, PayloadDigest, StoredCopy,
-};
+use crate::codec::{Publish, QoS, SubscriptionId};
+use crate::router::{ContentLocation, ExchangeId, Message};
+use crate::session::{BacklogEntry, ContentRef, Journal, MessageCopy, StoredCopy, StoredPacketId};
 
 /// Rows per scan. A row can be as large as a message.
 const PAGE_ROWS: usize = 128;
@@ -49,7 +47,9 @@ pub(crate) struct LoadedState {
     /// Retained messages by the hash of their listener group.
     pub(crate) retained: HashMap<[u8; 16], Vec<StoredRetained>>,
     /// QoS 2 identifiers of non-persistent sessions.
-    pub(crate) orphaned_ids: HashMap<StoredKey, Vec<OrphanedPacketId>>,
+    pub(crate) orphaned_ids: HashMap<StoredKey, Vec<StoredPacketId>>,
+    /// QoS 2 messages from other shards that may be sent again.
+    pub(crate) exchanges: Vec<ExchangeId>,
 }
 
 /// A retained message, and the client that published it.
@@ -63,7 +63,7 @@ pub(crate) struct StoredSession {
     /// Disconnect time in milliseconds since the Unix epoch.
     pub(crate) left_at: u64,
     pub(crate) filters: Vec<FilterRow>,
-    pub(crate) received: Vec<PacketId>,
+    pub(crate) received: Vec<StoredPacketId>,
     /// Queued copies in order, each with whether PUBREC was received.
     pub(crate) copies: Vec<(BacklogEntry, bool)>,
     /// The originating shared subscription of copies, by sequence number.
@@ -78,7 +78,7 @@ impl StoredSession {
         for filter in &self.filters {
             journal.delete_subscription(self.key, filter.filter.as_bytes());
         }
-        for packet_id in self.received {
+        for (packet_id, _) in self.received {
             journal.delete_packet_id(self.key, packet_id);
         }
         for (entry, pubrec_received) in &self.copies {
@@ -161,6 +161,7 @@ impl LoadedStore {
         }
         let retained = scanner.retained(&clock).await?;
         let orphaned_ids = std::mem::take(&mut scanner.orphaned_ids);
+        let exchanges = scanner.table(Table::Exchange).await?;
         if deletes_orphans {
             scanner.write_cleanup().await?;
         }
@@ -182,6 +183,7 @@ impl LoadedStore {
                 shared_queues,
                 retained,
                 orphaned_ids,
+                exchanges: exchanges.into_iter().map(|(_, id)| id).collect(),
             },
         })
     }
@@ -192,7 +194,7 @@ struct StoreScanner<'a> {
     store: &'a dyn Store,
     batch: Batch,
     quarantined: usize,
-    orphaned_ids: HashMap<StoredKey, Vec<OrphanedPacketId>>,
+    orphaned_ids: HashMap<StoredKey, Vec<StoredPacketId>>,
 }
 
 impl StoreScanner<'_> {
@@ -294,17 +296,17 @@ impl StoreScanner<'_> {
                 None => self.batch.push(Write::Delete(key)),
             }
         }
-        for (key, digest) in self.table::<Option<PayloadDigest>>(Table::Received).await? {
+        for (key, row) in self.table::<ReceivedRow>(Table::Received).await? {
             let (Some(owner), Some(packet_id)) = (keys::owner_of(&key), keys::packet_id_of(&key))
             else {
                 self.batch.push(Write::Delete(key));
                 continue;
             };
             match sessions.get_mut(&owner) {
-                Some(session) => session.received.push(packet_id),
+                Some(session) => session.received.push((packet_id, row.into())),
                 None => {
                     let orphaned_ids = self.orphaned_ids.entry(owner).or_default();
-                    orphaned_ids.push((packet_id, digest));
+                    orphaned_ids.push((packet_id, row.into()));
                 }
             }
         }

@@ -17,6 +17,8 @@ use crate::codec::{
     MessageProperties, Publish, PublishProperties, QoS, SubscribeOptions, SubscriptionId,
     TopicName, UserProperties, Utf8Bytes, Version,
 };
+use crate::router::ExchangeId;
+use crate::session::{PayloadDigest, Qos2Identity};
 
 /// Format version of all rows.
 pub const VERSION: u8 = 1;
@@ -121,6 +123,31 @@ impl FilterRow {
     #[must_use]
     pub fn options(&self) -> Option<SubscribeOptions> {
         SubscribeOptions::from_byte(self.options, Version::V5).ok()
+    }
+}
+
+/// An unreleased incoming QoS 2 identifier. Unlike the other rows, it is not a map.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+pub(super) enum ReceivedRow {
+    Local(Option<PayloadDigest>),
+    /// In a cluster with several shards.
+    Sharded(Option<PayloadDigest>, ExchangeId),
+}
+
+impl From<Qos2Identity> for ReceivedRow {
+    fn from(Qos2Identity { digest, exchange }: Qos2Identity) -> Self {
+        exchange.map_or(Self::Local(digest), |id| Self::Sharded(digest, id))
+    }
+}
+
+impl From<ReceivedRow> for Qos2Identity {
+    fn from(row: ReceivedRow) -> Self {
+        let (digest, exchange) = match row {
+            ReceivedRow::Local(digest) => (digest, None),
+            ReceivedRow::Sharded(digest, id) => (digest, Some(id)),
+        };
+        Self { digest, exchange }
     }
 }
 

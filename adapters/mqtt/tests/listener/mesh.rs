@@ -3,17 +3,19 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use tokio::time::{Instant, timeout};
+use futures_util::FutureExt as _;
+use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::config::Count;
-use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome};
+use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Store as _};
 use weida_mqtt::codec::{
     Packet, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties, TopicFilter,
 };
 use weida_mqtt::config::Reassign;
+use weida_mqtt::store::keys::Table;
 
 use crate::common::client::{message, user_properties};
 use crate::common::{
-    Client, ConnectOptions, TestCluster, egress, envelope, eventually, persistent_config,
+    Client, ConnectOptions, Disk, TestCluster, egress, envelope, eventually, persistent_config,
     persistent_options,
 };
 
@@ -58,6 +60,11 @@ async fn consume(client: &mut Client, count: usize) -> Vec<u8> {
         numbers.push(publish.payload[0]);
     }
     numbers
+}
+
+fn rows(disk: &Disk, table: Table) -> usize {
+    let rows = disk.0.scan(table.all(), usize::MAX).now_or_never();
+    rows.unwrap().unwrap().len()
 }
 
 /// Returns the retained message of `t` that a new subscriber gets.
@@ -201,6 +208,71 @@ async fn qos2_message_that_its_shard_did_not_forward_before_a_crash_is_not_lost(
 }
 
 #[tokio::test]
+async fn qos2_message_is_delivered_once_although_its_publisher_repeats_it_after_a_crash() {
+    for killed in [&[0][..], &[0, 1]] {
+        let mut cluster = start(2).await;
+        offline_subscriber(&cluster, 1, "t").await;
+        let mut publisher = persistent_client(&cluster, 0).await;
+        publisher.publish("t", &[1], QoS::ExactlyOnce).await;
+        let (packet_id, _) = publisher.pubrec().await;
+        for shard in killed {
+            cluster.kill_shard(*shard).await;
+            cluster.start_shard(*shard).await;
+        }
+        // After PUBCOMP, the same packet is a new message.
+        let mut publisher = persistent_client(&cluster, 0).await;
+        for _ in 0..2 {
+            let again = Publish {
+                dup: true,
+                packet_id: Some(packet_id),
+                ..message("t", &[1], QoS::ExactlyOnce)
+            };
+            publisher.publish_with(again).await;
+            assert_eq!(publisher.pubrec().await.1, ReasonCode::Success);
+            assert_eq!(publisher.release(packet_id).await, ReasonCode::Success);
+        }
+        let mut resumed = persistent_client(&cluster, 1).await;
+        assert_eq!(consume(&mut resumed, 2).await, [1, 1]);
+        resumed.assert_silent_for(QUIET_PERIOD).await;
+        let is_released = || rows(&cluster.disks[1], Table::Exchange) == 0;
+        eventually("the exchanges are released", is_released).await;
+    }
+}
+
+#[tokio::test]
+async fn qos2_message_is_delivered_once_although_its_result_is_lost_in_a_crash() {
+    let mut cluster = start(2).await;
+    offline_subscriber(&cluster, 1, "t").await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    let disk = cluster.disks[1].clone();
+    // Lets the write of the subscriber's disconnect finish.
+    sleep(QUIET_PERIOD).await;
+    // The rows are written, but the shard does not learn of it.
+    disk.0.hold_commits();
+    publisher.publish("t", &[1], QoS::ExactlyOnce).await;
+    eventually("the copy is written", || rows(&disk, Table::Queue) == 1).await;
+    cluster.kill_shard(1).await;
+    disk.0.release_commits();
+    cluster.start_shard(1).await;
+    assert_eq!(publisher.pubrec().await.1, ReasonCode::Success);
+    let mut resumed = persistent_client(&cluster, 1).await;
+    assert_eq!(consume(&mut resumed, 1).await, [1]);
+    resumed.assert_silent_for(QUIET_PERIOD).await;
+}
+
+#[tokio::test]
+async fn qos2_message_is_forwarded_only_after_its_exchange_is_stored() {
+    let cluster = start(2).await;
+    let mut subscriber = subscriber(&cluster, 1, "subscriber", "t").await;
+    let mut publisher = persistent_client(&cluster, 0).await;
+    cluster.disks[0].0.hold_commits();
+    publisher.publish("t", &[1], QoS::ExactlyOnce).await;
+    subscriber.assert_silent_for(QUIET_PERIOD).await;
+    cluster.disks[0].0.release_commits();
+    assert_eq!(consume(&mut subscriber, 1).await, [1]);
+}
+
+#[tokio::test]
 async fn burst_beyond_the_queue_of_a_subscriber_slows_the_publisher_down() {
     let cluster = start(2).await;
     let mut reader = subscriber(&cluster, 1, "reader", "t").await;
@@ -212,7 +284,7 @@ async fn burst_beyond_the_queue_of_a_subscriber_slows_the_publisher_down() {
         }
     };
     let read = async {
-        tokio::time::sleep(QUIET_PERIOD).await;
+        sleep(QUIET_PERIOD).await;
         consume(&mut reader, numbers.len()).await
     };
     assert_eq!(tokio::join!(publish, read).1, numbers);

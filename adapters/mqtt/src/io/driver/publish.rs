@@ -191,7 +191,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
                 DispatchResult::default(),
             );
         }
-        // Other shards may not have stored the first copy, so they get a duplicate like the routes.
+        // Other shards may not have stored the first copy, so they get a retry like the routes.
         let fans_out = is_first || self.server.router.remote().is_some();
         let retains = publish.retain && fans_out && !self.server.mqtt().routes_only;
         if is_first && self.is_store_full_for(&publish, retains) {
@@ -228,13 +228,17 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             }
             retained = Some(message);
         }
+        let mut exchange = None;
         if let Some(packet_id) = publish.packet_id
             && publish.qos == QoS::ExactlyOnce
-            && is_first
         {
-            // The writes of one pass of the event loop form one transaction, so the identifier is
-            // stored atomically with the queued and retained copies.
-            commit = commit.max(self.session.inbound_qos2().persist(packet_id));
+            let mut received = self.session.inbound_qos2();
+            exchange = (self.server.router.remote()).map(|_| received.exchange(packet_id));
+            if is_first {
+                // The writes of one pass of the event loop form one transaction, so the identifier
+                // is stored atomically with the queued and retained copies.
+                commit = commit.max(received.persist(packet_id));
+            }
         }
         let dispatched = self.handler.dispatch(&publish, serial, self.now);
         if let Some(rejection) = dispatched.rejection {
@@ -264,6 +268,7 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
             scope: if is_first { Scope::All } else { Scope::Retry },
             is_retained: retains,
             publisher: publisher.as_ref(),
+            exchange: exchange.as_ref(),
             ..PublishContext::default()
         };
         let router = &self.server.router;

@@ -15,7 +15,8 @@ use tokio::sync::Notify;
 use tracing::warn;
 
 use super::super::{DeliveryTicket, Message};
-use super::Audience;
+use super::exchange::MAX_EXCHANGES;
+use super::{Audience, Exchange, ExchangeId};
 use crate::auth::ClientLogin;
 use crate::codec::{Publish, QoS};
 
@@ -48,6 +49,8 @@ pub(crate) struct Forward {
     pub(crate) skipped: Vec<u64>,
     /// How often the message has been passed on because its shared subscription was gone.
     pub(crate) hops: u8,
+    /// Set for a client's QoS 2 message.
+    pub(crate) exchange: Option<Arc<Exchange>>,
 }
 
 /// The kind of sender, which decides how a message is queued and when its result is known.
@@ -113,6 +116,8 @@ pub(super) enum Completion {
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     state: Mutex<State>,
+    /// The exchanges that the shard can forget. They are dropped while `state` is locked.
+    released: Mutex<Vec<ExchangeId>>,
     is_up: AtomicBool,
     /// Notified when there is something to send.
     pub(crate) has_work: Notify,
@@ -274,6 +279,19 @@ impl Link {
         }
         state.sent = sent;
         sent
+    }
+
+    /// Queues the ID of a finished exchange.
+    pub(super) fn release(&self, id: ExchangeId) {
+        let mut released = self.released.lock();
+        if released.len() < MAX_EXCHANGES {
+            released.push(id);
+            self.has_work.notify_one();
+        }
+    }
+
+    pub(crate) fn take_released(&self) -> Vec<ExchangeId> {
+        std::mem::take(&mut self.released.lock())
     }
 
     /// Reports the result of a message, and the reply if it is a request.

@@ -10,9 +10,9 @@ use weida_bridge::BoxFuture;
 
 use super::{AwaitedBy, StoreWriter};
 use crate::codec::{PacketId, QoS, TopicFilter, Will};
-use crate::router::{Message, Subscription};
+use crate::router::{ExchangeId, Message, Subscription};
 use crate::session::{
-    AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, PayloadDigest,
+    AtomicBatch, ContentRef, CopyKey, Journal, JournalToken, MessageCopy, Qos2Identity,
     RetainedChange, SessionRecord, StoreHealth, will_to_publish,
 };
 use crate::store::batch::message_row;
@@ -20,7 +20,9 @@ use crate::store::changes::QueuedCopy;
 use crate::store::commit_tracker::PendingWakers;
 use crate::store::keys::{self, QueueId, StoredKey};
 use crate::store::read_queue::read_copies;
-use crate::store::rows::{FilterRow, MessageRow, PublisherRow, SessionRow, WillRow, encode_row};
+use crate::store::rows::{
+    FilterRow, MessageRow, PublisherRow, ReceivedRow, SessionRow, WillRow, encode_row,
+};
 
 impl Journal for StoreWriter {
     fn atomic_batch(&self) -> AtomicBatch<'_> {
@@ -94,10 +96,10 @@ impl Journal for StoreWriter {
         &self,
         session: StoredKey,
         packet_id: PacketId,
-        digest: Option<PayloadDigest>,
+        identity: Qos2Identity,
     ) -> JournalToken {
         let key = keys::received(session, packet_id);
-        let value = encode_row(&key, &digest);
+        let value = encode_row(&key, &ReceivedRow::from(identity));
         // The session tracks its stored identifiers, so this row does not exist yet.
         self.put(key, Some(value), AwaitedBy::Publisher, true)
     }
@@ -105,6 +107,16 @@ impl Journal for StoreWriter {
     fn delete_packet_id(&self, session: StoredKey, packet_id: PacketId) -> JournalToken {
         let key = keys::received(session, packet_id);
         self.put(key, None, AwaitedBy::Publisher, false)
+    }
+
+    fn save_exchange(&self, id: ExchangeId) -> JournalToken {
+        let key = keys::exchange(id.to_bytes());
+        let value = encode_row(&key, &id);
+        self.put(key, Some(value), AwaitedBy::Publisher, true)
+    }
+
+    fn delete_exchange(&self, id: ExchangeId) {
+        self.put(keys::exchange(id.to_bytes()), None, AwaitedBy::None, false);
     }
 
     fn save_copy(
