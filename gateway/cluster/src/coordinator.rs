@@ -115,6 +115,7 @@ impl Coordinator {
         leave: CancellationToken,
     ) -> Result<(), CoordinatorError> {
         (self.profile.settings).insert(SHARDS_SETTING.into(), self.shards.to_string());
+        self.profile.member_id = Some(id);
         let own = Announcement {
             id,
             profile: self.profile.clone(),

@@ -4,7 +4,7 @@
 //!
 //! A shard is a store with its own [`ReplicatedLog`]. Its [`Owner`] appends the store's changes to
 //! the log. A standby ([`Member::take_over`]) applies the log to a local copy, and takes over when
-//! the owner releases the log or falls silent.
+//! the owner releases the log, falls silent, or [has been restarted](Profile::lock_id).
 //!
 //! ```text
 //!            the log is empty, released, or silent for the lease;
@@ -95,6 +95,13 @@ pub struct Profile {
     /// The address at which the other gateways reach this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
+    /// Identifies an exclusive lock that the gateway holds while it runs. The next gateway with this
+    /// lock proves that it has ended, so that its shards need not wait for the lease.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lock_id: Option<u64>,
+    /// The gateway's ID in the members log. A [`Coordinator`] sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub member_id: Option<u64>,
     /// The settings that must be the same on all gateways.
     pub settings: BTreeMap<String, String>,
 }
@@ -159,7 +166,7 @@ pub enum ClusterError {
         theirs: usize,
     },
     /// A record cannot be decoded.
-    #[error("record {0} of the cluster log is from a later release, or not from a gateway")]
+    #[error("record {0} of the cluster log is from a later release; upgrade this gateway")]
     Unreadable(u64),
     /// The servers or the existing log do not fit the configuration.
     #[error(transparent)]

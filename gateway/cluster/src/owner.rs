@@ -295,10 +295,11 @@ impl Writer {
             });
         };
         self.tail.advance(ours.sequence, &bytes);
+        if !Record::is_for(&bytes, ours.sequence) {
+            return Ok(None);
+        }
         Ok(match Record::decode(bytes) {
             Some(record) if record == ours => Some(Ok(())),
-            // A late copy of an older record, which readers skip.
-            Some(record) if record.sequence != ours.sequence => None,
             Some(_) => Some(Err(ClusterError::Overtaken)),
             None => Some(Err(ClusterError::Unreadable(ours.sequence))),
         })

@@ -5,6 +5,8 @@
 //! change = one or more writes, split over `Part` records and a final `Commit`
 //! write  = key length u32, key, value length u32 (all ones for a removal), value
 //! ```
+//!
+//! Every version must keep `sequence` in the same place.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use weida_bridge::store::{Batch, MAX_RECORD_BYTES, Write};
@@ -52,6 +54,12 @@ impl Record {
         }
         bytes.put_slice(&self.payload);
         bytes.freeze()
+    }
+
+    /// Returns whether a gateway of any release wrote `bytes` for this position. Readers skip the
+    /// rest: late copies of older records, and the messages of other publishers.
+    pub(crate) fn is_for(bytes: &[u8], position: u64) -> bool {
+        bytes.get(2..10) == Some(&position.to_be_bytes())
     }
 
     pub(crate) fn decode(mut bytes: Bytes) -> Option<Self> {

@@ -3,7 +3,7 @@
 //! A peer's silence is measured only when this gateway commits an announcement of its own, which
 //! proves that the log works and has been read to its end. An outage makes no peer look dead.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -21,6 +21,9 @@ const REMEMBERED_LEASES: u32 = 3;
 /// The number of late announcements in a row that reset the peers' timeouts. The limit ensures that
 /// a failed peer is detected even if the log is always slow.
 const MAX_DELAYS: u32 = 3;
+
+/// The number of restarted gateways that are remembered.
+const MAX_ENDED: usize = 256;
 
 /// How recently a peer has announced itself. Any announcement makes it `Responsive` again.
 ///
@@ -56,6 +59,8 @@ pub(crate) struct Roster {
     /// Why the members log cannot be used at the moment.
     pub(crate) problem: Option<String>,
     peers: BTreeMap<u64, Peer>,
+    /// The IDs of the gateways whose lock a later one has taken, newest first.
+    ended: VecDeque<u64>,
     lease: Duration,
     /// When the last committed announcement was sent, unless records may have been missed since.
     committed_at: Option<Instant>,
@@ -73,6 +78,7 @@ impl Roster {
             has_announced: false,
             problem: None,
             peers: BTreeMap::new(),
+            ended: VecDeque::new(),
             lease,
             committed_at: None,
             delays: 0,
@@ -110,6 +116,17 @@ impl Roster {
             self.has_announced = true;
             return;
         }
+        if let Some(lock_id) = announcement.profile.lock_id {
+            if self.own.profile.lock_id == Some(lock_id) {
+                return self.record_end(announcement.id);
+            }
+            let mut peers = self.peers.values().map(|peer| &peer.announcement);
+            if let Some(earlier) = peers.find(|peer| peer.profile.lock_id == Some(lock_id))
+                && earlier.id != announcement.id
+            {
+                self.record_end(earlier.id);
+            }
+        }
         let previous = self.peers.remove(&announcement.id);
         let known = previous.as_ref().filter(|peer| !peer.is_historic);
         let gateway = &announcement.profile.name;
@@ -138,6 +155,19 @@ impl Roster {
             announcement,
         };
         self.peers.insert(peer.announcement.id, peer);
+    }
+
+    fn record_end(&mut self, id: u64) {
+        self.peers.remove(&id);
+        if !self.has_ended(id) {
+            self.ended.truncate(MAX_ENDED - 1);
+            self.ended.push_front(id);
+        }
+    }
+
+    /// Returns whether the gateway with this ID is known to have stopped.
+    pub(crate) fn has_ended(&self, id: u64) -> bool {
+        self.ended.contains(&id)
     }
 
     /// Returns whether to announce now, which is also the way to confirm that a peer is overdue.

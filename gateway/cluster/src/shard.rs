@@ -124,10 +124,12 @@ impl ShardTask {
         };
         // This must stay well below the time that a compaction waits for followers.
         let pause = (coordinator.lease / 40).clamp(PAUSE, MAX_IDLE_PAUSE);
+        let idle = || timeout(pause, local.poll.notified());
+        let has_ended = |id| self.membership.roster.lock().has_ended(id);
         let owner = tokio::select! {
             biased;
             () = local.stopped(&self.leave) => return Ok(()),
-            owner = member.follow(|| timeout(pause, local.poll.notified())) => match owner {
+            owner = member.follow(idle, has_ended) => match owner {
                 Ok(owner) => owner,
                 // The shard was lost before it served anything, so the others can keep running.
                 Err(ClusterError::Overtaken | ClusterError::LeaseExpired(_)) => return Ok(()),

@@ -188,6 +188,8 @@ impl Site {
         Profile {
             name: self.gateway.to_string(),
             address: Some(format!("address {}", self.gateway)),
+            lock_id: Some(self.gateway as u64),
+            member_id: None,
             settings: [("key".into(), setting.into())].into(),
         }
     }

@@ -21,6 +21,8 @@ struct Standby {
     tail: Tail,
     /// The writer of the last valid record.
     owner: Option<u64>,
+    /// Its [`Profile::member_id`].
+    member_id: Option<u64>,
     /// Whether the log is empty, or its last valid record is a release.
     is_free: bool,
     /// The parts of a change whose end has not been read yet.
@@ -39,13 +41,15 @@ impl Member {
     /// # Cancel safety
     /// If the future is dropped just after its claim, the other gateways wait for the lease.
     pub async fn take_over(self) -> Result<Owner, ClusterError> {
-        self.follow(|| sleep(PAUSE)).await
+        self.follow(|| sleep(PAUSE), |_| false).await
     }
 
     /// Takes over like [`take_over`](Self::take_over), and awaits `idle` at the end of the log.
+    /// It does not wait for the lease of an owner for whose member ID `has_ended` is true.
     pub(crate) async fn follow<F: Future>(
         self,
         idle: impl Fn() -> F,
+        has_ended: impl Fn(u64) -> bool,
     ) -> Result<Owner, ClusterError> {
         let id = rand::random();
         let mut standby = Standby::new();
@@ -61,7 +65,9 @@ impl Member {
                 if standby.read(&self, Some(id)).await? {
                     return Ok(true);
                 }
-                let is_due = standby.is_free || standby.last_seen.elapsed() >= self.lease;
+                let is_due = standby.is_free
+                    || standby.last_seen.elapsed() >= self.lease
+                    || standby.member_id.is_some_and(&has_ended);
                 Ok(is_due && standby.claim(&self, id).await?)
             };
             match step.await {
@@ -121,6 +127,7 @@ impl Standby {
                 bytes: 0,
             },
             owner: None,
+            member_id: None,
             is_free: true,
             parts: BytesMut::new(),
             last_seen: Instant::now(),
@@ -212,10 +219,10 @@ impl Standby {
         let unreadable = || ClusterError::Unreadable(sequence);
         self.start.get_or_insert(sequence);
         self.tail.advance(sequence, &bytes);
-        let record = Record::decode(bytes).ok_or_else(unreadable)?;
-        if record.sequence != sequence {
+        if !Record::is_for(&bytes, sequence) {
             return Ok(());
         }
+        let record = Record::decode(bytes).ok_or_else(unreadable)?;
         if record.kind != Kind::Claim && self.owner.is_some_and(|owner| owner != record.owner) {
             return Err(ClusterError::Replaced);
         }
@@ -225,8 +232,10 @@ impl Standby {
             Kind::Claim | Kind::Heartbeat | Kind::Release => {
                 // A change that the previous owner did not finish was never acknowledged.
                 self.parts.clear();
-                let announced = serde_json::from_slice(&record.payload);
-                *profile = Some((sequence, announced.map_err(|_| unreadable())?));
+                let announced = serde_json::from_slice::<Profile>(&record.payload);
+                let announced = announced.map_err(|_| unreadable())?;
+                self.member_id = announced.member_id;
+                *profile = Some((sequence, announced));
             }
             Kind::Part => self.parts.extend_from_slice(&record.payload),
             Kind::Commit => {

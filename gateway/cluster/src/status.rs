@@ -78,7 +78,7 @@ pub struct Status {
     /// Why the log cannot be read or written at the moment.
     pub problem: Option<String>,
     /// Whether the local copy is complete, and at most a tenth of the lease behind the log.
-    pub(crate) is_caught_up: bool,
+    pub is_caught_up: bool,
     /// The position of this gateway's claim, unless another record is known to be there.
     pub(crate) claim: Option<u64>,
 }

@@ -39,7 +39,7 @@ pub(super) use self::shards::{ShardEvent, Shards};
 pub(crate) use self::transfer::{back_up, import};
 use super::resources::Resources;
 use super::sockets::Sockets;
-use super::{ExitStatus, RunError, fatal};
+use super::{DataDir, ExitStatus, RunError, fatal};
 use crate::config::{COPY_FOLDER, ClusterConfig, Config, shard_folders};
 use crate::telemetry::logging;
 
@@ -76,6 +76,7 @@ pub(super) async fn join(
     resources: Arc<Resources>,
     sockets: Sockets,
     admin: SocketAddr,
+    data_dir: &DataDir,
 ) -> Result<(ClusterTasks, Shards), RunError> {
     check_imported(cluster)?;
     let state = &resources.state;
@@ -99,6 +100,7 @@ pub(super) async fn join(
         network.clone(),
     );
     let mut profile = profile(config, cluster, name, state.fingerprint());
+    profile.lock_id = data_dir.lock_id();
     profile.address = transport
         .as_ref()
         .map(|transport| transport.address.clone());
@@ -215,7 +217,7 @@ fn profile(config: &Config, cluster: &ClusterConfig, name: String, key: Fingerpr
     Profile {
         name,
         settings: settings.map(|(key, value)| (key.to_owned(), value)).into(),
-        address: None,
+        ..Profile::default()
     }
 }
 

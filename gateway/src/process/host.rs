@@ -2,10 +2,12 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::warn;
+use weida_bridge::store::key_hash;
 
 use crate::config::Config;
 use crate::store::create_private_dir;
@@ -38,7 +40,7 @@ pub(super) fn raise_open_files(config: &Config) {
 /// The exclusive lock on the data folder. Dropping it releases the lock.
 #[derive(Debug)]
 pub(crate) struct DataDir {
-    _lock: File,
+    lock: File,
 }
 
 /// The data folder cannot be used.
@@ -85,10 +87,22 @@ impl DataDir {
             .open(&path)
             .map_err(unusable)?;
         match lock.try_lock() {
-            Ok(()) => Ok(Self { _lock: lock }),
+            Ok(()) => Ok(Self { lock }),
             Err(TryLockError::WouldBlock) => Err(DataDirError::Locked { path }),
             Err(TryLockError::Error(source)) => Err(unusable(source)),
         }
+    }
+
+    /// Returns a number that no other running process has, and that the next one to lock this
+    /// folder gets too, unless the machine has restarted. Returns `None` except on Linux.
+    pub(super) fn lock_id(&self) -> Option<u64> {
+        let read = |name| std::fs::read(Path::new("/proc/sys/kernel").join(name)).ok();
+        let file = self.lock.metadata().ok()?;
+        // Clones of a running virtual machine differ only in their names.
+        let (boot, host) = (read("random/boot_id")?, read("hostname")?);
+        let (device, inode) = (file.dev().to_be_bytes(), file.ino().to_be_bytes());
+        let hash = key_hash(&[&boot, &host, &device, &inode]);
+        hash.first_chunk().copied().map(u64::from_be_bytes)
     }
 }
 
@@ -179,5 +193,14 @@ mod tests {
             DataDir::lock(&file),
             Err(DataDirError::Unusable { .. })
         ));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn lock_id_is_the_same_only_for_the_same_folder() {
+        let folder = tempfile::tempdir().unwrap();
+        let id = |name| DataDir::lock(&folder.path().join(name)).unwrap().lock_id();
+        assert_eq!(id("a"), id("a"));
+        assert_ne!(id("a"), id("b"));
     }
 }

@@ -155,7 +155,10 @@ pub async fn start_with(
         Ok(drain) => drain,
         Err(RunError { exit, reason }) => {
             match exit {
-                ExitStatus::Rejoin => warn!(code = "CLU005", reason, "restarting as a standby"),
+                ExitStatus::Rejoin => warn!(
+                    code = "CLU005",
+                    reason, "restarting to join the cluster again"
+                ),
                 ExitStatus::DrainExpired => warn!(code = "CLU005", reason, "drain aborted"),
                 _ => error!(code = "LIF005", err = %reason, "failed to start"),
             }
@@ -249,7 +252,7 @@ async fn run(
     // From here on, a signal waits for the event loop instead of killing the process.
     let signals = Signals::new().map_err(fatal)?;
     host::raise_open_files(&config);
-    let _lock = DataDir::lock(&config.gateway.data_dir).map_err(storage_failure)?;
+    let lock = DataDir::lock(&config.gateway.data_dir).map_err(storage_failure)?;
     let (metrics, failed) = (MetricsScope::default(), CancellationToken::new());
     let stop = stop.child_token();
     let start_admin = || {
@@ -294,7 +297,9 @@ async fn run(
 
     let startup = start_admin()?;
     let (resources, admin) = (Arc::clone(&startup.resources), startup.admin.address());
-    let joining = Box::pin(cluster::join(&config, settings, resources, sockets, admin));
+    let joining = Box::pin(cluster::join(
+        &config, settings, resources, sockets, admin, &lock,
+    ));
     let (tasks, shards) = joining.await?;
     let serving = Box::pin(async {
         let front = shards.start_front(&config).await?;

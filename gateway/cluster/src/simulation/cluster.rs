@@ -247,6 +247,28 @@ async fn shards_are_owned_within_25_s_when_their_standbys_are_killed_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shards_of_a_restarted_gateway_do_not_wait_for_the_lease() {
+    for (shards, gateways) in [(1, 1), (1, 2), (6, 3)] {
+        let mut cluster = Cluster::settled(shards, gateways).await;
+        let owner = cluster.owners()[0].unwrap();
+        cluster.kill(owner).await;
+        cluster.start(owner);
+        cluster.expect_owners_by(Instant::now() + 3 * SECOND).await;
+        cluster.settle().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn shards_are_owned_soon_after_an_outage_beyond_the_lease() {
+    let cluster = Cluster::settled(6, 3).await;
+    let until = Instant::now() + 2 * LEASE;
+    (cluster.world.lock().logs.iter_mut()).for_each(|log| log.down_until = until);
+    sleep(2 * LEASE).await;
+    assert_eq!(cluster.owners(), [None; 6]);
+    cluster.expect_owners_by(until + 5 * SECOND).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn shard_is_owned_again_when_its_target_dies_during_the_handover() {
     let mut cluster = Cluster::settled(2, 1).await;
     cluster.start(1);

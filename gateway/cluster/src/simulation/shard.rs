@@ -94,6 +94,26 @@ async fn batch_that_does_not_fit_fails_alone_and_is_not_replicated() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn message_of_another_publisher_is_skipped() {
+    let world = World::new(0, 0.0);
+    let publish = |text: &'static str| {
+        let end = world.lock().logs[0].end;
+        world.lock().append(0, end, text.into());
+    };
+    publish("");
+    let owner = member(&world, 0).take_over().await.unwrap();
+    let (store, release) = (owner.store(), CancellationToken::new());
+    let (result, ()) = tokio::join!(owner.run(release.clone()), async {
+        publish("a message that is longer than a header");
+        store.put(key(1), value(1)).await.unwrap().await.unwrap();
+        release.cancel();
+    });
+    result.unwrap();
+    let next = member(&world, 1).take_over().await.unwrap();
+    assert_eq!(check_rows(&*next.store()).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn standby_keeps_its_copy_when_the_log_is_lost() {
     let world = World::new(0, 0.0);
     let owner = member(&world, 0).take_over().await.unwrap();
