@@ -51,12 +51,15 @@ struct ReceivedMessage<'a> {
     hops: u8,
     /// The store commit that covers the retained message and the copies.
     commit: JournalToken,
+    /// False if a client's copy waits for space or for another shard.
+    is_queued: bool,
     /// The result if there is no subscriber.
     floor: ForwardResult,
     now: Instant,
 }
 
-/// Retains a message if necessary and queues its copies. Also returns their store commit.
+/// Retains a message if necessary and queues its copies. Also returns their store commit, unless
+/// a client's copy still waits for space or for another shard.
 pub(super) fn deliver(
     peers: &Peers,
     group: &EgressShared,
@@ -64,11 +67,14 @@ pub(super) fn deliver(
     pauses: &Arc<Mutex<PauseBudget>>,
     wakes: &mut WakeList,
     now: Instant,
-) -> (DeliveryState, JournalToken) {
+) -> (DeliveryState, Option<JournalToken>) {
     let commit = JournalToken::COMMITTED;
     let (publisher, version) = (frame.message.publisher.take(), frame.message.version);
     let Some(message) = wire::message(frame.message, frame.lifetime, now) else {
-        return (DeliveryState::Done(ForwardResult::Rejected, commit), commit);
+        return (
+            DeliveryState::Done(ForwardResult::Rejected, commit),
+            Some(commit),
+        );
     };
     let mut delivery = ReceivedMessage {
         group,
@@ -78,6 +84,7 @@ pub(super) fn deliver(
         mode: frame.mode,
         hops: frame.hops,
         commit,
+        is_queued: true,
         floor: ForwardResult::NoSubscriber,
         now,
     };
@@ -113,7 +120,7 @@ pub(super) fn deliver(
         }
         ForwardMode::Request => delivery.for_request(),
     };
-    (progress, delivery.commit)
+    (progress, delivery.is_queued.then_some(delivery.commit))
 }
 
 impl ReceivedMessage<'_> {
@@ -166,7 +173,8 @@ impl ReceivedMessage<'_> {
             self.commit = self.commit.max(commit);
         }
         let (blocked, mut commit, now) = (blocked.into_inner(), self.commit, self.now);
-        if blocked.is_none() && behind.is_empty() && passed_on.is_empty() {
+        self.is_queued = blocked.is_none() && passed_on.is_empty();
+        if self.is_queued && behind.is_empty() {
             return DeliveryState::Done(result, commit);
         }
         let pauses = Arc::clone(pauses);

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use rustc_hash::{FxBuildHasher, FxHashMap};
+use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
@@ -46,6 +46,8 @@ struct LinkPosition {
     sequence: u64,
     /// Commits when all messages up to `sequence` are stored.
     commit: JournalToken,
+    /// The exceptions, whose copies still wait. The sender's queue bounds their number.
+    unfinished: FxHashSet<u64>,
 }
 
 /// The current owner of another shard.
@@ -245,6 +247,11 @@ impl InboundChannel {
 
     fn poll_results(&mut self, cx: &mut Context<'_>) {
         while let Poll::Ready(Some((key, progress))) = self.waiting.poll_next_unpin(cx) {
+            if let DeliveryState::Done(_, commit) = progress {
+                let mut position = self.position.lock();
+                position.unfinished.remove(&key.sequence);
+                position.commit = position.commit.max(commit);
+            }
             self.advance(key, progress);
         }
         while let Some(&(commit, sequence, result)) = self.uncommitted.front()
@@ -264,8 +271,8 @@ impl InboundChannel {
         let (sequence, is_routed) = (frame.sequence, frame.mode != ForwardMode::Client);
         let topic = FxBuildHasher.hash_one(&frame.message.topic);
         let key = MessageKey { sequence, topic };
-        if sequence <= position.sequence && !is_routed {
-            // The result was lost with the previous channel. QoS 2 must not be delivered twice.
+        if sequence <= position.sequence && !is_routed && !position.unfinished.remove(&sequence) {
+            // The result was lost with the previous channel.
             return self.finish(key, ForwardResult::Delivered, position.commit);
         }
         position.sequence = position.sequence.max(sequence);
@@ -286,7 +293,10 @@ impl InboundChannel {
             wakes,
             Instant::now(),
         );
-        position.commit = position.commit.max(commit);
+        match commit {
+            Some(commit) => position.commit = position.commit.max(commit),
+            None => drop(position.unfinished.insert(sequence)),
+        }
         if is_routed
             && !matches!(progress, DeliveryState::Done(result, _) if result >= ForwardResult::Sent)
         {
