@@ -413,6 +413,19 @@ fn cookbook_recipes_are_valid() {
 }
 
 #[test]
+fn cluster_example_is_valid() {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/cluster.md");
+    let page = std::fs::read_to_string(page).unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    write_pair(folder.path(), (2090, 1, 1));
+    write_secret(&folder.path().join("passwd"), "");
+    write_secret(&folder.path().join("admin_token"), &"a1".repeat(32));
+    let (_, block) = page.split_once("```toml\n").unwrap();
+    let report = diagnostics_for(folder.path(), block.split_once("```").unwrap().0);
+    assert!(report.entries().is_empty(), "{}", report.to_text(false));
+}
+
+#[test]
 fn access_control_examples_are_valid() {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/acl.md");
     let page = std::fs::read_to_string(page).unwrap();
