@@ -19,7 +19,7 @@ use futures_util::StreamExt as _;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -46,6 +46,8 @@ const PASSED_HEADERS: [HeaderName; 2] = [
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a stream lasts after its shard was removed, so that a tap can send its last line.
 const STREAM_END_DELAY: Duration = Duration::from_millis(500);
+/// The most streams from shards, such as events and taps, so that they leave connections free.
+const MAX_STREAMS: usize = 32;
 
 /// The selection of a shard.
 #[derive(Debug, Deserialize)]
@@ -88,6 +90,7 @@ pub(super) struct ShardClient {
     state: Arc<GatewayState>,
     /// One task for each request, which ends with its response.
     connections: TaskTracker,
+    streams: Arc<Semaphore>,
 }
 
 impl ShardClient {
@@ -95,6 +98,7 @@ impl ShardClient {
         Self {
             state,
             connections: TaskTracker::new(),
+            streams: Arc::new(Semaphore::new(MAX_STREAMS)),
         }
     }
 
@@ -194,12 +198,16 @@ pub(super) async fn select(
     let caller = caller.ok_or_else(|| Problem::forbidden("the request has no caller"))?;
     let connection = request.extensions_mut().remove::<ConnectInfo<ClientInfo>>();
     let response = client.send(shard, &caller, request).await?;
-    if let Some(ConnectInfo(connection)) = connection
-        && response.body().size_hint().exact().is_none()
-    {
+    if response.body().size_hint().exact().is_some() {
+        return Ok(response);
+    }
+    let permit = client.streams.try_acquire_owned();
+    let permit = permit.map_err(|_full| Problem::busy("too many streams are open"))?;
+    if let Some(ConnectInfo(connection)) = connection {
         connection.extra_lifetime.get_or_init(|| STREAM_LIFETIME);
     }
-    Ok(response)
+    let hold_permit = move |_: &_| _ = &permit;
+    Ok(response.map(|body| Body::from_stream(body.into_data_stream().inspect(hold_permit))))
 }
 
 /// Serves the shards that this gateway runs, and keeps its bans up to date. Never returns.

@@ -2,11 +2,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::admin_client::{AdminArgs, AdminClient, as_array, sanitize};
 use super::http::Method;
@@ -14,9 +12,6 @@ use super::run::{block_on, runtime};
 use super::{GlobalArgs, config_input, terminal};
 use crate::config::{load, shard_folders};
 use crate::process::cluster;
-
-/// Minimum time between two progress lines.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -106,6 +101,7 @@ fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u
     let Some(settings) = &config.cluster else {
         return Err(terminal::fail_with("the configuration has no [cluster]"));
     };
+    super::store::check_user(&config)?;
     let folder = backup.unwrap_or(&settings.standalone_store);
     // Any other folder would be opened as an empty store, which would replace the cluster's.
     let mut folders = shard_folders(folder);
@@ -128,13 +124,7 @@ fn import(global: &GlobalArgs, backup: Option<&Path>, replace: bool) -> Result<u
         "waiting for the store of cluster {}",
         settings.name
     ));
-    let mut reported_at = Instant::now();
-    let progress = |done, total| {
-        if reported_at.elapsed() >= PROGRESS_INTERVAL {
-            reported_at = Instant::now();
-            terminal::note(format!("copied {done} of {total} records"));
-        }
-    };
+    let progress = super::store::progress("copied");
     let import = Box::pin(cluster::import(
         &config, settings, &folders, replace, progress,
     ));

@@ -247,8 +247,13 @@ pub(super) fn open_intact(source: &Path, folder: &Path) -> Result<Snapshot, u8> 
     Ok(backup)
 }
 
-/// Locks the data folder, unless the gateway could not open the files that this user creates.
 fn lock(config: &Config) -> Result<DataDir, u8> {
+    check_user(config)?;
+    DataDir::lock(&config.gateway.data_dir).map_err(|error| terminal::fail(&error))
+}
+
+/// Fails if the gateway could not open the files that this user creates in the data folder.
+pub(super) fn check_user(config: &Config) -> Result<(), u8> {
     let folder = &config.gateway.data_dir;
     let owner = folder.metadata().map_or(0, |metadata| metadata.uid());
     if owner != 0 && rustix::process::geteuid().is_root() {
@@ -257,7 +262,7 @@ fn lock(config: &Config) -> Result<DataDir, u8> {
             folder.display()
         )));
     }
-    DataDir::lock(folder).map_err(|error| terminal::fail(&error))
+    Ok(())
 }
 
 fn fail(action: &str, path: &Path, error: &dyn std::fmt::Display) -> u8 {
@@ -283,7 +288,7 @@ fn print_previous(previous: Option<PathBuf>) {
 }
 
 /// Returns a function that prints the progress to stderr now and then.
-fn progress(verb: &'static str) -> impl FnMut(u64, u64) {
+pub(super) fn progress(verb: &'static str) -> impl FnMut(u64, u64) {
     let mut printed_at: Option<Instant> = None;
     move |done, total| {
         if done == total || printed_at.is_none_or(|at| at.elapsed() >= PROGRESS_INTERVAL) {

@@ -260,6 +260,9 @@ async fn drive<T>(
                 "JetStream does not respond; check that it is enabled, has a quorum and is not full"
                     .to_owned()
             }
+            Ok(Err(error)) if error.is(code::NO_PEERS) => format!(
+                "JetStream failed: {error}; start as many servers as `cluster.replicas`, or lower it"
+            ),
             Ok(Err(error)) => format!("JetStream failed: {error}"),
         },
         problem = interruption => problem,

@@ -175,6 +175,9 @@ fn loaded(state: &GatewayState) -> Result<&BanList, Problem> {
 
 impl From<BanError> for Problem {
     fn from(error: BanError) -> Self {
+        if matches!(error, BanError::Moved) {
+            return Self::busy(error.to_string());
+        }
         Self::new(StatusCode::INSUFFICIENT_STORAGE, "not_saved", "not saved")
             .with_detail(error.to_string())
     }

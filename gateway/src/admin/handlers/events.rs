@@ -70,7 +70,8 @@ pub(in crate::admin) async fn events(
     let last = headers
         .get("last-event-id")
         .and_then(|value| value.to_str().ok()?.parse().ok());
-    let last_id = last.unwrap_or_else(|| state.events().newest());
+    // A higher ID is from before a restart, or from the shard's previous owner.
+    let last_id = last.unwrap_or(u64::MAX).min(state.events().newest());
     Sse::new(stream(state, newest_id, last_id))
         .keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
         .into_response()

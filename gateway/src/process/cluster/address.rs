@@ -71,9 +71,14 @@ fn host_of(url: &str) -> Option<String> {
 /// machine, or their names do not resolve yet, this returns the address of the default route.
 fn local_ip(mut servers: Vec<IpAddr>, bind: Option<SocketAddr>) -> IpAddr {
     servers.sort_by_key(IpAddr::is_ipv6);
-    let targets = servers.into_iter().chain(ELSEWHERE);
-    let can_use = |ip: &IpAddr| bind.is_none_or(|bind| bind.is_ipv6() == ip.is_ipv6());
-    let mut sources = targets.filter(can_use).filter_map(source_for);
+    let mut targets = Vec::from_iter(servers.into_iter().chain(ELSEWHERE));
+    match bind {
+        Some(SocketAddr::V4(_)) => targets.retain(IpAddr::is_ipv4),
+        // The socket also receives IPv4, which may be all that the network has.
+        Some(SocketAddr::V6(_)) => targets.sort_by_key(IpAddr::is_ipv4),
+        None => {}
+    }
+    let mut sources = targets.into_iter().filter_map(source_for);
     sources.find(|ip| !ip.is_loopback()).unwrap_or(match bind {
         Some(SocketAddr::V6(_)) => IpAddr::V6(Ipv6Addr::LOCALHOST),
         _ => IpAddr::V4(Ipv4Addr::LOCALHOST),

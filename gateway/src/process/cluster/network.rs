@@ -118,6 +118,7 @@ impl Transport {
         network.set_dialer(Arc::<Dialer>::clone(&dialer));
         let mut tasks = JoinSet::new();
         tasks.spawn(accept(replier, Arc::clone(network)));
+        tasks.spawn(warn_of_shared_address(dialer.status.clone()));
         tasks.spawn(Arc::clone(&dialer).disconnect_former_members());
         Ok(Self {
             address: advertise.to_string(),
@@ -162,6 +163,29 @@ fn runtime_config(lease: Duration) -> RuntimeConfig {
         max_connections_per_peer: defaults.max_connections,
         reconnect: ReconnectPolicy::never(),
         ..defaults
+    }
+}
+
+/// Warns if another gateway has this one's address. Connections to it would succeed, but end here.
+async fn warn_of_shared_address(mut status: watch::Receiver<ClusterStatus>) {
+    let mut address = None;
+    let is_shared = |status: &ClusterStatus| {
+        let mut gateways = status.gateways.iter();
+        let Some(own) = gateways.clone().find(|gateway| gateway.is_self) else {
+            return false;
+        };
+        address.clone_from(&own.address);
+        gateways.any(|other| {
+            other.state == GatewayPhase::Active
+                && other.address == own.address
+                && other.name != own.name
+        })
+    };
+    if status.wait_for(is_shared).await.is_ok() {
+        warn!(
+            code = "CLU021",
+            address, "another gateway has the same address; set `cluster.advertise` on each"
+        );
     }
 }
 

@@ -211,13 +211,14 @@ impl Shards {
             process.remove_shard(index);
             drop(shard.ownership);
             drop(token);
-            let (lost, took) = (report.lost, report.took);
-            if has_several && lost > 0 {
+            let (lost, tasks_aborted, took) = (report.lost, report.tasks_aborted, report.took);
+            if has_several && !report.is_complete() {
                 warn!(
                     code = "CLU024",
                     lost,
+                    tasks_aborted,
                     ?took,
-                    "shard drained, messages were lost"
+                    "shard drain timed out"
                 );
             } else if has_several {
                 info!(code = "CLU023", ?took, "shard drained");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::metrics::MetricsScope;
 use weida_bridge::store::{Batch, KeyRange, LogPart};
@@ -153,16 +153,29 @@ pub(crate) async fn import(
     rows.expect("only a failed owner cancels the import")
 }
 
+/// Claims a shard. Fails if its log is unavailable, or is not silent for a lease after it was read.
 async fn take_over(member: Member) -> Result<Owner, RunError> {
-    let status = Arc::clone(&member.status);
-    let Ok(owner) = timeout(2 * member.lease, member.take_over()).await else {
-        let status = status.get();
-        return Err(RunError::fatal(status.problem.unwrap_or_else(|| {
-            let owner = status.owner.unwrap_or_default();
-            format!("the gateway {owner} is active; stop all gateways of the cluster first")
-        })));
+    let (status, lease) = (Arc::clone(&member.status), member.lease);
+    let time_limit = async {
+        let mut position = 0;
+        loop {
+            sleep(lease).await;
+            let status = status.get();
+            if status.is_caught_up || status.position == position {
+                break sleep(lease + lease / 10).await;
+            }
+            position = status.position;
+        }
     };
-    Ok(owner?)
+    tokio::select! {
+        owner = member.take_over() => return Ok(owner?),
+        () = time_limit => {}
+    }
+    let status = status.get();
+    Err(RunError::fatal(status.problem.unwrap_or_else(|| {
+        let owner = status.owner.unwrap_or_default();
+        format!("the gateway {owner} is active; stop all gateways of the cluster first")
+    })))
 }
 
 /// Returns whether a gateway has used the shards, or an import has completed.

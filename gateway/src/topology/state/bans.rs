@@ -146,6 +146,7 @@ impl BanList {
         reason: Option<String>,
     ) -> Result<BanInfo, BanError> {
         let mut state = self.state.lock().await;
+        self.store()?;
         if state.list().len() >= MAX_BANS && !state.by_clients.contains_key(&clients.to_string()) {
             return Err(BanError::Full);
         }
@@ -162,9 +163,19 @@ impl BanList {
     /// Fails if the list cannot be saved.
     pub async fn remove(&self, clients: &ClientSelector) -> Result<Option<BanInfo>, BanError> {
         let mut state = self.state.lock().await;
+        self.store()?;
         match state.by_clients.remove(&clients.to_string()) {
             Some((_, info)) => self.apply(&mut state).await.map(|()| Some(info)),
             None => Ok(None),
+        }
+    }
+
+    /// Returns the store of the list, if any. Fails if another gateway has it.
+    fn store(&self) -> Result<Option<Arc<dyn Store>>, BanError> {
+        match self.location.lock().clone() {
+            Location::Nowhere => Ok(None),
+            Location::Store(store) => Ok(Some(store)),
+            Location::Moved => Err(BanError::Moved),
         }
     }
 
@@ -173,15 +184,10 @@ impl BanList {
         let row = serde_json::to_vec(&state.list()).expect("the list has no maps");
         let row = Bytes::from(row);
         self.row.send_replace(Some(row.clone()));
-        let location = self.location.lock().clone();
-        match location {
-            Location::Nowhere => {}
-            Location::Store(store) => {
-                // An operator must be able to ban the client that has filled the store.
-                let batch = Batch::new().put(KEY, row).with_reserve();
-                store.batch(batch).await?.await?;
-            }
-            Location::Moved => return Err(BanError::Moved),
+        if let Some(store) = self.store()? {
+            // An operator must be able to ban the client that has filled the store.
+            let batch = Batch::new().put(KEY, row).with_reserve();
+            store.batch(batch).await?.await?;
         }
         Ok(())
     }

@@ -39,7 +39,7 @@ impl GatewayState {
     /// a takeover of shard 0, and ends early if the shard must be handed over.
     pub(crate) async fn wait_for_bans(&self, lease: Duration, hand_over: &CancellationToken) {
         let loaded = hand_over.run_until_cancelled(self.bans().loaded());
-        if timeout(lease + lease / 2, loaded).await.is_err() {
+        if !matches!(timeout(lease + lease / 2, loaded).await, Ok(Some(_))) {
             warn!(
                 code = "SEC004",
                 "starting the shard without the bans, because shard 0 is unavailable"

@@ -16,6 +16,8 @@ pub(crate) mod code {
     pub(crate) const NO_STREAM: u64 = 10059;
     /// No such message.
     pub(crate) const NO_MESSAGE: u64 = 10037;
+    /// Too few servers can take the stream's replicas.
+    pub(crate) const NO_PEERS: u64 = 10005;
     /// The account has used up its storage.
     pub(crate) const ACCOUNT_FULL: u64 = 10002;
     /// The subject's last sequence is not the expected one.

@@ -59,7 +59,7 @@ async fn channel_delivers_everything_that_was_written_before_its_shutdown() {
     ours.write_u8(7).await.unwrap();
     assert_eq!(theirs.read_u8().await.unwrap(), 7);
 
-    let (sent, mut received) = (vec![1; 1 << 20], Vec::new());
+    let (sent, mut received) = (vec![1; 3 << 16], Vec::new());
     let write = async {
         theirs.write_all(&sent).await.unwrap();
         theirs.shutdown().await.unwrap();

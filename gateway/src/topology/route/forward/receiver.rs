@@ -95,7 +95,8 @@ async fn serve(
     let turn = {
         let mut latest = latest.lock();
         let latest = latest.entry(hello.shard).or_default();
-        if hello.generation < latest.generation {
+        // Epochs start again if the shard's log is lost, so only an open channel counts.
+        if hello.generation < latest.generation && latest.turn.try_lock().is_err() {
             return Err(io::Error::other("the shard has opened a later channel"));
         }
         latest.generation = hello.generation;

@@ -199,6 +199,21 @@ async fn handover_of_a_forwarding_shard_returns_unconfirmed_messages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn shard_whose_log_was_lost_can_forward_with_a_lower_epoch() {
+    let link = Link::new();
+    let primary = TestShard::start(&link, 0, config("", false)).await;
+    let _sink = primary.sink();
+    for (epoch, received) in [(5000, 1), (1, 2)] {
+        let (shard, disk) = (Shard { index: 1, epoch }, FaultyStore::new());
+        let other = TestShard::start_with(&link, shard, config("", true), &disk).await;
+        let mut source = other.source();
+        source.push(Some(1), message("c", epoch));
+        acks(&mut source).await;
+        assert_eq!(primary.counters().received, received);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn handover_counts_the_wills_that_shard_0_has_not_confirmed() {
     for has_primary in [false, true] {
         let (_link, primary, other) = start("").await;
