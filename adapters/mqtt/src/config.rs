@@ -53,6 +53,9 @@ pub struct Config {
     pub tenant_store_bytes: Vec<(Arc<str>, usize)>,
     /// The limits that cannot be configured.
     pub fixed: FixedLimits,
+    /// Whether the wills of sessions that end with their connection are stored too, so that another
+    /// gateway of the cluster can publish them.
+    pub stores_all_wills: bool,
     /// How long a shutdown waits for messages in flight.
     #[default(Duration::from_secs(8))]
     pub drain_timeout: Duration,

@@ -18,6 +18,7 @@ mod shares;
 mod wire;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::task::{JoinError, JoinSet};
@@ -107,6 +108,11 @@ impl Mesh {
                 None => std::future::pending().await,
             }
         }
+    }
+
+    /// Keeps the queues of shared subscriptions when their last members are disconnected.
+    pub(crate) fn prepare_to_stop(&self) {
+        (self.state.peers.is_stopping).store(true, Ordering::Relaxed);
     }
 
     /// Finishes the messages in flight in both directions, in bounded time.

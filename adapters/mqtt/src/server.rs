@@ -222,6 +222,7 @@ impl ServerTask {
                     stopping = true;
                     deadline = Instant::now() + drain;
                     info!(sessions = sessions.len(), "stopping");
+                    mesh.iter().for_each(Mesh::prepare_to_stop);
                     sessions.close_connections(DisconnectRequest::Shutdown);
                 }
                 () = sessions.run_deadlines() => {}

@@ -63,9 +63,11 @@ use self::queue::PushResult;
 use crate::acl::Permissions;
 use crate::auth::ClientLogin;
 use crate::codec::TopicName;
+use crate::codec::Will;
 use crate::router::{
     FanOutTracker, Memberships, Recipient, RetainedReplays, Router, return_to_groups,
 };
+use crate::store::keys::StoredKey;
 
 /// An MQTT session.
 #[derive(Debug)]
@@ -93,6 +95,8 @@ pub(crate) struct Session {
     acl_changed: AtomicBool,
     /// Whether the session outlives its connection.
     persistent: AtomicBool,
+    /// Whether the will is stored although the session is not durable.
+    has_stored_will: AtomicBool,
 }
 
 /// A session's most recent connection and its permissions.
@@ -133,6 +137,7 @@ impl Session {
             waker: AtomicWaker::new(),
             acl_changed: AtomicBool::new(false),
             persistent: AtomicBool::new(false),
+            has_stored_will: AtomicBool::new(false),
         }
     }
 
@@ -358,8 +363,22 @@ impl Session {
         self.inbound_qos2().end();
         let closed = self.outbound().close();
         return_to_groups(closed.into_reassigned());
+        if self.has_stored_will.swap(false, Ordering::Relaxed) {
+            let key = StoredKey::of(&self.key);
+            self.journal().save_will(key, None);
+            self.journal().delete_session(key);
+        }
         self.persister.save_will(None);
         self.persister.delete_session()
+    }
+
+    /// Stores the will of a session that is not durable. After a crash, the session is restored as
+    /// expired, which publishes the will. CONNACK does not wait for this write.
+    fn store_will(&self, will: &Will, record: &SessionRecord<'_>) {
+        let key = StoredKey::of(&self.key);
+        self.has_stored_will.store(true, Ordering::Relaxed);
+        self.journal().save_will(key, Some(will));
+        self.journal().save_session(key, record);
     }
 
     /// Returns the waker of the connection's driver.

@@ -154,6 +154,7 @@ fn build(root: &Section, input: &ConfigInput, out: &mut Diagnostics) -> Config {
     let settings = Arc::new(GatewaySettings {
         name: gateway.name.as_str().into(),
         drain_timeout,
+        cluster_lease: cluster.as_ref().map(|cluster| cluster.lease.get()),
         limits,
         machine_memory,
         store_is_durable: store.engine != StoreEngine::Memory,

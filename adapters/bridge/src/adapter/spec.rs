@@ -58,6 +58,8 @@ pub struct GatewaySettings {
     pub name: Arc<str>,
     /// How long a task may take to return after its token is cancelled.
     pub drain_timeout: Duration,
+    /// `cluster.lease`, if the gateway is in a cluster.
+    pub cluster_lease: Option<Duration>,
     /// `[limits]`.
     pub limits: Limits,
     /// The memory of the machine or its control group, in bytes.

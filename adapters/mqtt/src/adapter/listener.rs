@@ -284,6 +284,7 @@ fn server_config(spec: &ComponentSpec<MqttListener>) -> Config {
         limits: spec.settings.limits.clone(),
         tenant_store_bytes: spec.settings.tenant_store_bytes.clone(),
         fixed: FixedLimits::default(),
+        stores_all_wills: spec.settings.cluster_lease.is_some(),
         drain_timeout: spec.settings.drain_timeout,
     }
 }

@@ -146,7 +146,9 @@ impl<I: PublishHandlerFactory> ServerContext<I> {
             return None;
         };
         let expiry_secs = self.session_expiry(row.expiry_secs, identity.principal());
-        if expiry_secs == 0 {
+        // A session that ended with its connection is restored only to publish its will.
+        let has_due_will = row.expiry_secs == 0 && stored.will.is_some();
+        if expiry_secs == 0 && !has_due_will {
             // The configuration no longer allows this session to persist.
             stored.delete(&**journal);
             return None;

@@ -17,23 +17,28 @@ use crate::router::{ForwardMode, ForwardResult, Router, ShareGroup, StoredQueues
 /// The interval at which the members of each shared subscription are counted.
 const INTERVAL: Duration = Duration::from_millis(200);
 
+/// How long the queues of an earlier owner wait for their members to reconnect.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The most messages of one queue that are moved at once.
 const BATCH_MESSAGES: usize = 64;
 
 /// Runs until the mesh stops. A message that is being moved then stays in this shard's store.
 ///
-/// `unclaimed` has the queues that an earlier owner of this shard did not finish moving.
-pub(super) async fn balance(mesh: Arc<MeshState>, unclaimed: StoredQueues) {
-    let mut unclaimed = Some(unclaimed);
+/// `unclaimed` has the stored queues whose members were disconnected with the shard's last owner.
+pub(super) async fn balance(mesh: Arc<MeshState>, mut unclaimed: StoredQueues) {
+    let deadline = Instant::now() + CLAIM_TIMEOUT;
     let (mut moves, mut moving) = (FuturesUnordered::new(), HashSet::new());
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        if let Some(mut queues) = unclaimed.take_if(|_| mesh.peers.knows_all()) {
+        if !unclaimed.is_empty() {
             for (_, group) in (mesh.groups)() {
-                group.router.adopt_shared_queues(&mut queues);
+                group.router.adopt_shared_queues(&mut unclaimed);
             }
-            queues.delete(&*mesh.journal);
+            if deadline <= Instant::now() && mesh.peers.knows_all() {
+                std::mem::take(&mut unclaimed).delete(&*mesh.journal);
+            }
         }
         tokio::select! {
             () = mesh.stop.cancelled() => return,

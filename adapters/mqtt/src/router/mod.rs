@@ -303,8 +303,9 @@ impl Router {
     }
 
     /// Like [`restore_shared_queues`](Self::restore_shared_queues), for the shared subscriptions
-    /// that have members only on other shards.
+    /// that have members on other shards, or new ones here.
     pub(crate) fn adopt_shared_queues(&self, queues: &mut StoredQueues) {
+        self.shares.adopt_for_members(queues);
         for filter in self.remote().iter().flat_map(|remote| remote.shares()) {
             self.shares.adopt(&filter, queues);
         }

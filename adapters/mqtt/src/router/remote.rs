@@ -11,7 +11,7 @@ mod link;
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -43,6 +43,8 @@ pub(crate) struct Peers {
     filters: Mutex<HashMap<Arc<str>, Arc<RwLock<RemoteFilters>>>>,
     /// The highest version of a retained message that this shard has seen.
     clock: AtomicU64,
+    /// Set when the shard begins to stop.
+    pub(crate) is_stopping: AtomicBool,
     pub(crate) interest: Interest,
     pub(crate) delivered: DeliveredExchanges,
 }
@@ -98,6 +100,7 @@ impl Peers {
             unknown: AtomicU64::new(0),
             filters: Mutex::default(),
             clock: AtomicU64::new(0),
+            is_stopping: AtomicBool::new(false),
             interest: Interest::new(own, shards),
             delivered: DeliveredExchanges::default(),
         };
@@ -226,9 +229,12 @@ impl RemoteGroup {
         self.filters.read().matches_below(prefix)
     }
 
-    /// Returns whether a shared subscription may have members on another shard.
+    /// Returns whether a shared subscription may have members on another shard, or at the next owner
+    /// of this one.
     pub(super) fn may_have_members(&self, filter: &[u8]) -> bool {
-        !self.peers.knows_all() || self.filters.read().share(filter).is_some()
+        self.peers.is_stopping.load(Ordering::Relaxed)
+            || !self.peers.knows_all()
+            || self.filters.read().share(filter).is_some()
     }
 
     /// Returns the shared subscriptions that have members on other shards.

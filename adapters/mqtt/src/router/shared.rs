@@ -38,6 +38,9 @@ pub(crate) struct ShareSettings {
     /// Name of the listener group in the journal.
     pub(crate) group: Arc<str>,
     pub(crate) journal: Arc<dyn Journal>,
+    /// Whether this is one of several shards. Its queues are then always stored, because members on
+    /// other shards outlast it.
+    pub(crate) is_sharded: bool,
 }
 
 /// Queues from the store that belong to no shared subscription yet, with their sequence numbers.
@@ -49,6 +52,10 @@ impl StoredQueues {
     pub(crate) fn new(queues: HashMap<StoredKey, Vec<(u64, Arc<Message>)>>) -> Self {
         (queues.values().flatten()).for_each(|(seq, _)| queue::reserve_seq(*seq));
         Self(queues)
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Deletes the queues from the store.
@@ -112,6 +119,15 @@ impl SharedSubscriptions {
             group
                 .or_insert_with(|| Arc::new(ShareGroup::new(filter, &self.settings)))
                 .adopt(queue);
+        }
+    }
+
+    /// Takes the queues of the groups that have got members since the start.
+    pub(super) fn adopt_for_members(&self, queues: &mut StoredQueues) {
+        for (key, group) in self.stored() {
+            if let Some(queue) = queues.0.remove(&key) {
+                group.adopt(queue);
+            }
         }
     }
 

@@ -25,6 +25,7 @@ pub(super) fn share_settings(
         budget: crate::session::MemoryBudget::new(1 << 30),
         group: "g".into(),
         journal,
+        is_sharded: false,
     }
 }
 

@@ -113,9 +113,11 @@ impl ServerState {
         journal: Arc<dyn Journal>,
     ) -> (Arc<Self>, mpsc::Receiver<ReloadTasks>) {
         let (changes, receiver) = mpsc::channel(RELOAD_CHANNEL_CAPACITY);
+        let mut sessions = SessionTable::new(&config.limits, journal);
+        sessions.stores_all_wills = config.stores_all_wills;
         let server = Self {
             gateway: cx.process.gateway_id,
-            sessions: Arc::new(SessionTable::new(&config.limits, journal)),
+            sessions: Arc::new(sessions),
             tenants: Tenants::default(),
             durable: cx.process.store.is_some(),
             cluster: cx.process.cluster.as_ref().and_then(|cluster| {
@@ -339,6 +341,7 @@ impl ServerState {
                     budget: Arc::clone(budget),
                     group: Arc::clone(&name),
                     journal: Arc::clone(journal),
+                    is_sharded: self.cluster.is_some(),
                 };
                 let mut router = Router::new(retained, shares);
                 if let Some((.., peers)) = &self.cluster {

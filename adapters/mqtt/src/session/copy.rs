@@ -28,6 +28,8 @@ pub(crate) struct MessageCopy {
     pub(crate) share: Option<Arc<ShareGroup>>,
     /// The stored queue that holds the copy, if it is persisted.
     pub(crate) queue_id: Option<QueueId>,
+    /// Its sequence number there. This differs from `seq` if the row belongs to `share`.
+    pub(crate) stored_seq: u64,
     /// The memory charged for the payload.
     pub(crate) payload_reservation: PayloadReservation,
 }
@@ -45,6 +47,7 @@ impl MessageCopy {
             ticket: None,
             share: None,
             queue_id: None,
+            stored_seq: 0,
             payload_reservation: PayloadReservation::default(),
         }
     }
@@ -67,7 +70,7 @@ impl MessageCopy {
 
     /// Returns the copy's key in the store, if it is persisted.
     pub(crate) fn key(&self) -> Option<CopyKey> {
-        self.queue_id.map(|queue_id| (queue_id, self.seq))
+        self.queue_id.map(|queue_id| (queue_id, self.stored_seq))
     }
 }
 

@@ -17,7 +17,7 @@ use weida_bridge::BoxFuture;
 use super::MessageCopy;
 use super::inbound_qos2::Qos2Identity;
 use crate::auth::ClientLogin;
-use crate::codec::{PacketId, TopicFilter, TopicName, Will};
+use crate::codec::{PacketId, QoS, TopicFilter, TopicName, Will};
 use crate::router::{ContentLocation, ExchangeId, Message, Subscription};
 use crate::store::keys::{QueueId, StoredKey};
 
@@ -375,30 +375,32 @@ impl Persister {
     }
 
     /// Persists a copy in this queue under `seq`, replacing any previous row.
+    ///
+    /// A queue that is not durable leaves a QoS 1 copy in the stored queue of its shared
+    /// subscription, so that another member gets it after a crash.
     pub(crate) fn store_copy(
         &self,
         copy: &mut MessageCopy,
         seq: u64,
         online: bool,
     ) -> JournalToken {
-        let from = copy.key();
         copy.seq = seq;
-        copy.queue_id = self.queue_id;
-        match (self.queue_id, from) {
-            (Some(queue_id), from) => self.journal.save_copy(queue_id, copy, from, online),
-            (None, Some(from)) => {
-                let content = ContentRef::Message(Arc::clone(&copy.message));
-                self.journal.delete_copy(from, content);
-                JournalToken::COMMITTED
+        let Some(queue_id) = self.queue_id else {
+            let is_shared = matches!(copy.queue_id, Some(QueueId::Shared(_)));
+            if !(is_shared && copy.qos == QoS::AtLeastOnce) {
+                self.unstore_copy(copy);
             }
-            (None, None) => JournalToken::COMMITTED,
-        }
+            return JournalToken::COMMITTED;
+        };
+        let from = copy.key();
+        (copy.queue_id, copy.stored_seq) = (Some(queue_id), seq);
+        self.journal.save_copy(queue_id, copy, from, online)
     }
 
     /// Persists only the copy's sequence number, as if PUBREC had been received.
     pub(crate) fn store_seq_only(&self, copy: &mut MessageCopy, seq: u64) -> JournalToken {
         copy.seq = seq;
-        copy.queue_id = self.queue_id;
+        (copy.queue_id, copy.stored_seq) = (self.queue_id, seq);
         self.save_pubrec(copy)
     }
 

@@ -36,6 +36,8 @@ pub(crate) struct SessionTable {
     pub(super) deadlines: Arc<Deadlines>,
     journal: Arc<dyn Journal>,
     pub(super) orphaned_ids: Arc<OrphanedPacketIds>,
+    /// See [`Config::stores_all_wills`](crate::config::Config::stores_all_wills).
+    pub(crate) stores_all_wills: bool,
     pub(super) max_per_principal: AtomicUsize,
     pub(super) takeovers_per_minute: AtomicU32,
     /// How long a takeover waits for the existing connection to release the session.
@@ -117,6 +119,7 @@ impl SessionTable {
         Self {
             shards: Default::default(),
             deadlines: Arc::default(),
+            stores_all_wills: false,
             orphaned_ids: OrphanedPacketIds::new(limits.max_sessions.get(), Arc::clone(&journal)),
             journal,
             max_per_principal: limits.max_sessions_per_principal.get().into(),

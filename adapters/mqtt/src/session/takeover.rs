@@ -111,6 +111,13 @@ impl SessionGuard {
             .client_handle
             .session_record(on_disconnect.expiry_secs, None);
         let saved = session.persister().save_session(&record);
+        if let Some(will) = &on_disconnect.will
+            && self.sessions.stores_all_wills
+            && on_disconnect.expiry_secs == 0
+            && !session.persister().is_durable()
+        {
+            session.store_will(will, &record);
+        }
         self.on_disconnect = on_disconnect;
         self.deleted.max(will).max(saved)
     }

@@ -480,6 +480,7 @@ impl CopyLoader<'_> {
             subscription_ids: ids.filter_map(SubscriptionId::new).collect(),
             seq,
             queue_id: Some(QueueId::Session(owner)),
+            stored_seq: seq,
             ..MessageCopy::new(message, QoS::from_bits(row.qos).unwrap_or_default())
         };
         session

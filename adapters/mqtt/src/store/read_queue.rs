@@ -74,6 +74,7 @@ async fn try_read(
                     subscription_ids: ids.filter_map(SubscriptionId::new).collect(),
                     seq,
                     queue_id: Some(queue_id),
+                    stored_seq: seq,
                     ..MessageCopy::new(message, QoS::from_bits(row.qos).unwrap_or_default())
                 });
             }

@@ -347,6 +347,28 @@ async fn will_reaches_other_shards_even_at_a_handover() {
 }
 
 #[tokio::test]
+async fn next_owner_publishes_the_wills_of_clean_sessions_that_were_connected() {
+    let mut config = persistent_config();
+    config.stores_all_wills = true;
+    let mut cluster = TestCluster::start(config, 2).await;
+    let mut watcher = subscriber(&cluster, 1, "watcher", "t").await;
+    let device = |name, will| ConnectOptions::v5(&cluster.id_on(0, name)).will("t", will, None);
+    let (leaving, staying) = (device("leaves", "1"), device("stays", "2"));
+    let mut leaving = cluster.connect(leaving).await;
+    let _staying = cluster.connect(staying).await;
+    let disk = cluster.disks[0].clone();
+    eventually("both are stored", || rows(&disk, Table::Will) == 2).await;
+    leaving.disconnect(ReasonCode::Success).await;
+    eventually("one is deleted", || rows(&disk, Table::Will) == 1).await;
+    cluster.kill_shard(0).await;
+    cluster.start_shard(0).await;
+    assert_eq!(consume(&mut watcher, 1).await, b"2");
+    watcher.assert_silent_for(QUIET_PERIOD).await;
+    let is_empty = || rows(&disk, Table::Will) + rows(&disk, Table::Session) == 0;
+    eventually("the rows are deleted", is_empty).await;
+}
+
+#[tokio::test]
 async fn shared_subscription_gives_each_member_its_share_and_no_duplicate() {
     let cluster = start(4).await;
     let mut members = Vec::new();
@@ -386,6 +408,33 @@ async fn messages_of_a_member_that_leaves_go_to_a_member_on_another_shard() {
         staying.ping().await;
         let queued = &cluster.shard(1).metrics.share_messages;
         eventually("the queue is empty", || queued.get() == 0).await;
+    }
+}
+
+#[tokio::test]
+async fn messages_of_a_member_without_a_persistent_session_outlast_its_shard() {
+    for (is_killed, next_shard) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
+        let mut cluster = start(2).await;
+        let options = ConnectOptions::v5(&cluster.id_on(1, "worker")).receive_maximum(2);
+        let mut worker = cluster.connect(options).await;
+        worker.subscribe("$share/g/t", QoS::AtLeastOnce).await;
+        let mut publisher = cluster.client_on(0, "publisher").await;
+        // Two are in flight, and the others are queued.
+        publish_numbers(&mut publisher, 0..5).await;
+        match is_killed {
+            true => cluster.kill_shard(1).await,
+            false => cluster.stop_shard(1).await,
+        }
+        cluster.start_shard(1).await;
+        let mut next = subscriber(&cluster, next_shard, "worker", "$share/g/t").await;
+        assert_eq!(consume(&mut next, 5).await, [0, 1, 2, 3, 4]);
+        let is_deleted = || {
+            cluster
+                .disks
+                .iter()
+                .all(|disk| rows(disk, Table::Group) == 0)
+        };
+        eventually("the rows are deleted", is_deleted).await;
     }
 }
 

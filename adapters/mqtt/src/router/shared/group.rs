@@ -39,6 +39,8 @@ pub(crate) struct ShareGroup {
     metrics: Arc<ListenerMetrics>,
     /// Key of the group's rows in the store.
     store_key: StoredKey,
+    /// See [`ShareSettings::is_sharded`].
+    is_sharded: bool,
     state: Mutex<State>,
     /// Whether the queue is non-empty. Lets members skip the lock.
     has_queued: AtomicBool,
@@ -97,6 +99,7 @@ impl ShareGroup {
                 keeps_queue: false,
             }),
             store_key,
+            is_sharded: settings.is_sharded,
             has_queued: AtomicBool::new(false),
             load: AtomicU64::new(0),
         }
@@ -122,7 +125,7 @@ impl ShareGroup {
 
     /// Returns whether the group's queue is persisted.
     pub(in crate::router) fn is_durable(&self) -> bool {
-        has_durable_member(&self.state.lock())
+        self.is_sharded || has_durable_member(&self.state.lock())
     }
 
     /// Appends messages from the store to the queue.
@@ -139,6 +142,7 @@ impl ShareGroup {
         MessageCopy {
             share: Some(Arc::clone(self)),
             queue_id: Some(QueueId::Shared(self.store_key)),
+            stored_seq: seq,
             seq,
             ..MessageCopy::new(message, qos)
         }
@@ -194,7 +198,7 @@ impl ShareGroup {
         let mut state = self.state.lock();
         match context.tracker {
             Some(tracker) => self.dispatch_routed(&mut state, message, context, tracker),
-            None => self.assign_or_queue(&mut state, message, context, None),
+            None => self.assign_or_queue(&mut state, message, context, None, false),
         }
     }
 
@@ -233,7 +237,8 @@ impl ShareGroup {
         if ticket.is_some() && !has_responsive_member(state) {
             ticket = ticket.and_then(DeliveryTicket::into_overdue);
         }
-        let (dispatch, commit) = self.assign_or_queue(state, message, context, ticket);
+        let is_kept = outcome == QueueOutcome::Confirming;
+        let (dispatch, commit) = self.assign_or_queue(state, message, context, ticket, is_kept);
         match dispatch {
             Dispatch::Assigned(_) | Dispatch::Queued => tracker.record(outcome),
             Dispatch::Dropped => tracker.record(QueueOutcome::Dropped),
@@ -251,35 +256,41 @@ impl ShareGroup {
         }
     }
 
+    /// `is_kept` means that the sender keeps the message until a member has acknowledged it.
     fn assign_or_queue(
         self: &Arc<Self>,
         state: &mut State,
         message: &Arc<Message>,
         context: &PublishContext<'_>,
         ticket: Option<DeliveryTicket>,
+        is_kept: bool,
     ) -> (Dispatch, JournalToken) {
         let qos = message.publish().qos;
-        let copy = MessageCopy {
+        let mut copy = MessageCopy {
             ticket,
             share: Some(Arc::clone(self)),
             ..MessageCopy::new(Arc::clone(message), qos)
         };
         let first = self.first_candidate(state, message, context.origin);
-        // Do not overtake queued messages. QoS 0 is not ordered relative to them.
-        let mut copy = if state.queue.is_empty() || qos == QoS::AtMostOnce {
-            match offer(&state.members, first, copy, Readiness::Now) {
-                Ok((index, commit)) => return (self.record_assignment(state, index), commit),
-                Err(copy) => copy,
-            }
-        } else {
-            copy
-        };
         let can_queue = qos != QoS::AtMostOnce && context.receivers.is_none();
+        let must_store = can_queue && self.is_sharded && !is_kept;
+        // Do not overtake queued messages. QoS 0 is not ordered relative to them.
+        if state.queue.is_empty() || qos == QoS::AtMostOnce {
+            let stored = must_store.then(|| state.queue.store(&mut copy, true));
+            copy = match offer(&state.members, first, copy, Readiness::Now) {
+                Ok((index, commit)) => {
+                    let commit = commit.max(stored.unwrap_or_default());
+                    return (self.record_assignment(state, index), commit);
+                }
+                Err(copy) => copy,
+            };
+        }
         if is_too_large(&state.members, &copy) {
             self.metrics.too_large_for_peer.add(1);
             if let Some(ticket) = copy.ticket.take() {
                 ticket.rejected();
             }
+            state.queue.delete(&copy);
             return (Dispatch::TooLarge, JournalToken::COMMITTED);
         }
         if !can_queue {
@@ -294,6 +305,7 @@ impl ShareGroup {
             };
         }
         if state.members.is_empty() {
+            state.queue.delete(&copy);
             return (Dispatch::NoMember, JournalToken::COMMITTED);
         }
         let was_empty = state.queue.is_empty();
@@ -302,7 +314,7 @@ impl ShareGroup {
         // messages or the memory budget was exhausted. Nothing else would wake it.
         let idle = members.find(|member| member.is_ready(&copy, Readiness::Now));
         let idle = idle.map(|member| Arc::clone(&member.session));
-        let durable = has_durable_member(state);
+        let durable = must_store || has_durable_member(state);
         let (queued, commit) = state.queue.push_back(copy, durable);
         self.has_queued.store(true, Ordering::Release);
         if was_empty {
@@ -365,8 +377,7 @@ impl ShareGroup {
         let mut state = self.state.lock();
         let durable = has_durable_member(&state);
         for copy in copies.into_iter().rev() {
-            // A stored copy stays so until it has moved to another shard.
-            let durable = durable || (state.keeps_queue && copy.queue_id.is_some());
+            let durable = durable || (self.is_sharded && copy.queue_id.is_some());
             state.queue.push_front(copy, durable);
         }
         self.drain_queue(&mut state);

@@ -88,15 +88,19 @@ impl ShareQueue {
             self.evict(oldest);
         }
         let commit = if durable {
-            self.seqs.end += 1;
-            self.persister
-                .store_copy(&mut copy, self.seqs.end - 1, false)
+            self.store(&mut copy, false)
         } else {
             self.persister.unstore_copy(&mut copy);
             JournalToken::COMMITTED
         };
         self.copies.push_back(copy);
         (true, commit)
+    }
+
+    /// Persists a copy as the last one. `online` means that a member is about to get it.
+    pub(super) fn store(&mut self, copy: &mut MessageCopy, online: bool) -> JournalToken {
+        self.seqs.end += 1;
+        self.persister.store_copy(copy, self.seqs.end - 1, online)
     }
 
     /// Undoes [`pop_front`](Self::pop_front).

@@ -391,6 +391,7 @@ fn stored_copy(seq: u64) -> MessageCopy {
     MessageCopy {
         seq,
         queue_id: Some(QUEUE_ID),
+        stored_seq: seq,
         ..copy
     }
 }

@@ -52,7 +52,9 @@ impl Journal for StoreWriter {
         if record.disconnected.is_some() {
             return self.put(key, Some(value), AwaitedBy::None, false);
         }
-        self.adjust_heartbeat(Duration::from_secs(record.expiry_secs.into()));
+        if record.expiry_secs > 0 {
+            self.adjust_heartbeat(Duration::from_secs(record.expiry_secs.into()));
+        }
         self.put(key, Some(value), AwaitedBy::Session, false)
     }
 
