@@ -127,6 +127,19 @@ fn end_of_route<'a, T>(ends: &'a [RouteEndSpec<T>], route: &str) -> &'a RouteEnd
 }
 
 #[test]
+fn heartbeat_ends_the_consumers_of_a_hung_gateway_within_its_lease() {
+    let brokers = "gateway.data_dir = 'data'
+        broker = [{ name = 'n', url = 'nats://localhost' }, { name = 'r', url = 'amqp://localhost' }]
+        route = [{ name = 'a', from = { broker = 'r', queue = 'q' }, to.broker = 'n' }]\n";
+    let cluster = "cluster = { name = 'c', broker = 'n' }";
+    for (cluster, seconds) in [("", 10), (cluster, 5)] {
+        let config = assert_valid(load_with(&[brokers, cluster].concat(), &[]));
+        let options = &component::<Amqp091Broker>(&config).instance().options;
+        assert_eq!(options.amqp.heartbeat.get(), Duration::from_secs(seconds));
+    }
+}
+
+#[test]
 fn complete_example_is_valid() {
     let config = assert_valid(load_with(EXAMPLE, &[]));
     let rabbit = component::<Amqp091Broker>(&config);

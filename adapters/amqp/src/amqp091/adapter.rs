@@ -9,7 +9,7 @@ use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     NativeDeadLetters, ProbeResult, SinkCaps, SourceCaps, Subscriptions, Support, Task,
 };
-use weida_bridge::config::{BrokerConfig, Count, Diagnostics, MIB, format_size};
+use weida_bridge::config::{BrokerConfig, Count, Diagnostics, MIB, SECOND, Time, format_size};
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{Adapter, ComponentContext, LossDescription, report};
 
@@ -57,6 +57,12 @@ impl Adapter for Amqp091Broker {
         check::length(section, "amqp.connection_name", 1..=200, "E007", out);
         amqp.connection_name
             .get_or_insert_with(|| settings.name.to_string());
+        // RabbitMQ must drop the consumers of a gateway that hangs before another takes over, or
+        // they would share the queue and reorder it. That takes up to three intervals.
+        if let Some(lease) = settings.cluster_lease {
+            let interval = amqp.heartbeat.get().min(lease / 4);
+            amqp.heartbeat = Time::new(interval.as_secs().max(1) * SECOND);
+        }
         InstanceCaps::default()
     }
 

@@ -30,7 +30,8 @@ pub struct BrokerOptions {
 pub struct AmqpOptions {
     /// The SASL mechanism. Without `username`, the gateway logs in as `guest`.
     pub mechanism: Mechanism,
-    /// The heartbeat interval. The connection is closed after two intervals of silence.
+    /// The heartbeat interval. The connection is closed after two intervals of silence. In a
+    /// cluster, it is at most a quarter of `cluster.lease`.
     #[default(Time::new(10 * SECOND))]
     pub heartbeat: Time<SECOND, HOUR>,
     /// The name that the broker shows for the connections. The default is `gateway.name`.

@@ -39,6 +39,9 @@ const READ_DELAYS: [u64; 6] = [0, 200, 400, 700, 1000, 1400];
 /// How long a leader may be out of contact with its followers. They elect another one after 4 s.
 const MAX_LEADER_SILENCE: Duration = Duration::from_secs(3);
 
+/// The most servers that are tried before an operation fails.
+const MAX_ATTEMPTS: usize = 5;
+
 /// The most servers that are remembered.
 const MAX_SERVERS: usize = 64;
 
@@ -106,13 +109,27 @@ impl ClusterLog {
         JetStreamApi::new(connection.client.clone(), &self.broker.nats.api_prefix())
     }
 
+    /// Connects to the next server that accepts, so that one that is down does not hide the state of
+    /// the others.
+    async fn dial(
+        &self,
+        servers: &mut [BrokerUrl],
+    ) -> Result<(BrokerUrl, LibraryConnection), LogError> {
+        let mut problem = String::new();
+        for _ in 0..servers.len().min(MAX_ATTEMPTS) {
+            let url = servers[0].clone();
+            servers.rotate_left(1);
+            let connected = timeout(TIMEOUT, self.broker.connect(&url, &self.metrics)).await;
+            match connected.unwrap_or(Err(weida_net::Disconnect::TIMED_OUT)) {
+                Ok(connection) => return Ok((url, connection)),
+                Err(error) => problem = format!("cannot connect to NATS: {error}"),
+            }
+        }
+        Err(LogError::Unavailable(problem))
+    }
+
     async fn connect(&self, servers: &mut Vec<BrokerUrl>) -> Result<LibraryConnection, LogError> {
-        let url = servers[0].clone();
-        servers.rotate_left(1);
-        let connected = timeout(TIMEOUT, self.broker.connect(&url, &self.metrics)).await;
-        let connected = connected.unwrap_or(Err(weida_net::Disconnect::TIMED_OUT));
-        let mut connection: LibraryConnection =
-            connected.map_err(|error| LogError::Unavailable(error.to_string()))?;
+        let (url, mut connection) = self.dial(servers).await?;
         let server = &connection.server_info;
         if self.broker.nats.discover && url.websocket.is_none() {
             let announced = server.cluster_urls.iter();

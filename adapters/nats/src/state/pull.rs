@@ -33,7 +33,9 @@ impl PullOptions {
     pub(crate) const fn new(batch: u32) -> Self {
         Self {
             batch,
-            expires: Duration::from_secs(30),
+            // In a cluster, the requests of a gateway that hangs must end before its lease does.
+            // Otherwise they would take messages from its successor, and reorder them.
+            expires: Duration::from_secs(10),
             heartbeat: Duration::from_secs(5),
         }
     }

@@ -24,6 +24,8 @@ const DETACH_BELOW: usize = 16 << 10;
 const ROUND_TRIP_TIMEOUT: Duration = Duration::from_millis(250);
 /// After the round trip, a quiet period of this length means that no message is in transit.
 const QUIET_PERIOD: Duration = Duration::from_millis(50);
+/// The most quiet periods. A steady flow may never leave one, so a quiet round trip is enough then.
+const MAX_QUIET_PERIODS: u8 = 3;
 
 /// Receives the messages of one subscription.
 pub(crate) struct SubscriptionReader {
@@ -38,6 +40,8 @@ enum UnsubscribeState {
     Waiting {
         client: ClientHandle,
         received: bool,
+        /// The number of times that `quiet` was restarted.
+        repeats: u8,
         quiet: BoxFuture<'static, ()>,
     },
     /// Nothing is in transit, so the subscription can be removed.
@@ -65,6 +69,7 @@ impl SubscriptionReader {
                 UnsubscribeState::Waiting {
                     client,
                     received,
+                    repeats,
                     quiet,
                 } => {
                     tokio::select! {
@@ -76,7 +81,10 @@ impl SubscriptionReader {
                         () = &mut *quiet => {}
                     }
                     match std::mem::take(received) {
-                        true => *quiet = quiet_period(client),
+                        true => {
+                            *repeats = repeats.saturating_add(1);
+                            *quiet = quiet_period(client, *repeats);
+                        }
                         false => self.state = UnsubscribeState::Quiet,
                     }
                 }
@@ -107,16 +115,19 @@ impl SubscriptionReader {
         self.state = UnsubscribeState::Waiting {
             client: client.clone(),
             received: false,
-            quiet: quiet_period(client),
+            repeats: 0,
+            quiet: quiet_period(client, 0),
         };
     }
 }
 
-fn quiet_period(client: &ClientHandle) -> BoxFuture<'static, ()> {
+fn quiet_period(client: &ClientHandle, repeats: u8) -> BoxFuture<'static, ()> {
     let client = client.clone();
     Box::pin(async move {
         let _confirmed: bool = client.round_trip(ROUND_TRIP_TIMEOUT).await;
-        sleep(QUIET_PERIOD).await;
+        if repeats < MAX_QUIET_PERIODS {
+            sleep(QUIET_PERIOD).await;
+        }
     })
 }
 
