@@ -74,6 +74,11 @@ pub type Channel = Box<dyn ChannelIo>;
 pub trait ShardDialer: Send + Sync + fmt::Debug {
     /// Makes one attempt, in bounded time. Returns `None` if no other gateway offers the service.
     fn dial<'a>(&'a self, shard: usize, service: &'a str) -> BoxFuture<'a, Option<Channel>>;
+
+    /// Returns whether the attempts to connect to the shard's owner keep failing.
+    fn is_unreachable(&self, _shard: usize) -> bool {
+        false
+    }
 }
 
 /// The services of the shards that this process runs, and the way to those of other processes.
@@ -98,6 +103,12 @@ impl ShardNetwork {
     /// Sets the way to other gateways. Later calls have no effect.
     pub fn set_dialer(&self, dialer: Arc<dyn ShardDialer>) {
         self.dialer.get_or_init(|| dialer);
+    }
+
+    /// See [`ShardDialer::is_unreachable`].
+    #[must_use]
+    pub fn is_unreachable(&self, shard: usize) -> bool {
+        (self.dialer.get()).is_some_and(|dialer| dialer.is_unreachable(shard))
     }
 
     /// Returns the number of shards.

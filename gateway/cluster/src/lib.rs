@@ -142,7 +142,7 @@ pub enum ClusterError {
     #[error("the cluster log has lost records, or was deleted")]
     Replaced,
     /// A setting differs from that of a running gateway.
-    #[error("{key} is {ours} here, but {theirs} on the active gateway {owner:?}; make them equal")]
+    #[error("{key} is {ours} here, but {theirs} on the running gateway {owner:?}; make them equal")]
     Mismatch {
         /// The name of the setting.
         key: String,

@@ -168,9 +168,8 @@ impl AdminClient {
         }
     }
 
-    /// Fails if the gateway is running as a standby, whose lists are empty and whose copy of the
-    /// store may be incomplete.
-    pub(super) fn reject_standby(&self) -> Result<(), u8> {
+    /// Fails if the gateway is running as a standby, whose lists are empty.
+    fn reject_standby(&self) -> Result<(), u8> {
         let response = self.get("/api/v1/status").ok();
         let status = response.and_then(|response| serde_json::from_str(&response.body).ok());
         let status: Value = status.unwrap_or_default();

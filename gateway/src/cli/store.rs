@@ -9,7 +9,6 @@ use serde_json::json;
 use tokio::time::Instant;
 use weida_store::DamageKind;
 
-use super::admin_client::{AdminArgs, AdminClient};
 use super::run::{block_on, runtime};
 use super::{FAILED, GlobalArgs, OK, config_input, terminal};
 use crate::config::{ClusterConfig, Config, StoreEngine, StoreSettings, load, shard_folders};
@@ -87,9 +86,7 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
         ));
     }
     match (&config.cluster, &arguments.command) {
-        (Some(cluster), Command::Backup { folder }) if config.has_several_shards() => {
-            back_up_shards(&config, cluster, folder)
-        }
+        (Some(cluster), Command::Backup { folder }) => back_up_shards(&config, cluster, folder),
         (_, command) if config.has_several_shards() => {
             let copies = shard_folders(&config.store.path);
             if copies.is_empty() {
@@ -98,14 +95,14 @@ pub(super) fn run(global: &GlobalArgs, arguments: &Arguments) -> Result<u8, u8> 
             copies.into_iter().try_fold(OK, |code, path| {
                 let store = config.store.clone();
                 let store = StoreSettings { path, ..store };
-                Ok(code.max(run_on(global, &config, &store, command)?))
+                Ok(code.max(run_on(&config, &store, command)?))
             })
         }
-        (_, command) => run_on(global, &config, &config.store, command),
+        (_, command) => run_on(&config, &config.store, command),
     }
 }
 
-/// Reads all shards from the cluster's logs, because each gateway has copies of only some.
+/// Reads all shards from the cluster's logs, because a gateway's copies may be incomplete.
 fn back_up_shards(config: &Config, cluster: &ClusterConfig, folder: &Path) -> Result<u8, u8> {
     let failed = |error: &dyn std::fmt::Display| fail("cannot write the backup", folder, error);
     if folder
@@ -121,18 +118,11 @@ fn back_up_shards(config: &Config, cluster: &ClusterConfig, folder: &Path) -> Re
         progress("copied"),
     ));
     let rows = block_on(runtime(config)?, backup).map_err(|error| failed(&error.reason))?;
-    let (shards, folder) = (cluster.shards.get(), folder.display());
-    Ok(terminal::out(format!(
-        "copied {rows} records of {shards} shards to {folder}"
-    )))
+    let folder = folder.display();
+    Ok(terminal::out(format!("copied {rows} records to {folder}")))
 }
 
-fn run_on(
-    global: &GlobalArgs,
-    config: &Config,
-    store: &StoreSettings,
-    command: &Command,
-) -> Result<u8, u8> {
+fn run_on(config: &Config, store: &StoreSettings, command: &Command) -> Result<u8, u8> {
     let open = || {
         let snapshot = Snapshot::open(&store.path);
         snapshot.map_err(|error| terminal::fail(&open_error(store, error)))
@@ -143,9 +133,6 @@ fn run_on(
         Command::Repair { dry_run: true, .. } => verify(&open()?, OK),
         Command::Repair { start_empty, .. } => repair(config, *start_empty),
         Command::Backup { folder } => {
-            if config.cluster.is_some() {
-                AdminClient::new(global, &AdminArgs::default())?.reject_standby()?;
-            }
             let snapshot = open()?;
             let rows = snapshot.back_up(folder, &mut progress("copied"));
             let rows = rows.map_err(|error| fail("cannot write the backup", folder, &error))?;

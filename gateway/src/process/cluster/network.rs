@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -73,6 +74,8 @@ struct Peer {
     requester: Requester,
     /// It is locked during an attempt to connect.
     outage: tokio::sync::Mutex<Option<Outage>>,
+    /// Set while an outage lasts that has been logged.
+    is_unreachable: AtomicBool,
     removed: CancellationToken,
 }
 
@@ -80,7 +83,6 @@ struct Peer {
 struct Outage {
     since: Instant,
     retry_at: Instant,
-    is_logged: bool,
 }
 
 impl Transport {
@@ -234,6 +236,7 @@ impl Dialer {
                 requester: runtime.requester(self.tls.clone()),
                 runtime,
                 outage: tokio::sync::Mutex::default(),
+                is_unreachable: AtomicBool::new(false),
                 removed: CancellationToken::new(),
             };
             peers.insert(address.clone(), Arc::new(peer));
@@ -275,6 +278,10 @@ impl ShardDialer for Dialer {
             peer.removed.run_until_cancelled(dial).await?
         })
     }
+
+    fn is_unreachable(&self, shard: usize) -> bool {
+        (self.owner(shard)).is_some_and(|(_, peer)| peer.is_unreachable.load(Ordering::Relaxed))
+    }
 }
 
 impl fmt::Debug for Dialer {
@@ -298,7 +305,8 @@ impl Peer {
         let attempt = Box::pin(self.requester.connect(&self.url));
         let error = match timeout(DIAL_TIMEOUT, attempt).await {
             Ok(Ok(())) => {
-                if outage.take().is_some_and(|outage| outage.is_logged) {
+                *outage = None;
+                if self.is_unreachable.swap(false, Ordering::Relaxed) {
                     info!(code = "CLU022", address, "gateway is reachable again");
                 }
                 return Some(());
@@ -309,10 +317,11 @@ impl Peer {
         let outage = outage.get_or_insert(Outage {
             since: now,
             retry_at: now,
-            is_logged: false,
         });
         outage.retry_at = Instant::now() + RECONNECT_DELAY;
-        if outage.since.elapsed() >= QUIET_TIME && !std::mem::replace(&mut outage.is_logged, true) {
+        if outage.since.elapsed() >= QUIET_TIME
+            && !self.is_unreachable.swap(true, Ordering::Relaxed)
+        {
             warn!(
                 code = "CLU021",
                 address,

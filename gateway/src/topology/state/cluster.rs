@@ -21,6 +21,8 @@ use super::alarms::{Alarm, alarm};
 /// A leader election or a handover takes less time.
 const OUTAGE_DELAY: Duration = Duration::from_secs(10);
 
+const UNREACHABLE: &str = "cannot reach the owner; allow UDP between the gateways";
+
 /// The metrics of a cluster, as one gateway sees it.
 pub(super) mod metrics {
     weida_bridge::metrics! {
@@ -88,7 +90,8 @@ pub struct ShardView {
     pub position: u64,
     /// The number of log records that the standby has not read yet.
     pub lag: u64,
-    /// Why the owner or the standby cannot use the shard's log at the moment.
+    /// Why the owner or the standby cannot use the shard's log at the moment, or that this gateway
+    /// cannot reach the owner.
     pub problem: Option<String>,
 }
 
@@ -141,11 +144,12 @@ enum Outage {
     OwnLogs,
     ShardLog(usize),
     NoOwner(usize),
+    Unreachable(usize),
 }
 
 impl Membership {
     fn view(&self) -> ClusterView {
-        let status = self.status.borrow();
+        let status = self.status.borrow().clone();
         // The status has no shards before the gateway has read the logs.
         let shard = |index| {
             let known = status.shards.iter().find(|shard| shard.index == index);
@@ -153,7 +157,11 @@ impl Membership {
                 index,
                 ..ShardView::default()
             };
-            known.map_or(unknown, ShardView::from)
+            let mut view = known.map_or(unknown, ShardView::from);
+            if self.is_unreachable(index) {
+                view.problem.get_or_insert_with(|| UNREACHABLE.to_owned());
+            }
+            view
         };
         let shards: Vec<_> = (0..self.shards).map(shard).collect();
         let primary = shard(PRIMARY_SHARD);
@@ -171,6 +179,10 @@ impl Membership {
             gateways: status.gateways.iter().map(GatewayView::from).collect(),
             shards,
         }
+    }
+
+    fn is_unreachable(&self, shard: usize) -> bool {
+        (self.network.as_ref()).is_some_and(|network| network.is_unreachable(shard))
     }
 
     /// Returns why the gateway should not get clients of a cluster with several shards.
@@ -213,6 +225,9 @@ impl Membership {
             if shard.owner.is_none() && has_lasted(Outage::NoOwner(shard.index)) {
                 let message = "no gateway owns the shard; its clients and routes are waiting";
                 alarms.push(alarm("shard_unowned", &subject, message.to_owned()));
+            }
+            if self.is_unreachable(shard.index) && has_lasted(Outage::Unreachable(shard.index)) {
+                alarms.push(alarm("shard_unreachable", &subject, UNREACHABLE.to_owned()));
             }
         }
         *self.outages.lock() = current;

@@ -193,17 +193,15 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
         assert!(!is_ok && output.contains(difference), "{output}");
     }
     second.configure(&key, &servers, CLUSTER);
-    let _standby = second.start("CLU001").await;
+    let mut standby = second.start("CLU001").await;
     assert_eq!(second.status().await["state"], "standby");
     assert!(!second.command(&["status", "--ready"]).await.0);
     let backup = second.folder.path().join("backup");
-    for command in [
-        &["sessions"][..],
-        &["store", "backup", backup.to_str().unwrap()],
-    ] {
-        let (is_ok, output) = second.command(command).await;
-        assert!(!is_ok && output.contains("is a standby"), "{output}");
-    }
+    let backup = backup.to_str().unwrap();
+    let (is_ok, output) = second.command(&["store", "backup", backup]).await;
+    assert!(is_ok, "{output}");
+    let (is_ok, output) = second.command(&["sessions"]).await;
+    assert!(!is_ok && output.contains("is a standby"), "{output}");
     let (_, output) = first.command(&["cluster", "status"]).await;
     assert!(output.contains("role      active"), "{output}");
     // A standby takes over with the configuration of its last reload.
@@ -219,6 +217,14 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
     TcpStream::connect(("127.0.0.1", extra)).await.unwrap();
     let is_banned = || async { second.command(&["bans"]).await.1.find("thief") };
     assert!(eventually_some(is_banned, TIMEOUT).await.is_some());
+
+    drop(reader);
+    standby.stop(TIMEOUT).await.unwrap();
+    let (is_ok, output) = (first.command(&["cluster", "import", backup, "--replace"])).await;
+    assert!(is_ok, "{output}");
+    let _restored = first.start("LIF001").await;
+    let mut reader = Client::connect(first.mqtt, "reader").await;
+    assert_eq!(reader.next_message().await.unwrap(), b"old");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -107,7 +107,12 @@ async fn both_ends_must_have_the_key_of_the_cluster() {
     let stranger = Gateway::start(&other_key).await;
     let _offered = stranger.network.listen(0, "a/service");
     client.set_owner(Some(&stranger));
-    assert!(client.dial("a/service").await.is_none());
+    let deadline = Instant::now() + 30 * QUIET_TIME;
+    while !client.network.is_unreachable(0) {
+        assert!(Instant::now() < deadline);
+        assert!(client.dial("a/service").await.is_none());
+        tokio::time::sleep(RECONNECT_DELAY).await;
+    }
 
     let trust = owner.transport.dialer.tls.trust.clone();
     let url = format!("weida://{}/cluster/plant", owner.transport.address);
