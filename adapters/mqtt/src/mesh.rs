@@ -18,7 +18,6 @@ mod shares;
 mod wire;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::task::{JoinError, JoinSet};
@@ -110,11 +109,6 @@ impl Mesh {
         }
     }
 
-    /// Keeps the queues of shared subscriptions when their last members are disconnected.
-    pub(crate) fn prepare_to_stop(&self) {
-        (self.state.peers.is_stopping).store(true, Ordering::Relaxed);
-    }
-
     /// Finishes the messages in flight in both directions, in bounded time.
     pub(crate) async fn close(mut self) {
         let peers = &self.state.peers;
@@ -123,7 +117,7 @@ impl Mesh {
             let messages: usize = peers.others().map(|shard| peers.link(shard).close()).sum();
             warn!(
                 messages,
-                "stopping with unacknowledged messages for a shard that is unavailable"
+                "stopping before other shards have confirmed all messages"
             );
         }
         self.state.stop.cancel();

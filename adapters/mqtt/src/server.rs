@@ -185,13 +185,13 @@ impl ServerTask {
         }
         // This needs the password files, which are not active yet when the store is loaded.
         reauthorize_retained(&server.current_contexts());
-        let mut mesh = server.start_mesh(unclaimed);
+        let stop = stop.child_token();
+        let mut mesh = server.start_mesh(unclaimed, &stop);
         if let Some(mesh) = &mesh {
             mesh.wait_for_filters().await;
         }
         // Process overdue expiries and wills before any client connects.
         sessions.process_overdue_deadlines();
-        let stop = stop.child_token();
         let mut listener_tasks = JoinSet::new();
         let mut route_tasks = JoinSet::new();
         for listener_task in listeners {
@@ -222,7 +222,6 @@ impl ServerTask {
                     stopping = true;
                     deadline = Instant::now() + drain;
                     info!(sessions = sessions.len(), "stopping");
-                    mesh.iter().for_each(Mesh::prepare_to_stop);
                     sessions.close_connections(DisconnectRequest::Shutdown);
                 }
                 () = sessions.run_deadlines() => {}

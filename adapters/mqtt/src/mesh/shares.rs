@@ -64,6 +64,7 @@ async fn move_queue(router: Arc<Router>, share: Arc<ShareGroup>) -> u64 {
         backpressure: true,
     };
     while let Some(remote) = router.remote()
+        && !remote.peers().is_stopping()
         && share.needs_relief(Instant::now())
         && let Some(shard) = remote.shard_for(share.filter(), !share.is_abandoned())
     {

@@ -10,13 +10,14 @@ mod interest;
 mod link;
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
 use weida_bridge::cluster::MAX_SHARDS;
 
 use self::exchange::DeliveredExchanges;
@@ -43,8 +44,8 @@ pub(crate) struct Peers {
     filters: Mutex<HashMap<Arc<str>, Arc<RwLock<RemoteFilters>>>>,
     /// The highest version of a retained message that this shard has seen.
     clock: AtomicU64,
-    /// Set when the shard begins to stop.
-    pub(crate) is_stopping: AtomicBool,
+    /// The token that closes this shard's connections.
+    pub(crate) stop: OnceLock<CancellationToken>,
     pub(crate) interest: Interest,
     pub(crate) delivered: DeliveredExchanges,
 }
@@ -100,12 +101,16 @@ impl Peers {
             unknown: AtomicU64::new(0),
             filters: Mutex::default(),
             clock: AtomicU64::new(0),
-            is_stopping: AtomicBool::new(false),
+            stop: OnceLock::new(),
             interest: Interest::new(own, shards),
             delivered: DeliveredExchanges::default(),
         };
         peers.unknown.store(peers.others_mask(), Ordering::Relaxed);
         peers
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.stop.get().is_some_and(CancellationToken::is_cancelled)
     }
 
     /// Returns the numbers of the other shards.
@@ -232,7 +237,7 @@ impl RemoteGroup {
     /// Returns whether a shared subscription may have members on another shard, or at the next owner
     /// of this one.
     pub(super) fn may_have_members(&self, filter: &[u8]) -> bool {
-        self.peers.is_stopping.load(Ordering::Relaxed)
+        self.peers.is_stopping()
             || !self.peers.knows_all()
             || self.filters.read().share(filter).is_some()
     }

@@ -146,11 +146,16 @@ impl ServerState {
 
     /// Connects to the other shards, if this is one of a cluster. They may have members for the
     /// `unclaimed` queues, which are deleted otherwise.
-    pub(super) fn start_mesh(self: &Arc<Self>, unclaimed: StoredQueues) -> Option<Mesh> {
+    pub(super) fn start_mesh(
+        self: &Arc<Self>,
+        unclaimed: StoredQueues,
+        stop: &CancellationToken,
+    ) -> Option<Mesh> {
         let Some((shard, network, peers)) = &self.cluster else {
             unclaimed.delete(&**self.sessions.journal());
             return None;
         };
+        peers.stop.get_or_init(|| stop.clone());
         let server = Arc::clone(self);
         let groups = move || {
             let describe =

@@ -265,16 +265,12 @@ async fn takeover_publishes_the_will_unless_delayed_and_resumed() {
 struct RecordingJournal(Mutex<(Option<u32>, u32)>);
 
 impl Journal for RecordingJournal {
-    fn save_will(&self, _: crate::store::keys::StoredKey, will: Option<&Will>) -> JournalToken {
+    fn save_will(&self, _: StoredKey, will: Option<&Will>) -> JournalToken {
         self.0.lock().0 = will.and_then(|will| will.properties.delay_secs);
         JournalToken::COMMITTED
     }
 
-    fn save_session(
-        &self,
-        _: crate::store::keys::StoredKey,
-        record: &SessionRecord<'_>,
-    ) -> JournalToken {
+    fn save_session(&self, _: StoredKey, record: &SessionRecord<'_>) -> JournalToken {
         self.0.lock().1 = record.expiry_secs;
         JournalToken::COMMITTED
     }
@@ -372,7 +368,7 @@ struct KeyCheckingJournal {
 }
 
 impl Journal for KeyCheckingJournal {
-    fn delete_session(&self, _: crate::store::keys::StoredKey) -> JournalToken {
+    fn delete_session(&self, _: StoredKey) -> JournalToken {
         let sessions = self.sessions.get().and_then(Weak::upgrade).unwrap();
         let (sender, receiver) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
