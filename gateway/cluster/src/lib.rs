@@ -96,7 +96,7 @@ pub struct Profile {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
     /// Identifies an exclusive lock that the gateway holds while it runs. The next gateway with this
-    /// lock proves that it has ended, so that its shards need not wait for the lease.
+    /// lock proves that the first has stopped, whose shards then need not wait for the lease.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lock_id: Option<u64>,
     /// The gateway's ID in the members log. A [`Coordinator`] sets it.

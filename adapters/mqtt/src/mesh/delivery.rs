@@ -51,15 +51,15 @@ struct ReceivedMessage<'a> {
     hops: u8,
     /// The store commit that covers the retained message and the copies.
     commit: JournalToken,
-    /// False if a client's copy waits for space or for another shard.
-    is_queued: bool,
+    /// Whether a client's copy is on its way to another shard.
+    is_passed_on: bool,
     /// The result if there is no subscriber.
     floor: ForwardResult,
     now: Instant,
 }
 
 /// Retains a message if necessary and queues its copies. Also returns their store commit, unless
-/// a client's copy still waits for space or for another shard.
+/// a client's copy is on its way to another shard.
 pub(super) fn deliver(
     peers: &Peers,
     group: &EgressShared,
@@ -84,7 +84,7 @@ pub(super) fn deliver(
         mode: frame.mode,
         hops: frame.hops,
         commit,
-        is_queued: true,
+        is_passed_on: false,
         floor: ForwardResult::NoSubscriber,
         now,
     };
@@ -120,7 +120,10 @@ pub(super) fn deliver(
         }
         ForwardMode::Request => delivery.for_request(),
     };
-    (progress, delivery.is_queued.then_some(delivery.commit))
+    (
+        progress,
+        (!delivery.is_passed_on).then_some(delivery.commit),
+    )
 }
 
 impl ReceivedMessage<'_> {
@@ -166,15 +169,14 @@ impl ReceivedMessage<'_> {
             0 => self.floor,
             _ => ForwardResult::Delivered,
         };
-        // A blocked copy is not stored yet, so a retry must not be skipped.
-        if let Some(id) = exchange.filter(|_| blocked.get().is_none()) {
+        if let Some(id) = exchange {
             let (is_durable, journal) = (delivered.durable > 0, &*self.group.journal);
             let commit = peers.delivered.insert(id, is_durable, journal);
             self.commit = self.commit.max(commit);
         }
         let (blocked, mut commit, now) = (blocked.into_inner(), self.commit, self.now);
-        self.is_queued = blocked.is_none() && passed_on.is_empty();
-        if self.is_queued && behind.is_empty() {
+        self.is_passed_on = !passed_on.is_empty();
+        if blocked.is_none() && behind.is_empty() && passed_on.is_empty() {
             return DeliveryState::Done(result, commit);
         }
         let pauses = Arc::clone(pauses);

@@ -46,7 +46,8 @@ struct LinkPosition {
     sequence: u64,
     /// Commits when all messages up to `sequence` are stored.
     commit: JournalToken,
-    /// The exceptions, whose copies still wait. The sender's queue bounds their number.
+    /// The messages up to `sequence` that have a copy on its way to another shard. The sender's
+    /// queue bounds their number.
     unfinished: FxHashSet<u64>,
 }
 

@@ -67,6 +67,7 @@ async fn send(
         epoch: mesh.shard.epoch,
         id: mesh.id,
     });
+    frames.write_to(&mut io).await?;
     loop {
         let sent = link.take(BATCH_BYTES, &mut batch);
         let exchanges = batch.iter().flat_map(|(.., forward)| &forward.exchange);

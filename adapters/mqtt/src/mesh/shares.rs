@@ -12,13 +12,10 @@ use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::MeshState;
-use crate::router::{ForwardMode, ForwardResult, Router, ShareGroup, StoredQueues};
+use crate::router::{CLAIM_TIMEOUT, ForwardMode, ForwardResult, Router, ShareGroup, StoredQueues};
 
 /// The interval at which the members of each shared subscription are counted.
 const INTERVAL: Duration = Duration::from_millis(200);
-
-/// How long the queues of an earlier owner wait for their members to reconnect.
-const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The most messages of one queue that are moved at once.
 const BATCH_MESSAGES: usize = 64;

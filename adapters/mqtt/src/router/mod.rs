@@ -39,8 +39,10 @@ pub(crate) use settlement::{
     DeliveryTicket, FanOutTracker, QueueOutcome, QueueOutcomes, Recipient, Settlement,
     SettlementStatus,
 };
+pub(crate) use shared::{
+    CLAIM_TIMEOUT, Memberships, ShareGroup, ShareSettings, StoredQueues, return_to_groups,
+};
 use shared::{Dispatch, SharedSubscriptions};
-pub(crate) use shared::{Memberships, ShareGroup, ShareSettings, StoredQueues, return_to_groups};
 pub(crate) use trie::Trie;
 pub(crate) use waiting_sinks::{SinkWaker, WaitingSinks};
 
@@ -201,7 +203,9 @@ impl Router {
         let Some(remote) = &self.remote else {
             return Vec::new();
         };
-        let mut groups = self.shares.sweep(|filter| remote.may_have_members(filter));
+        let mut groups = self
+            .shares
+            .sweep(|filter| remote.may_have_members(filter), now);
         groups.retain(|group| {
             remote.set_local_load(group.filter(), group.measure(now));
             group.needs_relief(now)

@@ -11,9 +11,11 @@ mod queue;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 pub(crate) use group::{Dispatch, ShareGroup};
 use queue::ShareQueue;
@@ -25,6 +27,9 @@ use crate::config::{QueueLimits, Reassign, ShareStrategy};
 use crate::metrics::ListenerMetrics;
 use crate::session::{ContentRef, Journal, MemoryBudget, MessageCopy, Session};
 use crate::store::keys::{QueueId, StoredKey};
+
+/// How long a queue in a cluster waits for members that were disconnected because a shard moved.
+pub(crate) const CLAIM_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The settings common to all shared subscriptions of a listener group.
 #[derive(Debug, Clone)]
@@ -124,8 +129,9 @@ impl SharedSubscriptions {
 
     /// Takes the queues of the groups that have got members since the start.
     pub(super) fn adopt_for_members(&self, queues: &mut StoredQueues) {
-        for (key, group) in self.stored() {
-            if let Some(queue) = queues.0.remove(&key) {
+        let groups = self.groups.lock();
+        for group in groups.values() {
+            if let Some(queue) = queues.0.remove(&group.store_key()) {
                 group.adopt(queue);
             }
         }
@@ -198,16 +204,31 @@ impl SharedSubscriptions {
         true
     }
 
-    /// Drops the groups without members that have no messages left, or that have no members on
-    /// other shards either. Returns the others.
-    pub(super) fn sweep(&self, has_remote_members: impl Fn(&[u8]) -> bool) -> Vec<Arc<ShareGroup>> {
+    /// Drops the groups without members that have no messages left, or that have had no members on
+    /// other shards either for [`CLAIM_TIMEOUT`]. Returns the others.
+    pub(super) fn sweep(
+        &self,
+        has_remote_members: impl Fn(&[u8]) -> bool,
+        now: Instant,
+    ) -> Vec<Arc<ShareGroup>> {
         let mut groups = self.groups.lock();
         groups.retain(|filter, group| {
             // Each of the group's messages has a reference to it.
-            let is_needed = Arc::strong_count(group) > 1 && has_remote_members(filter);
-            is_needed || !group.discard_if_abandoned()
+            let has_messages = Arc::strong_count(group) > 1;
+            let is_claimable = group.is_claimable(has_remote_members(filter), now);
+            (has_messages && is_claimable) || !group.discard_if_abandoned()
         });
         groups.values().cloned().collect()
+    }
+}
+
+impl Drop for SharedSubscriptions {
+    fn drop(&mut self) {
+        // In a cluster, the process outlives the shard.
+        self.groups
+            .get_mut()
+            .values()
+            .for_each(|group| group.unload());
     }
 }
 

@@ -89,6 +89,8 @@ pub(crate) struct SessionGuard {
     pub(crate) resumed: bool,
     /// Commits when the rows of the replaced session are deleted.
     deleted: JournalToken,
+    /// Whether the will is stored even if the session is not.
+    stores_will: bool,
     state: GuardState,
 }
 
@@ -112,7 +114,7 @@ impl SessionGuard {
             .session_record(on_disconnect.expiry_secs, None);
         let saved = session.persister().save_session(&record);
         if let Some(will) = &on_disconnect.will
-            && self.sessions.stores_all_wills
+            && self.stores_will
             && on_disconnect.expiry_secs == 0
             && !session.persister().is_durable()
         {
@@ -186,6 +188,7 @@ impl SessionTable {
                         took_over,
                         resumed: previous_deadlines.is_some(),
                         deleted,
+                        stores_will: self.stores_all_wills && request.settings.durable,
                         state: GuardState::Unconfirmed(previous_deadlines),
                     };
                     return Ok(guard);

@@ -302,7 +302,8 @@ impl StoreScanner<'_> {
                 self.batch.push(Write::Delete(key));
                 continue;
             };
-            match sessions.get_mut(&owner) {
+            // A session without an expiry is stored only for its will.
+            match (sessions.get_mut(&owner)).filter(|session| session.row.expiry_secs > 0) {
                 Some(session) => session.received.push((packet_id, row.into())),
                 None => {
                     let orphaned_ids = self.orphaned_ids.entry(owner).or_default();

@@ -1,6 +1,7 @@
 //! Publish/subscribe between the shards of a cluster. `delivery.rs` covers routes into a cluster.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -243,10 +244,11 @@ async fn qos2_message_is_delivered_once_although_its_publisher_repeats_it_after_
 async fn qos2_message_is_delivered_once_although_its_result_is_lost_in_a_crash() {
     let mut cluster = start(2).await;
     offline_subscriber(&cluster, 1, "t").await;
+    // A restart leaves no write in progress.
+    cluster.stop_shard(1).await;
+    cluster.start_shard(1).await;
     let mut publisher = cluster.client_on(0, "publisher").await;
     let disk = cluster.disks[1].clone();
-    // Lets the write of the subscriber's disconnect finish.
-    sleep(QUIET_PERIOD).await;
     // The rows are written, but the shard does not learn of it.
     disk.0.hold_commits();
     publisher.publish("t", &[1], QoS::ExactlyOnce).await;
@@ -436,6 +438,36 @@ async fn messages_of_a_member_without_a_persistent_session_outlast_its_shard() {
         };
         eventually("the rows are deleted", is_deleted).await;
     }
+}
+
+#[tokio::test]
+async fn queue_waits_for_a_member_on_another_shard_that_moves() {
+    let mut cluster = start(2).await;
+    let leaving = subscriber(&cluster, 0, "leaves", "$share/g/t").await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    publish_numbers(&mut publisher, 0..5).await;
+    let mut moving = subscriber(&cluster, 1, "moves", "$share/g/t").await;
+    drop(leaving);
+    moving.next_message().await;
+    cluster.stop_shard(1).await;
+    cluster.start_shard(1).await;
+    // Shard 0 notices that there is no member.
+    sleep(4 * QUIET_PERIOD).await;
+    let mut moved = subscriber(&cluster, 1, "moves", "$share/g/t").await;
+    let received = BTreeSet::from_iter(consume(&mut moved, 5).await);
+    assert!(received.into_iter().eq(0..5));
+}
+
+#[tokio::test]
+async fn shard_that_has_stopped_frees_its_state() {
+    let mut cluster = start(2).await;
+    offline_subscriber(&cluster, 1, "$share/g/t").await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    publish_numbers(&mut publisher, 0..5).await;
+    let store = Arc::downgrade(cluster.shard(1).cx.process.store.as_ref().unwrap());
+    cluster.stop_shard(1).await;
+    eventually("the store is dropped", || store.strong_count() == 0).await;
+    assert_eq!(rows(&cluster.disks[1], Table::Group), 5);
 }
 
 #[tokio::test]

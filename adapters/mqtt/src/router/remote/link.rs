@@ -116,7 +116,8 @@ pub(super) enum Completion {
 #[derive(Debug, Default)]
 pub(crate) struct Link {
     state: Mutex<State>,
-    /// The exchanges that the shard can forget. They are dropped while `state` is locked.
+    /// The exchanges that the shard can forget. This has its own lock, because an [`Exchange`] can
+    /// be dropped while `state` is locked.
     released: Mutex<Vec<ExchangeId>>,
     is_up: AtomicBool,
     /// Notified when there is something to send.

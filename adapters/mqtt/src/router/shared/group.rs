@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::member::{Readiness, is_connected, is_too_large, offer};
 use super::{ShareQueue, ShareSettings};
@@ -58,6 +59,8 @@ struct State {
     is_route_waiting: bool,
     /// Whether the queue outlasts the last member, because other shards have members.
     keeps_queue: bool,
+    /// Since when no shard has had a member.
+    unclaimed_since: Option<Instant>,
 }
 
 /// The result of offering a message to a shared subscription.
@@ -97,6 +100,7 @@ impl ShareGroup {
                 queue: ShareQueue::new(settings, persister),
                 is_route_waiting: false,
                 keeps_queue: false,
+                unclaimed_since: None,
             }),
             store_key,
             is_sharded: settings.is_sharded,
@@ -212,7 +216,7 @@ impl ShareGroup {
     ) -> (Dispatch, JournalToken) {
         let recipient = Recipient::SharedGroup;
         let qos0 = message.publish().qos == QoS::AtMostOnce;
-        // The queue is persistent if any member's session is.
+        // Only a persistent member ensures that a stored message is delivered.
         let mut members = state.members.iter();
         let outcome = match qos0 {
             false if members.any(|member| member.session.is_persistent()) => QueueOutcome::Stored,
@@ -237,8 +241,9 @@ impl ShareGroup {
         if ticket.is_some() && !has_responsive_member(state) {
             ticket = ticket.and_then(DeliveryTicket::into_overdue);
         }
-        let is_kept = outcome == QueueOutcome::Confirming;
-        let (dispatch, commit) = self.assign_or_queue(state, message, context, ticket, is_kept);
+        let sender_retries = outcome == QueueOutcome::Confirming;
+        let (dispatch, commit) =
+            self.assign_or_queue(state, message, context, ticket, sender_retries);
         match dispatch {
             Dispatch::Assigned(_) | Dispatch::Queued => tracker.record(outcome),
             Dispatch::Dropped => tracker.record(QueueOutcome::Dropped),
@@ -256,14 +261,16 @@ impl ShareGroup {
         }
     }
 
-    /// `is_kept` means that the sender keeps the message until a member has acknowledged it.
+    /// Gives a message to a member, or queues it.
+    ///
+    /// `sender_retries` means that the sender keeps the message until a member has acknowledged it.
     fn assign_or_queue(
         self: &Arc<Self>,
         state: &mut State,
         message: &Arc<Message>,
         context: &PublishContext<'_>,
         ticket: Option<DeliveryTicket>,
-        is_kept: bool,
+        sender_retries: bool,
     ) -> (Dispatch, JournalToken) {
         let qos = message.publish().qos;
         let mut copy = MessageCopy {
@@ -273,7 +280,7 @@ impl ShareGroup {
         };
         let first = self.first_candidate(state, message, context.origin);
         let can_queue = qos != QoS::AtMostOnce && context.receivers.is_none();
-        let must_store = can_queue && self.is_sharded && !is_kept;
+        let must_store = can_queue && self.is_sharded && !sender_retries;
         // Do not overtake queued messages. QoS 0 is not ordered relative to them.
         if state.queue.is_empty() || qos == QoS::AtMostOnce {
             let stored = must_store.then(|| state.queue.store(&mut copy, true));
@@ -388,6 +395,16 @@ impl ShareGroup {
     /// Returns whether an in-flight copy is reassigned when its member disconnects.
     pub(crate) fn reassigns_on_disconnect(&self, copy: &MessageCopy) -> bool {
         self.reassign == Reassign::OnDisconnect && copy.qos == QoS::AtLeastOnce
+    }
+
+    /// Drops the members and the queued messages, which have references to the group. Their rows
+    /// stay in the store.
+    pub(super) fn unload(&self) {
+        let mut state = self.state.lock();
+        let members = std::mem::take(&mut state.members);
+        while state.queue.pop_front().is_some() {}
+        drop(state);
+        drop(members);
     }
 
     /// Counts a copy that cannot be reassigned as dropped.

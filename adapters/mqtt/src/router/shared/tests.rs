@@ -266,7 +266,7 @@ async fn recreated_group_leaves_no_stale_rows() {
         let mut old = queue();
         old.push_back(MessageCopy::new(test_message("old"), QOS1), true);
         while rows().await == 0 {
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
         for mut queue in [old, queue()] {
             if queue.is_empty() {

@@ -43,7 +43,7 @@ pub(crate) struct TestServer {
     /// Initially `ann` and `bob`, whose passwords equal their names.
     pub(crate) users: Users,
     pub(crate) security: Arc<Security>,
-    cx: ComponentContext,
+    pub(crate) cx: ComponentContext,
     stop: CancellationToken,
     tasks: JoinSet<Result<DrainReport, RunError>>,
     store: Option<Arc<disk::DiskHandle>>,

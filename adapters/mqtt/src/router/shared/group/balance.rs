@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::{ShareGroup, State};
 use crate::config::ShareStrategy;
-use crate::router::{ForwardResult, Message, ShareLoad};
+use crate::router::{CLAIM_TIMEOUT, ForwardResult, Message, ShareLoad};
 use crate::session::MessageCopy;
 
 /// How long a message may wait before its queue counts as a backlog.
@@ -34,7 +34,7 @@ impl ShareGroup {
         self.load()
     }
 
-    /// Puts messages from the store at the front of the queue, for members on other shards.
+    /// Puts messages from the store at the front of the queue, and keeps it without members.
     pub(in crate::router) fn adopt(self: &Arc<Self>, messages: Vec<(u64, Arc<Message>)>) {
         self.state.lock().keeps_queue = true;
         let copies = messages
@@ -46,6 +46,17 @@ impl ShareGroup {
     /// Returns whether all members on this shard have left.
     pub(crate) fn is_abandoned(&self) -> bool {
         self.state.lock().members.is_empty()
+    }
+
+    /// Returns whether any shard has had a member within [`CLAIM_TIMEOUT`], as far as the calls of
+    /// this method show.
+    pub(in crate::router) fn is_claimable(&self, has_remote_members: bool, now: Instant) -> bool {
+        let mut state = self.state.lock();
+        if has_remote_members || !state.members.is_empty() {
+            state.unclaimed_since = None;
+            return true;
+        }
+        now < *state.unclaimed_since.get_or_insert(now) + CLAIM_TIMEOUT
     }
 
     /// Drops the queue if all members on this shard have left, and returns whether they have.
