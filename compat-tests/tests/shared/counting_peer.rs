@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex};
 use tokio::task::JoinSet;
 use weida::{ClientTrust, Fingerprint, Identity, Runtime, RuntimeConfig, ServerTls};
 
-/// Reports a payload of `bytes` as accepted, if its sender requested a report.
+/// Reports a payload of `bytes` as accepted, if its sender requested a report and is still there.
 pub(crate) async fn report_accepted(reporter: Option<weida::Reporter>, bytes: usize) {
     if let Some(mut reporter) = reporter {
         let accepted = weida::Acknowledgement::Accepted.into();
-        reporter.report(accepted, bytes as u64).await.unwrap();
-        reporter.finish().await.unwrap();
+        if reporter.report(accepted, bytes as u64).await.is_ok() {
+            drop(reporter.finish().await);
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
+use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use weida::{
@@ -149,6 +150,8 @@ async fn kills_lose_nothing_and_the_stream_has_no_duplicates() {
             server.kill_and_restart().await;
             sleep(Duration::from_millis(20)).await;
             running.process.kill().unwrap();
+            // The peer reads one message at a time, and would wait for the idle timeout.
+            peer.disconnect(&running.fingerprint);
             running = gateway(&folder, &server, &peer).await;
             moved.send(down(&running)).unwrap();
         };
@@ -157,7 +160,14 @@ async fn kills_lose_nothing_and_the_stream_has_no_duplicates() {
         start = end;
     }
     let arrived = || peer.distinct() == messages as usize;
-    assert!(eventually(arrived, TIMEOUT).await, "{}", peer.distinct());
+    if !eventually(arrived, TIMEOUT).await {
+        let seen = peer.seen();
+        let missing = Vec::from_iter((0..messages).filter(|number| !seen.contains_key(number)));
+        let stream = nats.api_request("STREAM.INFO.IN", json!({})).await;
+        let consumer = nats.api_request("CONSUMER.INFO.IN.weida", json!({})).await;
+        let (stream, log) = (&stream["state"], running.process.stderr().join("\n"));
+        panic!("missing: {missing:?}\n{stream}\n{consumer}\n{log}");
+    }
     nats.wait_for_count("OUT", u64::from(messages)).await;
     let duplicates = peer.seen().values().filter(|count| **count > 1).count();
     let max_duplicates = (2 * KILLS * 256) as usize;

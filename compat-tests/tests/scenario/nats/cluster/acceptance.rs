@@ -208,6 +208,10 @@ impl Run {
 
     /// Stops publishing, and checks the final state.
     async fn finish(&mut self) -> Result<(), Stuck> {
+        self.wait_until("a session takeover has been checked", async |run| {
+            (run.recorder.lock().takeovers > 0).then_some(())
+        })
+        .await?;
         self.recorder.lock().is_publishing = false;
         self.clients_catch_up().await?;
         self.recorder.lock().is_collecting = true;
@@ -249,10 +253,6 @@ impl Run {
             (run.recorder.lock().replaced_connections == 0).then_some(())
         })
         .await?;
-        if self.recorder.lock().takeovers == 0 {
-            self.recorder
-                .violate(Invariant::OneOwner, "no replaced connection was closed");
-        }
         self.recorder.lock().has_finished = true;
         Ok(())
     }
