@@ -95,8 +95,8 @@ pub struct Profile {
     /// The address at which the other gateways reach this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<String>,
-    /// Identifies an exclusive lock that the gateway holds while it runs. The next gateway with this
-    /// lock proves that the first has stopped, whose shards then need not wait for the lease.
+    /// Identifies an exclusive lock that the gateway holds while it runs. If a later gateway
+    /// announces the same lock, this one has stopped, and its shards need not wait for the lease.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lock_id: Option<u64>,
     /// The gateway's ID in the members log. A [`Coordinator`] sets it.

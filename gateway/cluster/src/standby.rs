@@ -21,7 +21,7 @@ struct Standby {
     tail: Tail,
     /// The writer of the last valid record.
     owner: Option<u64>,
-    /// Its [`Profile::member_id`].
+    /// The [`Profile::member_id`] of `owner`.
     member_id: Option<u64>,
     /// Whether the log is empty, or its last valid record is a release.
     is_free: bool,
@@ -45,7 +45,7 @@ impl Member {
     }
 
     /// Takes over like [`take_over`](Self::take_over), and awaits `idle` at the end of the log.
-    /// It does not wait for the lease of an owner for whose member ID `has_ended` is true.
+    /// If `has_ended` returns true for the owner's member ID, this does not wait for the lease.
     pub(crate) async fn follow<F: Future>(
         self,
         idle: impl Fn() -> F,

@@ -98,7 +98,7 @@ impl DataDir {
     pub(super) fn lock_id(&self) -> Option<u64> {
         let read = |name| std::fs::read(Path::new("/proc/sys/kernel").join(name)).ok();
         let file = self.lock.metadata().ok()?;
-        // Clones of a running virtual machine differ only in their names.
+        // Clones of a running virtual machine have the same boot ID, so add the host name.
         let (boot, host) = (read("random/boot_id")?, read("hostname")?);
         let (device, inode) = (file.dev().to_be_bytes(), file.ino().to_be_bytes());
         let hash = key_hash(&[&boot, &host, &device, &inode]);

@@ -234,8 +234,8 @@ impl RemoteGroup {
         self.filters.read().matches_below(prefix)
     }
 
-    /// Returns whether a shared subscription may have members on another shard, or at the next owner
-    /// of this one.
+    /// Returns whether a shared subscription may have members on another shard, or at the next
+    /// owner of this one.
     pub(super) fn may_have_members(&self, filter: &[u8]) -> bool {
         self.peers.is_stopping()
             || !self.peers.knows_all()

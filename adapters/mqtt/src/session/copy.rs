@@ -28,7 +28,8 @@ pub(crate) struct MessageCopy {
     pub(crate) share: Option<Arc<ShareGroup>>,
     /// The stored queue that holds the copy, if it is persisted.
     pub(crate) queue_id: Option<QueueId>,
-    /// Its sequence number there. This differs from `seq` if the row belongs to `share`.
+    /// The sequence number in `queue_id`. It differs from `seq` while a session that is not durable
+    /// has a copy from the stored queue of a shared subscription.
     pub(crate) stored_seq: u64,
     /// The memory charged for the payload.
     pub(crate) payload_reservation: PayloadReservation,

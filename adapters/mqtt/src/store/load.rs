@@ -302,7 +302,7 @@ impl StoreScanner<'_> {
                 self.batch.push(Write::Delete(key));
                 continue;
             };
-            // A session without an expiry is stored only for its will.
+            // A session that ends with its connection is stored only for its will.
             match (sessions.get_mut(&owner)).filter(|session| session.row.expiry_secs > 0) {
                 Some(session) => session.received.push((packet_id, row.into())),
                 None => {

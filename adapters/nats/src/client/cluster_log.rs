@@ -109,8 +109,8 @@ impl ClusterLog {
         JetStreamApi::new(connection.client.clone(), &self.broker.nats.api_prefix())
     }
 
-    /// Connects to the next server that accepts, so that one that is down does not hide the state of
-    /// the others.
+    /// Connects to the next server that accepts, so that one that is down does not hide the state
+    /// of the others.
     async fn dial(
         &self,
         servers: &mut [BrokerUrl],

@@ -113,7 +113,7 @@ impl DeliveredExchanges {
         self.0.lock().get(&id).map(|row| row.unwrap_or_default())
     }
 
-    /// Records a delivery. It is stored if `is_durable`, which means that one of its copies is.
+    /// Records a delivery. Set `is_durable` if one of its copies is stored, to store the ID too.
     pub(crate) fn insert(
         &self,
         id: ExchangeId,

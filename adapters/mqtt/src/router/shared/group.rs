@@ -59,7 +59,7 @@ struct State {
     is_route_waiting: bool,
     /// Whether the queue outlasts the last member, because other shards have members.
     keeps_queue: bool,
-    /// Since when no shard has had a member.
+    /// The time at which the last member on any shard was found to be gone.
     unclaimed_since: Option<Instant>,
 }
 

@@ -24,7 +24,8 @@ const DETACH_BELOW: usize = 16 << 10;
 const ROUND_TRIP_TIMEOUT: Duration = Duration::from_millis(250);
 /// After the round trip, a quiet period of this length means that no message is in transit.
 const QUIET_PERIOD: Duration = Duration::from_millis(50);
-/// The most quiet periods. A steady flow may never leave one, so a quiet round trip is enough then.
+/// How often the quiet period is restarted. A steady flow of messages may never pause that long, so
+/// after that a round trip without a message is enough.
 const MAX_QUIET_PERIODS: u8 = 3;
 
 /// Receives the messages of one subscription.

@@ -48,8 +48,8 @@ impl ShareGroup {
         self.state.lock().members.is_empty()
     }
 
-    /// Returns whether any shard has had a member within [`CLAIM_TIMEOUT`], as far as the calls of
-    /// this method show.
+    /// Returns whether any shard has had a member within [`CLAIM_TIMEOUT`]. The timeout starts at
+    /// the first call that finds none.
     pub(in crate::router) fn is_claimable(&self, has_remote_members: bool, now: Instant) -> bool {
         let mut state = self.state.lock();
         if has_remote_members || !state.members.is_empty() {
