@@ -27,6 +27,31 @@ async function assertNoOverflow(page, label) {
   assert.ok(overflow <= 0, `${label} is ${overflow} px too wide`);
 }
 
+/** Updates a list to every selection and order of five rows, with the focus in each row in turn. */
+async function assertUpdatesKeepFocus(page) {
+  const failures = await page.evaluate(async () => {
+    const { h, patchChildren } = await import("/dashboard/dom.js");
+    const orders = (keys) => [[], ...keys.flatMap((key) => orders(keys.filter((other) => other !== key)).map((rest) => [key, ...rest]))];
+    // The row "-" has no key.
+    const row = (key) => (key === "-" ? h("p", {}, key) : h("div", { "data-key": key }, h("button", {}, key)));
+    const list = document.body.appendChild(h("div"));
+    const failures = [];
+    for (const order of orders([..."ab-cd"])) {
+      for (const focused of "abc") {
+        list.replaceChildren(...[..."a-bc"].map(row));
+        const button = list.querySelector(`[data-key=${focused}] button`);
+        button.focus();
+        patchChildren(list, order.map(row));
+        if (list.textContent !== order.join("")) failures.push(`expected ${order.join("")}, found ${list.textContent}`);
+        if (order.includes(focused) && document.activeElement !== button) failures.push(`${focused} lost the focus in ${order.join("")}`);
+      }
+    }
+    list.remove();
+    return failures;
+  });
+  assert.deepEqual(failures.slice(0, 5), []);
+}
+
 async function main() {
   // Block all other hosts, as on a machine without a network.
   const args = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1"];
@@ -75,12 +100,19 @@ async function main() {
   await page.getByRole("button", { name: /194 routes/ }).click();
   await page.getByRole("navigation", { name: "Pages of routes" }).getByRole("button", { name: "Next" }).click();
   await page.getByText("11–20 of 194").waitFor();
-  await page.getByRole("button", { name: "All groups" }).click();
   await page.keyboard.press("/");
+  // The button beside the search field disappears while the field has the focus.
+  const back = page.getByRole("button", { name: "All groups" });
+  await back.dispatchEvent("click");
+  await back.waitFor({ state: "detached" });
   await page.keyboard.type("hall/137/");
+  assert.equal(await page.getByLabel("Search").inputValue(), "hall/137/");
   await page.locator("[data-route=hall-137]").waitFor();
   await page.waitForFunction(() => document.querySelectorAll("[data-route]").length === 1);
   passed("200 routes fit one screen, and are paged and searchable");
+
+  await assertUpdatesKeepFocus(page);
+  passed("updates keep the focus when rows are added, removed or reordered");
 
   await page.getByLabel("Search").fill("weida");
   await page.locator("[data-route=readings] small", { hasText: /^[1-9].*\/s$/ }).waitFor();

@@ -47,26 +47,39 @@ function morph(old, next) {
     patchChildren(old, [...next.childNodes]);
 }
 
-/** Updates the children of `parent` to match `next`, reusing elements by `data-key`. */
+/**
+ * Updates the children of `parent` to match `next`, reusing elements by `data-key`. Moving an
+ * element makes it lose the focus, so the one that has it is never moved.
+ */
 export function patchChildren(parent, next) {
   const nodes = next
     .flat(3)
     .filter(Boolean)
     .map((child) => (child instanceof Node ? child : document.createTextNode(child)));
-  const keyed = new Map(
-    [...parent.childNodes].map((node) => [keyOf(node), node]).filter(([key]) => key),
-  );
+  const keys = new Set(nodes.map(keyOf));
+  const keyed = new Map();
+  for (const old of [...parent.children].filter(keyOf)) {
+    // Removing these first lets the elements after them stay in place.
+    if (keys.has(keyOf(old))) keyed.set(keyOf(old), old);
+    else old.remove();
+  }
   let cursor = parent.firstChild;
   for (const node of nodes) {
     const key = keyOf(node);
     const existing = key ? keyed.get(key) : cursor;
-    if (existing && isSameElement(existing, node)) {
-      if (existing === cursor) cursor = cursor.nextSibling;
-      else parent.insertBefore(existing, cursor);
-      morph(existing, node);
-    } else {
+    keyed.delete(key);
+    if (!existing || !isSameElement(existing, node)) {
       parent.insertBefore(node, cursor);
+      continue;
     }
+    if (existing === cursor) {
+      cursor = cursor.nextSibling;
+    } else if (existing.contains(document.activeElement)) {
+      while (cursor.previousSibling !== existing) existing.after(existing.previousSibling);
+    } else {
+      parent.insertBefore(existing, cursor);
+    }
+    morph(existing, node);
   }
   while (cursor) {
     const sibling = cursor.nextSibling;
