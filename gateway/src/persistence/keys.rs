@@ -31,6 +31,10 @@ pub(crate) enum Table {
     /// Recently delivered messages.
     History = b'H',
     /// The durable subscriptions of queues.
+    #[cfg_attr(
+        not(feature = "weida"),
+        expect(dead_code, reason = "only queues use it")
+    )]
     Subscription = b'Y',
     /// Unreadable rows, prefixed to their original keys. Adapters use this table too.
     Quarantine = b'X',

@@ -5,6 +5,7 @@ mod dead_letter;
 mod history;
 mod keys;
 mod load;
+#[cfg(feature = "weida")]
 mod queue;
 mod quota;
 mod route_store;
@@ -16,6 +17,7 @@ pub use self::dead_letter::{DeadLetterQueue, StoredDeadLetter};
 pub use self::load::Persistence;
 
 pub(crate) use self::dead_letter::DeadLetterUsage;
+#[cfg(feature = "weida")]
 pub(crate) use self::queue::{QueueStore, SubscriptionRow};
 pub(crate) use self::row::{MessageRow, VERSION as ROW_VERSION};
 pub(crate) use self::spool::SpoolPage;

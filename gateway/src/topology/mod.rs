@@ -46,6 +46,7 @@ pub use self::peers::{PeerConnection, Peers};
 pub use self::prepare::{PrepareError, PreparedTopology, ReloadPlanner};
 pub use self::queues::{QueueControl, QueueInfo, QueueKind, Queues};
 pub use self::routes::ComponentRoutes;
+#[cfg(feature = "weida")]
 pub(crate) use self::routes::QueueStores;
 use self::routes::{DrainingRoutes, RouteRegistry, serves};
 use self::sockets::ListenerSockets;

@@ -32,7 +32,9 @@ use super::route::forward::{ForwardContext, service_name};
 use super::route::{Orphan, OrphanError, RouteHandle, RouteShared};
 use super::state::GatewayState;
 use crate::config::{Config, DEAD_LETTER_SUFFIX, DeadLetterTo, RouteConfig};
-use crate::persistence::{Persistence, QueueStore};
+use crate::persistence::Persistence;
+#[cfg(feature = "weida")]
+use crate::persistence::QueueStore;
 use crate::telemetry::traces::Tracer;
 
 /// How long a removed route may take to spool the messages that it could not deliver.
@@ -501,6 +503,7 @@ impl ComponentRoutes {
     }
 
     /// Returns the access to the stores of queues, unless the process has no store.
+    #[cfg(feature = "weida")]
     pub(crate) fn queue_stores(&self) -> Option<QueueStores> {
         Some(QueueStores {
             persistence: self.registry.persistence.clone()?,
@@ -510,11 +513,13 @@ impl ComponentRoutes {
 }
 
 /// Opens the stores of queues.
+#[cfg(feature = "weida")]
 pub(crate) struct QueueStores {
     persistence: Arc<Persistence>,
     registry: Arc<RouteRegistry>,
 }
 
+#[cfg(feature = "weida")]
 impl QueueStores {
     /// Opens the spool `name`, and stops any command that works on it as an orphan.
     pub(crate) fn open(&self, name: &RouteId) -> QueueStore {
