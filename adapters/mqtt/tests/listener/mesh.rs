@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use tokio::io::{copy, copy_bidirectional, duplex};
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::config::Count;
 use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Store as _};
@@ -456,6 +457,42 @@ async fn queue_waits_for_a_member_on_another_shard_that_moves() {
     let mut moved = subscriber(&cluster, 1, "moves", "$share/g/t").await;
     let received = BTreeSet::from_iter(consume(&mut moved, 5).await);
     assert!(received.into_iter().eq(0..5));
+}
+
+#[tokio::test]
+async fn repeated_forward_is_not_acknowledged_before_the_copy_that_was_passed_on() {
+    let mut cluster = start(3).await;
+    let mut leaving = subscriber(&cluster, 1, "leaves", "$share/g/t").await;
+    offline_subscriber(&cluster, 2, "$share/g/t").await;
+    // Intercept the channel from shard 0 to shard 1.
+    let service = cluster.network.service(1, "mqtt/mesh").unwrap();
+    let mut intercepted = cluster.network.listen(1, "mqtt/mesh");
+    cluster.stop_shard(0).await;
+    cluster.start_shard(0).await;
+    let mut sender = intercepted.recv().await.unwrap();
+    let (mut receiver, channel) = duplex(1 << 16);
+    service.send(Box::new(channel)).await.unwrap();
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    tokio::select! {
+        _ = copy_bidirectional(&mut sender, &mut receiver) => panic!("the channel has ended"),
+        _ = publisher.publish_acked("other", b"") => {}
+    }
+
+    // Shard 0 does not learn that the member has left, so shard 1 must pass the message on.
+    cluster.kill_shard(2).await;
+    leaving.unsubscribe(&["$share/g/t"]).await;
+    publisher.publish("t", &[1], QoS::AtLeastOnce).await;
+    let one_way = timeout(QUIET_PERIOD, copy(&mut sender, &mut receiver));
+    one_way.await.unwrap_err();
+    drop((sender, receiver));
+    let channel = intercepted.recv().await.unwrap();
+    service.send(channel).await.unwrap();
+    publisher.assert_silent_for(QUIET_PERIOD).await;
+
+    cluster.start_shard(2).await;
+    assert_eq!(publisher.puback().await.1, ReasonCode::Success);
+    let mut member = persistent_client(&cluster, 2).await;
+    assert_eq!(consume(&mut member, 1).await, [1]);
 }
 
 #[tokio::test]

@@ -8,8 +8,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use weida_bridge::auth::{ClientInfo, Identity};
-use weida_bridge::cluster::ShardNetwork;
-use weida_bridge::{MemoryStore, Store};
+use weida_bridge::cluster::{Channel, ShardDialer, ShardNetwork};
+use weida_bridge::{BoxFuture, MemoryStore, Store};
 use weida_cluster::{ClusterStatus, GatewayPhase, GatewayStatus, ShardStatus};
 
 use super::operators::{send_request, token_file_with_three_roles};
@@ -170,6 +170,57 @@ async fn tap_streams_through_another_gateway_until_the_shard_moves() {
         }
     };
     timeout(limit, released).await.unwrap();
+}
+
+#[tokio::test]
+async fn streams_from_shards_leave_connections_for_other_requests() {
+    let (a, _b) = two_gateways().await;
+    let c = Gateway::start("c", a.state.network().unwrap());
+    c.add_shard(2, new_store()).await;
+    let open = |shard: usize| {
+        let mut stream = TcpStream::connect(a.server.address()).unwrap();
+        let limit = Duration::from_secs(10);
+        stream.set_read_timeout(Some(limit)).unwrap();
+        let head = format!("GET /api/v1/events?shard={shard} HTTP/1.0");
+        write!(stream, "{head}\r\nauthorization: Bearer view\r\n\r\n").unwrap();
+        let mut line = String::new();
+        BufReader::new(&stream).read_line(&mut line).unwrap();
+        line.contains(" 200 ").then_some(stream)
+    };
+    // The three owners would serve 16 each.
+    let streams = Vec::from_iter((0..48).map_while(|number| open(number % 3)));
+    assert_eq!(streams.len(), 32);
+    assert_eq!(a.get("/api/v1/routes?shard=1").0, 200);
+}
+
+#[tokio::test]
+async fn owner_that_stays_unreachable_raises_an_alarm() {
+    #[derive(Debug)]
+    struct CutOffFromShard1;
+
+    impl ShardDialer for CutOffFromShard1 {
+        fn dial<'a>(&'a self, _: usize, _: &'a str) -> BoxFuture<'a, Option<Channel>> {
+            Box::pin(async { None })
+        }
+
+        fn is_unreachable(&self, shard: usize) -> bool {
+            shard == 1
+        }
+    }
+
+    let (network, start) = (ShardNetwork::new(3), Instant::now());
+    network.set_dialer(Arc::new(CutOffFromShard1));
+    let state = state();
+    let status = watch::channel(cluster_status("a")).1;
+    state.join_cluster("plant", "a", 3, status, Some(network));
+    let unreachable_after = |seconds| {
+        state.sample(start + Duration::from_secs(seconds));
+        let alarms = state.monitor().alarms().into_iter();
+        let alarms = alarms.filter(|alarm| alarm.code == "shard_unreachable");
+        Vec::from_iter(alarms.map(|alarm| alarm.subject))
+    };
+    assert!(unreachable_after(0).is_empty() && unreachable_after(9).is_empty());
+    assert_eq!(unreachable_after(10), ["shard 1"]);
 }
 
 #[tokio::test]

@@ -246,7 +246,13 @@ async fn replace_rows(
 
 #[cfg(test)]
 mod tests {
-    use weida_bridge::MemoryStore;
+    use std::ops::Range;
+    use std::time::Duration;
+
+    use parking_lot::Mutex;
+    use tokio::time::Instant;
+    use weida_bridge::store::{LogError, ReplicatedLog};
+    use weida_bridge::{BoxFuture, MemoryStore};
 
     use super::*;
 
@@ -266,6 +272,54 @@ mod tests {
     async fn keys(store: &Arc<dyn Store>) -> Vec<Bytes> {
         let rows = store.scan(KeyRange::all(), 100).await.unwrap();
         rows.into_iter().map(|(key, _)| key).collect()
+    }
+
+    /// A log that never fails and is never purged.
+    #[derive(Debug, Default)]
+    struct MemoryLog(Mutex<Vec<Bytes>>);
+
+    impl ReplicatedLog for MemoryLog {
+        fn append(&self, sequence: u64, record: Bytes) -> BoxFuture<'_, Result<bool, LogError>> {
+            let mut records = self.0.lock();
+            let is_next = sequence == records.len() as u64 + 1;
+            records.extend(is_next.then_some(record));
+            Box::pin(async move { Ok(is_next) })
+        }
+
+        fn read(&self, from: u64) -> BoxFuture<'_, Result<Vec<(u64, Bytes)>, LogError>> {
+            let records = (1..).zip(self.0.lock().clone());
+            Box::pin(async move { Ok(records.skip_while(|(at, _)| *at < from).collect()) })
+        }
+
+        fn bounds(&self) -> BoxFuture<'_, Result<Range<u64>, LogError>> {
+            Box::pin(async { Ok(1..self.0.lock().len() as u64 + 1) })
+        }
+
+        fn purge(&self, _before: u64) -> BoxFuture<'_, Result<(), LogError>> {
+            Box::pin(async { Ok(()) })
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn import_fails_while_a_gateway_runs_and_waits_for_one_that_was_killed() {
+        let cluster: ClusterConfig = toml::from_str("name = 'plant'\nbroker = 'log'").unwrap();
+        let log: Arc<dyn ReplicatedLog> = Arc::new(MemoryLog::default());
+        let claim = async |name: &str| {
+            let profile = Profile {
+                name: name.to_owned(),
+                ..Profile::default()
+            };
+            let shard = (Arc::clone(&log), store(u64::MAX, &[]).await);
+            Box::pin(take_over(member(&cluster, shard, profile))).await
+        };
+        let (gateway, start) = (claim("first").await.unwrap(), Instant::now());
+        let error = tokio::select! {
+            ended = gateway.run(CancellationToken::new()) => panic!("{ended:?}"),
+            claimed = claim("import") => claimed.err().unwrap(),
+        };
+        assert!(error.reason.contains("first is active"), "{error:?}");
+        assert!(start.elapsed() < Duration::from_secs(60));
+        claim("import").await.unwrap();
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! Import, mismatched settings and compaction, with a single NATS server.
 
 use std::io;
+use std::os::unix::fs::chown;
 use std::path::Path;
 use std::time::Duration;
 
@@ -176,6 +177,14 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
     first.configure(&key, &servers, CLUSTER);
     let (is_ok, output) = first.command(&["run"]).await;
     assert!(!is_ok && output.contains("cluster import"), "{output}");
+    // Root would create files that the gateway's user cannot open.
+    if rustix::process::geteuid().is_root() {
+        let data = first.folder.path().join("data");
+        chown(&data, Some(1), None).unwrap();
+        let (is_ok, output) = first.command(&["cluster", "import"]).await;
+        assert!(!is_ok && output.contains("as that user"), "{output}");
+        chown(&data, Some(0), None).unwrap();
+    }
     let (is_ok, output) = first.command(&["cluster", "import"]).await;
     assert!(is_ok, "{output}");
     let not_a_store = second.folder.path().to_str().unwrap();

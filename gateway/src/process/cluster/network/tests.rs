@@ -1,6 +1,6 @@
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use weida_cluster::ShardStatus;
+use weida_cluster::{GatewayStatus, ShardStatus};
 
 use super::*;
 
@@ -122,4 +122,30 @@ async fn both_ends_must_have_the_key_of_the_cluster() {
         requester.connect(&url).await.unwrap_err();
     }
     assert!(service.try_recv().is_err());
+}
+
+#[test]
+fn only_another_running_gateway_with_the_same_address_is_reported() {
+    let gateway = |name: &str, address: &str, state, is_self| GatewayStatus {
+        name: name.to_owned(),
+        address: Some(address.to_owned()),
+        is_self,
+        state,
+        shards: Vec::new(),
+    };
+    let (active, silent) = (GatewayPhase::Active, GatewayPhase::Silent);
+    for (other, is_reported) in [
+        (gateway("b", "host:1", active, false), true),
+        (gateway("b", "host:2", active, false), false),
+        (gateway("b", "host:1", silent, false), false),
+        // This gateway before a restart.
+        (gateway("a", "host:1", active, false), false),
+    ] {
+        let (_sender, status) = watch::channel(ClusterStatus {
+            gateways: vec![gateway("a", "host:1", active, true), other],
+            ..ClusterStatus::default()
+        });
+        let warned = warn_of_shared_address(status).now_or_never();
+        assert_eq!(warned.is_some(), is_reported);
+    }
 }
