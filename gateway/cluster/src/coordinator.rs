@@ -223,7 +223,7 @@ impl<W: Fn(Task) -> Task> Driver<W> {
             Some(since) => self.give_up_shards(&view, since + CATCH_UP_TIMEOUT <= now),
             None if self.has_joined => {
                 self.follow_shards(&view);
-                if self.problem.is_none() && roster.is_stable(now) {
+                if self.problem.is_none() && roster.has_stopped_growing(now) {
                     self.rebalance(&view);
                 }
             }

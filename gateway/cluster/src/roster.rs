@@ -66,8 +66,8 @@ pub(crate) struct Roster {
     committed_at: Option<Instant>,
     /// The number of announcements in a row that were committed late.
     delays: u32,
-    /// When a peer last joined, became responsive again, or announced that it leaves.
-    changed_at: Instant,
+    /// When a peer last joined or became responsive again.
+    grown_at: Instant,
 }
 
 impl Roster {
@@ -82,7 +82,7 @@ impl Roster {
             lease,
             committed_at: None,
             delays: 0,
-            changed_at: now,
+            grown_at: now,
         }
     }
 
@@ -131,9 +131,6 @@ impl Roster {
         let known = previous.as_ref().filter(|peer| !peer.is_historic);
         let gateway = &announcement.profile.name;
         let is_compatible = self.own.profile.check(&announcement.profile).is_ok();
-        if known.is_some() && matches!(announcement.phase, Phase::Leaving | Phase::Left) {
-            self.changed_at = now;
-        }
         if announcement.phase == Phase::Left {
             if known.is_some() && is_compatible {
                 info!(code = "CLU012", gateway, "gateway left the cluster");
@@ -145,7 +142,7 @@ impl Roster {
                 info!(code = "CLU011", gateway, "gateway joined the cluster");
             }
             if known.is_none_or(|peer| peer.health != Health::Responsive) {
-                self.changed_at = now;
+                self.grown_at = now;
             }
         }
         // A newcomer waits for an answer.
@@ -235,10 +232,9 @@ impl Roster {
         Ok(self.has_announced && !is_waiting && (is_confirmed || !is_disputed))
     }
 
-    /// Returns whether the set of gateways has not changed for an interval. Rebalancing waits for
-    /// this, so that it does not move a shard whose clients are still reconnecting.
-    pub(crate) fn is_stable(&self, now: Instant) -> bool {
-        self.changed_at + self.interval() <= now
+    /// Returns whether no peer has joined or become responsive within the last interval.
+    pub(crate) fn has_stopped_growing(&self, now: Instant) -> bool {
+        self.grown_at + self.interval() <= now
     }
 
     /// Returns the gateways whose settings match, including this one, ordered by ID.

@@ -232,20 +232,6 @@ async fn new_gateway_takes_only_its_share() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn shards_do_not_move_again_right_after_a_drain() {
-    let mut cluster = Cluster::settled(6, 2).await;
-    let (takeovers, _) = cluster.work();
-    // A rolling restart stops a gateway before the previous one has received its share.
-    cluster.start(2);
-    sleep(3 * SECOND / 2).await;
-    cluster.drain(0).await;
-    sleep(3 * SECOND / 2).await;
-    assert_eq!(cluster.work().0, takeovers + 3);
-    cluster.settle().await;
-    assert!(cluster.work().0 > takeovers + 3);
-}
-
-#[tokio::test(start_paused = true)]
 async fn shards_are_owned_within_25_s_when_their_standbys_are_killed_too() {
     let mut cluster = Cluster::settled(6, 3).await;
     cluster.kill(0).await;
