@@ -17,7 +17,7 @@
 //! The address and the socket each serve 64 authorized connections at once, and respond to further
 //! ones with 503. Other connections, including those of probes, have a budget of their own in which
 //! a new one evicts an old one. A request must arrive within 2 s, and its body is limited to 1 MiB.
-//! A connection lasts at most 30 s, or an hour if it streams events.
+//! A connection serves one request, and lasts at most 30 s, or an hour if it streams events.
 
 mod access;
 mod ban_sync;
@@ -40,7 +40,9 @@ use std::time::Duration;
 
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
-use axum::middleware::from_fn_with_state;
+use axum::http::header::CONNECTION;
+use axum::middleware::{from_fn_with_state, map_response};
+use axum::response::Response;
 use axum::routing::{delete, get, post, put};
 use axum::{Extension, Router};
 use tokio_util::sync::CancellationToken;
@@ -306,6 +308,9 @@ async fn serve(
     let tcp = tokio::net::TcpListener::from_std(listener).map(AdminSocket::Tcp);
     let local =
         local.map(|listener| tokio::net::UnixListener::from_std(listener).map(AdminSocket::Unix));
+    // On a connection that is reused, the end of its lifetime could cut a later response short.
+    let close = async |response: Response| ([(CONNECTION, "close")], response);
+    let router = router.layer(map_response(close));
     let mut servers = tokio::task::JoinSet::new();
     let sockets = [
         Some((tcp, access.certificates().cloned())),
