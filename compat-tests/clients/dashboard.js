@@ -27,6 +27,13 @@ async function assertNoOverflow(page, label) {
   assert.ok(overflow <= 0, `${label} is ${overflow} px too wide`);
 }
 
+/** Opens a view by its keyboard shortcut, and waits for its data. */
+async function openView(page, key) {
+  await page.keyboard.press(key);
+  await page.locator(`#tabs > :nth-child(${key})[aria-current]`).waitFor();
+  await page.getByText("Loading…").first().waitFor({ state: "detached" });
+}
+
 /** Updates a list to every selection and order of five rows, with the focus in each row in turn. */
 async function assertUpdatesKeepFocus(page) {
   const failures = await page.evaluate(async () => {
@@ -158,7 +165,7 @@ async function main() {
   }
 
   for (const [key, title] of [["2", "Routes"], ["3", "Brokers"], ["4", "Sessions"], ["5", "Rejections"], ["6", "Dead letters"], ["7", "Queues"], ["1", "Throughput by protocol"]]) {
-    await page.keyboard.press(key);
+    await openView(page, key);
     await page.getByRole("heading", { name: title, exact: true }).waitFor();
     await assertAccessible(page, title);
     await assertNoOverflow(page, title);
@@ -179,8 +186,7 @@ async function main() {
   await assertAccessible(page, "one route");
   passed("pause and resume");
 
-  await page.keyboard.press("4");
-  await page.getByRole("heading", { name: "Sessions", exact: true }).waitFor();
+  await openView(page, "4");
   await page.getByLabel("Search").fill("no-such-client");
   await page.getByText("Nothing matches the search.").waitFor();
   await page.getByLabel("Search").fill("PRESS");
@@ -220,8 +226,7 @@ async function main() {
   await assertAccessible(phone, "on a phone, dark");
   await screenshot("small", phone);
   for (const key of ["2", "3", "4", "5", "6", "7"]) {
-    await phone.keyboard.press(key);
-    await phone.waitForTimeout(100);
+    await openView(phone, key);
     await assertNoOverflow(phone, `view ${key} on a phone`);
   }
   await phone.goto(`${base}/#routes/readings`);
@@ -230,6 +235,23 @@ async function main() {
   await assertNoOverflow(phone, "a tap on a phone");
   await phone.close();
   passed("nothing is cut off at 360 px");
+
+  // Make the gateway appear as part of a cluster, whose first shard then loses its owner.
+  const member = await open("light", 1280, 900);
+  const cluster = { name: "plant", shards: [0, 1].map((index) => ({ index, owner: "plant-7" })) };
+  await member.route(`${base}/api/v1/status`, async (route) => route.fulfill({ json: { ...(await api("status")), cluster } }));
+  await member.locator("[data-route=commands]").click();
+  await member.getByLabel("Shard shown").waitFor();
+  await member.getByLabel("Payload").click();
+  await member.keyboard.type("half a ");
+  cluster.shards[0].owner = null;
+  await member.getByText("Shard 0 has no owner.").waitFor();
+  await member.keyboard.type("message");
+  assert.equal(await member.getByLabel("Payload").inputValue(), "half a message");
+  await member.unrouteAll({ behavior: "wait" });
+  await member.close();
+  passed("a form stays in use while its shard moves");
+
   const large = await open("dark", 3840, 2160);
   await assertNoOverflow(large, "the overview on a 4K screen");
   await screenshot("wall", large);

@@ -169,8 +169,9 @@ let frameRequest = 0;
 function draw() {
   cancelAnimationFrame(frameRequest);
   frameRequest = requestAnimationFrame(() => {
+    const stale = store.shardProblem ? `Showing the last known state. ${store.shardProblem}` : "";
     const notice = store.online
-      ? (store.shardProblem ?? "")
+      ? stale
       : "Cannot reach the gateway. Showing the last known state while reconnecting.";
     $("offline").hidden = notice === "";
     if ($("offline").textContent !== notice) $("offline").textContent = notice;

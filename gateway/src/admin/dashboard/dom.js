@@ -49,7 +49,8 @@ function morph(old, next) {
 
 /**
  * Updates the children of `parent` to match `next`, reusing elements by `data-key`. Moving an
- * element makes it lose the focus, so the one that has it is never moved.
+ * element makes it lose the focus, so the one that has it is never moved. An element without a key
+ * is matched by position, so a control needs a key if elements before it come and go.
  */
 export function patchChildren(parent, next) {
   const nodes = next
@@ -75,6 +76,7 @@ export function patchChildren(parent, next) {
     if (existing === cursor) {
       cursor = cursor.nextSibling;
     } else if (existing.contains(document.activeElement)) {
+      // Move the elements that are in the way behind it instead.
       while (cursor.previousSibling !== existing) existing.after(existing.previousSibling);
     } else {
       parent.insertBefore(existing, cursor);

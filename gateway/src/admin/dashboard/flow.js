@@ -163,6 +163,7 @@ function groupLine({ key, routes: members }) {
   const tile = (route) =>
     h("a", {
       class: condition(route),
+      "data-key": route.name,
       href: routeUrl(route.name),
       title: `${route.name}: ${condition(route)}`,
       tabindex: "-1",

@@ -200,11 +200,6 @@ export function overview(width, unit) {
     rates(width * share - (share < 1 ? 3 : 2) * unit, unit),
     dropped,
   );
-  return [
-    problemsPanel(),
-    cards(),
-    isWide
-      ? h("div", { class: "wide", "data-key": "wide" }, routesPanel(), charts)
-      : [routesPanel(), charts],
-  ];
+  const layout = { class: isWide ? "wide" : "stack", "data-key": "layout" };
+  return [problemsPanel(), cards(), h("div", layout, routesPanel(), charts)];
 }

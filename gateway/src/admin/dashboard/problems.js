@@ -69,6 +69,7 @@ function collect() {
   const alarms = others.map((alarm) => ({
     kind: "Alarm",
     name: alarm.subject,
+    code: alarm.code,
     state: "failing",
     rank: 8,
     text: alarm.message,
@@ -87,10 +88,10 @@ export function problemsPanel() {
   const [shown, pager] = selection.allProblems
     ? paged("problems", all, PROBLEMS_PER_PAGE)
     : [all.slice(0, SHOWN_AT_FIRST)];
-  const line = ({ kind, name, href, state, text, notes }) =>
+  const line = ({ kind, name, code, href, state, text, notes }) =>
     h(
       "li",
-      {},
+      { "data-key": [kind, name, code].join(" ") },
       stateIcon(state),
       h("b", {}, `${kind} `, href ? h("a", { href }, name) : name),
       h("span", { title: text }, text),

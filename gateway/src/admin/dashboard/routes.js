@@ -85,7 +85,7 @@ function summary(route) {
     route.dead_letters > 0 &&
     h(
       "a",
-      { class: "button", href: `#deadletters/${encodeURIComponent(name)}` },
+      { class: "button", "data-key": "dead", href: `#deadletters/${encodeURIComponent(name)}` },
       `Dead letters: ${compact(route.dead_letters)}`,
     );
   const reason = isProblem(route) ? routeProblem(route) : route.reason;

@@ -101,16 +101,24 @@ async function loadShard(status) {
     store.shardProblem = null;
     return topology;
   } catch (error) {
-    Object.assign(status, { routes: [], brokers: [] });
-    Object.assign(store, { shardProblem: error.message, lists: {} });
-    return { nodes: [], edges: [] };
+    // Keep the last state during a handover, so that forms are not removed while they are in use.
+    const { routes, brokers } = store.status ?? { routes: [], brokers: [] };
+    Object.assign(status, { routes, brokers });
+    store.shardProblem = error.message;
+    return store.topology;
   }
 }
 
+/** The numbers of the last refreshes that have started and finished. They can overlap. */
+const refreshes = { started: 0, finished: 0 };
+
 export async function refresh() {
+  const number = ++refreshes.started;
   const status = await (await openStream("/api/v1/status", { isLocal: true })).json();
   selectShard(status.cluster?.shards.length ?? 1);
   const topology = await (shard === null ? loadTopology() : loadShard(status));
+  if (number < refreshes.finished) return;
+  refreshes.finished = number;
   const edges = new Map(topology.edges.map((edge) => [edge.route, edge]));
   for (const route of status.routes) route.edge = edges.get(route.name);
   nodesById = new Map(topology.nodes.map((node) => [node.id, node]));

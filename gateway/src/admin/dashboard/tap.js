@@ -27,6 +27,12 @@ export function resetTap() {
   Object.assign(test, { isPending: false, record: null, error: null });
 }
 
+/** Removes the oldest record that the user has not opened. */
+function forgetOldest() {
+  const opened = [...document.querySelectorAll(".records [open]")].map(({ dataset }) => dataset.key);
+  tap.records.delete([...tap.records.keys()].find((key) => !opened.includes(key)));
+}
+
 /** Reads the tap until it is stopped. Opens it again after a reload. */
 export async function startTap(name, redraw) {
   stopTap();
@@ -42,7 +48,7 @@ export async function startTap(name, redraw) {
       for await (const line of readLines(await openStream(path, { signal: connection.signal }))) {
         const { message, end: last } = JSON.parse(line);
         if (message) tap.records.set(`${stream} ${message.number}`, message);
-        if (tap.records.size > MAX_RECORDS) tap.records.delete(tap.records.keys().next().value);
+        if (tap.records.size > MAX_RECORDS) forgetOldest();
         end = last?.reason;
       }
     }

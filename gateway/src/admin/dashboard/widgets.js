@@ -28,6 +28,7 @@ export const button = (action, name, text, extra = {}) =>
 /** Draws a button that sets `selection[name]`. */
 export const selectButton = (name, value, text) =>
   button("select", name, text, {
+    "data-key": value,
     "data-value": value,
     "aria-pressed": String(selection[name] === value),
   });
@@ -56,6 +57,7 @@ export const search = (placeholder) =>
     "data-key": "filter",
     "aria-label": "Search",
     placeholder,
+    value: selection.text,
     autocomplete: "off",
     spellcheck: "false",
   });
