@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use tokio::io::{copy, copy_bidirectional, duplex};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional, duplex};
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::config::Count;
 use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Store as _};
@@ -482,6 +482,8 @@ async fn repeated_forward_is_not_acknowledged_before_the_copy_that_was_passed_on
     cluster.kill_shard(2).await;
     leaving.unsubscribe(&["$share/g/t"]).await;
     publisher.publish("t", &[1], QoS::AtLeastOnce).await;
+    let first_byte = sender.read_u8().await.unwrap();
+    receiver.write_u8(first_byte).await.unwrap();
     let one_way = timeout(QUIET_PERIOD, copy(&mut sender, &mut receiver));
     one_way.await.unwrap_err();
     drop((sender, receiver));
