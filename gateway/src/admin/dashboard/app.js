@@ -137,7 +137,7 @@ function header() {
     h(
       "div",
       { class: "tools" },
-      shard !== null && shardSelector(status.cluster),
+      status.cluster?.shards.length > 1 && shardSelector(status.cluster),
       hasToken() &&
         h("button", { type: "button", class: "quiet", "data-action": "forget" }, "Sign out"),
       h(
