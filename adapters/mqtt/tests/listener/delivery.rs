@@ -3,6 +3,7 @@
 //! Most of them also run in a cluster, with the subscribers on other shards than the route.
 
 use std::cell::RefCell;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -581,9 +582,14 @@ async fn full_queue_on_a_shard_does_not_cost_a_shared_subscription_there_its_mes
     let mut elsewhere = route.clean_subscriber("elsewhere", "$share/g/cmd").await;
     let mut beside = route.clean_subscriber("beside", "$share/g/cmd").await;
     route.send("cmd", 64..104, 1).await;
-    for _ in 0..20 {
-        elsewhere.next_message().await;
-        beside.next_message().await;
+    // The shares depend on how fast each shard reports its load.
+    let mut missing = BTreeSet::from_iter(64..104);
+    while !missing.is_empty() {
+        let publish = tokio::select! {
+            publish = elsewhere.next_message() => publish,
+            publish = beside.next_message() => publish,
+        };
+        assert!(missing.remove(&publish.payload[0]));
     }
 }
 
