@@ -10,6 +10,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use axum::extract::connect_info::Connected;
+use axum::extract::{ConnectInfo, Request};
+use axum::http::header::CONNECTION;
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
 use axum::serve::IncomingStream;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -30,6 +34,10 @@ const MAX_PENDING: u64 = 256;
 const MAX_PENDING_BYTES: usize = 64 << 10;
 /// Time allowed to send a complete request, so that slow clients cannot lock out probes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a connection lasts after its first request.
+pub(super) const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
+/// The age from which a connection serves only one more request.
+const REUSE_TIME: Duration = Duration::from_secs(10);
 /// Delay after an accept error such as "too many open files".
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -91,11 +99,10 @@ pub(super) struct AdminListener {
     admission: Arc<Admission>,
     /// The slots of authorized connections.
     slots: Arc<Semaphore>,
-    lifetime: Duration,
 }
 
 impl AdminListener {
-    pub(super) fn new(socket: AdminSocket, max_connections: usize, lifetime: Duration) -> Self {
+    pub(super) fn new(socket: AdminSocket, max_connections: usize) -> Self {
         Self {
             socket,
             certificates: None,
@@ -108,7 +115,6 @@ impl AdminListener {
                 ..Limits::default()
             }),
             slots: Arc::new(Semaphore::new(max_connections)),
-            lifetime,
         }
     }
 
@@ -147,8 +153,8 @@ impl axum::serve::Listener for AdminListener {
             let tls = self.certificates.clone();
             let connection = TimedConnection {
                 stream: MaybeTlsStream::new(stream, tls, Arc::clone(&client.tls)),
-                deadline: Box::pin(tokio::time::sleep(self.lifetime.min(REQUEST_TIMEOUT))),
-                response_timeout: Some(self.lifetime),
+                deadline: Box::pin(tokio::time::sleep(REQUEST_TIMEOUT)),
+                response_timeout: Some(CONNECTION_LIFETIME),
                 client: client.clone(),
                 evicted,
                 read_bytes: 0,
@@ -172,6 +178,9 @@ pub(super) struct ClientInfo {
     pub(super) origin: Origin,
     /// Set once the complete request has arrived.
     request_received: Arc<AtomicBool>,
+    accepted_at: Instant,
+    /// Set when the last request begins, until the lifetime has been extended for it.
+    is_last_request: Arc<AtomicBool>,
     /// Additional connection lifetime, set by a handler that streams its response.
     pub(super) extra_lifetime: Arc<OnceLock<Duration>>,
     /// Set after the TLS handshake.
@@ -192,6 +201,8 @@ impl ClientInfo {
         Self {
             origin,
             request_received: Arc::default(),
+            accepted_at: Instant::now(),
+            is_last_request: Arc::default(),
             extra_lifetime: Arc::default(),
             tls: Arc::default(),
             slot: None,
@@ -222,6 +233,17 @@ impl ClientInfo {
     pub(super) fn mark_request_received(&self) {
         self.request_received.store(true, Ordering::Relaxed);
     }
+}
+
+/// Makes a request on an old connection its last, and gives it time to finish. The end of the
+/// connection's lifetime would otherwise cut the response short.
+pub(super) async fn close_old_connection(request: Request, next: Next) -> Response {
+    let client = request.extensions().get::<ConnectInfo<ClientInfo>>();
+    let Some(client) = client.filter(|client| client.accepted_at.elapsed() >= REUSE_TIME) else {
+        return next.run(request).await;
+    };
+    client.is_last_request.store(true, Ordering::Relaxed);
+    ([(CONNECTION, "close")], next.run(request).await).into_response()
 }
 
 impl Connected<IncomingStream<'_, AdminListener>> for ClientInfo {
@@ -258,6 +280,12 @@ impl TimedConnection {
             && let Some(lifetime) = self.response_timeout.take()
         {
             self.deadline.as_mut().reset(Instant::now() + lifetime);
+            return self.poll_expired(cx);
+        }
+        if self.client.is_last_request.swap(false, Ordering::Relaxed) {
+            self.deadline
+                .as_mut()
+                .reset(Instant::now() + CONNECTION_LIFETIME);
             return self.poll_expired(cx);
         }
         let extension = std::mem::take(&mut self.client.extra_lifetime);
@@ -311,28 +339,57 @@ impl AsyncWrite for TimedConnection {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::AsyncReadExt as _;
+    use axum::Router;
+    use axum::body::Body;
+    use axum::middleware::from_fn;
+    use futures_util::FutureExt as _;
+    use hyper::service::Service as _;
+    use hyper_util::service::TowerToHyperService;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::UnixStream;
+    use tokio::time::sleep;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
 
+    /// Returns a new connection and its other end.
+    fn accept(client: &ClientInfo) -> (TimedConnection, UnixStream) {
+        let (stream, peer) = UnixStream::pair().unwrap();
+        let connection = TimedConnection {
+            stream: MaybeTlsStream::Plain(Either::Right(stream)),
+            deadline: Box::pin(sleep(REQUEST_TIMEOUT)),
+            response_timeout: Some(CONNECTION_LIFETIME),
+            client: client.clone(),
+            evicted: Box::pin(CancellationToken::new().cancelled_owned()),
+            read_bytes: 0,
+        };
+        (connection, peer)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_request_is_the_last_and_has_time_to_finish() {
+        let router = TowerToHyperService::new(Router::new().layer(from_fn(close_old_connection)));
+        for (age, is_last, lifetime) in [(5, false, 30), (29, true, 60)] {
+            let client = ClientInfo::new(Origin::Local { uid: 0 });
+            let (mut connection, _peer) = accept(&client);
+            // The first response starts the lifetime.
+            connection.write_u8(0).now_or_never();
+            sleep(Duration::from_secs(age)).await;
+            let request = Request::builder().extension(ConnectInfo(client.clone()));
+            let response = router.call(request.body(Body::empty()).unwrap());
+            let response = response.await.unwrap();
+            assert_eq!(response.headers().contains_key(CONNECTION), is_last);
+            connection.read_u8().await.unwrap_err();
+            assert_eq!(client.accepted_at.elapsed().as_secs(), lifetime);
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn complete_request_extends_the_connection_lifetime() {
-        let lifetime = Duration::from_secs(30);
-        for (is_complete, expected) in
-            [(false, REQUEST_TIMEOUT), (true, REQUEST_TIMEOUT + lifetime)]
-        {
-            let (stream, _peer) = UnixStream::pair().unwrap();
+        let extended = REQUEST_TIMEOUT + CONNECTION_LIFETIME;
+        for (is_complete, expected) in [(false, REQUEST_TIMEOUT), (true, extended)] {
             let client = ClientInfo::new(Origin::Local { uid: 0 });
-            let mut connection = TimedConnection {
-                stream: MaybeTlsStream::Plain(Either::Right(stream)),
-                deadline: Box::pin(tokio::time::sleep(REQUEST_TIMEOUT)),
-                response_timeout: Some(lifetime),
-                client: client.clone(),
-                evicted: Box::pin(CancellationToken::new().cancelled_owned()),
-                read_bytes: 0,
-            };
+            let (mut connection, _peer) = accept(&client);
             if is_complete {
                 client.mark_request_received();
             }

@@ -17,7 +17,8 @@
 //! The address and the socket each serve 64 authorized connections at once, and respond to further
 //! ones with 503. Other connections, including those of probes, have a budget of their own in which
 //! a new one evicts an old one. A request must arrive within 2 s, and its body is limited to 1 MiB.
-//! A connection serves one request, and lasts at most 30 s, or an hour if it streams events.
+//! A connection ends after 30 s, or an hour if it streams events. If it is reused after 10 s, that
+//! request gets another 30 s and is the last.
 
 mod access;
 mod ban_sync;
@@ -40,9 +41,7 @@ use std::time::Duration;
 
 use axum::extract::DefaultBodyLimit;
 use axum::http::StatusCode;
-use axum::http::header::CONNECTION;
-use axum::middleware::{from_fn_with_state, map_response};
-use axum::response::Response;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::{delete, get, post, put};
 use axum::{Extension, Router};
 use tokio_util::sync::CancellationToken;
@@ -66,8 +65,6 @@ use crate::topology::state::GatewayState;
 
 /// Maximum number of authorized connections on each socket.
 const MAX_CONNECTIONS: usize = 64;
-/// Maximum lifetime of a connection.
-const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 /// Maximum lifetime of a streamed response.
 const STREAM_LIFETIME: Duration = Duration::from_hours(1);
 /// Time allowed for in-flight responses to finish after shutdown begins.
@@ -308,9 +305,7 @@ async fn serve(
     let tcp = tokio::net::TcpListener::from_std(listener).map(AdminSocket::Tcp);
     let local =
         local.map(|listener| tokio::net::UnixListener::from_std(listener).map(AdminSocket::Unix));
-    // On a connection that is reused, the end of its lifetime could cut a later response short.
-    let close = async |response: Response| ([(CONNECTION, "close")], response);
-    let router = router.layer(map_response(close));
+    let router = router.layer(from_fn(listener::close_old_connection));
     let mut servers = tokio::task::JoinSet::new();
     let sockets = [
         Some((tcp, access.certificates().cloned())),
@@ -324,8 +319,7 @@ async fn serve(
                 continue;
             }
         };
-        let listener =
-            AdminListener::new(socket, MAX_CONNECTIONS, CONNECTION_LIFETIME).with_tls(certificates);
+        let listener = AdminListener::new(socket, MAX_CONNECTIONS).with_tls(certificates);
         let service = router
             .clone()
             .into_make_service_with_connect_info::<ClientInfo>();

@@ -27,10 +27,10 @@ use tokio_util::task::TaskTracker;
 use weida_bridge::cluster::{Channel, PRIMARY_SHARD};
 
 use super::access::{AccessControl, Caller};
-use super::listener::ClientInfo;
+use super::listener::{CONNECTION_LIFETIME, ClientInfo};
 use super::paging::ApiQuery;
 use super::problem::Problem;
-use super::{CONNECTION_LIFETIME, MAX_BODY, STREAM_LIFETIME, ban_sync};
+use super::{MAX_BODY, STREAM_LIFETIME, ban_sync};
 use crate::config::Role;
 use crate::topology::state::GatewayState;
 

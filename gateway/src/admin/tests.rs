@@ -386,45 +386,33 @@ fn token_protects_the_api_and_optionally_the_probes() {
     assert_eq!(get(protected.address(), "/metrics", bearer).0, 200);
 }
 
-/// Sends the head of a request, and returns the connection with the first status code.
-fn send_head(address: SocketAddr, line: &str, headers: &str) -> (TcpStream, u16) {
+/// Sends a request on a connection that stays open, and returns it with the status code.
+fn keep_alive_get(address: SocketAddr, path: &str, token: &str) -> (TcpStream, u16) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream
         .set_read_timeout(Some(Duration::from_secs(10)))
         .unwrap();
     let request =
-        format!("{line} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer secret\r\n{headers}\r\n");
+        format!("GET {path} HTTP/1.1\r\nhost: x\r\nauthorization: Bearer {token}\r\n\r\n");
     stream.write_all(request.as_bytes()).unwrap();
     let mut line = [0; 12];
     stream.read_exact(&mut line).unwrap();
     (stream, str::from_utf8(&line[9..]).unwrap().parse().unwrap())
 }
 
-#[test]
-fn connection_is_closed_after_one_response() {
-    let server = AdminServer::start(&admin_config(Some("secret"), false), state()).unwrap();
-    let (mut stream, _) = send_head(server.address(), "GET /api/v1/routes", "");
-    let mut rest = String::new();
-    stream.read_to_string(&mut rest).unwrap();
-    assert!(rest.contains("connection: close"), "{rest}");
-}
-
 /// Only authorized connections use up the limit, and they never block a probe.
 #[test]
 fn strangers_do_not_crowd_out_operators() {
     let server = AdminServer::start(&admin_config(Some("secret"), false), state()).unwrap();
-    let connect = |_| TcpStream::connect(server.address()).unwrap();
-    let _strangers: Vec<_> = (0..300).map(connect).collect();
-    // The server waits for the body.
-    let headers = "content-length: 1\r\nexpect: 100-continue\r\n";
-    let open = || send_head(server.address(), "POST /api/v1/config:check", headers);
-    let operators: Vec<_> = (0..MAX_CONNECTIONS).map(|_| open()).collect();
-    assert!(operators.iter().all(|(_, code)| *code == 100));
-    assert_eq!(open().1, 503);
+    let open = |token| keep_alive_get(server.address(), "/api/v1/routes", token);
+    let _strangers: Vec<_> = (0..300).map(|_| open("wrong")).collect();
+    let operators: Vec<_> = (0..MAX_CONNECTIONS).map(|_| open("secret")).collect();
+    assert!(operators.iter().all(|(_, code)| *code == 200));
+    assert_eq!(open("secret").1, 503);
     assert_eq!(get(server.address(), "/livez", "").0, 200);
     drop(operators);
     let started = tokio::time::Instant::now();
-    while open().1 != 100 {
+    while open("secret").1 != 200 {
         assert!(
             started.elapsed() < Duration::from_secs(10),
             "the slots were not released"
@@ -435,7 +423,7 @@ fn strangers_do_not_crowd_out_operators() {
 #[test]
 fn event_stream_ends_when_its_token_is_removed() {
     let server = AdminServer::start(&admin_config(Some("secret"), false), state()).unwrap();
-    let (mut stream, code) = send_head(server.address(), "GET /api/v1/events", "");
+    let (mut stream, code) = keep_alive_get(server.address(), "/api/v1/events", "secret");
     assert_eq!(code, 200);
     server
         .access()
