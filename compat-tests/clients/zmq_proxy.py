@@ -12,6 +12,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.request
 
 import zmq
 
@@ -114,7 +115,7 @@ def bitcoind(source, sink):
 
 
 def jupyter(*arguments):
-    """Takes the gateway's endpoints for the five channels, and then the kernel's ports."""
+    """Takes the endpoints of the five channels, the kernel's ports, and its gateway's admin URL."""
     from jupyter_client import BlockingKernelClient
 
     def connection(ports):
@@ -124,10 +125,12 @@ def jupyter(*arguments):
     with tempfile.TemporaryDirectory() as folder:
         path = os.path.join(folder, "kernel.json")
         with open(path, "w") as file:
-            json.dump(connection(arguments[5:]), file)
+            json.dump(connection(arguments[5:10]), file)
         command = [sys.executable, "-m", "ipykernel_launcher", "-f", path]
         kernel = subprocess.Popen(command, env=dict(os.environ, IPYTHONDIR=folder))
         try:
+            # The kernel drops a request for input if that channel is not connected yet.
+            wait_for_brokers(arguments[10])
             endpoints = arguments[:5]
             client = BlockingKernelClient()
             client.load_connection_info(connection(url.rsplit(":")[-1] for url in endpoints))
@@ -135,6 +138,18 @@ def jupyter(*arguments):
             assert kernel.wait(30) == 0
         finally:
             kernel.kill()
+
+
+def wait_for_brokers(admin):
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    deadline = time.monotonic() + 60
+    while True:
+        with opener.open(f"{admin}/api/v1/brokers", timeout=30) as response:
+            states = [broker["state"] for broker in json.load(response)["items"]]
+        if states == ["running"] * 5:
+            return
+        assert time.monotonic() < deadline, states
+        time.sleep(0.1)
 
 
 def use_kernel(client, heartbeat):

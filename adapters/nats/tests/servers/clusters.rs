@@ -93,9 +93,15 @@ async fn assert_consumer_moves_to_another_server(servers: &[Server]) {
         .with("ack_wait = '2s'")
         .with("start = 'new'");
     let broker = cluster_config(servers);
-    let (fixture, probe) = Fixture::with_source(&broker, stream_source("in", from));
-    fixture.wait_connected("in").await;
+    let start = || Fixture::with_source(&broker, stream_source("in", from.clone()));
+    // Creating the consumer can time out during an election, which moves the source off the first
+    // server. So start again once the consumer exists.
+    let (creator, _probe) = start();
+    creator.wait_connected("in").await;
     wait_until_replicated(client, "moves").await;
+    creator.stop().await;
+    let (fixture, probe) = start();
+    fixture.wait_connected("in").await;
     let sends = |numbers: Range<usize>| {
         stream::iter(numbers).for_each_concurrent(8, move |number| async move {
             client

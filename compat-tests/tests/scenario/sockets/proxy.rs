@@ -115,5 +115,6 @@ async fn jupyter_kernel_works_across_two_gateways() {
         _ => listener(name, "router") + &route(name, name, &format!("{}/{name}", far.weida)),
     }))
     .await;
-    run_check("jupyter", &CHANNELS.map(|name| (&near, name)), &ports).await;
+    let more = [&ports[..], std::slice::from_ref(&far.admin)].concat();
+    run_check("jupyter", &CHANNELS.map(|name| (&near, name)), &more).await;
 }
