@@ -160,8 +160,9 @@ async fn rejected_messages_are_terminated_and_the_rest_continue(version: Version
             fixture.count(&ACKED),
         )
     };
+    // To keep the order, the source also returns later messages that the sink has not seen yet.
     assert!(
-        eventually(|| counted() == (2, 1, 2), TIMEOUT).await,
+        eventually(|| matches!(counted(), (2, 1..=3, 2)), TIMEOUT).await,
         "{:?}",
         counted()
     );
