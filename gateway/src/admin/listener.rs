@@ -37,7 +37,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection lasts after its first request.
 pub(super) const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 /// The age from which a connection serves only one more request.
-const REUSE_TIME: Duration = Duration::from_secs(10);
+const REUSE_TIME: Duration = Duration::from_secs(20);
 /// Delay after an accept error such as "too many open files".
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -369,7 +369,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn late_request_is_the_last_and_has_time_to_finish() {
         let router = TowerToHyperService::new(Router::new().layer(from_fn(close_old_connection)));
-        for (age, is_last, lifetime) in [(5, false, 30), (29, true, 60)] {
+        for (age, is_last, lifetime) in [(19, false, 30), (29, true, 60)] {
             let client = ClientInfo::new(Origin::Local { uid: 0 });
             let (mut connection, _peer) = accept(&client);
             // The first response starts the lifetime.

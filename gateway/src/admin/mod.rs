@@ -17,7 +17,7 @@
 //! The address and the socket each serve 64 authorized connections at once, and respond to further
 //! ones with 503. Other connections, including those of probes, have a budget of their own in which
 //! a new one evicts an old one. A request must arrive within 2 s, and its body is limited to 1 MiB.
-//! A connection ends after 30 s, or an hour if it streams events. If it is reused after 10 s, that
+//! A connection ends after 30 s, or an hour if it streams events. If it is reused after 20 s, that
 //! request gets another 30 s and is the last.
 
 mod access;
