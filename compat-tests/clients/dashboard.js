@@ -34,7 +34,7 @@ async function openView(page, key) {
   await page.getByText("Loading…").first().waitFor({ state: "detached" });
 }
 
-/** Updates a list to every selection and order of five rows, with the focus in each row in turn. */
+/** Checks that the focused row keeps the focus when a list changes to any subset and order of rows. */
 async function assertUpdatesKeepFocus(page) {
   const failures = await page.evaluate(async () => {
     const { h, patchChildren } = await import("/dashboard/dom.js");

@@ -36,7 +36,7 @@ const MAX_PENDING_BYTES: usize = 64 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a connection lasts after its first request.
 pub(super) const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
-/// The age from which a connection serves only one more request.
+/// A request on a connection that is older than this is its last.
 const REUSE_TIME: Duration = Duration::from_secs(20);
 /// Delay after an accept error such as "too many open files".
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -582,7 +582,7 @@ async fn full_queue_on_a_shard_does_not_cost_a_shared_subscription_there_its_mes
     let mut elsewhere = route.clean_subscriber("elsewhere", "$share/g/cmd").await;
     let mut beside = route.clean_subscriber("beside", "$share/g/cmd").await;
     route.send("cmd", 64..104, 1).await;
-    // The shares depend on how fast each shard reports its load.
+    // The split between the members depends on when each shard reports its load.
     let mut missing = BTreeSet::from_iter(64..104);
     while !missing.is_empty() {
         let publish = tokio::select! {

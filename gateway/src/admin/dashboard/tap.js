@@ -29,7 +29,7 @@ export function resetTap() {
 
 /** Removes the oldest record that the user has not opened. */
 function forgetOldest() {
-  const opened = [...document.querySelectorAll(".records [open]")].map(({ dataset }) => dataset.key);
+  const opened = [...document.querySelectorAll(".records [open]")].map((row) => row.dataset.key);
   tap.records.delete([...tap.records.keys()].find((key) => !opened.includes(key)));
 }
 

@@ -298,7 +298,7 @@ async fn concurrent_pushes_are_received_in_sequence() {
     const MESSAGES_PER_SENDER: usize = 250;
     let mut small_queue = config(REASSEMBLE);
     small_queue.endpoint_queue = 16;
-    // All other messages can overtake that of a sender whose thread is preempted.
+    // While one sender's thread is preempted, all other messages may overtake its message.
     small_queue.limits.max_reorder_hold = SENDERS * MESSAGES_PER_SENDER;
     let server = Server::with_config(small_queue).await;
     let puller = server.listener.puller("/in").unwrap();
