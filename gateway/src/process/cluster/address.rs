@@ -29,19 +29,32 @@ pub(super) struct Addresses {
 /// Returns the configured addresses, or their defaults.
 pub(super) async fn choose(config: &Config, cluster: &ClusterConfig) -> Addresses {
     let bind = cluster.bind.map(|bind| bind.0);
+    let advertise = cluster.advertise.as_ref().map(|host| host.0.clone());
+    let local = local_ip(broker_ips(config, cluster).await, bind, source_for);
+    with_defaults(bind, advertise, local)
+}
+
+/// Derives the missing addresses from each other, or else from the machine's `local` address.
+fn with_defaults(
+    bind: Option<SocketAddr>,
+    advertise: Option<HostPort>,
+    local: IpAddr,
+) -> Addresses {
     let bound_ip = bind.map(|bind| bind.ip()).filter(|ip| !ip.is_unspecified());
-    let advertise = match (&cluster.advertise, bound_ip) {
-        (Some(advertise), _) => advertise.0.clone(),
-        (None, Some(ip)) => ip.into(),
-        (None, None) => local_ip(broker_ips(config, cluster).await, bind).into(),
-    };
-    let any: IpAddr = match advertise.host.parse::<Ipv6Addr>() {
-        Ok(_) => Ipv6Addr::UNSPECIFIED.into(),
-        Err(_) => Ipv4Addr::UNSPECIFIED.into(),
-    };
+    let advertise = advertise.unwrap_or_else(|| bound_ip.unwrap_or(local).into());
+    // A host name may not resolve yet, so it is assumed to have the family of `local`.
+    let any = unspecified(advertise.host.parse().unwrap_or(local));
     Addresses {
         bind: bind.unwrap_or_else(|| (any, advertise.port.unwrap_or(0)).into()),
         advertise,
+    }
+}
+
+/// Returns the wildcard address of the same family as `ip`.
+const fn unspecified(ip: IpAddr) -> IpAddr {
+    match ip {
+        IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     }
 }
 
@@ -69,7 +82,11 @@ fn host_of(url: &str) -> Option<String> {
 
 /// Returns the local address that reaches the first of `servers`. If all servers are on this
 /// machine, or their names do not resolve yet, this returns the address of the default route.
-fn local_ip(mut servers: Vec<IpAddr>, bind: Option<SocketAddr>) -> IpAddr {
+fn local_ip(
+    mut servers: Vec<IpAddr>,
+    bind: Option<SocketAddr>,
+    source_for: impl Fn(IpAddr) -> Option<IpAddr>,
+) -> IpAddr {
     servers.sort_by_key(IpAddr::is_ipv6);
     let mut targets = Vec::from_iter(servers.into_iter().chain(ELSEWHERE));
     match bind {
@@ -87,11 +104,7 @@ fn local_ip(mut servers: Vec<IpAddr>, bind: Option<SocketAddr>) -> IpAddr {
 
 /// Asks the routing table for the source address of packets to `target`. This sends nothing.
 fn source_for(target: IpAddr) -> Option<IpAddr> {
-    let any: IpAddr = match target {
-        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-    };
-    let socket = UdpSocket::bind((any, 0)).ok()?;
+    let socket = UdpSocket::bind((unspecified(target), 0)).ok()?;
     socket.connect((target, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
 }
@@ -115,6 +128,40 @@ mod tests {
     #[test]
     fn server_on_this_machine_does_not_decide_the_address() {
         let local = vec![Ipv4Addr::LOCALHOST.into()];
-        assert_eq!(local_ip(local, None), local_ip(Vec::new(), None));
+        let default = local_ip(Vec::new(), None, source_for);
+        assert_eq!(local_ip(local, None, source_for), default);
+    }
+
+    #[test]
+    fn local_address_has_a_family_that_the_network_and_the_socket_support() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let (v4, v6) = (ip("192.0.2.1"), ip("2001:db8::1"));
+        for (own, servers, bind, expected) in [
+            (vec![v4, v6], vec![v6, v4], None, v4),
+            (vec![v4, v6], vec![v6], None, v6),
+            (vec![v4, v6], vec![v6], Some("0.0.0.0:0"), v4),
+            (vec![v4, v6], vec![v4], Some("[::]:0"), v6),
+            (vec![v4], vec![v4], Some("[::]:0"), v4),
+            (vec![v6], vec![], None, v6),
+            (vec![], vec![v4], Some("[::]:0"), ip("::1")),
+        ] {
+            let route = |to: IpAddr| own.iter().copied().find(|ip| ip.is_ipv4() == to.is_ipv4());
+            let bind = bind.map(|bind| bind.parse().unwrap());
+            let local = local_ip(servers.clone(), bind, route);
+            assert_eq!(local, expected, "{own:?} {servers:?} {bind:?}");
+        }
+    }
+
+    #[test]
+    fn socket_receives_on_the_advertised_address() {
+        for (advertise, local, bind) in [
+            ("gw-1:7490", "192.0.2.1", "0.0.0.0:7490"),
+            ("gw-1:7490", "2001:db8::1", "[::]:7490"),
+            ("198.51.100.1", "2001:db8::1", "0.0.0.0:0"),
+            ("[2001:db8::2]", "192.0.2.1", "[::]:0"),
+        ] {
+            let addresses = with_defaults(None, advertise.parse().ok(), local.parse().unwrap());
+            assert_eq!(addresses.bind.to_string(), bind, "{advertise} {local}");
+        }
     }
 }
