@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -59,6 +60,8 @@ pub(super) struct Transport {
 }
 
 struct Dialer {
+    /// The main runtime. The admin API dials from its own runtime, which shuts down first.
+    executor: Handle,
     config: RuntimeConfig,
     tls: ClientTls,
     path: String,
@@ -111,6 +114,7 @@ impl Transport {
         advertise.port.get_or_insert(bound_port);
 
         let dialer = Arc::new(Dialer {
+            executor: Handle::current(),
             config,
             tls: ClientTls::new(trust).with_identity(identity.clone()),
             path,
@@ -230,7 +234,7 @@ impl Dialer {
         let mut peers = self.peers.lock();
         if !peers.contains_key(&address) {
             // A runtime of its own can close the connection while channels still use it.
-            let runtime = Runtime::new(self.config.clone()).ok()?;
+            let runtime = Runtime::with_handle(self.executor.clone(), self.config.clone());
             let peer = Peer {
                 url: format!("weida://{address}{}", self.path),
                 requester: runtime.requester(self.tls.clone()),

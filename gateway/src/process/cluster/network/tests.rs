@@ -51,6 +51,21 @@ async fn pair() -> (Gateway, Gateway, mpsc::Receiver<Channel>) {
 }
 
 #[tokio::test]
+async fn connection_outlasts_the_runtime_that_has_dialed_first() {
+    let (client, _owner, mut service) = pair().await;
+    let dialer = Arc::clone(&client.transport.dialer);
+    let dial_once = move || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_all().build().unwrap();
+        runtime.block_on(dialer.dial(0, "a/service")).unwrap()
+    };
+    let mut ours = tokio::task::spawn_blocking(dial_once).await.unwrap();
+    ours.write_u8(7).await.unwrap();
+    let mut theirs = service.recv().await.unwrap();
+    assert_eq!(theirs.read_u8().await.unwrap(), 7);
+}
+
+#[tokio::test]
 async fn channel_delivers_everything_that_was_written_before_its_shutdown() {
     let (client, owner, mut service) = pair().await;
     let mut ours = client.network.connect(0, "a/service").await;
