@@ -34,6 +34,10 @@ const LEFT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The pause between two looks at the local shards while no takeover is expected.
 const IDLE_PAUSE: Duration = Duration::from_millis(500);
 
+/// The number of leases without an owner after which every gateway follows a shard. Its standby is
+/// then stuck, for example on a disk that hangs.
+const STUCK_LEASES: u32 = 2;
+
 /// A shard's task, which returns the shard's number with its result.
 pub(crate) type Task = BoxFuture<'static, (usize, Result<(), ClusterError>)>;
 
@@ -79,6 +83,8 @@ struct Driver<W> {
     /// The first failure of a follower, which is returned once all shards are released.
     failure: Option<CoordinatorError>,
     local: BTreeMap<usize, Arc<LocalShard>>,
+    /// The shards without an owner, and since when.
+    unowned_since: BTreeMap<usize, Instant>,
     tasks: JoinSet<(usize, Result<(), ClusterError>)>,
     wrap: W,
 }
@@ -138,6 +144,7 @@ impl Coordinator {
             problem: None,
             failure: None,
             local: BTreeMap::new(),
+            unowned_since: BTreeMap::new(),
             tasks: JoinSet::new(),
             wrap,
         };
@@ -222,7 +229,7 @@ impl<W: Fn(Task) -> Task> Driver<W> {
         match self.leaving_since {
             Some(since) => self.give_up_shards(&view, since + CATCH_UP_TIMEOUT <= now),
             None if self.has_joined => {
-                self.follow_shards(&view);
+                self.follow_shards(&view, now);
                 if self.problem.is_none() && roster.has_stopped_growing(now) {
                     self.rebalance(&view);
                 }
@@ -274,10 +281,15 @@ impl<W: Fn(Task) -> Task> Driver<W> {
         self.problem = problem;
     }
 
-    fn follow_shards(&mut self, view: &View<'_>) {
+    fn follow_shards(&mut self, view: &View<'_>, now: Instant) {
+        self.unowned_since.retain(|index, _| !view.is_owned(*index));
         for index in 0..self.coordinator.shards {
+            let is_stuck = !view.is_owned(index) && {
+                let since = *self.unowned_since.entry(index).or_insert(now);
+                since + self.coordinator.lease * STUCK_LEASES <= now
+            };
             match self.local.get(&index) {
-                None if view.should_follow(index) => self.start(index),
+                None if is_stuck || view.should_follow(index) => self.start(index),
                 Some(local) if view.is_relieved(index) => local.stop.cancel(),
                 Some(local) if !view.is_owned(index) => local.poll.notify_one(),
                 None | Some(_) => {}

@@ -62,6 +62,8 @@ struct ShardHistory {
     takeovers: usize,
     /// The number of local copies that were created.
     copies: usize,
+    /// The latest local copy of each gateway.
+    latest_copies: BTreeMap<usize, Arc<MemoryStore>>,
 }
 
 /// One gateway's access to the world.
@@ -197,12 +199,16 @@ impl Site {
 
 impl ShardStorage for Site {
     fn open(&self, shard: usize) -> BoxFuture<'_, Result<OpenShard, ClusterError>> {
-        self.world.lock().shards[shard].copies += 1;
-        Box::pin(async move { Ok((self.log(shard), empty_store())) })
+        let (history, copy) = (&mut self.world.lock().shards[shard], empty_store());
+        history.copies += 1;
+        history
+            .latest_copies
+            .insert(self.gateway, Arc::clone(&copy));
+        Box::pin(async move { Ok((self.log(shard), copy as Arc<dyn Store>)) })
     }
 }
 
-fn empty_store() -> Arc<dyn Store> {
+fn empty_store() -> Arc<MemoryStore> {
     Arc::new(MemoryStore::new(u64::MAX, 8 << 20))
 }
 

@@ -1,14 +1,20 @@
 //! Applies the log to the local copy, and claims the log when it has no owner.
 
 use std::ops::Range;
+use std::pin::pin;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
+use weida_bridge::StoreError;
 use weida_bridge::store::{Batch, KeyRange, LogError};
 
 use crate::owner::Tail;
 use crate::record::{Kind, Record, decode_writes};
 use crate::{ClusterError, Failure, Member, Owner, PAUSE, Profile, clear};
+
+/// The time after which a write to the local copy counts as hanging.
+const SLOW_WRITE: Duration = Duration::from_secs(10);
 
 /// The state of the log, as far as it has been read.
 struct Standby {
@@ -81,6 +87,18 @@ impl Member {
             }
         }
         Owner::start(self, id, standby.tail).await
+    }
+
+    /// Writes to the local copy. A write that hangs is reported as a problem, so that no shard is
+    /// handed to this standby.
+    async fn write_copy(&self, batch: Batch) -> Result<(), StoreError> {
+        let mut write = pin!(async { self.copy.batch(batch).await?.await });
+        if let Ok(result) = timeout(SLOW_WRITE, &mut write).await {
+            return result;
+        }
+        let problem = "a write to the local copy hangs; check this gateway's disk";
+        self.status.report(Some(problem.into()));
+        write.await
     }
 
     /// Applies the log to the local copy, at least up to its current end, and never claims it. The
@@ -174,8 +192,7 @@ impl Standby {
             self.apply(sequence, bytes, &mut batch, &mut profile)?;
         }
         if !batch.is_empty() {
-            let token = member.copy.batch(batch).await.map_err(ClusterError::Copy)?;
-            token.await.map_err(ClusterError::Copy)?;
+            member.write_copy(batch).await.map_err(ClusterError::Copy)?;
         }
         member.status.update(|status| {
             let position = self.tail.next - 1;

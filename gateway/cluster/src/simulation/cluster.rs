@@ -247,6 +247,27 @@ async fn shards_are_owned_within_25_s_when_their_standbys_are_killed_too() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn another_gateway_takes_over_and_keeps_the_shard_if_the_disk_of_its_standby_hangs() {
+    let mut cluster = Cluster::settled(6, 3).await;
+    let owners = cluster.owners();
+    let (killed, hanging) = (0, 1);
+    // The hanging gateway keeps serving its own shards.
+    for shard in (0..6).filter(|shard| owners[*shard] != Some(hanging)) {
+        let world = cluster.world.lock();
+        let copy = world.shards[shard].latest_copies.get(&hanging);
+        copy.inspect(|copy| copy.hold_commits());
+    }
+    cluster.kill(killed).await;
+    cluster.expect_owners_by(Instant::now() + 4 * LEASE).await;
+    for _ in 0..10 {
+        sleep(LEASE / 2).await;
+        cluster.expect_owners_by(Instant::now() + 2 * SECOND).await;
+    }
+    let problem = cluster.gateways[&hanging].status.borrow().problem.clone();
+    assert!(problem.unwrap().contains("check this gateway's disk"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn shards_of_a_restarted_gateway_do_not_wait_for_the_lease() {
     for (shards, gateways) in [(1, 1), (1, 2), (6, 3)] {
         let mut cluster = Cluster::settled(shards, gateways).await;
