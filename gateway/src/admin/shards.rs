@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use weida_bridge::cluster::{Channel, PRIMARY_SHARD};
+use weida_bridge::cluster::{Channel, PRIMARY_SHARD, ShardNetwork};
 
 use super::access::{AccessControl, Caller};
 use super::listener::{CONNECTION_LIFETIME, ClientInfo};
@@ -44,6 +44,8 @@ const PASSED_HEADERS: [HeaderName; 2] = [
 ];
 /// How long a request waits for the shard's owner. This covers a handover.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval at which a shard that is starting is checked.
+const START_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a stream lasts after its shard was removed, so that a tap can send its last line.
 const STREAM_END_DELAY: Duration = Duration::from_millis(500);
 /// The most streams from shards, such as events and taps, so that they leave connections free.
@@ -232,9 +234,9 @@ pub(super) async fn serve(state: Arc<GatewayState>, access: Arc<AccessControl>) 
             if index == PRIMARY_SHARD {
                 tasks.spawn(ban_sync::publish(Arc::clone(shard), Arc::clone(network)));
             }
-            let listener = ChannelListener(network.listen(index, SERVICE));
             tasks.spawn(serve_shard(
-                listener,
+                index,
+                Arc::clone(network),
                 Arc::clone(shard),
                 Arc::clone(&access),
             ));
@@ -246,11 +248,19 @@ pub(super) async fn serve(state: Arc<GatewayState>, access: Arc<AccessControl>) 
 }
 
 async fn serve_shard(
-    listener: ChannelListener,
+    index: usize,
+    network: Arc<ShardNetwork>,
     shard: Arc<GatewayState>,
     access: Arc<AccessControl>,
 ) {
     let removed = shard.removed().clone();
+    // A shard that is starting has no routes or sessions yet, so its responses would be wrong.
+    while !shard.has_components() {
+        if timeout(START_INTERVAL, removed.cancelled()).await.is_ok() {
+            return;
+        }
+    }
+    let listener = ChannelListener(network.listen(index, SERVICE));
     let operate = super::operate_endpoints().route_layer(from_fn(require_operate));
     let router: Router = (super::view_endpoints().merge(operate))
         .layer(DefaultBodyLimit::max(MAX_BODY))

@@ -151,6 +151,19 @@ async fn any_gateway_passes_an_authorized_request_to_the_shard() {
 }
 
 #[tokio::test]
+async fn request_waits_for_a_shard_that_is_starting() {
+    let b = Gateway::start("b", &ShardNetwork::new(3));
+    let shard = b.state.new_shard(1);
+    b.state.add_shard(shard.clone(), new_store()).await.unwrap();
+    let request = tokio::task::spawn_blocking(move || b.get("/api/v1/routes/up?shard=1").0);
+    sleep(Duration::from_millis(200)).await;
+    let route = RouteHandle::detached(config().routes[0].clone(), GatewayId([1; 8]), None);
+    shard.set_routes(vec![route]);
+    shard.set_components(Vec::new());
+    assert_eq!(request.await.unwrap(), 200);
+}
+
+#[tokio::test]
 async fn tap_streams_through_another_gateway_until_the_shard_moves() {
     let (a, b) = two_gateways().await;
     let shard = Arc::downgrade(&b.state.shards()[0]);

@@ -90,6 +90,11 @@ impl GatewayState {
         self.components.store(Some(Arc::new(components)));
     }
 
+    /// Returns whether the routes and components have started.
+    pub(crate) fn has_components(&self) -> bool {
+        self.components.load().is_some()
+    }
+
     pub(super) fn components(&self) -> Arc<Vec<ComponentEntry>> {
         self.components.load_full().unwrap_or_default()
     }

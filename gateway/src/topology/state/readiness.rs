@@ -23,7 +23,7 @@ impl GatewayState {
         let checks = [
             check(
                 "listeners",
-                self.components.load().is_none(),
+                !self.has_components(),
                 "not all listeners are bound",
             ),
             ("brokers", self.broker_problem().map(str::to_owned)),
