@@ -181,13 +181,27 @@ fn digest(secret: impl AsRef<[u8]>) -> [u8; 32] {
     salted.chain_update(secret).finalize().into()
 }
 
-/// Reports error E090 for each changed process-level key that requires a restart.
+/// Reports error E090 for each change to the `running` settings that requires a restart.
 ///
-/// Changes to a listener's or broker's table are checked by its adapter when the reload is
+/// Changes to a listener's or broker's table are also checked by its adapter when the reload is
 /// prepared.
 #[must_use]
-pub fn needs_restart(changes: &[Change]) -> Diagnostics {
+pub fn needs_restart(running: &Settings, changes: &[Change]) -> Diagnostics {
     let mut out = Diagnostics::default();
+    let mut settings = running.0.iter();
+    let log_broker = settings.find(|setting| setting.path == "cluster.broker");
+    let log_broker = log_broker.and_then(|setting| setting.value.as_str());
+    let old = running
+        .0
+        .iter()
+        .map(|setting| (&*setting.path, &setting.value));
+    let new = changes
+        .iter()
+        .filter_map(|change| Some((&*change.path, change.after.as_ref()?)));
+    let brokers = Vec::from_iter(old.chain(new).filter_map(|(path, value)| {
+        let name = path.strip_prefix("broker.")?.strip_suffix(".name")?;
+        (value == name).then_some(name)
+    }));
     for change in changes {
         let (path, before, after) = (&change.path, &change.before, &change.after);
         let matches_path =
@@ -196,6 +210,9 @@ pub fn needs_restart(changes: &[Change]) -> Diagnostics {
             |list: &Option<Json>| list.as_ref().is_some_and(|list| list.get(0).is_some());
         let message = if RESTART_KEYS.iter().any(matches_path) {
             format!("`{path}` changes only with a restart")
+        } else if log_broker.is_some() && broker_of(path, &brokers) == log_broker {
+            // The connections of the cluster's logs are not reloaded.
+            format!("`{path}` changes only with a restart, because this is the cluster's broker")
         } else if path == "identity.trust" && has_items(before) != has_items(after) {
             format!("adding the first entry to `{path}`, or removing the last, needs a restart")
         } else {
@@ -205,4 +222,14 @@ pub fn needs_restart(changes: &[Change]) -> Diagnostics {
         out.error("E090", &change.location, message, help);
     }
     out
+}
+
+/// Returns the broker whose table has the key `path`. Names can contain dots.
+fn broker_of<'a>(path: &str, names: &[&'a str]) -> Option<&'a str> {
+    let has_key = |name: &&str| path.starts_with(&format!("broker.{name}."));
+    names
+        .iter()
+        .copied()
+        .filter(has_key)
+        .max_by_key(|name| name.len())
 }

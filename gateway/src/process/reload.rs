@@ -115,7 +115,7 @@ impl Preparer {
         if is_same && !planners.any(|(_, planner)| planner.has_failed_components()) {
             return Ok(None);
         }
-        let restart_errors = needs_restart(&changes);
+        let restart_errors = needs_restart(&active.loaded.settings, &changes);
         if restart_errors.has_errors() {
             return Err(restart_errors.entries().to_vec());
         }

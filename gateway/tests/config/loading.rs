@@ -378,11 +378,32 @@ fn changes_are_listed_by_key_without_revealing_secrets() {
     assert_eq!(paths, ["admin.dashboard", "admin.token"]);
     assert_eq!(changes[1].after, Some(REDACTED.into()));
     assert!(!format!("{old:?}{changes:?}").contains("hunter"));
-    let restart = needs_restart(&changes);
+    let restart = needs_restart(&old, &changes);
     assert_eq!(
         restart.iter().map(|entry| &*entry.path).collect::<Vec<_>>(),
         ["admin.dashboard"]
     );
+}
+
+#[test]
+fn broker_of_the_cluster_changes_only_with_a_restart() {
+    let settings = |host: &str| -> Settings {
+        let text = format!(
+            r#"
+            gateway.data_dir = "data"
+            cluster = {{ name = "c", broker = "log" }}
+            broker = [
+                {{ name = "log", url = "nats://{host}" }},
+                {{ name = "log.edge", url = "nats://{host}" }},
+            ]
+            "#
+        );
+        load_with(&text, &[]).unwrap().0.loaded.settings.clone()
+    };
+    let (old, new) = (settings("127.0.0.1"), settings("127.0.0.2"));
+    let restart = needs_restart(&old, &old.changes(&new));
+    let paths = Vec::from_iter(restart.iter().map(|entry| &*entry.path));
+    assert_eq!(paths, ["broker.log.url"]);
 }
 
 #[test]

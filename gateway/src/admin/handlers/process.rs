@@ -205,7 +205,7 @@ pub(in crate::admin) async fn check(
             CheckResult {
                 good: true,
                 findings: report.entries().to_vec(),
-                restart: needs_restart(&changes).entries().to_vec(),
+                restart: needs_restart(&old, &changes).entries().to_vec(),
                 changes,
             }
         }

@@ -33,7 +33,7 @@ pub(super) fn run(global: &GlobalArgs, admin: &AdminArgs, config: &Config) -> u8
         config.loaded.settings.without_secrets(),
     );
     let changes = old.changes(&new);
-    let restart = needs_restart(&changes);
+    let restart = needs_restart(&old, &changes);
     if changes.is_empty() {
         return terminal::out("no changes (secrets are not compared)");
     }
