@@ -277,7 +277,8 @@ impl Egress {
                 } else {
                     if published.copies.outcome(status).is_err() {
                         // Another shard reports a full queue or a missing subscriber only now.
-                        let was_refused = status.any_forwarded() && !status.any_lost();
+                        let was_refused =
+                            status.any_forwarded() && (status.is_open() || !status.any_lost());
                         if was_refused {
                             (needs_demand, version) = (true, version.min(published.demand_version));
                         }

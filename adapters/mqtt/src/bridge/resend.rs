@@ -25,6 +25,10 @@ use crate::router::{Message, RetainedCursor, Router, WalkStatus};
 /// Delay before another attempt at a route that is full or paused.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
+/// Delay before a shard of a cluster resends. A value from another shard reaches the route and the
+/// retained messages on different channels, and both have a backlog just after a takeover.
+const SHARD_DELAY: Duration = Duration::from_secs(2);
+
 type Listener = Arc<ServerContext<IngressRoutes>>;
 /// Returns the current configuration of every listener.
 type CurrentListeners = Arc<dyn Fn() -> Vec<Listener> + Send + Sync>;
@@ -87,6 +91,9 @@ impl Resender {
     async fn run(self, mut requests: ResyncRequests) {
         loop {
             requests.next().await;
+            if self.router.remote().is_some() {
+                sleep(SHARD_DELAY).await;
+            }
             let filters = &self.source.config.filters;
             for (index, filter) in filters.iter().enumerate() {
                 self.resend(filter, &filters[..index]).await;

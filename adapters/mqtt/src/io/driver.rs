@@ -506,8 +506,8 @@ impl<I: PublishHandlerFactory> ConnectionDriver<I> {
         Ok(())
     }
 
-    /// Returns whether reading is paused. Each condition can clear without further input from the
-    /// client, so a pause cannot deadlock.
+    /// Returns whether reading is paused. Each condition clears, or ends in a timeout, without
+    /// further input from the client, so a pause cannot deadlock.
     fn is_paused(&self) -> bool {
         self.is_over_budget
             || self.write.control_bytes() > MAX_CONTROL_BYTES

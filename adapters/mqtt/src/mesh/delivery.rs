@@ -21,9 +21,6 @@ use crate::router::{
 };
 use crate::session::{BlockedPublish, BlockedPublishSlot, CommitWaiter, JournalToken, WakeList};
 
-/// How often a message is passed on because its shared subscription has left the shard.
-const MAX_HOPS: u8 = 4;
-
 /// Set in the session numbers of other shards, so that No Local cannot confuse them with ours.
 const FOREIGN_SESSION: u64 = 1 << 63;
 
@@ -95,6 +92,10 @@ pub(super) fn deliver(
             group.router.retained(),
             publisher.and_then(|row| row.login()),
         );
+        // A route on the publisher's shard may still be forwarding a client's deletion.
+        if frame.mode == ForwardMode::Client && delivery.message.publish().payload.is_empty() {
+            retained.record_forwarded_deletion(delivery.message.topic());
+        }
         // The quota does not apply to a message that has a version.
         let commit = retained.set_with_publisher(&delivery.message, login.as_ref(), now);
         (delivery.commit, delivery.floor) = (commit.unwrap_or_default(), ForwardResult::Delivered);
@@ -138,10 +139,14 @@ impl ReceivedMessage<'_> {
         };
         let result = router.publish(message.topic().as_bytes(), context, || Arc::clone(message));
         self.commit = self.commit.max(result.commit);
-        let may_pass_on = self.hops < MAX_HOPS && self.mode != ForwardMode::Request;
+        let needs_ack = message.publish().qos != QoS::AtMostOnce;
         let passed_on = result.missed_shares.iter().filter_map(|filter| {
-            let remote = router.remote().filter(|_| may_pass_on)?;
-            let shard = remote.shard_for(filter, false)?;
+            let remote = router
+                .remote()
+                .filter(|_| self.mode != ForwardMode::Request)?;
+            // Read this before the filters, because a shard becomes known after they are stored.
+            let unknown = remote.unknown_shard().filter(|_| needs_ack);
+            let shard = remote.shard_for(filter, false).or(unknown)?;
             Some(remote.pass_on(shard, filter, message, self.mode, self.hops + 1))
         });
         let passed_on = passed_on.collect();

@@ -281,7 +281,12 @@ impl InboundChannel {
             return self.finish(key, failure, JournalToken::COMMITTED);
         }
         let Some(index) = self.group(&frame.group) else {
-            return self.finish(key, ForwardResult::NoSubscriber, JournalToken::COMMITTED);
+            // A reload may be about to add the group here, and it needs all retained messages.
+            let result = match frame.message.version {
+                Some(_) => ForwardResult::Unknown,
+                None => ForwardResult::NoSubscriber,
+            };
+            return self.finish(key, result, JournalToken::COMMITTED);
         };
         let (_, group, waker) = &self.groups[index];
         let sinks = group.router.waiting_sinks();
@@ -313,7 +318,7 @@ impl InboundChannel {
     fn blocking_failure(&self, frame: &PublishFrame<'_>, topic: u64) -> Option<ForwardResult> {
         let &(failure, failed_topic) = self.failures.get(&frame.follows?)?;
         let is_blocked = match failed_topic == topic {
-            true => frame.is_exclusive || frame.audience.assigned_shares().is_empty(),
+            true => frame.is_exclusive || !frame.audience.has_assigned_shares(),
             false => frame.is_exclusive && failure != ForwardResult::NoSubscriber,
         };
         is_blocked.then_some(failure)

@@ -39,13 +39,16 @@ pub(super) async fn balance(mesh: Arc<MeshState>, mut unclaimed: StoredQueues) {
         }
         tokio::select! {
             () = mesh.stop.cancelled() => return,
-            Some(number) = moves.next() => {
+            Some(first) = moves.next() => if let Some(number) = first {
                 moving.remove(&number);
-            }
+            },
             _ = ticks.tick() => for (_, group) in (mesh.groups)() {
                 for share in group.router.measure_shares(Instant::now()) {
-                    if moving.insert(share.number()) {
-                        moves.push(move_queue(Arc::clone(&group.router), share));
+                    // An earlier move can wait for a member that hangs, or for messages that have
+                    // come back to this queue. Only a member here would deliver the others then.
+                    let is_first = moving.insert(share.number());
+                    if is_first || !share.has_responsive_member() {
+                        moves.push(move_queue(Arc::clone(&group.router), share, is_first));
                     }
                 }
             },
@@ -53,8 +56,11 @@ pub(super) async fn balance(mesh: Arc<MeshState>, mut unclaimed: StoredQueues) {
     }
 }
 
-/// Moves messages for as long as another shard can take them. Returns the subscription's number.
-async fn move_queue(router: Arc<Router>, share: Arc<ShareGroup>) -> u64 {
+/// Moves messages for as long as another shard can take them.
+///
+/// Only the first of a subscription's concurrent moves may use a shard that cannot deliver now. That
+/// one returns the subscription's number.
+async fn move_queue(router: Arc<Router>, share: Arc<ShareGroup>, is_first: bool) -> Option<u64> {
     // The other shard reports a full queue instead of dropping the message.
     let mode = ForwardMode::Routed {
         confirm: true,
@@ -63,7 +69,7 @@ async fn move_queue(router: Arc<Router>, share: Arc<ShareGroup>) -> u64 {
     while let Some(remote) = router.remote()
         && !remote.peers().is_stopping()
         && share.needs_relief(Instant::now())
-        && let Some(shard) = remote.shard_for(share.filter(), !share.is_abandoned())
+        && let Some(shard) = remote.shard_for(share.filter(), !(is_first && share.is_abandoned()))
     {
         let copies = share.take(BATCH_MESSAGES).into_iter();
         let sent = Vec::from_iter(copies.map(|copy| {
@@ -88,5 +94,5 @@ async fn move_queue(router: Arc<Router>, share: Arc<ShareGroup>) -> u64 {
             break;
         }
     }
-    share.number()
+    is_first.then_some(share.number())
 }

@@ -451,6 +451,7 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
         shares.visit(topic, |matching| {
             groups.extend(matching.iter().map(|(_, group)| group))
         });
+        groups.sort_unstable_by_key(|group| group.filter());
         let scope = self.context.scope;
         match scope {
             Scope::All | Scope::Retry => {
@@ -459,9 +460,10 @@ impl<M: FnOnce() -> Arc<Message>> FanOut<'_, M> {
             Scope::Local => {}
             Scope::Forwarded(audience) | Scope::ForwardedRetry(audience) => {
                 groups.retain(|group| audience.includes_share(group.filter()));
-                let assigned = audience.assigned_shares().iter();
-                let missed =
-                    assigned.filter(|filter| groups.iter().all(|group| group.filter() != *filter));
+                let missed = audience.assigned_shares().filter(|filter| {
+                    let position = groups.binary_search_by_key(filter, |group| group.filter());
+                    position.is_err()
+                });
                 self.result.missed_shares.extend(missed.cloned());
             }
         }

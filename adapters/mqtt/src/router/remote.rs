@@ -9,7 +9,7 @@ mod filters;
 mod interest;
 mod link;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -27,9 +27,12 @@ use self::interest::Interest;
 pub(crate) use self::interest::{FilterChange, ShareLoad};
 use self::link::{Completion, Link};
 pub(crate) use self::link::{Forward, ForwardMode, ForwardResult, Forwarded};
-use super::{FanOut, Message, PublishContext, ShareGroup};
+use super::{FanOut, Message, PublishContext, QueueOutcome, ShareGroup};
 use crate::codec::{QoS, TopicFilter};
 use crate::config::ShareStrategy;
+
+/// The most times that a message is passed on because its shared subscription has left the shard.
+const MAX_HOPS: u8 = 4;
 
 /// One shard's view of all others.
 #[derive(Debug)]
@@ -54,9 +57,9 @@ pub(crate) struct Peers {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Audience {
     /// All sessions, and these shared subscriptions.
-    With(Vec<Bytes>),
+    With(BTreeSet<Bytes>),
     /// All sessions, and all shared subscriptions except these.
-    Without(Vec<Bytes>),
+    Without(BTreeSet<Bytes>),
     /// Only this shared subscription.
     Share(Bytes),
 }
@@ -84,11 +87,25 @@ impl Audience {
     }
 
     /// Returns the shared subscriptions that get the message from no other shard.
-    pub(crate) fn assigned_shares(&self) -> &[Bytes] {
+    pub(super) fn assigned_shares(&self) -> impl Iterator<Item = &Bytes> {
+        let (several, only) = match self {
+            Self::With(filters) => (Some(filters), None),
+            Self::Without(_) => (None, None),
+            Self::Share(only) => (None, Some(only)),
+        };
+        several.into_iter().flatten().chain(only)
+    }
+
+    pub(crate) fn has_assigned_shares(&self) -> bool {
+        self.assigned_shares().next().is_some()
+    }
+
+    /// Returns the approximate size of the filters in bytes.
+    fn cost(&self) -> usize {
+        let cost = |filter: &Bytes| size_of::<Bytes>() + filter.len();
         match self {
-            Self::With(filters) => filters,
-            Self::Without(_) => &[],
-            Self::Share(only) => std::slice::from_ref(only),
+            Self::With(filters) | Self::Without(filters) => filters.iter().map(cost).sum(),
+            Self::Share(only) => cost(only),
         }
     }
 }
@@ -257,7 +274,13 @@ impl RemoteGroup {
         (is_ready || !must_be_ready).then_some(shard)
     }
 
-    /// Passes a message to the members of a shared subscription on `shard`.
+    /// Returns a shard whose filters have not arrived, and which may therefore have any subscriber.
+    pub(crate) fn unknown_shard(&self) -> Option<usize> {
+        shards_in(self.peers.unknown.load(Ordering::Acquire)).next()
+    }
+
+    /// Passes a message to the members of a shared subscription on `shard`. After too many `hops`,
+    /// the result is [`ForwardResult::Unknown`] instead.
     pub(crate) fn pass_on(
         &self,
         shard: usize,
@@ -282,12 +305,14 @@ impl RemoteGroup {
             exchange: None,
         };
         let completion = Completion::Waiter(forwarded.add_part());
-        self.peers.link(shard).push(forward, Some(completion));
+        if hops <= MAX_HOPS {
+            self.peers.link(shard).push(forward, Some(completion));
+        }
         forwarded
     }
 
-    /// Forwards a message to the shards that need it. Removes those of the local `groups` whose
-    /// copy goes to a member on another shard.
+    /// Forwards a message to the shards that need it. Removes those of the local `groups`, which
+    /// are sorted by filter, whose copy goes to a member on another shard.
     pub(super) fn forward<M: FnOnce() -> Arc<Message>>(
         &self,
         topic: &[u8],
@@ -302,20 +327,18 @@ impl RemoteGroup {
             true => self.peers.others_mask(),
             false => unknown | table.shards_with_sessions(topic),
         };
-        let mut assigned = Vec::new();
+        let mut assigned = BTreeMap::new();
         table.visit_shares(topic, |share| {
-            let position = groups.iter().position(|own| *own.filter() == share.filter);
-            let own = position.map(|position| groups[position].load());
+            let position = groups.binary_search_by_key(&&share.filter, |own| own.filter());
+            let own = position.ok().map(|position| groups[position].load());
             let (turn, follows_load) = share.turn(self.strategy, topic, fan_out.context.origin);
             let (shard, _) = share.choose(&self.peers, own, turn, follows_load);
             if shard != self.peers.own {
                 targets |= 1 << shard;
-                assigned.push((shard, &share.filter));
-                if let Some(position) = position {
-                    groups.swap_remove(position);
-                }
+                assigned.insert(&share.filter, shard);
             }
         });
+        groups.retain(|own| !assigned.contains_key(own.filter()));
         if targets == 0 {
             return;
         }
@@ -327,8 +350,10 @@ impl RemoteGroup {
         }
         for shard in shards_in(targets) {
             let filters = |is_here: bool| {
-                let filters = assigned.iter().filter(move |to| (to.0 == shard) == is_here);
-                filters.map(|(_, filter)| Bytes::clone(filter))
+                let filters = assigned
+                    .iter()
+                    .filter(move |to| (*to.1 == shard) == is_here);
+                filters.map(|(filter, _)| Bytes::clone(filter))
             };
             let audience = match unknown & (1 << shard) {
                 0 => Audience::With(filters(true).collect()),
@@ -347,8 +372,18 @@ impl RemoteGroup {
                 continue;
             }
             let completion = match fan_out.context.tracker {
+                // An at-most-once route neither waits for a shard without an owner, nor fills the
+                // queue that other publishers need.
+                Some(tracker) if !is_up && !tracker.backpressure => {
+                    if link.is_congested() && !forward.is_retained {
+                        tracker.record(QueueOutcome::Dropped);
+                        continue;
+                    }
+                    tracker.record(QueueOutcome::Sent);
+                    None
+                }
                 Some(tracker) => {
-                    let is_shared = !forward.audience.assigned_shares().is_empty();
+                    let is_shared = forward.audience.has_assigned_shares();
                     Some(Completion::Ticket(tracker.forwarding(is_shared)))
                 }
                 // A QoS 0 publisher waits for a shard without an owner only to avoid a loss.

@@ -59,27 +59,26 @@ struct Index {
 }
 
 impl Index {
-    /// Records the version of a change. Returns false if the topic has a later one, which the other
-    /// shards may have received in the opposite order.
-    fn advance_version(&mut self, message: &Message) -> bool {
-        let (hash, version) = (
-            self.hasher.hash_one(message.topic().as_bytes()),
-            message.version(),
-        );
+    /// Returns whether the topic has a later change than `message`. The shards may receive changes
+    /// in different orders.
+    fn is_outdated(&self, message: &Message) -> bool {
+        let hash = self.hasher.hash_one(message.topic().as_bytes());
+        let recent = self
+            .versions
+            .iter()
+            .find_map(|versions| versions.get(&hash));
+        let stored = self.messages.get(message.topic());
+        let stored = stored.map(|entry| entry.message.version());
+        recent.copied().max(stored) > Some(message.version())
+    }
+
+    fn record_version(&mut self, message: &Message) {
+        let hash = self.hasher.hash_one(message.topic().as_bytes());
         let [newer, older] = &mut self.versions;
-        let recent = newer.get(&hash).or_else(|| older.get(&hash)).copied();
-        let stored = self
-            .messages
-            .get(message.topic())
-            .map(|entry| entry.message.version());
-        if recent.max(stored) > Some(version) {
-            return false;
-        }
-        newer.insert(hash, version);
+        newer.insert(hash, message.version());
         if newer.len() >= MIN_VERSIONS {
             *older = std::mem::take(newer);
         }
-        true
     }
 }
 
@@ -221,7 +220,7 @@ impl RetainedMessages {
             if !is_replica {
                 message.set_version(peers.next_version());
             }
-            if !index.advance_version(message) {
+            if index.is_outdated(message) {
                 return Ok(JournalToken::COMMITTED);
             }
         }
@@ -239,6 +238,9 @@ impl RetainedMessages {
                 }
             }
         };
+        if self.peers.is_some() {
+            index.record_version(message);
+        }
         Ok(self.persist(
             message.topic(),
             new,

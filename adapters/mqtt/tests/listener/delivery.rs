@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use weida_bridge::config::{Count, Size};
 use weida_bridge::engine::{DeadLetterTarget, Overflow, RouteSettings, Unroutable};
+use weida_bridge::metrics::RetryCause;
 use weida_bridge::{AckAction, AckOn, MemoryRouteTable, Outcome, RouteTable, SourceHandle};
 use weida_mqtt::codec::{Ack, ClientId, Packet, Publish, QoS, ReasonCode};
 use weida_mqtt::config::{Config, DurableSessions, QueueFull};
@@ -431,6 +432,21 @@ async fn new_subscriber_gets_the_messages_of_a_stalled_one(shards: Shards) {
     half_open.assert_silent_for(QUIET_PERIOD).await;
 }
 
+async fn subscriber_that_leaves_beside_a_stalled_one_causes_no_busy_retry(shards: Shards) {
+    let mut route = RouteFixture::start(shards, 1000).await;
+    let mut stalled = route.clean_subscriber("stalls", "cmd").await;
+    let mut leaving = route.clean_subscriber("leaves", "cmd").await;
+    route.send("cmd", 0..1, 1).await;
+    receive(&mut stalled, 0..1).await;
+    receive(&mut leaving, 0..1).await;
+    drop(leaving);
+    advance_clock(STALL_TIME).await;
+    stalled.assert_silent_for(4 * QUIET_PERIOD).await;
+    let counters = route.route_table.counters("out");
+    let retries = RetryCause::ALL.iter().map(|cause| counters.retries(*cause));
+    assert!(retries.sum::<u64>() < 20, "{counters:?}");
+}
+
 async fn stalled_worker_does_not_hold_up_its_group(shards: Shards) {
     let mut route = RouteFixture::start(shards, 1000).await;
     let options = ConnectOptions::v5("busy").receive_maximum(1);
@@ -640,6 +656,7 @@ tests! {
     backlog_of_a_slow_subscriber_does_not_fill_the_window_of_the_source,
     subscriber_that_recovers_from_a_stall_loses_nothing_beside_a_fast_one,
     new_subscriber_gets_the_messages_of_a_stalled_one,
+    subscriber_that_leaves_beside_a_stalled_one_causes_no_busy_retry,
     stalled_worker_does_not_hold_up_its_group,
     stalled_group_blocks_neither_other_topics_nor_a_new_member,
     jobs_of_a_stalled_worker_are_spooled_and_survive_its_group,

@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy, copy_bidirectional, duplex};
 use tokio::time::{Instant, sleep, timeout};
 use weida_bridge::config::Count;
-use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Store as _};
+use weida_bridge::{AckOn, DropCause, MemoryRouteTable, Outcome, Resent, Store as _};
 use weida_mqtt::codec::{
     Packet, Publish, QoS, ReasonCode, Subscribe, SubscribeOptions, SubscribeProperties, TopicFilter,
 };
@@ -460,6 +460,44 @@ async fn queue_waits_for_a_member_on_another_shard_that_moves() {
 }
 
 #[tokio::test]
+async fn new_owner_passes_a_message_on_to_members_that_it_does_not_know_yet() {
+    let mut cluster = start(3).await;
+    let _worker = subscriber(&cluster, 1, "worker", "$share/g/t").await;
+    offline_subscriber(&cluster, 2, "$share/g/t").await;
+    cluster.kill_shard(2).await;
+    cluster.kill_shard(1).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    publisher.publish("t", &[1], QoS::AtLeastOnce).await;
+    publisher.ping().await;
+    // The message waits for shard 1, whose member has ended with its previous owner.
+    cluster.start_shard(1).await;
+    publisher.assert_silent_for(QUIET_PERIOD).await;
+    cluster.start_shard(2).await;
+    assert_eq!(publisher.puback().await.1, ReasonCode::Success);
+    let mut member = persistent_client(&cluster, 2).await;
+    assert_eq!(consume(&mut member, 1).await, [1]);
+}
+
+#[tokio::test]
+async fn member_that_hangs_does_not_hold_up_the_queue_of_another_shard() {
+    let cluster = start(3).await;
+    let worker = async |shard| {
+        let options = ConnectOptions::v5(&cluster.id_on(shard, "worker")).receive_maximum(1);
+        let mut worker = cluster.connect(options).await;
+        worker.subscribe("$share/g/t", QoS::AtLeastOnce).await;
+        worker
+    };
+    let leaving = worker(0).await;
+    publish_numbers(&mut cluster.client_on(0, "publisher").await, 0..200).await;
+    let mut hanging = worker(1).await;
+    drop(leaving);
+    let held = hanging.next_message().await.payload[0];
+    let mut received = consume(&mut worker(2).await, 199).await;
+    received.push(held);
+    assert!(BTreeSet::from_iter(received).into_iter().eq(0..200));
+}
+
+#[tokio::test]
 async fn repeated_forward_is_not_acknowledged_before_the_copy_that_was_passed_on() {
     let mut cluster = start(3).await;
     let mut leaving = subscriber(&cluster, 1, "leaves", "$share/g/t").await;
@@ -541,6 +579,58 @@ async fn route_gets_the_reply_of_a_responder_on_another_shard() {
     }
     responder.publish_with(reply).await;
     assert!(matches!(outcome.await, Outcome::Reply(reply) if reply.payload == "open"));
+}
+
+#[tokio::test]
+async fn at_most_once_route_does_not_wait_for_a_shard_without_an_owner() {
+    let mut cluster = TestCluster::without_owners(persistent_config(), 2).await;
+    let (route_table, mut config) = (MemoryRouteTable::new(), persistent_config());
+    let probe = route_table.add_egress("out", 4);
+    config.egress = vec![egress("out", AckOn::Receipt)];
+    cluster.start_shard_with(0, &config, route_table).await;
+    cluster.start_shard(1).await;
+    offline_subscriber(&cluster, 1, "t").await;
+    let mut reader = subscriber(&cluster, 0, "reader", "t").await;
+    // The first messages are in flight when the shard is killed.
+    cluster.disks[1].0.hold_commits();
+    let _outcomes = Vec::from_iter((0..20).map(|number| {
+        let mut envelope = envelope("t", &[number]);
+        envelope.at_most_once = true;
+        probe.push(envelope)
+    }));
+    assert_eq!(consume(&mut reader, 4).await, [0, 1, 2, 3]);
+    cluster.kill_shard(1).await;
+    assert_eq!(consume(&mut reader, 16).await, Vec::from_iter(4..20));
+}
+
+#[tokio::test]
+async fn resent_value_does_not_undo_a_deletion_on_another_shard() {
+    let mut cluster = TestCluster::without_owners(persistent_config(), 2).await;
+    let (route_table, mut config) = (MemoryRouteTable::new(), persistent_config());
+    let probe = route_table.add_egress("down", 4);
+    config.egress = vec![egress("down", AckOn::Receipt)];
+    cluster.start_shard_with(0, &config, route_table).await;
+    cluster.start_shard(1).await;
+    cluster.client_on(1, "device").await.retain("t", b"").await;
+    let mut resent = envelope("t", b"old");
+    resent.headers.push("mqtt.retain", "1").unwrap();
+    Resent::Value.mark(&mut resent);
+    assert_eq!(probe.push(resent).await, Outcome::Filtered);
+}
+
+#[tokio::test]
+async fn retained_message_is_not_acknowledged_while_a_shard_lacks_its_listener_group() {
+    let mut cluster = TestCluster::without_owners(persistent_config(), 2).await;
+    cluster.start_shard(0).await;
+    cluster.config.listeners[0].options.mqtt.group = "other".into();
+    cluster.start_shard(1).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    let code = publisher.publish_acked("t", b"1").await;
+    assert_eq!(code, ReasonCode::NoMatchingSubscribers);
+    let mut publish = message("t", b"2", QoS::AtLeastOnce);
+    publish.retain = true;
+    publisher.publish_with(publish).await;
+    publisher.assert_silent_for(QUIET_PERIOD).await;
 }
 
 #[tokio::test]

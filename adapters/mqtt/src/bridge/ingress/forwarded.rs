@@ -21,6 +21,9 @@ pub(super) struct ForwardedPublishes {
     bytes: usize,
     /// Whether the queue to a shard was filling up when one of them was added.
     is_congested: bool,
+    /// Whether the client must resend a publish. Its later ones must not overtake that one, so
+    /// reading pauses until the driver closes the connection.
+    is_withheld: bool,
 }
 
 impl ForwardedPublishes {
@@ -35,7 +38,10 @@ impl ForwardedPublishes {
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.is_congested || self.publishes.len() >= MAX_PUBLISHES || self.bytes >= MAX_BYTES
+        self.is_congested
+            || self.is_withheld
+            || self.publishes.len() >= MAX_PUBLISHES
+            || self.bytes >= MAX_BYTES
     }
 
     /// Reports the results that are ready. Acknowledgements are sent in order, so this stops at the
@@ -48,6 +54,7 @@ impl ForwardedPublishes {
             };
             self.bytes -= bytes;
             if let Some(serial) = serial {
+                self.is_withheld |= result == ForwardResult::Unknown;
                 settled(*serial, verdict(result));
             }
             true
@@ -73,5 +80,46 @@ fn verdict(result: ForwardResult) -> PublishVerdict {
         | ForwardResult::Delivered
         | ForwardResult::Stored => PublishVerdict::Accepted,
         ForwardResult::Unknown => PublishVerdict::Withheld,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::config::ShareStrategy;
+    use crate::router::{ForwardMode, Peers, RemoteGroup, test_message};
+
+    /// Returns a function that forwards a message with a filter and a number of hops.
+    fn forwarder() -> impl Fn(&Bytes, u8) -> Arc<Forwarded> {
+        let peers = Arc::new(Peers::new(0, 2));
+        let remote = RemoteGroup::new(&peers, &"g".into(), ShareStrategy::default());
+        move |filter, hops| remote.pass_on(1, filter, &test_message("t"), ForwardMode::Client, hops)
+    }
+
+    #[test]
+    fn reading_stops_after_a_publish_that_the_client_must_resend() {
+        let forward = forwarder();
+        for serial in [Some(7), None] {
+            let (mut publishes, mut verdicts) = (ForwardedPublishes::default(), Vec::new());
+            publishes.push(serial, 1, forward(&Bytes::new(), u8::MAX));
+            let cx = Context::from_waker(Waker::noop());
+            publishes.poll(&cx, &mut |_, verdict| verdicts.push(verdict));
+            assert_eq!(verdicts.pop(), serial.map(|_| PublishVerdict::Withheld));
+            assert_eq!(publishes.is_full(), serial.is_some());
+        }
+    }
+
+    #[test]
+    fn filters_of_a_message_count_toward_the_size_of_the_queue() {
+        let (forward, filter) = (forwarder(), Bytes::from(vec![b'f'; 1 << 20]));
+        let mut publishes = ForwardedPublishes::default();
+        for serial in 0..64 {
+            publishes.push(Some(serial), 1, forward(&filter, 0));
+        }
+        assert!(publishes.is_full());
     }
 }

@@ -24,7 +24,7 @@ use crate::codec::{Publish, QoS};
 const CONGESTED_BYTES: usize = 32 << 20;
 /// The size of the queue at which it accepts no more messages.
 const MAX_BYTES: usize = 96 << 20;
-/// The memory of a queued message in addition to its [cost](Message::cost).
+/// The memory of a queued message in addition to its [cost](Forward::cost).
 const ENTRY_BYTES: usize = 384;
 
 /// A message for another shard.
@@ -149,6 +149,11 @@ struct Entry {
 }
 
 impl Forward {
+    /// Returns the approximate size of the message and its audience in bytes.
+    fn cost(&self) -> usize {
+        self.message.cost() + self.audience.cost()
+    }
+
     /// Returns whether the message waits while the shard is unreachable.
     pub(super) fn is_reliable(&self) -> bool {
         self.mode != ForwardMode::Request
@@ -246,7 +251,7 @@ impl Link {
         if is_full || state.is_closed {
             return;
         }
-        let (sequence, bytes) = (state.last + 1, forward.message.cost() + ENTRY_BYTES);
+        let (sequence, bytes) = (state.last + 1, forward.cost() + ENTRY_BYTES);
         let key = forward.order_key;
         let entry = Entry {
             follows: key.and_then(|key| state.last_of_key.insert(key, sequence)),
@@ -272,7 +277,7 @@ impl Link {
         let (mut bytes, mut sent) = (0, state.last);
         for (sequence, entry) in state.entries.range(state.sent + 1..) {
             batch.push((*sequence, entry.follows, Arc::clone(&entry.forward)));
-            bytes += entry.forward.message.cost();
+            bytes += entry.forward.cost();
             if bytes >= max_bytes {
                 sent = *sequence;
                 break;
@@ -335,13 +340,24 @@ impl Link {
         self.is_up.store(true, Ordering::Relaxed);
     }
 
-    /// Ends the channel. Unreliable messages are dropped, and QoS 0 publishers stop waiting.
+    /// Ends the channel. Unreliable messages are dropped, and QoS 0 publishers and at-most-once
+    /// routes stop waiting.
     pub(crate) fn set_down(&self) {
         self.is_up.store(false, Ordering::Relaxed);
         let (mut state, mut dropped) = (self.state.lock(), Vec::new());
         for (sequence, entry) in &mut state.entries {
             if !entry.forward.is_reliable() {
                 dropped.push(*sequence);
+            } else if matches!(
+                entry.forward.mode,
+                ForwardMode::Routed {
+                    backpressure: false,
+                    ..
+                }
+            ) {
+                if let Some(completion) = entry.completion.take() {
+                    completion.finish(ForwardResult::Sent, None);
+                }
             } else if entry.forward.message.publish().qos == QoS::AtMostOnce {
                 let is_waiter = |completion: &mut _| matches!(completion, Completion::Waiter(_));
                 drop(entry.completion.take_if(is_waiter));

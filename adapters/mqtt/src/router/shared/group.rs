@@ -311,7 +311,7 @@ impl ShareGroup {
                 Err(_) => (Dispatch::NoMember, JournalToken::COMMITTED),
             };
         }
-        if state.members.is_empty() {
+        if state.members.is_empty() && !state.keeps_queue {
             state.queue.delete(&copy);
             return (Dispatch::NoMember, JournalToken::COMMITTED);
         }

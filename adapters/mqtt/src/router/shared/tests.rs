@@ -10,7 +10,7 @@ use weida_bridge::{MemoryStore, Store};
 use super::*;
 use crate::codec::{QoS, Version};
 use crate::router::tests::{publish, router_with, session, share_settings, subscribe};
-use crate::router::{Router, test_message};
+use crate::router::{PublishContext, Router, test_message};
 use crate::session::{Persister, PullLimits, ReceiverLimits};
 use crate::store::keys::{QueueId, Table};
 use crate::store::lease_listeners;
@@ -94,6 +94,19 @@ fn queued_message_goes_to_the_first_member_with_window_space() {
     late.shares().pull(&late);
     assert_eq!(sent(&late), ["4", "5", "6"]);
     assert_eq!(metrics.share_messages.get(), 0);
+}
+
+#[test]
+fn queue_that_outlasts_its_last_member_accepts_a_concurrent_publish() {
+    for (keeps_queue, expected) in [(true, Dispatch::Queued), (false, Dispatch::NoMember)] {
+        let router = router_with(ShareStrategy::RoundRobin, &Arc::default());
+        let leaving = member(&router, "leaves", 1);
+        // The publisher has found the group before the member leaves.
+        let group = router.stored_shares().into_values().next().unwrap();
+        router.shares.leave(group.filter(), &leaving, keeps_queue);
+        let (dispatch, _) = group.dispatch(&test_message("t/1"), &PublishContext::default());
+        assert_eq!(dispatch, expected);
+    }
 }
 
 #[test]

@@ -48,6 +48,11 @@ impl ShareGroup {
         self.state.lock().members.is_empty()
     }
 
+    /// Returns whether a member on this shard is connected and acknowledges its messages.
+    pub(crate) fn has_responsive_member(&self) -> bool {
+        super::has_responsive_member(&self.state.lock())
+    }
+
     /// Returns whether any shard has had a member within [`CLAIM_TIMEOUT`]. The timeout starts at
     /// the first call that finds none.
     pub(in crate::router) fn is_claimable(&self, has_remote_members: bool, now: Instant) -> bool {
