@@ -23,6 +23,8 @@ pub enum NatsVersion {
     System,
     /// Version 2.10, the first with multiple filter subjects per consumer.
     V2_10,
+    /// Version 2.11.0, the oldest that a gateway cluster supports. It is not in [`ALL`](Self::ALL).
+    V2_11,
     /// Version 2.12.
     V2_12,
     /// The latest version.
@@ -30,7 +32,7 @@ pub enum NatsVersion {
 }
 
 impl NatsVersion {
-    /// Every server that the tests run against.
+    /// The servers that the adapter's tests run against.
     pub const ALL: [Self; 4] = [Self::System, Self::V2_10, Self::V2_12, Self::Current];
 
     /// Returns the path of the server's program, which may not be installed.
@@ -44,6 +46,7 @@ impl NatsVersion {
         let server = match self {
             Self::System => return "/usr/sbin/nats-server".into(),
             Self::V2_10 => cache.join("nats-server-2.10"),
+            Self::V2_11 => cache.join("nats-server-2.11"),
             Self::V2_12 => cache.join("nats-server-2.12"),
             Self::Current => env_path("WEIDA_VENV").unwrap_or_else(|| cache.join("venv")),
         };

@@ -204,7 +204,13 @@ impl ClusterLog {
         from: u64,
     ) -> Result<Vec<(u64, Bytes)>, ApiError> {
         let subject = api.subject(&format!("DIRECT.GET.{}", self.stream))?;
-        let request = json!({ "seq": from, "batch": READ_LIMITS.0, "max_bytes": READ_LIMITS.1 });
+        // Without `next_by_subj`, nats-server 2.11.0 finds nothing if `from` has been purged.
+        let request = json!({
+            "seq": from,
+            "next_by_subj": self.subject,
+            "batch": READ_LIMITS.0,
+            "max_bytes": READ_LIMITS.1,
+        });
         let (client, subject, request) = (&api.client, &subject, &request);
         let attempt = |delay| {
             Box::pin(async move {

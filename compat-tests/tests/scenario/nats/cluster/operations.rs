@@ -239,7 +239,7 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_and_new_standbys_rebuild_the_store_from_a_compacted_log() {
     const CLUSTER: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nlease = '10s'";
-    let servers = [NatsServer::start(NatsVersion::Current).await];
+    let servers = [NatsServer::start(NatsVersion::V2_11).await];
     let nats = NatsClient::connect(&servers[0]).await;
     let stream_state = async |key: &str| {
         let info = nats.api_request("STREAM.INFO.WEIDA_CLUSTER_plant", json!({}));
