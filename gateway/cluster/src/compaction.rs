@@ -36,6 +36,12 @@ pub(crate) struct Pass {
     rows: usize,
 }
 
+impl Compaction {
+    pub(crate) const fn is_copying(&self) -> bool {
+        matches!(self, Self::Copying(_))
+    }
+}
+
 impl Pass {
     pub(crate) const fn new(base: u64, bytes_before: u64) -> Self {
         Self {

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
+use tracing::warn;
 use weida_bridge::store::{Batch, LogError};
 use weida_bridge::{Store, StoreError};
 
@@ -163,7 +163,7 @@ impl Writer {
         let interval = self.member.lease / 10;
         let mut heartbeat_at = Instant::now() + interval;
         loop {
-            let is_copying = matches!(self.compaction, Compaction::Copying(_));
+            let (is_copying, bytes_before) = (self.compaction.is_copying(), self.tail.bytes);
             tokio::select! {
                 biased;
                 () = release.cancelled() => break,
@@ -175,7 +175,11 @@ impl Writer {
                 Some(first) = requests.recv() => self.commit(first, requests).await?,
                 () = std::future::ready(()), if is_copying => {}
             }
-            self.copy_rows().await?;
+            // A pass must copy faster than a queue grows, or it would never reach the queue's end.
+            let goal = self.tail.bytes + 2 * (self.tail.bytes - bytes_before);
+            while self.compaction.is_copying() && self.tail.bytes <= goal {
+                self.copy_rows().await?;
+            }
         }
         requests.close();
         while let Some(first) = requests.recv().await {
@@ -320,7 +324,10 @@ impl Writer {
             Compaction::Waiting(until) if until <= Instant::now() => {
                 match self.member.log.purge(self.tail.base).await {
                     Ok(()) => self.compaction = Compaction::Idle,
-                    Err(error) => debug!(%error, "failed to purge the cluster log"),
+                    Err(error) => {
+                        warn!(code = "CLU025", %error, "failed to purge the cluster log");
+                        self.compaction = Compaction::Waiting(Instant::now() + self.member.lease);
+                    }
                 }
             }
             Compaction::Copying(_) | Compaction::Waiting(_) => {}

@@ -16,6 +16,9 @@ use crate::{ClusterError, Failure, Member, Owner, PAUSE, Profile, clear};
 /// The time after which a write to the local copy counts as hanging.
 const SLOW_WRITE: Duration = Duration::from_secs(10);
 
+/// The pause before a standby tries a full disk again.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(1);
+
 /// The state of the log, as far as it has been read.
 struct Standby {
     /// The number of the first record that was read.
@@ -175,7 +178,8 @@ impl Standby {
         Ok(())
     }
 
-    /// Applies the next records, and returns whether there were any. `id` marks our own claims.
+    /// Applies the next records, and returns whether there were any. `id` marks our own claims,
+    /// and is `None` unless this is a standby.
     async fn read(&mut self, member: &Member, id: Option<u64>) -> Result<bool, Failure> {
         let records = member.log.read(self.tail.next).await?;
         if records.is_empty() {
@@ -192,7 +196,17 @@ impl Standby {
             self.apply(sequence, bytes, &mut batch, &mut profile)?;
         }
         if !batch.is_empty() {
-            member.write_copy(batch).await.map_err(ClusterError::Copy)?;
+            loop {
+                match member.write_copy(batch.clone()).await {
+                    // Stopping would move this gateway's shards to disks that may be as full.
+                    Err(error @ StoreError::DiskFull { .. }) if id.is_some() => {
+                        let problem = format!("cannot write the local copy: {error}");
+                        member.status.report(Some(problem));
+                        sleep(DISK_FULL_PAUSE).await;
+                    }
+                    result => break result.map_err(ClusterError::Copy)?,
+                }
+            }
         }
         member.status.update(|status| {
             let position = self.tail.next - 1;

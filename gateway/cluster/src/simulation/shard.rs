@@ -3,11 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
+use weida_bridge::StoreError;
+use weida_bridge::store::Batch;
 
 use super::{LEASE, World, check_rows, key, member, value};
 use crate::ClusterError;
+use crate::store::{ReplicatedStore, Request};
 
 #[tokio::test(start_paused = true)]
 async fn standby_takes_over_at_once_after_a_release_and_within_the_lease_after_a_kill() {
@@ -91,6 +95,58 @@ async fn batch_that_does_not_fit_fails_alone_and_is_not_replicated() {
     result.unwrap();
     let next = member(&world, 1).take_over().await.unwrap();
     assert_eq!(check_rows(&*next.store()).await, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn log_is_purged_although_a_long_queue_keeps_growing_at_its_end() {
+    const BATCH: u64 = 400;
+    let world = World::new(0, 0.0);
+    let owner = member(&world, 0).take_over().await.unwrap();
+    let (store, release) = (owner.store(), CancellationToken::new());
+    let is_purged = || !world.lock().logs[0].records.contains_key(&1);
+    let (result, ()) = tokio::join!(owner.run(release.clone()), async {
+        for round in (0..1000).take_while(|_| !is_purged()) {
+            let mut batch = Batch::new();
+            for number in (10 + round) * BATCH..(11 + round) * BATCH {
+                batch = batch.put(key(number), "1").delete(key(number - 10 * BATCH));
+            }
+            store.batch(batch).await.unwrap().await.unwrap();
+        }
+        release.cancel();
+    });
+    result.unwrap();
+    assert!(is_purged());
+}
+
+#[tokio::test(start_paused = true)]
+async fn standby_waits_for_space_on_its_disk() {
+    let world = World::new(0, 0.0);
+    let owner = member(&world, 0).take_over().await.unwrap();
+    let (store, release) = (owner.store(), CancellationToken::new());
+    let (result, ()) = tokio::join!(owner.run(release.clone()), async {
+        store.put(key(1), value(1)).await.unwrap().await.unwrap();
+        release.cancel();
+    });
+    result.unwrap();
+
+    let (mut standby, (requests, mut writes)) = (member(&world, 1), mpsc::channel(1));
+    let (disk, status) = (Arc::clone(&standby.copy), Arc::clone(&standby.status));
+    standby.copy = Arc::new(ReplicatedStore {
+        copy: Arc::clone(&disk),
+        requests,
+        deadline: Arc::new(Instant::now().into()),
+    });
+    let (next, ()) = tokio::join!(standby.take_over(), async {
+        let full = StoreError::DiskFull {
+            free_bytes: 0,
+            min_free_bytes: 1,
+        };
+        writes.recv().await.unwrap().reply.send(Err(full)).unwrap();
+        let Request { batch, reply } = writes.recv().await.unwrap();
+        assert!(status.get().problem.unwrap().starts_with("cannot write"));
+        reply.send(disk.batch(batch).await.map(drop)).unwrap();
+    });
+    assert_eq!(check_rows(&*next.unwrap().store()).await, 1);
 }
 
 #[tokio::test(start_paused = true)]
