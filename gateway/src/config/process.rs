@@ -192,6 +192,9 @@ pub struct StoreSettings {
     pub min_free_disk: u64,
     /// How long routes keep delivered messages.
     pub replay_window: Duration,
+    /// Whether the store is a copy of a cluster's log. Damage then makes it fail as a whole, so
+    /// that it is rebuilt and the loss is not replicated.
+    pub is_copy: bool,
 }
 
 /// A storage engine.
@@ -232,6 +235,7 @@ pub(super) fn store(root: &Section, data_dir: &Path, out: &mut Diagnostics) -> S
     }
     let path = table.path.as_deref().unwrap_or("store");
     StoreSettings {
+        is_copy: false,
         engine: table.engine,
         path: data_dir.join(path.strip_suffix(".redb").unwrap_or(path)),
         sync: table.sync,

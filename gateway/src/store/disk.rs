@@ -3,6 +3,7 @@
 use std::io;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::{Builder, JoinHandle};
 
@@ -29,7 +30,8 @@ const REQUEST_OVERHEAD_BYTES: usize = 256;
 /// A store on disk. A write resolves after its sync, so its commit token is already resolved.
 ///
 /// A row whose record turns out to be damaged is read with an empty value. Its owner then fails to
-/// decode it, and accounts for it like for any unreadable row.
+/// decode it, and accounts for it like for any unreadable row. In a copy of a cluster's log, all
+/// reads fail from then on instead.
 ///
 /// Dropping the store blocks until the queued writes have finished.
 #[derive(Debug)]
@@ -37,6 +39,7 @@ pub(super) struct DiskStore {
     reader: Reader,
     metrics: Arc<StoreMetrics>,
     capacity: Arc<Semaphore>,
+    is_damaged_copy: Arc<AtomicBool>,
     /// The writer's queue, and a channel whose end stops the check. `None` only during drop.
     channels: Option<(Sender<Request>, Sender<()>)>,
     threads: Vec<JoinHandle<()>>,
@@ -46,10 +49,14 @@ impl DiskStore {
     /// Recovers the store and starts its threads.
     pub(super) fn open(fs: Arc<dyn FileSystem>, config: WriterConfig) -> Result<Self, FolderError> {
         let metrics = Arc::clone(&config.metrics);
+        let (is_copy, is_damaged_copy) = (config.is_copy, Arc::<AtomicBool>::default());
         let options = Options {
             on_damage: Arc::new({
-                let metrics = Arc::clone(&metrics);
-                move |damage| report_damage(&metrics, damage)
+                let (metrics, is_damaged) = (Arc::clone(&metrics), Arc::clone(&is_damaged_copy));
+                move |damage| {
+                    is_damaged.fetch_or(is_copy && damage.kind.is_loss(), Ordering::Relaxed);
+                    report_damage(&metrics, damage);
+                }
             }),
             ..Options::default()
         };
@@ -72,6 +79,7 @@ impl DiskStore {
             reader,
             metrics,
             capacity: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
+            is_damaged_copy,
             channels: Some((queue, stop)),
             threads: vec![checker, writer],
         })
@@ -100,7 +108,11 @@ impl DiskStore {
     ) -> Result<T, StoreError> {
         let reader = self.reader.clone();
         let joined = spawn_blocking(move || read(&reader).map_err(io::Error::other)).await;
-        let result = joined.unwrap_or_else(|panic| Err(panic.into()));
+        let mut result = joined.unwrap_or_else(|panic| Err(panic.into()));
+        if self.is_damaged_copy.load(Ordering::Relaxed) {
+            let reason = "the local copy is damaged; check the disk, and restart to rebuild it";
+            result = Err(io::Error::other(reason));
+        }
         (result.map_err(StoreError::Io)).inspect_err(|error| self.metrics.record_error(error))
     }
 }

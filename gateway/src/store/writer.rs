@@ -39,6 +39,7 @@ pub(super) struct WriterConfig {
     pub(super) group_max_delay: Duration,
     pub(super) max_bytes: u64,
     pub(super) min_free_disk: u64,
+    pub(super) is_copy: bool,
     pub(super) metrics: Arc<StoreMetrics>,
 }
 
@@ -46,6 +47,7 @@ impl WriterConfig {
     pub(super) fn new(settings: &Settings, metrics: &MetricsScope) -> Self {
         Self {
             path: settings.path.clone(),
+            is_copy: settings.is_copy,
             group_operations: match settings.sync {
                 SyncMode::Each => 1,
                 SyncMode::Group | SyncMode::Off => GROUP_OPERATIONS,

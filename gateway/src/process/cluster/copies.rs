@@ -76,6 +76,7 @@ impl LocalCopies {
         let slot = |shard| Slot {
             settings: StoreSettings {
                 path: cluster.shard_folder(folder, shard),
+                is_copy: true,
                 ..config.store.clone()
             },
             salvage: Salvage::new(shard, folder, |parent| cluster.shard_folder(parent, shard)),

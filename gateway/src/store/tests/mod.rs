@@ -30,6 +30,7 @@ fn settings(engine: StoreEngine, folder: &std::path::Path) -> Settings {
         max_bytes: 1 << 30,
         min_free_disk: 0,
         replay_window: Duration::ZERO,
+        is_copy: false,
     }
 }
 
@@ -92,6 +93,35 @@ async fn data_survives_a_restart_and_files_are_private() {
 }
 
 /// Gateways with different data folders can have the same `store.path`.
+#[tokio::test]
+async fn damaged_row_is_empty_unless_the_store_is_a_copy_that_can_be_rebuilt() {
+    for is_copy in [false, true] {
+        let folder = tempfile::tempdir().unwrap();
+        let settings = Settings {
+            is_copy,
+            ..settings(StoreEngine::Log, folder.path())
+        };
+        let store = open(&settings);
+        store
+            .put("a".into(), "payload".into())
+            .await
+            .unwrap()
+            .await
+            .unwrap();
+        for entry in std::fs::read_dir(&settings.path).unwrap() {
+            let path = entry.unwrap().path();
+            let mut file = std::fs::read(&path).unwrap();
+            if let Some(at) = file.windows(7).position(|part| part == b"payload") {
+                file[at] ^= 1;
+                std::fs::write(path, file).unwrap();
+            }
+        }
+        let row = store.get("a".into()).await;
+        assert_eq!(row.ok(), (!is_copy).then_some(Some(Bytes::new())));
+        assert_eq!(store.stats().await.is_err(), is_copy);
+    }
+}
+
 #[tokio::test]
 async fn store_has_only_one_writer() {
     let folder = tempfile::tempdir().unwrap();
