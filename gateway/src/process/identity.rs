@@ -252,6 +252,9 @@ fn check_readable(path: &Path) -> Result<(), IdentityError> {
     Ok(())
 }
 
+/// The file in `data_dir` that has the gateway's ID.
+const ID_FILE: &str = "gateway.id";
+
 /// Returns the gateway's ID, which is part of its default client IDs and consumer names.
 ///
 /// The ID is the first eight bytes of the fingerprint of the gateway's first key. It is saved as
@@ -266,7 +269,7 @@ pub(crate) fn gateway_id(
     fingerprint: Fingerprint,
     is_new_key: bool,
 ) -> Result<GatewayId, IdentityError> {
-    let path = data_dir.join("gateway.id");
+    let path = data_dir.join(ID_FILE);
     let io = |source| IdentityError::Io {
         path: path.clone(),
         source,
@@ -282,7 +285,17 @@ pub(crate) fn gateway_id(
     }
     let mut id = [0; 8];
     id.copy_from_slice(&fingerprint.as_bytes()[..8]);
-    let text = format!("{:016x}\n", u64::from_be_bytes(id));
+    save_gateway_id(data_dir, GatewayId(id))?;
+    Ok(GatewayId(id))
+}
+
+/// Makes `id` the result of later calls of [`gateway_id`].
+///
+/// # Errors
+/// Fails if the file cannot be written, unless the disk is full.
+pub(crate) fn save_gateway_id(data_dir: &Path, id: GatewayId) -> Result<(), IdentityError> {
+    let path = data_dir.join(ID_FILE);
+    let text = format!("{:016x}\n", u64::from_be_bytes(id.0));
     let saved = tempfile::NamedTempFile::new_in(data_dir).and_then(|mut file| {
         std::io::Write::write_all(&mut file, text.as_bytes())?;
         file.as_file().sync_all()?;
@@ -290,7 +303,10 @@ pub(crate) fn gateway_id(
     });
     // A full disk must not prevent the start. The next start derives the same ID and tries again.
     match saved {
-        Err(error) if error.kind() != std::io::ErrorKind::StorageFull => Err(io(error)),
-        Ok(_) | Err(_) => Ok(GatewayId(id)),
+        Err(error) if error.kind() != std::io::ErrorKind::StorageFull => Err(IdentityError::Io {
+            path,
+            source: error,
+        }),
+        Ok(_) | Err(_) => Ok(()),
     }
 }

@@ -27,7 +27,7 @@ use crate::config::{Config, HANDOVER_TIMEOUT, Placement};
 use crate::process::resources::{Resources, TopologyParts, warn_unused_sockets};
 use crate::process::sockets::Sockets;
 use crate::process::watch::CounterWatch;
-use crate::process::{RunError, fatal, storage, storage_failure};
+use crate::process::{RunError, fatal, identity, storage, storage_failure};
 use crate::topology::Topology;
 use crate::topology::drain::DrainReport;
 use crate::topology::state::GatewayState;
@@ -306,6 +306,11 @@ impl RunningShard {
             false => labels::derive_id(&cluster.name, process.fingerprint()),
         };
         let gateway_id = labels::check(&**store, initial_id, cluster.shards.get()).await?;
+        if is_alone && gateway_id != initial_id {
+            // The gateway needs this ID if it leaves the cluster with its copy.
+            let saved = identity::save_gateway_id(&config.gateway.data_dir, gateway_id);
+            saved.map_err(storage_failure)?;
+        }
         let storage = storage::load(config, Arc::clone(store), resources.failed.clone()).await;
         if index != PRIMARY_SHARD {
             let (lease, hand_over) = (cluster.lease.get(), &ownership.hand_over);

@@ -202,6 +202,8 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
         assert!(!is_ok && output.contains(difference), "{output}");
     }
     second.configure(&key, &servers, CLUSTER);
+    let id_file = |site: &Site| site.folder.path().join("data/gateway.id");
+    std::fs::write(id_file(&second), "0123456789abcdef").unwrap();
     let mut standby = second.start("CLU001").await;
     assert_eq!(second.status().await["state"], "standby");
     assert!(!second.command(&["status", "--ready"]).await.0);
@@ -224,6 +226,8 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
     let mut reader = Client::connect(second.mqtt, "reader").await;
     assert_eq!(reader.next_message().await.unwrap(), b"old");
     TcpStream::connect(("127.0.0.1", extra)).await.unwrap();
+    let ids = [&first, &second].map(|site| std::fs::read(id_file(site)).unwrap());
+    assert_eq!(ids[0], ids[1]);
     let is_banned = || async { second.command(&["bans"]).await.1.find("thief") };
     assert!(eventually_some(is_banned, TIMEOUT).await.is_some());
 
