@@ -81,11 +81,41 @@ pub trait ShardDialer: Send + Sync + fmt::Debug {
     }
 }
 
+/// The queues of the offered services, by shard and name.
+type Services = Mutex<HashMap<(usize, String), mpsc::Sender<Channel>>>;
+
+/// The receiver of a service's channels. Dropping it withdraws the offer, and ends the channels
+/// that have not been received.
+#[derive(Debug)]
+pub struct ServiceListener {
+    channels: mpsc::Receiver<Channel>,
+    services: Arc<Services>,
+}
+
+impl ServiceListener {
+    /// Waits for the next channel. Returns `None` if a later offer has replaced this one.
+    ///
+    /// # Cancel safety
+    /// This method is cancel safe.
+    pub async fn recv(&mut self) -> Option<Channel> {
+        self.channels.recv().await
+    }
+}
+
+impl Drop for ServiceListener {
+    fn drop(&mut self) {
+        // A sender that has reserved a slot can still queue a channel. That channel stays open for
+        // as long as any sender of the queue exists.
+        self.channels.close();
+        self.services.lock().retain(|_, sender| !sender.is_closed());
+    }
+}
+
 /// The services of the shards that this process runs, and the way to those of other processes.
 #[derive(Debug)]
 pub struct ShardNetwork {
     shards: usize,
-    services: Mutex<HashMap<(usize, String), mpsc::Sender<Channel>>>,
+    services: Arc<Services>,
     dialer: OnceLock<Arc<dyn ShardDialer>>,
 }
 
@@ -95,7 +125,7 @@ impl ShardNetwork {
     pub fn new(shards: usize) -> Arc<Self> {
         Arc::new(Self {
             shards,
-            services: Mutex::default(),
+            services: Arc::default(),
             dialer: OnceLock::new(),
         })
     }
@@ -117,22 +147,21 @@ impl ShardNetwork {
         self.shards
     }
 
-    /// Offers a service until the receiver is dropped. This replaces an earlier offer.
+    /// Offers a service until the listener is dropped. This replaces an earlier offer.
     #[must_use]
-    pub fn listen(&self, shard: usize, service: &str) -> mpsc::Receiver<Channel> {
-        let (sender, receiver) = mpsc::channel(BACKLOG);
-        let mut services = self.services.lock();
-        services.retain(|_, sender| !sender.is_closed());
-        services.insert((shard, service.to_owned()), sender);
-        receiver
+    pub fn listen(&self, shard: usize, service: &str) -> ServiceListener {
+        let ((sender, channels), services) = (mpsc::channel(BACKLOG), Arc::clone(&self.services));
+        services.lock().insert((shard, service.to_owned()), sender);
+        ServiceListener { channels, services }
     }
 
-    /// Returns the queue of a service that this process offers.
+    /// Returns the queue of a service that this process offers. Do not keep it after sending.
     #[must_use]
     pub fn service(&self, shard: usize, service: &str) -> Option<mpsc::Sender<Channel>> {
-        let services = self.services.lock();
-        let sender = services.get(&(shard, service.to_owned()));
-        sender.filter(|sender| !sender.is_closed()).cloned()
+        self.services
+            .lock()
+            .get(&(shard, service.to_owned()))
+            .cloned()
     }
 
     /// Opens a channel to a service, waiting for as long as no gateway offers it.
@@ -167,6 +196,18 @@ mod tests {
         // SHA-256 of "abc" starts with 0xba7816bf (FIPS 180-4).
         assert_eq!(shard_of(b"abc", 64), 0x3f);
         assert_eq!(shard_of(b"abc", 7), 0xba78_16bf % 7);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn channel_ends_if_it_is_queued_just_after_its_service_has_stopped() {
+        let network = ShardNetwork::new(1);
+        let listener = network.listen(0, "echo");
+        let slot = network.service(0, "echo").unwrap().try_reserve_owned();
+        drop(listener);
+        let (mut ours, theirs) = tokio::io::duplex(1);
+        slot.unwrap().send(Box::new(theirs));
+        let ended = tokio::time::timeout(RETRY_DELAY, ours.read_u8()).await;
+        ended.unwrap().unwrap_err();
     }
 
     #[tokio::test(start_paused = true)]

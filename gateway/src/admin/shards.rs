@@ -19,12 +19,12 @@ use futures_util::StreamExt as _;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use serde::Deserialize;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use weida_bridge::cluster::{Channel, PRIMARY_SHARD, ShardNetwork};
+use weida_bridge::cluster::{Channel, PRIMARY_SHARD, ServiceListener, ShardNetwork};
 
 use super::access::{AccessControl, Caller};
 use super::listener::{CONNECTION_LIFETIME, ClientInfo};
@@ -310,7 +310,7 @@ async fn run_for_caller(
 }
 
 /// Accepts the channels of a service as HTTP connections.
-struct ChannelListener(mpsc::Receiver<Channel>);
+struct ChannelListener(ServiceListener);
 
 impl axum::serve::Listener for ChannelListener {
     type Io = Channel;

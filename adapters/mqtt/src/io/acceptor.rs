@@ -10,10 +10,9 @@ use std::sync::Arc;
 
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::mpsc;
 use tracing::warn;
 use weida_bridge::adapter::InheritedSocket;
-use weida_bridge::cluster::Channel;
+use weida_bridge::cluster::{Channel, ServiceListener};
 use weida_net::configure_socket;
 
 use super::relay::ShardEnd;
@@ -30,7 +29,7 @@ pub(super) enum Acceptor {
     Tcp(TcpListener),
     /// The file is `None` for an inherited socket, which this process does not remove.
     Unix(UnixListener, Option<SocketFile>),
-    Shard(Arc<ShardEnd>, mpsc::Receiver<Channel>),
+    Shard(Arc<ShardEnd>, ServiceListener),
 }
 
 /// A new connection.

@@ -13,12 +13,11 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, timeout};
 use tracing::{debug, warn};
 use weida_bridge::BoxFuture;
-use weida_bridge::cluster::Channel;
+use weida_bridge::cluster::{Channel, ServiceListener};
 
 use super::MeshState;
 use super::delivery::{self, DeliveryState};
@@ -61,7 +60,7 @@ struct RemoteOwner {
 }
 
 /// Serves the latest channel of each shard until the mesh stops.
-pub(super) async fn accept(mesh: Arc<MeshState>, mut channels: mpsc::Receiver<Channel>) {
+pub(super) async fn accept(mesh: Arc<MeshState>, mut channels: ServiceListener) {
     let mut senders = Vec::from_iter((0..mesh.network.shards()).map(|_| RemoteOwner::default()));
     let (mut greetings, mut tasks) = (FuturesUnordered::new(), JoinSet::new());
     loop {

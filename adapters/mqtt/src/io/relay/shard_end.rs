@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::cluster::{Channel, ShardNetwork, shard_of};
+use weida_bridge::cluster::{ServiceListener, ShardNetwork, shard_of};
 
 use super::{with_more_handshakes, without_rates};
 use crate::config::Limits;
@@ -53,7 +53,7 @@ impl ShardEnd {
     }
 
     /// Offers the listener to the front ends.
-    pub(in crate::io) fn listen(&self) -> mpsc::Receiver<Channel> {
+    pub(in crate::io) fn listen(&self) -> ServiceListener {
         self.network.listen(self.index, &self.service)
     }
 

@@ -1,5 +1,6 @@
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use weida_bridge::cluster::ServiceListener;
 use weida_cluster::{GatewayStatus, ShardStatus};
 
 use super::*;
@@ -42,7 +43,7 @@ impl Gateway {
 }
 
 /// Returns a gateway, the owner of its shard 0, and the backlog of a service there.
-async fn pair() -> (Gateway, Gateway, mpsc::Receiver<Channel>) {
+async fn pair() -> (Gateway, Gateway, ServiceListener) {
     let identity = Identity::generate().unwrap();
     let (client, owner) = tokio::join!(Gateway::start(&identity), Gateway::start(&identity));
     client.set_owner(Some(&owner));
@@ -136,7 +137,7 @@ async fn both_ends_must_have_the_key_of_the_cluster() {
         let requester = stranger.transport.runtime.requester(tls);
         requester.connect(&url).await.unwrap_err();
     }
-    assert!(service.try_recv().is_err());
+    assert!(service.recv().now_or_never().is_none());
 }
 
 #[test]
