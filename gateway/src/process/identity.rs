@@ -301,7 +301,7 @@ pub(crate) fn save_gateway_id(data_dir: &Path, id: GatewayId) -> Result<(), Iden
         file.as_file().sync_all()?;
         Ok(file.persist(&path)?)
     });
-    // A full disk must not prevent the start. The next start derives the same ID and tries again.
+    // A full disk must not prevent the start. The next start tries again.
     match saved {
         Err(error) if error.kind() != std::io::ErrorKind::StorageFull => Err(IdentityError::Io {
             path,

@@ -529,6 +529,7 @@ impl Egress {
             tracker: Some(&tracker),
             wakes: Some(wakes),
             is_retained: retained,
+            is_at_most_once: !reliable && !route.is_request,
             order_key: reliable.then_some(delivery.key ^ self.key_salt),
             ..PublishContext::default()
         };

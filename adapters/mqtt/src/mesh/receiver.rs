@@ -139,6 +139,8 @@ struct InboundChannel {
     failures: FxHashMap<u64, (ForwardResult, u64)>,
     /// The keys of `failures`, oldest first.
     failure_order: VecDeque<u64>,
+    /// Whether a missing listener group has been logged.
+    has_missed_group: bool,
     output: FrameBuffer,
 }
 
@@ -156,6 +158,7 @@ impl InboundChannel {
             waiting: FuturesUnordered::new(),
             failures: FxHashMap::default(),
             failure_order: VecDeque::new(),
+            has_missed_group: false,
             output: FrameBuffer::default(),
         }
     }
@@ -282,7 +285,16 @@ impl InboundChannel {
         let Some(index) = self.group(&frame.group) else {
             // A reload may be about to add the group here, and it needs all retained messages.
             let result = match frame.message.version {
-                Some(_) => ForwardResult::Unknown,
+                Some(_) => {
+                    if !std::mem::replace(&mut self.has_missed_group, true) {
+                        warn!(
+                            group = %frame.group,
+                            "refusing retained messages of an unknown listener group; use the \
+                             same configuration on all gateways"
+                        );
+                    }
+                    ForwardResult::Unknown
+                }
                 None => ForwardResult::NoSubscriber,
             };
             return self.finish(key, result, JournalToken::COMMITTED);

@@ -119,6 +119,8 @@ pub(crate) struct PublishContext<'a> {
     pub(crate) scope: Scope<'a>,
     /// Whether the message was retained here, so that the other shards must retain it too.
     pub(crate) is_retained: bool,
+    /// See [`Forward::is_at_most_once`].
+    pub(crate) is_at_most_once: bool,
     /// The client that published a retained message.
     pub(crate) publisher: Option<&'a ClientLogin>,
     /// See [`Forward::order_key`].

@@ -27,7 +27,7 @@ use self::interest::Interest;
 pub(crate) use self::interest::{FilterChange, ShareLoad};
 use self::link::{Completion, Link};
 pub(crate) use self::link::{Forward, ForwardMode, ForwardResult, Forwarded};
-use super::{FanOut, Message, PublishContext, QueueOutcome, ShareGroup};
+use super::{FanOut, Message, PublishContext, ShareGroup};
 use crate::codec::{QoS, TopicFilter};
 use crate::config::ShareStrategy;
 
@@ -297,6 +297,7 @@ impl RemoteGroup {
             mode,
             origin: None,
             is_retained: false,
+            is_at_most_once: false,
             publisher: None,
             order_key: None,
             is_exclusive: false,
@@ -372,16 +373,6 @@ impl RemoteGroup {
                 continue;
             }
             let completion = match fan_out.context.tracker {
-                // An at-most-once route neither waits for a shard without an owner, nor fills the
-                // queue that other publishers need.
-                Some(tracker) if !is_up && !tracker.backpressure => {
-                    if link.is_congested() && !forward.is_retained {
-                        tracker.record(QueueOutcome::Dropped);
-                        continue;
-                    }
-                    tracker.record(QueueOutcome::Sent);
-                    None
-                }
                 Some(tracker) => {
                     let is_shared = forward.audience.has_assigned_shares();
                     Some(Completion::Ticket(tracker.forwarding(is_shared)))
@@ -423,6 +414,7 @@ impl RemoteGroup {
             },
             origin: context.origin,
             is_retained: context.is_retained,
+            is_at_most_once: context.is_at_most_once,
             publisher: context.publisher.cloned(),
             order_key: context.order_key.filter(|_| !context.is_retained),
             is_exclusive: false,

@@ -601,6 +601,22 @@ async fn at_most_once_route_does_not_wait_for_a_shard_without_an_owner() {
     assert_eq!(consume(&mut reader, 4).await, [0, 1, 2, 3]);
     cluster.kill_shard(1).await;
     assert_eq!(consume(&mut reader, 16).await, Vec::from_iter(4..20));
+
+    // More than the queue for a shard can hold. Clients must still be able to use it.
+    reader.disconnect(ReasonCode::Success).await;
+    let mut large = envelope("t", &vec![0; 512 << 10]);
+    large.at_most_once = true;
+    for _ in 0..200 {
+        probe.push(large.clone()).await;
+    }
+    let outcome = probe.push(large).await;
+    assert!(
+        matches!(outcome, Outcome::Published { dropped: 1, .. }),
+        "{outcome:?}"
+    );
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    publisher.publish("t", &[1], QoS::AtLeastOnce).await;
+    publisher.ping().await;
 }
 
 #[tokio::test]

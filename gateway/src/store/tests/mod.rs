@@ -92,7 +92,6 @@ async fn data_survives_a_restart_and_files_are_private() {
     }
 }
 
-/// Gateways with different data folders can have the same `store.path`.
 #[tokio::test]
 async fn damaged_row_is_empty_unless_the_store_is_a_copy_that_can_be_rebuilt() {
     for is_copy in [false, true] {
@@ -122,6 +121,7 @@ async fn damaged_row_is_empty_unless_the_store_is_a_copy_that_can_be_rebuilt() {
     }
 }
 
+/// Gateways with different data folders can have the same `store.path`.
 #[tokio::test]
 async fn store_has_only_one_writer() {
     let folder = tempfile::tempdir().unwrap();

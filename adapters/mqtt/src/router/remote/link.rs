@@ -20,6 +20,9 @@ use super::{Audience, Exchange, ExchangeId};
 use crate::auth::ClientLogin;
 use crate::codec::{Publish, QoS};
 
+/// The size up to which at-most-once routes may fill the queue while the shard is unreachable. Their
+/// retained messages then wait, and the others are dropped.
+const AT_MOST_ONCE_BYTES: usize = 16 << 20;
 /// The size of the queue at which publishers pause.
 const CONGESTED_BYTES: usize = 32 << 20;
 /// The size of the queue at which it accepts no more messages.
@@ -39,6 +42,8 @@ pub(crate) struct Forward {
     pub(crate) origin: Option<u64>,
     /// Whether the shard must retain the message.
     pub(crate) is_retained: bool,
+    /// Whether it comes from a route that may lose it, and so need not wait for an absent shard.
+    pub(crate) is_at_most_once: bool,
     /// The client that published a retained message.
     pub(crate) publisher: Option<ClientLogin>,
     /// If a message with this key is not delivered, the following ones must not overtake its retry.
@@ -237,8 +242,17 @@ impl Link {
     }
 
     /// Queues a message. If the queue is full, the result is [`ForwardResult::Unknown`].
-    pub(super) fn push(&self, forward: Forward, completion: Option<Completion>) {
+    pub(super) fn push(&self, forward: Forward, mut completion: Option<Completion>) {
         let mut state = self.state.lock();
+        if forward.is_at_most_once && !self.is_up() {
+            let mut finish = |result| completion.take().map(|done| done.finish(result, None));
+            if state.bytes < AT_MOST_ONCE_BYTES {
+                finish(ForwardResult::Sent);
+            } else if !forward.is_retained {
+                finish(ForwardResult::Full);
+                return;
+            }
+        }
         if state.bytes >= CONGESTED_BYTES
             && let Some(Completion::Waiter(part)) = &completion
         {
@@ -348,13 +362,7 @@ impl Link {
         for (sequence, entry) in &mut state.entries {
             if !entry.forward.is_reliable() {
                 dropped.push(*sequence);
-            } else if matches!(
-                entry.forward.mode,
-                ForwardMode::Routed {
-                    backpressure: false,
-                    ..
-                }
-            ) {
+            } else if entry.forward.is_at_most_once {
                 if let Some(completion) = entry.completion.take() {
                     completion.finish(ForwardResult::Sent, None);
                 }

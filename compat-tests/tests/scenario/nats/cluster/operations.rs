@@ -242,8 +242,13 @@ async fn single_gateway_moves_into_a_cluster_and_a_standby_with_its_key_takes_ov
 
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_and_new_standbys_rebuild_the_store_from_a_compacted_log() {
+    rebuild_from_a_compacted_log(NatsVersion::V2_11).await;
+    rebuild_from_a_compacted_log(NatsVersion::Current).await;
+}
+
+async fn rebuild_from_a_compacted_log(version: NatsVersion) {
     const CLUSTER: &str = "[cluster]\nname = 'plant'\nbroker = 'nats'\nreplicas = 1\nlease = '10s'";
-    let servers = [NatsServer::start(NatsVersion::V2_11).await];
+    let servers = [NatsServer::start(version).await];
     let nats = NatsClient::connect(&servers[0]).await;
     let stream_state = async |key: &str| {
         let info = nats.api_request("STREAM.INFO.WEIDA_CLUSTER_plant", json!({}));
