@@ -193,9 +193,10 @@ async fn pull(
     let listener = runtime.listener();
     let puller = listener.puller(path)?;
     let _binding = listener.bind_quic(address, tls.clone()).await?;
+    // Transfers are read concurrently, because that of a killed gateway stays open until the idle
+    // timeout. The tasks must outlive the connections: dropping an unread transfer rejects it.
+    let mut transfers = JoinSet::new();
     let receive = async {
-        // Concurrently, because the transfer of a killed gateway stays open until the idle timeout.
-        let mut transfers = JoinSet::new();
         while let Ok(transfer) = puller.recv().await {
             transfers.spawn(report_arrival(transfer, flows.clone()));
             while transfers.try_join_next().is_some() {}
