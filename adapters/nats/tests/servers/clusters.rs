@@ -7,26 +7,25 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
+use weida_bridge::metrics::BROKER_CONNECTS;
 use weida_bridge::{MemoryRouteTable, Outcome};
-use weida_nats::metrics::LAME_DUCK;
 use weida_testkit::eventually;
 
 use crate::fixture::{
     Fixture, Server, TIMEOUT, TestClient, Version, cluster_config, connect_client, durable,
     envelope, push, stream, stream_sink, stream_source,
 };
-use crate::with_both;
-
-with_both! {
-    killing_stream_leaders_loses_no_message;
-}
 
 const ROUNDS: usize = 3;
 const MESSAGES: usize = 500;
 
-async fn killing_stream_leaders_loses_no_message(version: Version) {
-    let lame_duck_config = "lame_duck_duration: 30s\nlame_duck_grace_period: 1s";
-    let mut servers = Server::start_cluster(version, 3, lame_duck_config).await;
+/// This needs a current server. When its leader is killed, a stream on nats-server 2.9.10 can lose
+/// messages that it has acknowledged.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn killing_stream_leaders_loses_no_message() {
+    // The grace period outlasts the test, so the server never closes a connection itself.
+    let lame_duck_config = "lame_duck_duration: 600s\nlame_duck_grace_period: 300s";
+    let mut servers = Server::start_cluster(Version::Current, 3, lame_duck_config).await;
     let urls: Vec<String> = servers.iter().map(Server::url).collect();
     let client = TestClient(async_nats::connect(urls).await.unwrap());
     for name in ["IN", "OUT"] {
@@ -93,15 +92,9 @@ async fn assert_consumer_moves_to_another_server(servers: &[Server]) {
         .with("ack_wait = '2s'")
         .with("start = 'new'");
     let broker = cluster_config(servers);
-    let start = || Fixture::with_source(&broker, stream_source("in", from.clone()));
-    // Creating the consumer can time out during an election, which moves the source off the first
-    // server. So start again once the consumer exists.
-    let (creator, _probe) = start();
-    creator.wait_connected("in").await;
-    wait_until_replicated(client, "moves").await;
-    creator.stop().await;
-    let (fixture, probe) = start();
+    let (fixture, probe) = Fixture::with_source(&broker, stream_source("in", from));
     fixture.wait_connected("in").await;
+    wait_until_replicated(client, "moves").await;
     let sends = |numbers: Range<usize>| {
         stream::iter(numbers).for_each_concurrent(8, move |number| async move {
             client
@@ -110,7 +103,8 @@ async fn assert_consumer_moves_to_another_server(servers: &[Server]) {
         })
     };
     tokio::join!(sends(0..MESSAGES / 2), servers[0].lame_duck());
-    let has_moved = || fixture.count(&LAME_DUCK) == 1;
+    // A request that fails during an election can move the source before the announcement does.
+    let has_moved = || fixture.count(&BROKER_CONNECTS) > 1;
     assert!(eventually(has_moved, TIMEOUT).await);
     sends(MESSAGES / 2..MESSAGES).await;
     client.wait_for_ack_pending("IN", "moves", 0).await;
