@@ -48,6 +48,9 @@ struct LinkPosition {
     /// The messages up to `sequence` that have a copy on its way to another shard. The sender's
     /// queue bounds their number.
     unfinished: FxHashSet<u64>,
+    /// The last message with the result [`ForwardResult::Unknown`]. If this or an earlier message
+    /// is repeated, it may not have been delivered.
+    last_unknown: u64,
 }
 
 /// The current owner of another shard.
@@ -250,8 +253,11 @@ impl InboundChannel {
 
     fn poll_results(&mut self, cx: &mut Context<'_>) {
         while let Poll::Ready(Some((key, progress))) = self.waiting.poll_next_unpin(cx) {
-            if let DeliveryState::Done(_, commit) = progress {
+            if let DeliveryState::Done(result, commit) = progress {
                 let mut position = self.position.lock();
+                if result == ForwardResult::Unknown {
+                    position.last_unknown = position.last_unknown.max(key.sequence);
+                }
                 position.unfinished.remove(&key.sequence);
                 position.commit = position.commit.max(commit);
             }
@@ -276,7 +282,11 @@ impl InboundChannel {
         let key = MessageKey { sequence, topic };
         if sequence <= position.sequence && !is_routed && !position.unfinished.remove(&sequence) {
             // The result was lost with the previous channel.
-            return self.finish(key, ForwardResult::Delivered, position.commit);
+            let result = match sequence <= position.last_unknown {
+                true => ForwardResult::Unknown,
+                false => ForwardResult::Delivered,
+            };
+            return self.finish(key, result, position.commit);
         }
         position.sequence = position.sequence.max(sequence);
         if let Some(failure) = self.blocking_failure(&frame, topic) {
@@ -293,6 +303,7 @@ impl InboundChannel {
                              same configuration on all gateways"
                         );
                     }
+                    position.last_unknown = position.last_unknown.max(sequence);
                     ForwardResult::Unknown
                 }
                 None => ForwardResult::NoSubscriber,

@@ -650,6 +650,36 @@ async fn retained_message_is_not_acknowledged_while_a_shard_lacks_its_listener_g
 }
 
 #[tokio::test]
+async fn refused_message_is_not_acknowledged_after_its_result_was_lost() {
+    let mut cluster = TestCluster::without_owners(persistent_config(), 2).await;
+    let mut config = cluster.config.clone();
+    config.listeners[0].options.mqtt.group = "other".into();
+    cluster
+        .start_shard_with(1, &config, MemoryRouteTable::new())
+        .await;
+    let service = || cluster.network.service(1, "mqtt/mesh");
+    eventually("shard 1 accepts channels", || service().is_some()).await;
+    let service = service().unwrap();
+    let mut intercepted = cluster.network.listen(1, "mqtt/mesh");
+    cluster.start_shard(0).await;
+    let mut publisher = cluster.client_on(0, "publisher").await;
+    let mut publish = message("t", b"1", QoS::AtLeastOnce);
+    publish.retain = true;
+    publisher.publish_with(publish).await;
+
+    // The first channel carries the message to shard 1, but nothing back.
+    let mut sender = intercepted.recv().await.unwrap();
+    let (mut receiver, channel) = duplex(1 << 16);
+    service.send(Box::new(channel)).await.unwrap();
+    let one_way = timeout(QUIET_PERIOD, copy(&mut sender, &mut receiver));
+    one_way.await.unwrap_err();
+    drop((sender, receiver));
+    let channel = intercepted.recv().await.unwrap();
+    service.send(channel).await.unwrap();
+    publisher.assert_silent_for(QUIET_PERIOD).await;
+}
+
+#[tokio::test]
 async fn queue_of_a_member_that_has_left_survives_a_handover_before_it_can_move() {
     let mut cluster = start(2).await;
     offline_subscriber(&cluster, 0, "$share/g/t").await;
