@@ -53,6 +53,10 @@ pub enum Outcome {
     Unavailable,
     /// The connection ended with the message in flight, so it may or may not have arrived.
     Indeterminate,
+    /// The destination refused the message, and its answer does not say whether the message or the
+    /// destination is at fault. Only sinks report this. The route decides from the outcomes of
+    /// other messages, as `docs/delivery.md` describes.
+    Uncertain,
 }
 
 /// A description of a failure for operators. It names the object and quotes the peer.
@@ -83,7 +87,8 @@ impl Outcome {
             | Self::Filtered
             | Self::Expired
             | Self::Unavailable
-            | Self::Indeterminate => None,
+            | Self::Indeterminate
+            | Self::Uncertain => None,
         }
     }
 

@@ -98,7 +98,7 @@ impl Counters {
                 return self.filtered += messages;
             }
             Outcome::Expired => return self.expired += messages,
-            Outcome::Unavailable => return self.requeued += messages,
+            Outcome::Unavailable | Outcome::Uncertain => return self.requeued += messages,
             Outcome::DeadLettered(cause) => return self.dead_lettered.0[cause.index()] += messages,
             Outcome::Published { .. } => DropCause::QueueFull,
             Outcome::Refused(refusal) => refusal.cause(),

@@ -41,6 +41,7 @@ pub struct Delivery {
 /// | `Unavailable`, or `Refused` for a limit | retries with backoff, without a limit |
 /// | no subscriber, unknown endpoint | follows `on_unroutable` |
 /// | any other `Refused` or `Dropped` | dead-letters the message |
+/// | `Uncertain` | retries, and dead-letters the message if others show that it is at fault |
 /// | `Indeterminate` | resends it, and dead-letters it if connections keep failing on it |
 ///
 /// The route sends several messages of one key at once. To keep them in order, a sink sends them as
@@ -133,6 +134,19 @@ impl Completer {
         let reason = Some(reason.into());
         self.ends.engine().update(|shared, now| {
             shared.core.complete(id, outcome, reason, now);
+        });
+    }
+
+    /// Takes back deliveries that were in flight when the gateway itself closed the connection, for
+    /// example after a protocol error in the other direction.
+    ///
+    /// The route resends them as after [`Outcome::Indeterminate`], but does not suspect them of
+    /// having ended the connection. The route is locked while `ids` is iterated.
+    pub fn interrupt(&self, ids: impl IntoIterator<Item = DeliveryId>) {
+        self.ends.engine().update(|shared, now| {
+            for id in ids {
+                shared.core.interrupt(id, now);
+            }
         });
     }
 

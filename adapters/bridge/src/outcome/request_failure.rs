@@ -51,6 +51,7 @@ impl RequestFailure {
             | Outcome::Dropped(_)
             | Outcome::DeadLettered(_)
             | Outcome::Filtered
+            | Outcome::Uncertain
             | Outcome::Published { copies: 0, .. } => Self::Rejected,
             Outcome::Indeterminate => Self::Indeterminate,
             Outcome::Reply(reply) => reply.failure.unwrap_or(Self::NoReply),

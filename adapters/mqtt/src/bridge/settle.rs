@@ -42,7 +42,8 @@ fn rejection(outcome: &Outcome) -> PublishVerdict {
         | Outcome::Filtered
         | Outcome::Expired
         | Outcome::Unavailable
-        | Outcome::Indeterminate => DropCause::Internal,
+        | Outcome::Indeterminate
+        | Outcome::Uncertain => DropCause::Internal,
     };
     match cause {
         DropCause::NoSubscriber | DropCause::Unroutable => PublishVerdict::NoSubscribers,

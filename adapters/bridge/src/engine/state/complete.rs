@@ -49,6 +49,7 @@ pub(crate) const fn classify(outcome: &Outcome) -> OutcomeClass {
         | Outcome::Published { copies: 1.., .. } => OutcomeClass::Delivered,
         Outcome::Filtered | Outcome::Expired | Outcome::DeadLettered(_) => OutcomeClass::Removed,
         Outcome::Unavailable
+        | Outcome::Uncertain
         | Outcome::Published { dropped: 1.., .. }
         | Outcome::Dropped(DropCause::Shutdown)
         | Outcome::Refused(Refusal::QueueFull | Refusal::LimitExceeded(_))
@@ -81,7 +82,7 @@ pub(crate) const fn action(outcome: &Outcome, at_most_once: bool) -> AckAction {
         | Outcome::DeadLettered(_) => AckAction::Acknowledge,
         Outcome::Refused(_) | Outcome::Expired => AckAction::Reject,
         Outcome::Indeterminate if at_most_once => AckAction::Acknowledge,
-        Outcome::Unavailable | Outcome::Indeterminate => AckAction::Requeue,
+        Outcome::Unavailable | Outcome::Indeterminate | Outcome::Uncertain => AckAction::Requeue,
         Outcome::Dropped(cause) => match cause {
             // A drop policy that the operator configured.
             DropCause::QueueFull
@@ -205,8 +206,7 @@ impl RouteCore {
         }
     }
 
-    /// Takes back the deliveries of the sinks of all configurations up to `up_to`. The messages may
-    /// have arrived, but this does not count as a connection loss against them.
+    /// Interrupts the deliveries of the sinks of all configurations up to `up_to`.
     pub(crate) fn abandon_deliveries(&mut self, up_to: u64, now: Instant) {
         let is_abandoned =
             |entry: &Entry| matches!(entry.state, State::InFlight { epoch, .. } if epoch <= up_to);
@@ -215,18 +215,29 @@ impl RouteCore {
             return;
         }
         for index in self.select(is_abandoned) {
-            let key = self.entries[index].key;
-            self.leave_sink(index, false, now);
-            self.counters.indeterminate += 1;
-            self.entries[index].attempts += 1;
-            self.entries[index].may_have_arrived = true;
-            if self.is_final(index, OutcomeClass::Indeterminate) {
-                self.finish(index, Outcome::Indeterminate, now);
-            } else {
-                self.retry(index, None, now);
+            if let Some(State::InFlight { serial, .. }) = self.entries.get(index).map(|e| e.state) {
+                self.interrupt(DeliveryId { serial, index }, now);
             }
-            self.refresh_key(key, now);
         }
+    }
+
+    /// Takes back a delivery. The message may have arrived, but this does not count as a connection
+    /// loss against it.
+    pub(crate) fn interrupt(&mut self, id: DeliveryId, now: Instant) {
+        if !self.is_pending(id) {
+            return;
+        }
+        let (index, key) = (id.index, self.entries[id.index].key);
+        self.leave_sink(index, false, now);
+        self.counters.indeterminate += 1;
+        self.entries[index].attempts += 1;
+        self.entries[index].may_have_arrived = true;
+        if self.is_final(index, OutcomeClass::Indeterminate) {
+            self.finish(index, Outcome::Indeterminate, now);
+        } else {
+            self.retry(index, None, now);
+        }
+        self.refresh_key(key, now);
     }
 
     /// Updates the counters for an entry that is no longer in flight. The caller requeues or

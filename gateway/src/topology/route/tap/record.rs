@@ -193,7 +193,7 @@ impl Ending {
             Outcome::Dropped(cause) => failed(TapOutcome::Dropped, *cause),
             Outcome::DeadLettered(cause) => failed(TapOutcome::DeadLettered, *cause),
             Outcome::Expired => Self::plain(TapOutcome::Expired),
-            Outcome::Unavailable => Self::plain(TapOutcome::Returned),
+            Outcome::Unavailable | Outcome::Uncertain => Self::plain(TapOutcome::Returned),
             Outcome::Indeterminate => Self::plain(TapOutcome::Unconfirmed),
         }
     }
