@@ -142,6 +142,9 @@ pub struct SourceCaps {
     pub prefixes: Vec<String>,
     /// Whether the sender waits for an acknowledgement.
     pub acks: Support,
+    /// Whether messages must be acknowledged in the order of their arrival. The route then spools a
+    /// message that later ones have passed, so that the source keeps sending.
+    pub acks_in_order: bool,
     /// Whether an unacknowledged message is redelivered after a reconnect.
     pub redelivers: Support,
     /// Whether the source can pause receiving while the route is full, without losing messages.
@@ -208,6 +211,7 @@ impl SourceCaps {
             filters: Vec::new(),
             prefixes: Vec::new(),
             acks: Support::Yes,
+            acks_in_order: false,
             redelivers: Support::Yes,
             backpressure: true,
             is_queue: false,

@@ -102,6 +102,7 @@ impl Policy<Arc<Request>, Outcome, BoxError> for RetryPolicy {
             OutcomeClass::Delivered
             | OutcomeClass::Removed
             | OutcomeClass::NoSubscriber
+            | OutcomeClass::Uncertain
             | OutcomeClass::Rejected(_) => false,
         };
         should_retry.then(|| {

@@ -37,6 +37,8 @@ pub struct RouteSettings {
     /// Whether all messages go to the same topic, queue or path. If one has to wait, the engine
     /// then does not look for deliverable messages behind it.
     pub fixed_destination: bool,
+    /// Whether the source acknowledges in order, so that one unfinished message uses up its window.
+    pub acks_in_order: bool,
     /// Whether delivered messages are kept for replay.
     pub keep_history: bool,
     /// Which messages keep their order.
@@ -87,6 +89,7 @@ impl Default for RouteSettings {
             store_first: false,
             can_spool: false,
             fixed_destination: false,
+            acks_in_order: false,
             keep_history: false,
             ordering: Ordering::None,
             timeout: None,

@@ -17,8 +17,11 @@
 mod admit;
 mod complete;
 mod dispatch;
+mod evidence;
 mod forward;
+mod isolate;
 mod keys;
+mod order;
 mod spool;
 mod status;
 mod timers;
@@ -28,12 +31,14 @@ use std::hash::BuildHasher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustc_hash::FxBuildHasher;
+use rustc_hash::{FxBuildHasher, FxHashMap};
 use slab::Slab;
 use tokio::time::Instant;
 
 pub(crate) use self::complete::{OutcomeClass, action, classify};
+use self::evidence::RouteEvidence;
 use self::keys::{Keys, Queue};
+use self::order::SendOrder;
 use self::spool::Spool;
 pub use self::status::Status;
 use self::timers::{Outage, RouteClock};
@@ -90,6 +95,13 @@ pub(crate) struct RouteCore {
     exempt_count: usize,
     exempt_bytes: usize,
     next_serial: u64,
+    /// The last entry in each key's list of messages in flight. See [`order`].
+    last_sent: FxHashMap<u64, usize>,
+    /// Whether a confirmation may be deferred.
+    has_deferred: bool,
+    evidence: RouteEvidence,
+    /// The highest sequence number that has been delivered.
+    newest_delivered: u64,
     /// After a reload: the number of messages still in flight at previous sinks, and how long the
     /// new sink waits for them.
     handover: Option<(usize, Instant)>,
@@ -230,10 +242,18 @@ struct Entry {
     retried: bool,
     /// Whether the last attempt had an unknown outcome.
     may_have_arrived: bool,
+    /// Whether any attempt had an unknown outcome.
+    was_unconfirmed: bool,
     /// Attempts that may have reached the destination.
     attempts: u32,
     /// The number of connection losses while this message was in flight.
     connection_losses: u32,
+    has_failed_uncertainly: bool,
+    order: SendOrder,
+    /// The destination's confirmation, while earlier messages of the key have no final outcome.
+    accepted: Option<Outcome>,
+    /// Whether the message has been accepted ahead of an earlier one of its key.
+    has_overtaken: bool,
     admitted_at: Instant,
     sent_at: Option<Instant>,
     /// The value of the route's `RouteClock` at admission.
@@ -316,6 +336,10 @@ impl RouteCore {
             exempt_count: 0,
             exempt_bytes: 0,
             next_serial: 0,
+            last_sent: FxHashMap::default(),
+            has_deferred: false,
+            evidence: RouteEvidence::default(),
+            newest_delivered: 0,
             handover: None,
             isolating: false,
             after_poison: false,
@@ -367,6 +391,7 @@ impl RouteCore {
             self.resume(now);
         }
         self.epoch = epoch;
+        self.evidence = RouteEvidence::default();
         self.phase = Phase::Running;
         if !self.settings.forwards {
             // To keep the order, the new sink waits for the outcomes of the old one.
@@ -553,8 +578,13 @@ impl RouteCore {
             is_exempt_from_limits: false,
             retried: false,
             may_have_arrived: false,
+            was_unconfirmed: false,
             attempts: 0,
             connection_losses: 0,
+            has_failed_uncertainly: false,
+            order: SendOrder::default(),
+            accepted: None,
+            has_overtaken: false,
             admitted_at: now,
             sent_at: None,
             clock: self.clock.elapsed,

@@ -1,5 +1,6 @@
 //! Tests of the engine through its handles, in virtual time.
 
+mod failures;
 mod simulation;
 
 use std::sync::Arc;

@@ -274,6 +274,7 @@ impl RouteConfig {
             },
             store_first: self.is_acked_by_store(),
             fixed_destination: route.topic.is_static() || self.sink.fixed_destination,
+            acks_in_order: self.source.acks_in_order,
             ordering: self.ordering,
             timeout: route.timeout.filter(|_| !route.is_request),
             unresponsive_after: attempt_timeout,

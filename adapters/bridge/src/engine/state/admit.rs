@@ -318,14 +318,16 @@ impl RouteCore {
         }
         let is_spool_drained = self.spool.cursor == self.next_seq;
         let spills = can_spill && self.settings.overflow == Overflow::Spill;
-        let key_spools = !self.keys.states.is_empty() && {
-            let key = self.keys.states.get(&self.key_of(&message.envelope));
-            can_spill && key.is_some_and(|key| key.is_spooling || !key.skipped.is_empty())
+        let spooling_key = match can_spill && !self.keys.states.is_empty() {
+            true => self.keys.states.get(&self.key_of(&message.envelope)),
+            false => None,
         };
+        let spooling_key = spooling_key.filter(|key| key.is_spooling || !key.skipped.is_empty());
         let drops = !matches!(self.settings.overflow, Overflow::Block | Overflow::Spill);
         let source_spools =
             source_spools && (is_held || !drops) && !self.is_expendable(&message.envelope);
-        let key_spools = key_spools && (spills || source_spools || self.may_look_ahead());
+        let key_spools =
+            spooling_key.is_some_and(|key| spills || source_spools || self.may_spool_key(key));
         let prefers_spool = (spills || source_spools) && (is_held || !self.is_connected())
             || spills && self.settings.store_first
             || key_spools;

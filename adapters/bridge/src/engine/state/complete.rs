@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::{error, warn};
 
-use super::keys::{KeyState, Keys, Queue, RetryWait, WaitCause};
+use super::keys::{Keys, Queue, RetryWait, WaitCause};
 use super::{DeadLetterStep, Entry, PendingDeadLetter, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::{Ack, AckAction};
@@ -37,6 +37,7 @@ pub(crate) enum OutcomeClass {
     NoSubscriber,
     Rejected(DropCause),
     Indeterminate,
+    Uncertain,
 }
 
 pub(crate) const fn classify(outcome: &Outcome) -> OutcomeClass {
@@ -49,7 +50,6 @@ pub(crate) const fn classify(outcome: &Outcome) -> OutcomeClass {
         | Outcome::Published { copies: 1.., .. } => OutcomeClass::Delivered,
         Outcome::Filtered | Outcome::Expired | Outcome::DeadLettered(_) => OutcomeClass::Removed,
         Outcome::Unavailable
-        | Outcome::Uncertain
         | Outcome::Published { dropped: 1.., .. }
         | Outcome::Dropped(DropCause::Shutdown)
         | Outcome::Refused(Refusal::QueueFull | Refusal::LimitExceeded(_))
@@ -66,6 +66,7 @@ pub(crate) const fn classify(outcome: &Outcome) -> OutcomeClass {
         ) => OutcomeClass::Rejected(refusal.cause()),
         Outcome::Dropped(cause) => OutcomeClass::Rejected(*cause),
         Outcome::Indeterminate => OutcomeClass::Indeterminate,
+        Outcome::Uncertain => OutcomeClass::Uncertain,
     }
 }
 
@@ -109,8 +110,10 @@ pub(crate) const fn action(outcome: &Outcome, at_most_once: bool) -> AckAction {
 
 impl RouteCore {
     pub(crate) fn is_pending(&self, id: DeliveryId) -> bool {
-        let state = self.entries.get(id.index).map(|entry| entry.state);
-        matches!(state, Some(State::InFlight { serial, .. }) if serial == id.serial)
+        self.entries.get(id.index).is_some_and(|entry| {
+            matches!(entry.state, State::InFlight { serial, .. } if serial == id.serial)
+                && entry.accepted.is_none()
+        })
     }
 
     pub(crate) fn count_attempt(&mut self, id: DeliveryId) {
@@ -150,21 +153,51 @@ impl RouteCore {
         if !self.is_pending(id) {
             return;
         }
-        let (index, class) = (id.index, classify(&outcome));
-        let (key, was_alone) = (self.entries[index].key, self.isolating);
         self.advance_clock(now);
         self.clock.sink_active(now);
-        self.leave_sink(index, class == OutcomeClass::Delivered, now);
-        if let Some(breaker) = &mut self.breaker {
-            breaker.record(
-                matches!(
-                    class,
-                    OutcomeClass::Unavailable | OutcomeClass::Indeterminate
-                ),
-                now,
-            );
+        let entry = &mut self.entries[id.index];
+        if entry.order.previous.is_some() && classify(&outcome) == OutcomeClass::Delivered {
+            entry.accepted = Some(outcome);
+            self.has_deferred = true;
+            return;
         }
+        let next = entry.order.next;
+        self.handle_outcome(id.index, outcome, reason, now);
+        self.complete_deferred(next, now);
+    }
+
+    pub(super) fn handle_outcome(
+        &mut self,
+        index: usize,
+        outcome: Outcome,
+        reason: Option<Reason>,
+        now: Instant,
+    ) {
+        let (class, was_alone) = (classify(&outcome), self.isolating);
+        let Entry {
+            key,
+            seq,
+            state: State::InFlight { serial, .. },
+            ..
+        } = self.entries[index]
+        else {
+            return;
+        };
+        self.leave_sink(index, class == OutcomeClass::Delivered, now);
         let entry = &mut self.entries[index];
+        if let Some(breaker) = &mut self.breaker {
+            match class {
+                // One bad message must not keep the breaker open.
+                OutcomeClass::Uncertain if entry.has_failed_uncertainly => {}
+                OutcomeClass::Unavailable
+                | OutcomeClass::Indeterminate
+                | OutcomeClass::Uncertain => breaker.record(true, now),
+                OutcomeClass::Delivered
+                | OutcomeClass::Removed
+                | OutcomeClass::NoSubscriber
+                | OutcomeClass::Rejected(_) => breaker.record(false, now),
+            }
+        }
         let took = now.saturating_duration_since(entry.sent_at.unwrap_or(now));
         self.attempt_time.record(took);
         entry.attempts += u32::from(!matches!(
@@ -172,20 +205,18 @@ impl RouteCore {
             OutcomeClass::Unavailable | OutcomeClass::NoSubscriber
         ));
         entry.may_have_arrived = class == OutcomeClass::Indeterminate;
+        entry.was_unconfirmed |= entry.may_have_arrived;
         let reason = || reason.unwrap_or_else(|| describe(&outcome));
         match class {
             OutcomeClass::Delivered => {
                 self.last_delivery = Some(now);
                 self.after_poison = false;
                 self.note_progress();
-                let state = self.keys.states.get(&key);
-                self.keys.other_keys_delivering |= !state.is_some_and(KeyState::is_delayed);
+                self.newest_delivered = self.newest_delivered.max(seq);
+                self.spool.at_last_delivery = (self.spool.messages, self.spool.bytes);
+                self.record_success(key, serial, now);
                 self.end_backoff(key);
-                if self.settings.keep_history {
-                    let envelope = Arc::clone(&self.entries[index].envelope);
-                    self.spool.add_to_history(envelope);
-                }
-                self.finish(index, outcome, now);
+                self.finish_in_order(index, outcome, now);
             }
             OutcomeClass::Removed => self.finish(index, outcome, now),
             OutcomeClass::Rejected(cause) => {
@@ -195,7 +226,8 @@ impl RouteCore {
             }
             OutcomeClass::Unavailable
             | OutcomeClass::NoSubscriber
-            | OutcomeClass::Indeterminate => {
+            | OutcomeClass::Indeterminate
+            | OutcomeClass::Uncertain => {
                 let reason = reason();
                 self.counters.indeterminate += u64::from(class == OutcomeClass::Indeterminate);
                 self.handle_failure(index, outcome, reason, was_alone, now);
@@ -227,22 +259,26 @@ impl RouteCore {
         if !self.is_pending(id) {
             return;
         }
-        let (index, key) = (id.index, self.entries[id.index].key);
+        let index = id.index;
+        let (key, next) = (self.entries[index].key, self.entries[index].order.next);
         self.leave_sink(index, false, now);
         self.counters.indeterminate += 1;
-        self.entries[index].attempts += 1;
-        self.entries[index].may_have_arrived = true;
+        let entry = &mut self.entries[index];
+        entry.attempts += 1;
+        (entry.may_have_arrived, entry.was_unconfirmed) = (true, true);
         if self.is_final(index, OutcomeClass::Indeterminate) {
             self.finish(index, Outcome::Indeterminate, now);
         } else {
             self.retry(index, None, now);
         }
         self.refresh_key(key, now);
+        self.complete_deferred(next, now);
     }
 
     /// Updates the counters for an entry that is no longer in flight. The caller requeues or
     /// finishes the entry and refreshes its key.
     pub(super) fn leave_sink(&mut self, index: usize, delivered: bool, now: Instant) {
+        self.unlink(index);
         let entry = &mut self.entries[index];
         let State::InFlight {
             epoch, dedup_id, ..
@@ -304,6 +340,14 @@ impl RouteCore {
             if self.settings.requests.is_some() && class == OutcomeClass::NoSubscriber {
                 self.note_failure(reason, now);
             }
+            let outcome = match outcome {
+                Outcome::Uncertain if self.settings.pass_through => outcome,
+                Outcome::Uncertain if self.settings.requests.is_some() => {
+                    Outcome::Refused(Refusal::Rejected)
+                }
+                Outcome::Uncertain => Outcome::Unavailable,
+                outcome => outcome,
+            };
             return self.finish(index, outcome, now);
         }
         let cause = match class {
@@ -348,6 +392,17 @@ impl RouteCore {
                 }
                 WaitCause::ConnectionLost
             }
+            OutcomeClass::Uncertain => {
+                let (key, seq) = (entry.key, entry.seq);
+                if let Some(reason) = self.find_fault(index, &reason, now) {
+                    self.end_backoff(key);
+                    let refusal = Refusal::Rejected;
+                    let cause = refusal.cause();
+                    return self.reject(index, Outcome::Refused(refusal), cause, reason, now);
+                }
+                self.retry(index, Some((WaitCause::Uncertain, reason)), now);
+                return self.choose_probe(key, seq, now);
+            }
             OutcomeClass::Unavailable if outcome == Outcome::Refused(Refusal::QueueFull) => {
                 WaitCause::QueueFull
             }
@@ -372,16 +427,25 @@ impl RouteCore {
         let others_had_consumers = self.sink.has_consumers.unwrap_or(other_keys_delivering);
         let state = self.key_state(key);
         let is_first_failure = !std::mem::replace(&mut state.awaits_in_flight, true);
+        let starts_wait = is_first_failure || state.wait.is_none();
         state.queue.insert(seq, index);
-        let retry_cause = match &wait {
-            Some((WaitCause::Unavailable | WaitCause::QueueFull | WaitCause::NoSubscriber, _)) => {
-                RetryCause::Refused
-            }
-            Some((WaitCause::ConnectionLost, _)) | None => RetryCause::Disconnected,
+        let wait_cause = wait.as_ref().map(|(cause, _)| *cause);
+        let retry_cause = match wait_cause.unwrap_or(WaitCause::ConnectionLost) {
+            WaitCause::Unavailable
+            | WaitCause::QueueFull
+            | WaitCause::NoSubscriber
+            | WaitCause::Uncertain => RetryCause::Refused,
+            WaitCause::ConnectionLost => RetryCause::Disconnected,
         };
         // A single connection loss is no evidence against the destination, so it causes no backoff.
         let wait = wait.filter(|(cause, _)| *cause != WaitCause::ConnectionLost || losses > 1);
-        if let Some((cause, reason)) = wait.filter(|_| is_first_failure || state.wait.is_none()) {
+        if let Some((cause, reason)) = wait.filter(|_| starts_wait) {
+            let earliest = match cause == WaitCause::Uncertain {
+                true => self.evidence.schedule_retry(now),
+                false => now,
+            };
+            let next_serial = self.next_serial;
+            let state = self.key_state(key);
             let previous = state.wait.take();
             let failures = previous.as_ref().map_or(0, |wait| wait.failures);
             let delay = backoff
@@ -392,13 +456,16 @@ impl RouteCore {
             // once.
             let jitter = (delay / 512).saturating_mul(u32::from(key.to_be_bytes()[0]));
             let until = now + (delay - jitter).max(Duration::from_millis(1));
+            let until = until.max(earliest);
             if matches!(cause, WaitCause::Unavailable | WaitCause::QueueFull) && is_connected {
                 state.serial_until = Some(until + SERIAL_SEND_PERIOD);
             }
             state.wait = Some(RetryWait {
                 cause,
                 reason,
-                since: previous.map_or(now, |wait| wait.since),
+                since: previous.as_ref().map_or(now, |wait| wait.since),
+                first_serial: previous.map_or(next_serial, |wait| wait.first_serial),
+                failed_at: now,
                 others_had_consumers,
                 until,
                 failures: failures.saturating_add(1),
@@ -421,7 +488,8 @@ impl RouteCore {
             | OutcomeClass::Removed
             | OutcomeClass::Unavailable
             | OutcomeClass::NoSubscriber
-            | OutcomeClass::Indeterminate => self.finish(index, outcome, now),
+            | OutcomeClass::Indeterminate
+            | OutcomeClass::Uncertain => self.finish(index, outcome, now),
             OutcomeClass::Rejected(cause) => self.reject(index, outcome, cause, reason, now),
         }
     }
@@ -435,6 +503,9 @@ impl RouteCore {
         reason: Reason,
         now: Instant,
     ) {
+        if self.entries[index].accepted.is_some() {
+            return self.finish(index, outcome, now);
+        }
         self.record_event(index, SpanEvent::Failed(&reason));
         self.note_failure(reason.clone(), now);
         let entry = &self.entries[index];
@@ -590,16 +661,26 @@ impl RouteCore {
     /// Finishes an entry that is in no queue: counts it, reports to its source and deletes it from
     /// the spool.
     pub(super) fn finish(&mut self, index: usize, mut outcome: Outcome, now: Instant) {
-        let entry = &self.entries[index];
-        let envelope = &entry.envelope;
+        let entry = &mut self.entries[index];
+        // A message that the destination has accepted counts as delivered, unless it returns to its
+        // source together with the earlier ones of its key.
+        if let Some(accepted) = entry.accepted.take()
+            && !(entry.envelope.redeliverable && action(&outcome, false) == AckAction::Requeue)
+        {
+            outcome = accepted;
+        }
+        let envelope = &self.entries[index].envelope;
+        if self.settings.keep_history && classify(&outcome) == OutcomeClass::Delivered {
+            self.spool.add_to_history(Arc::clone(envelope));
+        }
         let mut action = action(&outcome, self.is_at_most_once(envelope));
         if let Some(body) = &envelope.body {
             match classify(&outcome) {
                 OutcomeClass::Delivered => body.count_delivered(),
                 // The route cannot read a streamed body twice, but its source can send it again.
-                OutcomeClass::Unavailable | OutcomeClass::Indeterminate => {
-                    action = AckAction::Requeue
-                }
+                OutcomeClass::Unavailable
+                | OutcomeClass::Indeterminate
+                | OutcomeClass::Uncertain => action = AckAction::Requeue,
                 OutcomeClass::Removed | OutcomeClass::NoSubscriber | OutcomeClass::Rejected(_) => {}
             }
         }
@@ -643,6 +724,7 @@ impl RouteCore {
         let skipped = keys.states.values().filter_map(|key| key.skipped.first());
         let mut first_row = skipped.min().copied().unwrap_or(u64::MAX);
         self.ready = Queue::default();
+        self.last_sent.clear();
         self.dead_letters.clear();
         (self.in_flight, self.handover) = (0, None);
         (self.exempt_count, self.exempt_bytes) = (0, 0);
@@ -684,6 +766,7 @@ fn describe(outcome: &Outcome) -> Reason {
         _ => match classify(outcome) {
             OutcomeClass::Rejected(cause) => cause.as_str(),
             OutcomeClass::NoSubscriber => "the destination has no matching subscriber",
+            OutcomeClass::Uncertain => "the destination refused the message without saying why",
             OutcomeClass::Indeterminate => "the connection to the destination was lost",
             OutcomeClass::Unavailable | OutcomeClass::Delivered | OutcomeClass::Removed => {
                 "the destination is not accepting messages"

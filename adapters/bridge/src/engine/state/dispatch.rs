@@ -47,8 +47,17 @@ impl RouteCore {
             if self.may_expire && self.expire(index, now) {
                 continue;
             }
-            let envelope = &self.entries[index].envelope;
-            let dedup_id = self.dedup.as_ref().and_then(|dedup| dedup.id(envelope));
+            let entry = &self.entries[index];
+            if let Some(outcome) = &entry.accepted
+                && self.keys.states.get(&key).and_then(|state| state.probe) != Some(entry.seq)
+            {
+                let outcome = outcome.clone();
+                self.dequeue(index, now);
+                self.finish(index, outcome, now);
+                continue;
+            }
+            let dedup = self.dedup.as_ref().filter(|_| !entry.has_overtaken);
+            let dedup_id = dedup.and_then(|dedup| dedup.id(&entry.envelope));
             if let Some((dedup, id)) = self.dedup.as_mut().zip(dedup_id) {
                 if dedup.is_delivered(id, now) {
                     self.counters.duplicates_suppressed += 1;
@@ -82,6 +91,7 @@ impl RouteCore {
                 dedup_id,
             };
             entry.sent_at = Some(now);
+            entry.may_have_arrived |= entry.accepted.take().is_some();
             self.counters.duplicates_possible +=
                 u64::from(std::mem::take(&mut entry.may_have_arrived));
             out.push(Delivery {
@@ -91,6 +101,8 @@ impl RouteCore {
                 attempt: entry.attempts,
                 deadline: entry.deadline,
             });
+            let seq = entry.seq;
+            self.link(index);
             if !is_keyed {
                 self.ready.pop_front();
             }
@@ -99,7 +111,8 @@ impl RouteCore {
             {
                 let state = self.keys.states.entry(key).or_default();
                 if is_keyed {
-                    state.queue.pop_front();
+                    state.queue.remove(seq);
+                    state.probe = None;
                 }
                 state.in_flight += 1;
                 self.refresh_key(key, now);
@@ -133,7 +146,7 @@ impl RouteCore {
         let ready = self.ready.front();
         match self.keys.runnable.first() {
             Some((seq, key)) if ready.is_none_or(|(other, _)| *seq < other) => {
-                Some((self.keys.states.get(key)?.queue.front()?.1, true))
+                Some((self.keys.states.get(key)?.next_index()?, true))
             }
             Some(_) | None => ready.map(|(_, index)| (index, false)),
         }

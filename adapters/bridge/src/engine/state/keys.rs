@@ -5,9 +5,13 @@
 //! table.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::evidence::KeyEvidence;
+use super::order::Overtaking;
 use super::{RouteCore, Row, State};
 use crate::engine::settings::Ordering;
 use crate::outcome::Reason;
@@ -32,6 +36,19 @@ impl Queue {
     pub(super) fn remove(&mut self, seq: u64) -> bool {
         let found = self.0.binary_search_by_key(&seq, |(seq, _)| *seq);
         found.is_ok_and(|at| self.0.remove(at).is_some())
+    }
+
+    pub(super) fn get(&self, seq: u64) -> Option<usize> {
+        let at = self.0.binary_search_by_key(&seq, |(seq, _)| *seq).ok()?;
+        Some(self.0[at].1)
+    }
+
+    /// Returns the indices of the entries with these sequence numbers.
+    pub(super) fn range(&self, seqs: RangeInclusive<u64>) -> impl Iterator<Item = usize> {
+        let start = self.0.partition_point(|(seq, _)| seq < seqs.start());
+        let entries = self.0.range(start..);
+        let entries = entries.take_while(move |(seq, _)| seq <= seqs.end());
+        entries.map(|(_, index)| *index)
     }
 
     pub(super) fn front(&self) -> Option<(u64, usize)> {
@@ -84,6 +101,11 @@ pub(super) struct KeyState {
     /// The time until which only one message is in flight. A destination that was just full may
     /// reject one message and accept the next, which would reorder them.
     pub(super) serial_until: Option<Instant>,
+    pub(super) evidence: Option<KeyEvidence>,
+    /// The message that is sent next, ahead of the first and regardless of `wait`.
+    pub(super) probe: Option<u64>,
+    /// While this is set, only one message is in flight.
+    pub(super) overtaken: Option<Overtaking>,
     /// Whether the key's messages go to the spool so that they do not block other keys.
     pub(super) is_spooling: bool,
     /// Whether all of the key's messages in memory are in the spool or being written to it.
@@ -99,17 +121,47 @@ impl KeyState {
     pub(super) fn is_delayed(&self) -> bool {
         self.wait.is_some() || self.serial_until.is_some() || !self.skipped.is_empty()
     }
+
+    /// Returns the sequence number of the oldest message that waits in memory or in the spool.
+    pub(super) fn first_seq(&self) -> Option<u64> {
+        let queued = self.queue.front().map(|(seq, _)| seq);
+        queued
+            .into_iter()
+            .chain(self.skipped.first().copied())
+            .min()
+    }
+
+    pub(super) fn last_seq(&self) -> Option<u64> {
+        let queued = self.queue.0.back().map(|(seq, _)| *seq);
+        queued.max(self.skipped.last().copied())
+    }
+
+    pub(super) fn seq_after(&self, seq: u64) -> Option<u64> {
+        let at = self.queue.0.partition_point(|(other, _)| *other <= seq);
+        let queued = self.queue.0.get(at).map(|(seq, _)| *seq);
+        let skipped = self.skipped.range(seq + 1..).next().copied();
+        queued.into_iter().chain(skipped).min()
+    }
+
+    /// Returns the entry that the key sends next.
+    pub(super) fn next_index(&self) -> Option<usize> {
+        let probe = self.probe.and_then(|seq| self.queue.get(seq));
+        probe.or_else(|| Some(self.queue.front()?.1))
+    }
 }
 
-/// The retry state of a key. After `until`, one message is sent as a probe.
+/// The retry state of a key. After `until`, its first message is sent alone.
 #[derive(Debug)]
 pub(super) struct RetryWait {
     pub(super) cause: WaitCause,
     pub(super) reason: Reason,
     pub(super) since: Instant,
+    /// The serial number of the route's first delivery after `since`.
+    pub(super) first_serial: u64,
+    pub(super) failed_at: Instant,
     pub(super) until: Instant,
     pub(super) failures: u32,
-    /// Whether the destination had consumers for other keys when the last probe failed.
+    /// Whether the destination had consumers for other keys when the last attempt failed.
     pub(super) others_had_consumers: bool,
 }
 
@@ -120,6 +172,8 @@ pub(super) enum WaitCause {
     QueueFull,
     NoSubscriber,
     ConnectionLost,
+    /// See [`evidence`](super::evidence).
+    Uncertain,
 }
 
 impl RouteCore {
@@ -162,11 +216,20 @@ impl RouteCore {
         };
         state.awaits_in_flight &= state.in_flight > 0;
         state.serial_until.take_if(|until| *until <= now);
+        let oldest = state.first_seq();
+        let is_passed = |later: &mut Overtaking| oldest.is_none_or(|seq| seq > later.seq);
+        if state.in_flight == 0 {
+            state.overtaken.take_if(is_passed);
+        }
+        let probe_in_memory = state.probe.filter(|seq| state.queue.get(*seq).is_some());
+        let probe_on_disk = state.probe.filter(|seq| state.skipped.contains(seq));
+        state.probe = probe_in_memory.or(probe_on_disk);
         let backoff = state.wait.as_ref().map(|wait| wait.until);
         let backoff = backoff.filter(|until| *until > now);
         let is_limited = strict
             || state.awaits_in_flight
             || state.wait.is_some()
+            || state.overtaken.is_some()
             || state.serial_until.is_some();
         let is_blocked = is_limited && state.in_flight > 0;
 
@@ -176,11 +239,15 @@ impl RouteCore {
         let can_refill = state.wait.is_none() && state.queue.len() < REFILL_BELOW;
         let is_idle = state.queue.is_empty() && first_skipped.is_none() && !is_blocked;
         let is_unused = is_idle && state.serial_until.is_none();
-        state.wait.take_if(|_| is_idle);
+        if is_idle {
+            (state.wait, state.evidence) = (None, None);
+        }
 
-        let sendable = first.filter(|_| !is_blocked && backoff.is_none());
+        let sendable = first.filter(|_| backoff.is_none() || probe_in_memory.is_some());
+        let sendable = sendable.filter(|_| !is_blocked);
         reindex(runnable, key, &mut state.runnable, sendable);
         let needed = first_skipped.filter(|_| first.is_none() || can_refill);
+        let needed = needed.or(probe_on_disk);
         reindex(needs_refill, key, &mut state.needs_refill, needed);
         let timer = backoff.or(state.serial_until).filter(|_| !is_unused);
         reindex(timers, key, &mut state.timer, timer);
@@ -217,10 +284,15 @@ impl RouteCore {
 
     /// Ends the backoff of every key.
     pub(crate) fn retry_now(&mut self, now: Instant) {
+        self.shorten_waits(Duration::ZERO, now);
+    }
+
+    /// Ends the backoff of every key at most `delay` after its last failure.
+    pub(super) fn shorten_waits(&mut self, delay: Duration, now: Instant) {
         let keys: Vec<u64> = self.keys.states.keys().copied().collect();
         for key in keys {
             if let Some(wait) = &mut self.key_state(key).wait {
-                wait.until = now;
+                wait.until = wait.until.min(wait.failed_at + delay);
             }
             self.refresh_key(key, now);
         }

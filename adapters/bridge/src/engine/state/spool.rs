@@ -11,8 +11,8 @@
 //! behind the rows on disk.
 //!
 //! An ordering key that is in retry backoff is *waiting*. The reader skips its rows and records
-//! their numbers, so that they do not block other keys. If a key waits for long, its messages are
-//! moved to the spool to free the buffer and the source's window.
+//! their numbers, so that they do not block other keys. [`isolate`](super::isolate) decides when the
+//! messages of such a key are written.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,37 +20,27 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::keys::{Queue, RetryWait, WaitCause};
-use super::{DeadLetterStep, ENTRY_OVERHEAD, Entry, PendingMessage, Phase, RouteCore, Row, State};
+use super::keys::Queue;
+use super::{DeadLetterStep, Entry, PendingMessage, Phase, RouteCore, Row, State};
 use crate::engine::SpanEvent;
 use crate::engine::ack::AckAction;
-use crate::engine::settings::{DeadLetterTarget, Overflow};
 use crate::engine::store::{
     Rows, SpoolContents, SpoolRow, StoreEvent, StoreRequest, StoreUnavailable,
 };
 use crate::envelope::Envelope;
 use crate::outcome::{DropCause, Outcome};
 
-/// How long a message may be undelivered before it is written to the spool.
-const SPOOL_AFTER: Duration = Duration::from_secs(1);
-/// How long a key may wait before its messages are moved to the spool.
-const SPOOL_KEY_AFTER: Duration = Duration::from_secs(2);
-/// How long a key may wait before its messages are moved to the spool, if it is unknown whether
-/// other keys have consumers.
-const LOOK_AHEAD_AFTER: Duration = Duration::from_secs(10);
-/// The most messages that are spooled in search of a deliverable one.
-const LOOK_AHEAD: u64 = if cfg!(test) { 50 } else { 10_000 };
 /// How long to wait after the store has failed.
 const STORE_RETRY: Duration = Duration::from_millis(200);
 /// The most messages that wait to be written.
 const MAX_SPILLING: usize = 1024;
 /// The most rows in one read, and in one write.
-const READ_ROWS: usize = 128;
+pub(super) const READ_ROWS: usize = 128;
 const APPEND_ROWS: usize = 1024;
 /// The most delivered messages that wait to be written to the history.
 const MAX_HISTORY: usize = 8192;
 /// The most rows that the reader skips.
-const MAX_SKIPPED: usize = if cfg!(test) { 64 } else { 1 << 17 };
+pub(super) const MAX_SKIPPED: usize = if cfg!(test) { 64 } else { 1 << 17 };
 
 #[derive(Debug)]
 pub(super) struct Spool {
@@ -61,6 +51,8 @@ pub(super) struct Spool {
     /// The messages that are only on disk, and their payload bytes.
     pub(super) messages: u64,
     pub(super) bytes: u64,
+    /// The values of `messages` and `bytes` when a message was last delivered.
+    pub(super) at_last_delivery: (u64, u64),
     /// The approximate arrival time of the oldest message that is only on disk.
     pub(super) oldest: Instant,
     pub(super) spilling: Queue,
@@ -104,6 +96,7 @@ impl Spool {
             cursor: contents.range.start,
             messages: contents.messages,
             bytes: contents.bytes,
+            at_last_delivery: (contents.messages, contents.bytes),
             oldest: now,
             spilling: Queue::default(),
             spilling_bytes: 0,
@@ -190,14 +183,14 @@ impl RouteCore {
         !indices.is_empty()
     }
 
-    fn may_get_row(&self, entry: &Entry) -> bool {
+    pub(super) fn may_get_row(&self, entry: &Entry) -> bool {
         entry.row == Row::None
             && entry.state != State::DeadLettering
             && !entry.recalled
             && !self.is_expendable(&entry.envelope)
     }
 
-    fn request_row(&mut self, index: usize) {
+    pub(super) fn request_row(&mut self, index: usize) {
         let entry = &mut self.entries[index];
         entry.row = Row::Pending;
         self.spool.unwritten.insert((entry.seq, index));
@@ -316,7 +309,7 @@ impl RouteCore {
     }
 
     /// Returns the mean payload size of the rows on disk, at least 1.
-    fn row_bytes(&self) -> usize {
+    pub(super) fn row_bytes(&self) -> usize {
         let mean = self.spool.bytes / self.spool.messages.max(1);
         usize::try_from(mean).unwrap_or(usize::MAX).max(1)
     }
@@ -345,6 +338,9 @@ impl RouteCore {
         // A key may fetch its first row into a full buffer, because nothing else can unblock it.
         for (first, key) in &self.keys.needs_refill {
             let state = self.keys.states.get(key)?;
+            if state.probe == Some(*first) {
+                return Some(Rows::List(vec![*first]));
+            }
             let is_stuck = state.queue.front().is_none_or(|(seq, _)| seq > *first);
             let limit = if state.wait.is_some() { 1 } else { limit };
             let limit = limit.max(usize::from(is_stuck && state.in_flight == 0));
@@ -491,7 +487,7 @@ impl RouteCore {
         })
     }
 
-    fn skip(&mut self, key: u64, seq: u64, now: Instant) {
+    pub(super) fn skip(&mut self, key: u64, seq: u64, now: Instant) {
         self.key_state(key).skipped.insert(seq);
         self.keys.skipped += 1;
         self.refresh_key(key, now);
@@ -559,147 +555,6 @@ impl RouteCore {
         }
         if self.spool.messages == 0 {
             self.spool.bytes = 0;
-        }
-    }
-
-    /// Writes the messages in memory that have waited too long, or that a shutdown would lose.
-    pub(super) fn spool_waiting(&mut self, now: Instant) {
-        let spills = self.settings.overflow == Overflow::Spill;
-        let can_spool = self.settings.can_spool;
-        let is_draining = self.phase == Phase::Draining;
-        let any_blocking = can_spool && (self.mark_blocking_keys(now) || self.exempt_count > 0);
-        let any_source_spools =
-            can_spool && self.sources.iter().any(|(_, s)| s.options.spool_when_slow);
-        if !self.spool.exists || !(spills || any_blocking || any_source_spools || is_draining) {
-            return;
-        }
-        let is_down = !self.is_connected();
-        let blocks = self.settings.overflow == Overflow::Block;
-        let needs_row = |entry: &Entry| {
-            let source_spools = entry
-                .source
-                .is_some_and(|(id, _)| self.sources[id].options.spool_when_slow);
-            let key_spools = self
-                .keys
-                .states
-                .get(&entry.key)
-                .is_some_and(|key| key.is_spooling);
-            let would_be_lost = is_draining && !entry.envelope.redeliverable;
-            let is_late = is_down || entry.admitted_at + SPOOL_AFTER <= now;
-            let is_wanted = spills && is_late
-                || can_spool && (key_spools || entry.is_exempt_from_limits)
-                || can_spool && is_late && (would_be_lost || source_spools && blocks);
-            is_wanted && self.may_get_row(entry)
-        };
-        for index in self.select(needs_row) {
-            self.request_row(index);
-        }
-    }
-
-    /// Returns whether the source may have deliverable messages behind the waiting ones. If not, a
-    /// route with `overflow = "block"` leaves the rest at its source instead of moving them to the
-    /// spool.
-    pub(super) fn may_look_ahead(&self) -> bool {
-        let other_keys_delivering = self.keys.other_keys_delivering && !self.keys.states.is_empty();
-        let is_spool_small = self.spool.messages < LOOK_AHEAD
-            && self.spool.bytes < self.settings.buffer_bytes as u64;
-        self.sink.has_consumers == Some(true)
-            || (!self.settings.fixed_destination && (other_keys_delivering || is_spool_small))
-    }
-
-    /// Returns whether a waiting key may be blocking the messages of other keys.
-    fn may_block_others(&self, wait: &RetryWait, now: Instant) -> bool {
-        wait.since + SPOOL_KEY_AFTER <= now
-            && self.is_connected()
-            && match (wait.cause, self.sink.has_consumers) {
-                (WaitCause::ConnectionLost, _) | (WaitCause::Unavailable, None) => false,
-                (
-                    WaitCause::Unavailable | WaitCause::QueueFull | WaitCause::NoSubscriber,
-                    Some(any),
-                ) => any,
-                (WaitCause::QueueFull | WaitCause::NoSubscriber, None) => {
-                    self.keys.other_keys_delivering || wait.since + LOOK_AHEAD_AFTER <= now
-                }
-            }
-    }
-
-    /// Marks the keys that may block others, so that their messages are moved to the spool. Returns
-    /// whether any key is marked.
-    fn mark_blocking_keys(&mut self, now: Instant) -> bool {
-        let may_look_ahead = self.may_look_ahead();
-        let mut states = std::mem::take(&mut self.keys.states);
-        for state in states.values_mut() {
-            let blocks = |wait| self.may_block_others(wait, now);
-            state.is_spooling =
-                may_look_ahead && (state.is_spooling || state.wait.as_ref().is_some_and(blocks));
-        }
-        self.keys.states = states;
-        self.keys.states.values().any(|state| state.is_spooling)
-    }
-
-    /// Drops the spooled messages of waiting keys from memory, except each key's first message,
-    /// which is retried.
-    pub(super) fn unload_waiting(&mut self, now: Instant) {
-        let mut unloaded = Vec::new();
-        for state in self.keys.states.values() {
-            if state
-                .wait
-                .as_ref()
-                .is_some_and(|wait| wait.since + SPOOL_AFTER <= now)
-            {
-                let is_written = |index: &usize| self.entries[*index].row == Row::Written;
-                unloaded.extend(state.queue.indices().skip(1).filter(is_written));
-            }
-        }
-        unloaded.truncate(MAX_SKIPPED.saturating_sub(self.keys.skipped));
-        for index in unloaded.into_iter().rev() {
-            let (key, seq) = (self.entries[index].key, self.entries[index].seq);
-            self.key_state(key).queue.remove(seq);
-            self.unload(index);
-            self.skip(key, seq, now);
-        }
-    }
-
-    /// Dead-letters the oldest messages that have no subscriber, if they block others and cannot be
-    /// moved to the spool.
-    pub(super) fn evict_unroutable(&mut self, now: Instant) {
-        let cannot_skip = self.keys.skipped >= MAX_SKIPPED && self.spool.cursor < self.next_seq;
-        let next_in_backlog = self.blocked.front();
-        let next_in_backlog = next_in_backlog.and_then(|id| self.sources[*id].backlog.front());
-        let unread = (self.spool.cursor < self.next_seq).then(|| self.row_bytes());
-        let next = next_in_backlog
-            .map(|message| message.size)
-            .into_iter()
-            .chain(unread)
-            .max();
-        let is_full =
-            next.is_some_and(|size| !self.has_capacity(size.saturating_add(ENTRY_OVERHEAD)));
-        let is_stuck = cannot_skip || is_full || self.spool.is_failing();
-        let stops = self.settings.dead_letter == DeadLetterTarget::Stop;
-        if !is_stuck || stops || !self.dead_letters.is_empty() {
-            return;
-        }
-        let mut oldest = Vec::new();
-        for state in self.keys.states.values() {
-            if let Some(wait) = &state.wait
-                && wait.cause == WaitCause::NoSubscriber
-                && wait.others_had_consumers
-                && self.may_block_others(wait, now)
-            {
-                let first_skipped = state.skipped.first().copied().unwrap_or(u64::MAX);
-                let entries = state
-                    .queue
-                    .indices()
-                    .map(|index| (self.entries[index].seq, index));
-                oldest.extend(entries.take_while(|(seq, _)| *seq < first_skipped));
-            }
-        }
-        oldest.sort_unstable();
-        for (_, index) in oldest.into_iter().take(READ_ROWS) {
-            self.dequeue(index, now);
-            let cause = DropCause::Unroutable;
-            let reason = "the message has no subscriber and was blocking other messages";
-            self.reject(index, Outcome::Dropped(cause), cause, reason.into(), now);
         }
     }
 }

@@ -75,24 +75,32 @@ impl RouteCore {
             let reason = "the store is full; undelivered messages wait at the source";
             return Status::new(Blocked, reason, oldest);
         }
+        let waits = self.keys.states.values();
+        let waits = waits.filter_map(|key| key.wait.as_ref());
+        let newest = waits.clone().max_by_key(|wait| wait.failed_at);
         if self.breaker_state() != BreakerState::Closed {
-            let reason = "the circuit breaker is open after repeated failures";
+            let cause = newest.map(|wait| format!(": {}", wait.reason));
+            let cause = cause.unwrap_or_default();
+            let reason = format!("the circuit breaker is open after repeated failures{cause}");
             return Status::new(Retrying, reason, oldest);
         }
-        if let Some(reason) = self.current_failure(now) {
-            return Status::new(Failing, reason.clone(), None);
+        if let Some((failed_at, reason)) = self.current_failure(now) {
+            let newer = newest.filter(|wait| wait.failed_at > *failed_at);
+            if newer.is_none() || now < *failed_at + RECENT {
+                let reason = newer.map_or(reason, |wait| &wait.reason);
+                return Status::new(Failing, reason.clone(), None);
+            }
         }
-        let waits = self
-            .keys
-            .states
-            .values()
-            .filter_map(|key| key.wait.as_ref());
-        if let Some(wait) = waits.min_by_key(|wait| wait.since) {
+        if let Some(wait) = newest {
             let state = match wait.cause {
-                WaitCause::Unavailable | WaitCause::QueueFull | WaitCause::NoSubscriber => Blocked,
+                WaitCause::Unavailable
+                | WaitCause::QueueFull
+                | WaitCause::NoSubscriber
+                | WaitCause::Uncertain => Blocked,
                 WaitCause::ConnectionLost => Retrying,
             };
-            return Status::new(state, wait.reason.clone(), Some(wait.since));
+            let since = waits.map(|wait| wait.since).min();
+            return Status::new(state, wait.reason.clone(), since);
         }
         let active_at = self.clock.active_at;
         let awaits_ack = |(_, entry): (_, &super::Entry)| {
@@ -121,10 +129,10 @@ impl RouteCore {
         }
     }
 
-    pub(super) fn current_failure(&self, now: Instant) -> Option<&Reason> {
-        let (at, reason) = self.last_failure.as_ref()?;
+    pub(super) fn current_failure(&self, now: Instant) -> Option<&(Instant, Reason)> {
+        let failure @ (at, _) = self.last_failure.as_ref()?;
         let has_recovered = self.last_delivery.is_some_and(|delivery| delivery > *at);
-        (now < *at + if has_recovered { RECENT } else { FAILING }).then_some(reason)
+        (now < *at + if has_recovered { RECENT } else { FAILING }).then_some(failure)
     }
 
     /// Returns when the oldest message in memory or in the spool arrived.

@@ -128,6 +128,7 @@ impl RouteCore {
         if self.handover.is_some_and(|(_, until)| until <= now) {
             self.abandon_deliveries(self.epoch - 1, now);
         }
+        self.end_deferrals(now);
         if self.may_expire {
             for index in self.select(|entry| self.is_expired(entry, now)) {
                 self.expire(index, now);
@@ -141,6 +142,7 @@ impl RouteCore {
         if self.settings.requests.is_none() {
             self.spool_waiting(now);
             self.unload_waiting(now);
+            self.shed_waiting(now);
             self.evict_unroutable(now);
         }
         self.update_suspension(now);
@@ -263,7 +265,7 @@ impl RouteCore {
             self.spool.cursor == self.next_seq && self.has_capacity(self.settings.buffer_bytes / 2);
         (self.entries.is_empty() && self.spool.messages == 0)
             || self.consumes_during_outage()
-            || (can_admit && self.may_look_ahead())
+            || (can_admit && (self.may_look_ahead() || self.needs_evidence()))
     }
 
     fn set_suspension(&mut self, suspension: Option<Suspension>) {

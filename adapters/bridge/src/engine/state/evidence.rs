@@ -1,0 +1,203 @@
+//! Decides whether an [uncertain](crate::Outcome::Uncertain) failure is the fault of the message, of
+//! its ordering key or of the destination.
+//!
+//! | Evidence | At fault | The route |
+//! | --- | --- | --- |
+//! | nothing succeeds | the destination | waits, and probes with the first message of each key |
+//! | a later message of the key succeeds | the message | dead-letters it when it fails again |
+//! | other keys succeed for ten minutes | the key | dead-letters its messages until one succeeds |
+//!
+//! A key's later messages wait behind the failing one, so they produce no evidence by themselves.
+//! After a while, the route therefore sends one of them as a *probe* each time the first has failed.
+//! [`order`](super::order) restores the order if the first is accepted after all.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::RouteCore;
+use super::keys::{KeyState, RetryWait};
+use crate::engine::settings::DeadLetterTarget;
+use crate::outcome::Reason;
+
+/// How long the first message of a key fails before later ones are sent as probes.
+pub(super) const PROBE_AFTER: Duration = Duration::from_secs(30);
+/// Replaces [`PROBE_AFTER`] for [`KEY_FAULT_AFTER`] after a message was at fault, so that a topic
+/// with frequent bad messages keeps up.
+const PROBE_AGAIN_AFTER: Duration = Duration::from_secs(2);
+/// Every fourth probe is the newest message, in case a long run of bad messages has ended.
+const NEWEST_EVERY: u32 = 4;
+/// How long the success of a later message counts against the earlier ones.
+const EVIDENCE_LASTS: Duration = Duration::from_secs(10);
+/// How long a key must fail while others succeed before it is at fault.
+const KEY_FAULT_AFTER: Duration = Duration::from_secs(600);
+/// Once a key has failed this long while others succeeded, its time keeps counting until another key
+/// fails. The other keys may have stopped only because this one has filled the route.
+const ISOLATED_AFTER: Duration = Duration::from_secs(5);
+/// The most that the time between two failures counts against a key.
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
+/// The mean time between retries while nothing succeeds, however many keys are waiting.
+const OUTAGE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The most keys that are remembered as being at fault.
+const MAX_FAULTY_KEYS: usize = 16_384;
+
+/// The recent successes and uncertain failures of a route.
+#[derive(Debug, Default)]
+pub(super) struct RouteEvidence {
+    deliveries: u64,
+    /// Whether a key has begun to fail since the last delivery.
+    is_spreading: bool,
+    /// The serial number of the newest delivery that succeeded for a key without recent failures.
+    healthy_serial: Option<u64>,
+    /// The time up to which retries have been scheduled since the last delivery.
+    scheduled_until: Option<Instant>,
+    last_fault: Option<Instant>,
+    faulty_keys: BTreeSet<u64>,
+}
+
+impl RouteEvidence {
+    /// Returns whether another key has succeeded with a message that was sent during this wait.
+    pub(super) fn singles_out(&self, wait: &RetryWait) -> bool {
+        self.healthy_serial >= Some(wait.first_serial)
+    }
+
+    /// Returns the earliest time for the next retry after an uncertain failure.
+    pub(super) fn schedule_retry(&mut self, now: Instant) -> Instant {
+        let at = self.scheduled_until.map_or(now, |until| until.max(now));
+        self.scheduled_until = Some(at + OUTAGE_RETRY_INTERVAL);
+        at
+    }
+}
+
+/// The uncertain failures of a key since its last success.
+#[derive(Debug)]
+pub(super) struct KeyEvidence {
+    since: Instant,
+    failed_at: Instant,
+    /// The route's number of deliveries at `failed_at`.
+    deliveries: u64,
+    /// How long the key has failed while other keys succeeded.
+    isolated_for: Duration,
+    probes: u32,
+    /// The sequence number of the last probe that was chosen in order.
+    probed: u64,
+}
+
+impl RouteCore {
+    /// Records that the delivery with this serial number has succeeded.
+    pub(super) fn record_success(&mut self, key: u64, serial: u64, now: Instant) {
+        let evidence = &mut self.evidence;
+        evidence.deliveries += 1;
+        evidence.is_spreading = false;
+        let state = self.keys.states.get_mut(&key);
+        if !state.as_deref().is_some_and(KeyState::is_delayed) {
+            self.keys.other_keys_delivering = true;
+            evidence.healthy_serial = evidence.healthy_serial.max(Some(serial));
+        }
+        if let Some(state) = state {
+            state.evidence = None;
+        }
+        evidence.faulty_keys.remove(&key);
+        let longest = self.settings.backoff.1;
+        if evidence
+            .scheduled_until
+            .take()
+            .is_some_and(|at| at > now + longest)
+        {
+            self.shorten_waits(longest, now);
+        }
+    }
+
+    /// Records an uncertain failure. If it shows that the message or its key is at fault, returns the
+    /// reason for the dead letter.
+    pub(super) fn find_fault(
+        &mut self,
+        index: usize,
+        reason: &Reason,
+        now: Instant,
+    ) -> Option<Reason> {
+        let entry = &mut self.entries[index];
+        let failed_before = std::mem::replace(&mut entry.has_failed_uncertainly, true);
+        let (key, seq, sent_at) = (entry.key, entry.seq, entry.sent_at.unwrap_or(now));
+        if self.evidence.faulty_keys.contains(&key) || self.is_key_at_fault(key, now) {
+            let evidence = "the topic has failed for ten minutes while others were accepted";
+            return Some(format!("{reason} ({evidence})").into());
+        }
+        let state = self.key_state(key);
+        let is_overtaken = state.overtaken.is_some_and(|later| {
+            seq < later.seq && (later.at..later.at + EVIDENCE_LASTS).contains(&sent_at)
+        });
+        if !(failed_before && is_overtaken) {
+            return None;
+        }
+        state.evidence = None;
+        self.evidence.last_fault = Some(now);
+        Some(format!("{reason} (a later message of the topic was accepted)").into())
+    }
+
+    /// Counts the time since a key's previous failure against it if other keys have succeeded.
+    fn is_key_at_fault(&mut self, key: u64, now: Instant) -> bool {
+        let (deliveries, is_spreading) = (self.evidence.deliveries, self.evidence.is_spreading);
+        let isolated_after = match self.cannot_skip() {
+            true => Duration::ZERO,
+            false => ISOLATED_AFTER,
+        };
+        let state = self.key_state(key);
+        let Some(evidence) = &mut state.evidence else {
+            state.evidence = Some(KeyEvidence {
+                since: now,
+                failed_at: now,
+                deliveries,
+                isolated_for: Duration::ZERO,
+                probes: 0,
+                probed: 0,
+            });
+            self.evidence.is_spreading = true;
+            return false;
+        };
+        let interval = now - std::mem::replace(&mut evidence.failed_at, now);
+        let others_succeeded = std::mem::replace(&mut evidence.deliveries, deliveries) < deliveries;
+        if others_succeeded || (evidence.isolated_for > isolated_after && !is_spreading) {
+            evidence.isolated_for += interval.min(MAX_INTERVAL);
+        }
+        if evidence.isolated_for < KEY_FAULT_AFTER {
+            return false;
+        }
+        if self.evidence.faulty_keys.len() < MAX_FAULTY_KEYS {
+            self.evidence.faulty_keys.insert(key);
+        }
+        true
+    }
+
+    /// Chooses the probe that follows an uncertain failure of the message `seq`, if one is due.
+    pub(super) fn choose_probe(&mut self, key: u64, seq: u64, now: Instant) {
+        // A route that stops at an undeliverable message must never pass one.
+        if self.settings.dead_letter == DeadLetterTarget::Stop {
+            return;
+        }
+        let delay = match self.evidence.last_fault {
+            Some(at) if now < at + KEY_FAULT_AFTER => PROBE_AGAIN_AFTER,
+            Some(_) | None => PROBE_AFTER,
+        };
+        let Some(state) = self.keys.states.get_mut(&key) else {
+            return;
+        };
+        let is_due = |evidence: &KeyEvidence| evidence.since + delay <= now;
+        let Some(mut evidence) = state.evidence.take_if(|evidence| is_due(evidence)) else {
+            return;
+        };
+        if state.first_seq() == Some(seq) {
+            evidence.probes = evidence.probes.wrapping_add(1);
+            state.probe = if evidence.probes % NEWEST_EVERY == 0 {
+                state.last_seq().filter(|last| *last > seq)
+            } else {
+                let next = state.seq_after(evidence.probed.max(seq));
+                let next = next.or_else(|| state.seq_after(seq));
+                evidence.probed = next.unwrap_or(seq);
+                next
+            };
+        }
+        state.evidence = Some(evidence);
+    }
+}

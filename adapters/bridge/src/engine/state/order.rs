@@ -1,0 +1,160 @@
+//! Restores the order of a key after the destination has refused one message and accepted a later
+//! one.
+//!
+//! The later message is not finished. It returns to its key's queue and keeps its outcome in
+//! `Entry::accepted`. If the earlier one is then accepted, the later one is sent again, so that the
+//! newest arrives last. If the earlier one is dead-lettered or expires, the later one is finished
+//! with the outcome that it kept.
+//!
+//! A destination may confirm the later message before it refuses the earlier one, as RabbitMQ does.
+//! The messages of a key that are in flight therefore form a list, and a confirmation is *deferred*
+//! until the messages before it have their outcomes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{RouteCore, State};
+use crate::engine::settings::Ordering;
+use crate::message_id::MessageId;
+use crate::outcome::Outcome;
+
+/// How long a message in flight can defer the confirmations of later ones. A destination that takes
+/// longer is probably waiting for a slow consumer.
+const DEFER_FOR: Duration = Duration::from_secs(1);
+
+/// The neighbours of an entry among the messages of its key that are in flight.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct SendOrder {
+    pub(super) previous: Option<usize>,
+    pub(super) next: Option<usize>,
+    is_linked: bool,
+}
+
+/// The latest success of a message that has earlier ones of its key waiting.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Overtaking {
+    pub(super) seq: u64,
+    pub(super) at: Instant,
+}
+
+impl RouteCore {
+    /// Returns whether the sink's messages go to one receiver, in order. The consumers of a listener
+    /// do not count: like a broker, the gateway never repeats what one of them has acknowledged.
+    fn has_ordered_destination(&self) -> bool {
+        self.sink.preserves_order
+            && self.sink.has_consumers.is_none()
+            && !self.settings.pass_through
+            && self.settings.requests.is_none()
+    }
+
+    /// Appends an entry that is being sent to the list of its key.
+    pub(super) fn link(&mut self, index: usize) {
+        if !self.has_ordered_destination() || self.is_one_in_flight_per_key() {
+            return;
+        }
+        let entry = &mut self.entries[index];
+        let previous = self.last_sent.insert(entry.key, index);
+        entry.order = SendOrder {
+            previous,
+            next: None,
+            is_linked: true,
+        };
+        if let Some(previous) = previous {
+            self.entries[previous].order.next = Some(index);
+        }
+    }
+
+    /// Removes an entry from the list of its key. The caller then calls `complete_deferred`.
+    pub(super) fn unlink(&mut self, index: usize) {
+        let entry = &mut self.entries[index];
+        let (key, order) = (entry.key, std::mem::take(&mut entry.order));
+        if !order.is_linked {
+            return;
+        }
+        if let Some(previous) = order.previous {
+            self.entries[previous].order.next = order.next;
+        }
+        match (order.next, order.previous) {
+            (Some(next), previous) => self.entries[next].order.previous = previous,
+            (None, Some(previous)) => drop(self.last_sent.insert(key, previous)),
+            (None, None) => drop(self.last_sent.remove(&key)),
+        }
+    }
+
+    /// Handles the deferred confirmations from `next` on, if no message before them is in flight.
+    pub(super) fn complete_deferred(&mut self, mut next: Option<usize>, now: Instant) {
+        while let Some(index) = next
+            && self.entries[index].order.previous.is_none()
+            && let Some(outcome) = self.entries[index].accepted.take()
+        {
+            next = self.entries[index].order.next;
+            self.handle_outcome(index, outcome, None, now);
+        }
+    }
+
+    /// Stops deferring confirmations for the messages that have been in flight for long.
+    pub(super) fn end_deferrals(&mut self, now: Instant) {
+        if !std::mem::take(&mut self.has_deferred) {
+            return;
+        }
+        let slow = self.select(|entry| {
+            entry.order.next.is_some()
+                && entry.accepted.is_none()
+                && entry.sent_at.is_some_and(|at| at + DEFER_FOR <= now)
+        });
+        for index in slow {
+            let next = self.entries[index].order.next;
+            self.unlink(index);
+            self.complete_deferred(next, now);
+        }
+        let mut entries = self.entries.iter().map(|(_, entry)| entry);
+        self.has_deferred =
+            entries.any(|entry| entry.accepted.is_some() && entry.state != State::Queued);
+    }
+
+    /// Finishes a message that the destination has accepted, unless it may have to be sent again.
+    pub(super) fn finish_in_order(&mut self, index: usize, outcome: Outcome, now: Instant) {
+        let entry = &self.entries[index];
+        if !self.keys.states.contains_key(&entry.key) {
+            return self.finish(index, outcome, now);
+        }
+        let may_resend = (self.has_ordered_destination()
+            || self.settings.ordering != Ordering::None)
+            && !self.is_at_most_once(&entry.envelope)
+            && entry.envelope.body.is_none()
+            && !entry.recalled;
+        let (key, seq, was_unconfirmed) = (entry.key, entry.seq, entry.was_unconfirmed);
+        let Some(state) = self.keys.states.get_mut(&key) else {
+            return;
+        };
+        if let Some(overtaken) = state.overtaken.take() {
+            for later in state.queue.range(seq..=overtaken.seq) {
+                let later = &mut self.entries[later];
+                if later.accepted.take().is_none() {
+                    continue;
+                }
+                later.may_have_arrived = true;
+                // A destination that discards duplicates must not discard this copy, unless it may
+                // have had the earlier message all along.
+                if !was_unconfirmed {
+                    Arc::make_mut(&mut later.envelope).id = MessageId::next_replay();
+                }
+            }
+        }
+        let first = state.queue.front().map(|(_, first)| &self.entries[first]);
+        let is_evidence = first.is_some_and(|first| first.has_failed_uncertainly);
+        let has_overtaken = state.first_seq().is_some_and(|first| first < seq);
+        if has_overtaken && (may_resend || is_evidence) {
+            state.overtaken = Some(Overtaking { seq, at: now });
+        }
+        if has_overtaken && may_resend {
+            let entry = &mut self.entries[index];
+            (entry.accepted, entry.has_overtaken) = (Some(outcome), true);
+            self.enqueue(index, now);
+        } else {
+            self.finish(index, outcome, now);
+        }
+    }
+}
