@@ -60,7 +60,13 @@ fn route_keeps_the_delivery_contract_under_random_faults() {
 #[test]
 fn simulation_detects_injected_faults() {
     type IsExpected = fn(&Violation) -> bool;
-    let faults: [(Fault, IsExpected); 6] = [
+    let faults: [(Fault, IsExpected); 8] = [
+        (Fault::UncertainCountsAsRejection, |v| {
+            matches!(v, Violation::DeadLetter(..))
+        }),
+        (Fault::OrderIsNotRestored, |v| {
+            matches!(v, Violation::NotResent(_))
+        }),
         (Fault::NoSubscriberCountsAsDelivered, |v| {
             matches!(v, Violation::Lost(_))
         }),

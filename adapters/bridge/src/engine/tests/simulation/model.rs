@@ -29,6 +29,8 @@ pub(super) enum Violation {
     Lost(usize),
     /// The first message arrived after the second, which has the same key.
     OutOfOrder(usize, usize),
+    /// The message overtook a refused one that was then accepted, and was not sent again.
+    NotResent(usize),
     /// The message arrived twice without a lost connection.
     Duplicate(usize),
     /// The message was dead-lettered for a cause that `docs/delivery.md` does not allow.
@@ -48,6 +50,8 @@ pub(super) enum Fault {
     SlowDeliveryIsResent,
     FullQueueCountsAsRejection,
     WaitingKeyIsNeverSpooled,
+    UncertainCountsAsRejection,
+    OrderIsNotRestored,
 }
 
 #[derive(Debug, Default)]
@@ -67,6 +71,15 @@ struct Message {
     dead_letter_attempted: bool,
     /// Whether a stalled consumer has held it, so that later messages could overtake it.
     was_set_aside: bool,
+    /// Whether its last attempt failed, so that the route will send it again.
+    is_waiting: bool,
+    /// Whether it has arrived while an earlier message of its key was waiting.
+    has_overtaken: bool,
+    /// Whether an earlier message has arrived for the first time since this one last did.
+    must_follow: bool,
+    /// Whether it was in flight when its source recalled it. The route does not resend it then.
+    was_recalled: bool,
+    uncertain_failures: u32,
     is_dead: bool,
 }
 
@@ -80,6 +93,8 @@ enum Kind {
     Malformed,
     /// The destination closes the connection when it receives this message.
     Poison,
+    /// The destination refuses it without saying why.
+    Unexplained,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +112,8 @@ enum Consumer {
     Present,
     Absent,
     Full,
+    /// The destination refuses the key's messages without saying why.
+    Failing,
 }
 
 pub(super) struct Simulation {
@@ -118,6 +135,11 @@ pub(super) struct Simulation {
     /// When the source recalled its messages, if it is suspended.
     recalled_at: Option<Instant>,
 
+    /// Whether the destination is a broker rather than the consumers of a listener. A broker answers
+    /// each message by itself, confirms before it refuses, and does not always give a reason.
+    is_broker: bool,
+    /// When each key first failed without a reason.
+    failing_since: [Option<Instant>; KEYS],
     connected: bool,
     /// Whether the destination is connected but does not respond.
     is_silent: bool,
@@ -126,7 +148,6 @@ pub(super) struct Simulation {
     wire: VecDeque<Delivery>,
     /// Deliveries that a stalled consumer holds.
     exempt_from_limits: Vec<Delivery>,
-    newest_arrival: [Option<usize>; KEYS],
 
     rows: BTreeMap<u64, Arc<Envelope>>,
     calls: Vec<StoreRequest>,
@@ -174,7 +195,10 @@ impl Simulation {
             settings.on_unroutable = Unroutable::DeadLetter;
         }
         settings.fixed_destination = random.random_bool(0.15);
+        settings.acks_in_order = random.random_bool(0.3);
         let mut simulation = Self {
+            is_broker: random.random_bool(0.4),
+            failing_since: [None; KEYS],
             fault,
             trace,
             now,
@@ -197,7 +221,6 @@ impl Simulation {
             was_absent: [false; KEYS],
             wire: VecDeque::new(),
             exempt_from_limits: Vec::new(),
-            newest_arrival: [None; KEYS],
             rows: BTreeMap::new(),
             calls: Vec::new(),
             store_fails: false,
@@ -240,9 +263,12 @@ impl Simulation {
                     Consumer::Present,
                     Consumer::Absent,
                     Consumer::Full,
+                    Consumer::Failing,
+                    Consumer::Failing,
                 ];
                 let key = self.random.random_range(0..KEYS);
-                self.consumers[key] = states[self.random.random_range(0..4)];
+                let choices = if self.is_broker { 6 } else { 4 };
+                self.consumers[key] = states[self.random.random_range(0..choices)];
                 if self.settings.fixed_destination {
                     self.consumers = [self.consumers[key]; KEYS];
                 }
@@ -278,7 +304,16 @@ impl Simulation {
         self.wake_stalled_consumer();
         // Without a spool, a route that has stalled for long retries only its oldest messages.
         let can_pass = self.settings.can_spool || !self.core.is_suspended();
-        if keep_one_absent && can_pass && !self.settings.fixed_destination {
+        if self.is_broker {
+            // Only a route with a spool can look behind a bad message, and only so far.
+            while !self.settings.can_spool {
+                self.reload();
+            }
+            let is_left = |message: &&Message| message.key == ABSENT_KEY && !Self::is_done(message);
+            if keep_one_absent && self.messages.iter().filter(is_left).count() < 20 {
+                self.consumers[ABSENT_KEY] = Consumer::Failing;
+            }
+        } else if keep_one_absent && can_pass && !self.settings.fixed_destination {
             self.consumers[ABSENT_KEY] = Consumer::Absent;
         }
         if !self.settings.can_spool {
@@ -297,8 +332,12 @@ impl Simulation {
         limit: Duration,
         is_done: fn(&Self) -> bool,
     ) -> Result<(), Violation> {
-        let end = self.now + limit;
+        let (end, mut next_evidence) = (self.now + limit, self.now);
         while !is_done(self) {
+            if next_evidence <= self.now {
+                self.publish_behind_waiting();
+                next_evidence += Duration::from_secs(45);
+            }
             if self.now > end {
                 let status = self
                     .core
@@ -317,6 +356,22 @@ impl Simulation {
             self.settle()?;
         }
         Ok(())
+    }
+
+    /// Publishes a good message for each key with a waiting one that needs it as evidence.
+    fn publish_behind_waiting(&mut self) {
+        for key in 0..KEYS {
+            let needs_evidence = |message: &Message| {
+                message.key == key && message.kind == Kind::Unexplained && message.is_waiting
+            };
+            if self.consumers[key] == Consumer::Present && self.messages.iter().any(needs_evidence)
+            {
+                self.messages.push(Message {
+                    key,
+                    ..Message::default()
+                });
+            }
+        }
     }
 
     fn is_done(message: &Message) -> bool {
@@ -346,6 +401,12 @@ impl Simulation {
             .position(|message| !Self::is_done(message))
         {
             return Err(Violation::Lost(lost));
+        }
+        let is_stale = |message: &Message| {
+            message.must_follow && !(message.was_recalled || message.may_expire || message.is_dead)
+        };
+        if let Some(stale) = self.messages.iter().position(is_stale) {
+            return Err(Violation::NotResent(stale));
         }
         match self.rows.len() {
             0 => Ok(()),
@@ -423,6 +484,7 @@ impl Simulation {
         self.settings = RouteSettings {
             on_unroutable: self.settings.on_unroutable,
             fixed_destination: self.settings.fixed_destination,
+            acks_in_order: self.settings.acks_in_order,
             ..random_settings(&mut self.random)
         };
         let old = self.epoch;
@@ -472,6 +534,7 @@ impl Simulation {
                 2..5 => (Kind::Malformed, false),
                 5 => (Kind::Poison, false),
                 6..9 => (Kind::Normal, true),
+                9..13 if self.is_broker => (Kind::Unexplained, false),
                 _ => (Kind::Normal, false),
             };
             self.messages.push(Message {
@@ -497,8 +560,7 @@ impl Simulation {
         if self.core.is_suspended() && !self.options.spool_when_slow && self.recalled_at.is_none() {
             self.log(format_args!("source suspends"));
             self.recalled_at = Some(self.now);
-            self.core
-                .recall(self.source, &mut VecDeque::new(), self.now);
+            self.recall();
             if self.connected && !self.paused {
                 // A stalled route keeps the first message of each key as a probe.
                 self.disruptions += 1;
@@ -584,9 +646,16 @@ impl Simulation {
         self.reset_source();
     }
 
-    fn reset_source(&mut self) {
+    fn recall(&mut self) {
+        for delivery in &self.wire {
+            self.messages[number(&delivery.envelope)].was_recalled = true;
+        }
         self.core
             .recall(self.source, &mut VecDeque::new(), self.now);
+    }
+
+    fn reset_source(&mut self) {
+        self.recall();
         self.lose_acks();
         self.core.remove_source(self.source, self.now);
         self.source = self.core.add_source(self.options);
@@ -626,7 +695,9 @@ impl Simulation {
                 true => ConnectionState::Connected,
                 false => ConnectionState::Reconnecting("down".into()),
             },
-            has_consumers: Some(any && self.fault != Some(Fault::WaitingKeyIsNeverSpooled)),
+            has_consumers: Some(any && self.fault != Some(Fault::WaitingKeyIsNeverSpooled))
+                .filter(|_| !self.is_broker),
+            preserves_order: self.fault != Some(Fault::OrderIsNotRestored),
             ..SinkState::default()
         }
     }
@@ -670,7 +741,7 @@ impl Simulation {
     }
 
     fn exempt_from_limits(&mut self) {
-        if let Some(delivery) = self.wire.pop_front() {
+        if let Some(delivery) = self.wire.pop_front_if(|_| !self.is_broker) {
             let id = number(&delivery.envelope);
             self.log(format_args!("exempt {id}"));
             self.messages[id].was_set_aside = true;
@@ -703,6 +774,7 @@ impl Simulation {
         } else {
             self.random.random_range(0..8)
         };
+        let (mut results, mut is_poisoned) = (Vec::new(), false);
         for _ in 0..if self.is_silent { 0 } else { replies } {
             let Some(id) = self.wire.front().map(|delivery| number(&delivery.envelope)) else {
                 break;
@@ -710,8 +782,18 @@ impl Simulation {
             let Message { kind, key, .. } = self.messages[id];
             let outcome = match (kind, self.consumers[key]) {
                 (Kind::Poison, _) => {
-                    self.set_connected(false);
+                    is_poisoned = true;
                     break;
+                }
+                (Kind::Unexplained, _) | (Kind::Normal, Consumer::Failing) => {
+                    self.messages[id].uncertain_failures += 1;
+                    self.failing_since[key].get_or_insert(self.now);
+                    match self.fault {
+                        Some(Fault::UncertainCountsAsRejection) => {
+                            Outcome::Refused(Refusal::Rejected)
+                        }
+                        _ => Outcome::Uncertain,
+                    }
                 }
                 (Kind::Malformed | Kind::Unconvertible, _) => Outcome::Refused(Refusal::Rejected),
                 (Kind::Normal, Consumer::Present) => self.arrive(id).map(|()| Outcome::Accepted)?,
@@ -726,25 +808,41 @@ impl Simulation {
             };
             self.was_absent[key] |= self.consumers[key] == Consumer::Absent;
             self.log(format_args!("{id} of key {key}: {outcome:?}"));
-            // The later messages of the key go to the same consumer, and get the same outcome.
+            self.messages[id].is_waiting = outcome != Outcome::Accepted && kind != Kind::Malformed;
+            // At a listener, the later messages of the key go to the same consumer, and get the same
+            // outcome.
             let first = self.wire.pop_front().unwrap();
-            let is_refused = kind == Kind::Normal && self.consumers[key] != Consumer::Present;
+            let is_refused =
+                !self.is_broker && kind == Kind::Normal && self.consumers[key] != Consumer::Present;
             let wire = std::mem::take(&mut self.wire).into_iter();
             let (later, others): (VecDeque<_>, _) =
                 wire.partition(|other| is_refused && other.key == first.key);
             self.wire = others;
-            for delivery in std::iter::once(first).chain(later) {
-                self.core
-                    .complete(delivery.id, outcome.clone(), None, self.now);
-            }
+            let deliveries = std::iter::once(first).chain(later);
+            results.extend(deliveries.map(|delivery| (delivery.id, outcome.clone())));
+        }
+        if self.is_broker {
+            results.sort_by_key(|(_, outcome)| *outcome != Outcome::Accepted);
+        }
+        for (id, outcome) in results {
+            self.core.complete(id, outcome, None, self.now);
+        }
+        if is_poisoned {
+            self.set_connected(false);
         }
         Ok(())
     }
 
     fn arrive(&mut self, id: usize) -> Result<(), Violation> {
-        let message = &mut self.messages[id];
+        let (earlier, rest) = self.messages.split_at_mut(id);
+        let (message, later) = rest.split_first_mut().unwrap();
+        let is_overtaken = |other: &Message| other.key == message.key && other.is_waiting;
+        // The route puts a message that the queue has delivered again behind those that it holds.
+        let is_copy = message.deliveries > 1 && later.iter().any(is_overtaken);
+        message.has_overtaken |= self.is_broker && (is_copy || earlier.iter().any(is_overtaken));
+        (message.is_waiting, message.must_follow) = (false, false);
         message.arrivals += 1;
-        if message.arrivals > message.allowed_duplicates + 1 {
+        if message.arrivals > message.allowed_duplicates + 1 && !message.has_overtaken {
             return Err(Violation::Duplicate(id));
         }
         let may_be_late = message.is_dead
@@ -752,9 +850,13 @@ impl Simulation {
             || message.may_expire
             || message.was_set_aside;
         if message.arrivals == 1 && !may_be_late {
-            let newest = &mut self.newest_arrival[message.key];
-            if let Some(newer) = newest.replace(id).filter(|newest| *newest > id) {
-                return Err(Violation::OutOfOrder(id, newer));
+            for (newer, other) in (id + 1..).zip(later) {
+                if other.key == message.key && other.arrivals > 0 {
+                    if !other.has_overtaken {
+                        return Err(Violation::OutOfOrder(id, newer));
+                    }
+                    other.must_follow = true;
+                }
             }
         }
         Ok(())
@@ -763,11 +865,23 @@ impl Simulation {
     // The store.
 
     fn dead_letter(&mut self, id: usize, cause: DropCause) -> Result<(), Violation> {
+        let key = self.messages[id].key;
+        let mut arrived = self.messages.iter().enumerate();
+        // An earlier message that the queue has delivered again is a later one for the route.
+        let later_arrived = arrived.clone().any(|(other, message)| {
+            (other > id || message.deliveries > 1) && message.key == key && message.arrivals > 0
+        });
+        let is_key_at_fault = arrived.any(|(_, other)| other.key != key && other.arrivals > 0)
+            && self.failing_since[key].is_some_and(|at| at + Duration::from_secs(600) <= self.now);
         let message = &mut self.messages[id];
-        message.is_dead = true;
+        (message.is_dead, message.is_waiting) = (true, false);
         let is_justified = match cause {
             DropCause::BadPayload => message.kind == Kind::Unconvertible,
-            DropCause::RefusedByDestination => message.kind == Kind::Malformed,
+            DropCause::RefusedByDestination => {
+                message.kind == Kind::Malformed
+                    || (message.uncertain_failures >= 2 && later_arrived)
+                    || (message.uncertain_failures >= 1 && is_key_at_fault)
+            }
             DropCause::AttemptsExhausted => message.losses >= 4,
             DropCause::Expired => message.may_expire,
             // By configuration, or because it was blocking other keys.
