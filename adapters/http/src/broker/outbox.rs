@@ -39,7 +39,7 @@ pub(super) struct Outbox {
     skipped: FxHashSet<u64>,
     /// The positions in `queue` that `pop` has selected.
     selected: Vec<usize>,
-    is_ordered: bool,
+    pub(super) is_ordered: bool,
     max_messages: usize,
     max_bytes: usize,
     max_delay: Duration,
@@ -114,9 +114,13 @@ impl Outbox {
         NextRequest::Ready(Batch { target, messages })
     }
 
-    /// Records that a request has ended. If the route will send `failed` again, this removes and
-    /// returns the later messages of their keys, which must not overtake them.
-    pub(super) fn finish(&mut self, batch: &[Delivery], failed: &[Delivery]) -> Vec<DeliveryId> {
+    /// Records that a request has ended. Removes and returns the later messages of the keys that
+    /// have `failed`, which must not overtake the messages that the route sends again.
+    pub(super) fn finish(
+        &mut self,
+        batch: &[Delivery],
+        failed: &FxHashSet<u64>,
+    ) -> Vec<DeliveryId> {
         let mut returned = Vec::new();
         if !self.is_ordered {
             return returned;
@@ -125,9 +129,8 @@ impl Outbox {
             self.busy.remove(&message.key);
         }
         if !failed.is_empty() {
-            let keys = FxHashSet::from_iter(failed.iter().map(|message| message.key));
             self.queue.retain(|(delivery, _)| {
-                let is_behind = keys.contains(&delivery.key);
+                let is_behind = failed.contains(&delivery.key);
                 returned.extend(is_behind.then_some(delivery.id));
                 !is_behind
             });

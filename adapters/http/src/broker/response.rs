@@ -15,16 +15,18 @@ pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(3600);
 /// The pause after a 429 response without `Retry-After`.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 
-/// Returns the outcome of a one-way message.
-pub(super) const fn outcome(status: StatusCode) -> Outcome {
+/// Returns the outcome of a one-way message. `is_throttled` means that the server has asked for a
+/// [`pause`].
+pub(super) const fn outcome(status: StatusCode, is_throttled: bool) -> Outcome {
     match status.as_u16() {
         200..=299 => Outcome::Accepted,
-        401 | 403 | 408 | 429 => Outcome::Unavailable,
+        400 | 422 => Outcome::Refused(Refusal::Rejected),
         413 => Outcome::Refused(Refusal::TooLarge),
         414 => Outcome::Dropped(DropCause::NameTooLong),
         431 => Outcome::Dropped(DropCause::HeadersTooLarge),
-        400..=499 => Outcome::Refused(Refusal::Rejected),
-        _ => Outcome::Unavailable,
+        300..=399 | 401 | 402 | 407 | 408 | 425 | 429 | 503 | 504 | 507 => Outcome::Unavailable,
+        _ if is_throttled => Outcome::Unavailable,
+        _ => Outcome::Uncertain,
     }
 }
 

@@ -1,10 +1,11 @@
 //! Sends the messages of one request, and reports their outcomes to the route.
 
-use std::ops::Range;
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use http::Uri;
+use rustc_hash::FxHashSet;
 use tokio::time::{Instant, timeout_at};
 use weida_bridge::metrics::Gauge;
 use weida_bridge::{
@@ -46,7 +47,8 @@ impl Failure {
         })
     }
 
-    const fn is_retried(&self) -> bool {
+    /// Returns whether other messages would fail in the same way.
+    const fn is_outage(&self) -> bool {
         matches!(self.outcome, Outcome::Unavailable | Outcome::Indeterminate)
     }
 }
@@ -55,8 +57,10 @@ impl Failure {
 #[derive(Debug)]
 pub(super) struct SentBatch {
     pub(super) messages: Vec<Delivery>,
-    /// The position from which the route sends the messages again, and the reason.
-    pub(super) retry: Option<(usize, Box<Failure>)>,
+    /// The keys with a message that the route may send again.
+    pub(super) failed_keys: FxHashSet<u64>,
+    /// The last failure of such a message.
+    pub(super) failure: Option<Box<Failure>>,
 }
 
 /// Counts messages in the broker's `in_flight` gauge until it is dropped.
@@ -74,42 +78,63 @@ pub(super) struct Sender {
     pub(super) encoder: Arc<RequestEncoder>,
     pub(super) completer: Completer,
     pub(super) in_flight: Gauge,
+    pub(super) is_ordered: bool,
 }
 
 impl Sender {
-    /// Sends a batch. If the server rejects it, sends its halves in turn, so that only the messages
-    /// at fault become dead letters.
+    /// Sends a batch. If a message may be the cause of its failure, sends its halves in turn, until
+    /// the failing messages are alone.
     pub(super) async fn send(&self, batch: Batch) -> SentBatch {
         let Batch { target, messages } = batch;
         let count = i64::try_from(messages.len()).unwrap_or(i64::MAX);
         self.in_flight.inc_by(count);
         let _in_flight = InFlight(&self.in_flight, count);
-        let (mut next, mut later) = (Some(0..messages.len()), Vec::new());
-        while let Some(Range { start, end }) = next.take().or_else(|| later.pop()) {
-            let part = &messages[start..end];
-            match self.attempt(&target, part).await {
+        let (mut failed_keys, mut last) = (FxHashSet::default(), None::<Box<Failure>>);
+        let (mut next, mut later) = (Some(Cow::from(&messages)), Vec::new());
+        while let Some(mut part) = next.take().or_else(|| later.pop()) {
+            if let Some(failure) = &last {
+                // These are not sent, because they would fail too or overtake a failed message.
+                part.to_mut().retain(|message| {
+                    let is_behind = self.is_ordered && failed_keys.contains(&message.key);
+                    let must_wait = is_behind || failure.is_outage();
+                    if must_wait {
+                        failed_keys.insert(message.key);
+                        let reason = failure.reason.clone();
+                        self.completer
+                            .fail(message.id, Outcome::Unavailable, reason);
+                    }
+                    !must_wait
+                });
+                if part.is_empty() {
+                    continue;
+                }
+            }
+            match self.attempt(&target, &part).await {
                 Ok(outcome) => {
                     let outcomes = std::iter::repeat_n(outcome, part.len());
                     self.completer
                         .complete(part.iter().map(|sent| sent.id).zip(outcomes));
                 }
-                Err(failure) if failure.is_retried() => {
-                    self.fail(part, &failure);
-                    let unsent = Failure::new(Outcome::Unavailable, &failure.reason);
-                    self.fail(&messages[end..], &unsent);
-                    let retry = Some((start, failure));
-                    return SentBatch { messages, retry };
+                Err(failure) if failure.is_outage() || part.len() == 1 => {
+                    self.fail(&part, &failure);
+                    if failure.is_outage() || failure.outcome == Outcome::Uncertain {
+                        failed_keys.extend(part.iter().map(|message| message.key));
+                        last = Some(failure);
+                    }
                 }
-                Err(failure) if part.len() == 1 => self.fail(part, &failure),
                 Err(_) => {
-                    let middle = start.midpoint(end);
-                    next = Some(start..middle);
-                    later.push(middle..end);
+                    let middle = part.len() / 2;
+                    later.push(Cow::from(part.to_mut().split_off(middle)));
+                    next = Some(part);
                 }
             }
         }
-        let retry = None;
-        SentBatch { messages, retry }
+        drop((next, later));
+        SentBatch {
+            messages,
+            failed_keys,
+            failure: last,
+        }
     }
 
     fn fail(&self, messages: &[Delivery], failure: &Failure) {
@@ -153,7 +178,7 @@ impl Sender {
         let Response { head, body, .. } =
             self.exchange(target, messages, BodyLimit::IGNORED).await?;
         if head.status.is_success() {
-            return Ok(response::outcome(head.status));
+            return Ok(Outcome::Accepted);
         }
         let reason = format!(
             "the server answered the {} to {} with {}",
@@ -161,8 +186,9 @@ impl Sender {
             self.encoder.display_path(target),
             response::describe(head.status, &head.headers, &body)
         );
-        let mut failure = Failure::new(response::outcome(head.status), reason);
-        failure.pause = response::pause(head.status, &head.headers, SystemTime::now());
+        let pause = response::pause(head.status, &head.headers, SystemTime::now());
+        let mut failure = Failure::new(response::outcome(head.status, pause.is_some()), reason);
+        failure.pause = pause;
         Err(failure)
     }
 

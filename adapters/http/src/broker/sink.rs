@@ -103,6 +103,7 @@ impl RouteSink {
         if is_ordered && config.batch.is_none() {
             handle.limit_to_one_per_key();
         }
+        handle.set_preserves_order(is_ordered || encoder.route.is_request);
         Self {
             handle,
             encoder: Arc::new(encoder),
@@ -119,6 +120,7 @@ impl RouteSink {
             encoder: Arc::clone(&self.encoder),
             completer: self.handle.completer(),
             in_flight: link.status.broker().in_flight().clone(),
+            is_ordered: self.outbox.is_ordered,
         };
         self.handle.set_state(ConnectionState::Connected);
         let (mut requests, mut received) = (FuturesUnordered::new(), Vec::new());
@@ -183,14 +185,11 @@ impl RouteSink {
     }
 
     fn finish(&mut self, sent: &SentBatch, url: &BrokerUrl) {
-        let Some((first_failed, failure)) = &sent.retry else {
-            self.outbox.finish(&sent.messages, &[]);
+        let returned = self.outbox.finish(&sent.messages, &sent.failed_keys);
+        let Some(failure) = &sent.failure else {
             return;
         };
-        for id in self
-            .outbox
-            .finish(&sent.messages, &sent.messages[*first_failed..])
-        {
+        for id in returned {
             self.handle
                 .fail(id, Outcome::Unavailable, failure.reason.clone());
         }

@@ -89,3 +89,29 @@ async fn batch_has_one_path_and_does_not_overtake_an_earlier_message_of_its_key(
         request.respond("200");
     }
 }
+
+#[tokio::test]
+async fn batch_with_an_uncertain_failure_is_split_and_holds_back_only_the_failing_key() {
+    let mut hook = Webhook::start("batch = {}").await;
+    let messages = [("a", "1"), ("a", "2"), ("b", "3"), ("a", "4")];
+    hook.send_all(messages.map(|(topic, payload)| message(topic, payload)))
+        .await;
+    for (body, status) in [
+        ("[1,2,3,4]", "500"),
+        ("[1,2]", "500"),
+        ("[1]", "500"),
+        ("[3]", "200"),
+        ("[1]", "200"),
+        ("[2,4]", "200"),
+    ] {
+        hook.expect(body).await.respond(status);
+    }
+}
+
+#[tokio::test]
+async fn throttled_batch_is_not_split() {
+    let mut hook = Webhook::start("batch = {}").await;
+    hook.send_all([message("a", "1"), message("b", "2")]).await;
+    hook.expect("[1,2]").await.respond("403\r\nretry-after: 60");
+    hook.assert_silent().await;
+}

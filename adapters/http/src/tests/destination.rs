@@ -74,7 +74,7 @@ async fn unavailable_server_gets_the_same_key_again_in_order_on_one_connection()
     let (key, peer) = (first.get("idempotency-key").unwrap().to_owned(), first.peer);
     first.respond("500");
     // These are more attempts than a poison message gets.
-    for status in ["401", "403", "408", "502", "503", "301", "302"].repeat(3) {
+    for status in ["401", "403", "404", "409", "502", "503", "301", "302"].repeat(3) {
         let request = hook.expect("1").await;
         assert_eq!(
             (request.get("idempotency-key"), request.peer),
