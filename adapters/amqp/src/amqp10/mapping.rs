@@ -197,10 +197,7 @@ pub(super) fn rejected(cause: DropCause) -> DeliveryState {
 /// Describes a peer's disposition of a message that it did not accept, including its error.
 pub(super) fn describe(state: Option<&DeliveryState>) -> String {
     match state {
-        Some(DeliveryState::Rejected(Some(error))) => match &error.description {
-            Some(text) => format!("rejected the message: {}: {text}", error.condition),
-            None => format!("rejected the message: {}", error.condition),
-        },
+        Some(DeliveryState::Rejected(Some(error))) => format!("rejected the message: {error}"),
         Some(DeliveryState::Rejected(None)) => "rejected the message without an error".to_owned(),
         Some(DeliveryState::Released) => "released the message".to_owned(),
         Some(DeliveryState::Modified {

@@ -84,7 +84,9 @@ impl Peer {
             if let Some(event) = self.machine.receive(&mut self.input, now).unwrap() {
                 return Some(event);
             }
-            self.flush().await;
+            // The client may have disconnected already.
+            let out = self.machine.output().split();
+            self.stream.write_all(&out).await.ok()?;
             let read = timeout(TIMEOUT, self.stream.read_buf(&mut self.input)).await;
             read.expect("timed out waiting for an event")
                 .ok()

@@ -38,8 +38,14 @@ async fn broker_outcomes_map_to_route_outcomes() {
     for (state, expected) in [
         (DeliveryState::Accepted, Outcome::Stored),
         (
-            rejected(Condition::PreconditionFailed),
+            rejected(Condition::DecodeError),
             Outcome::Refused(Refusal::Rejected),
+        ),
+        (rejected(Condition::InternalError), Outcome::Uncertain),
+        (DeliveryState::Rejected(None), Outcome::Uncertain),
+        (
+            rejected(Condition::UnauthorizedAccess),
+            Outcome::Unavailable,
         ),
         (
             rejected(Condition::ResourceLimitExceeded),
@@ -175,28 +181,92 @@ async fn rejected_message_is_dead_lettered_with_the_brokers_error() {
     harness.stop().await;
 }
 
+/// Imitates Azure Service Bus, which throttles with a rejection, a `detach` or a `close`.
 #[tokio::test]
-async fn missing_node_does_not_make_messages_poison() {
+async fn throttling_and_missing_nodes_do_not_make_messages_poison() {
     let broker = Broker::start().await;
     let (harness, mut source) = start_route(&broker, &[("a", "1")]);
-    for _ in 0..10 {
-        let mut peer = broker.accept().await;
-        peer.accept_next_link().await;
-        let (link, ..) = peer.next_delivery().await;
-        peer.machine.detach(
-            link,
-            Some(ErrorBody::new(Condition::NotFound, "no exchange")),
-        );
-        peer.flush().await;
-        while peer.next().await.is_some() {}
+    for condition in ["com.microsoft:server-busy", "amqp:not-found"] {
+        let error = Some(ErrorBody {
+            condition: condition.into(),
+            description: Some("try again".into()),
+        });
+        for round in 0..10 {
+            let mut peer = accept_connection_and_link(&broker).await;
+            let (link, delivery, _) = peer.next_delivery().await;
+            let rejected = DeliveryState::Rejected(error.clone());
+            peer.settle(link, &delivery, rejected).await;
+            peer.next_delivery().await;
+            match round < 5 {
+                true => peer.machine.detach(link, error.clone()),
+                false => peer.machine.close(error.clone()),
+            }
+            while peer.next().await.is_some() {}
+        }
     }
-    let mut peer = broker.accept().await;
-    peer.accept_next_link().await;
+    let mut peer = accept_connection_and_link(&broker).await;
     accept_delivery(&mut peer, "1").await;
     assert_all_acknowledged(&mut source).await;
     assert!(harness.route_table.dead_letters().is_empty());
     drop(peer);
     harness.stop().await;
+}
+
+#[tokio::test]
+async fn message_that_ends_the_link_is_found_by_sending_it_alone() {
+    let broker = Broker::start().await;
+    let (harness, mut source) = start_route(&broker, &[("a", "1"), ("a", "big"), ("a", "3")]);
+    let error = ErrorBody::new(Condition::MessageSizeExceeded, "256 KB");
+    let mut first = broker.accept().await;
+    let (link, _) = first.accept_next_link().await;
+    assert_delivered(&mut first, &["1", "big", "3"]).await;
+    first.machine.detach(link, Some(error.clone()));
+    first.flush().await;
+    let mut second = accept_connection_and_link(&broker).await;
+    accept_delivery(&mut second, "1").await;
+    assert_delivered(&mut second, &["big"]).await;
+    second.machine.close(Some(error));
+    second.flush().await;
+    accept_delivery(&mut accept_connection_and_link(&broker).await, "3").await;
+    assert_all_acknowledged(&mut source).await;
+    let [(dead_letter, DropCause::TooLarge)] = &*harness.route_table.dead_letters() else {
+        panic!("{:?}", harness.route_table.dead_letters());
+    };
+    assert_eq!(dead_letter.payload, "big");
+}
+
+#[tokio::test]
+async fn unknown_error_that_ends_the_link_is_uncertain() {
+    let route_table = MemoryRouteTable::new();
+    let probe = route_table.add_egress("out", 16);
+    let broker = Broker::start().await;
+    let _harness = Harness::start(route_table, &broker, vec![], vec![sink(Pattern::Pull)]);
+    let mut peer = accept_connection_and_link(&broker).await;
+    let settled = probe.push(envelope("a", "1"));
+    let (link, ..) = peer.next_delivery().await;
+    let error = ErrorBody::new(Condition::InternalError, "try again");
+    peer.machine.detach(link, Some(error));
+    peer.flush().await;
+    assert_eq!(timeout(TIMEOUT, settled).await.unwrap(), Outcome::Uncertain);
+}
+
+/// The gateway closes for an operator, and after a frame that it cannot parse.
+#[tokio::test]
+async fn close_by_the_gateway_does_not_make_messages_poison() {
+    let broker = Broker::start().await;
+    let (harness, mut source) = start_route(&broker, &[("a", "1")]);
+    for round in 0..10 {
+        let mut peer = accept_connection_and_link(&broker).await;
+        assert_delivered(&mut peer, &["1"]).await;
+        match round < 5 {
+            true => harness.metrics.status.request_reconnect(),
+            false => peer.machine.output().extend_from_slice(&[0xff; 8]),
+        }
+        while peer.next().await.is_some() {}
+    }
+    accept_delivery(&mut accept_connection_and_link(&broker).await, "1").await;
+    assert_all_acknowledged(&mut source).await;
+    assert!(harness.route_table.dead_letters().is_empty());
 }
 
 #[tokio::test]

@@ -14,9 +14,7 @@ use super::routes::rabbitmq_queue_address;
 use crate::amqp10::codec::{Attach, Condition, ErrorBody};
 use crate::amqp10::config::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
 use crate::amqp10::io::{ReadBuffer, write_or_flush};
-use crate::amqp10::state::{
-    ClientLogin, Connection, ConnectionLimits, Event, LinkId, ProtocolViolation,
-};
+use crate::amqp10::state::{ClientLogin, Connection, ConnectionLimits, Event, LinkId};
 use crate::broker::{Mechanism, tls_failure, vhost};
 
 /// How long to wait for the broker while ending sessions or closing.
@@ -32,8 +30,13 @@ pub(crate) enum ClientError {
     Lost,
     /// The broker did not respond in time.
     Timeout,
-    /// The broker violated the protocol.
-    Protocol(ProtocolViolation),
+    /// The broker sent nothing for the idle timeout.
+    Silent,
+    /// An operator requested a reconnect.
+    Requested,
+    /// The broker violated the protocol, and the gateway ended the link or the connection with this
+    /// error.
+    Protocol(ErrorBody),
     /// The broker closed the connection.
     Closed(Option<ErrorBody>),
     /// The broker detached the link or ended its session.
@@ -45,7 +48,7 @@ impl ClientError {
     pub(crate) const fn error(&self) -> Option<&ErrorBody> {
         match self {
             Self::Closed(error) | Self::Detached(error) => error.as_ref(),
-            Self::Lost | Self::Timeout | Self::Protocol(_) => None,
+            Self::Lost | Self::Timeout | Self::Silent | Self::Requested | Self::Protocol(_) => None,
         }
     }
 
@@ -63,7 +66,8 @@ impl ClientError {
             ),
             Self::Closed(_) => (DisconnectKind::Refused, "the broker closed the connection"),
             Self::Detached(_) => (DisconnectKind::Refused, "the broker detached the link"),
-            Self::Lost | Self::Timeout | Self::Protocol(_) => (
+            Self::Requested => return Disconnect::REQUESTED,
+            Self::Lost | Self::Timeout | Self::Silent | Self::Protocol(_) => (
                 DisconnectKind::Lost,
                 "the connection to the broker was lost",
             ),
@@ -77,18 +81,14 @@ impl fmt::Display for ClientError {
         let message = match self {
             Self::Lost => "the connection was lost",
             Self::Timeout => "the broker did not respond in time",
-            Self::Protocol(violation) => return write!(f, "protocol error: {violation}"),
+            Self::Silent => "the broker was silent until the idle timeout",
+            Self::Requested => Disconnect::REQUESTED.reason,
+            Self::Protocol(error) => return write!(f, "protocol error: {error}"),
             Self::Closed(_) => "the broker closed the connection",
             Self::Detached(_) => "the broker detached the link",
         };
         f.write_str(message)?;
-        if let Some(error) = self.error() {
-            write!(f, ": {}", error.condition)?;
-            if let Some(text) = &error.description {
-                write!(f, ": {text}")?;
-            }
-        }
-        Ok(())
+        self.error().map_or(Ok(()), |error| write!(f, ": {error}"))
     }
 }
 
@@ -222,7 +222,10 @@ impl BrokerConnection {
 
     /// Returns the error for the link that was detached last.
     pub(crate) fn take_detach_error(&mut self) -> ClientError {
-        ClientError::Detached(self.machine.take_error())
+        match self.machine.take_error() {
+            Some(error) if self.machine.is_own_error() => ClientError::Protocol(error),
+            error => ClientError::Detached(error),
+        }
     }
 
     /// Waits for the next event from the broker, and writes pending output meanwhile.
@@ -276,7 +279,9 @@ impl BrokerConnection {
     pub(crate) fn receive(&mut self) -> Result<Option<Event>, ClientError> {
         match self.machine.receive(&mut self.input.bytes, Instant::now()) {
             Ok(Some(Event::Closed(error))) => Err(ClientError::Closed(error)),
-            received => received.map_err(ClientError::Protocol),
+            received => received.map_err(|violation| {
+                ClientError::Protocol(ErrorBody::new(violation.condition, violation.description))
+            }),
         }
     }
 
@@ -293,7 +298,7 @@ impl BrokerConnection {
         self.input.reserve();
         tokio::select! {
             biased;
-            Ok(()) = self.reconnect.changed() => return Err(ClientError::Lost),
+            Ok(()) = self.reconnect.changed() => return Err(ClientError::Requested),
             written = write_or_flush(&mut self.write, self.machine.output()), if can_write => {
                 match written {
                     Ok(1..) => {
@@ -314,7 +319,7 @@ impl BrokerConnection {
             },
             () = sleep_until(deadline) => {
                 let checked = self.machine.check_time(Instant::now());
-                checked.map_err(ClientError::Protocol)?;
+                checked.map_err(|_idle| ClientError::Silent)?;
             }
         }
         Ok(())

@@ -65,10 +65,8 @@ impl weida_net::Connector for Dialer {
                 },
             }
         };
-        let mut is_requested = false;
         let request = async {
             link.status.reconnect_requested().await;
-            is_requested = true;
             interrupt.send_replace(());
             pending().await
         };
@@ -90,12 +88,12 @@ impl weida_net::Connector for Dialer {
                 requested.map_or(Disconnect::SHUTDOWN, |()| Disconnect::REQUESTED)
             }
             Ok(ServeEnd::Interrupted) => {
-                let reason = "the broker ended the session because of a message";
+                let reason = "the broker ended the link, possibly because of a message";
                 Disconnect::new(DisconnectKind::Refused, reason)
                     .with_retry(Retry::Now)
                     .route_only()
             }
-            Err(_) if is_requested => Disconnect::REQUESTED,
+            Err(ClientError::Requested) => Disconnect::REQUESTED,
             // The broker is reachable, and the route has already reported the link error.
             Err(error @ ClientError::Detached(_)) => {
                 error.to_disconnect().with_progress(true).route_only()

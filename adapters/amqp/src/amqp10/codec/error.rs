@@ -154,6 +154,14 @@ pub struct ErrorBody {
     pub description: Option<Box<str>>,
 }
 
+impl std::fmt::Display for ErrorBody {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.condition)?;
+        let description = self.description.as_ref();
+        description.map_or(Ok(()), |text| write!(f, ": {text}"))
+    }
+}
+
 impl ErrorBody {
     /// Creates an error with a standard condition.
     #[must_use]

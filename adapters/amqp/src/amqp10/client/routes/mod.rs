@@ -18,6 +18,7 @@ mod writer;
 use tracing::warn;
 use weida_bridge::{ConnectionState, RouteId};
 
+use self::outcomes::Fault;
 use crate::amqp10::client::ClientError;
 use crate::amqp10::codec::Condition;
 use crate::metrics::BrokerMetrics;
@@ -33,7 +34,8 @@ pub(crate) enum ServeEnd {
     Stopped,
     /// The route waits until an operator reconnects it.
     Halted,
-    /// The broker ended the session because of one message. The route reconnects without a delay.
+    /// The broker ended the link, possibly because of one message. The route reconnects without a
+    /// delay.
     Interrupted,
 }
 
@@ -59,7 +61,7 @@ fn link_ended(
         // Attaching again would steal the link back, and the two would alternate forever.
         return Ok(ServeEnd::Halted);
     }
-    set_state(match is_missing_or_denied(cause) {
+    set_state(match needs_operator(cause) {
         true => ConnectionState::Failed(reason.into()),
         false => ConnectionState::Reconnecting(reason.into()),
     });
@@ -67,9 +69,7 @@ fn link_ended(
 }
 
 /// Returns whether the address does not exist or the login may not use it.
-fn is_missing_or_denied(cause: &ClientError) -> bool {
-    cause.is(Condition::NotFound)
-        || cause.is(Condition::ResourceDeleted)
-        || cause.is(Condition::UnauthorizedAccess)
-        || cause.is(Condition::NotAllowed)
+fn needs_operator(cause: &ClientError) -> bool {
+    let fault = cause.error().map(Fault::of);
+    matches!(fault, Some(Fault::Missing | Fault::Denied)) || cause.is(Condition::NotAllowed)
 }

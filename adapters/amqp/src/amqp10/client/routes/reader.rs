@@ -82,7 +82,7 @@ impl NodeReader {
             self.config.address = connection.queue_address(queue);
         }
         let result = self.read(connection, stop, drain).await;
-        if let Err(ClientError::Detached(_) | ClientError::Timeout) = result {
+        if let Err(ClientError::Detached(_) | ClientError::Timeout) = &result {
             self.metrics.consumer_cancelled.inc();
         }
         let link = (&self.config.route.id, &*self.config.address);

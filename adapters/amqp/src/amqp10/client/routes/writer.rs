@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 use weida_bridge::{
     AckOn, ComponentContext, ConnectionState, Delivery, DeliveryId, DropCause, Envelope, Outcome,
     Refusal, Reply, ReservedNames, RouteTableError, SinkHandle,
 };
 
-use super::outcomes::{denied_topic, is_unavailable, not_accepted};
+use super::outcomes::{EndCause, denied_topic, not_accepted};
 use super::reserved::check_destination;
 use super::{ServeEnd, link_ended};
 use crate::amqp10::addresses::PendingRequests;
@@ -44,8 +44,8 @@ const VOLATILE: &str = "rabbitmq:volatile-queue";
 const DENIED_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of denied subjects that are remembered.
 const MAX_DENIED: usize = 1024;
-/// How many messages are sent one at a time after the broker denied a subject. A denial ends the
-/// session, which duplicates the unsettled messages that were sent before it.
+/// How many messages are sent one at a time after a message may have ended the link. This
+/// identifies the message, and keeps further ones from duplicating those sent before them.
 const SERIAL_MESSAGES: usize = 256;
 
 /// The sink of one route. It outlives its connections.
@@ -155,7 +155,6 @@ impl NodeWriter {
         let (link, _) = connection.attach(attach, 0).await?;
         self.metrics.set_problem(&route.id, None);
         self.sink.set_state(ConnectionState::Connected);
-        self.sink.retry_now();
         info!(route = %route.id, address, "destination ready");
         Ok(SendingLink {
             writer: self,
@@ -289,8 +288,8 @@ impl SendingLink<'_> {
         }
     }
 
-    /// Returns the most messages to take from the route at once. After a denied subject, messages
-    /// are sent one at a time, so this is 1, or 0 while a message is in flight.
+    /// Returns the most messages to take from the route at once. While messages are sent one at a
+    /// time, this is 1, or 0 while a message is in flight.
     fn batch_size(&self) -> usize {
         match self.writer.serial_remaining {
             0 => BATCH,
@@ -447,7 +446,7 @@ impl SendingLink<'_> {
         add(&self.writer.metrics.unroutable, is_unroutable);
         let is_waiting = matches!(
             outcome,
-            Outcome::Unavailable | Outcome::Refused(Refusal::QueueFull)
+            Outcome::Unavailable | Outcome::Uncertain | Outcome::Refused(Refusal::QueueFull)
         );
         let is_retried = (is_unroutable || is_waiting) && !config.route.is_request;
         let detail = format_args!("the broker {}", describe(state));
@@ -487,43 +486,64 @@ impl SendingLink<'_> {
             .in_flight()
             .dec_by(gauge_value(self.in_flight.len()));
         self.writer.sink.complete(self.completed.drain(..));
-        let denied = error.and_then(denied_topic);
-        let is_unavailable = denied.is_none() && error.is_some_and(is_unavailable);
-        let mut found_denied_message = false;
-        for sent in self.in_flight.values() {
-            let is_at_most_once =
-                must_not_resend(&self.writer.config.route, &sent.delivery.envelope);
-            let outcome = if denied == Some(&sent.subject) {
-                found_denied_message = true;
-                Outcome::Dropped(DropCause::NotAuthorized)
-            } else if found_denied_message || (is_unavailable && !is_at_most_once) {
-                // The route may resend in two cases. The broker processed nothing after a denied
-                // message. Or the address accepts no messages at all, and a duplicate is allowed in
-                // case this one did arrive.
-                Outcome::Unavailable
-            } else {
-                Outcome::Indeterminate
+        let cause = error.map_or(EndCause::Gateway, EndCause::of);
+        let denied = error.and_then(ClientError::error).and_then(denied_topic);
+        // The error does not identify a message, unless it names a subject or only one is in flight.
+        let suspect = self.in_flight.iter().find(|(_, sent)| {
+            self.in_flight.len() == 1 || denied.is_some_and(|subject| subject == sent.subject)
+        });
+        let suspect_id = suspect.map(|(id, _)| *id);
+        let writer = &*self.writer;
+        for (&id, sent) in &self.in_flight {
+            let may_resend = !must_not_resend(&writer.config.route, &sent.delivery.envelope);
+            let outcome = match &cause {
+                EndCause::Lost => Some(Outcome::Indeterminate),
+                // These are resent, although they may have arrived.
+                EndCause::Outage => may_resend.then_some(Outcome::Unavailable),
+                EndCause::Message(Outcome::Uncertain) if !may_resend => None,
+                EndCause::Message(outcome) if suspect_id == Some(id) => Some(outcome.clone()),
+                // The broker processed nothing after the message that it denied.
+                EndCause::Message(_) if suspect_id.is_some_and(|suspect| suspect < id) => {
+                    Some(Outcome::Unavailable)
+                }
+                EndCause::Message(_) | EndCause::Gateway => None,
             };
-            self.fail(sent, outcome, self.writer.reason(&sent.subject, &detail));
+            match outcome {
+                Some(outcome) => self.fail(sent, outcome, writer.reason(&sent.subject, &detail)),
+                None => writer.sink.interrupt([sent.delivery.id]),
+            }
         }
         let unsent = self
             .unsent
             .iter()
             .map(|unsent| (unsent.id, Outcome::Unavailable));
-        self.writer.sink.complete(unsent);
+        writer.sink.complete(unsent);
         if let Some(requests) = &self.replies {
             requests.abandon();
         }
-        let Some(subject) = denied.filter(|_| found_denied_message) else {
-            return result;
+        let outcome = match cause {
+            EndCause::Message(outcome) if !self.in_flight.is_empty() => outcome,
+            EndCause::Message(_) | EndCause::Gateway | EndCause::Lost | EndCause::Outage => {
+                return result;
+            }
         };
-        let entry = (now + DENIED_FOR, self.writer.reason(subject, &detail));
-        self.writer.serial_remaining = SERIAL_MESSAGES;
-        let denied = &mut self.writer.denied;
-        denied.retain(|_, (until, _)| now < *until);
-        if denied.len() < MAX_DENIED {
-            denied.insert(subject.to_owned(), entry);
+        if suspect.is_none() {
+            let route = &writer.config.route.id;
+            warn!(%route, error = detail, "link failed; sending messages one at a time");
         }
+        // An uncertain message keeps its backoff, so that other keys get their turn.
+        if outcome != Outcome::Uncertain || suspect.is_none() {
+            writer.sink.retry_now();
+        }
+        if let Some((_, sent)) = suspect.filter(|_| denied.is_some()) {
+            let entry = (now + DENIED_FOR, writer.reason(&sent.subject, &detail));
+            let denied = &mut self.writer.denied;
+            denied.retain(|_, (until, _)| now < *until);
+            if denied.len() < MAX_DENIED {
+                denied.insert(sent.subject.clone(), entry);
+            }
+        }
+        self.writer.serial_remaining = SERIAL_MESSAGES;
         Ok(ServeEnd::Interrupted)
     }
 }

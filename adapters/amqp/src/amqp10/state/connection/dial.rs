@@ -55,6 +55,8 @@ pub(super) struct ClientState {
     sessions: BTreeMap<u16, RemoteSession>,
     /// The error that ended the last link or session.
     last_error: Option<ErrorBody>,
+    /// Whether we sent `last_error`.
+    is_own_error: bool,
 }
 
 /// The broker's side of a session that we began.
@@ -105,6 +107,7 @@ impl Connection {
             next_channel: 0,
             sessions: BTreeMap::new(),
             last_error: None,
+            is_own_error: false,
         }));
         connection
     }
@@ -186,6 +189,12 @@ impl Connection {
     /// Takes the error that ended the last link or session.
     pub fn take_error(&mut self) -> Option<ErrorBody> {
         self.client.as_mut()?.last_error.take()
+    }
+
+    /// Returns whether we, and not the broker, ended the last link or session with an error.
+    #[must_use]
+    pub fn is_own_error(&self) -> bool {
+        self.client.iter().any(|client| client.is_own_error)
     }
 
     /// Ends all sessions. The broker processes earlier frames before it confirms the end.
@@ -353,11 +362,11 @@ impl Connection {
                 let handle = remote.handle(detach.handle);
                 remote.handles.remove(&detach.handle);
                 remote.pending.remove(&handle);
-                client.last_error = detach.error.clone();
+                (client.last_error, client.is_own_error) = (detach.error.clone(), false);
                 detach.handle = handle;
             }
             Performative::End(error) => {
-                client.last_error = error.clone();
+                (client.last_error, client.is_own_error) = (error.clone(), false);
                 pending_handles.extend(std::mem::take(&mut remote.pending).into_keys());
                 client.sessions.remove(&channel);
             }
@@ -424,7 +433,7 @@ impl Connection {
     /// Records the error with which we end a link or session.
     pub(super) fn record_error(&mut self, error: Option<&ErrorBody>) {
         if let (Some(client), Some(error)) = (&mut self.client, error) {
-            client.last_error = Some(error.clone());
+            (client.last_error, client.is_own_error) = (Some(error.clone()), true);
         }
     }
 }
