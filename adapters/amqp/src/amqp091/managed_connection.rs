@@ -30,6 +30,8 @@ const BLOCKED: &str = "the broker has blocked publishing; check its memory and d
 pub(crate) struct ConnectionSnapshot {
     /// The number of connections opened so far.
     pub(crate) generation: u64,
+    /// The generation of the last connection that the gateway closed itself.
+    pub(crate) closed_generation: u64,
     /// The open connection.
     pub(crate) connection: Option<Arc<Connection>>,
     /// The state that routes report. An open connection is not `Connected` while the broker
@@ -40,6 +42,7 @@ pub(crate) struct ConnectionSnapshot {
 impl ConnectionSnapshot {
     pub(super) const INITIAL: Self = Self {
         generation: 0,
+        closed_generation: 0,
         connection: None,
         state: ConnectionState::Reconnecting(Cow::Borrowed("the broker was not reached yet")),
     };
@@ -123,6 +126,7 @@ impl weida_net::Connector for &ManagedConnection {
         self.state.send_modify(|state| {
             *state = ConnectionSnapshot {
                 generation: state.generation + 1,
+                closed_generation: state.closed_generation,
                 connection: Some(Arc::clone(&connection)),
                 state: ConnectionState::Connected,
             };
@@ -152,7 +156,10 @@ impl weida_net::Connector for &ManagedConnection {
             }
         };
         self.metrics.set_blocked(false, Instant::now());
-        self.disconnected(link.url, &disconnect);
+        self.state.send_modify(|snapshot| {
+            (snapshot.connection, snapshot.closed_generation) = (None, snapshot.generation);
+            snapshot.state = disconnect.route_state(link.url);
+        });
         // A broker that has blocked the connection does not read the close.
         timeout(CLOSE_TIMEOUT, connection.close()).await.ok();
         disconnect

@@ -147,14 +147,15 @@ async fn shutdown_waits_for_confirms() {
     harness.shutdown(peer).await;
 }
 
-/// Covers a deleted exchange, and a `user-id` that differs from the gateway's login.
+/// Covers a deleted exchange, a failed precondition that is not explained, and a large message.
 #[tokio::test]
 async fn channel_exception_fails_its_message_immediately() {
     let (mut harness, probe) = Harness::publishing(|_| {}).await;
     let mut peer = harness.next_peer().await;
     for (code, outcome) in [
         (404, Outcome::Unavailable),
-        (406, Outcome::Refused(Refusal::Rejected)),
+        (406, Outcome::Uncertain),
+        (311, Outcome::Refused(Refusal::TooLarge)),
     ] {
         let settled = probe.push(envelope());
         peer.next_published_header().await;

@@ -6,12 +6,12 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use weida_bridge::config::Size;
+use weida_bridge::config::{Size, Time};
 use weida_bridge::status::BrokerState;
 use weida_bridge::{AckAction, DropCause, Envelope, MemoryRouteTable, SourceHandle};
 use weida_testkit::eventually;
 
-use crate::broker::{ACK, BLOCKED, CHANNEL_CLOSE, Message, NACK, Peer, SELECT, UNBLOCKED};
+use crate::broker::{ACK, BLOCKED, CHANNEL_CLOSE, CLOSE, Message, NACK, Peer, SELECT, UNBLOCKED};
 use crate::harness::{Harness, QUIET_PERIOD, TIMEOUT, message};
 
 pub(crate) fn push_all(source: &mut SourceHandle, envelopes: impl IntoIterator<Item = Envelope>) {
@@ -146,7 +146,7 @@ async fn message_that_is_too_large_for_the_broker_is_found_by_its_size() {
 
 #[tokio::test]
 async fn message_that_the_error_does_not_identify_is_found_by_sending_it_alone() {
-    let reject = |_: &Message| (406, "PRECONDITION_FAILED".to_owned());
+    let reject = |_: &Message| (406, "PRECONDITION_FAILED - invalid expiration".to_owned());
     let cause = DropCause::RefusedByDestination;
     assert_eq!(
         reject_every_tenth(|_| "a".to_owned(), reject, cause).await,
@@ -374,6 +374,31 @@ async fn disconnects_during_an_alarm_do_not_make_messages_poison() {
     assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["0", "1"]);
     assert_eq!(dead_letters(&harness), []);
     harness.shutdown(peer).await;
+}
+
+/// The broker closes for lack of resources, and the gateway closes for an operator.
+#[tokio::test]
+async fn closes_with_another_cause_do_not_make_messages_poison() {
+    for code in [Some(506), None] {
+        let (mut harness, mut source) = Harness::with_sink(|broker| {
+            broker.common.reconnect.min = Time::new(1);
+        })
+        .await;
+        push_all(&mut source, numbers(1));
+        for _ in 0..4 {
+            let mut peer = harness.next_peer().await;
+            assert_next_bodies(&mut peer, &["0"]).await;
+            match code {
+                Some(code) => peer.close(CLOSE, code).await,
+                None => harness.metrics.status.request_reconnect(),
+            }
+            timeout(TIMEOUT, peer.read_until(&[])).await.unwrap();
+        }
+        let mut peer = harness.next_peer().await;
+        assert_eq!(serve(&mut peer, &mut source, |_| None).await.0, ["0"]);
+        assert_eq!(dead_letters(&harness), []);
+        harness.shutdown(peer).await;
+    }
 }
 
 #[tokio::test]

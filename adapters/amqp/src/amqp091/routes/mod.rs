@@ -89,6 +89,11 @@ impl SharedConnection {
         }
     }
 
+    /// Returns whether the gateway itself closed the connection that `next` returned last.
+    fn was_closed(&self) -> bool {
+        self.snapshot.borrow().closed_generation == self.generation
+    }
+
     /// Returns the open connection.
     fn current(&self) -> Result<Arc<Connection>, ClientError> {
         self.snapshot

@@ -14,9 +14,15 @@ pub(super) enum CloseCause {
     Message(Outcome),
     /// The exchange is missing, or the login may not publish to it.
     Exchange,
-    /// The connection ended, or the cause is unknown.
+    /// The broker or the gateway closed the connection, for a reason other than a message.
+    Interrupted,
+    /// The connection ended, possibly because of a message from any of its channels.
     Connection,
 }
+
+/// Phrases in RabbitMQ's `precondition-failed` errors that concern the published message. Other
+/// brokers also use that code for their own faults, such as a full disk.
+const INVALID_MESSAGE: [&str; 3] = ["invalid ", "user_id property", "reply consumer"];
 
 impl CloseCause {
     pub(super) fn from_error(error: &ClientError) -> Self {
@@ -28,7 +34,12 @@ impl CloseCause {
             403..=405 => return Self::Exchange,
             311 => Outcome::Refused(Refusal::TooLarge),
             406 if text.contains("message size ") => Outcome::Refused(Refusal::TooLarge),
-            406 => Outcome::Refused(Refusal::Rejected),
+            406 if INVALID_MESSAGE.iter().any(|phrase| text.contains(phrase)) => {
+                Outcome::Refused(Refusal::Rejected)
+            }
+            312 | 313 | 406 => Outcome::Uncertain,
+            // `connection-forced`, `invalid-path`, `resource-error` and `not-allowed`.
+            320 | 402 | 506 | 530 => return Self::Interrupted,
             _ => return Self::Connection,
         })
     }

@@ -121,8 +121,8 @@ impl<'a> PublishSession<'a> {
 
     /// Publishes until the channel ends or the sink stops, and completes every delivery.
     pub(super) async fn run(mut self, stop: &CancellationToken, drain: Duration) -> SessionEnd {
-        let end = match self.publish(stop, drain).await {
-            Ok(()) => SessionEnd::Stopped,
+        let (end, is_lost) = match self.publish(stop, drain).await {
+            Ok(()) => (SessionEnd::Stopped, false),
             Err(error) => self.on_channel_end(error).await,
         };
         let unconfirmed = gauge_value(self.confirms.len());
@@ -131,11 +131,15 @@ impl<'a> PublishSession<'a> {
             .confirms
             .iter()
             .filter_map(|pending| pending.0.as_ref())
-            .inspect(|message| self.sink.suspects_poison_message |= message.is_resent);
+            .inspect(|message| self.sink.suspects_poison_message |= is_lost && message.is_resent);
         let requests = self.replies.iter_mut().flat_map(ReplyConsumer::drain);
         let unknown = in_flight.map(|message| message.id).chain(requests);
-        self.completed
-            .extend(unknown.map(|id| (id, Outcome::Indeterminate)));
+        match is_lost {
+            true => self
+                .completed
+                .extend(unknown.map(|id| (id, Outcome::Indeterminate))),
+            false => self.sink.handle.interrupt(unknown),
+        }
         let unsent = self.unsent.drain(..);
         self.completed
             .extend(unsent.map(|delivery| (delivery.id, Outcome::Unavailable)));
@@ -418,8 +422,9 @@ impl<'a> PublishSession<'a> {
         self.sink.handle.fail(message.id, outcome, reason);
     }
 
-    /// Completes the messages that the channel left unconfirmed.
-    async fn on_channel_end(&mut self, error: ClientError) -> SessionEnd {
+    /// Completes the messages that the channel left unconfirmed. Also returns whether the
+    /// connection was lost, which one of them may have caused.
+    async fn on_channel_end(&mut self, error: ClientError) -> (SessionEnd, bool) {
         let collect = async {
             while let Some((message, result)) = self.confirms.next().await {
                 self.on_result(message, result);
@@ -433,7 +438,13 @@ impl<'a> PublishSession<'a> {
             .into_iter()
             .find(|error| error.code().is_some())
             .unwrap_or(error);
-        let close_cause = CloseCause::from_error(&error);
+        let close_cause = match CloseCause::from_error(&error) {
+            // A broker that has blocked the connection does not read its messages.
+            CloseCause::Connection if self.is_blocked || self.sink.connection.was_closed() => {
+                CloseCause::Interrupted
+            }
+            cause => cause,
+        };
         let exchange = &self.sink.config.exchange;
         let reason = Reason::from(format!("cannot publish to exchange {exchange:?}: {error}"));
 
@@ -442,7 +453,7 @@ impl<'a> PublishSession<'a> {
             denies_key(&error, &message.routing_key) || rejects_size(&error, message.size)
         };
         let cause = match close_cause {
-            CloseCause::Connection => None,
+            CloseCause::Interrupted | CloseCause::Connection => None,
             CloseCause::Exchange | CloseCause::Message(_) if is_only_message => Some(0),
             CloseCause::Exchange | CloseCause::Message(_) => {
                 messages.iter().position(is_named_in_error)
@@ -457,11 +468,16 @@ impl<'a> PublishSession<'a> {
                         .pacing
                         .on_denied(key, reason.clone(), Instant::now())
             });
-        self.sink.was_rejected = close_cause != CloseCause::Connection;
+        self.sink.was_rejected =
+            matches!(close_cause, CloseCause::Message(_) | CloseCause::Exchange);
         if self.sink.was_rejected && !is_known_denial {
             self.sink.pacing.slow_down(messages.len());
         }
         let end = match close_cause {
+            // A change of the state would end the message's backoff, and it would starve other keys.
+            CloseCause::Message(Outcome::Uncertain) if cause.is_some() => {
+                SessionEnd::MessageRejected
+            }
             CloseCause::Message(_) if !messages.is_empty() => {
                 // The route resends the others without backoff once the next channel is open.
                 self.sink
@@ -469,7 +485,10 @@ impl<'a> PublishSession<'a> {
                     .set_state(ConnectionState::Reconnecting(reason.clone()));
                 SessionEnd::MessageRejected
             }
-            CloseCause::Message(_) | CloseCause::Exchange | CloseCause::Connection => {
+            CloseCause::Message(_)
+            | CloseCause::Exchange
+            | CloseCause::Interrupted
+            | CloseCause::Connection => {
                 self.sink.report_failure(&error);
                 SessionEnd::Failed
             }
@@ -486,19 +505,18 @@ impl<'a> PublishSession<'a> {
                 {
                     Outcome::Unavailable
                 }
-                // The broker was not reading, so no message can have ended the connection.
-                CloseCause::Connection if self.is_blocked && message.may_resend => {
-                    self.sink.handle.count_attempt(message.id);
-                    Outcome::Unavailable
+                CloseCause::Message(_) | CloseCause::Exchange | CloseCause::Interrupted => {
+                    self.sink.handle.interrupt([message.id]);
+                    continue;
                 }
-                CloseCause::Message(_) | CloseCause::Exchange | CloseCause::Connection => {
+                CloseCause::Connection => {
                     self.sink.suspects_poison_message |= message.is_resent;
                     Outcome::Indeterminate
                 }
             };
             self.fail(message, outcome, reason.clone());
         }
-        end
+        (end, close_cause == CloseCause::Connection)
     }
 }
 
