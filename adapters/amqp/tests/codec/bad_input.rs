@@ -1,7 +1,7 @@
 //! Malformed input must cause an error, not a panic or a large allocation.
 
 use bytes::Bytes;
-use weida_amqp::amqp10::codec::{DecodeError, Message, Performative, SaslFrame, Section, Value};
+use weida_amqp::amqp10::codec::{DecodeError, Message, SaslFrame, Section, Value};
 
 fn message_with_properties(value: &[u8]) -> Bytes {
     [&[0x00, 0x53, 0x74], value].concat().into()
@@ -156,11 +156,5 @@ fn invalid_values_are_errors() {
             "{value:x?}"
         );
     }
-    // A delivery tag of 33 bytes.
-    let mut transfer = vec![0x00, 0x53, 0x14, 0xc0, 0x26, 0x03, 0x43, 0x43, 0xa0, 0x21];
-    transfer.extend([7; 33]);
-    let decoded = Performative::decode(&transfer.into());
-    let name = "delivery-tag";
-    assert_eq!(decoded, Err(DecodeError::Invalid { name }));
     assert!(SaslFrame::decode(&Bytes::new()).is_err());
 }

@@ -347,3 +347,33 @@ async fn sasl_mechanism_is_never_downgraded() {
     let early = broker.sasl(&SaslFrame::Outcome(SaslCode::Ok));
     assert!(early.is_err() && broker.machine.is_closed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn irregular_transfers_from_a_broker_are_delivered() {
+    let (mut broker, _) = Broker::attaching(Role::Receiver);
+    broker.respond(Role::Sender);
+    for (id, tag_bytes, resume) in [
+        (0, None, false),
+        (1, Some(33), false),
+        (2, Some(1), true),
+        (9, Some(1), false),
+    ] {
+        let transfer = Transfer {
+            handle: HANDLE,
+            delivery_id: Some(id),
+            delivery_tag: tag_bytes.map(|bytes| vec![0; bytes].into()),
+            resume,
+            ..Transfer::default()
+        };
+        let events = broker.send_with(Performative::Transfer(transfer), b"message");
+        assert!(matches!(&*events, [Event::Delivered(..)]), "{events:?}");
+    }
+    // Without a delivery ID, the message cannot be settled.
+    let transfer = Transfer {
+        handle: HANDLE,
+        ..Transfer::default()
+    };
+    let events = broker.send(Performative::Transfer(transfer));
+    assert!(matches!(&*events, [Event::Detached(_)]), "{events:?}");
+    assert!(broker.machine.is_own_error());
+}

@@ -40,14 +40,6 @@ impl Transfer {
         let handle = fields.required_number("handle")?;
         let delivery_id = fields.number("delivery-id")?;
         let delivery_tag = fields.binary()?;
-        if delivery_tag
-            .as_ref()
-            .is_some_and(|tag| tag.len() > Self::MAX_TAG_BYTES)
-        {
-            return Err(DecodeError::Invalid {
-                name: "delivery-tag",
-            });
-        }
         let message_format = fields.number("message-format")?;
         let settled = match fields.value()? {
             super::value::Value::Boolean(settled) => Some(settled),

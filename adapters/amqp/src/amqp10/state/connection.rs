@@ -20,7 +20,7 @@ use super::link::{Delivery, Link, MessagePart};
 use super::session::Session;
 use crate::amqp10::codec::{
     Attach, Condition, DecodeError, Decoded, DeliveryState, ErrorBody, FrameKind, Open,
-    Performative, SaslCode, SaslFrame, decode_frame, encode_empty,
+    Performative, SaslCode, SaslFrame, Transfer, decode_frame, encode_empty,
 };
 
 /// The smallest `max-frame-size` that a peer may announce. [AMQP10 2.7.1]
@@ -443,6 +443,13 @@ impl Connection {
             Performative::Open(open) => self.on_open(open),
             _ if !is_open => illegal_state("the first frame must be open"),
             other if self.client.is_some() => self.on_broker_performative(channel, other, payload),
+            Performative::Transfer(Transfer {
+                delivery_tag: Some(tag),
+                ..
+            }) if tag.len() > Transfer::MAX_TAG_BYTES => {
+                let description = "delivery-tag must not exceed 32 bytes";
+                Err(ProtocolViolation::new(Condition::InvalidField, description))
+            }
             Performative::Begin(begin) => {
                 if channel > self.limits.channel_max {
                     let description = "channel number exceeds channel-max";

@@ -74,7 +74,7 @@ impl Connection {
                     && let Some(id) = transfer.delivery_id
                 {
                     let expected = session.next_delivery.replace(id.wrapping_add(1));
-                    if expected.is_some_and(|expected| expected != id) {
+                    if expected.is_some_and(|expected| expected != id) && self.client.is_none() {
                         let description = "delivery-id is not consecutive";
                         return self.end_session(channel, Condition::InvalidField, description);
                     }

@@ -357,6 +357,10 @@ impl Connection {
             }
             Performative::Transfer(transfer) => {
                 transfer.handle = remote.handle(transfer.handle);
+                // Neither field is needed to settle the message. Ending the link over one of them
+                // would only make the broker send the message again.
+                transfer.delivery_tag.get_or_insert_default();
+                transfer.resume = false;
             }
             Performative::Detach(detach) => {
                 let handle = remote.handle(detach.handle);
