@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
-use weida_amqp::amqp10::codec::{Condition, ErrorBody, SaslCode};
+use weida_amqp::amqp10::codec::{Condition, ErrorBody, SaslCode, Target};
+use weida_amqp::amqp10::state::Event;
 use weida_bridge::status::BrokerState;
 use weida_bridge::{ConnectionState, MemoryRouteTable, Outcome, Pattern, RouteId};
 use weida_testkit::eventually;
@@ -136,4 +137,46 @@ async fn peer_with_another_protocol_is_retried() {
     peer.accept_next_link().await;
     drop(peer);
     harness.stop().await;
+}
+
+/// Imitates Artemis, which creates a topic for a link that does not ask for a queue.
+#[tokio::test]
+async fn route_that_names_a_queue_asks_for_one_and_refuses_a_topic() {
+    for route in ["in", "out"] {
+        let route_table = MemoryRouteTable::new();
+        route_table.add_ingress("in", Outcome::Receipt);
+        route_table.add_egress("out", 16);
+        let (mut source, mut sink) = (source(Pattern::Push), sink(Pattern::Pull));
+        (source.from.queue, sink.to.queue) = (Some("orders".into()), Some("orders".into()));
+        let (sources, sinks) = match route {
+            "in" => (vec![source], vec![]),
+            _ => (vec![], vec![sink]),
+        };
+        let broker = Broker::start().await;
+        let harness = Harness::start(route_table, &broker, sources, sinks);
+        let accept_as = async |stated: &[&str]| {
+            let mut peer = broker.accept().await;
+            let (link, mut attach) = peer.next_attach().await;
+            let capabilities = match (route, &mut attach.source, &mut attach.target) {
+                ("in", Some(source), _) => &mut source.capabilities,
+                (_, _, Some(Target::Node { capabilities, .. })) => capabilities,
+                _ => panic!("no terminus"),
+            };
+            assert_eq!(*capabilities, ["queue".into()]);
+            *capabilities = stated.iter().copied().map(Box::from).collect();
+            peer.accept(link, &attach).await;
+            peer
+        };
+        let has_state = async |state| {
+            let state = Some(state);
+            eventually(|| harness.route_table.state_of(route) == state, TIMEOUT).await
+        };
+        let event = accept_as(&["topic"]).await.event().await;
+        assert!(matches!(event, Event::Closed(_)), "no credit: {event:?}");
+        let reason =
+            r#"address "orders": the route names a queue, but the broker's node is a topic"#;
+        assert!(has_state(ConnectionState::Failed(reason.into())).await);
+        let _peer = accept_as(&[]).await;
+        assert!(has_state(ConnectionState::Connected).await);
+    }
 }

@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use super::config::Broker;
 use super::routes::rabbitmq_queue_address;
-use crate::amqp10::codec::{Attach, Condition, ErrorBody};
+use crate::amqp10::codec::{Attach, Condition, ErrorBody, Role, Target};
 use crate::amqp10::config::{MAX_OUTPUT_BYTES, SECTION_OVERHEAD_BYTES};
 use crate::amqp10::io::{ReadBuffer, write_or_flush};
 use crate::amqp10::state::{ClientLogin, Connection, ConnectionLimits, Event, LinkId};
@@ -22,6 +22,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The largest message that is buffered even if its route rejects it, so that it can be
 /// dead-lettered. Larger ones are discarded as they arrive.
 const MAX_MESSAGE_BYTES: usize = 128 << 20;
+/// The terminus capability of a queue. Without it, Artemis creates a missing address as a topic,
+/// which accepts and discards messages.
+const QUEUE: &str = "queue";
+/// The terminus capabilities of nodes that keep no messages for a later consumer.
+const TOPICS: [&str; 2] = ["topic", "temporary-topic"];
 
 /// The reason why a connection or a link ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +42,8 @@ pub(crate) enum ClientError {
     /// The broker violated the protocol, and the gateway ended the link or the connection with this
     /// error.
     Protocol(ErrorBody),
+    /// The route names a queue, and the broker attached the link to this other kind of node.
+    NotAQueue(Box<str>),
     /// The broker closed the connection.
     Closed(Option<ErrorBody>),
     /// The broker detached the link or ended its session.
@@ -48,7 +55,12 @@ impl ClientError {
     pub(crate) const fn error(&self) -> Option<&ErrorBody> {
         match self {
             Self::Closed(error) | Self::Detached(error) => error.as_ref(),
-            Self::Lost | Self::Timeout | Self::Silent | Self::Requested | Self::Protocol(_) => None,
+            Self::Lost
+            | Self::Timeout
+            | Self::Silent
+            | Self::Requested
+            | Self::Protocol(_)
+            | Self::NotAQueue(_) => None,
         }
     }
 
@@ -66,6 +78,7 @@ impl ClientError {
             ),
             Self::Closed(_) => (DisconnectKind::Refused, "the broker closed the connection"),
             Self::Detached(_) => (DisconnectKind::Refused, "the broker detached the link"),
+            Self::NotAQueue(_) => (DisconnectKind::Refused, "the address is not a queue"),
             Self::Requested => return Disconnect::REQUESTED,
             Self::Lost | Self::Timeout | Self::Silent | Self::Protocol(_) => (
                 DisconnectKind::Lost,
@@ -84,6 +97,12 @@ impl fmt::Display for ClientError {
             Self::Silent => "the broker was silent until the idle timeout",
             Self::Requested => Disconnect::REQUESTED.reason,
             Self::Protocol(error) => return write!(f, "protocol error: {error}"),
+            Self::NotAQueue(kind) => {
+                return write!(
+                    f,
+                    "the route names a queue, but the broker's node is a {kind}"
+                );
+            }
             Self::Closed(_) => "the broker closed the connection",
             Self::Detached(_) => "the broker detached the link",
         };
@@ -189,13 +208,18 @@ impl BrokerConnection {
         self.machine.output().len() < MAX_OUTPUT_BYTES
     }
 
-    /// Attaches a link and waits for the broker's `attach`.
+    /// Attaches a link without credit, and waits for the broker's `attach`. With `is_queue`, asks
+    /// for a queue, and fails if the broker states another kind of node.
     pub(crate) async fn attach(
         &mut self,
-        attach: Attach,
-        credit: u32,
+        mut attach: Attach,
+        is_queue: bool,
     ) -> Result<(LinkId, Box<Attach>), ClientError> {
-        let link = self.machine.attach(self.session, attach, credit);
+        let role = attach.role;
+        if is_queue && let Some(requested) = node_capabilities(&mut attach, role) {
+            requested.push(QUEUE.into());
+        }
+        let link = self.machine.attach(self.session, attach, 0);
         let link = link.ok_or(ClientError::Detached(None))?;
         let attach_timeout = self.attach_timeout;
         let response = async {
@@ -208,9 +232,16 @@ impl BrokerConnection {
             }
         };
         let response = timeout(attach_timeout, response);
-        let attached = response.await.unwrap_or(Err(ClientError::Timeout))?;
+        let (link, mut attach) = response.await.unwrap_or(Err(ClientError::Timeout))?;
+        if is_queue
+            && let Some(stated) = node_capabilities(&mut attach, role)
+            && !stated.iter().any(|kind| &**kind == QUEUE)
+            && let Some(kind) = stated.iter().find(|kind| TOPICS.contains(&&***kind))
+        {
+            return Err(ClientError::NotAQueue(kind.clone()));
+        }
         self.machine.discard_above(link, MAX_MESSAGE_BYTES);
-        Ok(attached)
+        Ok((link, attach))
     }
 
     /// Raises the link's discard threshold so that payloads of `payload_bytes` are buffered.
@@ -323,6 +354,17 @@ impl BrokerConnection {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the capabilities of the broker's terminus of a link on which the gateway has `role`.
+fn node_capabilities(attach: &mut Attach, role: Role) -> Option<&mut Vec<Box<str>>> {
+    match role {
+        Role::Receiver => Some(&mut attach.source.as_mut()?.capabilities),
+        Role::Sender => match attach.target.as_mut()? {
+            Target::Node { capabilities, .. } => Some(capabilities),
+            Target::Coordinator => None,
+        },
     }
 }
 

@@ -95,7 +95,7 @@ impl weida_net::Connector for Dialer {
             }
             Err(ClientError::Requested) => Disconnect::REQUESTED,
             // The broker is reachable, and the route has already reported the link error.
-            Err(error @ ClientError::Detached(_)) => {
+            Err(error @ (ClientError::Detached(_) | ClientError::NotAQueue(_))) => {
                 error.to_disconnect().with_progress(true).route_only()
             }
             Err(error) => error.to_disconnect().with_progress(true),

@@ -4,7 +4,7 @@ use tokio::sync::watch;
 use weida_bridge::adapter::{ComponentError, ProbeResult};
 
 use super::config::{Broker, SUBJECT};
-use super::connection::BrokerConnection;
+use super::connection::{BrokerConnection, ClientError};
 use super::connector::ConnectorConfig;
 use crate::amqp10::codec::{Attach, Condition, Role, Source, Target};
 
@@ -75,13 +75,18 @@ async fn verify(
         target: Some(Target::node(Some(target))),
         ..Attach::new("check", 0, role)
     };
-    let (attached, is_rabbitmq) = (connection.attach(attach, 0).await, connection.is_rabbitmq());
+    let (attached, is_rabbitmq) = (
+        connection.attach(attach, queue.is_some()).await,
+        connection.is_rabbitmq(),
+    );
     connection.end_sessions().await;
     connection.close().await;
     let Err(error) = attached else {
         return Ok(format!("address `{address}` exists"));
     };
-    let help = if error.is(Condition::UnauthorizedAccess) {
+    let help = if matches!(error, ClientError::NotAQueue(_)) {
+        "create a queue of this name at the broker, or write `address` to use the topic"
+    } else if error.is(Condition::UnauthorizedAccess) {
         "grant the user access to this address at the broker"
     } else if is_rabbitmq && error.is(Condition::NotFound) {
         "create it at the broker; with `protocol = \"amqp091\"`, `queue` declares a missing queue"

@@ -114,6 +114,8 @@ pub(super) struct ReceiverLink {
     /// The number of deliveries that the caller has not settled.
     unsettled: u32,
     window: u32,
+    /// The largest `window` so far. Transfers that it allowed may still be in transit.
+    peak_window: u32,
     /// Whether credit is withdrawn permanently. Transfers in flight are still accepted.
     stopped: bool,
     /// Like `stopped`, but only until the route accepts messages again.
@@ -172,6 +174,7 @@ impl ReceiverLink {
             credit: params.credit,
             unsettled: 0,
             window: params.credit,
+            peak_window: params.credit,
             stopped: false,
             paused: false,
             tolerates_overdraft: false,
@@ -318,7 +321,7 @@ impl ReceiverLink {
 
     fn begin_delivery(&mut self, transfer: &Transfer) -> Result<PartialMessage, LinkError> {
         let may_overdraw =
-            self.tolerates_overdraft && self.unsettled < self.window.saturating_mul(2);
+            self.tolerates_overdraft && self.unsettled < self.peak_window.saturating_mul(2);
         if self.credit == 0 && !may_overdraw {
             let description = "received a transfer without link credit";
             return Err(LinkError(Condition::TransferLimitExceeded, description));
@@ -349,6 +352,16 @@ impl ReceiverLink {
     pub(super) fn release(&mut self) -> bool {
         self.unsettled = self.unsettled.saturating_sub(1);
         self.replenish()
+    }
+
+    /// Changes the maximum number of unsettled messages. Returns whether a `flow` frame should be
+    /// sent.
+    pub(super) fn set_window(&mut self, window: u32) -> bool {
+        (self.window, self.peak_window) = (window, self.peak_window.max(window));
+        let free = window.saturating_sub(self.unsettled);
+        let has_excess = self.credit > free;
+        self.credit = self.credit.min(free);
+        has_excess || self.replenish()
     }
 
     /// Returns the credit to announce.

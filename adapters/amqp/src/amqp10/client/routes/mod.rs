@@ -46,7 +46,9 @@ fn link_ended(
     metrics: &BrokerMetrics,
     set_state: impl FnOnce(ConnectionState),
 ) -> Result<ServeEnd, ClientError> {
-    let Err(cause @ (ClientError::Detached(_) | ClientError::Timeout)) = &result else {
+    let Err(cause @ (ClientError::Detached(_) | ClientError::NotAQueue(_) | ClientError::Timeout)) =
+        &result
+    else {
         return result;
     };
     let error = cause.to_string();
@@ -68,8 +70,10 @@ fn link_ended(
     result
 }
 
-/// Returns whether the address does not exist or the login may not use it.
+/// Returns whether the address does not exist, is of the wrong kind, or is denied to the login.
 fn needs_operator(cause: &ClientError) -> bool {
     let fault = cause.error().map(Fault::of);
-    matches!(fault, Some(Fault::Missing | Fault::Denied)) || cause.is(Condition::NotAllowed)
+    matches!(fault, Some(Fault::Missing | Fault::Denied))
+        || cause.is(Condition::NotAllowed)
+        || matches!(cause, ClientError::NotAQueue(_))
 }

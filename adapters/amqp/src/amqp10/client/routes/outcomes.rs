@@ -98,7 +98,9 @@ impl EndCause {
             | ClientError::Lost
             | ClientError::Silent
             | ClientError::Timeout => Self::Lost,
-            ClientError::Protocol(_) | ClientError::Requested => Self::Gateway,
+            ClientError::Protocol(_) | ClientError::Requested | ClientError::NotAQueue(_) => {
+                Self::Gateway
+            }
         }
     }
 }

@@ -164,8 +164,11 @@ impl NodeReader {
             ..Attach::new(&self.link_name, 0, Role::Receiver)
         };
         let (link, _) = connection
-            .attach(attach, config.from.credit.as_u32())
+            .attach(attach, config.from.queue.is_some())
             .await?;
+        connection
+            .machine()
+            .set_credit_window(link, config.from.credit.as_u32());
         connection.raise_discard_threshold(link, config.route.max_message_bytes);
         self.metrics.set_problem(&config.route.id, None);
         self.set_state(ConnectionState::Connected);

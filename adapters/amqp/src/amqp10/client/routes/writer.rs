@@ -152,7 +152,9 @@ impl NodeWriter {
             target: Some(Target::node(target)),
             ..Attach::new(&self.link_name, 0, Role::Sender)
         };
-        let (link, _) = connection.attach(attach, 0).await?;
+        let (link, _) = connection
+            .attach(attach, self.config.to.queue.is_some())
+            .await?;
         self.metrics.set_problem(&route.id, None);
         self.sink.set_state(ConnectionState::Connected);
         info!(route = %route.id, address, "destination ready");
@@ -185,7 +187,8 @@ impl NodeWriter {
             target: Some(Target::node(None)),
             ..Attach::new(&format!("{}.answers", self.link_name), 0, Role::Receiver)
         };
-        let (link, attach) = connection.attach(attach, REPLY_CREDIT).await?;
+        let (link, attach) = connection.attach(attach, false).await?;
+        connection.machine().set_credit_window(link, REPLY_CREDIT);
         connection.raise_discard_threshold(link, self.config.route.max_message_bytes);
         // Some brokers accept the link without creating an address.
         let address = attach.source.and_then(|source| source.address);

@@ -190,6 +190,17 @@ impl Connection {
         }
     }
 
+    /// Changes the maximum number of unsettled messages on a link from a broker.
+    pub fn set_credit_window(&mut self, link: LinkId, window: u32) {
+        if let Some(session) = self.sessions.get_mut(&link.channel)
+            && !session.ending
+            && let Some(Link::Receiver(incoming)) = session.links.get_mut(&link.handle)
+            && incoming.set_window(window)
+        {
+            session.write_link_flow(link.handle, &mut self.out);
+        }
+    }
+
     /// Withdraws the credit of a receiving link. Transfers in flight are still accepted.
     pub fn withdraw_credit(&mut self, link: LinkId) {
         self.set_paused(link, true);

@@ -427,7 +427,7 @@ impl Connection {
             )),
         };
         session.links.insert(handle, link);
-        if attach.role == Role::Sender {
+        if attach.role == Role::Sender && params.credit > 0 {
             session.write_link_flow(handle, &mut self.out);
         }
         let link = LinkId { channel, handle };
