@@ -1,4 +1,4 @@
-//! The position of a source in a RabbitMQ stream.
+//! The position of a source in a RabbitMQ stream or a partition of Azure Event Hubs.
 //!
 //! A stream cannot requeue a message and does not remember its consumers, so each new consumer
 //! names the offset at which it starts. An offset alone is not enough: a stream that was created
@@ -20,6 +20,10 @@
 //!
 //! Another message at the same offset, or an earlier offset while `Resuming`, also starts at the
 //! first message. The source recognizes a stream by the offsets of its messages.
+//!
+//! An event's sequence number takes the place of the offset. A partition has no last chunk, so
+//! `ReadingTail` skips through all of it. That is rare, because Event Hubs refuses an offset beyond
+//! the end.
 
 mod store;
 
@@ -42,6 +46,8 @@ pub(crate) const STREAM_OFFSET: &str = "x-stream-offset";
 
 /// How long a consumer waits for a message that the stream should have.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replaces [`CHECK_TIMEOUT`] at Event Hubs, which delays a consumer that it throttles.
+const EVENT_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a published message may take to reach a waiting consumer.
 const DELIVERY_MARGIN: Duration = Duration::from_millis(200);
 /// The number of leading payload bytes in a fingerprint.
@@ -52,6 +58,17 @@ const FINGERPRINT_BYTES: usize = 256;
 pub(crate) struct StreamMessage {
     offset: i64,
     fingerprint: [u8; 16],
+    /// The place of an event in its partition. `None` at RabbitMQ.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    event: Option<EventOffset>,
+}
+
+/// The `x-opt-offset` of an event.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum EventOffset {
+    Number(i64),
+    /// The offset is not a number, as in a geo-replicated namespace.
+    Opaque,
 }
 
 impl StreamMessage {
@@ -61,6 +78,20 @@ impl StreamMessage {
         Self {
             offset,
             fingerprint: key_hash(&[message_id, &size, head]),
+            event: None,
+        }
+    }
+
+    /// Marks the message as an event, whose `offset` is its sequence number.
+    pub(crate) const fn into_event(mut self, offset: EventOffset) -> Self {
+        self.event = Some(offset);
+        self
+    }
+
+    const fn check_timeout(&self) -> Duration {
+        match self.event {
+            Some(_) => EVENT_CHECK_TIMEOUT,
+            None => CHECK_TIMEOUT,
         }
     }
 }
@@ -82,7 +113,10 @@ enum Position {
 pub(crate) enum Start {
     /// `first`, `last` or `next`.
     Named(&'static str),
+    /// An offset in a stream, or the sequence number of an event.
     Offset(i64),
+    /// The `x-opt-offset` of an event.
+    EventOffset(i64),
     /// Seconds since the Unix epoch.
     Time(u64),
 }
@@ -108,7 +142,7 @@ enum Phase {
     },
     /// Waiting for the message at the position.
     Resuming {
-        has_timeout: bool,
+        timeout: Option<Duration>,
     },
     /// Reading the last chunk, to see whether the stream ends before the position.
     ReadingTail {
@@ -121,8 +155,8 @@ enum Phase {
 pub(crate) struct StreamPosition {
     route: RouteId,
     configured: Option<StreamOffset>,
-    /// The unfinished messages. Tags increase with offsets.
-    unfinished: BTreeMap<AckTag, StreamMessage>,
+    /// The position from which each unfinished message is read again. Tags increase with offsets.
+    unfinished: BTreeMap<AckTag, Position>,
     /// The position once all messages are finished.
     latest: Option<Position>,
     phase: Phase,
@@ -161,12 +195,14 @@ impl StreamPosition {
             Some(Position::First) => Start::Named("first"),
             Some(Position::Since(seconds)) => Start::Time(seconds),
             Some(Position::At(message) | Position::After(message)) => {
-                self.phase = next_phase.unwrap_or(Phase::Resuming { has_timeout: true });
-                match self.phase {
-                    Phase::ReadingTail { .. } => Start::Named("last"),
-                    Phase::Reading | Phase::Starting { .. } | Phase::Resuming { .. } => {
-                        Start::Offset(message.offset)
-                    }
+                let timeout = Some(message.check_timeout());
+                self.phase = next_phase.unwrap_or(Phase::Resuming { timeout });
+                let is_tail = matches!(self.phase, Phase::ReadingTail { .. });
+                match (is_tail, message.event) {
+                    (true, None) => Start::Named("last"),
+                    (true, Some(_)) => Start::Named("first"),
+                    (false, Some(EventOffset::Number(offset))) => Start::EventOffset(offset),
+                    (false, Some(EventOffset::Opaque) | None) => Start::Offset(message.offset),
                 }
             }
             None => match self.configured? {
@@ -191,7 +227,7 @@ impl StreamPosition {
     pub(crate) fn on_subscribed(&mut self, now: Instant) {
         self.deadline = match self.phase {
             Phase::Starting { rest } => Some(now + rest + DELIVERY_MARGIN),
-            Phase::Resuming { has_timeout } => has_timeout.then(|| now + CHECK_TIMEOUT),
+            Phase::Resuming { timeout } => timeout.map(|timeout| now + timeout),
             Phase::Reading | Phase::ReadingTail { .. } => None,
         };
     }
@@ -205,6 +241,9 @@ impl StreamPosition {
     ) -> Verdict {
         let deadline = self.deadline.take();
         let Some(message) = message else {
+            // An unreadable message has no offset, and must not be passed until it is finished.
+            self.unfinished
+                .extend(self.latest.map(|latest| (tag, latest)));
             return Verdict::Forward;
         };
         if self.phase != Phase::Reading
@@ -215,13 +254,13 @@ impl StreamPosition {
                 Phase::ReadingTail { highest } if message.offset < known.offset => {
                     let is_progress = message.offset > highest;
                     let deadline = deadline.filter(|_| !is_progress);
-                    self.deadline = deadline.or_else(|| Some(now + CHECK_TIMEOUT));
+                    self.deadline = deadline.or_else(|| Some(now + known.check_timeout()));
                     let highest = highest.max(message.offset);
                     self.phase = Phase::ReadingTail { highest };
                     return Verdict::Skip;
                 }
                 Phase::ReadingTail { .. } if is_later => {
-                    self.next_phase = Some(Phase::Resuming { has_timeout: false });
+                    self.next_phase = Some(Phase::Resuming { timeout: None });
                     return Verdict::Restart;
                 }
                 Phase::Reading
@@ -235,16 +274,18 @@ impl StreamPosition {
                     known.offset.saturating_add(is_finished.into()),
                     message.offset,
                 );
-            } else if message != known {
+            }
+            // A later event may belong to a new hub. If not, it is the first event anyway.
+            if message != known && (!is_later || known.event.is_some()) {
                 self.start_over();
                 return Verdict::Restart;
-            } else if is_finished {
+            } else if message == known && is_finished {
                 self.phase = Phase::Reading;
                 return Verdict::Skip;
             }
         }
         self.phase = Phase::Reading;
-        self.unfinished.insert(tag, message);
+        self.unfinished.insert(tag, Position::At(message));
         self.set(Some(Position::After(message)));
         Verdict::Forward
     }
@@ -291,6 +332,13 @@ impl StreamPosition {
         }
     }
 
+    /// Records that the broker refused the consumer's start, because it is no longer in the stream.
+    pub(crate) fn on_refused(&mut self) {
+        if matches!(self.phase, Phase::Resuming { .. }) {
+            self.start_over();
+        }
+    }
+
     /// Forgets the position, because the queue is not a stream.
     pub(crate) fn forget(&mut self) {
         self.unfinished.clear();
@@ -298,7 +346,7 @@ impl StreamPosition {
     }
 
     fn start_over(&mut self) {
-        warn!(route = %self.route, "stream was created again; reading it from its first message");
+        warn!(route = %self.route, "stream no longer has the stored position; reading it from its first message");
         self.set(Some(Position::First));
     }
 
@@ -311,7 +359,7 @@ impl StreamPosition {
 
     fn position(&self) -> Option<Position> {
         let oldest = self.unfinished.values().next();
-        oldest.map(|message| Position::At(*message)).or(self.latest)
+        oldest.copied().or(self.latest)
     }
 
     fn set(&mut self, latest: Option<Position>) {

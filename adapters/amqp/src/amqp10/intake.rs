@@ -15,7 +15,6 @@ use crate::amqp10::codec::{Message, Value};
 use crate::amqp10::state::Delivery;
 use crate::metrics::add;
 use crate::names::AMQP;
-use crate::stream::{STREAM_OFFSET, StreamMessage};
 
 /// The kind of peer that sends the messages.
 #[derive(Clone, Copy)]
@@ -172,21 +171,6 @@ pub(super) fn decode(delivery: &Delivery) -> DecodedMessage {
         let detail = format!("cannot decode the message: {error}");
         (DropCause::BadPayload, detail)
     })
-}
-
-/// Returns the offset and the fingerprint of a message from a RabbitMQ stream.
-pub(super) fn stream_message(message: &Message) -> Option<StreamMessage> {
-    let offset = match message.message_annotations.get(STREAM_OFFSET)? {
-        Value::Long(offset) => *offset,
-        Value::Ulong(offset) => i64::try_from(*offset).ok()?,
-        _ => return None,
-    };
-    let id = message.properties.message_id.to_bytes();
-    let payload = message
-        .body
-        .first()
-        .map_or(&[][..], |section| section.bytes());
-    Some(StreamMessage::new(offset, &id, payload))
 }
 
 /// Returns the routing key of a message that RabbitMQ received from a 0-9-1 publisher.

@@ -48,6 +48,33 @@ fn consumer_resumes_at_the_oldest_unfinished_message() {
 }
 
 #[test]
+fn unreadable_message_holds_the_position_until_it_is_finished() {
+    let mut stream = resumed();
+    deliver(&mut stream, 9);
+    stream.on_delivery(10, None, Instant::now());
+    deliver(&mut stream, 11);
+    stream.on_finished(11);
+    assert_eq!(subscribe(&mut stream), Some(Start::Offset(9)));
+}
+
+#[test]
+fn partition_that_ends_before_the_position_is_read_from_its_first_event() {
+    let event = |number| Some(message(number)?.into_event(EventOffset::Opaque));
+    let mut stream = StreamPosition::new("r".into(), None);
+    stream.on_delivery(0, event(9), Instant::now());
+    assert_eq!(subscribe(&mut stream), Some(Start::Offset(9)));
+    assert!(!time_out(&mut stream));
+    assert!(stream.check_time(Instant::now() + EVENT_CHECK_TIMEOUT));
+    assert_eq!(subscribe(&mut stream), FIRST);
+    let verdict = stream.on_delivery(0, event(0), Instant::now());
+    assert_eq!(verdict, Verdict::Skip);
+    assert!(stream.check_time(Instant::now() + EVENT_CHECK_TIMEOUT));
+    assert_eq!(subscribe(&mut stream), FIRST);
+    let verdict = stream.on_delivery(0, event(0), Instant::now());
+    assert_eq!(verdict, Verdict::Forward);
+}
+
+#[test]
 fn truncated_stream_continues_at_its_oldest_message() {
     assert_eq!(deliver(&mut resumed(), 500), Verdict::Forward);
 }

@@ -104,7 +104,7 @@ impl Peer {
         loop {
             match self.event().await {
                 Event::Attached(link, attach) => return (link, attach),
-                Event::Credit(_) => {}
+                Event::Credit(_) | Event::Detached(_) => {}
                 event => panic!("no link: {event:?}"),
             }
         }

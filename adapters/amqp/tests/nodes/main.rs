@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod broker;
+mod event_hubs;
 mod failures;
 mod harness;
 mod links;

@@ -201,7 +201,7 @@ impl QueueConsumer {
         if let Some(start) = self.position.rewind(SystemTime::now()) {
             let start = match start {
                 Start::Named(name) => name.into(),
-                Start::Offset(offset) => Value::I64(offset),
+                Start::Offset(offset) | Start::EventOffset(offset) => Value::I64(offset),
                 Start::Time(seconds) => Value::Timestamp(seconds),
             };
             arguments.retain(|(name, _)| **name != *STREAM_OFFSET);

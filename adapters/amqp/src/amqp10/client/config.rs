@@ -78,8 +78,9 @@ pub struct SourceConfig {
     pub body: Body,
     /// The receiver settle mode.
     pub settle: SettleMode,
-    /// Where to start in a RabbitMQ stream: `"first"`, `"last"`, `"next"`, or an offset. The route
-    /// then continues at its stored position, until this key changes to `"first"` or an offset.
+    /// Where to start in a RabbitMQ stream or an Event Hubs partition: `"first"`, `"last"`,
+    /// `"next"`, or an offset (at Event Hubs, a sequence number). The route then continues at its
+    /// stored position, until this key changes to `"first"` or an offset.
     pub stream_offset: Option<StreamOffset>,
     /// The link's filters by descriptor, such as `{ "rabbitmq:stream-filter" = ["eu"] }`.
     pub filters: BTreeMap<String, Argument>,

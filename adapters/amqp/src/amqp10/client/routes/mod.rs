@@ -3,6 +3,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `reader`, `receiving_link` | the source: receives from an address |
+//! | `streams` | positions in RabbitMQ streams and Event Hubs partitions |
 //! | `replies` | sends replies to requesters at the broker |
 //! | `writer` | the sink: sends to an address and reports the broker's outcomes |
 //! | `outcomes` | maps the broker's outcomes and errors to route outcomes |
@@ -13,6 +14,7 @@ mod reader;
 mod receiving_link;
 mod replies;
 mod reserved;
+mod streams;
 mod writer;
 
 use tracing::warn;

@@ -13,6 +13,7 @@ use weida_bridge::{
 
 use super::receiving_link::ReceivingLink;
 use super::reserved::reply_node;
+use super::streams::{StreamKind, refuses_start};
 use super::{ServeEnd, link_ended};
 use crate::amqp10::client::{BrokerConnection, ClientError, NodeSource, SourceConfig};
 use crate::amqp10::codec::{
@@ -24,10 +25,7 @@ use crate::amqp10::intake::{Intake, Origin};
 use crate::amqp10::state::LinkId;
 use crate::arguments::Argument;
 use crate::metrics::BrokerMetrics;
-use crate::stream::{Start, StreamPosition};
-
-/// The filter that selects the first message of a RabbitMQ stream.
-const OFFSET_FILTER: &str = "rabbitmq:stream-offset-spec";
+use crate::stream::StreamPosition;
 
 /// The source of one route. It outlives its connections.
 pub(crate) struct NodeReader {
@@ -40,6 +38,8 @@ pub(crate) struct NodeReader {
     /// The link name. It includes the role, because some brokers confuse a sender and a receiver of
     /// the same name.
     pub(super) link_name: Box<str>,
+    /// The kind of stream that the address may be on the current connection.
+    pub(super) stream: Option<StreamKind>,
     position: StreamPosition,
 }
 
@@ -57,6 +57,7 @@ impl NodeReader {
             metrics: Arc::clone(metrics),
             session: Arc::clone(session),
             link_name: format!("{container_id}.{id}.receiver").into(),
+            stream: None,
             position: StreamPosition::new(id.clone(), config.from.stream_offset),
             config,
         })
@@ -81,7 +82,11 @@ impl NodeReader {
         if let Some(queue) = &self.config.from.queue {
             self.config.address = connection.queue_address(queue);
         }
+        self.stream = StreamKind::of(&self.config.address, connection.is_rabbitmq());
         let result = self.read(connection, stop, drain).await;
+        if self.stream == Some(StreamKind::EventHub) && result.as_ref().is_err_and(refuses_start) {
+            self.position.on_refused();
+        }
         if let Err(ClientError::Detached(_) | ClientError::Timeout) = &result {
             self.metrics.consumer_cancelled.inc();
         }
@@ -137,6 +142,7 @@ impl NodeReader {
             }
         }
         let start = self.position.rewind(SystemTime::now());
+        let start = start.map(|start| StreamKind::filter(self.stream, start));
         let (config, at_most_once) = (&self.config, self.is_at_most_once());
         let attach = Attach {
             snd_settle_mode: match at_most_once {
@@ -195,19 +201,16 @@ impl NodeReader {
     }
 }
 
-/// Returns the configured filters, with `start` in place of any configured offset.
-fn filters(config: &SourceConfig, start: Option<Start>) -> Value {
+/// Returns the configured filters, with the filter `start` in place of any of the same name.
+fn filters(config: &SourceConfig, start: Option<(&str, Value)>) -> Value {
+    let replaced = start.as_ref().map(|(name, _)| *name);
     let configured = config
         .filters
         .iter()
         .map(|(name, value)| (&**name, to_value(value)));
-    let configured = configured.filter(|(name, _)| start.is_none() || *name != OFFSET_FILTER);
-    let offset = start.map(|start| match start {
-        Start::Named(name) => Value::String(name.into()),
-        Start::Offset(offset) => Value::Long(offset),
-        Start::Time(seconds) => Value::Timestamp(seconds.saturating_mul(1000).cast_signed()),
-    });
-    let all = configured.chain(offset.map(|offset| (OFFSET_FILTER, offset)));
+    let all = configured
+        .filter(|(name, _)| Some(*name) != replaced)
+        .chain(start);
     symbol_map(all.map(|(name, value)| {
         (
             name,

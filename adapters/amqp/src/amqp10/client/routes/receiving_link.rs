@@ -20,12 +20,12 @@ use tracing::{debug, warn};
 use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, DropCause, SourceHandle};
 
 use super::ServeEnd;
-use super::outcomes::is_rabbitmq_queue;
 use super::reader::NodeReader;
 use super::replies::ReplySender;
+use super::streams::StreamKind;
 use crate::amqp10::client::{BrokerConnection, ClientError};
 use crate::amqp10::codec::DeliveryState;
-use crate::amqp10::intake::{decode, stream_message};
+use crate::amqp10::intake::decode;
 use crate::amqp10::mapping::{ReplyTo, disposition, rejected};
 use crate::amqp10::state::{Delivery, Event, LinkId};
 use crate::metrics::{add, gauge_value};
@@ -58,8 +58,10 @@ pub(super) struct ReceivingLink<'a> {
     source: SourceHandle,
     link: LinkId,
     position: &'a mut StreamPosition,
-    /// Whether a suspended route detaches the link.
-    detaches_when_suspended: bool,
+    /// The kind of stream that the address may be. If set, a suspended route detaches the link,
+    /// because an idle one would remain the single active consumer of a RabbitMQ queue. Any other
+    /// address may be a subscription that ends with its link.
+    stream: Option<StreamKind>,
     state: ReceiveState,
     unsettled: BTreeMap<AckTag, UnsettledEntry>,
     unsettled_bytes: usize,
@@ -81,7 +83,9 @@ impl<'a> ReceivingLink<'a> {
             source: reader.source.fork(),
             link,
             position,
-            detaches_when_suspended: false,
+            stream: reader
+                .stream
+                .filter(|kind| *kind == StreamKind::EventHub || !reader.config.route.is_request),
             state: ReceiveState::Consuming,
             unsettled: BTreeMap::new(),
             unsettled_bytes: 0,
@@ -103,12 +107,6 @@ impl<'a> ReceivingLink<'a> {
         stop: &CancellationToken,
         drain: Duration,
     ) -> Result<Option<ServeEnd>, ClientError> {
-        let config = &self.reader.config;
-        // An idle link would remain the single active consumer of a RabbitMQ queue. Any other
-        // address may be a subscription that ends with its link.
-        self.detaches_when_suspended = connection.is_rabbitmq()
-            && is_rabbitmq_queue(&config.address)
-            && !config.route.is_request;
         let mut drain_deadline = None;
         let mut acks = Vec::new();
         loop {
@@ -146,9 +144,7 @@ impl<'a> ReceivingLink<'a> {
                 return Ok(Some(ServeEnd::Stopped));
             }
             let is_consuming = self.state == ReceiveState::Consuming;
-            if is_idle && self.detaches_when_suspended
-                || is_consuming && self.position.check_time(now)
-            {
+            if is_idle && self.stream.is_some() || is_consuming && self.position.check_time(now) {
                 connection.machine().detach(self.link, None);
                 return Ok(None);
             }
@@ -177,7 +173,7 @@ impl<'a> ReceivingLink<'a> {
         // Only a new link reads the released messages of a stream again.
         let must_reattach = self.state != ReceiveState::Consuming
             && self.position.is_known()
-            && self.detaches_when_suspended;
+            && self.stream.is_some();
         let should_consume = !is_stopping && !self.source.is_suspended() && !must_reattach;
         let next = match self.state {
             _ if should_consume => ReceiveState::Consuming,
@@ -232,17 +228,15 @@ impl<'a> ReceivingLink<'a> {
         let reader = self.reader;
         let tag = self.next_tag;
         self.next_tag += 1;
+        // Event Hubs may send an event settled, but keeps it for the next link all the same.
+        let is_event = self.stream == Some(StreamKind::EventHub) && !reader.is_at_most_once();
         // The transfer was in flight when the credit was withdrawn.
-        let is_returned = self.state != ReceiveState::Consuming && !delivery.settled;
+        let is_returned = self.state != ReceiveState::Consuming && (!delivery.settled || is_event);
         if !is_returned {
             let message = decode(&delivery);
-            let in_stream = message
-                .as_ref()
-                .ok()
-                .filter(|_| self.detaches_when_suspended);
-            let verdict = self
-                .position
-                .on_delivery(tag, in_stream.and_then(stream_message), now);
+            let in_stream = self.stream.zip(message.as_ref().ok());
+            let located = in_stream.and_then(|(kind, message)| kind.locate(message));
+            let verdict = self.position.on_delivery(tag, located, now);
             if verdict != Verdict::Forward {
                 // Not `accepted`: a message that was moved to another queue can have an offset too.
                 connection
@@ -251,7 +245,10 @@ impl<'a> ReceivingLink<'a> {
                 return verdict;
             }
             let intake = reader.intake();
-            let converted = intake.read((&delivery, message), now);
+            let mut converted = intake.read((&delivery, message), now);
+            if is_event {
+                (converted.0.at_most_once, converted.0.redeliverable) = (false, true);
+            }
             let reply_to = intake.push(&mut self.source, tag, converted, |_| {});
             self.requests
                 .extend(reply_to.map(|reply_to| (tag, reply_to)));
