@@ -29,6 +29,8 @@ use crate::names::{ERROR, PEER, outcome_of_error};
 
 /// The subject of a reply, which has no topic.
 const SUBJECT: &str = "amqp.subject";
+/// The annotation with the time at which Azure Service Bus delivers an unsettled message again.
+pub(super) const LOCKED_UNTIL: &str = "x-opt-locked-until";
 
 /// Converts a responder's reply to the outcome of the request.
 pub(super) fn to_outcome(message: Message, max_bytes: usize) -> Outcome {

@@ -11,5 +11,6 @@ mod links;
 #[path = "../support/reload.rs"]
 mod reload;
 mod requests;
+mod service_bus;
 mod sink;
 mod source;

@@ -71,7 +71,8 @@ pub struct SourceConfig {
     pub queue: Option<String>,
     /// The address to receive from, in the broker's syntax.
     pub address: Option<String>,
-    /// The maximum number of unsettled deliveries.
+    /// The maximum number of unsettled deliveries. At a broker that locks messages, the route takes
+    /// only as many as it can forward before their locks expire.
     #[default(Count::new(128))]
     pub credit: Count<1, 65_535>,
     /// How a message's body becomes the payload.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 use weida_bridge::{Envelope, HeaderNames, HeaderType, Headers, HeadersError, Via};
 
+use super::LOCKED_UNTIL;
 use super::body::{read_body, write_body};
 use super::value_text::{from_text, to_text};
 use crate::amqp10::codec::{Message, Value};
@@ -73,8 +74,8 @@ impl PropertyMapper<'_> {
         }
         for (name, value) in entries(&message.message_annotations, &mut dropped.others) {
             match (name, value.as_text()) {
-                // RabbitMQ adds these to describe the delivery.
-                ("x-exchange", Some("")) | ("x-routing-key" | STREAM_OFFSET, _)
+                // Brokers add these to describe the delivery.
+                ("x-exchange", Some("")) | ("x-routing-key" | STREAM_OFFSET | LOCKED_UNTIL, _)
                     if self.is_from_broker => {}
                 ("x-exchange", _) if self.is_from_broker => self.push(headers, EXCHANGE, value)?,
                 _ if !is_forwarded(name) => dropped.reserved += 1,

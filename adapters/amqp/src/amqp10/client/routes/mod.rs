@@ -3,6 +3,7 @@
 //! | Module | Purpose |
 //! | --- | --- |
 //! | `reader`, `receiving_link` | the source: receives from an address |
+//! | `prefetch` | sizes the source's credit so that message locks do not expire |
 //! | `streams` | positions in RabbitMQ streams and Event Hubs partitions |
 //! | `replies` | sends replies to requesters at the broker |
 //! | `writer` | the sink: sends to an address and reports the broker's outcomes |
@@ -10,6 +11,7 @@
 //! | `reserved` | keeps messages away from management nodes |
 
 mod outcomes;
+mod prefetch;
 mod reader;
 mod receiving_link;
 mod replies;

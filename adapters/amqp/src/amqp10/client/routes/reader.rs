@@ -172,9 +172,6 @@ impl NodeReader {
         let (link, _) = connection
             .attach(attach, config.from.queue.is_some())
             .await?;
-        connection
-            .machine()
-            .set_credit_window(link, config.from.credit.as_u32());
         connection.raise_discard_threshold(link, config.route.max_message_bytes);
         self.metrics.set_problem(&config.route.id, None);
         self.set_state(ConnectionState::Connected);

@@ -9,7 +9,7 @@
 //!
 //! A recall takes back the messages that have not reached the sink. They are released together and
 //! in order, after those at the sink have finished. Another consumer can then continue without
-//! overtaking them.
+//! overtaking them. The link also recalls messages whose locks would expire before their turn.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,6 +20,7 @@ use tracing::{debug, warn};
 use weida_bridge::{Ack, AckAction, AckTag, ConnectionState, DropCause, SourceHandle};
 
 use super::ServeEnd;
+use super::prefetch::{MessageLock, Prefetch};
 use super::reader::NodeReader;
 use super::replies::ReplySender;
 use super::streams::StreamKind;
@@ -50,6 +51,7 @@ struct UnsettledEntry {
     /// The delivery, without its message.
     delivery: Delivery,
     bytes: usize,
+    lock: Option<MessageLock>,
 }
 
 /// One receiving link with its messages.
@@ -63,6 +65,9 @@ pub(super) struct ReceivingLink<'a> {
     /// address may be a subscription that ends with its link.
     stream: Option<StreamKind>,
     state: ReceiveState,
+    prefetch: Prefetch,
+    /// Whether the link is recalling its messages because their locks would expire.
+    is_overdue: bool,
     unsettled: BTreeMap<AckTag, UnsettledEntry>,
     unsettled_bytes: usize,
     /// Messages to release when the recall is complete.
@@ -87,6 +92,8 @@ impl<'a> ReceivingLink<'a> {
                 .stream
                 .filter(|kind| *kind == StreamKind::EventHub || !reader.config.route.is_request),
             state: ReceiveState::Consuming,
+            prefetch: Prefetch::new(reader.config.from.credit.as_u32(), reader.stream.is_none()),
+            is_overdue: false,
             unsettled: BTreeMap::new(),
             unsettled_bytes: 0,
             recalled: Vec::new(),
@@ -109,10 +116,15 @@ impl<'a> ReceivingLink<'a> {
     ) -> Result<Option<ServeEnd>, ClientError> {
         let mut drain_deadline = None;
         let mut acks = Vec::new();
+        self.apply_window(connection);
         loop {
             let now = Instant::now();
             for ack in acks.drain(..) {
                 self.on_ack(&ack, connection, now);
+            }
+            if self.lock_deadline().is_some_and(|deadline| deadline <= now) {
+                self.is_overdue |= self.prefetch.on_overdue(self.unsettled.len());
+                self.apply_window(connection);
             }
             self.update_state(drain_deadline.is_some(), connection);
             while let Some(event) = connection.receive()? {
@@ -153,6 +165,7 @@ impl<'a> ReceivingLink<'a> {
                 .next_deadline()
                 .into_iter()
                 .chain(drain_deadline)
+                .chain(self.lock_deadline())
                 .chain(self.position.deadline().filter(|_| is_consuming))
                 .min();
             tokio::select! {
@@ -168,13 +181,26 @@ impl<'a> ReceivingLink<'a> {
         }
     }
 
+    fn apply_window(&self, connection: &mut BrokerConnection) {
+        let window = self.prefetch.window();
+        connection.machine().set_credit_window(self.link, window);
+    }
+
+    /// Returns when the oldest message has used up most of its lock.
+    fn lock_deadline(&self) -> Option<Instant> {
+        self.prefetch
+            .deadline(self.unsettled.values().next()?.lock?)
+    }
+
     /// Withdraws or restores credit, and releases recalled messages.
     fn update_state(&mut self, is_stopping: bool, connection: &mut BrokerConnection) {
         // Only a new link reads the released messages of a stream again.
         let must_reattach = self.state != ReceiveState::Consuming
             && self.position.is_known()
             && self.stream.is_some();
-        let should_consume = !is_stopping && !self.source.is_suspended() && !must_reattach;
+        self.is_overdue &= self.source.outstanding() > 0;
+        let should_consume =
+            !is_stopping && !self.source.is_suspended() && !must_reattach && !self.is_overdue;
         let next = match self.state {
             _ if should_consume => ReceiveState::Consuming,
             ReceiveState::Consuming | ReceiveState::Recalling if self.source.outstanding() > 0 => {
@@ -232,6 +258,7 @@ impl<'a> ReceivingLink<'a> {
         let is_event = self.stream == Some(StreamKind::EventHub) && !reader.is_at_most_once();
         // The transfer was in flight when the credit was withdrawn.
         let is_returned = self.state != ReceiveState::Consuming && (!delivery.settled || is_event);
+        let mut lock = None;
         if !is_returned {
             let message = decode(&delivery);
             let in_stream = self.stream.zip(message.as_ref().ok());
@@ -244,6 +271,13 @@ impl<'a> ReceivingLink<'a> {
                     .settle(self.link, &delivery, DeliveryState::Released);
                 return verdict;
             }
+            if let (Ok(message), None) = (&message, reader.stream) {
+                lock = MessageLock::of(message, self.unsettled.len(), now);
+                lock = lock.filter(|_| !delivery.settled);
+                if self.prefetch.on_delivery(lock.is_some()) {
+                    self.apply_window(connection);
+                }
+            }
             let intake = reader.intake();
             let mut converted = intake.read((&delivery, message), now);
             if is_event {
@@ -255,8 +289,14 @@ impl<'a> ReceivingLink<'a> {
         }
         let bytes = std::mem::take(&mut delivery.message).len();
         self.unsettled_bytes += bytes;
-        self.unsettled
-            .insert(tag, UnsettledEntry { delivery, bytes });
+        self.unsettled.insert(
+            tag,
+            UnsettledEntry {
+                delivery,
+                bytes,
+                lock,
+            },
+        );
         reader.metrics.prefetch_used.inc();
         match self.state {
             ReceiveState::Recalling if is_returned => self.recalled.push(tag),
@@ -307,12 +347,23 @@ impl<'a> ReceivingLink<'a> {
     }
 
     fn settle(&mut self, tag: AckTag, mut state: DeliveryState, connection: &mut BrokerConnection) {
-        let Some(UnsettledEntry { delivery, bytes }) = self.unsettled.remove(&tag) else {
+        let Some(UnsettledEntry {
+            delivery,
+            bytes,
+            lock,
+        }) = self.unsettled.remove(&tag)
+        else {
             return;
         };
         self.unsettled_bytes -= bytes;
         if state != DeliveryState::Released {
             self.position.on_finished(tag);
+            if let Some(lock) = lock {
+                let unsettled = self.unsettled.len();
+                self.is_overdue |= self.prefetch.on_finished(lock, unsettled, Instant::now());
+                // Settling grants credit, which must be within the new window.
+                self.apply_window(connection);
+            }
         }
         // Our dead letter has no payload, so the broker's own dead-lettering must still apply.
         if state == DeliveryState::Accepted && delivery.discarded_bytes.is_some() {
