@@ -346,7 +346,8 @@ impl StreamPosition {
     }
 
     fn start_over(&mut self) {
-        warn!(route = %self.route, "stream no longer has the stored position; reading it from its first message");
+        let route = &self.route;
+        warn!(%route, "stream no longer has the stored position; reading from its first message");
         self.set(Some(Position::First));
     }
 

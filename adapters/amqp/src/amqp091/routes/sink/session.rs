@@ -474,7 +474,7 @@ impl<'a> PublishSession<'a> {
             self.sink.pacing.slow_down(messages.len());
         }
         let end = match close_cause {
-            // A change of the state would end the message's backoff, and it would starve other keys.
+            // Changing the state would end the message's backoff, which would starve other keys.
             CloseCause::Message(Outcome::Uncertain) if cause.is_some() => {
                 SessionEnd::MessageRejected
             }

@@ -491,7 +491,7 @@ impl SendingLink<'_> {
         self.writer.sink.complete(self.completed.drain(..));
         let cause = error.map_or(EndCause::Gateway, EndCause::of);
         let denied = error.and_then(ClientError::error).and_then(denied_topic);
-        // The error does not identify a message, unless it names a subject or only one is in flight.
+        // The error identifies a message only if it names a subject, or one is in flight.
         let suspect = self.in_flight.iter().find(|(_, sent)| {
             self.in_flight.len() == 1 || denied.is_some_and(|subject| subject == sent.subject)
         });
