@@ -79,17 +79,16 @@ pub enum ConnectionState {
 
 /// Inspects and changes each message before it enters a route.
 pub trait RouteFilter: Send + Sync + fmt::Debug + 'static {
-    /// Applies the route's conditions and transformations.
+    /// Applies the route's conditions and transformations. A stored message that is sent again
+    /// names the route that stored it in `stored_by`, so that it does not count as a loop.
     ///
     /// # Errors
     /// Returns the final outcome and its reason if the message must not enter the route.
-    fn apply(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)>;
-
-    /// Applies to a replayed message the transformations that failed when it first entered.
-    ///
-    /// # Errors
-    /// See [`apply`](Self::apply).
-    fn apply_to_replay(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)>;
+    fn apply(
+        &self,
+        envelope: &mut Envelope,
+        stored_by: Option<&RouteId>,
+    ) -> Result<(), (Outcome, Reason)>;
 
     /// Starts tracing a message, if it is sampled.
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>>;
@@ -541,8 +540,9 @@ impl RouteEnds {
         SourceHandle::new(self.clone(), SourceOptions::default())
     }
 
-    /// Returns a source handle for replaying messages, such as dead letters. They skip the filter,
-    /// and are admitted even while the route is paused or its dead-letter store is full.
+    /// Returns a source handle for replaying messages, such as dead letters. They are admitted
+    /// even while the route is paused or its dead-letter store is full. Those that the handle
+    /// [rejects](SourceHandle::reject) have passed the filter before, and skip it.
     #[must_use]
     pub fn replay_source(&self) -> SourceHandle {
         let options = SourceOptions {

@@ -1,5 +1,8 @@
 //! The message that travels along a route.
 
+mod original;
+mod session_row;
+
 use std::borrow::Cow;
 use std::fmt;
 use std::sync::Arc;
@@ -9,6 +12,8 @@ use smallvec::SmallVec;
 use tokio::time::Instant;
 use weida_core::PeerIdentity;
 
+pub use self::original::{Original, OriginalParts};
+pub use self::session_row::SessionRow;
 use crate::body::Body;
 use crate::headers::Headers;
 use crate::limits;
@@ -43,8 +48,8 @@ pub struct Envelope {
     /// The values of the expressions in the route's name templates, by the text of the expression.
     /// They are computed before the payload is transformed, and are not sent to the destination.
     pub name_values: Headers,
-    /// Whether the route has applied its expressions. A replay applies them only if it has not.
-    pub is_evaluated: bool,
+    /// The message before the route changed it, for its dead letter.
+    pub original: Original,
     /// The client that sent the message, for display and logs.
     pub session: Option<Arc<SessionRef>>,
     /// The weida peer that sent the message.
@@ -83,7 +88,7 @@ impl Envelope {
             ordering_key: None,
             headers: Headers::new(),
             name_values: Headers::new(),
-            is_evaluated: false,
+            original: Original::Unchanged,
             session: None,
             peer: None,
             stored_peer_id: None,
@@ -120,9 +125,11 @@ impl Envelope {
         authenticated.or_else(|| self.stored_peer_id.as_deref().map(Cow::Borrowed))
     }
 
-    /// Returns `is_evaluated` and `name_values` as entries that a store appends to the headers.
+    /// Returns whether the route has changed the message, and `name_values`, as entries that a
+    /// store appends to the headers. The store must write [`Original::parts`] by itself.
     pub fn expression_state(&self) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
-        let mark = self.is_evaluated.then_some((EXPRESSION_STATE.into(), ""));
+        let is_changed = self.original != Original::Unchanged;
+        let mark = is_changed.then_some((EXPRESSION_STATE.into(), ""));
         let values = self.name_values.iter();
         let values =
             values.map(|(text, value)| (format!("{EXPRESSION_STATE}{text}").into(), value));
@@ -135,18 +142,23 @@ impl Envelope {
         name.starts_with(EXPRESSION_STATE)
     }
 
-    /// Restores the entries of [`expression_state`](Self::expression_state) among stored headers.
+    /// Restores the entries of [`expression_state`](Self::expression_state) among stored headers,
+    /// and the parts of the original if the store has them.
     pub fn restore_expression_state<'a>(
         &mut self,
         stored: impl IntoIterator<Item = (&'a str, &'a str)>,
+        original: Option<Arc<OriginalParts>>,
     ) {
         for (name, value) in stored {
             match name.strip_prefix(EXPRESSION_STATE) {
-                Some("") => self.is_evaluated = true,
+                Some("") => self.original = Original::Unavailable,
                 // The values were within the limit when they were stored.
                 Some(text) => self.name_values.push(text, value).unwrap_or_default(),
                 None => {}
             }
+        }
+        if let Some(parts) = original {
+            self.original = Original::Saved(parts);
         }
     }
 

@@ -88,7 +88,8 @@ pub use engine::{
     REMOVED_FILTER, SinkHandle, SourceHandle,
 };
 pub use envelope::{
-    DeadLetterInfo, Envelope, GatewayId, Principal, SessionRef, Trace, Via, ViaError,
+    DeadLetterInfo, Envelope, GatewayId, Original, OriginalParts, Principal, SessionRef, Trace,
+    Via, ViaError,
 };
 pub use futures_core::future::BoxFuture;
 pub use headers::{HeaderType, Headers, HeadersError};

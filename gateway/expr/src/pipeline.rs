@@ -166,7 +166,7 @@ impl Pipeline {
                 expression,
                 |value| {
                     let text = output::optional_text(value)?;
-                    // Fail here if the header is too long, so that the dead letter is unchanged.
+                    // Fail here if the header is too long, so that the error names the expression.
                     text.iter().try_for_each(|text| computed.push(name, text))?;
                     Ok(text)
                 },
@@ -214,7 +214,7 @@ impl NameEvaluator for Pipeline {
 }
 
 impl Changes<'_> {
-    /// Replaces the payload, sets the computed headers, and marks the message as evaluated.
+    /// Replaces the payload and sets the computed headers.
     ///
     /// # Errors
     /// Fails if the headers would exceed their limit. The payload is then unchanged.
@@ -240,7 +240,6 @@ impl Changes<'_> {
             envelope.payload = payload.into();
             envelope.content_type = Some(content_type.into());
         }
-        envelope.is_evaluated = true;
         Ok(())
     }
 }

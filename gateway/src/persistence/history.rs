@@ -67,7 +67,7 @@ impl ReplayHistory {
         (millis << COUNTER_BITS) | (counter & ((1 << COUNTER_BITS) - 1))
     }
 
-    /// Stores delivered messages, unless the store is short of space.
+    /// Stores delivered messages as they arrived, unless the store is short of space.
     pub(crate) async fn append(&self, messages: &[Arc<Envelope>]) {
         for chunk in messages.chunks(PAGE_ROWS * 8) {
             if self.store.is_short_of_space() {
@@ -77,7 +77,8 @@ impl ReplayHistory {
             let now = self.store.clock.millis(Instant::now());
             for envelope in chunk {
                 let key = Table::History.key(self.store.hash, self.number(now));
-                let value = encode_row(&key, &MessageRow::new(envelope, &self.store));
+                let original = Envelope::clone(envelope).into_original();
+                let value = encode_row(&key, &MessageRow::new(&original, &self.store));
                 bytes += row_size(&key, &value);
                 batch = batch.put(key, value);
             }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use weida_bridge::engine::SpoolContents;
@@ -19,7 +18,7 @@ use super::history::ReplayHistory;
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::quota::{QuotaMember, SpaceShortage, TenantQuota};
 use super::route_store::ScopedStore;
-use super::row::{DeadLetterRow, MessageRow, decode_row};
+use super::row::{DeadLetterRow, MessageRow, Row, decode_row};
 use super::spool::Spool;
 use super::storage::RouteStorage;
 
@@ -390,7 +389,7 @@ impl TableScanner<'_> {
         let visit = |_, _, row: Option<(MessageRow<'_>, usize)>| {
             let Some((row, size)) = row else { return };
             sampled += 1;
-            overhead += (size - row.payload.len()) as u64;
+            overhead += (size - row.spooled_bytes()) as u64;
             recovered.route = row.route.into();
         };
         self.visit(Table::Spool, range.clone(), SAMPLE_BYTES, visit)
@@ -409,7 +408,7 @@ impl TableScanner<'_> {
     /// Visits the rows of `range` with their sizes until `max_bytes` are read, and quarantines
     /// unreadable ones. If the store is too full for that, they stay and are visited as `None`, so
     /// that the process can still start.
-    async fn visit<T: DeserializeOwned>(
+    async fn visit<T: Row>(
         &mut self,
         table: Table,
         mut range: KeyRange,

@@ -3,6 +3,9 @@
 //! A row is a [`record`] whose value is in the postcard format, which has no field names. Any
 //! change of the fields therefore needs a new [`VERSION`]. Rows of version 1 are CBOR maps with the
 //! one-letter keys below.
+//!
+//! In a spool, a message that its route has changed is followed by the [`OriginalParts`]. Earlier
+//! releases ignore those bytes.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,11 +14,12 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use weida_bridge::envelope::{SessionRef, Trace};
-use weida_bridge::names::syntax::{STORED, STORED_ADAPTERS};
+use weida_bridge::envelope::{SessionRow, Trace};
+use weida_bridge::names::syntax::STORED;
 use weida_bridge::store::{StoreClock, record};
 use weida_bridge::{
-    Envelope, GatewayId, HeaderType, Headers, MessageId, Principal, StoreError, Topic, Via, WEIDA,
+    Envelope, GatewayId, HeaderType, Headers, MessageId, OriginalParts, StoreError, Topic, Via,
+    WEIDA,
 };
 
 use super::route_store::ScopedStore;
@@ -35,18 +39,35 @@ pub(crate) fn encode_row<T: Serialize>(key: &[u8], row: &T) -> Bytes {
     record::seal(key, value)
 }
 
-pub(crate) fn decode_row<T: DeserializeOwned>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
+pub(crate) fn decode_row<T: Row>(key: &[u8], value: &[u8]) -> Result<T, StoreError> {
     let owned_key = || Bytes::copy_from_slice(key);
     match record::check(key, value)? {
-        (VERSION, row) => {
-            postcard::from_bytes(row).map_err(|_| StoreError::Corrupt { key: owned_key() })
-        }
+        (VERSION, row) => T::decode(row).map_err(|_| StoreError::Corrupt { key: owned_key() }),
         (CBOR_VERSION, _) => record::decode(key, CBOR_VERSION, value),
         (got, _) => Err(StoreError::Version {
             key: owned_key(),
             got,
             supported: VERSION,
         }),
+    }
+}
+
+/// The value of a row.
+pub(crate) trait Row: DeserializeOwned {
+    fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+        postcard::from_bytes(bytes)
+    }
+}
+
+impl Row for DeadLetterRow<'_> {}
+
+impl Row for MessageRow<'_> {
+    fn decode(bytes: &[u8]) -> postcard::Result<Self> {
+        let (mut row, rest) = postcard::take_from_bytes::<Self>(bytes)?;
+        if !rest.is_empty() {
+            row.original = Some(postcard::from_bytes(rest)?);
+        }
+        Ok(row)
     }
 }
 
@@ -93,18 +114,9 @@ pub(crate) struct MessageRow<'a> {
     pub(crate) at_most_once: bool,
     #[serde(rename = "n")]
     id: Option<(u64, u64)>,
-}
-
-/// The parts of a [`SessionRef`] that destinations use.
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-struct SessionRow<'a> {
-    #[serde(rename = "a")]
-    adapter: Cow<'a, str>,
-    #[serde(rename = "l")]
-    listener: Cow<'a, str>,
-    /// Empty for an anonymous client.
-    #[serde(rename = "p", default)]
-    principal: Option<Cow<'a, str>>,
+    /// Only [`encode`](Self::encode) writes this.
+    #[serde(skip)]
+    original: Option<Arc<OriginalParts>>,
 }
 
 /// A stored dead letter.
@@ -174,7 +186,22 @@ impl<'a> MessageRow<'a> {
             peer: envelope.peer_text(),
             at_most_once: envelope.at_most_once,
             id: Some(envelope.id.into_parts()),
+            original: envelope.original.parts().cloned(),
         }
+    }
+
+    /// Encodes the message together with its original.
+    pub(crate) fn encode(&self, key: &[u8]) -> Bytes {
+        match &self.original {
+            Some(original) => encode_row(key, &(self, original)),
+            None => encode_row(key, self),
+        }
+    }
+
+    /// See [`Envelope::spooled_bytes`].
+    pub(crate) fn spooled_bytes(&self) -> usize {
+        let original = self.original.as_deref();
+        self.payload.len() + original.map_or(0, OriginalParts::payload_bytes)
     }
 
     /// Returns the size of the payload, topic and headers in bytes.
@@ -218,7 +245,7 @@ impl<'a> MessageRow<'a> {
                 .ok()?;
         }
         let mut envelope = Envelope::new(topic, self.payload, instant(self.received_at));
-        envelope.restore_expression_state(stored());
+        envelope.restore_expression_state(stored(), self.original);
         Some(Envelope {
             content_type: self.content_type.map(Into::into),
             trace: self
@@ -258,46 +285,12 @@ fn stored_topic(topic: &Topic) -> (Option<&'static str>, Cow<'_, str>) {
     }
 }
 
-impl<'a> SessionRow<'a> {
-    fn new(session: &'a SessionRef) -> Self {
-        let principal = session.principal.as_ref();
-        Self {
-            adapter: session.adapter.into(),
-            listener: Cow::Borrowed(&session.listener),
-            principal: principal.map(|principal| match principal.is_anonymous() {
-                true => "".into(),
-                false => principal.as_str().into(),
-            }),
-        }
-    }
-
-    /// Rebuilds the session reference, for display and logging only.
-    fn into_session(self) -> SessionRef {
-        let adapter = STORED_ADAPTERS
-            .into_iter()
-            .find(|name| *name == self.adapter);
-        SessionRef {
-            adapter: adapter.unwrap_or("store"),
-            listener: self.listener.into(),
-            principal: self.principal.as_deref().and_then(principal),
-            client_id: Arc::default(),
-            address: None,
-        }
-    }
-}
-
-fn principal(text: &str) -> Option<Principal> {
-    let Some((class, name)) = text.split_once(':') else {
-        return matches!(text, "" | "anonymous").then(Principal::anonymous);
-    };
-    let known = ["user", "cert", "cert-subject", "uid", "curve-key", "nkey"];
-    let class = known.into_iter().find(|known| *known == class)?;
-    Some(Principal::key(class, name))
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use weida_bridge::names::syntax::STORED_ADAPTERS;
+    use weida_bridge::{Principal, SessionRef};
 
     use super::*;
 
@@ -328,6 +321,22 @@ mod tests {
         let value = encode_row(b"key", &row);
         let expected = b"\x02\x01r\x01t\0\x01p\x07\0\0\0\0\0\0\0\0\0\0\0";
         assert_eq!(&value[..value.len() - 4], expected);
+    }
+
+    /// Pins the format of the original, and checks that the message in front of it is unchanged.
+    #[test]
+    fn original_follows_the_message() {
+        let mut envelope = Envelope::new(Topic::new(&WEIDA, "t"), "old".into(), Instant::now());
+        envelope.change(|envelope| envelope.payload = "new".into());
+        let row = MessageRow::with_timestamps(&envelope, "r", |_| 0);
+        let (with, without) = (row.encode(b"key"), encode_row(b"key", &row));
+        let expected = [&without[..without.len() - 4], b"\x01\x03old\0\0\0"].concat();
+        assert_eq!(&with[..with.len() - 4], expected);
+        for (value, payload) in [(with, "old"), (without, "new")] {
+            let row: MessageRow<'_> = decode_row(b"key", &value).unwrap();
+            let read = row.envelope_with_instants(|_| Instant::now(), false);
+            assert_eq!(read.unwrap().into_original().payload, payload);
+        }
     }
 
     /// All fields survive, and the verified peer identity is restored as text only.

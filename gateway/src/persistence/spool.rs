@@ -10,7 +10,7 @@ use weida_bridge::{Envelope, StoreError};
 
 use super::keys::Table;
 use super::route_store::ScopedStore;
-use super::row::{MessageRow, decode_row, encode_row};
+use super::row::{MessageRow, decode_row};
 
 /// Rows per scan. A row can be as large as a message.
 const SCAN_ROWS: usize = 32;
@@ -51,7 +51,7 @@ impl Spool {
         let mut batch = Batch::new();
         for (seq, envelope) in rows {
             let key = self.key(seq);
-            let value = encode_row(&key, &MessageRow::new(&envelope, &self.store));
+            let value = MessageRow::new(&envelope, &self.store).encode(&key);
             batch = batch.put(key, value);
         }
         self.store.write(batch).await.map_err(|_| StoreUnavailable)

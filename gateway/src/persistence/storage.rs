@@ -184,7 +184,9 @@ impl RouteStore for RouteStorage {
         })
     }
 
-    fn dead_letter(&self, dead_letter: DeadLetter) -> StoreFuture<'_, ()> {
+    fn dead_letter(&self, mut dead_letter: DeadLetter) -> StoreFuture<'_, ()> {
+        let original = Arc::unwrap_or_clone(dead_letter.envelope).into_original();
+        dead_letter.envelope = Arc::new(original);
         Box::pin(async move {
             let settings = self.settings.load_full();
             if let Some(route) = &settings.forward

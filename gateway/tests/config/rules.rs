@@ -307,7 +307,7 @@ fn route_does_not_read_its_own_dead_letters() {
 }
 
 #[test]
-fn rejected_message_is_transformed_for_its_replay() {
+fn rejected_message_keeps_its_original() {
     let keys = "key = '{meta.id}'\nmax_message_bytes = '1B'
         set = { content_type = 'new', drop_meta = ['id'], meta = { site = '7' } }";
     let gateway = Gateway::new(&[with_keys(A_TO_B, keys)]);
@@ -317,6 +317,9 @@ fn rejected_message_is_transformed_for_its_replay() {
     assert_eq!(envelope.content_type.as_deref(), Some("new"));
     assert_eq!(envelope.ordering_key.as_deref(), Some(&b"42"[..]));
     assert_eq!(envelope.headers.iter().collect::<Vec<_>>(), [("site", "7")]);
+    let original = envelope.into_original();
+    assert_eq!(original.headers.iter().collect::<Vec<_>>(), [("id", "42")]);
+    assert_eq!(original.ordering_key, None);
 }
 
 #[test]

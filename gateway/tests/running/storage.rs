@@ -164,7 +164,8 @@ fn start_with_dead_letter_broker() -> (Gateway, TcpListener, TcpListener) {
     let dead = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = dead.local_addr().unwrap();
     let table = format!("[[broker]]\nname = 'dead'\nprotocol = 'mqtt'\nurl = 'mqtt://{address}'");
-    let keys = "dead_letter.to = { broker = 'dead', topic = 'd/{topic}' }";
+    let keys = "transform = '\"changed\"'\n\
+                dead_letter.to = { broker = 'dead', topic = 'd/{topic}' }";
     let (gateway, socket) = with_route_keys(keys, &table);
     (gateway, socket, dead)
 }

@@ -238,7 +238,6 @@ impl Completer {
         reason: impl Into<Reason>,
     ) -> Outcome {
         envelope.redeliverable = true;
-        envelope.is_evaluated = true;
         let mut source = self.ends.replay_source();
         source.reject(Some(0), envelope, cause, reason);
         let mut acks = Vec::new();

@@ -67,7 +67,7 @@ impl SourceHandle {
 
     /// Adds a message to the backlog. Its `tag`, if any, is reported exactly once.
     pub fn push(&mut self, tag: Option<AckTag>, envelope: Envelope) {
-        let message = self.filter(tag, envelope);
+        let message = self.filter(tag, envelope, true);
         self.enqueue(message);
     }
 
@@ -85,14 +85,7 @@ impl SourceHandle {
         // another route.
         let is_readable = !matches!(cause, DropCause::BadPayload | DropCause::BadName)
             && !partial.payload.is_empty();
-        let original = (!is_readable).then(|| partial.clone());
-        let mut message = self.filter(tag, partial);
-        if let Some(original) = original.filter(|_| message.envelope.is_evaluated) {
-            // Undo the transformation, because another route may replay this dead letter.
-            let span = message.span;
-            message = PendingMessage::new(tag, original);
-            message.span = span;
-        }
+        let mut message = self.filter(tag, partial, !self.options.replay);
         let is_filtered = matches!(message.verdict.as_deref(), Some((Outcome::Filtered, _)));
         if !(is_readable && is_filtered) {
             let reason = reason.into();
@@ -267,8 +260,14 @@ impl SourceHandle {
         self.ends.streaming()
     }
 
-    /// Runs the route's filter, in the caller's task and outside the route's lock.
-    pub(crate) fn filter(&mut self, tag: Option<AckTag>, mut envelope: Envelope) -> PendingMessage {
+    /// Starts the message's span, and runs the route's filter if it `applies`. Both happen in the
+    /// caller's task and outside the route's lock.
+    pub(crate) fn filter(
+        &mut self,
+        tag: Option<AckTag>,
+        mut envelope: Envelope,
+        applies: bool,
+    ) -> PendingMessage {
         let (engine, active) = Self::activate(&self.ends, &mut self.active, self.options);
         engine.refresh_filter(&mut active.filter);
         let Some(filter) = &active.filter.1 else {
@@ -276,10 +275,11 @@ impl SourceHandle {
         };
         let filtered = catch_unwind(AssertUnwindSafe(|| {
             let span = filter.start_span(&mut envelope);
-            if self.options.replay {
-                return (span, filter.apply_to_replay(&mut envelope));
+            let stored_by = self.options.replay.then(|| engine.id());
+            match applies {
+                true => (span, filter.apply(&mut envelope, stored_by)),
+                false => (span, Ok(())),
             }
-            (span, filter.apply(&mut envelope))
         }));
         let (span, verdict) = filtered.unwrap_or_else(|_panic| {
             let outcome = Outcome::Dropped(DropCause::Internal);

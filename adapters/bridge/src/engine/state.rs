@@ -172,8 +172,8 @@ impl Default for SinkState {
 pub(crate) struct SourceOptions {
     /// See [`SourceHandle::set_spool_when_slow`](crate::SourceHandle::set_spool_when_slow).
     pub(crate) spool_when_slow: bool,
-    /// The source replays messages that the route has seen before. They skip the filter, and are
-    /// admitted even while the route is paused or its dead-letter store is full.
+    /// The source replays messages that the route has seen before. They are admitted even
+    /// while the route is paused or its dead-letter store is full.
     pub(crate) replay: bool,
 }
 
@@ -214,7 +214,8 @@ impl PendingMessage {
             size: envelope.payload.len()
                 + envelope.topic.as_str().len()
                 + envelope.headers.bytes()
-                + envelope.name_values.bytes(),
+                + envelope.name_values.bytes()
+                + envelope.original.parts().map_or(0, |parts| parts.bytes()),
             envelope,
             verdict: None,
             span: None,

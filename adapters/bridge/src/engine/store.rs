@@ -78,7 +78,7 @@ pub struct SpoolRow {
 /// A message to dead-letter.
 #[derive(Debug, Clone)]
 pub struct DeadLetter {
-    /// The message.
+    /// The message as the route left it. The store keeps its [original](Envelope::into_original).
     pub envelope: Arc<Envelope>,
     /// The cause of the failure.
     pub cause: DropCause,

@@ -142,13 +142,16 @@ struct RuleFilter {
 }
 
 impl RouteFilter for RuleFilter {
-    fn apply(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
+    fn apply(
+        &self,
+        envelope: &mut Envelope,
+        stored_by: Option<&RouteId>,
+    ) -> Result<(), (Outcome, Reason)> {
+        if let Some(route) = stored_by {
+            self.rules.remove_mark(route, envelope);
+        }
         let now = envelope.received_at;
         self.rules.apply(envelope, now)
-    }
-
-    fn apply_to_replay(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
-        self.rules.apply_to_replay(envelope)
     }
 
     fn start_span(&self, envelope: &mut Envelope) -> Option<Box<dyn Span>> {

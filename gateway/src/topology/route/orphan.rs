@@ -191,7 +191,7 @@ impl Orphan {
     }
 
     async fn remove(&self, page: &SpoolPage) {
-        let bytes = page.iter().map(|(_, row)| row.payload.len() as u64).sum();
+        let bytes = page.iter().map(|(_, row)| row.spooled_bytes() as u64).sum();
         let numbers = page.iter().map(|(number, _)| *number).collect();
         // This fails only for a route without a spool, which has no rows.
         let _: Result<(), _> = self.storage.remove(numbers).await;
@@ -203,7 +203,7 @@ impl Orphan {
 async fn send(page: &mut SpoolPage, target: &RouteStorage, source: &mut SourceHandle) {
     for (number, row) in &*page {
         if let Some(envelope) = target.envelope(row.clone()) {
-            source.push(Some(*number), envelope);
+            source.push(Some(*number), envelope.into_original());
         }
     }
     let mut acks = Vec::new();

@@ -22,7 +22,7 @@ pub(super) enum Replay {
         /// If this is not empty, the messages are sent through each of these routes instead of
         /// their own.
         routes: Vec<RouteEnds>,
-        /// Whether the route's `when` decides on the messages whose expressions had failed.
+        /// Whether the route's own `when` decides on the messages.
         applies_when: bool,
     },
     History(Vec<u64>),
@@ -123,7 +123,7 @@ impl ReplayWindow<'_> {
             pending: self.sources.len(),
             is_handled: false,
             has_failed: false,
-            awaits_when: applies_when && !envelope.is_evaluated,
+            awaits_when: applies_when,
         };
         self.in_flight.insert(number, dead_letter);
         Some(envelope)

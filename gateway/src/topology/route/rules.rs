@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 use weida_bridge::{
-    DropCause, Envelope, GatewayId, HeaderNames, Outcome, Reason, Refusal, ReservedNames, Route,
-    Template, WEIDA,
+    DropCause, Envelope, GatewayId, HeaderNames, Original, Outcome, Reason, Refusal, ReservedNames,
+    Route, RouteId, Template, WEIDA,
 };
 use weida_expr::{Changes, Pipeline, Step, Verdict};
 
-use self::loops::LoopGuard;
+use self::loops::{LoopGuard, remove_mark};
 use super::stats::RouteStats;
 use crate::config::{HeaderChanges, RouteConfig};
 
@@ -22,11 +22,14 @@ use crate::config::{HeaderChanges, RouteConfig};
 #[derive(Debug)]
 pub struct RouteRules {
     route: Route,
+    gateway_id: GatewayId,
     loops: LoopGuard,
     pipeline: Option<Arc<Pipeline>>,
     headers: HeaderChanges,
     removed_headers: HeaderNames,
     ordering_key: Option<Template>,
+    /// Whether the route can replace a part of a message, whose original it must then keep.
+    changes_messages: bool,
     /// Set only if the operator lowered the limit for weida destinations.
     max_topic_bytes: Option<usize>,
 }
@@ -46,14 +49,14 @@ impl RouteRules {
         Self {
             route: config.route.clone(),
             loops: LoopGuard::new(config, all, gateway_id, stats),
-            // A dead letter keeps the name values of the route that it comes from.
-            pipeline: config
-                .pipeline
-                .clone()
-                .filter(|_| !config.carries_dead_letters),
+            gateway_id,
+            pipeline: config.pipeline.clone(),
             headers: headers.clone(),
             removed_headers: headers.remove.iter().map(String::as_str).collect(),
             ordering_key: config.ordering_key.clone(),
+            changes_messages: config.options.transform.is_some()
+                || config.ordering_key.is_some()
+                || *headers != HeaderChanges::default(),
             max_topic_bytes: config
                 .sink
                 .max_topic_bytes
@@ -76,8 +79,9 @@ impl RouteRules {
         now: Instant,
         steps: Option<&mut Vec<Step>>,
     ) -> Result<(), (Outcome, Reason)> {
+        let is_final = envelope.original == Original::Unavailable;
         // Filter first, so that an excluded message cannot become a dead letter.
-        let evaluated = match &self.pipeline {
+        let evaluated = match self.pipeline.as_ref().filter(|_| !is_final) {
             Some(pipeline) => match evaluate(pipeline, envelope, steps) {
                 Err(filtered @ (Outcome::Filtered, _)) => return Err(filtered),
                 evaluated => Some(evaluated),
@@ -89,25 +93,18 @@ impl RouteRules {
         if matches!(loop_check, Err((Outcome::Filtered, _))) {
             return loop_check;
         }
-        // Change the message before returning any other error. A replay repeats only expressions
-        // that failed, so other dead letters must already have their final form.
-        let changed = match evaluated {
-            Some(changes) => self.apply_changes(changes?, envelope),
-            None => {
-                let key_result = self.set_ordering_key(envelope);
-                self.change_headers(envelope).and(key_result)
-            }
-        };
-        loop_check.and(changed)?;
+        let changes = evaluated.transpose()?;
+        loop_check?;
+        if self.changes_messages && !is_final {
+            envelope
+                .change(|envelope| self.apply_changes(changes.unwrap_or_default(), envelope))?;
+        }
         self.check_limits(envelope, now)
     }
 
-    /// Applies the route's expressions to a replayed message, unless that was done before.
-    pub(crate) fn apply_to_replay(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
-        let Some(pipeline) = self.pipeline.as_ref().filter(|_| !envelope.is_evaluated) else {
-            return Ok(());
-        };
-        self.apply_changes(evaluate(pipeline, envelope, None)?, envelope)
+    /// Removes the loop mark of `route` from a message that it has stored.
+    pub(crate) fn remove_mark(&self, route: &RouteId, envelope: &mut Envelope) {
+        remove_mark(self.gateway_id, route, &mut envelope.via);
     }
 
     fn apply_changes(
@@ -198,8 +195,6 @@ fn evaluate<'a>(
     envelope: &mut Envelope,
     steps: Option<&mut Vec<Step>>,
 ) -> Result<Changes<'a>, (Outcome, Reason)> {
-    // A message may carry the state of another route that dead-lettered it.
-    (envelope.is_evaluated, envelope.name_values) = Default::default();
     if envelope.body.is_some() && pipeline.needs_payload() {
         let reason = "the payload was being streamed when a reload added expressions that read it";
         return Err((Outcome::Dropped(DropCause::BadPayload), reason.into()));

@@ -295,6 +295,8 @@ impl Queue {
         };
         let mut envelope = Arc::unwrap_or_clone(envelope);
         (envelope.at_most_once, envelope.redeliverable) = (false, true);
+        // The message arrived at the queue in this form, so a replay must not change it.
+        envelope.original = weida_bridge::Original::Unavailable;
         // At the size limit, the message's own headers take precedence.
         let _: Result<(), _> = envelope.headers.push(QUEUE_HEADER, &*self.path);
         let (mut source, mut acks) = (route.ends().replay_source(), Vec::new());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use weida_bridge::engine::Unroutable;
 use weida_bridge::{
-    Delivery, DeliveryId, Envelope, Level, Outcome, Refusal, SinkHandle, Topic, WEIDA,
+    Delivery, DeliveryId, Envelope, Level, Original, Outcome, Refusal, SinkHandle, Topic, WEIDA,
 };
 
 use super::state::OfferError;
@@ -112,12 +112,14 @@ impl QueueSink {
         let is_unchanged = envelope.topic.syntax() == &WEIDA
             && envelope.topic.as_str() == topic
             && origin.is_none()
+            && envelope.original.parts().is_none()
             && envelope.dead_letter.is_none();
         if is_unchanged {
             return Ok(Arc::clone(envelope));
         }
         let mut envelope = Envelope::clone(envelope);
         envelope.topic = Topic::new(&WEIDA, topic);
+        envelope.original = Original::Unavailable;
         if origin.is_some() {
             envelope.headers.retain(|name, _| name != QUEUE_HEADER);
         }

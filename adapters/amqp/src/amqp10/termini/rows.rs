@@ -9,16 +9,19 @@
 //! A terminus that is recreated under an old name gets a new ID, so it never sees the old one's
 //! messages.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
+use weida_bridge::envelope::SessionRow;
+use weida_bridge::names::syntax::STORED;
 use weida_bridge::store::{KeyRange, key_hash, record};
 use weida_bridge::{
-    Envelope, GatewayId, HeaderType, Headers, MessageId, Principal, StoreError, Topic, Trace, Via,
-    WEIDA,
+    Envelope, GatewayId, HeaderType, Headers, MessageId, OriginalParts, Principal, StoreError,
+    Topic, Trace, Via, WEIDA,
 };
 
 use crate::amqp10::codec::Role;
@@ -189,6 +192,14 @@ pub(crate) struct MessageRow {
     pub(super) failed: u32,
     #[serde(rename = "r")]
     pub(super) returns: u32,
+    /// The parts that the route has replaced, for a dead letter.
+    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
+    original: Option<Arc<OriginalParts>>,
+    /// The name of the source's syntax and the topic in it, for a dead letter.
+    #[serde(rename = "z", default, skip_serializing_if = "Option::is_none")]
+    source_topic: Option<(Box<str>, String)>,
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    session: Option<SessionRow<'static>>,
 }
 
 impl MessageRow {
@@ -205,7 +216,12 @@ impl MessageRow {
         let state = envelope.expression_state();
         let types = envelope.headers.iter_typed();
         let topic = envelope.topic.to_syntax(&WEIDA.unbounded());
+        let mut syntaxes = STORED.iter().filter(|(_, syntax)| *syntax != &WEIDA);
+        let syntax = syntaxes.find(|(_, syntax)| *syntax == envelope.topic.syntax());
+        let session = envelope.session.as_deref();
         Self {
+            source_topic: syntax.map(|(name, _)| ((*name).into(), envelope.topic.as_str().into())),
+            session: session.map(|session| SessionRow::new(session).into_owned()),
             listener: location.0.into(),
             address: location.1.into(),
             topic: topic.unwrap_or_else(|_| envelope.topic.as_str().to_owned()),
@@ -227,6 +243,7 @@ impl MessageRow {
             id: envelope.id.into_parts(),
             failed: attempts.0,
             returns: attempts.1,
+            original: envelope.original.parts().cloned(),
         }
     }
 
@@ -241,8 +258,15 @@ impl MessageRow {
                 .push_typed(name, value, types.next().unwrap_or_default())
                 .ok()?;
         }
-        let mut envelope = Envelope::new(Topic::new(&WEIDA, self.topic), self.payload, now);
-        envelope.restore_expression_state(stored());
+        let topic = match self.source_topic {
+            Some((name, topic)) => {
+                let (_, syntax) = STORED.iter().find(|(known, _)| **known == *name)?;
+                Topic::new(syntax, topic)
+            }
+            None => Topic::new(&WEIDA, self.topic),
+        };
+        let mut envelope = Envelope::new(topic, self.payload, now);
+        envelope.restore_expression_state(stored(), self.original);
         let trace = self.trace;
         Some(Envelope {
             content_type: self.content_type,
@@ -254,6 +278,7 @@ impl MessageRow {
             }),
             headers,
             via: Via::from_received(self.via.into_iter().map(GatewayId)),
+            session: self.session.map(|session| Arc::new(session.into_session())),
             stored_peer_id: self.peer,
             id: MessageId::from_parts(self.id.0, self.id.1),
             redeliverable: true,
@@ -320,6 +345,27 @@ mod tests {
             (Some(id), Some(7))
         );
         assert!(id.messages().contains(&key));
+    }
+
+    #[test]
+    fn row_keeps_the_message_as_it_arrived() {
+        let topic = Topic::new(STORED[1].1, "a/b.c");
+        let mut before = Envelope::new(topic.clone(), "old".into(), Instant::now());
+        before.session = Some(Arc::new(weida_bridge::SessionRef {
+            adapter: "mqtt",
+            listener: "edge".into(),
+            principal: Some(Principal::user("ann")),
+            client_id: "".into(),
+            address: None,
+        }));
+        before.change(|envelope| envelope.payload = "new".into());
+        let row = MessageRow::new(&before, "a.b", ("amqp", "/out"), (0, 0));
+        let read: MessageRow = decode_row(b"key", &encode_row(b"key", &row)).unwrap();
+        let after = read.into_envelope().unwrap();
+        assert_eq!(after.payload, "new");
+        let original = after.into_original();
+        assert_eq!((original.payload, original.topic), ("old".into(), topic));
+        assert_eq!(original.session, before.session);
     }
 
     #[test]

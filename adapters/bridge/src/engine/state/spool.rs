@@ -449,7 +449,7 @@ impl RouteCore {
             self.spool.oldest = entry.envelope.received_at;
         }
         self.spool.messages += 1;
-        self.spool.bytes += entry.envelope.payload.len() as u64;
+        self.spool.bytes += entry.envelope.spooled_bytes();
     }
 
     fn rows_read(&mut self, result: Result<Vec<SpoolRow>, StoreUnavailable>, now: Instant) {
@@ -524,10 +524,7 @@ impl RouteCore {
                 continue;
             }
             self.spool.messages = self.spool.messages.saturating_sub(1);
-            self.spool.bytes = self
-                .spool
-                .bytes
-                .saturating_sub(envelope.payload.len() as u64);
+            self.spool.bytes = self.spool.bytes.saturating_sub(envelope.spooled_bytes());
             self.spool.oldest = envelope.received_at;
             let index = self.insert(PendingMessage::new(None, envelope), None, seq, now);
             let entry = &mut self.entries[index];

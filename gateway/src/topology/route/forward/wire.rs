@@ -99,7 +99,7 @@ pub(super) enum Response {
 pub(super) enum SenderKey {
     /// A hash of a client ID, which stays the same when the client reconnects.
     Client(u64),
-    /// Stored messages, to which the route's rules have already been applied.
+    /// Stored messages, in the form in which they arrived.
     Replay,
 }
 

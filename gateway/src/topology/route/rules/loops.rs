@@ -69,6 +69,11 @@ impl RouteMark {
     }
 }
 
+/// Removes the mark of a gateway's `route`.
+pub(super) fn remove_mark(gateway: GatewayId, route: &RouteId, via: &mut Via) {
+    RouteMark::new(gateway, route).remove(via);
+}
+
 /// Hashes the exchange and topic to which a message was published. Uses FNV-1a because marks
 /// outlive the process, so the hash must be stable.
 fn origin_hash(exchange: &str, topic: &str) -> u64 {

@@ -18,16 +18,16 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Filter(Arc<RouteTaps>, Arc<Route>);
 
 impl RouteFilter for Filter {
-    fn apply(&self, envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
+    fn apply(
+        &self,
+        envelope: &mut Envelope,
+        _: Option<&weida_bridge::RouteId>,
+    ) -> Result<(), (Outcome, Reason)> {
         match envelope.topic.as_str() {
             "skip" => return Err((Outcome::Filtered, "excluded".into())),
             "shout" => envelope.payload = envelope.payload.to_ascii_uppercase().into(),
             _ => {}
         }
-        Ok(())
-    }
-
-    fn apply_to_replay(&self, _envelope: &mut Envelope) -> Result<(), (Outcome, Reason)> {
         Ok(())
     }
 

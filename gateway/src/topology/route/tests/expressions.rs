@@ -2,7 +2,8 @@
 
 use tokio::time::{Instant, timeout};
 use weida_bridge::{
-    ConnectionState, DropCause, Envelope, Outcome, REMOVED_FILTER, ReservedNames, Topic, WEIDA,
+    ConnectionState, DropCause, Envelope, Original, Outcome, REMOVED_FILTER, ReservedNames, Topic,
+    WEIDA,
 };
 
 use super::{REJECTED, SECOND, SPILL, TestRoute, open_persistence};
@@ -98,8 +99,8 @@ async fn replay_evaluates_the_fixed_expressions_once() {
     assert!(dead_letters[2].headers.is_empty());
     drop(route);
     let mut route = TestRoute::restart(&disk, &format!("{keys}'json.n == 2'")).await;
-    assert_eq!(route.replay_all().await, ["a.2 4", "a.3 6"]);
-    // The first dead letter was filtered.
+    assert_eq!(route.replay_all().await, ["a.2 4"]);
+    // The other dead letters were filtered.
     assert_eq!(disk.rows(b'D').await, 0);
 }
 
@@ -111,4 +112,110 @@ async fn message_for_another_route_is_dead_lettered_without_a_transform() {
         .reject(Some(0), message("1"), DropCause::BadName, REMOVED_FILTER);
     assert_eq!(route.unacknowledged().await, 0);
     assert_eq!(route.dead_letters().await, b"1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn spooled_message_is_dead_lettered_as_it_arrived() {
+    let disk = FaultyStore::new();
+    let wrong = format!(
+        "{SPILL}\ntransform = 'json.n'\nordering_key = '{{json.id}}'\n\
+         headers = {{ remove = ['site'], content_type = 'text/plain' }}"
+    );
+    let mut route = TestRoute::restart(&disk, &wrong).await;
+    let mut sent = message(r#"{"id":7,"n":1}"#);
+    sent.headers.push("site", "x").unwrap();
+    route.source.push(Some(0), sent.clone());
+    assert_eq!(route.unacknowledged().await, 0);
+    let both_payloads = sent.payload.len() as u64 + 1;
+    assert_eq!(
+        route.handle.engine().counters().spooled_bytes,
+        both_payloads
+    );
+    drop(route);
+
+    let mut route = TestRoute::restart(&disk, &wrong).await;
+    assert_eq!(
+        route.handle.engine().counters().spooled_bytes,
+        both_payloads
+    );
+    assert_eq!(route.receive(REJECTED).await, ["t 1"]);
+    let stored = route.handle.storage().unwrap().read_dead_letter(0).await;
+    let stored = stored.unwrap();
+    assert_eq!(
+        (stored.payload, stored.headers),
+        (sent.payload, sent.headers)
+    );
+    assert_eq!((stored.content_type, stored.ordering_key), (None, None));
+    drop(route);
+
+    let fixed = "transform = 'json.n + json.id'\nto.topic = '{meta.site}.{json.id}'";
+    let mut route = TestRoute::restart(&disk, fixed).await;
+    let dead_letters = route.handle.dead_letters().unwrap().numbers();
+    assert_eq!(route.handle.replay(dead_letters, &[]).await, 1);
+    route.sink.set_state(ConnectionState::Connected);
+    let mut batch = Vec::new();
+    route.sink.recv_many(&mut batch, 1).await;
+    let (config, replayed) = (route.handle.config(), &batch[0].envelope);
+    let name = config
+        .route
+        .destination_name(replayed, &ReservedNames::NONE);
+    assert_eq!(
+        (name.unwrap().as_str(), &*replayed.payload),
+        ("x.7", &b"8"[..])
+    );
+    assert_eq!(replayed.via.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replay_checks_the_size_again() {
+    let mut route = TestRoute::restart(&FaultyStore::new(), "max_message_bytes = '2B'").await;
+    route.send_json(&["123"]).await;
+    assert_eq!(route.replay_all().await, [""; 0]);
+    assert_eq!(route.dead_letters().await, b"1");
+}
+
+#[tokio::test(start_paused = true)]
+async fn sink_that_dead_letters_later_stores_the_original() {
+    let keys = "when = 'json == 1'\ntransform = 'json + 1'";
+    let mut route = TestRoute::restart(&FaultyStore::new(), keys).await;
+    route.sink.set_state(ConnectionState::Connected);
+    route.send_json(&["1"]).await;
+    let mut batch = Vec::new();
+    route.sink.recv_many(&mut batch, 1).await;
+    route.sink.complete([(batch[0].id, Outcome::Stored)]);
+    let (envelope, cause) = (Envelope::clone(&batch[0].envelope), DropCause::BadName);
+    let outcome = route.sink.dead_letter(envelope, cause, "rejected").await;
+    assert_eq!(outcome, Outcome::DeadLettered(cause));
+    assert_eq!(route.dead_letters().await, b"1");
+    assert_eq!(route.replay_all().await, ["t 2"]);
+}
+
+/// Earlier versions stored the result of the transform, with the same mark.
+#[tokio::test(start_paused = true)]
+async fn dead_letter_without_its_original_is_not_transformed_again() {
+    let mut route = TestRoute::restart(&FaultyStore::new(), "transform = 'json + 1'").await;
+    let mut transformed = message("2");
+    transformed.original = Original::Unavailable;
+    let stored = route.sink.dead_letter(transformed, DropCause::BadName, "");
+    stored.await;
+    assert_eq!(route.replay_all().await, ["t 2"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn original_counts_toward_the_buffer() {
+    let keys = "transform = '0'\nbuffer.bytes = '2KiB'";
+    let mut route = TestRoute::restart(&FaultyStore::new(), keys).await;
+    route.send("t", 1..=3).await;
+    assert_eq!(route.source.backlog(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn delivered_message_is_transformed_once_when_it_is_replayed() {
+    let persistence = open_persistence(&FaultyStore::new()).await;
+    let persistence = persistence.with_replay_window(SECOND * 60);
+    let mut route = TestRoute::new(&persistence, "r", "transform = 'json + 1'");
+    route.send_json(&["1"]).await;
+    assert_eq!(route.receive(Outcome::Receipt).await, ["t 2"]);
+    assert_eq!(route.handle.replay_since(SECOND * 30).await, 1);
+    assert_eq!(route.receive(Outcome::Receipt).await, ["t 2"]);
 }
