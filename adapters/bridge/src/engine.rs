@@ -19,6 +19,7 @@ mod request;
 mod settings;
 mod sink;
 mod source;
+mod spool_lock;
 pub(crate) mod state;
 mod store;
 #[cfg(test)]
@@ -51,6 +52,7 @@ pub use self::settings::{
 };
 pub use self::sink::{Completer, Delivery, DeliveryId, SinkHandle};
 pub use self::source::{REMOVED_FILTER, SourceHandle};
+pub use self::spool_lock::SpoolLock;
 pub use self::state::Status;
 use self::state::{RouteCore, SinkState, SourceId, SourceOptions};
 pub use self::store::{
@@ -58,7 +60,7 @@ pub use self::store::{
 };
 use crate::body::{StreamedBytes, Streaming};
 use crate::envelope::Envelope;
-use crate::metrics::{BreakerState, LatencyCounts};
+use crate::metrics::{BreakerState, LatencyCounts, RouteState};
 use crate::outcome::{Outcome, Reason};
 use crate::resync::Resync;
 use crate::route_id::RouteId;
@@ -432,6 +434,9 @@ impl Engine {
         let mut status = shared.core.status(&shared.source_state, now);
         if shared.is_paused_for_reload {
             status.reason = Some("waiting for a removed route to deliver its messages".into());
+        } else if shared.core.spool_locks > 0 {
+            status.state = RouteState::Paused;
+            status.reason = Some("taking over the stored messages of another route".into());
         }
         status
     }

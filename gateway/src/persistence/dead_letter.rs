@@ -189,7 +189,10 @@ impl DeadLetterQueue {
             error: dead_letter.reason.to_string(),
             at: self.store.clock.millis(Instant::now()),
         };
-        self.insert(&row, spool_row, bounds).await?;
+        // Dead letters may use the reserved disk space, because the route is blocked until they are
+        // written.
+        let batch = Batch::new().with_reserve();
+        self.insert(batch, &row, spool_row, bounds).await?;
         warn!(
             code = "RTE006",
             route = %self.store.route,
@@ -210,16 +213,23 @@ impl DeadLetterQueue {
             };
             row.message.route = self.store.route.as_str().to_owned().into();
             let old_key = Table::DeadLetter.key(other.store.hash, number);
-            if self.insert(&row, Some(old_key), &bounds).await.is_err() {
+            // A crash leaves the dead letter in one of the two queues.
+            let batch = Batch::new().without_size_limit().with_deferred_sync();
+            if self
+                .insert(batch, &row, Some(old_key), &bounds)
+                .await
+                .is_err()
+            {
                 return;
             }
             other.unindex(number);
         }
     }
 
-    /// Writes a row, and deletes the row that it `replaces` in the same batch.
+    /// Writes a row, and deletes the row that it `replaces` in the same `batch`.
     async fn insert(
         &self,
+        mut batch: Batch,
         row: &DeadLetterRow<'_>,
         replaces: Option<Bytes>,
         bounds: &DeadLetterBounds,
@@ -233,9 +243,6 @@ impl DeadLetterQueue {
             (number, evicted)
         };
         let key = Table::DeadLetter.key(self.store.hash, number);
-        // Dead letters may use the reserved disk space, because the route is blocked until they are
-        // written.
-        let mut batch = Batch::new().with_reserve();
         batch = batch.put(key.clone(), encode_row(&key, row));
         for (number, _) in &evicted {
             batch = batch.delete(Table::DeadLetter.key(self.store.hash, *number));

@@ -4,6 +4,7 @@
 //! P H(route) lane u16 seq u64     spooled message
 //! D H(route) seq u64              dead letter
 //! H H(route) time+counter u64     delivered message (replay history)
+//! L H(route) 0 u64                what identifies a route after a rename
 //! Y H(queue) id u64               durable subscription of a queue
 //! X original key                  unreadable row (quarantine)
 //! ```
@@ -30,6 +31,8 @@ pub(crate) enum Table {
     DeadLetter = b'D',
     /// Recently delivered messages.
     History = b'H',
+    /// The records of routes.
+    Route = b'L',
     /// The durable subscriptions of queues.
     #[cfg_attr(
         not(feature = "weida"),
@@ -76,7 +79,11 @@ impl Table {
         let (route, rest) = rest.split_first_chunk::<16>()?;
         let rest = match self {
             Self::Spool => rest.strip_prefix(&LANE.to_be_bytes())?,
-            Self::DeadLetter | Self::History | Self::Subscription | Self::Quarantine => rest,
+            Self::DeadLetter
+            | Self::History
+            | Self::Route
+            | Self::Subscription
+            | Self::Quarantine => rest,
         };
         Some((*route, u64::from_be_bytes(rest.try_into().ok()?)))
     }

@@ -17,6 +17,7 @@ use super::dead_letter::{DeadLetterIndex, DeadLetterQueue};
 use super::history::ReplayHistory;
 use super::keys::{RouteHash, Table, quarantine_key, route_hash};
 use super::quota::{QuotaMember, SpaceShortage, TenantQuota};
+use super::renames::RouteRecords;
 use super::route_store::ScopedStore;
 use super::row::{DeadLetterRow, MessageRow, Row, decode_row};
 use super::spool::Spool;
@@ -45,6 +46,7 @@ pub struct Persistence {
     /// The quotas by tenant name.
     quotas: HashMap<Arc<str>, Arc<TenantQuota>>,
     routes: Mutex<RouteData>,
+    records: Arc<RouteRecords>,
 }
 
 #[derive(Debug, Default)]
@@ -105,6 +107,7 @@ impl Persistence {
         }
         Ok(Self {
             clock: clock::load(&*store).await?,
+            records: Arc::new(RouteRecords::load(Arc::clone(&store)).await?),
             store,
             is_durable: true,
             store_failed: failed,
@@ -116,6 +119,10 @@ impl Persistence {
                 ..RouteData::default()
             }),
         })
+    }
+
+    pub(crate) const fn records(&self) -> &Arc<RouteRecords> {
+        &self.records
     }
 
     /// Keeps the store informed of jumps of the system clock. Never returns.
@@ -198,6 +205,7 @@ impl Persistence {
             spool: with_spool.then(|| self.spool(route)),
             dead_letters: self.dead_letters(route),
             history: self.history(route),
+            records: Arc::clone(&self.records),
             is_durable: self.is_durable,
             settings: Default::default(),
         })

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, warn};
-use weida_bridge::store::{Batch, KeyRange, StoreClock, Write};
+use weida_bridge::store::{Batch, KeyRange, RangeSummary, StoreClock, Write};
 use weida_bridge::{RouteId, Store, StoreError};
 
 use super::keys::{RouteHash, quarantine_key, route_hash};
@@ -212,6 +212,14 @@ impl ScopedStore {
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
         self.store.scan(range, limit).await
+    }
+
+    /// Counts the rows of a range.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read.
+    pub(crate) async fn summarize(&self, range: KeyRange) -> Result<RangeSummary, StoreError> {
+        self.store.summarize(range).await
     }
 
     /// Reads one row.

@@ -14,6 +14,7 @@ use weida_bridge::{BoxFuture, DeadLetterInfo, Envelope, Outcome, StoreError};
 
 use super::dead_letter::DeadLetterQueue;
 use super::history::ReplayHistory;
+use super::renames::RouteRecords;
 use super::route_store::ScopedStore;
 use super::row::MessageRow;
 use super::spool::{Spool, SpoolPage};
@@ -27,6 +28,7 @@ pub(crate) struct RouteStorage {
     pub(super) spool: Option<Arc<Spool>>,
     pub(super) dead_letters: Arc<DeadLetterQueue>,
     pub(super) history: Option<Arc<ReplayHistory>>,
+    pub(super) records: Arc<RouteRecords>,
     pub(super) is_durable: bool,
     pub(super) settings: ArcSwap<StorageSettings>,
 }
@@ -50,6 +52,10 @@ impl RouteStorage {
 
     pub(crate) const fn dead_letters(&self) -> &Arc<DeadLetterQueue> {
         &self.dead_letters
+    }
+
+    pub(crate) fn records(&self) -> &RouteRecords {
+        &self.records
     }
 
     /// Returns whether the store survives a restart.
@@ -114,6 +120,10 @@ impl RouteStorage {
 
     pub(crate) fn clock(&self) -> &StoreClock {
         &self.store.clock
+    }
+
+    pub(crate) fn row<'a>(&'a self, envelope: &'a Envelope) -> MessageRow<'a> {
+        MessageRow::new(envelope, &self.store)
     }
 
     pub(crate) fn envelope(&self, row: MessageRow<'_>) -> Option<Envelope> {

@@ -80,14 +80,13 @@ impl Resources {
             false => planner.prepare(&planned),
         });
         let mut prepared = prepared.await.map_err(fatal)??;
-        if let Some(persistence) = &persistence {
-            persistence.log_orphans(&config.disabled_routes);
-            if let Err(error) = persistence.prune_histories().await {
-                warn!(
-                    code = "RTE013", err = %error,
-                    "failed to delete the replay history of removed routes"
-                );
-            }
+        if let Some(persistence) = &persistence
+            && let Err(error) = persistence.prune_histories().await
+        {
+            warn!(
+                code = "RTE013", err = %error,
+                "failed to delete the replay history of removed routes"
+            );
         }
         match tolerates_failures {
             true => prepared.open_available().await,
@@ -95,6 +94,7 @@ impl Resources {
         }
         topology.commit(prepared).await;
         if let Some(persistence) = persistence {
+            persistence.log_orphans(&config.disabled_routes);
             topology.spawn_until_drain(|stop| async move {
                 let _: Option<()> = stop.run_until_cancelled(persistence.track_clock()).await;
             });

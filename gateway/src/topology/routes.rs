@@ -5,10 +5,11 @@
 //! | unchanged | Nothing. |
 //! | rebuilt, because it or one of its components changed | Its engine gets new settings and new source and sink handles, and keeps its messages. |
 //! | removed | It has `drain_timeout` to deliver its messages, and is then closed. |
-//! | renamed | The old route drains like a removed one. The route with the new name starts after that. |
-//! | moved between this shard and shard 0 | Like a renamed one. Its stored messages are then forwarded to shard 0. |
+//! | renamed | The old route drains like a removed one. The route with the new name then takes over its stored messages, and starts. |
+//! | moved between this shard and shard 0 | The old route drains first. Its stored messages are then forwarded to shard 0. |
 
 mod forwarding;
+mod renames;
 
 use std::any::Any;
 use std::collections::{HashMap, HashSet};
@@ -277,6 +278,9 @@ impl RouteRegistry {
                 true => route.accept_moves(),
                 false => self.update_dependent_state(route, config, &table),
             }
+        }
+        self.start_moves(config, &table, tasks);
+        for route in table.all() {
             route.shared().set_stopped(false);
             let old = counterpart(&before, route);
             let old = old.as_ref();
@@ -312,6 +316,7 @@ impl RouteRegistry {
             removed.push(Arc::downgrade(old));
             let mut disabled = config.disabled_routes.iter();
             let is_disabled = disabled.any(|config| config.route.id == *old.id());
+            let is_renamed = self.successor(old.id().as_str()).is_some();
             let drained = CancellationToken::new();
             let guard = drained.clone().drop_guard();
             tasks.spawn(async move {
@@ -321,7 +326,7 @@ impl RouteRegistry {
                 drain_removed_route(&route, drain_timeout).await;
                 if route.ends().is_active() {
                     route.shared().set_stopped(true);
-                    if !has_moved {
+                    if !has_moved && !is_renamed {
                         warn_orphan(&route, is_disabled);
                     }
                 }

@@ -326,6 +326,12 @@ impl GatewayState {
         registry.ok_or(OrphanError::NotFound)?.orphan(name)
     }
 
+    /// Returns the route to which the stored messages of `name` are being moved, or have all been
+    /// moved.
+    pub(crate) fn successor(&self, name: &str) -> Option<String> {
+        self.started_registry()?.successor(name)
+    }
+
     /// Returns the route `name`, if this shard forwards its messages to shard 0.
     pub(crate) fn forwarded_route(&self, name: &str) -> Option<Arc<RouteHandle>> {
         self.started_registry()?.forwarded_route(name)
@@ -349,7 +355,9 @@ impl GatewayState {
             };
             (name, text)
         };
-        self.orphaned_spools().into_iter().map(describe).collect()
+        let spools = self.orphaned_spools().into_iter();
+        let spools = spools.filter(|(name, _)| self.successor(name).is_none());
+        spools.map(describe).collect()
     }
 
     /// Sets the function that [`next_key`](Self::next_key) calls. Later calls have no effect.

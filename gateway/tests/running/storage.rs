@@ -20,6 +20,7 @@ fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
     drop(client);
     assert!(!gateway.has_alarm("spool_orphaned", "out"));
 
+    gateway.edit("qos = 1", "qos = 1, topic = 't'");
     gateway.reload_with("name = 'out'", "name = 'renamed'");
     wait_until(|| gateway.has_alarm("spool_orphaned", "out"));
     gateway.stop();
@@ -34,8 +35,8 @@ fn spool_without_its_route_is_an_alarm_until_the_route_is_back() {
     assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(b"x"));
 }
 
-/// Leaves a dead letter and three spooled messages in the route `out`, and renames it to `new`.
-fn with_orphaned_spool() -> (Gateway, TcpListener) {
+/// Leaves a dead letter and three spooled messages in the route `out`.
+fn with_stored_messages() -> (Gateway, TcpListener) {
     let (gateway, socket) = with_route_keys("overflow = 'spill'", "");
     let (mut broker, mut client) = (accept_mqtt(&socket), gateway.client("a"));
     client.publish();
@@ -46,6 +47,42 @@ fn with_orphaned_spool() -> (Gateway, TcpListener) {
         client.publish();
         client.receive(0x40);
     }
+    (gateway, socket)
+}
+
+#[test]
+fn renamed_route_takes_over_its_stored_messages() {
+    for restarts in [false, true] {
+        let (mut gateway, socket) = with_stored_messages();
+        if restarts {
+            gateway.stop();
+            gateway.edit("name = 'out'", "name = 'new'");
+            gateway.start();
+        } else {
+            gateway.reload_with("name = 'out'", "name = 'new'");
+        }
+        let mut client = gateway.client("a");
+        client.send(0x32, b"\0\x01t\0\x01\0newest");
+        client.receive(0x40);
+        wait_until(|| gateway.get("routes/new")["dead_letters"] == 1);
+        gateway.stdout_of("spool move out --to new");
+        assert_eq!(gateway.stdout_of("spool list"), "");
+        drop(client);
+
+        gateway.stop();
+        discard_backlog(&socket);
+        gateway.start();
+        let mut broker = accept_mqtt(&socket);
+        for payload in ["x", "x", "x", "newest"] {
+            assert!(ack_publish(&mut broker, "t", SUCCESS).ends_with(payload.as_bytes()));
+        }
+    }
+}
+
+/// Replaces the route `out` and its stored messages by the route `new`, with another destination.
+fn with_orphaned_spool() -> (Gateway, TcpListener) {
+    let (gateway, socket) = with_stored_messages();
+    gateway.edit("qos = 1", "qos = 1, topic = 't'");
     gateway.reload_with("name = 'out'", "name = 'new'");
     wait_until(|| {
         gateway

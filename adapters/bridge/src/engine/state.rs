@@ -23,6 +23,7 @@ mod isolate;
 mod keys;
 mod order;
 mod spool;
+mod spool_lock;
 mod status;
 mod timers;
 
@@ -120,6 +121,8 @@ pub(crate) struct RouteCore {
     /// When to retry the dead letters that the store rejected.
     dead_letters_retry_at: Option<Instant>,
     spool: Spool,
+    /// The number of [`SpoolLock`](super::SpoolLock)s.
+    pub(super) spool_locks: usize,
 
     rate: Option<RateLimiter>,
     permit: dispatch::Permit,
@@ -350,6 +353,7 @@ impl RouteCore {
             dead_letters: BTreeMap::new(),
             dead_letters_retry_at: None,
             spool: Spool::new(spool, now),
+            spool_locks: 0,
             rate: None,
             permit: dispatch::Permit::None,
             breaker: None,

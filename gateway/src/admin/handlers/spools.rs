@@ -174,7 +174,7 @@ pub(in crate::admin) async fn apply_action(
 ) -> Result<Json<Done>, Problem> {
     let (name, action) = segment.rsplit_once(':').unwrap_or_default();
     let messages = match action {
-        "move" => move_spool(&state, name, &query)?,
+        "move" => move_spool(&state, name, &query).await?,
         "discard" => discard_spool(&state, name).await?,
         _ => return Err(Problem::malformed("append `:move` or `:discard`")),
     };
@@ -187,12 +187,12 @@ pub(in crate::admin) async fn apply_action(
     Ok(Json(Done { messages }))
 }
 
-/// Starts moving the messages to a running route. Spooled messages are sent to its destination, and
-/// dead letters join its dead letters.
+/// Starts moving the messages to a running route. Spooled messages are sent before that route's own,
+/// and dead letters join its dead letters.
 #[utoipa::path(post, path = "/api/v1/spools/{name}:move", tag = "spools",
     params(("name" = String, Path, description = "route name"), MoveQuery),
     responses((status = 200, body = Done), (status = 404), (status = 503)))]
-pub(in crate::admin) fn move_spool(
+pub(in crate::admin) async fn move_spool(
     state: &GatewayState,
     name: &str,
     query: &MoveQuery,
@@ -200,6 +200,11 @@ pub(in crate::admin) fn move_spool(
     let Some(to) = &query.to else {
         return Err(Problem::malformed("missing route: add `?to=NAME`"));
     };
+    if state.successor(name).as_ref() == Some(to) {
+        let mut spools = state.orphaned_spools().into_iter();
+        let left = spools.find_map(|(route, messages)| (route == name).then_some(messages));
+        return Ok(usize::try_from(left.unwrap_or(0)).unwrap_or(usize::MAX));
+    }
     let orphan = open(state, name)?;
     let target = match (find(state, to), state.shard()) {
         // Not 404, which means that this shard has no messages to move.
@@ -210,7 +215,7 @@ pub(in crate::admin) fn move_spool(
         })?,
         (found, _) => found?,
     };
-    let started = orphan.start_move(&target);
+    let started = orphan.start_move(&target).await;
     let messages = started.map_err(|error| problem(name, &error))?;
     Ok(usize::try_from(messages).unwrap_or(usize::MAX))
 }

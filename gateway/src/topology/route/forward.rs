@@ -23,7 +23,6 @@ use tracing::warn;
 use weida_bridge::cluster::{PRIMARY_SHARD, Shard, ShardNetwork};
 use weida_bridge::engine::ForwardHandle;
 
-use super::replay::Replay;
 use super::{RouteHandle, RouteShared};
 use crate::config::RouteConfig;
 use crate::persistence::Persistence;
@@ -111,10 +110,10 @@ impl ForwardContext {
 impl RouteShared {
     /// Forwards the spools that an operator moves to this route. Never returns.
     async fn forward_moves(&self) {
-        let mut replays = self.replays.1.lock().await;
-        while let Some(replay) = replays.recv().await {
+        let mut moves = self.moves.1.lock().await;
+        while let Some(next) = moves.recv().await {
             let route = self.forwarded.lock().upgrade();
-            if let (Replay::Orphan(orphan), Some(route)) = (replay, route) {
+            if let (Some(orphan), Some(route)) = (next.orphan.await, route) {
                 Box::pin(orphan.forward_to(&route)).await;
             }
         }
@@ -134,7 +133,7 @@ impl RouteHandle {
             let Some(orphan) = local.wait_for_orphan().await else {
                 return;
             };
-            orphan.send_spool(orphan.storage(), &self.ends).await;
+            orphan.send_spool(&self.ends).await;
             self.engine().set_paused(false);
             orphan.send_dead_letters(&self).await;
             let spooled = local.engine.counters().spooled;

@@ -9,6 +9,7 @@ mod orphan;
 mod peer;
 mod replay;
 pub mod rules;
+mod spool_move;
 pub mod stats;
 pub(crate) mod tap;
 #[cfg(test)]
@@ -35,13 +36,14 @@ pub(crate) use self::orphan::{Orphan, OrphanError};
 pub use self::peer::{DeliveryReports, FanOut, TopicDrops, Upstream};
 use self::replay::Replay;
 use self::rules::RouteRules;
+use self::spool_move::SpoolMove;
 use self::stats::RouteStats;
 use self::tap::{RouteTaps, Selector, Tap};
 use crate::config::RouteConfig;
 use crate::persistence::{DeadLetterQueue, Persistence, RouteStorage, StorageSettings};
 use crate::telemetry::traces::{RouteTracer, Tracer};
 
-/// Maximum number of queued replay commands per route.
+/// Maximum number of queued replays per route, and of queued moves.
 const MAX_REPLAYS: usize = 16;
 
 /// The parts of a route that are kept across reloads.
@@ -56,9 +58,10 @@ pub struct RouteShared {
     /// The active configuration, if the route is forwarded to shard 0.
     forwarded: parking_lot::Mutex<Weak<RouteHandle>>,
     replays: (mpsc::Sender<Replay>, Mutex<mpsc::Receiver<Replay>>),
+    moves: (mpsc::Sender<SpoolMove>, Mutex<mpsc::Receiver<SpoolMove>>),
     /// Whether the route has not started yet, or was removed and has drained.
     is_stopped: watch::Sender<bool>,
-    /// Held by the route's [`Orphan`].
+    /// Held by the route's [`Orphan`], and during a move to the route.
     orphan_lock: Arc<Mutex<()>>,
 }
 
@@ -71,6 +74,7 @@ impl RouteShared {
         let storage = persistence.map(|persistence| persistence.route(id, !is_request));
         let store = storage.clone().map(|store| store as Arc<dyn RouteStore>);
         let (replays, replay_rx) = mpsc::channel(MAX_REPLAYS);
+        let (moves, move_rx) = mpsc::channel(MAX_REPLAYS);
         Arc::new(Self {
             engine: Engine::new(id.clone(), store),
             storage,
@@ -80,6 +84,7 @@ impl RouteShared {
             ends: ArcSwapOption::empty(),
             forwarded: parking_lot::Mutex::default(),
             replays: (replays, Mutex::new(replay_rx)),
+            moves: (moves, Mutex::new(move_rx)),
             is_stopped: watch::Sender::new(true),
             orphan_lock: Arc::default(),
         })
@@ -107,7 +112,8 @@ impl RouteShared {
         };
         let maintenance = async {
             let Some(storage) = &self.storage else { return };
-            tokio::join!(storage.clean_history(), self.run_replays(storage));
+            let moves = close_routes.run_until_cancelled(self.run_moves(storage));
+            tokio::join!(storage.clean_history(), self.run_replays(storage), moves);
         };
         let (engine, maintenance) = (self.engine.clone(), stop.run_until_cancelled(maintenance));
         tokio::join!(biased; close, engine.run(stop.clone()), maintenance);

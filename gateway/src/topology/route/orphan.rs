@@ -1,13 +1,12 @@
-//! Exports, moves and discards the stored messages of a route that is not running.
+//! Exports, forwards and discards the stored messages of a route that is not running.
 
 use std::sync::Arc;
 
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
 use weida_bridge::engine::{DeadLetterTarget, RouteEnds, RouteStore as _};
-use weida_bridge::{AckAction, DropCause, Outcome, SourceHandle};
+use weida_bridge::{AckAction, DropCause, Outcome, RouteId, SourceHandle};
 
-use super::replay::Replay;
 use super::{RouteHandle, RouteShared};
 use crate::persistence::{RouteStorage, SpoolPage};
 
@@ -20,7 +19,7 @@ const PAGE_DEAD_LETTERS: usize = 64;
 /// Exclusive access to the spool and dead letters of a route that is not running.
 #[derive(Debug)]
 pub(crate) struct Orphan {
-    route: Arc<RouteShared>,
+    pub(super) route: Arc<RouteShared>,
     storage: Arc<RouteStorage>,
     _exclusive: OwnedMutexGuard<()>,
 }
@@ -97,47 +96,32 @@ impl Orphan {
         discarded + dead_letters.discard_all(dead_letters.numbers()).await
     }
 
-    /// Starts moving all messages to `target` in the background, and returns how many there are.
-    pub(crate) fn start_move(self, target: &RouteHandle) -> Result<u64, OrphanError> {
-        if target.config.route.is_request {
-            return Err(OrphanError::RequestRoute);
-        }
-        let messages = self.route.stored_messages();
-        let started = target.shared.replays.0.try_send(Replay::Orphan(self));
-        started.map(|()| messages).map_err(|_| OrphanError::Busy)
-    }
-
-    /// Sends the spooled messages through `ends`, and adds the dead letters to those of `target`. A
-    /// message that the route drops or rejects stays here.
-    pub(super) async fn move_to(self, target: &RouteStorage, ends: &RouteEnds) {
-        target.adopt_dead_letters(&self.storage).await;
-        self.send_spool(target, ends).await;
-        self.log_move(ends);
-    }
-
-    /// Like [`move_to`](Self::move_to), for a route that runs on shard 0.
+    /// Sends all messages to `target`, which runs on shard 0. This shard's new messages wait for the
+    /// spooled ones. A message that the route drops or rejects stays here.
     pub(super) async fn forward_to(self, target: &RouteHandle) {
-        self.send_spool(&self.storage, &target.ends).await;
+        target.engine().set_paused(true);
+        self.send_spool(&target.ends).await;
+        target.engine().set_paused(false);
         self.send_dead_letters(target).await;
-        self.log_move(&target.ends);
+        self.log_move(target.id());
     }
 
-    fn log_move(&self, ends: &RouteEnds) {
-        let (route, to) = (self.route.engine.id(), ends.engine().id());
+    pub(super) fn log_move(&self, to: &RouteId) {
+        let route = self.route.engine.id();
         match self.route.stored_messages() {
             0 => info!(code = "RTE016", %route, %to, "moved all stored messages"),
             left => warn!(
                 code = "RTE017", %route, %to, left,
-                "failed to move all stored messages; run `weida-gateway spool move` again"
+                "some stored messages were not moved; see `weida-gateway spool export`"
             ),
         }
     }
 
-    /// Sends the spooled messages through `ends`, as the route of `target` would read them.
-    pub(super) async fn send_spool(&self, target: &RouteStorage, ends: &RouteEnds) {
+    /// Sends the spooled messages through `ends`.
+    pub(super) async fn send_spool(&self, ends: &RouteEnds) {
         let (mut source, mut from) = (ends.replay_source(), 0);
         while let Some(mut page) = self.next_page(&mut from).await {
-            send(&mut page, target, &mut source).await;
+            send(&mut page, &self.storage, &mut source).await;
             if page.is_empty() {
                 break;
             }
@@ -183,7 +167,7 @@ impl Orphan {
     }
 
     /// Resets the count of an empty spool, which still includes the rows that were quarantined.
-    async fn forget_damaged(&self) {
+    pub(super) async fn forget_damaged(&self) {
         let first = self.storage.read_spool_page(0, 1, 1).await;
         if first.is_ok_and(|page| page.is_empty()) && self.route.is_stopped() {
             self.route.engine.forget_spooled(u64::MAX, u64::MAX);
@@ -200,9 +184,9 @@ impl Orphan {
 }
 
 /// Sends a page, and keeps in it only the rows that have moved or expired.
-async fn send(page: &mut SpoolPage, target: &RouteStorage, source: &mut SourceHandle) {
+async fn send(page: &mut SpoolPage, storage: &RouteStorage, source: &mut SourceHandle) {
     for (number, row) in &*page {
-        if let Some(envelope) = target.envelope(row.clone()) {
+        if let Some(envelope) = storage.envelope(row.clone()) {
             source.push(Some(*number), envelope.into_original());
         }
     }

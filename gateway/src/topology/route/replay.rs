@@ -8,7 +8,6 @@ use tokio::time::Instant;
 use weida_bridge::engine::RouteEnds;
 use weida_bridge::{Envelope, MessageId, Outcome, SourceHandle};
 
-use super::Orphan;
 use crate::persistence::{DeadLetterQueue, DeadLetterUsage, RouteStorage};
 
 /// Maximum number of replayed messages in the route at once.
@@ -26,8 +25,6 @@ pub(super) enum Replay {
         applies_when: bool,
     },
     History(Vec<u64>),
-    /// The messages of another route, which is not running.
-    Orphan(Orphan),
 }
 
 impl Replay {
@@ -36,10 +33,7 @@ impl Replay {
     /// A dead letter is removed once every route that does not filter it out has delivered it or
     /// dead-lettered it again, or if its own route's `when` now excludes it.
     pub(super) async fn run(self, storage: &RouteStorage, ends: &RouteEnds) {
-        let numbers = match self {
-            Self::DeadLetters { ref numbers, .. } | Self::History(ref numbers) => numbers,
-            Self::Orphan(orphan) => return orphan.move_to(storage, ends).await,
-        };
+        let (Self::DeadLetters { numbers, .. } | Self::History(numbers)) = &self;
         let sources = match &self {
             Self::DeadLetters { routes, .. } if !routes.is_empty() => {
                 let source = |route: &RouteEnds| match route.engine().id() == ends.engine().id() {
@@ -48,7 +42,7 @@ impl Replay {
                 };
                 routes.iter().map(source).collect()
             }
-            Self::DeadLetters { .. } | Self::History(_) | Self::Orphan(_) => {
+            Self::DeadLetters { .. } | Self::History(_) => {
                 vec![ends.replay_source()]
             }
         };
@@ -66,15 +60,13 @@ impl Replay {
                 }
                 // Assign a new ID, because a destination that deduplicates by ID would drop the
                 // message otherwise.
-                Self::History(_) | Self::Orphan(_) => {
-                    storage
-                        .read_delivered(number)
-                        .await
-                        .map(|envelope| Envelope {
-                            id: MessageId::next_replay(),
-                            ..envelope
-                        })
-                }
+                Self::History(_) => storage
+                    .read_delivered(number)
+                    .await
+                    .map(|envelope| Envelope {
+                        id: MessageId::next_replay(),
+                        ..envelope
+                    }),
             };
             let Some(mut envelope) = envelope else {
                 continue;

@@ -1,6 +1,7 @@
 //! Tests of spools, dead letters and histories, through a route's handles.
 
 mod expressions;
+mod moves;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use weida_bridge::{
     SourceHandle, Topic, WEIDA,
 };
 
-use super::{RouteHandle, RouteShared};
+use super::RouteHandle;
 use crate::config::{ConfigInput, load_text};
 use crate::persistence::Persistence;
 use crate::persistence::tests::{FaultyStore, list};
@@ -192,43 +193,6 @@ async fn damaged_row_is_quarantined_and_the_others_are_delivered() {
     let dropped = route.handle.engine().counters().dropped;
     assert_eq!(dropped.of(DropCause::Internal), 1);
     assert_eq!((disk.rows(b'P').await, disk.rows(b'X').await), (0, 1));
-}
-
-/// Returns the route `old`, which is not running and has spooled the messages 1 to 3.
-async fn orphaned_route(disk: &FaultyStore) -> (Persistence, Arc<RouteShared>) {
-    let mut route = TestRoute::new(&open_persistence(disk).await, "old", SPILL);
-    assert_eq!(route.send("t", 1..=3).await, 0);
-    drop(route);
-    let persistence = open_persistence(disk).await;
-    let old = RouteShared::new(&"old".into(), false, Some(&persistence));
-    (persistence, old)
-}
-
-#[tokio::test(start_paused = true)]
-async fn orphan_keeps_the_messages_that_the_new_route_drops() {
-    let disk = FaultyStore::new();
-    let (persistence, old) = orphaned_route(&disk).await;
-    let mut new = TestRoute::new(&persistence, "new", "on_unroutable = \"drop\"");
-    let unrouted = Outcome::Published {
-        copies: 0,
-        dropped: 0,
-    };
-    for (outcome, left) in [(unrouted, 3), (Outcome::Receipt, 0)] {
-        new.sink.set_state(ConnectionState::Connected);
-        assert_eq!(old.orphan().unwrap().start_move(&new.handle), Ok(3));
-        assert_eq!(new.complete_all(outcome).await, [1, 2, 3]);
-        assert_eq!(old.stored_messages(), left);
-        assert_eq!(disk.rows(b'P').await as u64, left);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn discarded_orphan_does_not_count_its_damaged_rows() {
-    let disk = FaultyStore::new();
-    let (_persistence, old) = orphaned_route(&disk).await;
-    disk.damage_first(b'P').await;
-    assert_eq!(old.orphan().unwrap().discard().await, 2);
-    assert_eq!(old.stored_messages(), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -294,6 +294,9 @@ impl RouteCore {
         if self.phase == Phase::Closed {
             return Admission::Finish(Outcome::Unavailable);
         }
+        if self.spool_locks > 0 {
+            return Admission::Wait;
+        }
         if self.settings.forwards {
             return self.forward_admission(options, message.size + ENTRY_OVERHEAD, now);
         }

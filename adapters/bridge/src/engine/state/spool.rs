@@ -325,7 +325,7 @@ impl RouteCore {
             Reading::Busy(_) | Reading::Removing(..) | Reading::Stale => false,
         };
         let is_wanted = self.phase == Phase::Running && !self.paused && self.is_connected();
-        if !is_idle || !is_wanted {
+        if !is_idle || !is_wanted || self.spool_locks > 0 {
             return None;
         }
         let used = self.bytes - spool.spilling_bytes - self.exempt_bytes;

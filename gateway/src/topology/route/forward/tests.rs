@@ -313,7 +313,7 @@ async fn spool_moves_to_a_route_on_shard_0() {
     let other = TestShard::start_with(&link, shard, config("", true), &disk).await;
     let target = other.state.forwarded_route("r").unwrap();
     assert_eq!(
-        other.state.orphan("old").unwrap().start_move(&target),
+        other.state.orphan("old").unwrap().start_move(&target).await,
         Ok(3)
     );
     assert_eq!(deliver(&mut primary.sink()).await, [1, 2]);

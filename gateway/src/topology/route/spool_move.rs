@@ -1,0 +1,189 @@
+//! Moves the spool of a route that is not running in front of the messages of another route.
+//!
+//! The rows are renumbered in pages, from the newest to the oldest, and each page is one atomic
+//! write. So at any moment, the rows that the old route still has are older than all rows of the new
+//! one, and both spools are in order. The new route sends nothing meanwhile. After a crash, the
+//! stored record of the move makes it continue before the new route starts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+use tracing::warn;
+use weida_bridge::engine::{SpoolContents, SpoolLock};
+use weida_bridge::{BoxFuture, StoreError};
+
+use super::{Orphan, OrphanError, RouteHandle, RouteShared};
+use crate::persistence::RouteStorage;
+
+/// How long a route may take to write its messages in memory to its spool.
+const UNLOAD_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A move that waits for its turn at the new route.
+pub(super) struct SpoolMove {
+    old: Arc<RouteShared>,
+    /// Resolves when the old route has stopped, or to `None` if it runs again.
+    pub(super) orphan: BoxFuture<'static, Option<Orphan>>,
+    /// `None` if the new route runs on another shard.
+    lock: Option<SpoolLock>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum MoveError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("the messages in memory could not be written to the spool")]
+    NotUnloaded(#[from] tokio::time::error::Elapsed),
+}
+
+impl Orphan {
+    /// Starts moving all messages to `target` in the background, and returns how many there are.
+    pub(crate) async fn start_move(self, target: &RouteHandle) -> Result<u64, OrphanError> {
+        if target.config.route.is_request {
+            return Err(OrphanError::RequestRoute);
+        }
+        let (old, messages) = (Arc::clone(&self.route), self.route.stored_messages());
+        let permit = target.shared.moves.0.try_reserve();
+        let permit = permit.map_err(|_| OrphanError::Busy)?;
+        let storage = target.storage();
+        if let Some(storage) = storage {
+            let (old, new) = (old.engine.id().as_str(), target.id().as_str());
+            storage.records().start_move(old, new);
+        }
+        permit.send(SpoolMove {
+            old,
+            orphan: Box::pin(std::future::ready(Some(self))),
+            lock: storage.map(|_| target.engine().lock_spool()),
+        });
+        if let Some(storage) = storage {
+            // The move reports a store that fails.
+            let _: Result<(), StoreError> = storage.records().save().await;
+        }
+        Ok(messages)
+    }
+}
+
+impl RouteShared {
+    /// Holds this route back until `old` has drained and its messages have moved here.
+    pub(crate) fn take_over(&self, old: Arc<Self>) -> Result<(), OrphanError> {
+        let (route, mut is_stopped) = (Arc::clone(&old), old.is_stopped.subscribe());
+        let orphan = async move {
+            if !*is_stopped.borrow_and_update() {
+                is_stopped.changed().await.ok()?;
+            }
+            route.is_stopped().then_some(())?;
+            route.wait_for_orphan().await
+        };
+        let queued = self.moves.0.try_send(SpoolMove {
+            old,
+            orphan: Box::pin(orphan),
+            lock: Some(self.engine.lock_spool()),
+        });
+        queued.map_err(|_| OrphanError::Busy)
+    }
+
+    /// Performs the moves to this route. Never returns.
+    pub(super) async fn run_moves(&self, storage: &RouteStorage) {
+        let mut moves = self.moves.1.lock().await;
+        while let Some(SpoolMove { old, orphan, lock }) = moves.recv().await {
+            // If this route is renamed in turn, its own move waits for this one.
+            let _exclusive = self.orphan_lock.lock().await;
+            if let (Some(orphan), Some(lock)) = (orphan.await, lock) {
+                if let Err(error) = Box::pin(self.prepend(storage, &orphan, &lock)).await {
+                    warn!(code = "RTE017", route = %old.engine.id(), %error, "failed to move a spool");
+                }
+                drop(lock);
+                orphan.forget_damaged().await;
+                Box::pin(storage.adopt_dead_letters(orphan.storage())).await;
+                orphan.log_move(self.engine.id());
+            }
+            let records = storage.records();
+            records.finish_move(old.engine.id().as_str(), old.stored_messages() == 0);
+            // After a failure, the next start repeats the move, and finds nothing left to move.
+            let _: Result<(), StoreError> = records.save().await;
+        }
+    }
+
+    /// Moves the rows of `orphan`. Each passes this route's current rules in the form in which it
+    /// arrived. A row that the rules filter or reject stays where it is.
+    async fn prepend(
+        &self,
+        storage: &RouteStorage,
+        orphan: &Orphan,
+        lock: &SpoolLock,
+    ) -> Result<(), MoveError> {
+        let (old, old_storage) = (&orphan.route, orphan.storage());
+        timeout(UNLOAD_TIMEOUT, old.engine.lock_spool().unload()).await?;
+        let count = old_storage.spool_extent().await?.messages;
+        if count == 0 {
+            return Ok(());
+        }
+        storage.records().save().await?;
+        timeout(UNLOAD_TIMEOUT, lock.unload()).await?;
+        let mut top = make_room(storage, lock, count).await?;
+        let (filter, mut unread) = (self.engine.filter(), u64::MAX);
+        while let Some(page) = old_storage.read_spool_backward(&mut unread).await? {
+            // If the old route is back, it keeps the rest, unless it waits to get everything back.
+            if !old.is_stopped() && !old.engine.is_spool_locked() {
+                break;
+            }
+            let (mut rows, mut old_bytes) = (Vec::new(), 0);
+            for (number, row) in page {
+                let bytes = row.spooled_bytes() as u64;
+                let Some(mut envelope) = storage.envelope(row).map(|read| read.into_original())
+                else {
+                    continue;
+                };
+                let apply = |filter: &dyn weida_bridge::engine::RouteFilter| {
+                    filter.apply(&mut envelope, Some(old.engine.id())).is_ok()
+                };
+                if filter.as_deref().is_none_or(apply) {
+                    old_bytes += bytes;
+                    rows.push((number, envelope));
+                }
+            }
+            let messages = rows.iter().map(|(_, envelope)| envelope);
+            let added = SpoolContents {
+                range: top.saturating_sub(rows.len() as u64)..top,
+                messages: rows.len() as u64,
+                bytes: messages
+                    .clone()
+                    .map(|message| message.spooled_bytes())
+                    .sum(),
+            };
+            let oldest = messages.map(|message| message.received_at).min();
+            top = added.range.start;
+            let encoded = rows.iter();
+            let encoded = encoded.map(|(number, envelope)| (*number, storage.row(envelope)));
+            let encoded = encoded.collect();
+            storage.move_rows(old_storage, encoded, top).await?;
+            lock.add_rows(&added, oldest);
+            old.engine.forget_spooled(added.messages, old_bytes);
+        }
+        Ok(())
+    }
+}
+
+/// Renumbers the rows of a spool if fewer than `count` numbers are free in front of them. Returns
+/// the end of the free numbers.
+async fn make_room(
+    storage: &RouteStorage,
+    lock: &SpoolLock,
+    count: u64,
+) -> Result<u64, StoreError> {
+    let own = storage.spool_extent().await?;
+    if own.messages == 0 || own.range.start >= count {
+        return Ok(own.range.start.max(count));
+    }
+    let (mut top, mut unread) = (own.range.end + count, own.range.end);
+    let renumbered = SpoolContents {
+        range: own.range.start..top,
+        ..SpoolContents::default()
+    };
+    lock.add_rows(&renumbered, None);
+    while let Some(page) = storage.read_spool_backward(&mut unread).await? {
+        top -= page.len() as u64;
+        storage.move_rows(storage, page, top).await?;
+    }
+    Ok(top)
+}
