@@ -44,6 +44,7 @@ use self::sockets::Sockets;
 pub use self::systemd::ServiceManager;
 use crate::admin::{AccessControl, AdminServer};
 use crate::config::Config;
+use crate::store::{mark_store, report_missing_store};
 use crate::telemetry::audit::AuditLog;
 use crate::telemetry::logging;
 use crate::telemetry::traces::Tracer;
@@ -272,8 +273,11 @@ async fn run(
     };
     let Some(settings) = &config.cluster else {
         cluster::check_standalone(&config)?;
+        report_missing_store(&config.gateway.data_dir, &config.store, &metrics);
         let store = storage::open(&config.store, &metrics).await;
-        let storage = storage::load(&config, store.map_err(storage_failure)?, failed.clone()).await;
+        let store = store.map_err(storage_failure)?;
+        mark_store(&config.gateway.data_dir, &config.store);
+        let storage = storage::load(&config, store, failed.clone()).await;
         let (storage, startup) = (storage.map_err(storage_failure)?, start_admin()?);
         let resources = Arc::clone(&startup.resources);
         if let Some(store) = storage.durable.clone() {

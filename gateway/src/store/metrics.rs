@@ -9,7 +9,7 @@ use weida_bridge::store::{Batch, Write};
 use weida_store::Usage;
 
 /// The values of the label `kind`.
-const ERROR_KINDS: [&str; 3] = ["full", "io", "corrupt"];
+const ERROR_KINDS: [&str; 4] = ["full", "io", "corrupt", "missing"];
 /// The key prefix of quarantined rows.
 const QUARANTINE: &[u8] = b"X";
 
@@ -67,6 +67,11 @@ impl StoreMetrics {
     /// Records that records could not be read.
     pub(super) fn record_damage(&self, records: u64) {
         self.errors("corrupt").map(|errors| errors.inc_by(records));
+    }
+
+    /// Records that files of the store were deleted, moved or replaced.
+    pub(super) fn record_missing(&self) {
+        self.errors("missing").map(Counter::inc);
     }
 
     /// Counts the rows that `batch` quarantines because they cannot be decoded. A row without a

@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `disk` | The [`Store`], and the check of all records after the start |
 //! | `writer` | Group commit, size limits and the schedule of maintenance |
+//! | `marker` | Notices at startup that the store is gone |
 //! | `migrate` | Converts the file of earlier versions |
 //! | `tools` | The operations of the `store` command |
 //!
@@ -25,9 +26,11 @@ use weida_bridge::{MemoryStore, Store, StoreError};
 use weida_store::Directory;
 
 pub use crate::config::{StoreEngine, StoreSettings as Settings, SyncMode};
+pub(crate) use marker::{mark_store, report_missing_store};
 pub use metrics::StoreMetrics;
 
 mod disk;
+mod marker;
 mod metrics;
 mod migrate;
 #[cfg(test)]

@@ -30,6 +30,9 @@ const SHORTAGE_DURATION: Duration = Duration::from_secs(10);
 /// rejecting writes.
 const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
+/// How long deleted files stay deleted, so that a command such as `rm -r` can finish first.
+const RESTORE_DELAY: Duration = Duration::from_millis(500);
+
 /// The limits and metrics of the writer thread.
 #[derive(Debug, Clone)]
 pub(super) struct WriterConfig {
@@ -86,6 +89,8 @@ pub(super) struct WriterThread {
     disk_full_at: Option<Instant>,
     full_logged_at: Option<Instant>,
     is_failing: bool,
+    /// Whether files were deleted, moved or replaced, and are not back yet.
+    lacks_files: bool,
     is_stopped: bool,
 }
 
@@ -98,6 +103,7 @@ impl WriterThread {
             disk_full_at: None,
             full_logged_at: None,
             is_failing: false,
+            lacks_files: false,
             is_stopped: false,
         };
         this.measure();
@@ -122,18 +128,60 @@ impl WriterThread {
             let now = Instant::now();
             if now >= tick_at {
                 tick_at = now + TICK_INTERVAL;
-                let ticked = self.log.tick();
-                drop(self.observe(ticked));
+                if self.check_files(true).is_ok() {
+                    let ticked = self.log.tick();
+                    drop(self.observe(ticked));
+                }
             }
             if now >= maintain_at {
-                maintain_at = if self.maintain() { now } else { tick_at };
+                let has_more = self.check_files(false).is_ok() && self.maintain();
+                maintain_at = if has_more { now } else { tick_at };
             }
+        }
+        // The folder may now belong to another store.
+        if self.log.deleted_files(false) != Ok(Vec::new()) {
+            return;
         }
         if let Err(error) = self.log.close()
             && !self.is_stopped
         {
             error!(code = "STO001", err = %error, "failed to write to the store");
         }
+    }
+
+    /// Checks that a write would go to the store's folder, and restores deleted files.
+    fn check_files(&mut self, includes_closed: bool) -> Result<(), StoreError> {
+        let deleted = self.log.deleted_files(includes_closed || self.lacks_files);
+        if deleted.as_ref().is_ok_and(Vec::is_empty) {
+            self.lacks_files = false;
+            return Ok(());
+        }
+        if !std::mem::replace(&mut self.lacks_files, true) {
+            self.config.metrics.record_missing();
+            let path = self.config.path.display();
+            if let Ok(files) = &deleted {
+                error!(
+                    code = "STO009", %path, file = files[0],
+                    "store files were deleted, restoring those that are still open; stop whatever \
+                     deletes them"
+                );
+                #[expect(clippy::disallowed_methods, reason = "this thread is not a worker")]
+                std::thread::sleep(RESTORE_DELAY);
+            } else {
+                error!(
+                    code = "STO010", %path,
+                    "store was moved or replaced, rejecting writes; put it back, or restart the \
+                     gateway to use what is there now"
+                );
+            }
+        }
+        if let Err(displaced) = deleted {
+            self.is_failing = true;
+            return Err(StoreError::Io(io::Error::other(displaced)));
+        }
+        let restored = self.log.restore_files();
+        self.lacks_files = restored.is_err();
+        self.observe(restored)
     }
 
     /// Does one step of maintenance, and returns whether there is more to do.
@@ -152,6 +200,10 @@ impl WriterThread {
     }
 
     fn commit(&mut self, group: Vec<Request>) {
+        if let Err(error) = self.check_files(false) {
+            let fail = |request: Request| request.complete(Err(error.duplicate()));
+            return group.into_iter().for_each(fail);
+        }
         let started = Instant::now();
         let mut results = Vec::with_capacity(group.len());
         while results.len() < group.len() {

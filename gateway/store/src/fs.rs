@@ -1,12 +1,18 @@
 //! The file operations that the store needs, so that tests can simulate power loss.
 
+use std::collections::HashSet;
 use std::fmt::Debug;
 use std::fs::TryLockError;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::PathBuf;
-use std::sync::OnceLock;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use crate::Displaced;
+use crate::open_files::{OpenFile, OpenFiles};
 
 /// One folder.
 pub trait FileSystem: Debug + Send + Sync + 'static {
@@ -24,6 +30,16 @@ pub trait FileSystem: Debug + Send + Sync + 'static {
 
     /// Makes the creation and removal of files durable.
     fn sync(&self) -> io::Result<()>;
+
+    /// Returns the names of the open files, and of those in `closed`, that were deleted.
+    fn deleted(&self, _closed: Vec<String>) -> Result<Vec<String>, Displaced> {
+        Ok(Vec::new())
+    }
+
+    /// Creates the folder and the open files again if they were deleted, and syncs them.
+    fn restore(&self) -> io::Result<()> {
+        Ok(())
+    }
 
     /// Returns whether another process is reading the store, so that segments must stay.
     fn is_pinned(&self) -> bool;
@@ -57,8 +73,9 @@ pub struct Directory {
     syncs: bool,
     skips_bad_sectors: bool,
     /// Stays open, so that a sync cannot fail for lack of file descriptors.
-    handle: OnceLock<std::fs::File>,
-    lock: Option<std::fs::File>,
+    handle: Mutex<Option<Arc<std::fs::File>>>,
+    lock: Option<Arc<OpenFile>>,
+    open: OpenFiles,
 }
 
 impl Directory {
@@ -69,8 +86,9 @@ impl Directory {
             path: path.into(),
             syncs: true,
             skips_bad_sectors: false,
-            handle: OnceLock::new(),
+            handle: Mutex::default(),
             lock: None,
+            open: OpenFiles::default(),
         }
     }
 
@@ -102,30 +120,50 @@ impl Directory {
     /// # Errors
     /// Fails if another writer has the folder, or if the lock file cannot be created.
     pub fn exclusive(mut self) -> io::Result<Self> {
-        let file = self.open_file(LOCK)?;
-        match self.lock.insert(file).try_lock() {
-            Ok(()) => Ok(self),
-            Err(TryLockError::WouldBlock) => Err(io::Error::new(
-                ErrorKind::ResourceBusy,
-                "another process is writing to the store",
-            )),
-            Err(TryLockError::Error(error)) => Err(error),
-        }
+        let file = self.open.open(&self.path, LOCK)?;
+        lock(&file.file.read())?;
+        self.lock = Some(file);
+        Ok(self)
     }
 
-    fn open_file(&self, name: &str) -> io::Result<std::fs::File> {
-        let mut options = std::fs::File::options();
-        options.write(true).create(true).truncate(false).mode(0o600);
-        options.open(self.path.join(name))
+    fn handle(&self) -> io::Result<Arc<std::fs::File>> {
+        let mut handle = self.handle.lock();
+        let folder = match handle.take() {
+            Some(folder) => folder,
+            None => Arc::new(std::fs::File::open(&self.path)?),
+        };
+        Ok(Arc::clone(handle.insert(folder)))
     }
 
-    fn handle(&self) -> io::Result<&std::fs::File> {
-        if let Some(handle) = self.handle.get() {
-            return Ok(handle);
+    fn read_file(&self, file: &std::fs::File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
+        let len = len.min(file.metadata()?.len().saturating_sub(offset));
+        let mut data = vec![0; usize::try_from(len).map_err(io::Error::other)?];
+        let (mut filled, mut step) = (0, usize::MAX);
+        while filled < data.len() {
+            let end = filled.saturating_add(step).min(data.len());
+            match file.read_at(&mut data[filled..end], offset + filled as u64) {
+                Ok(0) => data.truncate(filled),
+                Ok(read) => filled += read,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if !self.skips_bad_sectors => return Err(error),
+                Err(_) if step == PAGE_BYTES => {
+                    filled += PAGE_BYTES - ((offset + filled as u64) % PAGE_BYTES as u64) as usize;
+                }
+                Err(_) => step = PAGE_BYTES,
+            }
         }
-        let handle = std::fs::File::open(&self.path)?;
-        Ok(self.handle.get_or_init(|| handle))
+        Ok(data)
     }
+}
+
+fn lock(file: &std::fs::File) -> io::Result<()> {
+    file.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => io::Error::new(
+            ErrorKind::ResourceBusy,
+            "another process is writing to the store",
+        ),
+        TryLockError::Error(error) => error,
+    })
 }
 
 /// Converts the error for a missing file into `None`.
@@ -152,31 +190,19 @@ impl FileSystem for Directory {
     }
 
     fn read(&self, name: &str, offset: u64, len: u64) -> io::Result<Vec<u8>> {
-        let Some(file) = if_exists(std::fs::File::open(self.path.join(name)))? else {
-            return Ok(Vec::new());
-        };
-        let len = len.min(file.metadata()?.len().saturating_sub(offset));
-        let mut data = vec![0; usize::try_from(len).map_err(io::Error::other)?];
-        let (mut filled, mut step) = (0, usize::MAX);
-        while filled < data.len() {
-            let end = filled.saturating_add(step).min(data.len());
-            match file.read_at(&mut data[filled..end], offset + filled as u64) {
-                Ok(0) => data.truncate(filled),
-                Ok(read) => filled += read,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if !self.skips_bad_sectors => return Err(error),
-                Err(_) if step == PAGE_BYTES => {
-                    filled += PAGE_BYTES - ((offset + filled as u64) % PAGE_BYTES as u64) as usize;
-                }
-                Err(_) => step = PAGE_BYTES,
-            }
+        if let Some(open) = self.open.get(name) {
+            return self.read_file(&open.file.read(), offset, len);
         }
-        Ok(data)
+        match if_exists(std::fs::File::open(self.path.join(name)))? {
+            Some(file) => self.read_file(&file, offset, len),
+            // The files of a folder that was moved are not lost.
+            None => (self.open.deleted().map(|_| Vec::new())).map_err(io::Error::other),
+        }
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn File>> {
         Ok(Box::new(DiskFile {
-            file: self.open_file(name)?,
+            open: self.open.open(&self.path, name)?,
             syncs: self.syncs,
         }))
     }
@@ -190,6 +216,40 @@ impl FileSystem for Directory {
             true => self.handle()?.sync_all(),
             false => Ok(()),
         }
+    }
+
+    fn deleted(&self, mut closed: Vec<String>) -> Result<Vec<String>, Displaced> {
+        let open = self.open.deleted()?;
+        if !closed.is_empty() {
+            let names = std::fs::read_dir(&self.path).and_then(|entries| {
+                let names = entries.map(|entry| Ok(entry?.file_name()));
+                names.collect::<io::Result<HashSet<_>>>()
+            });
+            match if_exists(names).map(Option::unwrap_or_default) {
+                Ok(names) => closed.retain(|name| !names.contains(std::ffi::OsStr::new(name))),
+                // The process may be out of file descriptors.
+                Err(_) => closed.clear(),
+            }
+        }
+        closed.extend(open.iter().map(|file| file.name.clone()));
+        Ok(closed)
+    }
+
+    fn restore(&self) -> io::Result<()> {
+        let deleted = self.open.deleted().map_err(io::Error::other)?;
+        let mut builder = std::fs::DirBuilder::new();
+        builder.recursive(true).mode(0o700).create(&self.path)?;
+        *self.handle.lock() = None;
+        for file in deleted {
+            file.restore(|copy| match file.name == LOCK {
+                true => lock(copy),
+                false => copy.sync_data(),
+            })?;
+        }
+        if let Ok(parent) = std::fs::File::open(self.path.join("..")) {
+            parent.sync_all()?;
+        }
+        self.sync()
     }
 
     fn is_pinned(&self) -> bool {
@@ -206,22 +266,22 @@ impl FileSystem for Directory {
 
 #[derive(Debug)]
 struct DiskFile {
-    file: std::fs::File,
+    open: Arc<OpenFile>,
     syncs: bool,
 }
 
 impl File for DiskFile {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.file.write_all_at(data, offset)
+        self.open.file.read().write_all_at(data, offset)
     }
 
     fn truncate(&self, len: u64) -> io::Result<()> {
-        self.file.set_len(len)
+        self.open.file.read().set_len(len)
     }
 
     fn sync(&self) -> io::Result<()> {
         match self.syncs {
-            true => self.file.sync_data(),
+            true => self.open.file.read().sync_data(),
             false => Ok(()),
         }
     }

@@ -26,6 +26,7 @@ mod fs;
 mod import;
 mod index;
 mod maintenance;
+mod open_files;
 mod prefix;
 mod reader;
 mod record;
@@ -123,6 +124,11 @@ impl fmt::Display for DamageKind {
         })
     }
 }
+
+/// The error for files that were moved away or replaced while a writer had them open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the store's files were moved or replaced")]
+pub struct Displaced;
 
 /// An error of the store.
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use crate::checkpoint::COPIES;
 use crate::index::{LOST, Segment, nth_key};
-use crate::{Error, Write, Writer};
+use crate::record::SegmentName;
+use crate::{Displaced, Error, Write, Writer};
 
 pub(crate) const RESERVE: &str = "reserve";
 
@@ -83,6 +84,43 @@ impl Writer {
         let keys: Vec<_> = keys.collect();
         self.append([keys.iter().map(|key| Write::Delete(key))])?;
         self.checkpoint()
+    }
+
+    /// Returns the names of the files that another process has deleted. Without `includes_closed`,
+    /// this checks only the files that the writer has open, which is quick.
+    ///
+    /// # Errors
+    /// Fails while the files are moved or replaced. The caller must not use the writer meanwhile.
+    pub fn deleted_files(&self, includes_closed: bool) -> Result<Vec<String>, Displaced> {
+        let mut closed = Vec::new();
+        if includes_closed {
+            let state = self.reader.0.state.read();
+            let segments = state.index.segments.iter();
+            let segments = segments.filter(|(first, segment)| {
+                segment.len > 0 && !segment.is_damaged && !self.is_active(**first)
+            });
+            closed.extend(segments.map(|(first, _)| state.index.name(*first).file()));
+            closed.extend(COPIES.map(str::to_owned));
+        }
+        self.reader.0.fs.deleted(closed)
+    }
+
+    /// Makes the folder a complete store again after files were deleted. The rows of closed
+    /// segments that are gone are reported as lost, and all others are kept.
+    ///
+    /// # Errors
+    /// Fails on an I/O error. The call can be repeated.
+    pub fn restore_files(&mut self) -> Result<(), Error> {
+        self.check()?;
+        let shared = Arc::clone(&self.reader.0);
+        shared.fs.restore()?;
+        (self.had_deleted_files, self.has_reserve) = (true, false);
+        let deleted = self.deleted_files(true).map_err(std::io::Error::other)?;
+        for name in deleted.iter().filter_map(|file| SegmentName::parse(file)) {
+            self.reader.verify_segment(name.first)?;
+        }
+        self.checkpoint()?;
+        Ok(shared.fs.sync()?)
     }
 
     fn is_active(&self, first: u64) -> bool {

@@ -34,6 +34,8 @@ pub struct Writer {
     log_is_synced: bool,
     /// Whether removals are only in the index, because the disk had no room for their records.
     pub(crate) has_unlogged_removals: bool,
+    /// Whether files were deleted under this writer, so that the next one reports its losses too.
+    pub(crate) had_deleted_files: bool,
     sync_failure: Option<io::ErrorKind>,
     /// The copy of the checkpoint to overwrite first.
     pub(crate) stale_copy: usize,
@@ -112,6 +114,7 @@ impl Writer {
             head_is_synced: true,
             log_is_synced: true,
             has_unlogged_removals: false,
+            had_deleted_files: false,
             sync_failure: None,
             stale_copy: recovered.stale_copy,
             checkpoint_bytes: 0,
@@ -329,7 +332,9 @@ impl Writer {
     /// Fails on an I/O error. The next start then recovers as after a crash.
     pub fn close(mut self) -> Result<(), Error> {
         self.seal()?;
-        self.reader.0.state.write().recently_lost = 0;
+        if !self.had_deleted_files {
+            self.reader.0.state.write().recently_lost = 0;
+        }
         self.checkpoint()
     }
 

@@ -132,3 +132,30 @@ fn damaged_backup_does_not_replace_the_store() {
     assert!(failure_of(&gateway, "store restore copy").contains("it is damaged"));
     assert!(store_files(&gateway) == before);
 }
+
+#[test]
+fn deleted_store_is_an_alarm_while_running_and_at_the_next_start() {
+    let (mut gateway, _socket) = with_backlog();
+    gateway.stdout_of("store backup copy");
+    assert!(!gateway.has_alarm("store_missing", "store"));
+    std::fs::remove_dir_all(gateway.path("data/store")).unwrap();
+    gateway.wait_for_log("STO009");
+    wait_until(|| gateway.has_alarm("store_missing", "store"));
+    let mut client = gateway.client("a");
+    client.publish();
+    client.receive(0x40);
+    drop(client);
+    gateway.stop();
+    assert_eq!(status(&gateway)["spooled"], MESSAGES + 1);
+
+    std::fs::remove_dir_all(gateway.path("data/store")).unwrap();
+    gateway.start();
+    gateway.wait_for_log("STO011");
+    wait_until(|| gateway.has_alarm("store_missing", "store"));
+    gateway.stop();
+
+    gateway.stdout_of("store restore copy");
+    gateway.start();
+    assert_eq!(gateway.metric("store_errors_total{kind=\"missing\"}"), 0.0);
+    assert_eq!(gateway.get("routes/out")["queued"], MESSAGES);
+}

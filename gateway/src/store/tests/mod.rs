@@ -19,6 +19,7 @@ use crate::persistence::tests::FaultyStore;
 
 mod faults;
 mod migration;
+mod missing_files;
 mod routes;
 
 fn settings(engine: StoreEngine, folder: &std::path::Path) -> Settings {

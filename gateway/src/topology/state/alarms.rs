@@ -301,6 +301,11 @@ fn process_alarms(state: &GatewayState, now: Instant) -> Vec<Alarm> {
         let message = "the store was damaged; STO004 in the log says how many records were lost";
         current.push(alarm("store_repaired", "store", message.to_owned()));
     }
+    if state.metrics.value(&STORE_ERRORS, &[("kind", "missing")]) > Some(0.0) {
+        let message = "files of the store were deleted, moved or replaced; STO009, STO010 or STO011 \
+                       in the log says what to do";
+        current.push(alarm("store_missing", "store", message.to_owned()));
+    }
     if state.pressure() != PressureLevel::None {
         let message = "memory is low; new sessions are rejected and routes buffer less";
         current.push(alarm("memory_high", "process", message.to_owned()));

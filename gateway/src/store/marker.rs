@@ -1,0 +1,44 @@
+//! Notices at startup that the store of an earlier run is gone.
+
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use tracing::error;
+use weida_bridge::metrics::MetricsScope;
+use weida_store::{Directory, FolderState, folder_state};
+
+use super::{Settings, StoreEngine, StoreMetrics, migrate};
+
+/// The file in `data_dir` that shows that a store has been used. It holds the store's path.
+const MARKER: &str = "last-store-path";
+
+/// Logs and counts it if the store is about to be created, although `data_dir` has had one.
+pub(crate) fn report_missing_store(data_dir: &Path, settings: &Settings, metrics: &MetricsScope) {
+    let (StoreEngine::Log, Ok(last)) = (settings.engine, std::fs::read(data_dir.join(MARKER)))
+    else {
+        return;
+    };
+    let is_empty = match folder_state(&Directory::new(&settings.path)) {
+        Ok(state) => state == FolderState::Empty,
+        Err(_) => !settings.path.exists(),
+    };
+    if is_empty && migrate::old_file(&settings.path).is_none() {
+        error!(
+            code = "STO011",
+            path = %settings.path.display(),
+            last_path = %String::from_utf8_lossy(&last),
+            "store of the last run is missing, starting with an empty one; to get its messages \
+             back, stop the gateway and put the folder back or run `weida-gateway store restore`"
+        );
+        StoreMetrics::new(metrics).record_missing();
+    }
+}
+
+/// Records in `data_dir` that the store has been opened.
+pub(crate) fn mark_store(data_dir: &Path, settings: &Settings) {
+    let (marker, path) = (data_dir.join(MARKER), settings.path.as_os_str().as_bytes());
+    if settings.engine == StoreEngine::Log && std::fs::read(&marker).ok().as_deref() != Some(path) {
+        // A full disk must not prevent the start. The next start tries again.
+        let _: std::io::Result<()> = std::fs::write(marker, path);
+    }
+}
