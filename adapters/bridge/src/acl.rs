@@ -14,6 +14,7 @@ mod parsed;
 mod pattern;
 mod permissions;
 mod rule;
+mod stored;
 #[cfg(test)]
 mod tests;
 
@@ -21,3 +22,4 @@ pub use parsed::{AclClient, ParsedAclRule};
 pub use pattern::{AclPattern, ClientIdGlob, Coverage, Pattern, UNKNOWN, fill_variables};
 pub use permissions::{Access, AccessDenied, Permissions};
 pub use rule::{AclRule, OnExceed, PublishRate};
+pub use stored::StoredPublish;

@@ -105,6 +105,13 @@ pub trait Adapter: Sized + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns whether the ACL lets a route send a stored message of this listener again. A
+    /// listener that checks [`may_route`](crate::acl::Permissions::may_route) for new messages
+    /// implements this with the same comparison.
+    fn may_replay(_source: &Self::Source, _publish: crate::acl::StoredPublish<'_>) -> bool {
+        true
+    }
+
     /// Returns whether a source produces messages, requests, or either.
     fn source_exchange(_source: &Self::Source, _cx: &EndContext<'_, Self>) -> Exchange {
         Exchange::OneWay

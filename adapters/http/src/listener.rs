@@ -18,7 +18,7 @@ use std::sync::Arc;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use smart_default::SmartDefault;
-use weida_bridge::acl::AclPattern;
+use weida_bridge::acl::{AclPattern, Pattern as _, StoredPublish};
 use weida_bridge::adapter::{
     Adapter, Component, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
     GatewaySettings, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps,
@@ -88,6 +88,10 @@ impl Adapter for HttpListener {
             principals,
             ..InstanceCaps::default()
         }
+    }
+
+    fn may_replay(_: &SourceConfig, publish: StoredPublish<'_>) -> bool {
+        publish.may_route(|filter: &Filter, name| filter.matches(name))
     }
 
     fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {

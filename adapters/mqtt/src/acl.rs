@@ -37,6 +37,11 @@ pub(crate) enum SubscribeAccess {
     Denied,
 }
 
+/// Returns whether `name` is a topic that `filter` matches.
+pub(crate) fn matches_name(filter: &TopicFilter, name: &str) -> bool {
+    TopicName::parse(name).is_ok_and(|topic| filter.matches(&topic))
+}
+
 impl Permissions {
     /// Adds up the ACL rules that match this client.
     pub(crate) fn resolve(
@@ -105,9 +110,7 @@ impl Permissions {
 
     /// Returns whether the name that `route` gives a message is not denied either.
     pub(crate) fn may_route(&self, route: &Route, envelope: &Envelope) -> bool {
-        self.rules.may_route(route, envelope, |filter, name| {
-            TopicName::parse(name).is_ok_and(|topic| filter.matches(&topic))
-        })
+        self.rules.may_route(route, envelope, matches_name)
     }
 
     pub(crate) fn may_set_will(&self, topic: &TopicName, retain: bool) -> bool {

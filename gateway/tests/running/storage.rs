@@ -196,6 +196,27 @@ fn dead_letters_of_a_wrong_template_are_shown_and_replayed_once_after_the_fix() 
     );
 }
 
+#[test]
+fn replay_does_not_reach_a_name_that_is_denied_to_the_sender() {
+    let (gateway, socket) = with_route_keys("", "");
+    let broker = accept_mqtt(&socket);
+    gateway.edit("\npublish = ", "\ndeny_publish = ['cmd/#']\npublish = ");
+    gateway.reload_with("qos = 1", "qos = 1, topic = '{json.typo}/open'");
+    let broker = accept_replacement(broker, &socket);
+    let mut client = gateway.client("a");
+    for payload in [r#"{"to":"cmd"}"#, r#"{"to":"door"}"#] {
+        client.send(0x32, &[b"\0\x01t\0\x01\0", payload.as_bytes()].concat());
+        client.receive(0x40);
+    }
+    gateway.reload_with("json.typo", "json.to");
+    let mut broker = accept_replacement(broker, &socket);
+    gateway.stdout_of("routes dead replay out");
+    ack_publish(&mut broker, "door/open", SUCCESS);
+    wait_until(|| gateway.get("routes/out")["dead_lettered"] == 3);
+    let dead_letters = gateway.get("deadletters")["items"].to_string();
+    assert!(dead_letters.contains("not_authorized"), "{dead_letters}");
+}
+
 /// Starts a route whose dead letters go to a second broker. Returns the sockets of both brokers.
 fn start_with_dead_letter_broker() -> (Gateway, TcpListener, TcpListener) {
     let dead = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use tokio::sync::OnceCell;
 use tracing::error;
-use weida_bridge::acl::AclPattern;
+use weida_bridge::acl::{AclPattern, Pattern as _, StoredPublish};
 use weida_bridge::adapter::{
     ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, Instance, InstanceCaps,
     RouteEndSpec, SinkCaps, SourceCaps, Streaming, Task,
@@ -90,6 +90,11 @@ impl Adapter for Amqp10Listener {
             default_max_sessions: Some(sessions_for_memory(instance, settings).get()),
             ..InstanceCaps::default()
         }
+    }
+
+    fn may_replay(source: &SourceConfig, publish: StoredPublish<'_>) -> bool {
+        publish
+            .may_route(|pattern: &AddressPattern, topic| pattern.matches((&source.address, topic)))
     }
 
     fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {

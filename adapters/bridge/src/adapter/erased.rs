@@ -16,7 +16,7 @@ use super::{
     PreparedReload, ProbeResult, Reload, ReloadPlan, Role, RoleKind, RouteEndSpec, RouteSpec,
     SinkCaps, SourceCaps, Subscriptions, Task,
 };
-use crate::acl::AclRule;
+use crate::acl::{AclRule, StoredPublish};
 use crate::config::{Bind, BrokerConfig, Config, Diagnostics, ListenerConfig, Reader, Section};
 use crate::engine::End;
 use crate::store::LogSpec;
@@ -51,6 +51,8 @@ pub struct AdapterInfo {
     pub watched: &'static [super::WatchedCounter],
     /// [`Adapter::check_acl_pattern`].
     pub check_acl_pattern: fn(&str) -> Result<(), ComponentError>,
+    /// [`Adapter::may_replay`].
+    pub may_replay: fn(&AnyEnd, StoredPublish<'_>) -> bool,
     /// Generates the schema of [`Adapter::Options`].
     pub options_schema: fn() -> serde_json::Value,
     /// Generates the schema of [`Adapter::Source`].
@@ -81,6 +83,10 @@ impl AnyAdapter {
             watched: A::WATCHED,
             setup: A::SETUP,
             check_acl_pattern: A::check_acl_pattern,
+            may_replay: |end, publish| {
+                end.config()
+                    .is_none_or(|source| A::may_replay(source, publish))
+            },
             options_schema: crate::config::schema::ordered::<A::Options>,
             source_schema: crate::config::schema::ordered::<A::Source>,
             sink_schema: crate::config::schema::ordered::<A::Sink>,

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 
 use tracing::{error, warn};
+use weida_bridge::acl::StoredPublish;
 use weida_bridge::adapter::{
     ClientSession, ComponentError, ComponentSpec, EndContext, Exchange, GatewaySettings, GraphNode,
     Incident, Instance, InstanceCaps, PreparedReload, Reload, ReloadPlan, SinkCaps, SourceCaps,
@@ -89,6 +90,10 @@ impl Adapter for MqttListener {
             default_max_message_bytes: Some(DEFAULT_MAX_MESSAGE_BYTES),
             ..InstanceCaps::default()
         }
+    }
+
+    fn may_replay(_: &Self::Source, publish: StoredPublish<'_>) -> bool {
+        publish.may_route(crate::acl::matches_name)
     }
 
     fn check_acl_pattern(pattern: &str) -> Result<(), ComponentError> {

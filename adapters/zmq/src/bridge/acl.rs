@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use weida_bridge::acl::{self, AclClient, AclRule, Coverage, Pattern, UNKNOWN};
+use weida_bridge::acl::{self, AclClient, AclRule, Coverage, Pattern, StoredPublish, UNKNOWN};
 use weida_bridge::auth::Identity;
 use weida_bridge::{Envelope, Route};
 
@@ -46,6 +46,11 @@ impl Pattern for Prefix {
     fn topic_prefix(&self) -> &str {
         &self.0
     }
+}
+
+/// Returns whether the name that a route gives a stored message is not denied.
+pub(super) fn may_replay(publish: StoredPublish<'_>) -> bool {
+    publish.may_route(|prefix: &Prefix, name| prefix.matches(name.as_bytes()))
 }
 
 /// The permissions of one peer. The default allows nothing.

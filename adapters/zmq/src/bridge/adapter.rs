@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tracing::warn;
 use weida_bridge::WEIDA;
+use weida_bridge::acl::StoredPublish;
 use weida_bridge::adapter::setup::BrokerSetup;
 use weida_bridge::adapter::{
     Adapter, AnyAdapter, ComponentContext, ComponentError, ComponentSpec, EndContext, Exchange,
@@ -182,6 +183,10 @@ impl<R: SocketRole> Adapter for ZmqAdapter<R> {
     type Source = Source;
     type Sink = Sink;
     type Component = ZmqSocket;
+
+    fn may_replay(_: &Self::Source, publish: StoredPublish<'_>) -> bool {
+        super::acl::may_replay(publish)
+    }
 
     fn check_instance(
         instance: &mut Instance<Self>,

@@ -23,13 +23,15 @@ use arc_swap::ArcSwapOption;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use weida_bridge::adapter::GraphNode;
+use weida_bridge::acl::{AclRule, StoredPublish};
+use weida_bridge::adapter::{AnyEnd, GraphNode};
 use weida_bridge::body::Streaming;
 use weida_bridge::engine::{End, Overflow, RateLimiter, RouteEnds, RouteFilter, RouteStore, Span};
 use weida_bridge::metrics::RouteState;
 use weida_bridge::pressure::PressureLevel;
 use weida_bridge::{
-    ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Route, RouteId,
+    ConnectionState, Engine, Envelope, GatewayId, Outcome, REMOVED_FILTER, Reason, Refusal, Route,
+    RouteId,
 };
 
 pub(crate) use self::orphan::{Orphan, OrphanError};
@@ -142,9 +144,33 @@ pub struct RouteHandle {
 #[derive(Debug)]
 struct RuleFilter {
     rules: RouteRules,
+    /// The source, and the ACL rules with a `deny_publish`, if both exist and the route maps names.
+    deny_rules: Option<(AnyEnd, Vec<AclRule>)>,
     route_tracer: RouteTracer,
     route: Arc<Route>,
     taps: Arc<RouteTaps>,
+}
+
+impl RuleFilter {
+    /// Repeats the listener's check of the destination name, because the template may have changed.
+    fn check_deny_rules(&self, envelope: &Envelope) -> Result<(), (Outcome, Reason)> {
+        let Some((source, rules)) = &self.deny_rules else {
+            return Ok(());
+        };
+        let route = &self.route;
+        if (source.adapter.may_replay)(
+            source,
+            StoredPublish {
+                rules,
+                route,
+                envelope,
+            },
+        ) {
+            return Ok(());
+        }
+        let reason = "`deny_publish` denies the destination name to the message's sender";
+        Err((Outcome::Refused(Refusal::NotAuthorized), reason.into()))
+    }
 }
 
 impl RouteFilter for RuleFilter {
@@ -155,6 +181,7 @@ impl RouteFilter for RuleFilter {
     ) -> Result<(), (Outcome, Reason)> {
         if let Some(route) = stored_by {
             self.rules.remove_mark(route, envelope);
+            self.check_deny_rules(envelope)?;
         }
         let now = envelope.received_at;
         self.rules.apply(envelope, now)
@@ -209,16 +236,17 @@ impl RouteHandle {
     ) -> Arc<Self> {
         let shared = RouteShared::new(&config.route.id, config.route.is_request, persistence);
         let route = Self::new(config, shared, None);
-        route.update_dependent_state(&[], gateway_id, &Arc::default(), None);
+        route.update_dependent_state(&[], &[], gateway_id, &Arc::default(), None);
         route.ends.activate();
         route
     }
 
-    /// Updates the state that depends on the other routes in `all`: loop detection, and the route
-    /// that carries this route's dead letters.
+    /// Updates the state that depends on the other routes in `all`, such as loop detection and
+    /// the route that carries this route's dead letters, and on the `acl`.
     pub(crate) fn update_dependent_state(
         &self,
         all: &[RouteConfig],
+        acl: &[AclRule],
         gateway_id: GatewayId,
         tracer: &Arc<Tracer>,
         dead_letter_route: Option<&Self>,
@@ -227,8 +255,12 @@ impl RouteHandle {
         let rules = RouteRules::new(config, all, gateway_id, Arc::clone(&shared.stats));
         shared.ends.store(Some(Arc::new(self.ends.clone())));
         let route_tracer = RouteTracer::new(tracer, config);
+        let denying = acl.iter().filter(|rule| !rule.deny_publish.is_empty());
+        let is_checked = |_: &&AnyEnd| denying.clone().count() > 0 && !config.route.keeps_names();
+        let source = config.from.as_ref().filter(is_checked);
         shared.engine.set_filter(Arc::new(RuleFilter {
             rules,
+            deny_rules: source.map(|source| (source.clone(), denying.cloned().collect())),
             route_tracer,
             route: Arc::new(config.route.clone()),
             taps: Arc::clone(&shared.taps),
